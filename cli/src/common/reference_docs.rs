@@ -11,23 +11,23 @@ const GENERATED: &str = "<!-- Generated from cli/src/. To update: \
 const FLAGS_INTRO: &str = "\
 Every flag can also be set by an environment variable (`ETCD_DATA_DIR` for `--data-dir`) or in the
 file named by `--config-file`. A `DURATION` has a unit: `500ms`, `10s`, `5m` or `1h30m`. A flag
-without a value is a boolean; turn it off with `--flag=false`.
+that is listed without a value is a boolean; turn it off with `--flag=false`.
 
 Flags marked **no effect** are accepted for compatibility with etcd. Flags marked **not supported**
 must keep their default value, or the member refuses to start.
-[Configuration syntax](../configuration.md) describes values and the file, and
-[Compatibility](../compatibility.md) lists the differences from etcd.
+[Configuration syntax](../configuration.md) describes the format of flag values and of the
+configuration file. [Compatibility](../compatibility.md) lists the differences from etcd.
 ";
 
 const CTL_INTRO: &str = "\
 `quorate ctl` is the client for a running Quorate or etcd cluster. It accepts etcdctl's commands and
 flags, and is also installed as `quoratectl`.
 
-On a terminal, the `keyspace` commands print tables with headers and readable sizes. In a pipe they
-print one comma-separated row per line, with sizes in bytes and `-` for a value that is unset or
-unknown. Scripts can also use `-w json`.
+On a terminal, the `keyspace` commands print tables with headers and readable sizes. When
+their output is piped or redirected, they print one comma-separated row per line. In those rows,
+sizes are in bytes, and `-` stands for an unset or unknown value. Scripts can also use `-w json`.
 
-With `-w json`, the reporting commands print these objects:
+With `-w json`, the commands below print the following JSON:
 
 | command | fields |
 |---|---|

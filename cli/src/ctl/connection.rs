@@ -74,8 +74,8 @@ pub struct Connection {
     #[arg(long, global = true, default_value = "5s", value_parser = time)]
     #[arg(env = "ETCDCTL_COMMAND_TIMEOUT", value_name = "DURATION")]
     pub command_timeout: Duration,
-    /// Interval between pings on an idle connection; 0 disables pings. A nonzero value below 10s is
-    /// raised to 10s
+    /// Interval between pings on an idle connection; 0 disables pings. A nonzero value below 10s,
+    /// including the default, is treated as 10s
     #[arg(long, global = true, default_value = "2s", value_parser = time, hide = true)]
     #[arg(env = "ETCDCTL_KEEPALIVE_TIME", value_name = "DURATION")]
     pub keepalive_time: Duration,
@@ -115,8 +115,9 @@ pub struct Connection {
     /// JWT to authenticate with instead of --user
     #[arg(long, global = true, env = "ETCDCTL_AUTH_JWT_TOKEN", hide_env_values = true)]
     pub auth_jwt_token: Option<Secret>,
-    /// Keyspace to use. If omitted, the endpoint's host name or port selects the keyspace. If
-    /// neither selects one, the default keyspace is used
+    /// Keyspace to use. Without this flag, the command uses the keyspace that the server maps to
+    /// the endpoint's host name or port. If the server has no such mapping, the command uses the
+    /// default keyspace
     #[arg(long, global = true, env = "QUORATE_KEYSPACE")]
     pub keyspace: Option<String>,
 }

@@ -105,8 +105,8 @@ pub struct Del {
     /// Select all keys greater than or equal to KEY, in byte order
     #[arg(long)]
     from_key: bool,
-    /// Delete the range [KEY, END) at once. Without this flag, the command prints a warning and
-    /// waits 2 seconds before deleting
+    /// Delete the range [KEY, END) without delay. By default, a range delete prints a warning and
+    /// waits 2 seconds, so that you can cancel it
     #[arg(long)]
     range: bool,
     /// Print the deleted key-value pairs

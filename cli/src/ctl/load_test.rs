@@ -15,11 +15,11 @@ use tokio::task::JoinSet;
 
 #[derive(Subcommand)]
 pub enum Check {
-    /// Write for 60 seconds and check throughput and latency. The --load sizes s, m, l and xl mean 150,
-    /// 1000, 8000 and 15000 writes per second
+    /// Write for 60 seconds and check throughput and latency. The --load flag sets the writes per
+    /// second: 150 (s), 1000 (m), 8000 (l) or 15000 (xl)
     Perf(Load<'p'>),
-    /// Write many keys and report the member's memory use. The --load sizes s, m, l and xl mean 10000,
-    /// 100000, 1000000 and 3000000 keys
+    /// Write many keys and report the member's memory use. The --load flag sets the number of keys:
+    /// 10000 (s), 100000 (m), 1000000 (l) or 3000000 (xl)
     Datascale(Load<'d'>),
 }
 

@@ -25,8 +25,8 @@ pub struct Defrag {
     /// Use the endpoints of all members in the member list instead of --endpoints
     #[arg(long)]
     cluster: bool,
-    /// Defragment this data directory of a stopped member, instead of a running member. Same
-    /// as `quorate utl defrag`
+    /// Defragment a stopped member's data directory directly, without connecting to an endpoint.
+    /// Same as `quorate utl defrag`
     #[arg(long)]
     pub data_dir: Option<PathBuf>,
 }
@@ -39,7 +39,8 @@ pub enum Downgrade {
         #[arg(value_name = "VERSION")]
         args: Vec<String>,
     },
-    /// Start a downgrade to an older etcd version. Quorate records the request but does not downgrade any member
+    /// Start a downgrade to an older etcd version. A Quorate cluster only records the request: its
+    /// members keep running the same release
     Enable {
         /// Target etcd version, such as 3.5
         #[arg(value_name = "VERSION")]

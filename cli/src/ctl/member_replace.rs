@@ -25,15 +25,17 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 #[derive(Args)]
 pub struct Replace {
-    /// Name of the lost member, which the new member keeps
+    /// Name of the member to replace. The new member gets the same name
     name: String,
-    /// Peer URLs of the new member, comma-separated; they may be those of the lost member
+    /// Peer URLs of the new member, comma-separated; you can reuse the URLs of the member that it
+    /// replaces
     #[arg(long, required = true)]
     peer_urls: String,
-    /// Add the new member as a learner. Use it exactly if the lost member is one
+    /// Add the new member as a learner. This flag is required when you replace a learner, and not
+    /// allowed when you replace a voting member
     #[arg(long)]
     learner: bool,
-    /// Continue a run that was interrupted after it had removed the lost member
+    /// Finish an interrupted `member replace` that has already removed the old member
     #[arg(long)]
     resume: bool,
 }

@@ -36,7 +36,8 @@ pub enum Member {
         #[arg(value_name = "ID")]
         args: Vec<String>,
     },
-    /// Replace a member that has lost its disk, and print the settings to start the new one with. If interrupted, run it again with --resume
+    /// Replace a member that has lost its disk, and print the startup settings for the new member.
+    /// If the command is interrupted, run it again with --resume
     Replace(super::member_replace::Replace),
     /// Change a member's peer URLs
     Update {

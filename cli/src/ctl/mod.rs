@@ -135,7 +135,9 @@ enum Command {
     Defrag(maintenance::Defrag),
     /// Make each endpoint read its whole store and WAL and repair any damage. The exit code is 1 if damage remains
     Scrub(scrub::Scrub),
-    /// Validate, start or cancel an etcd downgrade. These commands do not change Quorate members; for Quorate releases, use `upgrade`
+    /// Validate, start or cancel a downgrade to an older etcd version. These commands do not change
+    /// the release that a Quorate member runs. To manage Quorate releases, use the `upgrade`
+    /// commands
     #[command(subcommand)]
     Downgrade(maintenance::Downgrade),
     /// Save, inspect and restore snapshots
@@ -151,7 +153,8 @@ enum Command {
     /// Manage roles and their permissions
     #[command(subcommand)]
     Role(auth::Role),
-    /// Acquire a named lock, and hold it until interrupted or while a command runs
+    /// Acquire a named lock and hold it until interrupted. If a command is given, run it and
+    /// release the lock when it exits
     Lock(locks::Lock),
     /// Campaign in a leader election, or observe it
     Elect(locks::Elect),

@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 #[derive(Subcommand)]
 pub enum Snapshot {
-    /// Save a snapshot of all keyspaces to a file, or of one keyspace with --keyspace
+    /// Save a snapshot of all keyspaces to a file. To save only one keyspace, pass --keyspace
     Save {
         /// File to write
         #[arg(value_name = "FILE")]

@@ -20,7 +20,8 @@ const COLUMNS: [&str; 6] = ["ID", "NAME", "RELEASE", "SUPPORTS", "REQUIRES", "NO
 pub enum Upgrade {
     /// Show the cluster version, each member's release, and whether members can still be rolled back
     Status,
-    /// Finish an upgrade by raising the cluster version. All members must run the new release, and cannot be rolled back afterwards
+    /// Make an upgrade permanent by raising the cluster version. All members must already run the
+    /// new release. Afterwards, they cannot be rolled back to the previous release
     Finalize,
 }
 

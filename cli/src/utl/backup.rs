@@ -24,7 +24,9 @@ use tokio::signal::unix::{SignalKind, signal};
 pub enum Backup {
     /// Back up a running cluster continuously: snapshot all keyspaces, then record every change
     Run(Box<BackupRun>),
-    /// List the revisions, times and keyspaces that can be restored from a continuous backup. The list is grouped by history: a history is one cluster's unbroken sequence of revisions
+    /// List the revisions, times and keyspaces that can be restored from a continuous backup. The
+    /// output is grouped into histories. Each history is an unbroken sequence of revisions from one
+    /// cluster
     List {
         /// Backup location: a directory, or an s3://, gs:// or az:// URL
         #[arg(value_name = "LOCATION")]
@@ -32,15 +34,16 @@ pub enum Backup {
         #[command(flatten)]
         flags: LocationFlags,
     },
-    /// Check a continuous backup: run a trial restore in a scratch directory, and check the backup's other files for damage
+    /// Check a continuous backup by running a trial restore in a temporary directory. Backup files
+    /// that the trial restore does not need are also checked for damage
     Verify {
         /// Backup location: a directory, or an s3://, gs:// or az:// URL
         #[arg(value_name = "LOCATION")]
         place: String,
         #[command(flatten)]
         state: StateFlags,
-        /// Succeed even if a keyspace is missing, or if its backup ends before the selected time
-        /// or revision
+        /// Succeed even if a keyspace is missing from the backup, or if a keyspace's backup ends
+        /// before the selected time or revision
         #[arg(long)]
         allow_incomplete: bool,
     },
@@ -84,14 +87,14 @@ pub struct StateFlags {
     /// For a continuous backup: use the state at this RFC 3339 time, such as 2026-12-17T21:24:40Z
     #[arg(long, value_parser = time)]
     to_time: Option<Target>,
-    /// For a continuous backup: name of the history to read, as shown by `backup list`. A backup
-    /// starts a new history (a separate sequence of revisions) each time the cluster is restored or
-    /// re-created
+    /// For a continuous backup: which history to read; `backup list` shows their names. A history
+    /// is an unbroken sequence of revisions from one cluster. The backup starts a new history each
+    /// time the cluster is restored or re-created
     #[arg(long)]
     history: Option<String>,
-    /// For a continuous backup that contains several clusters: ID of the cluster to read. If the
-    /// backup has several histories (separate sequences of revisions) for that cluster, the newest
-    /// is read; use --history to choose another
+    /// For a continuous backup that contains several clusters: ID of the cluster to read. If that
+    /// cluster was restored or re-created, the backup can hold several histories (sequences of
+    /// revisions) for it. The newest history is read unless you pass --history
     #[arg(long)]
     cluster_id: Option<String>,
     #[command(flatten)]

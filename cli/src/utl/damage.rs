@@ -32,8 +32,9 @@ pub struct Salvage {
     file: PathBuf,
     #[command(flatten)]
     member: MemberFiles,
-    /// Also apply the intact log entries that follow a damaged one. They get lower revisions than
-    /// they had, so transactions that compare revisions may have a different outcome
+    /// Skip damaged Raft log entries and apply the intact entries after them. The writes in those
+    /// later entries get lower revisions than they originally had. As a result, a transaction that
+    /// compares revisions may have a different outcome
     #[arg(long)]
     skip_damaged_entries: bool,
 }
@@ -42,7 +43,8 @@ pub struct Salvage {
 pub struct Discard {
     #[command(flatten)]
     member: MemberFiles,
-    /// Really discard the entries. Without this flag, the command only lists them
+    /// Confirm that the Raft logs may be truncated. Without this flag, the command only lists the
+    /// entries that it would discard
     #[arg(long)]
     accept_data_loss: bool,
 }

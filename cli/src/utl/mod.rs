@@ -35,8 +35,8 @@ struct Cli {
     /// Output format: simple, fields, json or table
     #[arg(short, long, global = true, default_value = "simple", value_name = "FORMAT")]
     write_out: String,
-    /// Accepted for etcdutl 3.7 compatibility; has no effect. If the data directory is locked,
-    /// the command fails at once
+    /// Accepted for etcdutl 3.7 compatibility; has no effect. Commands never wait for a locked data
+    /// directory: they fail immediately
     #[arg(long, global = true, hide = true, value_parser = super::ctl::connection::time)]
     timeout: Option<std::time::Duration>,
     #[command(subcommand)]
@@ -61,10 +61,11 @@ enum Command {
         wal_dir: Option<PathBuf>,
     },
     /// Save a snapshot of everything intact in a damaged data directory, and list what is missing.
-    /// The exit code is 1 if anything is
+    /// The exit code is 1 if any data is missing
     Salvage(damage::Salvage),
-    /// Cut each Raft log of a stopped member at its first damaged entry, when no member has a good
-    /// copy. This can lose acknowledged writes
+    /// Truncate a stopped member's Raft logs (one per keyspace) at their first damaged entry. Use
+    /// this only if no other member has an intact copy of the damaged entries. Acknowledged writes
+    /// can be lost
     DiscardDamagedEntries(damage::Discard),
     /// Defragment the store of a stopped member (for a running member, use `quorate ctl defrag`)
     // This alias and that of `snapshot` keep abbreviations working that would be ambiguous.
@@ -146,8 +147,8 @@ enum Snapshot {
     Save {
         /// The file to write; it must not exist
         file: PathBuf,
-        /// Data directory of a stopped member. Repeat the flag to read several members; the
-        /// newest replica of each keyspace is saved
+        /// Data directory of a stopped member. Repeat the flag to read the directories of several
+        /// members. Each keyspace is then taken from the member that has its newest data
         #[arg(long, required = true)]
         data_dir: Vec<PathBuf>,
         /// WAL directory, if the member runs with --wal-dir. Give this flag once for each --data-dir, in the same order

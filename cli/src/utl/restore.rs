@@ -58,7 +58,9 @@ pub struct Restore {
     /// Restore even if some keyspaces are missing from the backup. The new cluster will not have those keyspaces
     #[arg(long)]
     allow_incomplete: bool,
-    /// Write a data directory that release 0.1 can open, without compression. Start the server with the same flag
+    /// Write the data directory in the older, uncompressed format, so that Quorate 0.1 can also
+    /// open it. Pass --hold-cluster-version to the server too, so that a rollback to 0.1 stays
+    /// possible
     #[arg(long)]
     hold_cluster_version: bool,
     #[command(flatten)]

@@ -34,8 +34,8 @@ pub enum Keyspace {
         /// --quota-backend-bytes applies
         #[arg(long, default_value = "0", value_name = "SIZE", value_parser = bytes)]
         quota: u64,
-        /// Replica count: how many members store the keyspace; 0 means every member. A count of 0
-        /// cannot be changed later
+        /// Replica count: how many members store the keyspace; 0 means every member. If you create
+        /// the keyspace with 0, you cannot change its replica count later
         #[arg(long = "replicas", alias = "copies", value_name = "N", default_value_t = 0)]
         copies: u64,
         /// Enable authentication in the new keyspace. Creates a root user with a generated
@@ -57,7 +57,8 @@ pub enum Keyspace {
         #[arg(value_parser = bytes)]
         quota: u64,
     },
-    /// Set a keyspace's limits; omitted limits are unchanged, and 0 removes a limit
+    /// Set a keyspace's limits. A limit that you omit keeps its current value. To remove a limit,
+    /// set it to 0
     Limit {
         /// Keyspace name
         name: String,
@@ -74,8 +75,8 @@ pub enum Keyspace {
         /// Maximum requests per second on each member. Excess requests are delayed, or rejected if the delay would exceed one second
         #[arg(long, value_parser = count_limit)]
         requests_per_second: Option<u64>,
-        /// Maximum traffic of the keyspace on each member, in bytes per second, such as 20MB.
-        /// Both writes and responses count
+        /// Maximum traffic of the keyspace on each member, in bytes per second, such as 20MB. The
+        /// limit covers both the data that clients write and the responses that they receive
         #[arg(long, value_name = "SIZE", value_parser = bytes)]
         bytes_per_second: Option<u64>,
         /// How much key history automatic compaction keeps, such as 1h or 1000revisions. Use `all`
@@ -83,15 +84,16 @@ pub enum Keyspace {
         #[arg(long, value_parser = history)]
         history: Option<History>,
     },
-    /// Save one keyspace as a snapshot that etcd can also restore. You do not need the credentials of the exported keyspace
+    /// Save one keyspace as a snapshot that etcd can also restore. You authenticate as the
+    /// cluster's administrator, and need no user in the exported keyspace
     Export {
         /// Keyspace name
         name: String,
         /// File to write
         file: PathBuf,
     },
-    /// Create a keyspace from a snapshot or a continuous backup, with its revisions, leases and
-    /// users
+    /// Create a keyspace from a snapshot or a continuous backup. Revisions, leases and users are
+    /// restored along with the keys
     Restore {
         #[command(flatten)]
         new: restore::NewKeyspace,
@@ -106,12 +108,13 @@ pub enum Keyspace {
         #[command(flatten)]
         new: restore::NewKeyspace,
     },
-    /// Stop serving a keyspace but keep its data. If the keyspace is scheduled for deletion, the deletion is canceled
+    /// Stop serving a keyspace but keep its data. This also cancels a pending `keyspace delete`
     Suspend {
         /// Keyspace name
         name: String,
     },
-    /// Serve a suspended keyspace again, or undo a `delete` within 24 hours
+    /// Serve a suspended keyspace again. This also undoes a `keyspace delete` from the last 24
+    /// hours
     Resume {
         /// Keyspace name
         name: String,

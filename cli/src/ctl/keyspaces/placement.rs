@@ -16,14 +16,15 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Subcommand)]
 pub enum PlacementCommand {
-    /// Show the members that host each keyspace, its leader, and any replica move in progress
+    /// For each keyspace, show the members that host it, its leader, and any replica that is being
+    /// moved
     #[command(alias = "where")]
     Placement {
         /// Show only this keyspace
         name: Option<String>,
     },
-    /// Change a keyspace's replica count, or pin its replicas to specific members. Waits until the
-    /// replicas have moved
+    /// Change a keyspace's replica count, or choose the members that store its replicas. The
+    /// command waits until the replicas have moved
     Place {
         /// Name of a keyspace that was created with --replicas
         name: String,
@@ -31,8 +32,8 @@ pub enum PlacementCommand {
         #[arg(long = "replicas", alias = "copies", value_name = "N")]
         #[arg(required_unless_present = "on", conflicts_with = "on")]
         copies: Option<u64>,
-        /// Pin the keyspace to these members, one replica on each. Give member names or IDs,
-        /// comma-separated
+        /// Keep the keyspace's replicas on exactly these members, one replica on each. Give member
+        /// names or IDs, comma-separated
         #[arg(long = "members", alias = "on", value_delimiter = ',', value_name = "MEMBER,...")]
         on: Vec<String>,
     },
@@ -45,7 +46,9 @@ pub enum PlacementCommand {
         /// Zone name, such as a rack or an availability zone
         zone: String,
     },
-    /// Move keyspace leaders and replicas off a member, and wait until the replicas have moved. Replicas move only for keyspaces that were created with --replicas
+    /// Move a member's keyspace replicas and Raft leader roles to other members, and wait until the
+    /// replicas have moved. A keyspace with a replica count of 0 is stored on every member, so its
+    /// replica does not move
     Drain {
         /// Member name or ID
         member: String,

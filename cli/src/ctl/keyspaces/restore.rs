@@ -44,11 +44,12 @@ pub struct NewKeyspace {
     /// forces clients such as Kubernetes to reload their caches
     #[arg(long, default_value_t = 0, value_parser = value_parser!(i64).range(0..1 << 60))]
     bump_revision: i64,
-    /// Storage quota of each replica, such as 500MB or 2GiB; 0 means no quota (default: same as the source keyspace)
+    /// Storage quota of each replica, such as 500MB or 2GiB; 0 means no quota. The default is the
+    /// quota of the source keyspace
     #[arg(long, value_name = "SIZE", value_parser = bytes)]
     quota: Option<u64>,
-    /// Replica count: how many members store the keyspace; 0 means every member (default: same as
-    /// the source keyspace)
+    /// Number of members that store the keyspace; 0 means every member. The default is the replica
+    /// count of the source keyspace
     #[arg(long = "replicas", alias = "copies", value_name = "N")]
     copies: Option<u64>,
 }
@@ -56,17 +57,19 @@ pub struct NewKeyspace {
 /// What `keyspace restore` reads.
 #[derive(Args)]
 pub struct Origin {
-    /// A snapshot, a copy of a member's store file, or the location of a continuous backup
+    /// Backup to restore: a snapshot, a copy of a member's store file (member/snap/db), or the
+    /// directory or URL of a continuous backup
     file: PathBuf,
-    /// Which keyspace in the backup to restore. If omitted, keyspace NAME is read from a continuous
-    /// backup, and the default keyspace from a snapshot or store file. Required if such a file
-    /// contains both the default keyspace and keyspace NAME
+    /// Keyspace to read from the backup. Without this flag, the command reads keyspace NAME if FILE
+    /// is a continuous backup. For a snapshot or a store file, it reads the default keyspace. To
+    /// prevent a mix-up, the flag is required if the snapshot or store file also contains a
+    /// keyspace called NAME
     #[arg(long)]
     from: Option<String>,
     #[command(flatten)]
     state: StateFlags,
-    /// For a continuous backup: if the keyspace's backup ends before the requested time,
-    /// restore the keyspace's last backed-up state instead of failing
+    /// For a continuous backup: do not fail if the keyspace's backup ends before the requested
+    /// time. Restore its last backed-up state instead
     #[arg(long)]
     allow_incomplete: bool,
     #[command(flatten)]

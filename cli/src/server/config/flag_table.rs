@@ -218,8 +218,8 @@ const CLUSTERING: &[Flag] = &[
     flag("discovery-keepalive-timeout", "DURATION", "6s",
         "Timeout for keepalive pings to the discovery service").ignored(),
     switch("discovery-insecure-transport", true,
-        "In etcd, disables TLS for the discovery service. Quorate uses the URL scheme in \
-         --discovery-endpoints instead")
+        "In etcd, disables TLS for the discovery service. In Quorate, the scheme of each URL in \
+         --discovery-endpoints decides whether TLS is used")
         .ignored(),
     switch("discovery-insecure-skip-tls-verify", false,
         "Skip verification of the discovery service's certificate").ignored(),
@@ -299,8 +299,8 @@ const CLIENTS: &[Flag] = &[
         "Let clients select a keyspace by host name: a client that connects to NAME.DOMAIN uses \
          keyspace NAME"),
     flag("keyspace-lost-after", "DURATION", "5m",
-        "If a member is unreachable for this long, its keyspace replicas are recreated on other \
-         members (minimum: 1s)"),
+        "How long a member may be unreachable before the keyspace replicas that it stores are \
+         recreated on other members (minimum: 1s)"),
     switch("hold-cluster-version", false,
         "Do not finalize upgrades automatically. Members can then be rolled back to the previous \
          release until you run `quorate ctl upgrade finalize`"),
@@ -308,7 +308,8 @@ const CLIENTS: &[Flag] = &[
         "Finalize an upgrade (make it permanent) once all members have run the new release for \
          this long. After that, members cannot be rolled back to the previous release"),
     flag("listen-keyspace-urls", "NAME=URL,...", "",
-        "Additional client URLs, as KEYSPACE=URL, comma-separated. Each URL serves one keyspace"),
+        "Additional client URLs, as NAME=URL, comma-separated. Clients that connect to URL use \
+         keyspace NAME"),
     switch("enable-grpc-gateway", true, "Serve the JSON API (gRPC gateway) under /v3/"),
     switch("enable-console", true,
         "Serve the web console at /console; requires --enable-grpc-gateway"),
@@ -380,27 +381,28 @@ const STORAGE: &[Flag] = &[
          periodic mode, give a duration or a number of hours. In revision mode, give a number of \
          revisions"),
     flag("snapshot-count", "ENTRIES", "10000",
-        "Write the store to disk (a checkpoint) after this many applied Raft entries, so that the \
-         Raft log can be truncated"),
+        "Number of Raft entries to apply between checkpoints. A checkpoint writes the store to \
+         disk, so that the Raft log can be truncated"),
     flag("snapshot-catchup-entries", "ENTRIES", "5000",
         "Number of applied entries to keep in the Raft log, so that a slow follower can catch up \
          without a snapshot").was_experimental(),
     flag("cache-bytes", "BYTES", "268435456",
-        "Size of the store's page cache, in bytes (minimum: 1048576). The default is lowered, if \
-         needed, to a quarter of the cgroup memory limit"),
+        "Size of the store's page cache, in bytes (minimum: 1048576). If this flag is not set, the \
+         cache is also limited to a quarter of the cgroup memory limit"),
     flag("scrub-interval", "DURATION", "24h",
         "How often the member reads its whole store and WAL to find and repair damage. With 0s, it \
          does so only when you run `quorate ctl scrub`"),
     flag("scrub-bytes-per-second", "BYTES", "4194304",
-        "The rate at which the member reads while it scrubs (minimum: 65536)"),
+        "Maximum read rate, in bytes per second, when the member checks its store and WAL for \
+         damage (minimum: 65536)"),
     switch("memory-mlock", false,
         "Lock the process's memory in RAM, so that it is never swapped out").was_experimental(),
     flag("corrupt-check-time", "DURATION", "0s",
-        "Interval between corruption checks in etcd. Quorate does not need it: members compare \
-         their data hashes continuously").was_experimental(),
+        "Interval between corruption checks in etcd. Quorate does not use this interval, because \
+         its members compare their data hashes continuously").was_experimental(),
     flag("compact-hash-check-time", "DURATION", "1m",
-        "Interval between compaction hash checks in etcd. Quorate does not need it: members \
-         compare their data hashes continuously").was_experimental(),
+        "Interval between compaction hash checks in etcd. Quorate does not use this interval, \
+         because its members compare their data hashes continuously").was_experimental(),
     flag("bootstrap-defrag-threshold-megabytes", "MB", "0",
         "Defragment the store at startup if at least this many MiB would be freed; 0 disables \
          defragmentation at startup")
@@ -441,7 +443,7 @@ const GATES: &[Flag] = &[
          always on in Quorate"),
     switch("experimental-enable-lease-checkpoint", false,
         "Save the remaining TTL of long-lived leases every 5 minutes, so that a leader change does \
-         not reset it (feature gate LeaseCheckpoint)"),
+         not reset them to their full TTL (feature gate LeaseCheckpoint)"),
     switch("experimental-enable-lease-checkpoint-persist", false,
         "Keep lease checkpoints across restarts (feature gate LeaseCheckpointPersist); always on \
          in Quorate"),
