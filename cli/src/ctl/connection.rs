@@ -396,8 +396,8 @@ impl Connection {
         let list_call = client.list(KeyspaceListRequest { name: name.clone() });
         match tokio::time::timeout(self.wait_limit(), list_call).await {
             Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => Err(format!(
-                "--keyspace={name}: the server has no keyspaces because it is not Quorate; remove \
-                 the flag and unset QUORATE_KEYSPACE"
+                "--keyspace={name}: the server has no keyspaces because it is not a Quorate \
+                 server. Omit --keyspace, and unset QUORATE_KEYSPACE if it is set"
             )
             .into()),
             // After a transport error it is still unknown whether the server supports keyspaces, so
@@ -495,8 +495,9 @@ pub fn why_closed(status: &tonic::Status) -> Option<String> {
     let why = root_cause(std::error::Error::source(status)?);
     (why != tonic::TimeoutExpired(()).to_string()).then(|| {
         format!(
-            " (the connection was closed: {why}. If the server requires TLS or a client certificate, \
-             check the endpoint's scheme, --cert and --key; the server logs why it refuses a client)"
+            " (the connection was closed: {why}. If the server requires TLS or a client \
+             certificate, check the endpoint's scheme, --cert and --key. If the server refused \
+             this client, the reason is in the server's log)"
         )
     })
 }

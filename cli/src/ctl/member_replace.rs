@@ -75,7 +75,8 @@ impl Replace {
                     let names: Vec<&str> = list.members.iter().map(|it| it.name.as_str()).collect();
                     return Err(format!(
                         "no member is named {name}; the members are {names:?}. If an interrupted \
-                         run has already removed it, add --resume"
+                         `member replace` has already removed that member, run the command again \
+                         with --resume"
                     )
                     .into());
                 }
@@ -121,7 +122,8 @@ impl Replace {
             if member.name == *name {
                 if lost.replace(member).is_some() {
                     return Err(format!(
-                        "several members are named {name}; use `member remove` and `member add`"
+                        "several members are named {name}; run `member remove` with the ID of the \
+                         member to replace, and then `member add`"
                     )
                     .into());
                 }
@@ -130,8 +132,9 @@ impl Replace {
                 }
                 if self.learner && !member.is_learner {
                     return Err(Failure::usage(format!(
-                        "{name} is a voter, so its replacement must be one too; omit --learner, or \
-                         use `member remove` and `member add --learner`"
+                        "{name} is a voter, so its replacement must also be a voter: omit \
+                         --learner. To replace it with a learner, run `member remove` and then \
+                         `member add --learner`"
                     )));
                 }
             } else if member.name.is_empty() && urls == *wanted {
@@ -139,7 +142,8 @@ impl Replace {
             } else if let Some(url) = urls.intersection(wanted).next() {
                 let other = format!("{:x} ({})", member.id, member.name.escape_debug());
                 return Err(format!(
-                    "the peer URL {url} belongs to member {other}; check the name and --peer-urls"
+                    "the peer URL {url} belongs to member {other}, which is not the member being \
+                     replaced; check the NAME argument and --peer-urls"
                 )
                 .into());
             }

@@ -73,9 +73,7 @@ impl Pass {
         let mut member = StorageClient::new(ctl.connection.channel(endpoint).await?);
         let repairs_before = match member.status(StorageStatusRequest {}).await {
             Err(status) if status.code() == Code::Unimplemented => {
-                return Err("it runs etcd or Quorate 0.1, which have no scrubber"
-                    .to_string()
-                    .into());
+                return Err("etcd and Quorate 0.1 do not support this command".to_string().into());
             }
             status => status?.into_inner().repairs,
         };
@@ -115,8 +113,9 @@ fn summary(status: &StorageStatusResponse) -> String {
         (0, "") => format!("{read}, no damage found"),
         (_, "") => format!("{read}, all damage repaired (repairs: {repairs}). Check the disk"),
         (_, keyspaces) => format!(
-            "{read}, damage remains (keyspaces: {keyspaces}; pages: {damaged_pages}; log entries: \
-             {damaged_entries}; repairs: {repairs}). See docs/recovery/damage.md"
+            "{read}, damage remains (affected keyspaces: {keyspaces}; damaged pages: \
+             {damaged_pages}; damaged Raft log entries: {damaged_entries}; completed repairs: \
+             {repairs}). See docs/recovery/damage.md"
         ),
     }
 }

@@ -67,8 +67,8 @@ pub(super) async fn save(ctl: &Ctl, keyspace: Option<&str>, named: &Path) -> Com
             if open(&file).is_ok_and(is_better) {
                 OsDisk.rename(&file, &with_suffix(&file, "previous"))?;
                 eprintln!(
-                    "The new snapshot may lack data that the old file has. The old file is kept \
-                     as {}.previous",
+                    "The new snapshot may be less complete than the file that it replaces, so the \
+                     old file is kept as {}.previous",
                     named.display()
                 );
             }
@@ -111,10 +111,9 @@ fn why_incomplete(saved: &Source, left_out: u64) -> Result<Option<String>, Resto
     }
     Ok((left_out > 0).then(|| {
         format!(
-            "the member that took the snapshot runs an older release and saved only its own \
-             keyspaces. {left_out} keyspaces are stored on other members and \
-             were left out. Take the snapshot from an upgraded member, or run `keyspace export` \
-             for each missing keyspace"
+            "{left_out} keyspaces were left out. The member that took the snapshot runs an older \
+             release, which saves only the keyspaces that are stored on that member. Take the \
+             snapshot from an upgraded member, or run `keyspace export` for each missing keyspace"
         )
     }))
 }

@@ -84,11 +84,10 @@ impl Upgrade {
                 || status.message().starts_with("etcdserver: request timed out");
             match self {
                 Upgrade::Finalize if is_late => Status::aborted(
-                    "finalization timed out: a member does not respond, or there is no quorum. \
-                     Some members may already be finalized: run \"quorate ctl upgrade status\" to \
-                     see which can still be rolled \
-                     back. When all members are healthy, run \"quorate ctl upgrade finalize\" \
-                     again",
+                    "finalizing the upgrade timed out, because a member does not respond or there \
+                     is no quorum. The upgrade may already be permanent on some members. To see \
+                     which members can still be rolled back, run \"quorate ctl upgrade status\". \
+                     When all members are healthy, run \"quorate ctl upgrade finalize\" again",
                 ),
                 _ => status,
             }
@@ -163,8 +162,8 @@ pub(super) fn summary(status: &UpgradeStatusResponse) -> String {
     let is_behind = |it: &UpgradeMember| it.supported_version < target || !it.connected;
     let finalize = "\"quorate ctl upgrade finalize\"";
     let next = if target <= version {
-        "The member that answered runs an older release than other members. The upgrade cannot \
-         finish until you upgrade it."
+        "The member that answered this request runs an older release than other members. The \
+         cluster's upgrade cannot finish until you upgrade that member."
             .to_string()
     } else if let Some(names) = names(status, is_behind) {
         format!(

@@ -78,8 +78,8 @@ impl Watch {
             // With more than two arguments, watch only the first one, as etcdctl does.
             _ => {
                 eprintln!(
-                    "Warning: watch was given more than two arguments: it watches the first as a \
-                     single key and ignores the rest"
+                    "Warning: watch takes at most two arguments, KEY and END. Only the key in the \
+                     first argument is watched; the other arguments are ignored"
                 );
                 &args[..1]
             }

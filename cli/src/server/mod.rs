@@ -153,10 +153,10 @@ async fn run(config: &Config, mut io: Io) -> Result<(), Failure> {
         ExitReason::OlderCopy { acked, last } => {
             format!(
                 "this member has lost Raft log entries, because its data directory is an older \
-                 copy. The member's log had reached position {acked}, but now ends at position \
-                 {last} (a Raft index or a count of WAL writes). To recover, remove the member, \
-                 add it again, and start it with an empty data directory and \
-                 --initial-cluster-state existing"
+                 copy. To recover, remove the member, add it again, and start it with an empty \
+                 data directory and --initial-cluster-state existing. Details: the member had \
+                 acknowledged position {acked}, but its data ends at position {last} (positions \
+                 are either Raft log indexes or counts of WAL writes)"
             )
         }
         // A storage error is final too. After a failed write, a restarted member could read data

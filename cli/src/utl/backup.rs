@@ -173,7 +173,7 @@ impl Backup {
                     let verified = verified.map_err(|error| format!("{name}: {error}"))?;
                     let (report, default) = (&verified.report, &verified.report.keyspaces[0]);
                     Ok(Exit::print(format!(
-                        "history {}: verified the base snapshot at revision {} and {} changes \
+                        "history {}: verified the base snapshot (revision {}) and the {} changes \
                          made after that snapshot\n{}checked {} objects\n",
                         report.history,
                         default.base_revision,
@@ -220,8 +220,8 @@ fn list(histories: &[HistoryListing]) -> Exit {
             );
             if base.format == 1 {
                 out.push_str(
-                    "  written by Quorate 0.1 (backup format 1): named keyspaces can be restored \
-                     only to the start of the time range on the line above\n",
+                    "  written by Quorate 0.1 (backup format 1): keyspaces other than the default \
+                     one can be restored only to the earliest time shown on the previous line\n",
                 );
             }
         }
@@ -233,7 +233,7 @@ fn list(histories: &[HistoryListing]) -> Exit {
             let (from, until) = (format_time(outage.from_ms), format_time(outage.until_ms));
             let _ = writeln!(
                 out,
-                "  not covered: keyspace {} was not backed up from {from} to {until}: {}",
+                "  not covered: keyspace {} was not backed up between {from} and {until}: {}",
                 outage.keyspace, outage.reason
             );
         }

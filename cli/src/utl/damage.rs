@@ -104,7 +104,8 @@ impl Salvage {
         }
         let out = missing.iter().map(|line| format!("missing: {line}\n")).collect();
         let err = format!(
-            "Error: {} was saved and can be restored, but it lacks the data listed as missing\n",
+            "Error: {} was saved and can be restored, but it is incomplete: see the lines that \
+             start with \"missing:\"\n",
             file.display()
         );
         Ok(Exit { code: 1, out, err })
@@ -125,7 +126,9 @@ impl Discard {
         config.wal_dir = wal_dir.clone();
         let discarded = discard_damaged_entries(disk, &config, !self.accept_data_loss)?;
         if discarded.is_empty() {
-            return Ok(Exit::print("the member needs no damaged log entry; nothing to discard\n"));
+            return Ok(Exit::print(
+                "nothing to discard: the Raft log entries that the member needs are intact\n",
+            ));
         }
         let verb = if self.accept_data_loss { "discarded" } else { "would discard" };
         let mut out = String::new();
@@ -138,7 +141,8 @@ impl Discard {
             };
             let state = match it.commit >= first {
                 true => format!(
-                    "those up to {} were committed, and later ones may have been",
+                    "entries up to index {} were committed, and later entries may also have been \
+                     committed",
                     it.commit
                 ),
                 false => "they may have been committed".into(),
@@ -149,8 +153,10 @@ impl Discard {
         if self.accept_data_loss {
             return Ok(Exit::print(out));
         }
-        let err = "Error: nothing was changed. Discarding can lose acknowledged writes, so read \
-                   docs/recovery/damage.md first. Then add --accept-data-loss\n";
+        let err = "Error: nothing was discarded, because --accept-data-loss was not given. \
+                   Discarding these entries can lose acknowledged writes. Read \
+                   docs/recovery/damage.md, and then run the command again with \
+                   --accept-data-loss\n";
         Ok(Exit { code: 1, out, err: err.into() })
     }
 }

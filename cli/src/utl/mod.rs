@@ -196,9 +196,9 @@ fn check_owner(data_dir: &Path, user: u32) -> Result<(), String> {
     let owner = std::fs::metadata(data_dir.join("member")).map_or(user, |found| found.uid());
     match user == 0 && owner != 0 {
         true => Err(format!(
-            "directory {} belongs to user ID {owner}, and that user could not read files created \
-             by root. Run this command as that user instead of root: runuser -u USER_NAME -- \
-             COMMAND",
+            "directory {} belongs to user ID {owner}, who could not read the files that this \
+             command would create as root. Run the command as the directory's owner instead: \
+             runuser -u USER_NAME -- COMMAND",
             data_dir.display()
         )),
         false => Ok(()),

@@ -165,8 +165,8 @@ pub fn save(
     write_image(disk, image, file)?;
     if !missing.is_empty() {
         err += &format!(
-            "Error: {} was saved, but it is incomplete: it lacks {}. To include them, add a \
-             --data-dir for each member that hosts them. To restore this \
+            "Error: {} was saved, but it is incomplete: it lacks {}. To include the missing \
+             keyspaces, add a --data-dir for each member that hosts them. To restore this \
              incomplete snapshot, pass --allow-incomplete to `snapshot restore`\n",
             file.display(),
             MissingKeyspace::list(&missing)

@@ -17,9 +17,10 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::sync::Arc;
 
-const REMEDY: &str = "Start the member: it repairs damage from its peers and from its own second \
-                      copies. If it cannot, replace it, restore a backup or run \
-                      `quorate utl salvage`. See docs/recovery/damage.md\n";
+const REMEDY: &str = "Start the member: it repairs the damage with data from its peers, or from \
+                      the duplicate metadata in its own files. If the repair fails, replace the \
+                      member, restore a backup or run `quorate utl salvage`. See \
+                      docs/recovery/damage.md\n";
 
 pub fn verify(
     disk: Arc<dyn Disk>,
@@ -42,8 +43,8 @@ pub fn verify(
 fn verify_etcd(disk: &Arc<dyn Disk>, path: &Path) -> Result<Exit, Box<dyn Error>> {
     let status = backup::open(disk, path)?.status()?;
     Ok(Exit::print(format!(
-        "{}: etcd's database at revision {}; Quorate converts this file to its own format at \
-         startup\nno damage found\n",
+        "{}: this file is an etcd database at revision {}; Quorate converts it to its own format \
+         at startup\nno damage found\n",
         path.display(),
         status.revision
     )))
@@ -74,8 +75,8 @@ fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<d
     let wal = boot::check(disk, &config)?;
     let mut text = format!("{}: {} segments\n", config.wal_path().display(), wal.segments);
     if store.had_one_checkpoint() {
-        text += "Warning: the store file has only one valid checkpoint. After a power failure, this \
-                 is expected and needs no action. Otherwise check the disk\n";
+        text += "Warning: the store file has only one valid checkpoint; it normally has two. After \
+                 a power failure, this is expected and needs no action. Otherwise check the disk\n";
         exit.out = exit.out.replace("no damage found", "no other damage found");
     }
     if let Some(tail) = wal.torn_tail {
@@ -102,7 +103,7 @@ fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<d
     }
     text += &list_damaged_entries(&wal.damaged_entries);
     for path in &wal.damaged_segments {
-        writeln!(text, "{}: one of the two copies of some metadata is damaged", path.display())?;
+        writeln!(text, "{}: one of two copies of the WAL metadata is damaged", path.display())?;
     }
     let problems = damaged.len() + wal.damaged_segments.len();
     if problems > 0 {

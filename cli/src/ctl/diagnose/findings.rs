@@ -166,7 +166,9 @@ fn reachability(report: &EndpointReport, has_leader: bool) -> Option<Finding> {
     } else if why.starts_with(AUTH_ERROR_PREFIX) {
         Finding::new(
             "cannot-authenticate",
-            format!("{endpoint} is running, but cannot authenticate users without a quorum"),
+            format!(
+                "{endpoint} is running, but cannot authenticate users because it has no quorum"
+            ),
             "start the other members. If a majority is lost permanently, see \
              docs/recovery/majority.md",
         )
@@ -174,14 +176,14 @@ fn reachability(report: &EndpointReport, has_leader: bool) -> Option<Finding> {
         Finding::new(
             "not-serving",
             format!("{endpoint} is running, but does not serve requests: {why}"),
-            "check the member's /readyz page and the end of its log",
+            "check the member's /readyz page and its latest log messages",
         )
     } else {
         Finding::new(
             "unreachable",
             format!("{endpoint} is unreachable: {why}"),
-            "check that the member is running and reachable from this machine, and read the end \
-             of the member's log",
+            "check that the member is running and reachable from this machine, and read the \
+             member's latest log messages",
         )
     })
 }
@@ -213,8 +215,9 @@ fn membership(survey: &Survey, has_leader: bool) -> Vec<Finding> {
             "several-clusters",
             format!("the endpoints belong to {} different clusters: {}", ids.len(), ids.join(", ")),
             "check --endpoints for a wrong address. If the addresses are right, one member may \
-             have formed its own cluster after a restore or bootstrap with a different \
-             --initial-cluster. Move that member's data directory away, and add the member again",
+             have been restored or bootstrapped with a different --initial-cluster, and so formed \
+             its own cluster. In that case, move that member's data directory away, and add the \
+             member to the cluster again",
         ));
     }
     if lacks_leader && statuses(survey).next().is_some() {
@@ -302,7 +305,8 @@ fn alarms(survey: &Survey) -> Vec<Finding> {
                 Some(name) => Finding::new(
                     "alarm-nospace",
                     nospace(&format!(
-                        " because keyspace {name} or the member itself reached its quota"
+                        " because either keyspace {name} or the member's whole store reached its \
+                         quota"
                     )),
                     format!(
                         "run `quorate ctl keyspace list` to compare the keyspace's size with its \
@@ -326,7 +330,7 @@ fn alarms(survey: &Survey) -> Vec<Finding> {
         .flat_map(|report| report.metrics.lines().filter_map(alarmed_keyspace))
         .collect();
     let for_nospace = match survey.endpoints.iter().any(|report| full_disk(report).is_some()) {
-        true => "free up disk space first: a member's disk is full",
+        true => "first free up space on the member whose disk is full",
         false => {
             "delete keys and compact the history, or run `keyspace quota` to raise the \
                   keyspace's quota"
@@ -351,8 +355,9 @@ fn damage(report: &EndpointReport) -> Option<Finding> {
         Finding::new(
             "storage-damaged",
             format!("{} has damaged data that is not repaired yet", report.endpoint),
-            "start any stopped members, which may have a good copy. If there are none, restore a \
-             backup or salvage the intact data. See docs/recovery/damage.md",
+            "start any stopped members, because they may have an intact copy of the data. If no \
+             member has an intact copy, restore a backup, or run `quorate utl salvage` to save the \
+             undamaged data. See docs/recovery/damage.md",
         )
     })
 }

@@ -53,8 +53,9 @@ pub fn phase(keyspace: &pb::Keyspace) -> String {
 pub fn warn(status: &pb::KeyspaceStatusResponse) {
     if !status.linearizable {
         eprintln!(
-            "Warning: the default keyspace has no quorum that the queried member can reach. The \
-             list of keyspaces is stored there, so it may be out of date"
+            "Warning: the list of keyspaces may be out of date. The list is stored in the default \
+             keyspace, and the member that answered reports that the default keyspace has no \
+             quorum"
         );
     }
     for (problem, _) in Unhealthy::from_status(status).findings() {

@@ -414,8 +414,8 @@ async fn enable_auth_with_root(ctl: &Ctl, name: &str) -> CommandResult {
         // usual endpoints, an etcd client would reach the default keyspace instead of this one.
         true => say!(
             "# This keyspace has no client URLs of its own (see the server flag \
-             --keyspace-domain). To connect, set these variables and run quorate ctl with the \
-             cluster's usual --endpoints"
+             --keyspace-domain). To connect, set the environment variables printed here, and run \
+             quorate ctl with the cluster's usual --endpoints"
         ),
         false => say!("ETCDCTL_ENDPOINTS={}", endpoints.into_iter().collect::<Vec<_>>().join(",")),
     }

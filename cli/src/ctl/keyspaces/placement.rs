@@ -175,10 +175,10 @@ impl Cluster {
         if self.member_list.moving > 0 {
             *moved = Instant::now();
         }
-        let why = "no replica has moved for 15 seconds. Either no member can receive the replicas, \
-            or too many of their current hosts are unreachable. \
-                   Run `keyspace members` to see the state of each member. You do not need to \
-                   repeat this command: the replicas will move as soon as they can";
+        let why = "no replica has moved for 15 seconds. Possible causes: there is no member to \
+            move the replicas to, or too many of the members that now host the keyspace are \
+            unreachable. Run `keyspace members` to see the state of each member. You do not need \
+            to repeat this command: the replicas will move as soon as they can";
         if moved.elapsed() > STALL_TIMEOUT { Err(why.to_string().into()) } else { Ok(()) }
     }
 

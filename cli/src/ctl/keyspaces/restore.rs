@@ -278,8 +278,9 @@ impl NewKeyspace {
             Ok(keyspace) => print_keyspace(ctl, &keyspace),
             Err(mut failure) => {
                 if failure.text.ends_with("database space exceeded") {
-                    failure.text += "; the data does not fit in the keyspace's quota (--quota), \
-                        in --quota-backend-bytes or on a member's disk";
+                    failure.text += "; the restored data exceeds one of these limits: the \
+                        keyspace's quota (--quota), the server's --quota-backend-bytes, or the \
+                        free disk space of a member";
                 }
                 if delete_partial(ctl, &created).await.is_err() {
                     failure.text += &format!(

@@ -193,7 +193,8 @@ impl Builder {
     fn alias(&mut self, anchor: &str) -> Result<(), Error> {
         let unknown = || {
             Error::Content(format!(
-                "the YAML alias *{anchor} must come after the end of the value marked &{anchor}"
+                "the YAML alias *{anchor} is undefined at this point: the value with the anchor \
+                 &{anchor} must end before the alias is used"
             ))
         };
         let value = self.anchors.get(anchor).ok_or_else(unknown)?.clone();
