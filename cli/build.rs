@@ -24,8 +24,8 @@ const SOURCES: [&str; 11] = [
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     // In debug builds, enable debug assertions with a `cfg` flag instead of the profile's
-    // `debug-assertions` setting. That setting would also compile in the standard library's checks
-    // of its own unsafe code.
+    // `debug-assertions` setting. That setting would also enable the checks that the standard
+    // library makes in its own unsafe code.
     if env::var("PROFILE")? == "debug" {
         println!("cargo:rustc-cfg=debug_assertions");
     }
@@ -42,8 +42,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // Test builds (feature `inside`) omit the commit. Otherwise every `git commit` would
         // recompile the tests and the simulator.
         _ if env::var_os("CARGO_FEATURE_INSIDE").is_some() => Some("unknown (test build)".into()),
-        // `Cargo.toml.orig` exists only in a crate that `cargo package` produced. Do not ask git in
-        // that case, because any enclosing repository belongs to another project.
+        // `Cargo.toml.orig` exists only in a crate that `cargo package` produced. Do not ask git
+        // for the commit in that case: if the unpacked crate is inside a git repository, that
+        // repository is not Quorate's.
         _ if package.join("Cargo.toml.orig").exists() => packaged_commit(&package),
         _ => package.parent().and_then(checked_out_commit),
     };
@@ -130,9 +131,9 @@ fn compile_allocator() -> Result<(), Box<dyn std::error::Error>> {
         // Disable transparent huge pages. The first access to a huge page stalls while the kernel
         // zeroes all 2 MiB of it.
         .define("MI_NO_THP", "1")
-        // Disable mimalloc's large pages, which hold blocks of 84 to 512 KiB. A single live block
-        // can keep a whole 4 MiB page allocated, and each thread has its own pages for each size
-        // class.
+        // Disable mimalloc's large pages, which hold blocks of 84 to 512 KiB. They waste memory: a
+        // single live block can keep a whole 4 MiB page allocated, and each thread has its own
+        // pages for each size class.
         .define("MI_ENABLE_LARGE_PAGES", "0")
         .try_compile("quorate_mimalloc")?;
     Ok(())

@@ -38,8 +38,8 @@ pub enum Tool {
 }
 
 impl Tool {
-    /// Selects the program by the executable's name, or else by the first argument (`ctl` or
-    /// `utl`), which is then removed from the returned arguments.
+    /// Decides whether to run the server, `ctl` or `utl`. The executable's name is checked first,
+    /// and then the first argument. Also returns the arguments, without a leading `ctl` or `utl`.
     pub fn of(args: Vec<OsString>) -> (Tool, Vec<OsString>) {
         let name = args.first().and_then(|path| Path::new(path).file_name()?.to_str());
         match (name, args.get(1).and_then(|word| word.to_str())) {

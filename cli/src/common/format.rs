@@ -12,8 +12,9 @@ pub fn human_limit(bytes: u64) -> String {
 /// Formats a measured size, such as that of a store. `quota` is the limit that is shown next to the
 /// size, or 0 for none.
 ///
-/// On a terminal, the size is in binary units (MiB), unless `quota` is a round number only in
-/// decimal units, such as 500 MB. Output for scripts always uses decimal units (MB).
+/// On a terminal, the size uses the same kind of unit as the quota: decimal units if `quota` is
+/// round only in those (such as 500 MB), and otherwise binary units (MiB). Output for scripts
+/// always uses decimal units (MB).
 pub fn human_size(bytes: u64, quota: u64) -> String {
     match super::terminal::stdout_is_terminal() && is_binary(quota) {
         true => binary_bytes(bytes),

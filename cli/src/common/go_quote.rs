@@ -20,8 +20,8 @@ pub fn quote(bytes: &[u8]) -> String {
                 '\0'..='\x7f' => {
                     write!(out, "\\x{:02x}", c as u32).expect("writing to memory cannot fail")
                 }
-                // Use Rust's `escape_debug` to detect printable characters: Go also leaves
-                // unescaped the characters that it does not escape.
+                // Treat a character as printable if Rust's `escape_debug` leaves it unchanged. Go
+                // does not escape such characters either.
                 _ if c.escape_debug().len() == 1 && !c.is_whitespace() => out.push(c),
                 _ if c as u32 > 0xffff => {
                     write!(out, "\\U{:08x}", c as u32).expect("writing to memory cannot fail");

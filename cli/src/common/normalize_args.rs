@@ -8,13 +8,13 @@ use clap::{Arg, Command};
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 
-/// Commands that etcd's tools and earlier Quorate releases do not have. When an abbreviation is
-/// resolved, all other commands take priority over these. Adding a command here therefore never
-/// makes an existing abbreviation ambiguous.
+/// Commands that were added recently: neither etcd's tools nor earlier Quorate releases have them.
+/// If an abbreviation matches both an older command and one of these, the older command wins. A
+/// command listed here therefore cannot break an abbreviation that users rely on.
 const NEWER_COMMANDS: [&str; 8] =
     ["diagnose", "du", "history", "manual", "placement", "top", "upgrade", "verify"];
 
-/// Commands for which etcd's tools ignore arguments.
+/// Commands that take no positional arguments, and for which etcd's tools silently ignore any.
 const IGNORE_ARGUMENTS: [&str; 12] = [
     "check datascale",
     "check perf",
@@ -59,14 +59,15 @@ const UNSET_IF_EMPTY: [&str; 9] = [
     "wal-dir",
 ];
 
-/// Returns the unabbreviated subcommand names, followed by the flags as `--name=value` and the
-/// positional arguments. Anything unrecognized is passed through for clap to reject.
+/// Returns the command line in this order: the full subcommand names, then the flags as
+/// `--name=value` and the positional arguments. Anything unrecognized is passed through for clap to
+/// reject.
 pub fn normalize(tool: &Command, mut args: Vec<OsString>) -> Vec<OsString> {
     let program = usize::from(!tool.is_no_binary_name_set()).min(args.len());
     let mut out: Vec<OsString> = args.drain(..program).collect();
     let mut path = CommandPath(vec![tool]);
-    // Expand `h` to `help` here. clap adds the `help` command only when it parses, so the search
-    // for abbreviations below would not find it.
+    // Expand the abbreviation `h` to `help` as a special case. The loop below expands all other
+    // abbreviations, but cannot see `help`, which clap adds only when it starts parsing.
     if let Some(at) = path.next_word(&args).filter(|at| args[*at] == "h") {
         args[at] = "help".into();
     }

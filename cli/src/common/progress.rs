@@ -44,7 +44,7 @@ impl Progress {
     /// Tracks work that reports no progress itself, by counting the bytes that the process reads.
     /// The work is expected to read `file` in full `passes` times.
     pub fn of_reading(what: &'static str, file: &Path, passes: u64) -> Progress {
-        // For a directory, the total is unknown.
+        // If `file` is a directory, the number of bytes to read is unknown, so pass a total of 0.
         let known = std::fs::metadata(file).ok().filter(|file| file.is_file());
         Progress::new(
             what,

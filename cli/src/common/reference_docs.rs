@@ -91,8 +91,8 @@ fn visible(command: &Command) -> impl Iterator<Item = &Command> {
     command.get_subcommands().filter(|command| !command.is_hide_set())
 }
 
-/// Appends the Markdown sections for `command` and its subcommands to `out`. The help examples call
-/// the tool `names.1`, and the generated page calls it `names.0` instead.
+/// Appends the Markdown sections for `command` and its subcommands to `out`. `names` holds two
+/// names of the tool: the one to print on the page, and the one that the help examples use.
 fn section(out: &mut String, names: (&str, &str), parent: &str, command: &Command) {
     let path = format!("{parent}{}", command.get_name());
     let level = if parent.is_empty() { "##" } else { "###" };
@@ -124,8 +124,8 @@ fn value_name(arg: &Arg) -> String {
 }
 
 fn positional(arg: &Arg) -> String {
-    // Show a list argument as required. Some commands declare the list as optional to clap only so
-    // that they can check the argument count themselves and report etcdctl's errors.
+    // Show a list argument as required even if clap considers it optional. Some commands declare it
+    // optional only so that they can count the arguments themselves and report etcdctl's errors.
     let is_list = matches!(arg.get_action(), clap::ArgAction::Append);
     match value_name(arg) {
         name if arg.is_last_set() => format!("[-- {name}]"),

@@ -166,7 +166,8 @@ pub async fn enable(client: &mut AuthClient<ClientChannel>) -> CommandResult {
             return Err(status.into());
         }
         let [user, role, name] = ["root"; 3].map(str::to_string);
-        // Ignore the error, because the role may already exist without being granted to root.
+        // Ignore a failure to add the root role: the role may already exist, even though the root
+        // user does not have it.
         let _ = client.role_add(pb::AuthRoleAddRequest { name }).await;
         client.user_grant_role(pb::AuthUserGrantRoleRequest { user, role }).await?;
         client.auth_enable(pb::AuthEnableRequest {}).await?;

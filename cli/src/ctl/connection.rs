@@ -42,7 +42,8 @@ const CONNECTION_WINDOW_BYTES: u32 = 256 << 20;
 /// Minimum interval between keepalive pings, as in gRPC's Go client. The minimum matters because
 /// etcd closes an idle connection that is pinged more often than every 5 s.
 const KEEPALIVE_TIME_MIN: Duration = Duration::from_secs(10);
-/// The timeout that gRPC's Go client uses for a `--keepalive-timeout` of 0.
+/// The keepalive timeout to use if `--keepalive-timeout` is 0. gRPC's Go client uses the same
+/// value.
 const KEEPALIVE_TIMEOUT_UNSET: Duration = Duration::from_secs(20);
 /// Delay between attempts to reach a member that does not respond.
 pub const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -123,7 +124,8 @@ pub struct Connection {
 }
 
 impl Default for Connection {
-    /// Returns the flags' defaults, with no endpoints, and ignores the environment.
+    /// Returns each flag's default value, except that the endpoint list is empty. Environment
+    /// variables are not read.
     fn default() -> Connection {
         Connection {
             endpoints: Vec::new(),
@@ -225,8 +227,8 @@ const LARGE_RANGE_BYTES: u64 = 1 << 20;
 /// size is read from the 5-byte gRPC message header.
 struct RangeBody {
     body: Body,
-    /// `None` until the first frame arrives, and `Some(None)` if the response is too small to show
-    /// progress.
+    /// The progress indicator. It is `None` until the first frame arrives, and `Some(None)` if the
+    /// response is too small to need an indicator.
     progress: Option<Option<Progress>>,
 }
 
@@ -375,7 +377,7 @@ impl Connection {
         let request = pb::AuthenticateRequest { name, password };
         match AuthClient::new(client_channel.clone()).authenticate(request).await {
             Ok(response) => token(&response.into_inner().token),
-            // Credentials are ignored while auth is disabled.
+            // The cluster has auth disabled, so continue without a token.
             Err(status) if status.message().contains("authentication is not enabled") => {
                 Ok(client_channel)
             }
@@ -425,9 +427,9 @@ impl Connection {
         };
         let tls_context = is_tls.then(|| self.tls_context(port)).transpose()?;
         // Allow a fallback from TLS to plaintext only if the user does not expect the server to be
-        // verified. There are two such cases: a Unix socket, and --insecure-skip-tls-verify as the
-        // only TLS flag. In the second case etcdctl 3.5 uses plaintext and 3.6 uses TLS, so both
-        // must work.
+        // verified. That is so for a Unix socket, and when --insecure-skip-tls-verify is the only
+        // TLS flag. With only that flag, etcdctl 3.5 uses plaintext and 3.6 uses TLS, so this
+        // client must support both.
         let may_be_plain = scheme == Scheme::Unstated
             && (matches!(place, SocketAddress::Unix(_)) || !asks_for_tls);
         let host = self.discovery_srv.clone().unwrap_or(server_name);
@@ -453,8 +455,9 @@ impl Connection {
             trusted_ca_file: self.cacert.clone(),
             client_cert_file: self.cert_file.clone(),
             client_key_file: self.key_file.clone(),
-            // The `auto` option is meant for members with self-signed certificates (--auto-tls). It
-            // is used here because it turns off verification of the server's certificate.
+            // `TlsOptions::auto` normally implements the server flag --auto-tls (self-signed
+            // certificates). The client sets it only because it also turns off verification of the
+            // server's certificate.
             auto: self.insecure_skip_tls_verify,
             ..TlsOptions::default()
         };
@@ -463,8 +466,9 @@ impl Connection {
 
     /// Fetches an HTTP page, such as `/metrics`, from a member and returns its body.
     pub async fn http_get(&self, endpoint: &str, path: &str) -> Result<String, Failure> {
-        // This request uses HTTP/1.0, so TLS must not negotiate HTTP/2. Dial with `Port::Peers`,
-        // because its TLS settings do not offer HTTP/2 through ALPN.
+        // This request uses HTTP/1.0, so TLS must not negotiate HTTP/2. Although this is a client
+        // port, dial with the TLS settings for `Port::Peers`, which do not offer HTTP/2 through
+        // ALPN.
         let (_, mut connect) = self.dialer(endpoint, Port::Peers)?;
         let host = match &self.discovery_srv {
             Some(domain) => domain.clone(),

@@ -86,12 +86,12 @@ impl Du {
         Ok(())
     }
 
-    /// Returns the prefix that `key` is counted under: its first `depth` segments after `prefix`,
-    /// or the whole key if it has no more segments.
+    /// Returns the key prefix under which `key` is counted. It consists of the PREFIX argument and
+    /// the next `depth` path levels. If the key has no further levels, returns the whole key.
     fn name<'a>(&self, key: &'a [u8]) -> &'a [u8] {
         let delimiter = self.delimiter.to_string().into_bytes();
-        // Search for delimiters from the second byte after the prefix. A delimiter in the first
-        // byte, as in `/a/b` with an empty prefix, would produce an empty segment.
+        // Start the search for delimiters one byte past the end of the prefix. A delimiter right
+        // after the prefix, such as the first `/` of `/a/b`, would produce an empty path level.
         let ends =
             (self.prefix.0.len() + 1..key.len()).filter(|at| key[*at..].starts_with(&delimiter));
         let end = ends.map(|at| at + delimiter.len()).nth(self.depth.max(1) - 1);

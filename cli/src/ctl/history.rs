@@ -11,7 +11,8 @@ use quorate::api::proto::mvccpb::KeyValue;
 use quorate_engine::io::biased_select;
 use std::time::Duration;
 
-/// Interval between watch progress requests, which detect the end of the history.
+/// Interval between watch progress requests. A reply to one shows that the watch has delivered all
+/// past events.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Number of bytes of a value that are shown without `--full`.
@@ -59,8 +60,8 @@ impl History {
         // Open the watch stream before the loop. `watches.next()` could open it too, but the loop
         // drops that future on every timer tick, which would cancel the connection attempt.
         watches.open().await?;
-        // Progress requests detect the end of the history: the server answers one only after it has
-        // sent all past events.
+        // Send progress requests to detect the end of the history. The server answers a progress
+        // request only after it has sent all past events.
         let mut progress_timer = tokio::time::interval(PROGRESS_INTERVAL);
         loop {
             let response = biased_select! {
@@ -82,9 +83,9 @@ impl History {
                     .call_kv(then, async |kv, request| kv.range(request).await)
                     .await?
                     .into_inner();
-                // Report the value that the key had at the compact revision, if it was written
-                // before that revision. The new watch starts at the compact revision, so it would
-                // miss that write.
+                // The watch is about to restart at the compact revision, so it will miss any
+                // earlier write. If the key's value at that revision came from an earlier write,
+                // report it here.
                 then.kvs
                     .iter()
                     .filter(|kv| kv.mod_revision < revision)

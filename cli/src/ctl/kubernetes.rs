@@ -77,8 +77,9 @@ impl Form {
             }
         }
         let text = match (self, std::str::from_utf8(&kv.value)) {
-            // The JSON parser has rounded a very large integer, so print the original text instead
-            // of `value`. This also works for YAML output, because JSON is valid YAML.
+            // The stored JSON contains an integer so large that the parser rounded it. Print the
+            // original text instead of the parsed `value`. This also works for YAML output, because
+            // JSON is valid YAML.
             (Form::Json | Form::Yaml, Ok(json)) if is_rounded(&value) => json.trim().to_string(),
             (Form::Json, _) => format!("{value:#}"),
             _ => yaml_text(&value),
@@ -199,7 +200,8 @@ fn object(stored: &[u8]) -> Option<Value> {
     Some(Value::Object(object))
 }
 
-/// Decodes a message whose type has the index `at` in the schema, and adds its fields to `into`.
+/// Decodes the protobuf message `wire`, and adds its fields to `into`. `at` is the index of the
+/// message's type in the schema.
 fn message(at: usize, wire: &[u8], into: &mut Map<String, Value>, depth: usize) -> Option<()> {
     let fields = SCHEMA["types"][at].as_array().filter(|_| depth < DEPTH_MAX)?;
     for (number, part) in wire_fields(wire)? {
@@ -281,7 +283,8 @@ fn yaml(value: &Value) -> Yaml {
             None => Yaml::Real(number.to_string()),
         },
         // YAML 1.1 parsers read `1_000` and `0b11` as numbers, so quote every string that starts
-        // like a number. `Yaml::Real` makes the emitter write the quoted text verbatim.
+        // like a number. The quoted string is wrapped in `Yaml::Real`, although it is not a float,
+        // because the emitter writes that variant verbatim.
         Value::String(text)
             if text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c))
                 || text.contains(char::is_control) =>

@@ -58,8 +58,9 @@ fn unreachable(status: tonic::Status) -> Failure {
     Failure { code: BAD_CONNECTION, ..status.into() }
 }
 
-/// Formats a lease response as JSON. As in etcd's client, the header's fields are inlined, and
-/// every field in `more` is printed even if it is zero.
+/// Formats a lease response as JSON. As in etcd's client, the response header's fields appear at
+/// the top level of the object. `more` holds the remaining fields, which are printed even if they
+/// are zero.
 fn json(header: &Option<pb::ResponseHeader>, more: &[(&str, String)]) -> String {
     let header = header.unwrap_or_default();
     let numbers = [

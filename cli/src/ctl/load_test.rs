@@ -23,7 +23,8 @@ pub enum Check {
     Datascale(Load<'d'>),
 }
 
-/// Options of a load test. `WHAT` gives each kind of test its own default key prefix.
+/// Options of a load test. The const parameter `WHAT` selects the default key prefix: `'p'` for
+/// `check perf`, and `'d'` for `check datascale`.
 #[derive(Args)]
 pub struct Load<const WHAT: char> {
     /// Size of the workload: s (small), m (medium), l (large) or xl (extra large)
@@ -119,7 +120,8 @@ impl<const WHAT: char> Load<WHAT> {
                     let Some(key_number) = key_numbers.lock().await.recv().await else {
                         return report;
                     };
-                    // Hash the number, so that the keys are spread evenly.
+                    // Hash the key's sequence number, so that the keys are spread evenly over the
+                    // key range.
                     let name = key_number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
                     let key = format!("{prefix}{name:0key_bytes$x}");
                     let value = vec![b'v'; value_bytes];

@@ -131,9 +131,9 @@ impl Lock {
         let stop = async {
             interrupted.await;
             if session.has_won.get() && !exec.is_empty() {
-                // Despite the signal, keep the lock until the child process exits. The child gets
-                // the signal too, and decides whether to exit: the terminal sends it SIGINT, and
-                // `run` forwards SIGTERM.
+                // This process was told to stop, but it keeps the lock until the child process
+                // exits. The child decides whether to exit, because it gets the same signal: SIGINT
+                // directly from the terminal, or SIGTERM forwarded by this process.
                 std::future::pending().await
             }
         };

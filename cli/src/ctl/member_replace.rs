@@ -15,11 +15,12 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use tonic::Code;
 
-/// How long to retry a change that is refused with one of `TEMPORARY`.
+/// How long to retry a membership change that fails with one of the errors in `TEMPORARY`.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// Errors that go away on a retry. The first occurs for five seconds after a member has connected.
-/// The second occurs if the new member's ID, which depends on the time in seconds, equals that of a
-/// member that was just removed.
+/// Errors of a membership change that go away on a retry. "unhealthy cluster" is returned for five
+/// seconds after any member has connected. "member not found" is returned if the new member would
+/// get the ID of a member that was just removed. That can happen because the ID is derived in part
+/// from the current time in whole seconds.
 const TEMPORARY: [&str; 2] = ["etcdserver: unhealthy cluster", "etcdserver: member not found"];
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
@@ -70,7 +71,8 @@ impl Replace {
                     eprintln!("Start {name} with these settings and an empty data directory.");
                     return Ok(());
                 }
-                // A mistyped name must not make the cluster larger.
+                // No member has this name. Fail instead of adding a member, because the name may be
+                // mistyped.
                 (None, None) if !may_add => {
                     let names: Vec<&str> = list.members.iter().map(|it| it.name.as_str()).collect();
                     return Err(format!(
@@ -106,8 +108,9 @@ impl Replace {
         }
     }
 
-    /// Returns the lost member and its replacement, if they are in the list. It also makes the
-    /// checks that could otherwise fail only after the removal.
+    /// Looks up the member to replace and its replacement in `members`; either may be absent. Also
+    /// validates the arguments now, so that the command does not fail after it has removed the old
+    /// member.
     fn find<'a>(
         &self,
         members: &'a [pb::Member],
@@ -161,7 +164,8 @@ fn normalized(urls: &[String]) -> Result<BTreeSet<String>, String> {
     urls.iter().map(parse).collect()
 }
 
-/// Refuses to replace a running member. It may be the replacement from an earlier run.
+/// Fails if the member to replace is running. A running member with that name may be the
+/// replacement that an earlier `member replace` added.
 async fn check_disconnected(ctl: &Ctl, lost: &pb::Member) -> CommandResult {
     let members = match UpgradeClient::new(ctl.member().await?)
         .status(UpgradeStatusRequest {})

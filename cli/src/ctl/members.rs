@@ -29,7 +29,7 @@ pub enum Member {
         learner: bool,
     },
     /// Remove a member permanently; its ID cannot be used again
-    // The aliases keep abbreviations working that `replace` would make ambiguous.
+    // Without these aliases, the abbreviations `r` and `re` would also match `replace`.
     #[command(aliases = ["r", "re"])]
     Remove {
         /// Member ID, in hexadecimal

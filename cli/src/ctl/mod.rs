@@ -141,7 +141,7 @@ enum Command {
     #[command(subcommand)]
     Downgrade(maintenance::Downgrade),
     /// Save, inspect and restore snapshots
-    // The alias keeps an abbreviation working that `scrub` would make ambiguous.
+    // Without this alias, the abbreviation `s` would also match `scrub`.
     #[command(subcommand, alias = "s")]
     Snapshot(Snapshot),
     /// Enable, disable or show the status of authentication
@@ -389,15 +389,16 @@ impl Cli {
     }
 }
 
-/// Prints the outcome of a command that is shared with `utl`.
+/// Prints the output of a command that `ctl` shares with `utl`, and converts its exit code to a
+/// `CommandResult`.
 fn finish(exit: Exit) -> CommandResult {
     let code = exit.code;
     exit.finish();
     if code == 0 { Ok(()) } else { Err(Failure::silent(code)) }
 }
 
-/// Runs a command's future to completion on a new async runtime. The future is boxed, because a
-/// single future type that contains every command is slow to compile.
+/// Runs a command's future to completion on a new async runtime. The future is boxed to save
+/// compile time: otherwise all commands would be part of one huge future type.
 fn wait_for(command: Pin<Box<dyn Future<Output = CommandResult> + '_>>) -> CommandResult {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(|error| format!("cannot start the async runtime: {error}"))?.block_on(command)

@@ -43,8 +43,8 @@ impl Format {
             }
         })
     }
-    /// Rejects every format except `simple` and `table`, for commands whose output is only for
-    /// people to read.
+    /// Fails unless the format is `simple` or `table`. Used by commands that have no
+    /// machine-readable output.
     pub fn check_text(self) -> CommandResult {
         match self {
             Format::Simple | Format::Table => Ok(()),
@@ -56,8 +56,8 @@ impl Format {
     }
 }
 
-/// The renderings of one response in each output format. A format is omitted if etcdctl does not
-/// support it for that command.
+/// How to print one response in each output format. A format's field is `None` if etcdctl does not
+/// support that format for the command.
 pub struct Renderings<'a> {
     pub simple: &'a dyn Fn(&mut Printer),
     pub fields: Option<&'a dyn Fn(&mut Printer)>,

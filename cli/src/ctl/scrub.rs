@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 use tonic::Code;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long to wait for a pass to begin, and for repairs after it has ended.
+/// How long to wait for a member to start scrubbing, and how long to wait for its repairs after the
+/// scrub has ended.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 #[derive(Args)]
@@ -22,7 +23,7 @@ pub struct Scrub {
     cluster: bool,
 }
 
-/// A pass that a member has started.
+/// A scrub in progress on one member: a single pass over its store and WAL, in search of damage.
 struct Pass {
     member: StorageClient<ClientChannel>,
     ticket: u64,
@@ -81,7 +82,8 @@ impl Pass {
         Ok(Pass { member, ticket, repairs_before })
     }
 
-    /// Waits for the pass and for the repairs that it starts. The result counts only those repairs.
+    /// Waits for the scrub to end, and for the repairs of any damage that it found. The returned
+    /// status counts only the repairs made since the scrub started.
     async fn finish(mut self) -> Result<StorageStatusResponse, Failure> {
         let mut deadline = Instant::now() + PATIENCE;
         let mut was_complete = false;
@@ -93,7 +95,8 @@ impl Pass {
                 deadline = Instant::now() + PATIENCE;
             }
             let is_late = Instant::now() >= deadline;
-            // Damage that the last step of the pass found may appear only in the next status.
+            // Poll once more after the scrub has completed, because damage that it found at the
+            // very end may appear only in the next status response.
             if was_complete && is_complete && (is_late || status.damaged_keyspaces.is_empty()) {
                 return Ok(status);
             }

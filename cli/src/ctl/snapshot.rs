@@ -56,8 +56,8 @@ pub(super) async fn save(ctl: &Ctl, keyspace: Option<&str>, named: &Path) -> Com
             // A scheduled job that always writes the same file must not lose its last good backup.
             // So if the existing file is a complete snapshot and the new one is worse, keep the
             // existing file as `.previous`. The new snapshot is worse if it lacks keyspaces. It is
-            // also worse if it has a keyspace that was saved without a quorum, and the existing
-            // file has none.
+            // also worse if one of its keyspaces was saved without a quorum, while all keyspaces in
+            // the existing file were saved with one.
             let is_complete = |old: &Source| old.missing().is_ok_and(|missing| missing.is_empty());
             let is_confirmed = |it: &Source| it.warnings().is_ok_and(|found| found.is_empty());
             let is_better = |old: Source| {

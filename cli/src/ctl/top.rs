@@ -157,7 +157,8 @@ impl<'a> Row<'a> {
         let it = match &self.figures {
             Ok(figures) => figures,
             Err(why) => {
-                // On a terminal the error goes below the table, where it does not widen a column.
+                // On a terminal, leave the error text out of the cell, where it would widen the
+                // column. It is printed below the table instead.
                 cells.push(match terminal::stdout_is_terminal() {
                     true => "unreachable".to_string(),
                     false => format!("unreachable: {why}"),

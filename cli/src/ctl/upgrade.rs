@@ -44,8 +44,8 @@ impl Upgrade {
         ctl.print(&Renderings { table: Some(&table), ..Renderings::of(&status, &simple) })
     }
 
-    /// Sends the request. If the member runs Quorate 0.1, which lacks the Upgrade service, tries
-    /// the other members.
+    /// Sends the status or finalize request to one member. If that member runs Quorate 0.1, which
+    /// lacks the Upgrade service, tries the other members.
     async fn send_to_any(&self, ctl: &Ctl) -> Result<UpgradeStatusResponse, Failure> {
         let channel = ctl.member().await?;
         match self.send(channel.clone()).await {

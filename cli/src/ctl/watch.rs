@@ -197,8 +197,8 @@ impl Watches<'_> {
         }
         let mut client = WatchClient::new(self.ctl.connection.any_stream().await?);
         let mut stream_request = Request::new(UnboundedReceiverStream::new(sent));
-        // Require a leader, so that a partitioned member fails the stream instead of staying
-        // silent.
+        // Set etcd's `hasleader` header. A member that loses its leader, for example in a
+        // partition, then ends the stream with an error instead of silently sending no events.
         stream_request
             .metadata_mut()
             .insert("hasleader", "true".parse().expect("a valid header value"));

@@ -31,8 +31,8 @@ impl Listeners {
         let socket = SocketOptions { reuse_port: config.reuse_port };
         let clients = endpoints(config);
         let urls: Vec<&Url> = clients.iter().map(|endpoint| &endpoint.url).collect();
-        // Check every kind of URL except the metrics URLs. Plaintext is normal on those, because
-        // they serve only health probes and scrapers.
+        // Warn about plaintext URLs if TLS is configured. Skip the metrics URLs, where plaintext is
+        // normal because they serve only health probes and scrapers.
         warn_if_plaintext(&config.client_tls, config.listen_client_urls.iter());
         let of_keyspaces = config.listen_keyspace_urls.iter().map(|(_, url)| url);
         warn_if_plaintext(&config.client_tls, of_keyspaces);
@@ -107,8 +107,8 @@ fn warn_if_plaintext<'a>(options: &TlsOptions, urls: impl Iterator<Item = &'a Ur
     }
 }
 
-/// Loads the TLS configuration for client or peer connections. Returns `None` if no URL in `urls`
-/// uses TLS and this member dials no TLS URL.
+/// Loads the TLS configuration for client or peer connections. Returns `None` if TLS is not needed:
+/// no URL in `urls` uses it, and `dials` (whether this member connects to any TLS URL) is false.
 fn tls_config(
     config: &Config,
     options: &TlsOptions,

@@ -148,7 +148,8 @@ impl RotatingFile {
                     && written().is_ok_and(|at| now.duration_since(at).is_ok_and(|old| old > age));
                 if too_many || too_old {
                     match std::fs::remove_file(path) {
-                        // The compression thread has deleted the file since it was listed.
+                        // Not an error: the compression thread deleted the file after the directory
+                        // was listed.
                         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                         removed => removed?,
                     }

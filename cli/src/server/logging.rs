@@ -77,8 +77,8 @@ pub fn install(options: &LogOptions) -> Result<(), String> {
     Ok(())
 }
 
-/// An open log destination. Each line is one write, so that lines from different threads do not
-/// interleave.
+/// An open log destination. Each log line is written with a single write call, so that lines from
+/// different threads do not interleave.
 enum Sink {
     Stderr,
     Stdout,

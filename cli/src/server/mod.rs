@@ -1,7 +1,7 @@
 //! Runs a member from a validated configuration, from startup to shutdown.
 //!
-//! The order of the steps ensures that a refused start modifies no data: validate the flags,
-//! inspect the data directory, open the listeners, and only then write or serve anything. The
+//! Startup validates the flags, inspects the data directory and opens the listeners before it
+//! writes or serves anything. A member that refuses to start has therefore modified no data. The
 //! startup logic itself is in `quorate::startup`.
 
 pub mod config;
@@ -83,8 +83,8 @@ pub fn serve(config: &Config) -> Result<(), Failure> {
     }
     if config.memory_lock {
         use rustix::mm::{MlockAllFlags, mlockall};
-        // ONFAULT locks a page only once it is used. Without it, all of the address space that the
-        // allocator reserves would become resident.
+        // With `MCL_ONFAULT`, a page is locked in RAM only when it is first used. Without that
+        // flag, all of the address space that the allocator reserves would become resident.
         mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT).map_err(
             |error| {
                 format!(
@@ -159,8 +159,9 @@ async fn run(config: &Config, mut io: Io) -> Result<(), Failure> {
                  are either Raft log indexes or counts of WAL writes)"
             )
         }
-        // A storage error is final too. After a failed write, a restarted member could read data
-        // from the page cache that never reached the disk.
+        // The member must not be restarted automatically after a storage error either. After a
+        // failed write, the page cache may hold data that never reached the disk, and a restarted
+        // member could read that data.
         ExitReason::Storage(error) => format!("stopped: {error}"),
     };
     Err(Failure { text, is_final: true })
@@ -233,8 +234,9 @@ async fn serve_clients(
     }
     systemd::stopping();
     lifecycle_log::closing(config);
-    // Stop the member before the client server. The member transfers leadership as it stops, and
-    // in-flight requests can still be answered in the meantime.
+    // Stop the member first, and the server that handles client connections second. The member
+    // transfers leadership as it stops, and in-flight requests can still be answered in the
+    // meantime.
     running.stop();
     server.stop().await;
     Ok(())
@@ -252,8 +254,8 @@ async fn defragment_at_start(handle: NodeHandle, threshold_bytes: u64) {
         tracing::info!(free_bytes, threshold_bytes, "Skipping defragmentation");
         return;
     }
-    // Ignore the result: the defragmentation logs its own success or failure. It is abandoned only
-    // if the member is stopping.
+    // Ignore the result: the defragmentation logs its own success or failure. It ends without an
+    // outcome only if the member is stopping.
     let _ = handle.defragment().await;
 }
 
@@ -275,9 +277,9 @@ fn signal(kind: tokio::signal::unix::SignalKind) -> Result<tokio::signal::unix::
         .map_err(|error| format!("cannot install a signal handler: {error}"))
 }
 
-/// Runs the initial corruption check. Waits until the member is ready, for at most the request
-/// timeout. Then gives the leader one election timeout to compare the members' state hashes. Fails
-/// if this member then has a CORRUPT alarm.
+/// Runs the corruption check at startup. First waits until the member is ready, but no longer than
+/// the request timeout. Then waits for one election timeout, during which the leader compares the
+/// members' data hashes. Fails if this member has a CORRUPT alarm after that.
 async fn check_for_corruption(config: &Config, node: &NodeHandle, io: &Io) -> Result<(), String> {
     let id = node.member_id();
     tracing::info!("local-member-id" = %id, "starting initial corruption check");
@@ -301,8 +303,8 @@ async fn check_for_corruption(config: &Config, node: &NodeHandle, io: &Io) -> Re
     Ok(())
 }
 
-/// A member is ready once it has published itself to the cluster and knows a leader (etcd's rule),
-/// and its replica has caught up.
+/// Returns whether the member is ready to serve clients. As in etcd, it must know a leader and have
+/// registered itself in the cluster's member list. In addition, its replica must have caught up.
 fn is_ready(handle: &NodeHandle) -> bool {
     handle.has_leader()
         && handle.is_current()
@@ -312,7 +314,8 @@ fn is_ready(handle: &NodeHandle) -> bool {
             .any(|member| member.id == handle.member_id() && member.incarnation.is_some())
 }
 
-/// Builds the member's start settings that do not concern the data directory.
+/// Builds the `StartConfig`, which holds the member's settings other than those for its data
+/// directory.
 pub fn start_config(config: &Config) -> StartConfig {
     StartConfig {
         listen_peers: config.listen_peer_urls.iter().map(Url::address).collect(),

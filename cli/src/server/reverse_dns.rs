@@ -1,5 +1,5 @@
-//! Reverse DNS (PTR) lookups for verifying a peer's certificate, which must be checked against
-//! every name of the peer's address.
+//! Reverse DNS (PTR) lookups, for verifying a peer's certificate. The peer's IP address can have
+//! several DNS names, and the certificate must be compared with all of them.
 
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::xfer::{DnsHandle as _, FirstAnswer as _};

@@ -78,7 +78,8 @@ pub struct BackupRun {
     flags: LocationFlags,
 }
 
-/// Which state of a continuous backup a command reads.
+/// The flags that select what to read from a continuous backup: which cluster, and which revision
+/// or time.
 #[derive(Args, Clone)]
 pub struct StateFlags {
     /// For a continuous backup: use the state at this revision (default: the latest)
@@ -124,8 +125,8 @@ impl StateFlags {
     }
 }
 
-/// Parses a duration. `SECONDS` is the unit of a bare number, in seconds: for example, 3600 if a
-/// bare number means hours.
+/// Parses a duration. A number without a unit is multiplied by `SECONDS` to give seconds, so
+/// `SECONDS` is 3600 for a flag that counts in hours.
 fn duration<const SECONDS: u64>(text: &str) -> Result<Duration, String> {
     let bare =
         text.parse::<u64>().ok().map(|count| Duration::from_secs(count.saturating_mul(SECONDS)));

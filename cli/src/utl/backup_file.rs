@@ -34,7 +34,8 @@ impl WalFlags {
         }
     }
 
-    /// Opens the file and describes it on standard error.
+    /// Opens a snapshot or store file, and prints its revision, age and any warnings to standard
+    /// error.
     pub fn open(&self, file: &Path) -> Result<Source, RestoreError> {
         let disk: Arc<dyn Disk> = Arc::new(OsDisk);
         // Decompress the file if necessary. The temporary copy is deleted when this function
@@ -52,8 +53,9 @@ impl WalFlags {
     }
 }
 
-/// Describes a backup file that has been restored. `skipped` is the value of `--bump-revision`. It
-/// is subtracted from the restored revisions, so that the text shows the revisions in the backup.
+/// Returns a description of the backup file that has just been restored. `skipped` is the value of
+/// `--bump-revision`. The revisions in `report` include that bump, so it is subtracted to show the
+/// backup's original revisions.
 pub fn describe_restored(file: &Path, report: &RestoreReport, skipped: i64) -> String {
     let mut keyspaces = report.keyspaces.clone();
     keyspaces.iter_mut().for_each(|keyspace| keyspace.revision -= skipped);

@@ -21,7 +21,7 @@ use tokio_stream::StreamExt as _;
 
 /// Size of one part of a multipart upload. S3 accepts up to 10,000 parts of at least 5 MiB each.
 const PART_BYTES: usize = 8 << 20;
-/// An upload request times out after this many times `--store-timeout`. Uploads get more time than
+/// The timeout of an upload request, as a multiple of `--store-timeout`. Uploads get more time than
 /// other requests, because their progress cannot be observed until they end.
 const UPLOAD_TIMEOUTS: u32 = 10;
 /// A download fails after this many consecutive requests have delivered no data.
@@ -62,7 +62,8 @@ pub enum Purpose<'a> {
     Read(Option<&'a Path>),
 }
 
-/// Returns whether a path that was given in place of a snapshot names a continuous backup.
+/// Returns whether `path` names a continuous backup (a URL or a directory) rather than a snapshot
+/// file.
 pub fn is_location(path: &Path) -> bool {
     path.to_string_lossy().contains("://") || path.is_dir()
 }
@@ -369,8 +370,9 @@ impl Scratch {
 
     fn create_in(parent: &Path) -> std::io::Result<Scratch> {
         for entry in entries(parent) {
-            // Remove abandoned scratch directories, which are those that can be locked. Skip recent
-            // ones, because the process that created them may not have locked them yet.
+            // Remove abandoned scratch directories. A running process keeps its directory locked,
+            // so one that can be locked is abandoned. Skip new directories, because their process
+            // may not have taken the lock yet.
             if entry.file_name().to_string_lossy().starts_with(SCRATCH_PREFIX)
                 && entry.file_type().is_ok_and(|kind| kind.is_dir())
                 && age(&entry) > Duration::from_secs(10)

@@ -55,7 +55,7 @@ impl Salvage {
         if disk.exists(&file)? {
             return Err(format!("{} exists: choose another file name", file.display()).into());
         }
-        // An interrupted run may have left the scratch store behind.
+        // Salvaging uses a temporary store file. Remove any that an interrupted run left behind.
         let scratch = with_suffix(&file, "salvaging");
         let _ = disk.unlink(&scratch);
         let exit = self.save(disk, &file, &scratch);
@@ -92,8 +92,8 @@ impl Salvage {
                 .iter()
                 .map(|it| format!("keyspace {}: everything; {}", it.name, it.reason)),
         );
-        // An unreadable end of the WAL may have held acknowledged writes, so report these warnings
-        // as missing data.
+        // These warnings say that the end of the WAL is unreadable. That part may have held
+        // acknowledged writes, so report the warnings as missing data.
         missing.extend(
             source.warnings()?.iter().map(|why| format!("possibly the last writes: {why}")),
         );

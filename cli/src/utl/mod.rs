@@ -68,7 +68,8 @@ enum Command {
     /// can be lost
     DiscardDamagedEntries(damage::Discard),
     /// Defragment the store of a stopped member (for a running member, use `quorate ctl defrag`)
-    // This alias and that of `snapshot` keep abbreviations working that would be ambiguous.
+    // Without this alias, the abbreviation `d` would also match `discard-damaged-entries`.
+    // `snapshot` has an alias for the same kind of conflict.
     #[command(alias = "d")]
     Defrag {
         /// Data directory of the stopped member
@@ -107,7 +108,8 @@ enum Command {
     },
 }
 
-/// The `snapshot` commands that need only a file. etcdctl 3.4 and 3.5 have them, so `ctl` offers them too.
+/// The `snapshot` subcommands that work on a file and need no cluster. `ctl` offers them as well as
+/// `utl`, because etcdctl 3.4 and 3.5 have them.
 #[derive(Subcommand)]
 pub(crate) enum SnapshotFile {
     /// Print a snapshot's hash, revision, number of keys and size

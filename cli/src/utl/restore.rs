@@ -102,8 +102,9 @@ impl Restore {
             Ok(config) => config,
             Err(exit) => return Ok(exit),
         };
-        // Use `--initial-cluster` exactly as given, as etcdutl does. `server_config` differs here:
-        // if the flag has its default value, it substitutes a member list that matches `--name`.
+        // Use `--initial-cluster` exactly as given, as etcdutl does. This overrides
+        // `server_config`, which replaces the flag's default value with a member list that matches
+        // `--name`.
         config.initial_cluster =
             parse_cluster(&self.initial_cluster).map_err(|it| it.to_string())?;
         // Never overwrite an existing store, whichever member it belongs to.

@@ -61,7 +61,8 @@ fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<d
     let mut config = BootConfig::new(location.data_dir, core, Bootstrap::Never);
     config.wal_dir = location.wal_dir;
     if exit.code != 0 {
-        // The startup checks need an intact store, so read the WAL on its own.
+        // The store is damaged, so the server's startup checks cannot run. Scan the WAL directly
+        // instead.
         let wal = match Wal::scan_with_damage(disk.clone(), &config.wal_path(), config.wal) {
             Ok((scan, _)) => list_damaged_entries(&scan.damaged_entries()),
             Err(error) => format!("{error}\n"),
@@ -88,7 +89,8 @@ fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<d
         )?;
         exit.out = exit.out.replace("no damage found", "no other damage found");
     }
-    // A torn write leaves the same traces as damage to the last batch, so that is only a warning.
+    // Damage to the last WAL write cannot be told apart from a write that a power failure
+    // interrupted (a torn write). Such damage therefore causes only a warning.
     let (damaged, torn): (Vec<_>, Vec<_>) =
         wal.damaged_entries.iter().partition(|it| it.was_synced);
     if let Some(first) = torn.first() {
@@ -113,7 +115,8 @@ fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<d
     Ok(exit)
 }
 
-/// Returns one line for each damaged entry that cannot be a torn write.
+/// Returns one line for each damaged WAL entry that is known to have been synced. A write that a
+/// power failure interrupted cannot explain such damage.
 fn list_damaged_entries(entries: &[DamagedEntry]) -> String {
     let line = |DamagedEntry { path, offset, index, group, .. }: &DamagedEntry| {
         format!(

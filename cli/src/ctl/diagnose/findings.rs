@@ -12,7 +12,8 @@ const LAG_MAX: u64 = 5_000;
 /// The highest acceptable fsync p99, in seconds.
 const FSYNC_P99_MAX: f64 = 0.05;
 /// Prefix of the entry in `StatusResponse::errors` by which a member reports that its disk is full.
-/// The alarm list does not show this condition as long as the other members form a quorum.
+/// This entry is needed because a full disk does not appear in `alarm list` while the other members
+/// still form a quorum.
 const DISK_FULL: &str = "quorate: NOSPACE on this member: ";
 /// Prefix of a metric series whose `Remote` label is a peer's ID. The value is 1 if the member
 /// refuses that peer because the two were bootstrapped from different data.
@@ -46,8 +47,9 @@ pub fn findings(survey: &Survey) -> Vec<Finding> {
     // reach the leader. The members may still reach each other.
     let has_leader = statuses(survey).any(|(_, status)| status.leader != 0);
     let mut found = mismatches(survey);
-    // Skip each member that is rejected by its peers for having been bootstrapped from different
-    // data. `mismatches` has reported it, and `reachability` would wrongly call it disconnected.
+    // Skip members whose peers reject them because they were bootstrapped from different data.
+    // `mismatches` has already reported those members, and `reachability` would wrongly report them
+    // as disconnected.
     let others = survey.endpoints.iter().filter(|report| !is_refused(report));
     found.extend(others.filter_map(|report| reachability(report, has_leader)));
     found.extend(membership(survey, has_leader));
@@ -75,7 +77,8 @@ fn is_refused(report: &EndpointReport) -> bool {
     report.sum("etcd_server_has_leader") == 0.0 && mismatched_peers(report).next().is_some()
 }
 
-/// Returns the member's own description of its full disk, including the remedy.
+/// If the member reports that its disk is full, returns the text of that report, which includes the
+/// remedy.
 fn full_disk(report: &EndpointReport) -> Option<&str> {
     report.status.as_ref().ok()?.errors.iter().find_map(|error| error.strip_prefix(DISK_FULL))
 }
@@ -150,7 +153,8 @@ fn reachability(report: &EndpointReport, has_leader: bool) -> Option<Finding> {
             "authentication is enabled: pass valid credentials with --user",
         )
     } else if is_catching_up && has_leader && report.sum("etcd_server_has_leader") == 0.0 {
-        // The other members have a quorum, so this member must be disconnected from them.
+        // Other members have a leader but this member has none, so it must be disconnected from
+        // them.
         cut_off()
     } else if is_catching_up {
         Finding::new(

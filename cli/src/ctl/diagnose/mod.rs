@@ -139,8 +139,8 @@ async fn upgrade_status(ctl: &Ctl, survey: &Survey) -> Option<UpgradeStatusRespo
     None
 }
 
-/// Fetches the unhealthy keyspaces from the best-connected member, because a partitioned member
-/// would report every keyspace as lost.
+/// Fetches the list of unhealthy keyspaces. Asks the member that is best connected to its peers,
+/// because a partitioned member would report every keyspace as lost.
 async fn unhealthy_keyspaces(ctl: &Ctl, survey: &Survey) -> Unhealthy {
     let rank = |report: &&EndpointReport| {
         // Prefer a member that exports keyspace health metrics. Members of older releases have

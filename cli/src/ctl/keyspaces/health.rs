@@ -17,7 +17,8 @@ const NAMED_MAX: usize = 20;
 /// Maximum time that `keyspace list` spends on looking for alarms.
 const ALARMS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Calls `Keyspaces.Status`, or builds the closest equivalent if the member runs an older release.
+/// Calls the `Keyspaces.Status` RPC. If the member's release lacks that RPC, builds the response
+/// from the member's lists of keyspaces and members.
 pub async fn status(
     client: &mut KeyspacesClient<ClientChannel>,
     name: &str,
@@ -38,8 +39,8 @@ pub fn state(keyspace: &pb::Keyspace) -> State {
     keyspace.health.as_ref().map_or(State::Healthy, pb::KeyspaceHealth::state)
 }
 
-/// Returns the value of the PHASE column. An under-replicated keyspace still shows `serving`,
-/// because scripts select keyspaces by that value.
+/// Returns the value of the PHASE column in `keyspace list`. An under-replicated keyspace is still
+/// shown as `serving`, because scripts filter on that word.
 pub fn phase(keyspace: &pb::Keyspace) -> String {
     match (keyspace.phase(), state(keyspace)) {
         (Phase::Serving, State::Healthy | State::UnderReplicated) => "serving".to_string(),
@@ -48,8 +49,8 @@ pub fn phase(keyspace: &pb::Keyspace) -> String {
     }
 }
 
-/// Prints the warnings that accompany `keyspace list`. One says that the list may be out of date,
-/// if no quorum confirmed it. The others describe the unhealthy keyspaces.
+/// Prints the warnings that accompany `keyspace list`. Warns that the list may be out of date if it
+/// was read without a quorum, and describes the unhealthy keyspaces.
 pub fn warn(status: &pb::KeyspaceStatusResponse) {
     if !status.linearizable {
         eprintln!(
@@ -125,8 +126,8 @@ fn labelled(page: &str) -> impl Iterator<Item = (&str, State)> {
 #[derive(Default)]
 pub struct Unhealthy(BTreeMap<(State, Cause), Group>);
 
-/// Why a keyspace is unhealthy: how many of its replicas are reachable, and which members are not.
-/// The cause is unknown if the health was read from `/metrics`.
+/// Why a keyspace is unhealthy: how many of its replicas are reachable, and which members are
+/// unreachable. The cause is unknown if the health was read from `/metrics`.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Cause {
     Unknown,

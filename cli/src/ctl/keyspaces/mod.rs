@@ -167,9 +167,9 @@ pub struct History {
 /// A revision count that is never reached, and so keeps all history.
 const ALL_REVISIONS: u64 = i64::MAX as u64;
 
-/// Parses `--history`. A number other than 0 must have a unit. A bare number is ambiguous: a user
-/// who means hours, as in `--auto-compaction-retention`, could lose history if it were read as
-/// revisions.
+/// Parses `--history`. A number other than 0 must have a unit. A bare number could mean hours, as
+/// in `--auto-compaction-retention`, or revisions. Guessing revisions when the user meant hours
+/// could discard history.
 fn history(text: &str) -> Result<History, String> {
     let by_count = |revisions| History { ms: 0, revisions };
     let by_time = |nanos: u64| History { ms: nanos.div_ceil(1_000_000), revisions: 0 };
@@ -352,8 +352,8 @@ async fn explain(ctl: &Ctl, name: &str, replicas: u64, failure: Failure) -> Fail
     failure
 }
 
-/// Returns whether a member accepted the connection, but could not authenticate the user for lack
-/// of a quorum.
+/// Returns whether `failure` means that a member accepted the connection, but could not
+/// authenticate the user because it has no quorum.
 fn is_outage(failure: &Failure) -> bool {
     failure.code == BAD_CONNECTION && !failure.text.contains("authentication failed")
 }
@@ -410,8 +410,9 @@ async fn enable_auth_with_root(ctl: &Ctl, name: &str) -> CommandResult {
     auth::enable(&mut users).await?;
     say!("QUORATE_KEYSPACE={name}");
     match endpoints.is_empty() {
-        // The keyspace has no URLs of its own, so print no `ETCDCTL_ENDPOINTS`. With the cluster's
-        // usual endpoints, an etcd client would reach the default keyspace instead of this one.
+        // The keyspace has no URLs of its own, so print no `ETCDCTL_ENDPOINTS`. Printing the
+        // cluster's usual endpoints would mislead: through them, an etcd client would reach the
+        // default keyspace instead of this one.
         true => say!(
             "# This keyspace has no client URLs of its own (see the server flag \
              --keyspace-domain). To connect, set the environment variables printed here, and run \

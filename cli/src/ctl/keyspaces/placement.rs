@@ -97,8 +97,8 @@ impl PlacementCommand {
 }
 
 impl Cluster {
-    /// Refreshes the cached member list. If `member` is a member ID rather than 0, the same request
-    /// first applies `zone` and `drained` to that member.
+    /// Refreshes the cached member list. Unless `member` is 0, the same request first updates the
+    /// member with that ID: it sets the member's `zone` and `drained` state, where given.
     async fn update_members(
         &mut self,
         member: u64,

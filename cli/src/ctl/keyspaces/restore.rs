@@ -54,7 +54,7 @@ pub struct NewKeyspace {
     copies: Option<u64>,
 }
 
-/// What `keyspace restore` reads.
+/// The arguments of `keyspace restore` that select the backup, and the keyspace and state in it.
 #[derive(Args)]
 pub struct Origin {
     /// Backup to restore: a snapshot, a copy of a member's store file (member/snap/db), or the
@@ -98,8 +98,8 @@ impl NewKeyspace {
         let file = temporary("clone");
         let done = async {
             snapshot::fetch(ctl.connection.any_stream().await?, Some(source), &file).await?;
-            // Fetch the source keyspace's settings separately, because an export from an older
-            // release does not record them.
+            // Fetch the source keyspace's quota, limits and replica count with a separate request,
+            // because a member of an older release leaves them out of the exported snapshot.
             let list = pb::KeyspaceListRequest { name: source.into() };
             let listed = match source {
                 DEFAULT_KEYSPACE => None,
@@ -153,7 +153,8 @@ impl NewKeyspace {
         Ok(())
     }
 
-    /// Restores the file's keyspace named `from`, or its default keyspace if `from` is `None`.
+    /// Restores one keyspace from a snapshot or store file: the keyspace named `from`, or the
+    /// file's default keyspace if `from` is `None`.
     async fn restore_file(
         &self,
         ctl: &Ctl,
@@ -213,9 +214,9 @@ impl NewKeyspace {
         }
     }
 
-    /// Creates the keyspace, and loads the data of `group` from `snapshot` into it. `settings` has
-    /// the source keyspace's quota, limits and replica count. Command-line flags override the quota
-    /// and the replica count.
+    /// Creates the keyspace and loads it from `snapshot`. `group` is the Raft group ID of the
+    /// source keyspace in that snapshot. `settings` has the source keyspace's quota, limits and
+    /// replica count. Command-line flags override the quota and the replica count.
     async fn create_from(
         &self,
         ctl: &Ctl,

@@ -53,7 +53,8 @@ fn readable_row(keyspace: &pb::Keyspace) -> Vec<String> {
     let mut row = vec![keyspace.name.clone(), health::phase(keyspace)];
     row.extend(figures(keyspace, |bytes| human_size(bytes, keyspace.quota_bytes), UNKNOWN));
     row.extend(match keyspace.cluster_id {
-        // The row came from /metrics, which has only the name and the state.
+        // A cluster ID of 0 means that this keyspace was read from /metrics, which reports only its
+        // name and state.
         0 => [UNKNOWN; 4].map(String::from),
         id => [
             nonzero(keyspace.quota_bytes, human_limit, "none"),

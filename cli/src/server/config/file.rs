@@ -53,8 +53,9 @@ const MAPS: &[(&str, &[(&str, &str)])] = &[
             ("trusted-ca-file", "peer-trusted-ca-file"),
         ],
     ),
-    // etcd documents no configuration keys for certificate revocation lists. It still accepts the
-    // two maps below, because they match the names of its Go struct fields.
+    // etcd documents no configuration keys for certificate revocation lists. It accepts
+    // `clienttlsinfo` and `peertlsinfo` anyway, because they match field names in its Go
+    // configuration struct.
     ("clienttlsinfo", &[("crlfile", "client-crl-file")]),
     ("peertlsinfo", &[("crlfile", "peer-crl-file")]),
     (
@@ -137,8 +138,9 @@ pub fn parse(bytes: impl AsRef<[u8]>) -> Result<RawFlags, String> {
             .warnings
             .push(format!("unrecognized keys in --config-file: {}", named.join(", ")));
     }
-    // On the command line, `--listen-client-urls` requires `--advertise-client-urls`. In a file,
-    // the default advertised URL applies instead.
+    // On the command line, `--listen-client-urls` requires `--advertise-client-urls`. A
+    // configuration file has no such requirement, so fill in the default of
+    // `--advertise-client-urls`.
     if raw_flags.given("listen-client-urls").is_some()
         && raw_flags.given("advertise-client-urls").is_none()
     {
@@ -148,9 +150,9 @@ pub fn parse(bytes: impl AsRef<[u8]>) -> Result<RawFlags, String> {
     Ok(raw_flags)
 }
 
-/// Sets the flags that correspond to `settings`, a part of the nested map `map` (an entry of
-/// `MAPS`). `within` is the path from `map` down to `settings`, such as `a.b.`. It is empty if
-/// `settings` is the whole map.
+/// Sets the flags for the keys in `settings`. `map` is the entry of `MAPS` that says which flag
+/// each key sets. `settings` may be nested inside that map: `within` is then the path of keys that
+/// leads to it, such as `a.b.`, and is otherwise empty.
 fn set_nested(
     raw_flags: &mut RawFlags,
     map: &(&str, &[(&str, &str)]),
@@ -173,10 +175,10 @@ fn set_nested(
     }
 }
 
-/// Sets `flag` to `value`, which was found at the key `path`. Null keeps the default, and so does
-/// an empty string for most flags.
+/// Sets `flag` to `value`, which the configuration file has at the key `path`. A null value leaves
+/// the flag at its default. For most flags, an empty string does too.
 fn set(raw_flags: &mut RawFlags, flag: &str, path: &str, value: &Node, unknown: &mut Vec<String>) {
-    // etcd spells this one key differently from its flag.
+    // etcd spells this configuration key with `catch-up`, but the flag with `catchup`.
     let name = match flag {
         "experimental-snapshot-catch-up-entries" => "snapshot-catchup-entries",
         flag => flag,
@@ -191,8 +193,9 @@ fn set(raw_flags: &mut RawFlags, flag: &str, path: &str, value: &Node, unknown: 
         Node::Null => return,
         Node::List(parts) => {
             let parts: Option<Vec<String>> = parts.iter().map(|part| string(part)).collect();
-            // Keep the common names as a list instead of joining them with commas, because a name
-            // may itself contain a comma: "Example, Inc."
+            // Keep the names in `peer-cert-allowed-cn` as a list instead of joining them with
+            // commas, because a certificate's common name may itself contain a comma: "Example,
+            // Inc."
             if let (Some(parts), "peer-cert-allowed-cn") = (&parts, flag.name) {
                 raw_flags.set_list(flag.name, parts.clone());
                 return;
@@ -211,8 +214,8 @@ fn set(raw_flags: &mut RawFlags, flag: &str, path: &str, value: &Node, unknown: 
             let unit = if flag.value.is_duration() { "ns" } else { "" };
             Some(yaml_integer(text).map_or_else(|| text.clone(), |it| format!("{it}{unit}")))
         }
-        // Parse a quoted number as decimal, even with a leading zero. Only unquoted numbers must
-        // follow etcd's octal syntax, because etcd rejects quoted ones.
+        // Parse a quoted number as decimal, even with a leading zero. etcd reads a leading zero as
+        // octal, but it accepts only unquoted numbers, so there is no etcd behavior to match here.
         Node::Text(text) if flag.value.is_integer() => {
             Some(text.parse::<i128>().map_or_else(|_| text.clone(), |it| it.to_string()))
         }
@@ -223,8 +226,9 @@ fn set(raw_flags: &mut RawFlags, flag: &str, path: &str, value: &Node, unknown: 
             raw_flags.problems.push(format!("{path} must be a string, a number or a list of them"));
         }
         ("self-signed-cert-validity", Some("0")) => {}
-        // An empty string leaves the flag at its default. The exception is `initial-cluster-token`,
-        // which stays empty because the cluster and member IDs are derived from it.
+        // An empty string leaves the flag at its default. The exception is `initial-cluster-token`:
+        // replacing an empty token with the default would change the cluster and member IDs, which
+        // are derived from the token.
         (name, Some("")) if name != "initial-cluster-token" => {}
         (name, Some(text)) => drop(raw_flags.set(name, text.to_string())),
     }

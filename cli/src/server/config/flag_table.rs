@@ -12,8 +12,8 @@ pub struct Flag {
     pub default: &'static str,
     pub help: &'static str,
     pub support: Support,
-    /// Whether the flag is also accepted as `--experimental-NAME`. etcd 3.5 has only that name, and
-    /// 3.6 has both.
+    /// Whether the flag is also accepted as `--experimental-NAME`. For such a flag, etcd 3.5
+    /// accepts only the experimental name, and etcd 3.6 accepts both names.
     pub was_experimental: bool,
 }
 

@@ -72,7 +72,8 @@ impl RawFlags {
         match (flag.name, self.given(flag.name)) {
             // `--feature-gates` accumulates when it is repeated.
             ("feature-gates", Some(earlier)) => text = format!("{earlier},{text}"),
-            // An empty value for these flags keeps the earlier value or the default.
+            // Ignore an empty value for these two flags: keep the value that was set earlier, or
+            // else the default.
             ("advertise-client-urls" | "initial-advertise-peer-urls", _) if text.is_empty() => {
                 text = self.value(flag.name).to_string();
             }
@@ -203,7 +204,8 @@ pub fn parse(
     let mut given_names = BTreeSet::new();
     while let Some(raw) = args.next() {
         let arg = raw.to_string_lossy();
-        // `--` ends the flags, and the server takes no other arguments.
+        // `--` marks the end of the flags. The server takes no positional arguments, so anything
+        // after it is an error.
         if arg == "--" {
             raw_flags
                 .problems
@@ -317,9 +319,9 @@ fn add_env(
         // An empty variable counts as unset, as in etcd.
         match find(name).filter(|flag| by_flag.contains(flag.name)) {
             _ if value.is_empty() => {}
-            // The command line sets the same flag under its other name (with or without
-            // `experimental-`). etcd treats the two names as different flags and starts, so this is
-            // only a warning.
+            // The variable and a command-line flag set the same option, but only one of them uses
+            // the `experimental-` name. etcd sees no conflict between the two names and starts
+            // normally, so only warn.
             Some(flag) => {
                 raw_flags.warnings.push(format!("{variable} is ignored: --{} is set", flag.name))
             }

@@ -11,7 +11,7 @@ pub(crate) mod tls;
 pub(crate) mod version;
 pub(crate) mod yaml;
 
-// For the fuzz target `server_config`.
+// These re-exports exist only for the fuzz target `server_config`.
 #[cfg(feature = "inside")]
 pub use {file::parse as parse_file, flag_table::flags as all_flags};
 

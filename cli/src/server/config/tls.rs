@@ -10,8 +10,8 @@ pub fn client_tls_options(flags: &mut FlagReader<'_>) -> TlsOptions {
         allowed_hostnames: flags.list("client-cert-allowed-hostname"),
         ..common_tls_options(flags, "")
     };
-    // Validate `--tls-min-version` and `--tls-max-version` even if TLS is not in use. They also
-    // apply to peer connections, so `peer_tls_options` does not check them again.
+    // Validate `--tls-min-version` and `--tls-max-version` even if TLS is not in use. This one
+    // check also covers peer connections, which use the same two flags.
     if let Err(why) = suites::versions(&options) {
         flags.add_error(format!("--tls-min-version, --tls-max-version: {why}"));
     }

@@ -252,9 +252,9 @@ impl Builder {
         let bytes = children.iter().map(|child| child.bytes).sum();
         let depth = 1 + children.iter().map(|child| child.depth).max().unwrap_or(0);
         if children.iter().any(|child| matches!(&*child.node, Node::Plain(key) if key == "<<")) {
-            // A merge key (`<<`) copies another map's entries into this map. Count this map's
-            // contents towards the size limits once more, because nested merges copy the same
-            // entries repeatedly.
+            // A merge key (`<<`) copies another map's entries into this map. Nested merges copy the
+            // same entries repeatedly. To limit that work, count this map's contents towards the
+            // size limits a second time.
             self.count(nodes, bytes, 0)?;
         }
         let children: Vec<Rc<Node>> = children.into_iter().map(|child| child.node).collect();
@@ -292,8 +292,8 @@ fn map(children: &[Rc<Node>]) -> Result<BTreeMap<String, Rc<Node>>, Error> {
                 }
             }
             Node::Plain(key) | Node::Text(key) => drop(map.insert(key.clone(), value.clone())),
-            // The key is a null, a list or a map, so it cannot name a setting. Store the entry
-            // under the empty string, which names no setting either.
+            // This YAML key is a null, a list or a map, so it cannot be the name of a setting.
+            // Store the entry under the key `""`, which matches no setting.
             _ => drop(map.insert(String::new(), value.clone())),
         }
     }
