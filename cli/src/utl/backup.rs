@@ -174,8 +174,8 @@ impl Backup {
                     let verified = verified.map_err(|error| format!("{name}: {error}"))?;
                     let (report, default) = (&verified.report, &verified.report.keyspaces[0]);
                     Ok(Exit::print(format!(
-                        "history {}: verified the base snapshot (revision {}) and the {} changes \
-                         made after that snapshot\n{}checked {} objects\n",
+                        "history {}: verified the base snapshot at revision {} and {} changes made \
+                         after that snapshot\n{}checked {} objects\n",
                         report.history,
                         default.base_revision,
                         default.revision - default.base_revision,
