@@ -11,23 +11,23 @@ const GENERATED: &str = "<!-- Generated from cli/src/. To update: \
 const FLAGS_INTRO: &str = "\
 Every flag can also be set by an environment variable (`ETCD_DATA_DIR` for `--data-dir`) or in the
 file named by `--config-file`. A `DURATION` has a unit: `500ms`, `10s`, `5m` or `1h30m`. A flag
-without a value is a boolean; turn it off with `--flag=false`.
+that is listed without a value is a boolean; turn it off with `--flag=false`.
 
 Flags marked **no effect** are accepted for compatibility with etcd. Flags marked **not supported**
 must keep their default value, or the member refuses to start.
-[Configuration syntax](../configuration.md) describes values and the file, and
-[Compatibility](../compatibility.md) lists the differences from etcd.
+[Configuration syntax](../configuration.md) describes the format of flag values and of the
+configuration file. [Compatibility](../compatibility.md) lists the differences from etcd.
 ";
 
 const CTL_INTRO: &str = "\
 `quorate ctl` is the client for a running Quorate or etcd cluster. It accepts etcdctl's commands and
 flags, and is also installed as `quoratectl`.
 
-On a terminal, the `keyspace` commands print tables with headers and readable sizes. In a pipe they
-print one comma-separated row per line, with sizes in bytes and `-` for a value that is unset or
-unknown. Scripts can also use `-w json`.
+On a terminal, the `keyspace` commands print tables with headers and readable sizes. When
+their output is piped or redirected, they print one comma-separated row per line. In those rows,
+sizes are in bytes, and `-` stands for an unset or unknown value. Scripts can also use `-w json`.
 
-With `-w json`, the reporting commands print these objects:
+With `-w json`, the commands below print the following JSON:
 
 | command | fields |
 |---|---|
@@ -91,8 +91,8 @@ fn visible(command: &Command) -> impl Iterator<Item = &Command> {
     command.get_subcommands().filter(|command| !command.is_hide_set())
 }
 
-/// Appends the Markdown sections for `command` and its subcommands to `out`. The help examples call
-/// the tool `names.1`, and the generated page calls it `names.0` instead.
+/// Appends the Markdown sections for `command` and its subcommands to `out`. `names` holds two
+/// names of the tool: the one to print on the page, and the one that the help examples use.
 fn section(out: &mut String, names: (&str, &str), parent: &str, command: &Command) {
     let path = format!("{parent}{}", command.get_name());
     let level = if parent.is_empty() { "##" } else { "###" };
@@ -124,8 +124,8 @@ fn value_name(arg: &Arg) -> String {
 }
 
 fn positional(arg: &Arg) -> String {
-    // Show a list argument as required. Some commands declare the list as optional to clap only so
-    // that they can check the argument count themselves and report etcdctl's errors.
+    // Show a list argument as required even if clap considers it optional. Some commands declare it
+    // optional only so that they can count the arguments themselves and report etcdctl's errors.
     let is_list = matches!(arg.get_action(), clap::ArgAction::Append);
     match value_name(arg) {
         name if arg.is_last_set() => format!("[-- {name}]"),

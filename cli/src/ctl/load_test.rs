@@ -15,15 +15,16 @@ use tokio::task::JoinSet;
 
 #[derive(Subcommand)]
 pub enum Check {
-    /// Write for 60 seconds and check throughput and latency. The --load sizes s, m, l and xl mean 150,
-    /// 1000, 8000 and 15000 writes per second
+    /// Write for 60 seconds and check throughput and latency. The --load flag sets the writes per
+    /// second: 150 (s), 1000 (m), 8000 (l) or 15000 (xl)
     Perf(Load<'p'>),
-    /// Write many keys and report the member's memory use. The --load sizes s, m, l and xl mean 10000,
-    /// 100000, 1000000 and 3000000 keys
+    /// Write many keys and report the member's memory use. The --load flag sets the number of keys:
+    /// 10000 (s), 100000 (m), 1000000 (l) or 3000000 (xl)
     Datascale(Load<'d'>),
 }
 
-/// Options of a load test. `WHAT` gives each kind of test its own default key prefix.
+/// Options of a load test. The const parameter `WHAT` selects the default key prefix: `'p'` for
+/// `check perf`, and `'d'` for `check datascale`.
 #[derive(Args)]
 pub struct Load<const WHAT: char> {
     /// Size of the workload: s (small), m (medium), l (large) or xl (extra large)
@@ -119,7 +120,8 @@ impl<const WHAT: char> Load<WHAT> {
                     let Some(key_number) = key_numbers.lock().await.recv().await else {
                         return report;
                     };
-                    // Hash the number, so that the keys are spread evenly.
+                    // Hash the key's sequence number, so that the keys are spread evenly over the
+                    // key range.
                     let name = key_number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
                     let key = format!("{prefix}{name:0key_bytes$x}");
                     let value = vec![b'v'; value_bytes];

@@ -15,25 +15,28 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use tonic::Code;
 
-/// How long to retry a change that is refused with one of `TEMPORARY`.
+/// How long to retry a membership change that fails with one of the errors in `TEMPORARY`.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// Errors that go away on a retry. The first occurs for five seconds after a member has connected.
-/// The second occurs if the new member's ID, which depends on the time in seconds, equals that of a
-/// member that was just removed.
+/// Errors of a membership change that go away on a retry. "unhealthy cluster" is returned for five
+/// seconds after any member has connected. "member not found" is returned if the new member would
+/// get the ID of a member that was just removed. That can happen because the ID is derived in part
+/// from the current time in whole seconds.
 const TEMPORARY: [&str; 2] = ["etcdserver: unhealthy cluster", "etcdserver: member not found"];
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 #[derive(Args)]
 pub struct Replace {
-    /// Name of the lost member, which the new member keeps
+    /// Name of the member to replace. The new member gets the same name
     name: String,
-    /// Peer URLs of the new member, comma-separated; they may be those of the lost member
+    /// Peer URLs of the new member, comma-separated; you can reuse the URLs of the member that it
+    /// replaces
     #[arg(long, required = true)]
     peer_urls: String,
-    /// Add the new member as a learner. Use it exactly if the lost member is one
+    /// Add the new member as a learner. This flag is required when you replace a learner, and not
+    /// allowed when you replace a voting member
     #[arg(long)]
     learner: bool,
-    /// Continue a run that was interrupted after it had removed the lost member
+    /// Finish an interrupted `member replace` that has already removed the old member
     #[arg(long)]
     resume: bool,
 }
@@ -68,12 +71,14 @@ impl Replace {
                     eprintln!("Start {name} with these settings and an empty data directory.");
                     return Ok(());
                 }
-                // A mistyped name must not make the cluster larger.
+                // No member has this name. Fail instead of adding a member, because the name may be
+                // mistyped.
                 (None, None) if !may_add => {
                     let names: Vec<&str> = list.members.iter().map(|it| it.name.as_str()).collect();
                     return Err(format!(
                         "no member is named {name}; the members are {names:?}. If an interrupted \
-                         run has already removed it, add --resume"
+                         `member replace` has already removed that member, run the command again \
+                         with --resume"
                     )
                     .into());
                 }
@@ -103,8 +108,9 @@ impl Replace {
         }
     }
 
-    /// Returns the lost member and its replacement, if they are in the list. It also makes the
-    /// checks that could otherwise fail only after the removal.
+    /// Looks up the member to replace and its replacement in `members`; either may be absent. Also
+    /// validates the arguments now, so that the command does not fail after it has removed the old
+    /// member.
     fn find<'a>(
         &self,
         members: &'a [pb::Member],
@@ -119,7 +125,8 @@ impl Replace {
             if member.name == *name {
                 if lost.replace(member).is_some() {
                     return Err(format!(
-                        "several members are named {name}; use `member remove` and `member add`"
+                        "several members are named {name}; run `member remove` with the ID of the \
+                         member to replace, and then `member add`"
                     )
                     .into());
                 }
@@ -128,8 +135,9 @@ impl Replace {
                 }
                 if self.learner && !member.is_learner {
                     return Err(Failure::usage(format!(
-                        "{name} is a voter, so its replacement must be one too; omit --learner, or \
-                         use `member remove` and `member add --learner`"
+                        "{name} is a voter, so its replacement must also be a voter: omit \
+                         --learner. To replace it with a learner, run `member remove` and then \
+                         `member add --learner`"
                     )));
                 }
             } else if member.name.is_empty() && urls == *wanted {
@@ -137,7 +145,8 @@ impl Replace {
             } else if let Some(url) = urls.intersection(wanted).next() {
                 let other = format!("{:x} ({})", member.id, member.name.escape_debug());
                 return Err(format!(
-                    "the peer URL {url} belongs to member {other}; check the name and --peer-urls"
+                    "the peer URL {url} belongs to member {other}, which is not the member being \
+                     replaced; check the NAME argument and --peer-urls"
                 )
                 .into());
             }
@@ -155,7 +164,8 @@ fn normalized(urls: &[String]) -> Result<BTreeSet<String>, String> {
     urls.iter().map(parse).collect()
 }
 
-/// Refuses to replace a running member. It may be the replacement from an earlier run.
+/// Fails if the member to replace is running. A running member with that name may be the
+/// replacement that an earlier `member replace` added.
 async fn check_disconnected(ctl: &Ctl, lost: &pb::Member) -> CommandResult {
     let members = match UpgradeClient::new(ctl.member().await?)
         .status(UpgradeStatusRequest {})

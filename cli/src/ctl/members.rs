@@ -29,14 +29,15 @@ pub enum Member {
         learner: bool,
     },
     /// Remove a member permanently; its ID cannot be used again
-    // The aliases keep abbreviations working that `replace` would make ambiguous.
+    // Without these aliases, the abbreviations `r` and `re` would also match `replace`.
     #[command(aliases = ["r", "re"])]
     Remove {
         /// Member ID, in hexadecimal
         #[arg(value_name = "ID")]
         args: Vec<String>,
     },
-    /// Replace a member that has lost its disk, and print the settings to start the new one with. If interrupted, run it again with --resume
+    /// Replace a member that has lost its disk, and print the startup settings for the new member.
+    /// If the command is interrupted, run it again with --resume
     Replace(super::member_replace::Replace),
     /// Change a member's peer URLs
     Update {

@@ -135,11 +135,13 @@ enum Command {
     Defrag(maintenance::Defrag),
     /// Make each endpoint read its whole store and WAL and repair any damage. The exit code is 1 if damage remains
     Scrub(scrub::Scrub),
-    /// Validate, start or cancel an etcd downgrade. These commands do not change Quorate members; for Quorate releases, use `upgrade`
+    /// Validate, start or cancel a downgrade to an older etcd version. These commands do not change
+    /// the release that a Quorate member runs. To manage Quorate releases, use the `upgrade`
+    /// commands
     #[command(subcommand)]
     Downgrade(maintenance::Downgrade),
     /// Save, inspect and restore snapshots
-    // The alias keeps an abbreviation working that `scrub` would make ambiguous.
+    // Without this alias, the abbreviation `s` would also match `scrub`.
     #[command(subcommand, alias = "s")]
     Snapshot(Snapshot),
     /// Enable, disable or show the status of authentication
@@ -151,7 +153,8 @@ enum Command {
     /// Manage roles and their permissions
     #[command(subcommand)]
     Role(auth::Role),
-    /// Acquire a named lock, and hold it until interrupted or while a command runs
+    /// Acquire a named lock and hold it until interrupted. If a command is given, run it and
+    /// release the lock when it exits
     Lock(locks::Lock),
     /// Campaign in a leader election, or observe it
     Elect(locks::Elect),
@@ -386,15 +389,16 @@ impl Cli {
     }
 }
 
-/// Prints the outcome of a command that is shared with `utl`.
+/// Prints the output of a command that `ctl` shares with `utl`, and converts its exit code to a
+/// `CommandResult`.
 fn finish(exit: Exit) -> CommandResult {
     let code = exit.code;
     exit.finish();
     if code == 0 { Ok(()) } else { Err(Failure::silent(code)) }
 }
 
-/// Runs a command's future to completion on a new async runtime. The future is boxed, because a
-/// single future type that contains every command is slow to compile.
+/// Runs a command's future to completion on a new async runtime. The future is boxed to save
+/// compile time: otherwise all commands would be part of one huge future type.
 fn wait_for(command: Pin<Box<dyn Future<Output = CommandResult> + '_>>) -> CommandResult {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(|error| format!("cannot start the async runtime: {error}"))?.block_on(command)

@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 #[derive(Subcommand)]
 pub enum Snapshot {
-    /// Save a snapshot of all keyspaces to a file, or of one keyspace with --keyspace
+    /// Save a snapshot of all keyspaces to a file. To save only one keyspace, pass --keyspace
     Save {
         /// File to write
         #[arg(value_name = "FILE")]
@@ -56,8 +56,8 @@ pub(super) async fn save(ctl: &Ctl, keyspace: Option<&str>, named: &Path) -> Com
             // A scheduled job that always writes the same file must not lose its last good backup.
             // So if the existing file is a complete snapshot and the new one is worse, keep the
             // existing file as `.previous`. The new snapshot is worse if it lacks keyspaces. It is
-            // also worse if it has a keyspace that was saved without a quorum, and the existing
-            // file has none.
+            // also worse if one of its keyspaces was saved without a quorum, while all keyspaces in
+            // the existing file were saved with one.
             let is_complete = |old: &Source| old.missing().is_ok_and(|missing| missing.is_empty());
             let is_confirmed = |it: &Source| it.warnings().is_ok_and(|found| found.is_empty());
             let is_better = |old: Source| {
@@ -67,8 +67,8 @@ pub(super) async fn save(ctl: &Ctl, keyspace: Option<&str>, named: &Path) -> Com
             if open(&file).is_ok_and(is_better) {
                 OsDisk.rename(&file, &with_suffix(&file, "previous"))?;
                 eprintln!(
-                    "The new snapshot may lack data that the old file has. The old file is kept \
-                     as {}.previous",
+                    "The new snapshot may be less complete than the file that it replaces, so the \
+                     old file is kept as {}.previous",
                     named.display()
                 );
             }
@@ -111,10 +111,9 @@ fn why_incomplete(saved: &Source, left_out: u64) -> Result<Option<String>, Resto
     }
     Ok((left_out > 0).then(|| {
         format!(
-            "the member that took the snapshot runs an older release and saved only its own \
-             keyspaces. {left_out} keyspaces are stored on other members and \
-             were left out. Take the snapshot from an upgraded member, or run `keyspace export` \
-             for each missing keyspace"
+            "{left_out} keyspaces were left out. The member that took the snapshot runs an older \
+             release, which saves only the keyspaces that are stored on that member. Take the \
+             snapshot from an upgraded member, or run `keyspace export` for each missing keyspace"
         )
     }))
 }

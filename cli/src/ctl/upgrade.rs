@@ -20,7 +20,8 @@ const COLUMNS: [&str; 6] = ["ID", "NAME", "RELEASE", "SUPPORTS", "REQUIRES", "NO
 pub enum Upgrade {
     /// Show the cluster version, each member's release, and whether members can still be rolled back
     Status,
-    /// Finish an upgrade by raising the cluster version. All members must run the new release, and cannot be rolled back afterwards
+    /// Make an upgrade permanent by raising the cluster version. All members must already run the
+    /// new release. Afterwards, they cannot be rolled back to the previous release
     Finalize,
 }
 
@@ -43,8 +44,8 @@ impl Upgrade {
         ctl.print(&Renderings { table: Some(&table), ..Renderings::of(&status, &simple) })
     }
 
-    /// Sends the request. If the member runs Quorate 0.1, which lacks the Upgrade service, tries
-    /// the other members.
+    /// Sends the status or finalize request to one member. If that member runs Quorate 0.1, which
+    /// lacks the Upgrade service, tries the other members.
     async fn send_to_any(&self, ctl: &Ctl) -> Result<UpgradeStatusResponse, Failure> {
         let channel = ctl.member().await?;
         match self.send(channel.clone()).await {
@@ -83,11 +84,10 @@ impl Upgrade {
                 || status.message().starts_with("etcdserver: request timed out");
             match self {
                 Upgrade::Finalize if is_late => Status::aborted(
-                    "finalization timed out: a member does not respond, or there is no quorum. \
-                     Some members may already be finalized: run \"quorate ctl upgrade status\" to \
-                     see which can still be rolled \
-                     back. When all members are healthy, run \"quorate ctl upgrade finalize\" \
-                     again",
+                    "finalizing the upgrade timed out, because a member does not respond or there \
+                     is no quorum. The upgrade may already be permanent on some members. To see \
+                     which members can still be rolled back, run \"quorate ctl upgrade status\". \
+                     When all members are healthy, run \"quorate ctl upgrade finalize\" again",
                 ),
                 _ => status,
             }
@@ -162,8 +162,8 @@ pub(super) fn summary(status: &UpgradeStatusResponse) -> String {
     let is_behind = |it: &UpgradeMember| it.supported_version < target || !it.connected;
     let finalize = "\"quorate ctl upgrade finalize\"";
     let next = if target <= version {
-        "The member that answered runs an older release than other members. The upgrade cannot \
-         finish until you upgrade it."
+        "The member that answered this request runs an older release than other members. The \
+         cluster's upgrade cannot finish until you upgrade that member."
             .to_string()
     } else if let Some(names) = names(status, is_behind) {
         format!(

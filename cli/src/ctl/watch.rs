@@ -78,8 +78,8 @@ impl Watch {
             // With more than two arguments, watch only the first one, as etcdctl does.
             _ => {
                 eprintln!(
-                    "Warning: watch was given more than two arguments: it watches the first as a \
-                     single key and ignores the rest"
+                    "Warning: watch takes at most two arguments, KEY and END. Only the key in the \
+                     first argument is watched; the other arguments are ignored"
                 );
                 &args[..1]
             }
@@ -197,8 +197,8 @@ impl Watches<'_> {
         }
         let mut client = WatchClient::new(self.ctl.connection.any_stream().await?);
         let mut stream_request = Request::new(UnboundedReceiverStream::new(sent));
-        // Require a leader, so that a partitioned member fails the stream instead of staying
-        // silent.
+        // Set etcd's `hasleader` header. A member that loses its leader, for example in a
+        // partition, then ends the stream with an error instead of silently sending no events.
         stream_request
             .metadata_mut()
             .insert("hasleader", "true".parse().expect("a valid header value"));

@@ -24,7 +24,9 @@ use tokio::signal::unix::{SignalKind, signal};
 pub enum Backup {
     /// Back up a running cluster continuously: snapshot all keyspaces, then record every change
     Run(Box<BackupRun>),
-    /// List the revisions, times and keyspaces that can be restored from a continuous backup. The list is grouped by history: a history is one cluster's unbroken sequence of revisions
+    /// List the revisions, times and keyspaces that can be restored from a continuous backup. The
+    /// output is grouped into histories. Each history is an unbroken sequence of revisions from one
+    /// cluster
     List {
         /// Backup location: a directory, or an s3://, gs:// or az:// URL
         #[arg(value_name = "LOCATION")]
@@ -32,15 +34,16 @@ pub enum Backup {
         #[command(flatten)]
         flags: LocationFlags,
     },
-    /// Check a continuous backup: run a trial restore in a scratch directory, and check the backup's other files for damage
+    /// Check a continuous backup by running a trial restore in a temporary directory. Backup files
+    /// that the trial restore does not need are also checked for damage
     Verify {
         /// Backup location: a directory, or an s3://, gs:// or az:// URL
         #[arg(value_name = "LOCATION")]
         place: String,
         #[command(flatten)]
         state: StateFlags,
-        /// Succeed even if a keyspace is missing, or if its backup ends before the selected time
-        /// or revision
+        /// Succeed even if a keyspace is missing from the backup, or if a keyspace's backup ends
+        /// before the selected time or revision
         #[arg(long)]
         allow_incomplete: bool,
     },
@@ -75,7 +78,8 @@ pub struct BackupRun {
     flags: LocationFlags,
 }
 
-/// Which state of a continuous backup a command reads.
+/// The flags that select what to read from a continuous backup: which cluster, and which revision
+/// or time.
 #[derive(Args, Clone)]
 pub struct StateFlags {
     /// For a continuous backup: use the state at this revision (default: the latest)
@@ -84,14 +88,14 @@ pub struct StateFlags {
     /// For a continuous backup: use the state at this RFC 3339 time, such as 2026-12-17T21:24:40Z
     #[arg(long, value_parser = time)]
     to_time: Option<Target>,
-    /// For a continuous backup: name of the history to read, as shown by `backup list`. A backup
-    /// starts a new history (a separate sequence of revisions) each time the cluster is restored or
-    /// re-created
+    /// For a continuous backup: which history to read; `backup list` shows their names. A history
+    /// is an unbroken sequence of revisions from one cluster. The backup starts a new history each
+    /// time the cluster is restored or re-created
     #[arg(long)]
     history: Option<String>,
-    /// For a continuous backup that contains several clusters: ID of the cluster to read. If the
-    /// backup has several histories (separate sequences of revisions) for that cluster, the newest
-    /// is read; use --history to choose another
+    /// For a continuous backup that contains several clusters: ID of the cluster to read. If that
+    /// cluster was restored or re-created, the backup can hold several histories (sequences of
+    /// revisions) for it. The newest history is read unless you pass --history
     #[arg(long)]
     cluster_id: Option<String>,
     #[command(flatten)]
@@ -121,8 +125,8 @@ impl StateFlags {
     }
 }
 
-/// Parses a duration. `SECONDS` is the unit of a bare number, in seconds: for example, 3600 if a
-/// bare number means hours.
+/// Parses a duration. A number without a unit is multiplied by `SECONDS` to give seconds, so
+/// `SECONDS` is 3600 for a flag that counts in hours.
 fn duration<const SECONDS: u64>(text: &str) -> Result<Duration, String> {
     let bare =
         text.parse::<u64>().ok().map(|count| Duration::from_secs(count.saturating_mul(SECONDS)));
@@ -170,8 +174,8 @@ impl Backup {
                     let verified = verified.map_err(|error| format!("{name}: {error}"))?;
                     let (report, default) = (&verified.report, &verified.report.keyspaces[0]);
                     Ok(Exit::print(format!(
-                        "history {}: verified the base snapshot at revision {} and {} changes \
-                         made after that snapshot\n{}checked {} objects\n",
+                        "history {}: verified the base snapshot at revision {} and {} changes made \
+                         after that snapshot\n{}checked {} objects\n",
                         report.history,
                         default.base_revision,
                         default.revision - default.base_revision,
@@ -217,8 +221,8 @@ fn list(histories: &[HistoryListing]) -> Exit {
             );
             if base.format == 1 {
                 out.push_str(
-                    "  written by Quorate 0.1 (backup format 1): named keyspaces can be restored \
-                     only to the start of the time range on the line above\n",
+                    "  written by Quorate 0.1 (backup format 1): keyspaces other than the default \
+                     one can be restored only to the earliest time shown on the previous line\n",
                 );
             }
         }
@@ -230,7 +234,7 @@ fn list(histories: &[HistoryListing]) -> Exit {
             let (from, until) = (format_time(outage.from_ms), format_time(outage.until_ms));
             let _ = writeln!(
                 out,
-                "  not covered: keyspace {} was not backed up from {from} to {until}: {}",
+                "  not covered: keyspace {} was not backed up between {from} and {until}: {}",
                 outage.keyspace, outage.reason
             );
         }

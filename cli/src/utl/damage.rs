@@ -32,8 +32,9 @@ pub struct Salvage {
     file: PathBuf,
     #[command(flatten)]
     member: MemberFiles,
-    /// Also apply the intact log entries that follow a damaged one. They get lower revisions than
-    /// they had, so transactions that compare revisions may have a different outcome
+    /// Skip damaged Raft log entries and apply the intact entries after them. The writes in those
+    /// later entries get lower revisions than they originally had. As a result, a transaction that
+    /// compares revisions may have a different outcome
     #[arg(long)]
     skip_damaged_entries: bool,
 }
@@ -42,7 +43,8 @@ pub struct Salvage {
 pub struct Discard {
     #[command(flatten)]
     member: MemberFiles,
-    /// Really discard the entries. Without this flag, the command only lists them
+    /// Confirm that the Raft logs may be truncated. Without this flag, the command only lists the
+    /// entries that it would discard
     #[arg(long)]
     accept_data_loss: bool,
 }
@@ -53,7 +55,7 @@ impl Salvage {
         if disk.exists(&file)? {
             return Err(format!("{} exists: choose another file name", file.display()).into());
         }
-        // An interrupted run may have left the scratch store behind.
+        // Salvaging uses a temporary store file. Remove any that an interrupted run left behind.
         let scratch = with_suffix(&file, "salvaging");
         let _ = disk.unlink(&scratch);
         let exit = self.save(disk, &file, &scratch);
@@ -90,8 +92,8 @@ impl Salvage {
                 .iter()
                 .map(|it| format!("keyspace {}: everything; {}", it.name, it.reason)),
         );
-        // An unreadable end of the WAL may have held acknowledged writes, so report these warnings
-        // as missing data.
+        // These warnings say that the end of the WAL is unreadable. That part may have held
+        // acknowledged writes, so report the warnings as missing data.
         missing.extend(
             source.warnings()?.iter().map(|why| format!("possibly the last writes: {why}")),
         );
@@ -102,7 +104,8 @@ impl Salvage {
         }
         let out = missing.iter().map(|line| format!("missing: {line}\n")).collect();
         let err = format!(
-            "Error: {} was saved and can be restored, but it lacks the data listed as missing\n",
+            "Error: {} was saved and can be restored, but it is incomplete: see the lines that \
+             start with \"missing:\"\n",
             file.display()
         );
         Ok(Exit { code: 1, out, err })
@@ -123,7 +126,9 @@ impl Discard {
         config.wal_dir = wal_dir.clone();
         let discarded = discard_damaged_entries(disk, &config, !self.accept_data_loss)?;
         if discarded.is_empty() {
-            return Ok(Exit::print("the member needs no damaged log entry; nothing to discard\n"));
+            return Ok(Exit::print(
+                "nothing to discard: the Raft log entries that the member needs are intact\n",
+            ));
         }
         let verb = if self.accept_data_loss { "discarded" } else { "would discard" };
         let mut out = String::new();
@@ -136,7 +141,8 @@ impl Discard {
             };
             let state = match it.commit >= first {
                 true => format!(
-                    "those up to {} were committed, and later ones may have been",
+                    "entries up to index {} were committed, and later entries may also have been \
+                     committed",
                     it.commit
                 ),
                 false => "they may have been committed".into(),
@@ -147,8 +153,10 @@ impl Discard {
         if self.accept_data_loss {
             return Ok(Exit::print(out));
         }
-        let err = "Error: nothing was changed. Discarding can lose acknowledged writes, so read \
-                   docs/recovery/damage.md first. Then add --accept-data-loss\n";
+        let err = "Error: nothing was discarded, because --accept-data-loss was not given. \
+                   Discarding these entries can lose acknowledged writes. Read \
+                   docs/recovery/damage.md, and then run the command again with \
+                   --accept-data-loss\n";
         Ok(Exit { code: 1, out, err: err.into() })
     }
 }

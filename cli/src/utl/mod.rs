@@ -35,8 +35,8 @@ struct Cli {
     /// Output format: simple, fields, json or table
     #[arg(short, long, global = true, default_value = "simple", value_name = "FORMAT")]
     write_out: String,
-    /// Accepted for etcdutl 3.7 compatibility; has no effect. If the data directory is locked,
-    /// the command fails at once
+    /// Accepted for etcdutl 3.7 compatibility; has no effect. Commands never wait for a locked data
+    /// directory: they fail immediately
     #[arg(long, global = true, hide = true, value_parser = super::ctl::connection::time)]
     timeout: Option<std::time::Duration>,
     #[command(subcommand)]
@@ -61,13 +61,15 @@ enum Command {
         wal_dir: Option<PathBuf>,
     },
     /// Save a snapshot of everything intact in a damaged data directory, and list what is missing.
-    /// The exit code is 1 if anything is
+    /// The exit code is 1 if any data is missing
     Salvage(damage::Salvage),
-    /// Cut each Raft log of a stopped member at its first damaged entry, when no member has a good
-    /// copy. This can lose acknowledged writes
+    /// Truncate a stopped member's Raft logs (one per keyspace) at their first damaged entry. Use
+    /// this only if no other member has an intact copy of the damaged entries. Acknowledged writes
+    /// can be lost
     DiscardDamagedEntries(damage::Discard),
     /// Defragment the store of a stopped member (for a running member, use `quorate ctl defrag`)
-    // This alias and that of `snapshot` keep abbreviations working that would be ambiguous.
+    // Without this alias, the abbreviation `d` would also match `discard-damaged-entries`.
+    // `snapshot` has an alias for the same kind of conflict.
     #[command(alias = "d")]
     Defrag {
         /// Data directory of the stopped member
@@ -106,7 +108,8 @@ enum Command {
     },
 }
 
-/// The `snapshot` commands that need only a file. etcdctl 3.4 and 3.5 have them, so `ctl` offers them too.
+/// The `snapshot` subcommands that work on a file and need no cluster. `ctl` offers them as well as
+/// `utl`, because etcdctl 3.4 and 3.5 have them.
 #[derive(Subcommand)]
 pub(crate) enum SnapshotFile {
     /// Print a snapshot's hash, revision, number of keys and size
@@ -146,8 +149,8 @@ enum Snapshot {
     Save {
         /// The file to write; it must not exist
         file: PathBuf,
-        /// Data directory of a stopped member. Repeat the flag to read several members; the
-        /// newest replica of each keyspace is saved
+        /// Data directory of a stopped member. Repeat the flag to read the directories of several
+        /// members. Each keyspace is then taken from the member that has its newest data
         #[arg(long, required = true)]
         data_dir: Vec<PathBuf>,
         /// WAL directory, if the member runs with --wal-dir. Give this flag once for each --data-dir, in the same order
@@ -195,9 +198,9 @@ fn check_owner(data_dir: &Path, user: u32) -> Result<(), String> {
     let owner = std::fs::metadata(data_dir.join("member")).map_or(user, |found| found.uid());
     match user == 0 && owner != 0 {
         true => Err(format!(
-            "directory {} belongs to user ID {owner}, and that user could not read files created \
-             by root. Run this command as that user instead of root: runuser -u USER_NAME -- \
-             COMMAND",
+            "directory {} belongs to user ID {owner}, who could not read the files that this \
+             command would create as root. Run the command as the directory's owner instead: \
+             runuser -u USER_NAME -- COMMAND",
             data_dir.display()
         )),
         false => Ok(()),

@@ -58,7 +58,9 @@ pub struct Restore {
     /// Restore even if some keyspaces are missing from the backup. The new cluster will not have those keyspaces
     #[arg(long)]
     allow_incomplete: bool,
-    /// Write a data directory that release 0.1 can open, without compression. Start the server with the same flag
+    /// Write the data directory in the older, uncompressed format, so that Quorate 0.1 can also
+    /// open it. Pass --hold-cluster-version to the server too, so that a rollback to 0.1 stays
+    /// possible
     #[arg(long)]
     hold_cluster_version: bool,
     #[command(flatten)]
@@ -100,8 +102,9 @@ impl Restore {
             Ok(config) => config,
             Err(exit) => return Ok(exit),
         };
-        // Use `--initial-cluster` exactly as given, as etcdutl does. `server_config` differs here:
-        // if the flag has its default value, it substitutes a member list that matches `--name`.
+        // Use `--initial-cluster` exactly as given, as etcdutl does. This overrides
+        // `server_config`, which replaces the flag's default value with a member list that matches
+        // `--name`.
         config.initial_cluster =
             parse_cluster(&self.initial_cluster).map_err(|it| it.to_string())?;
         // Never overwrite an existing store, whichever member it belongs to.

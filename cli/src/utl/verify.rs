@@ -17,9 +17,10 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::sync::Arc;
 
-const REMEDY: &str = "Start the member: it repairs damage from its peers and from its own second \
-                      copies. If it cannot, replace it, restore a backup or run \
-                      `quorate utl salvage`. See docs/recovery/damage.md\n";
+const REMEDY: &str = "Start the member: it repairs the damage with data from its peers, or from \
+                      the duplicate metadata in its own files. If the repair fails, replace the \
+                      member, restore a backup or run `quorate utl salvage`. See \
+                      docs/recovery/damage.md\n";
 
 pub fn verify(
     disk: Arc<dyn Disk>,
@@ -42,8 +43,8 @@ pub fn verify(
 fn verify_etcd(disk: &Arc<dyn Disk>, path: &Path) -> Result<Exit, Box<dyn Error>> {
     let status = backup::open(disk, path)?.status()?;
     Ok(Exit::print(format!(
-        "{}: etcd's database at revision {}; Quorate converts this file to its own format at \
-         startup\nno damage found\n",
+        "{}: this file is an etcd database at revision {}; Quorate converts it to its own format \
+         at startup\nno damage found\n",
         path.display(),
         status.revision
     )))
@@ -60,7 +61,8 @@ fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<d
     let mut config = BootConfig::new(location.data_dir, core, Bootstrap::Never);
     config.wal_dir = location.wal_dir;
     if exit.code != 0 {
-        // The startup checks need an intact store, so read the WAL on its own.
+        // The store is damaged, so the server's startup checks cannot run. Scan the WAL directly
+        // instead.
         let wal = match Wal::scan_with_damage(disk.clone(), &config.wal_path(), config.wal) {
             Ok((scan, _)) => list_damaged_entries(&scan.damaged_entries()),
             Err(error) => format!("{error}\n"),
@@ -74,8 +76,8 @@ fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<d
     let wal = boot::check(disk, &config)?;
     let mut text = format!("{}: {} segments\n", config.wal_path().display(), wal.segments);
     if store.had_one_checkpoint() {
-        text += "Warning: the store file has only one valid checkpoint. After a power failure, this \
-                 is expected and needs no action. Otherwise check the disk\n";
+        text += "Warning: the store file has only one valid checkpoint; it normally has two. After \
+                 a power failure, this is expected and needs no action. Otherwise check the disk\n";
         exit.out = exit.out.replace("no damage found", "no other damage found");
     }
     if let Some(tail) = wal.torn_tail {
@@ -87,7 +89,8 @@ fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<d
         )?;
         exit.out = exit.out.replace("no damage found", "no other damage found");
     }
-    // A torn write leaves the same traces as damage to the last batch, so that is only a warning.
+    // Damage to the last WAL write cannot be told apart from a write that a power failure
+    // interrupted (a torn write). Such damage therefore causes only a warning.
     let (damaged, torn): (Vec<_>, Vec<_>) =
         wal.damaged_entries.iter().partition(|it| it.was_synced);
     if let Some(first) = torn.first() {
@@ -102,7 +105,7 @@ fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<d
     }
     text += &list_damaged_entries(&wal.damaged_entries);
     for path in &wal.damaged_segments {
-        writeln!(text, "{}: one of the two copies of some metadata is damaged", path.display())?;
+        writeln!(text, "{}: one of two copies of the WAL metadata is damaged", path.display())?;
     }
     let problems = damaged.len() + wal.damaged_segments.len();
     if problems > 0 {
@@ -112,7 +115,8 @@ fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<d
     Ok(exit)
 }
 
-/// Returns one line for each damaged entry that cannot be a torn write.
+/// Returns one line for each damaged WAL entry that is known to have been synced. A write that a
+/// power failure interrupted cannot explain such damage.
 fn list_damaged_entries(entries: &[DamagedEntry]) -> String {
     let line = |DamagedEntry { path, offset, index, group, .. }: &DamagedEntry| {
         format!(

@@ -12,7 +12,8 @@ const LAG_MAX: u64 = 5_000;
 /// The highest acceptable fsync p99, in seconds.
 const FSYNC_P99_MAX: f64 = 0.05;
 /// Prefix of the entry in `StatusResponse::errors` by which a member reports that its disk is full.
-/// The alarm list does not show this condition as long as the other members form a quorum.
+/// This entry is needed because a full disk does not appear in `alarm list` while the other members
+/// still form a quorum.
 const DISK_FULL: &str = "quorate: NOSPACE on this member: ";
 /// Prefix of a metric series whose `Remote` label is a peer's ID. The value is 1 if the member
 /// refuses that peer because the two were bootstrapped from different data.
@@ -46,8 +47,9 @@ pub fn findings(survey: &Survey) -> Vec<Finding> {
     // reach the leader. The members may still reach each other.
     let has_leader = statuses(survey).any(|(_, status)| status.leader != 0);
     let mut found = mismatches(survey);
-    // Skip each member that is rejected by its peers for having been bootstrapped from different
-    // data. `mismatches` has reported it, and `reachability` would wrongly call it disconnected.
+    // Skip members whose peers reject them because they were bootstrapped from different data.
+    // `mismatches` has already reported those members, and `reachability` would wrongly report them
+    // as disconnected.
     let others = survey.endpoints.iter().filter(|report| !is_refused(report));
     found.extend(others.filter_map(|report| reachability(report, has_leader)));
     found.extend(membership(survey, has_leader));
@@ -75,7 +77,8 @@ fn is_refused(report: &EndpointReport) -> bool {
     report.sum("etcd_server_has_leader") == 0.0 && mismatched_peers(report).next().is_some()
 }
 
-/// Returns the member's own description of its full disk, including the remedy.
+/// If the member reports that its disk is full, returns the text of that report, which includes the
+/// remedy.
 fn full_disk(report: &EndpointReport) -> Option<&str> {
     report.status.as_ref().ok()?.errors.iter().find_map(|error| error.strip_prefix(DISK_FULL))
 }
@@ -150,7 +153,8 @@ fn reachability(report: &EndpointReport, has_leader: bool) -> Option<Finding> {
             "authentication is enabled: pass valid credentials with --user",
         )
     } else if is_catching_up && has_leader && report.sum("etcd_server_has_leader") == 0.0 {
-        // The other members have a quorum, so this member must be disconnected from them.
+        // Other members have a leader but this member has none, so it must be disconnected from
+        // them.
         cut_off()
     } else if is_catching_up {
         Finding::new(
@@ -166,7 +170,9 @@ fn reachability(report: &EndpointReport, has_leader: bool) -> Option<Finding> {
     } else if why.starts_with(AUTH_ERROR_PREFIX) {
         Finding::new(
             "cannot-authenticate",
-            format!("{endpoint} is running, but cannot authenticate users without a quorum"),
+            format!(
+                "{endpoint} is running, but cannot authenticate users because it has no quorum"
+            ),
             "start the other members. If a majority is lost permanently, see \
              docs/recovery/majority.md",
         )
@@ -174,14 +180,14 @@ fn reachability(report: &EndpointReport, has_leader: bool) -> Option<Finding> {
         Finding::new(
             "not-serving",
             format!("{endpoint} is running, but does not serve requests: {why}"),
-            "check the member's /readyz page and the end of its log",
+            "check the member's /readyz page and its latest log messages",
         )
     } else {
         Finding::new(
             "unreachable",
             format!("{endpoint} is unreachable: {why}"),
-            "check that the member is running and reachable from this machine, and read the end \
-             of the member's log",
+            "check that the member is running and reachable from this machine, and read the \
+             member's latest log messages",
         )
     })
 }
@@ -213,8 +219,9 @@ fn membership(survey: &Survey, has_leader: bool) -> Vec<Finding> {
             "several-clusters",
             format!("the endpoints belong to {} different clusters: {}", ids.len(), ids.join(", ")),
             "check --endpoints for a wrong address. If the addresses are right, one member may \
-             have formed its own cluster after a restore or bootstrap with a different \
-             --initial-cluster. Move that member's data directory away, and add the member again",
+             have been restored or bootstrapped with a different --initial-cluster, and so formed \
+             its own cluster. In that case, move that member's data directory away, and add the \
+             member to the cluster again",
         ));
     }
     if lacks_leader && statuses(survey).next().is_some() {
@@ -302,7 +309,8 @@ fn alarms(survey: &Survey) -> Vec<Finding> {
                 Some(name) => Finding::new(
                     "alarm-nospace",
                     nospace(&format!(
-                        " because keyspace {name} or the member itself reached its quota"
+                        " because either keyspace {name} or the member's whole store reached its \
+                         quota"
                     )),
                     format!(
                         "run `quorate ctl keyspace list` to compare the keyspace's size with its \
@@ -326,7 +334,7 @@ fn alarms(survey: &Survey) -> Vec<Finding> {
         .flat_map(|report| report.metrics.lines().filter_map(alarmed_keyspace))
         .collect();
     let for_nospace = match survey.endpoints.iter().any(|report| full_disk(report).is_some()) {
-        true => "free up disk space first: a member's disk is full",
+        true => "first free up space on the member whose disk is full",
         false => {
             "delete keys and compact the history, or run `keyspace quota` to raise the \
                   keyspace's quota"
@@ -351,8 +359,9 @@ fn damage(report: &EndpointReport) -> Option<Finding> {
         Finding::new(
             "storage-damaged",
             format!("{} has damaged data that is not repaired yet", report.endpoint),
-            "start any stopped members, which may have a good copy. If there are none, restore a \
-             backup or salvage the intact data. See docs/recovery/damage.md",
+            "start any stopped members, because they may have an intact copy of the data. If no \
+             member has an intact copy, restore a backup, or run `quorate utl salvage` to save the \
+             undamaged data. See docs/recovery/damage.md",
         )
     })
 }

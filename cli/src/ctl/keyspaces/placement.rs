@@ -16,14 +16,15 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Subcommand)]
 pub enum PlacementCommand {
-    /// Show the members that host each keyspace, its leader, and any replica move in progress
+    /// For each keyspace, show the members that host it, its leader, and any replica that is being
+    /// moved
     #[command(alias = "where")]
     Placement {
         /// Show only this keyspace
         name: Option<String>,
     },
-    /// Change a keyspace's replica count, or pin its replicas to specific members. Waits until the
-    /// replicas have moved
+    /// Change a keyspace's replica count, or choose the members that store its replicas. The
+    /// command waits until the replicas have moved
     Place {
         /// Name of a keyspace that was created with --replicas
         name: String,
@@ -31,8 +32,8 @@ pub enum PlacementCommand {
         #[arg(long = "replicas", alias = "copies", value_name = "N")]
         #[arg(required_unless_present = "on", conflicts_with = "on")]
         copies: Option<u64>,
-        /// Pin the keyspace to these members, one replica on each. Give member names or IDs,
-        /// comma-separated
+        /// Keep the keyspace's replicas on exactly these members, one replica on each. Give member
+        /// names or IDs, comma-separated
         #[arg(long = "members", alias = "on", value_delimiter = ',', value_name = "MEMBER,...")]
         on: Vec<String>,
     },
@@ -45,7 +46,9 @@ pub enum PlacementCommand {
         /// Zone name, such as a rack or an availability zone
         zone: String,
     },
-    /// Move keyspace leaders and replicas off a member, and wait until the replicas have moved. Replicas move only for keyspaces that were created with --replicas
+    /// Move a member's keyspace replicas and Raft leader roles to other members, and wait until the
+    /// replicas have moved. A keyspace with a replica count of 0 is stored on every member, so its
+    /// replica does not move
     Drain {
         /// Member name or ID
         member: String,
@@ -94,8 +97,8 @@ impl PlacementCommand {
 }
 
 impl Cluster {
-    /// Refreshes the cached member list. If `member` is a member ID rather than 0, the same request
-    /// first applies `zone` and `drained` to that member.
+    /// Refreshes the cached member list. Unless `member` is 0, the same request first updates the
+    /// member with that ID: it sets the member's `zone` and `drained` state, where given.
     async fn update_members(
         &mut self,
         member: u64,
@@ -172,10 +175,10 @@ impl Cluster {
         if self.member_list.moving > 0 {
             *moved = Instant::now();
         }
-        let why = "no replica has moved for 15 seconds. Either no member can receive the replicas, \
-            or too many of their current hosts are unreachable. \
-                   Run `keyspace members` to see the state of each member. You do not need to \
-                   repeat this command: the replicas will move as soon as they can";
+        let why = "no replica has moved for 15 seconds. Possible causes: there is no member to \
+            move the replicas to, or too many of the members that now host the keyspace are \
+            unreachable. Run `keyspace members` to see the state of each member. You do not need \
+            to repeat this command: the replicas will move as soon as they can";
         if moved.elapsed() > STALL_TIMEOUT { Err(why.to_string().into()) } else { Ok(()) }
     }
 

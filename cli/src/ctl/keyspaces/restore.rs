@@ -44,29 +44,32 @@ pub struct NewKeyspace {
     /// forces clients such as Kubernetes to reload their caches
     #[arg(long, default_value_t = 0, value_parser = value_parser!(i64).range(0..1 << 60))]
     bump_revision: i64,
-    /// Storage quota of each replica, such as 500MB or 2GiB; 0 means no quota (default: same as the source keyspace)
+    /// Storage quota of each replica, such as 500MB or 2GiB; 0 means no quota. The default is the
+    /// quota of the source keyspace
     #[arg(long, value_name = "SIZE", value_parser = bytes)]
     quota: Option<u64>,
-    /// Replica count: how many members store the keyspace; 0 means every member (default: same as
-    /// the source keyspace)
+    /// Number of members that store the keyspace; 0 means every member. The default is the replica
+    /// count of the source keyspace
     #[arg(long = "replicas", alias = "copies", value_name = "N")]
     copies: Option<u64>,
 }
 
-/// What `keyspace restore` reads.
+/// The arguments of `keyspace restore` that select the backup, and the keyspace and state in it.
 #[derive(Args)]
 pub struct Origin {
-    /// A snapshot, a copy of a member's store file, or the location of a continuous backup
+    /// Backup to restore: a snapshot, a copy of a member's store file (member/snap/db), or the
+    /// directory or URL of a continuous backup
     file: PathBuf,
-    /// Which keyspace in the backup to restore. If omitted, keyspace NAME is read from a continuous
-    /// backup, and the default keyspace from a snapshot or store file. Required if such a file
-    /// contains both the default keyspace and keyspace NAME
+    /// Keyspace to read from the backup. Without this flag, the command reads keyspace NAME if FILE
+    /// is a continuous backup. For a snapshot or a store file, it reads the default keyspace. To
+    /// prevent a mix-up, the flag is required if the snapshot or store file also contains a
+    /// keyspace called NAME
     #[arg(long)]
     from: Option<String>,
     #[command(flatten)]
     state: StateFlags,
-    /// For a continuous backup: if the keyspace's backup ends before the requested time,
-    /// restore the keyspace's last backed-up state instead of failing
+    /// For a continuous backup: do not fail if the keyspace's backup ends before the requested
+    /// time. Restore its last backed-up state instead
     #[arg(long)]
     allow_incomplete: bool,
     #[command(flatten)]
@@ -95,8 +98,8 @@ impl NewKeyspace {
         let file = temporary("clone");
         let done = async {
             snapshot::fetch(ctl.connection.any_stream().await?, Some(source), &file).await?;
-            // Fetch the source keyspace's settings separately, because an export from an older
-            // release does not record them.
+            // Fetch the source keyspace's quota, limits and replica count with a separate request,
+            // because a member of an older release leaves them out of the exported snapshot.
             let list = pb::KeyspaceListRequest { name: source.into() };
             let listed = match source {
                 DEFAULT_KEYSPACE => None,
@@ -150,7 +153,8 @@ impl NewKeyspace {
         Ok(())
     }
 
-    /// Restores the file's keyspace named `from`, or its default keyspace if `from` is `None`.
+    /// Restores one keyspace from a snapshot or store file: the keyspace named `from`, or the
+    /// file's default keyspace if `from` is `None`.
     async fn restore_file(
         &self,
         ctl: &Ctl,
@@ -210,9 +214,9 @@ impl NewKeyspace {
         }
     }
 
-    /// Creates the keyspace, and loads the data of `group` from `snapshot` into it. `settings` has
-    /// the source keyspace's quota, limits and replica count. Command-line flags override the quota
-    /// and the replica count.
+    /// Creates the keyspace and loads it from `snapshot`. `group` is the Raft group ID of the
+    /// source keyspace in that snapshot. `settings` has the source keyspace's quota, limits and
+    /// replica count. Command-line flags override the quota and the replica count.
     async fn create_from(
         &self,
         ctl: &Ctl,
@@ -275,8 +279,9 @@ impl NewKeyspace {
             Ok(keyspace) => print_keyspace(ctl, &keyspace),
             Err(mut failure) => {
                 if failure.text.ends_with("database space exceeded") {
-                    failure.text += "; the data does not fit in the keyspace's quota (--quota), \
-                        in --quota-backend-bytes or on a member's disk";
+                    failure.text += "; the restored data exceeds one of these limits: the \
+                        keyspace's quota (--quota), the server's --quota-backend-bytes, or the \
+                        free disk space of a member";
                 }
                 if delete_partial(ctl, &created).await.is_err() {
                     failure.text += &format!(
