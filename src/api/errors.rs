@@ -138,8 +138,8 @@ impl From<ApiError> for Status {
                         version, run \"quorate ctl upgrade finalize\""
                         .into(),
                     members => format!(
-                        "but these members block the upgrade: {members}. Upgrade those that run \
-                         an older release, and restart or remove those that are unreachable"
+                        "but these members block the upgrade: {members}. Upgrade each member that \
+                         runs an older release. Restart or remove each member that is unreachable"
                     ),
                 };
                 Status::new(

@@ -326,9 +326,9 @@ impl RestoreSource for Snapshot {
             && self.rows("cluster")?.is_empty()
         {
             warnings.push(
-                "this snapshot may lack keyspaces: an earlier release of Quorate wrote it, and \
-                 that release left out keyspaces placed on other members. Restore each missing \
-                 keyspace from its own backup"
+                "this snapshot may lack keyspaces: it was written by an earlier release of \
+                 Quorate, which saved only the keyspaces on one member and left out those placed \
+                 on other members. Restore each missing keyspace from its own backup"
                     .to_string(),
             );
         }

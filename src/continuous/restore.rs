@@ -105,9 +105,9 @@ pub(super) async fn prepare_in(
     let in_format1 = history.format1.iter().map(|object| object.last).max().unwrap_or(0);
     if selection.target == Target::Latest && default.is_some_and(|it| it.revision < in_format1) {
         prepared.report.warnings.push(format!(
-            "the backup also holds a newer revision of the default keyspace: {in_format1}. An \
-             earlier release of Quorate saved it. To restore it instead, use --to-revision \
-             {in_format1}"
+            "the backup also holds revision {in_format1} of the default keyspace, which is newer \
+             than the restored revision but was saved by an earlier release of Quorate. To restore \
+             the newer revision, use --to-revision {in_format1}"
         ));
     }
     if selection.history.is_none() && selection.cluster_id.is_some() {
@@ -191,8 +191,8 @@ async fn nearest(
         states.push(format!("{} (revision {revision})", format_time(time_ms)));
     }
     Ok(match states.is_empty() {
-        true => "no other time can be restored in full either. Run `quorate utl backup list` to \
-            see what the backup contains"
+        true => "the backup has no complete data for any other point in time either. Run `quorate \
+                 utl backup list` to see what the backup contains"
             .to_string(),
         false => format!("the nearest times that you can restore to are: {}", states.join(" and ")),
     })
@@ -236,8 +236,8 @@ async fn not_found(
         }
         Target::Revision(revision) => format!(
             "revision {revision} is not in the backup. Either the backup starts after that \
-             revision, or the cluster compacted the revision too early. Run `quorate utl backup \
-             list` to see what can be restored"
+             revision, or the cluster compacted the revision before it could be backed up. Run \
+             `quorate utl backup list` to see what can be restored"
         ),
         Target::Latest => format!(
             "backup history {} has no base snapshot yet, so there is nothing to restore",
@@ -284,8 +284,8 @@ fn coverage_problems(point: &Point, selection: &Selection) -> Vec<(String, bool)
         };
         let (revision, since) = (keyspace.revision, format_time(stall.since_ms));
         let text = format!(
-            "keyspace {name} is not covered by the backup after {since} (revision {revision}). The \
-             backup of this keyspace stopped there: {}",
+            "keyspace {name} is not covered by the backup after {since} (revision {revision}). Its \
+             later changes were not backed up, for this reason: {}",
             stall.reason
         );
         found.push((text, needs_consent));
@@ -478,13 +478,14 @@ pub(super) async fn download_format1(
         {
             return Err(Error::Refused(format!(
                 "keyspace {name} can be restored only to the revision of a snapshot. This backup \
-                 is in format 1, which does not record the keyspace's changes between snapshots"
+                 is in the older backup format 1, which does not record the keyspace's changes \
+                 between snapshots"
             )));
         } else {
             report.warnings.push(format!(
                 "keyspace {name} is restored from the snapshot taken at {} (revision \
-                 {base_revision}). Later changes are missing: this backup is in format 1, which \
-                 does not record them",
+                 {base_revision}). Later changes are missing, because this backup is in the older \
+                 backup format 1, which records changes only for the default keyspace",
                 format_time(time_ms)
             ));
         }
@@ -504,9 +505,10 @@ pub(super) async fn download_format1(
         )));
     }
     report.warnings.push(
-        "the restore may be incomplete: this part of the backup is in the older backup format 1. \
-         Replica counts are missing. So is any keyspace that was created after the snapshot or was \
-         stored only on other members. Format 1 also does not record when the backup process was \
+        "the restore may be incomplete, because the data was saved in the older backup format 1. \
+         That format holds a snapshot of only one member, so keyspaces that were stored only on \
+         other members are missing. Keyspaces created after the snapshot are missing too. The \
+         format also does not record replica counts, or periods in which the backup process was \
          down"
             .to_string(),
     );

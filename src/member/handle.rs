@@ -273,7 +273,8 @@ impl NodeHandle {
         self.shared.frontend.metrics.file_age(page, self.shared.io.clock.now());
         let name = "quorate_peer_initial_state_mismatch";
         let help = "1 for each peer that was bootstrapped from different data than this member, \
-            such as another snapshot. This member refuses to connect to such peers.";
+                    for example because the two were restored from different snapshots. This \
+                    member refuses to connect to such peers.";
         page.family(name, Type::Gauge, help);
         for peer in self.shared.streams.get().iter().flat_map(|it| it.mismatched_peers()) {
             page.value(name, &[("Remote", &peer.to_string())], 1);

@@ -58,7 +58,7 @@ pub enum RefusalKind {
 
 const REPLACE: &str = "remove this member from the cluster and add it again with empty \
                        directories, or restore the cluster from a backup";
-const SALVAGE: &str = "to save the intact data, run `quorate utl salvage`";
+const SALVAGE: &str = "to recover the undamaged data from this member, run `quorate utl salvage`";
 const MIGRATE: &str = "take a snapshot of the etcd cluster (etcdctl snapshot save), restore each \
                        member from it (quorate utl snapshot restore), and start quorate on the \
                        restored directories";
@@ -160,8 +160,9 @@ fn with_store(found: &Found) -> Result<Action, Refusal> {
                     newer.path.display()
                 ),
                 format!(
-                    "{}. If you rolled {dir} back on purpose, delete the file {dir}/member/wal-dir \
-                     instead. The member then ignores the newer WAL",
+                    "{}. But if you rolled {dir} back to an older state on purpose, delete the \
+                     file {dir}/member/wal-dir, which points to the newer WAL. The member then \
+                     uses the older WAL",
                     use_wal(found, newer)
                 ),
             ),
@@ -250,8 +251,8 @@ fn check_etcd_member(found: &Found, etcd: &Result<EtcdMember, String>) -> Result
                 "{dir} is an etcd data directory, and its database may lack the last writes in \
                  etcd's WAL"
             ),
-            "to flush those writes, start etcd on the directory again, put any key, and stop etcd \
-             with SIGTERM",
+            "to flush the last writes from etcd's WAL to its database, start etcd on the directory \
+             again, put any key, and stop etcd with SIGTERM",
         ),
         Ok(_) => (
             format!(
@@ -293,8 +294,8 @@ fn use_wal(found: &Found, wal: &WalDir) -> String {
         false => format!("start with --wal-dir={}", wal.path.display()),
     };
     format!(
-        "{flag}. Or, to keep the WAL in {}, empty that directory and move the member's current WAL \
-         files into it",
+        "{flag}. Or, if you want to use {} as the WAL directory, empty it and then move the \
+         member's current WAL files there",
         found.wal.path.display()
     )
 }
@@ -307,7 +308,8 @@ fn foreign_wal<T>(found: &Found) -> Result<T, Refusal> {
         found.data_dir.display()
     );
     let remedy = "set --wal-dir to this member's own WAL directory. If you have just restored this \
-        member, move the old WAL away and restore again into empty directories";
+                  member, the WAL may be from before the restore: move it away, then restore again \
+                  into empty directories";
     refuse(RefusalKind::WalForeign, cause, remedy)
 }
 

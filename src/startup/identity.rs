@@ -73,8 +73,9 @@ pub(super) async fn check(
         if !names.same(&urls, &config.advertise_peer_urls) {
             let ours = joined(&config.advertise_peer_urls);
             differences.push(format!(
-                "--initial-advertise-peer-urls={ours} (peers still connect to the stored URLs, \
-                 {}; to use the new URLs, run: etcdctl member update {} --peer-urls={ours})",
+                "--initial-advertise-peer-urls={ours} (other members still connect to this member \
+                 at {}; to switch to the new URLs, run: etcdctl member update {} \
+                 --peer-urls={ours})",
                 joined(&urls),
                 node
             ));

@@ -105,8 +105,9 @@ fn assign(
     if !(PROTOCOL_VERSION_MIN..=PROTOCOL_VERSION).contains(&roster.protocol_version) {
         return Err(format!(
             "incompatible with current running cluster: the cluster version is {} (release {}), \
-             but this release ({QUORATE_VERSION}) supports versions {PROTOCOL_VERSION_MIN} to \
-             {PROTOCOL_VERSION}. Install the release that the cluster runs",
+             but this member runs release {QUORATE_VERSION}, which supports cluster versions \
+             {PROTOCOL_VERSION_MIN} to {PROTOCOL_VERSION}. Install the release that the cluster \
+             runs",
             roster.protocol_version,
             roster.server_version.escape_debug()
         ));
@@ -135,7 +136,8 @@ fn assign(
         };
         return Err(invalid(format!(
             "{count}: the cluster has no member at {}. To add this member, run \"etcdctl member \
-             add {} --peer-urls={}\" first; if it was already added, correct the URLs",
+             add {} --peer-urls={}\" first. If it was already added, correct its peer URLs in \
+             --initial-cluster",
             joined(&me.peer_urls),
             me.name,
             joined(&me.peer_urls)

@@ -74,9 +74,10 @@ pub enum StartError {
 fn remedy_for_damage(error: &BootError) -> &'static str {
     match error {
         BootError::Storage(error) if error.is_damaged_page() => {
-            ". The member cannot start without this page, and has no good copy of it. Replace the \
-             member with `quorate ctl member replace`; if it is the only one, restore a backup or \
-             run `quorate utl salvage` (see docs/recovery/damage.md)"
+            ". This page of the store file is needed at startup, and the member has no good copy \
+             of it. Replace the member with `quorate ctl member replace`. If the cluster has no \
+             other member, restore a backup or run `quorate utl salvage` (see \
+             docs/recovery/damage.md)"
         }
         _ => "",
     }

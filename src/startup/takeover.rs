@@ -159,8 +159,8 @@ pub(super) fn warn_of_kept_files(disk: &dyn Disk, data_dir: &Path) {
     let kept = data_dir.join(KEPT);
     if disk.exists(&kept).unwrap_or(false) {
         tracing::warn!(
-            "starting without data. The etcd files in {} are ignored: they are left over from an \
-             earlier migration to Quorate",
+            "starting without data, although {} contains etcd files. Those files are left over \
+             from an earlier migration to Quorate and are not used",
             kept.display()
         );
     }

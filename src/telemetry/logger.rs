@@ -142,8 +142,8 @@ impl EventLogger {
             ),
             Event::ProposalDropped { from } => tracing::warn!(
                 "remote-peer-id" = %from,
-                "dropped a forwarded proposal from a peer, so that request is not applied. The \
-                 request is malformed or needs a newer cluster version"
+                "dropped a forwarded proposal from a peer, because the proposal is malformed or \
+                 needs a newer cluster version. The proposal will not be applied"
             ),
             Event::MemberAdded(member) => tracing::info!(
                 "cluster-id" = %self.cluster,

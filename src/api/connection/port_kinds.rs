@@ -146,7 +146,7 @@ pub fn metrics(page: &mut Page) {
     family(
         "quorate_connections_open",
         Type::Gauge,
-        "Accepted connections that are open.",
+        "Number of open incoming connections, by kind of port.",
         |budget| budget.open() as u64,
     );
     family(

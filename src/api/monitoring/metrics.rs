@@ -80,7 +80,8 @@ pub fn node(page: &mut Page, node: &NodeHandle) {
         name,
         Type::Gauge,
         "Number of keyspaces that this member cannot serve yet because it is still catching up. \
-         The cause is unclean_shutdown or new_replica.",
+         The cause label is unclean_shutdown if the member did not stop gracefully, or new_replica \
+         if its replica of the keyspace is new.",
     );
     for cause in Cause::ALL {
         page.value(name, &[("cause", cause.label())], node.replicas_catching_up(cause));
@@ -121,7 +122,8 @@ pub fn keyspaces(page: &mut Page, node: &NodeHandle) {
             "quorate_keyspaces_unfolded",
             "quorate_keyspaces_in_memory",
             Type::Gauge,
-            "Number of keyspaces in this member's memory, including the default keyspace.",
+            "Number of keyspaces that this member has loaded into memory, including the default \
+             keyspace.",
             in_memory as u64,
         );
         page.renamed(

@@ -58,15 +58,17 @@ fn repairs(status: &RepairStatus) -> [(&'static str, u64); 4] {
 pub fn metrics(page: &mut Page, node: &NodeHandle) {
     let status = node.repair_status();
     let name = "quorate_storage_damaged";
-    let help = "Damage that this member has found and not yet repaired, by kind: entry (of the \
-                Raft log), page (of the store file) or replica (of a keyspace with any damage).";
+    let help = "Number of damaged items that this member has not repaired yet. The kind label says \
+                what is counted: Raft log entries (entry), pages of the store file (page) or \
+                keyspace replicas (replica).";
     page.family(name, Type::Gauge, help);
     page.value(name, &[("kind", "entry")], status.damaged_entries);
     page.value(name, &[("kind", "page")], status.damaged_pages);
     page.value(name, &[("kind", "replica")], status.damaged_groups.len());
     let name = "quorate_storage_repairs_total";
-    let help = "Repairs of damaged data, by kind: entry, page, structure (a WAL segment or a \
-                shared part of the store file) or snapshot (a whole replica).";
+    let help = "Number of repairs of damaged data. The kind label says what was repaired: a Raft \
+                log entry (entry), a page of the store file (page), a WAL segment or store \
+                metadata (structure), or a whole replica (snapshot).";
     page.family(name, Type::Counter, help);
     for (kind, count) in repairs(&status) {
         page.value(name, &[("kind", kind)], count);
@@ -74,18 +76,19 @@ pub fn metrics(page: &mut Page, node: &NodeHandle) {
     page.one(
         "quorate_storage_discarded_entries_total",
         Type::Counter,
-        "Log entries that were discarded because they were unreadable and never committed, as \
-         after a power failure.",
+        "Number of unreadable Raft log entries that were discarded because they had never been \
+         committed. A power failure can leave such entries.",
         status.entries_discarded,
     );
     let scrub = status.scrub;
-    let help = "Completed passes of the scrubber over the store and the WAL.";
+    let help = "Number of completed scrubs. A scrub checks the store file and the WAL for damage.";
     page.one("quorate_scrub_passes_total", Type::Counter, help, scrub.passes);
-    let help = "Bytes that the scrubber has read.";
+    let help = "Bytes read by scrubs (checks of the stored data for damage).";
     page.one("quorate_scrub_read_bytes_total", Type::Counter, help, scrub.total_bytes);
-    let help = "Whether a pass of the scrubber is running (1) or not (0).";
+    let help = "1 while a scrub (a check of the stored data for damage) is running, otherwise 0.";
     page.one("quorate_scrub_running", Type::Gauge, help, u8::from(scrub.is_running));
-    let help = "The fraction of the store that the running or last pass of the scrubber has read.";
+    let help = "Progress of the running scrub (a check of the stored data for damage), from 0 to \
+                1. Stays at 1 after the scrub has finished.";
     let fraction = match scrub.is_running {
         true => (scrub.pass_bytes as f64 / scrub.store_bytes.max(1) as f64).min(1.0),
         false => f64::from(scrub.passes > 0),

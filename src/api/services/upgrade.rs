@@ -79,8 +79,8 @@ pub fn metrics(page: &mut Page, node: &NodeHandle) {
         u64::from(root.version.0),
     );
     let name = "quorate_member_supported_cluster_version";
-    let help = "The newest cluster version that each member supports. The labels give the \
-                member's ID and its Quorate release.";
+    let help = "The newest cluster version (of the peer protocol and disk formats) that each \
+                member supports. The labels give the member's ID and its Quorate release.";
     page.family(name, Type::Gauge, help);
     for &id in root.members.keys() {
         if let Some(release) = node.release_of(id) {

@@ -25,8 +25,8 @@ impl Follower<'_> {
         self.shared.journal(|journal, _| {
             if self.id == DEFAULT && probe.cluster_id != journal.cluster_id {
                 return Err(Stop::Failed(
-                    "the endpoint now belongs to another cluster: its cluster ID differs from the \
-                     one in the backup"
+                    "the endpoint that is being backed up now reports a different cluster ID than \
+                     the one recorded in the backup"
                         .to_string(),
                 ));
             }

@@ -125,7 +125,8 @@ impl Shared {
         if let Err(error) = prune::prune(&self.location, &history, horizon_ms, pinned).await {
             self.with(|inner, _| inner.prune_failures += 1);
             self.log(&format!(
-                "warning: expired objects were not pruned (old backup files remain): {error}"
+                "warning: expired objects were not pruned, so old backup files still take up \
+                 space: {error}"
             ));
         }
     }

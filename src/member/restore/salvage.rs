@@ -56,13 +56,18 @@ impl fmt::Display for Missing {
                     }
                     Loss::UncertainKeys(from, to) => write!(
                         f,
-                        "possibly the latest changes to the keys from {} up to {}",
+                        "possibly the latest changes to the keys from {} up to {}; these keys may \
+                         be absent or outdated, or may reappear after being deleted",
                         quoted(from),
                         to.as_ref().map_or("the end".into(), quoted)
                     ),
                     Loss::History(revision) => write!(f, "the history before revision {revision}"),
                     Loss::Leases(count) => {
-                        write!(f, "the records of leases ({count}); those without keys are gone")
+                        write!(
+                            f,
+                            "the records of leases (count: {count}). Leases with attached keys were \
+                             recreated; the other leases are lost"
+                        )
                     }
                     Loss::LeaseTtl(id, seconds) => {
                         write!(f, "the TTL of lease {:x}, which is now {seconds} s", id.0)
@@ -76,10 +81,15 @@ impl fmt::Display for Missing {
             Missing::Entries(name, first, last) => {
                 write!(f, "keyspace {name}: the writes in log entries {first} to {last}")
             }
-            Missing::Wal(why) => write!(f, "all writes after the store's last checkpoint: {why}"),
+            Missing::Wal(why) => write!(
+                f,
+                "all writes after the store's last checkpoint (those that were only in the WAL), \
+                 because the WAL is unusable: {why}"
+            ),
             Missing::KeyspaceNames => write!(
                 f,
-                "the names and settings of any named keyspaces, which are now called group-ID"
+                "the names and settings of all non-default keyspaces; each such keyspace is now \
+                 named group-N, where N is its internal ID"
             ),
         }
     }

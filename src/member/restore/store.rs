@@ -119,9 +119,9 @@ impl StoreSource {
         }
         self.warnings.extend(torn_tail.map(|tail| {
             format!(
-                "skipped an invalid tail of the WAL ({tail}): the last records are unreadable. \
-                 This is harmless after a power failure. Otherwise the disk may be faulty, and \
-                 the restore may lack acknowledged writes"
+                "skipped an invalid tail of the WAL ({tail}): the last records are unreadable. If \
+                 the member lost power, this is harmless. If it did not, the disk may be faulty, \
+                 and the restore may lack acknowledged writes"
             )
         }));
         let (mut entries, mut undecided) = (0, 0);
@@ -139,10 +139,10 @@ impl StoreSource {
                     let last = torn.map_or(log.last, |it| it.index.prev());
                     self.warnings.extend(torn.map(|it| {
                         format!(
-                            "skipped the log of one keyspace (internal ID {group}) from entry {} \
-                             on: the WAL's last write is incomplete. This is harmless after a \
-                             power failure. Otherwise the disk may be faulty, and the restore may \
-                             lack acknowledged writes",
+                            "the last write to the WAL is incomplete, so the restore of one \
+                             keyspace (internal ID {group}) stops before Raft log entry {}. If the \
+                             member lost power, this is harmless. If it did not, the disk may be \
+                             faulty, and the restore may lack acknowledged writes",
                             it.index
                         )
                     }));
@@ -167,7 +167,8 @@ impl StoreSource {
                 }
                 Some(_) if !before.is_as_installed() => self.warnings.push(format!(
                     "one keyspace (internal ID {group}) was restored from the store file alone, \
-                     because the WAL in {} holds older data for that keyspace",
+                     because that keyspace's data in the WAL ({}) is older than its data in the \
+                     store file",
                     dir.display()
                 )),
                 _ => {}
@@ -177,7 +178,7 @@ impl StoreSource {
         if undecided > 0 {
             self.warnings.push(format!(
                 "the restore includes {undecided} WAL entries that may not have been committed. \
-                 They are kept so that no acknowledged write is lost; no action is needed"
+                 They are kept because they may hold acknowledged writes; no action is needed"
             ));
         }
         if entries > 0 {

@@ -40,21 +40,23 @@ fn long_reads(page: &mut Page, queue: &LongReadQueue) {
         (
             "quorate_long_reads",
             Type::Gauge,
-            "Number of long reads in progress: large ranges, hashes and streamed responses.",
+            "Number of long reads in progress. Long reads are large Range requests, hash requests \
+             and streamed responses.",
             running as u64,
         ),
         (
             "quorate_long_reads_waiting",
             Type::Gauge,
-            "Number of long reads (large ranges, hashes and streamed responses) that are queued because too many are already running.",
+            "Number of long reads (such as large Range requests) that are queued because too many \
+             are already running.",
             waiting as u64,
         ),
         (
             "quorate_long_reads_refused_total",
             Type::Counter,
-            "Number of long reads (such as large ranges) that were refused. A read is refused if \
-             the queue is full, if it waits too long, or if sorting its result needs too much \
-             memory.",
+            "Number of long reads (such as large Range requests) that were refused. A long read is \
+             refused if too many others are queued, if it waits too long to start, or if sorting \
+             its result needs too much memory.",
             count(&counters.refused),
         ),
         (
@@ -70,7 +72,8 @@ fn long_reads(page: &mut Page, queue: &LongReadQueue) {
         "quorate_long_read_turns_total",
         "quorate_long_read_time_slices_total",
         Type::Counter,
-        "Work done by long reads (such as large ranges), counted in time slices of about 0.5 ms.",
+        "Number of time slices (about 0.5 ms each) spent on long reads, such as large Range \
+         requests.",
         count(&counters.turns),
     );
 }
@@ -147,8 +150,8 @@ impl Metrics {
         page.family(
             name,
             Type::Counter,
-            "Bytes written to the WAL (cause=log) and to the store file (cause=requests, \
-             compaction or defragmentation).",
+            "Bytes written to disk. The cause label is log for writes to the WAL. For writes to \
+             the store file, it is requests, compaction or defragmentation.",
         );
         for (cause, bytes) in [
             ("log", self.wal_bytes.load(Ordering::Relaxed)),

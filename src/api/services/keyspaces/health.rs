@@ -131,8 +131,8 @@ impl Observer {
         if !no_quorum.is_empty() {
             reasons.push(format!(
                 "member {member} cannot be removed: it holds replicas of {}, and those replicas \
-                 have no quorum. Restart the unreachable members. If they are permanently lost, \
-                 see docs/placement.md to restore each keyspace from a surviving replica",
+                 have no quorum. Restart the unreachable members. If those members are permanently \
+                 lost, restore each keyspace from a surviving replica (see docs/placement.md)",
                 list(&no_quorum)
             ));
         }
@@ -169,7 +169,12 @@ pub(in crate::api) fn metrics(page: &mut Page, node: &NodeHandle) {
 
 fn write_metrics(page: &mut Page, mut keyspaces: Vec<(&str, State)>, with_counts: bool) {
     if with_counts {
-        page.family(COUNT_METRIC, Type::Gauge, "Number of named keyspaces in each health state.");
+        page.family(
+            COUNT_METRIC,
+            Type::Gauge,
+            "Number of keyspaces in each health state. The \
+                                                default keyspace is not counted.",
+        );
         for state in STATES {
             let count = keyspaces.iter().filter(|(_, it)| *it == state).count();
             page.value(COUNT_METRIC, &[("state", label(state))], count);

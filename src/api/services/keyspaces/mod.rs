@@ -138,8 +138,9 @@ impl Keyspaces for KeyspacesService {
         let mut urls = members.iter().flat_map(|member| &member.client_urls);
         if let Some(url) = urls.find(|url| self.naming.is_taken(&name, url)) {
             let why = format!(
-                "quorate: choose another keyspace name: {name:?} followed by --keyspace-domain is \
-                 a host name that a member already uses ({url})"
+                "quorate: cannot create keyspace {name:?}: its host name (the keyspace name plus \
+                 --keyspace-domain) is already used in a member's client URL, {url}. Choose \
+                 another keyspace name"
             );
             return Err(Status::invalid_argument(why));
         }
@@ -322,8 +323,8 @@ impl Keyspaces for KeyspacesService {
 
 fn limits_from_proto(limits: pb::KeyspaceLimits) -> Result<Vec<(Limit, u64)>, Status> {
     if limits.history_ms() > 0 && limits.history_revisions() > 0 {
-        let why = "quorate: set the history limit either as a duration or as a number of \
-                   revisions, not both";
+        let why = "quorate: the limit on the keyspace's revision history is set both as a duration \
+                   and as a number of revisions; set only one of the two";
         return Err(Status::invalid_argument(why));
     }
     let has_history = limits.history_ms.or(limits.history_revisions).is_some();
