@@ -130,8 +130,9 @@ pub fn txn_from_proto(r: pb::TxnRequest, ops_max: usize) -> Result<TxnRequest, A
 
 fn txn_at_depth(r: pb::TxnRequest, ops_max: usize, depth: usize) -> Result<TxnRequest, ApiError> {
     let ops = r.compare.len().max(r.success.len()).max(r.failure.len());
-    // A transaction nested this deeply exceeds any reasonable operation limit, and the decoder of
-    // Raft log entries would reject it.
+    // Excessive nesting is reported as "too many operations" too. A transaction nested
+    // `TXN_DEPTH_MAX` deep exceeds any reasonable operation limit, and could not be decoded from
+    // the Raft log.
     if ops > ops_max || depth >= TXN_DEPTH_MAX {
         return Err(ApiError::TooManyOps);
     }
@@ -181,9 +182,9 @@ fn compare_from_proto(c: pb::Compare) -> Compare {
         1 => (CompareResult::Greater, target),
         2 => (CompareResult::Less, target),
         3 => (CompareResult::NotEqual, target),
-        // The operator (`result`) is unknown. In etcd such a compare succeeds, except that a
-        // compare of the value still fails if the key does not exist. "version > 0" behaves the
-        // same way.
+        // The operator (`result`) is unknown. etcd lets such a compare succeed, with one exception:
+        // a compare of the value fails if the key does not exist. To match that, turn a value
+        // compare into "version > 0", which is true exactly if the key exists.
         _ if matches!(target, CompareTarget::Value(_)) => {
             (CompareResult::Greater, CompareTarget::Version(0))
         }

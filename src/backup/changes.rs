@@ -1,5 +1,6 @@
-//! A file format for the changes after a snapshot in a continuous backup. It holds each revision's
-//! versions, encoded as in a snapshot, and the time at which the revision was observed.
+//! A file format for the changes after a snapshot in a continuous backup. For each revision, it
+//! holds the key versions that the revision wrote (encoded as in a snapshot) and the time at which
+//! the backup received the revision.
 //!
 //! ```text
 //! frame 1       magic, format

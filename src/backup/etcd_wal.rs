@@ -93,13 +93,13 @@ struct AlarmRequest {
 }
 
 impl Entry {
-    /// Returns whether the entry may change a key, lease, user, alarm or the membership. etcd 3.4
-    /// writes entries that change none of these at every start, and does not record in its database
-    /// that it has applied them.
+    /// Returns whether the entry may change a key, lease, user, alarm or the membership. At every
+    /// start, etcd 3.4 writes entries that change none of these things. Its database does not
+    /// record them as applied, so they must not be mistaken for writes that the database lacks.
     fn may_change_state(&self) -> bool {
         if self.kind != 0 {
-            // This is a membership change. The one at index 1 changes nothing, because it adds the
-            // first member, which is in the database from the start.
+            // This is a membership change. The entry at index 1 does not count as a change: it adds
+            // the first member, which is in the database from the start.
             return self.index > 1;
         }
         let is_housekeeping = Request::decode(self.data.clone()).is_ok_and(|it| {
@@ -162,8 +162,8 @@ pub(super) fn scan_wal(disk: &Arc<dyn Disk>, wal_dir: &Path) -> Result<WalSummar
                     log.last = entry.index;
                     log.last_change = match entry.may_change_state() {
                         true => entry.index,
-                        // A WAL entry overwrites any earlier entries at its index and above, so
-                        // changes at those indexes no longer count.
+                        // This entry changes nothing, but it replaces any entries read earlier with
+                        // the same or a higher index. So the last change is before this index.
                         false => log.last_change.min(entry.index.saturating_sub(1)),
                     };
                     if entry.kind == 1 {

@@ -42,8 +42,9 @@ impl Image {
         }
     }
 
-    /// Records the time at which the state was current. Exports omit the time, so that the same
-    /// state gives the same file and an interrupted `keyspace clone` can resume.
+    /// Records the time at which the state was current. Do not call this for an export (a snapshot
+    /// of one keyspace). Exporting the same state twice must give identical files, so that an
+    /// interrupted `keyspace clone` can resume.
     pub fn set_time(&mut self, unix_ms: u64) {
         self.unix_ms = Some(unix_ms);
     }
@@ -54,9 +55,9 @@ impl Image {
         self.record(GroupId::ROOT, listed, Coverage::Complete);
     }
 
-    /// Records in the snapshot's manifest that it holds the default keyspace alone. A file with
-    /// neither a manifest nor a time would be mistaken for a whole-cluster snapshot from an earlier
-    /// release.
+    /// Records in the manifest that this snapshot holds only the default keyspace. Such a snapshot
+    /// has no timestamp. Without a manifest either, readers would mistake it for a whole-cluster
+    /// snapshot from an earlier release.
     pub(crate) fn describe_default_export(&mut self) {
         self.record_default(Coverage::Complete);
     }

@@ -1,15 +1,15 @@
 //! The metadata that a snapshot records beyond its keyspaces' contents. etcd and older releases of
 //! Quorate ignore it.
 //!
-//! The bucket `quorate_keyspaces` maps a group ID (8 bytes, big endian) to a `Row`. It has a row
-//! for each keyspace that has a replica count, is missing from the file, or was read without a
-//! quorum. An export (a snapshot of a single keyspace) has a row for that keyspace under the
-//! default keyspace's ID. Without such rows the bucket is absent.
+//! The bucket `quorate_keyspaces` maps a group ID (8 bytes, big endian) to a `Row`. A keyspace gets
+//! a row in three cases: it has a replica count, it is missing from the file, or it was read
+//! without a quorum. An export (a snapshot of a single keyspace) has a row for the exported
+//! keyspace, under the default keyspace's ID. If there are no rows, the bucket is omitted.
 //!
 //! The time at which the snapshot was taken is in the padding of the first meta page, at byte 512:
-//! `TIME_MAGIC`, then milliseconds since the Unix epoch (8 bytes, big endian). There it does not
-//! change the hash and key count of `snapshot status`, and etcd erases it when it starts to write
-//! to the file.
+//! `TIME_MAGIC`, then milliseconds since the Unix epoch (8 bytes, big endian). In that position,
+//! the timestamp does not affect the hash and key count that `snapshot status` reports. etcd erases
+//! the timestamp once etcd writes to the file.
 
 use super::rows::Rows;
 use crate::kv::types::{GroupId, KeyspaceInfo};

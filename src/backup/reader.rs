@@ -316,9 +316,9 @@ impl RestoreSource for Snapshot {
                 dir.display()
             )
         }));
-        // Warn if an earlier Quorate release wrote this snapshot. Such a snapshot lacks all three
-        // of the marks that other writers leave: etcd records its cluster version, and this release
-        // records either the time or (for a single keyspace) a manifest.
+        // Warn if an earlier Quorate release wrote this snapshot. Detect that by ruling out the
+        // other writers. etcd would have recorded its cluster version. This release would have
+        // recorded the time or, in a snapshot of a single keyspace, a manifest.
         let has_time = self.timestamp().is_some_and(|time| time.is_recorded);
         if self.sum.is_present
             && !has_time

@@ -28,7 +28,7 @@ pub type Versions = Box<dyn Iterator<Item = Result<Version, RestoreError>> + Sen
 #[derive(Clone, Debug)]
 pub struct KeyspaceMeta {
     pub revision: i64,
-    /// Negative if the keyspace was never compacted.
+    /// The compact revision, or a negative number if the keyspace was never compacted.
     pub compact_revision: i64,
     /// TTL in seconds, by lease.
     pub leases: BTreeMap<LeaseId, i64>,
@@ -40,8 +40,8 @@ impl Snapshot {
         let (compact_revision, _) = self.compaction(group)?;
         let newest = self.newest_version(group)?.map_or(1, |version| version.revision.main);
         Ok(KeyspaceMeta {
-            // The compact revision can be the higher of the two, because etcd's compaction may
-            // remove the newest version if that version is a tombstone.
+            // The compact revision can be higher than the revision of the newest key version,
+            // because etcd's compaction may have removed a later tombstone.
             revision: newest.max(compact_revision),
             compact_revision,
             leases: self.leases(group)?.iter().map(|it| (it.id, it.ttl_seconds)).collect(),
@@ -73,8 +73,9 @@ pub struct Replay {
 }
 
 impl Replay {
-    /// Starts a replay of `group`'s history in the snapshot, followed by `later`. `later` must hold
-    /// every revision after the snapshot's, up to `target.revision`.
+    /// Starts a replay of `group`'s history: first the key versions in the snapshot, then those in
+    /// `later`. `later` must hold every revision after the snapshot's revision, up to
+    /// `target.revision`.
     pub fn new(
         snapshot: Snapshot,
         group: GroupId,

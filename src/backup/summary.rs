@@ -40,9 +40,9 @@ pub(super) fn summarize(
 }
 
 impl Snapshot {
-    /// Returns the keyspaces in the file, the default keyspace first. For an export of a single
-    /// keyspace, the one entry has the root group's ID but the exported keyspace's name and
-    /// settings.
+    /// Returns the keyspaces in the file, the default keyspace first. If the file is an export of a
+    /// single keyspace, the list has one entry. That entry has the exported keyspace's name and
+    /// settings, but its group ID is `GroupId::ROOT`.
     pub fn keyspaces(&self) -> Result<Vec<KeyspaceSummary>, RestoreError> {
         let mut revisions = Vec::new();
         for group in self.groups()? {

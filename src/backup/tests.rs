@@ -229,7 +229,8 @@ fn the_status_of_a_file_is_that_of_what_it_was_made_of() {
     assert!(file.total_keys > 60, "{file:?}");
 }
 
-/// etcd 3.4 removes a tombstone at the compact revision, even if it is the newest version.
+/// etcd 3.4's compaction removes a tombstone at the compact revision, even if no key version is
+/// newer. The snapshot's revision must then be taken from its compact revision.
 #[test]
 fn a_compaction_after_the_newest_version_gives_the_revision() {
     let mut old = Cluster::settled(1, 1, |_| {});
@@ -267,8 +268,8 @@ fn skipped_revisions_count_as_compacted() {
     assert_eq!(new.view(node, GroupId::ROOT).compact_revision(), revision);
     let kept = visible_state(&new, node, GroupId::ROOT).2;
     assert_eq!(kept, visible_state(&old, id, GroupId::ROOT).2, "the keys are as they were");
-    // Take a snapshot of the restored cluster, and restore that too. Its newest revision comes from
-    // `skip_revisions` and not from a write.
+    // Take a snapshot of the restored cluster, and restore that too. The newest revision must
+    // survive this second restore, although `skip_revisions` produced it and no write did.
     let again = opened(&snapshot(&new, node)).unwrap().status().unwrap();
     assert_eq!(again.revision, revision);
     let mut source = opened(&snapshot(&new, node)).unwrap();

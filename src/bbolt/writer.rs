@@ -52,7 +52,8 @@ pub struct Writer {
 #[derive(Debug, Default)]
 struct Open {
     elements: Vec<Element>,
-    /// The page's keys and values. In the measuring pass, a leaf stores only its first key.
+    /// The page's keys and values. In the first pass, which only computes the file's layout, a leaf
+    /// stores only its first key.
     data: Vec<u8>,
     /// Total size in bytes of the page's keys and values. In the measuring pass this can exceed
     /// `data.len()`, because they are not all stored.
@@ -168,9 +169,9 @@ impl Writer {
             self.levels.push(Open::default());
         }
         let branch = &mut self.levels[level];
-        // If the branch page is full, start a new one. Move the full page's last child to the new
-        // page, because bbolt requires at least two children per branch and `child` may be the
-        // final one.
+        // If the branch page is full, start a new one. bbolt requires at least two children per
+        // branch, and no further child may come after `child`. So move the full page's last child
+        // to the new page too.
         if branch.bytes_with(key.len()) > PAGE_BYTES && branch.elements.len() > 2 {
             let last = branch.elements.pop().expect("there are three");
             let last_key = branch.data.split_off(last.at);

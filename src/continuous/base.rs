@@ -122,9 +122,9 @@ impl Location {
             return Err(Error::damaged(name, "the snapshot's SHA-256 checksum does not match"));
         }
         let revisions = open(&scratch).and_then(|snapshot| {
-            // The revision in the file name must match one of two values. Format 2 uses the
-            // keyspace's revision. Format 1 used the revision of the newest key version, which is
-            // lower if a compaction removed later versions.
+            // The revision in the file name must match one of two values. Backup format 2 names the
+            // file after the keyspace's revision. Format 1 used the revision of the newest key
+            // version, which is lower if a compaction removed later versions.
             Ok([snapshot.keyspace_meta(GroupId::ROOT)?.revision, snapshot.revision()?])
         });
         if !revisions.map_err(|error| Error::damaged(name, error))?.contains(&revision) {

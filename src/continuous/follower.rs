@@ -42,9 +42,9 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 const DETAILS_INTERVAL: Duration = Duration::from_millis(750);
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const BASE_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(120);
-/// Number of keyspaces up to which the backup keeps a watch open on every keyspace. In a larger
-/// cluster it does not watch or wake idle named keyspaces, so that the servers can evict them from
-/// memory.
+/// If the cluster has at most this many keyspaces, the backup keeps a watch open on all of them. If
+/// it has more, the backup does not watch or wake idle named keyspaces, so that the servers can
+/// evict those keyspaces from memory.
 const ALWAYS_WATCHED_MAX: usize = 64;
 /// A watch that delivers nothing for this long is considered idle, or stuck if the server has newer
 /// revisions.
@@ -172,9 +172,9 @@ struct Progress {
     uploaded: Option<Uploaded>,
     is_taking_base: bool,
     /// A number that changes whenever the server's users or roles change, or `None` before the
-    /// server is first polled. Over etcd's API, users can be backed up only as part of a base
-    /// snapshot. So a new snapshot is due when this number differs from `base_users_version`, its
-    /// value at the last snapshot.
+    /// server is first polled. The field `base_users_version` holds this number as of the last base
+    /// snapshot. If the two differ and the backup uses etcd's API, a new snapshot is due, because
+    /// that API offers no other way to back up users.
     users_version: Option<u64>,
     base_users_version: u64,
     anchor: Option<Anchor>,
@@ -299,9 +299,10 @@ impl Follower<'_> {
         loop {
             shared.wait_for_buffer_space().await;
             let finishing = shared.finishing.notified();
-            // Remove any finished snapshot upload from `progress` before polling the server, not
-            // after. The poll checks the keyspace's ID. It thus proves that the keyspace was not
-            // replaced by another of the same name before the snapshot was taken.
+            // Take any uploaded snapshot out of `progress` before polling the server, not after, so
+            // that the poll is later than the snapshot. The poll checks that the keyspace still has
+            // the same ID. That proves that the snapshot is of this keyspace, and not of a new
+            // keyspace with the same name.
             let uploaded = lock(&self.progress).uploaded.take();
             let (began, is_last) = (clock.now(), shared.is_finishing());
             let may_go_idle = self.may_go_idle();
@@ -510,8 +511,8 @@ struct ProbeResults {
 }
 
 /// Returns the journal entry that brings the leases in `stored` up to date, or `None` if nothing
-/// changed. A lease counts as live if the server listed it at revision `listed`, or if it appears
-/// in an event after that revision.
+/// changed. `listed` is the revision at which the server last listed its leases. A lease counts as
+/// live if it was in that list, or if it appears in a later event.
 fn lease_changes(progress: &mut Progress, stored: &KeyspaceState, listed: i64) -> Option<Entry> {
     progress.new_leases.retain(|_, (_, mentioned)| *mentioned > listed);
     let mut current = BTreeMap::clone(&progress.leases);

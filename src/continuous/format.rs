@@ -35,8 +35,8 @@ pub struct Segment {
     pub records: Vec<Record>,
 }
 
-/// An object that a backup process writes while there are no changes, to show that its newest
-/// segment is still up to date at a later time.
+/// An object that a backup process writes periodically while the cluster has no changes. It records
+/// that the process's newest segment was still up to date at the time `until_ms`.
 #[derive(Clone, PartialEq, Message)]
 pub struct Heartbeat {
     /// Sequence number of the segment that this heartbeat extends, which is the newest one that the
@@ -53,8 +53,8 @@ pub struct Heartbeat {
 pub struct State {
     #[prost(btree_map = "uint64, message", tag = "1")]
     pub keyspaces: BTreeMap<u64, KeyspaceState>,
-    /// One hash per member, of the random ID of the member's data directory. If all hashes change,
-    /// the cluster was re-created. Empty if the server does not report them.
+    /// For each member, a hash of its data directory's random ID. If none of these hashes matches
+    /// the server's, the cluster was re-created. Empty if the server does not report the hashes.
     #[prost(uint64, repeated, tag = "2")]
     pub members: Vec<u64>,
 }
@@ -77,9 +77,9 @@ pub struct KeyspaceState {
     pub last_sequence: u64,
     #[prost(message, optional, tag = "6")]
     pub anchor: Option<Anchor>,
-    /// A recent put, with the value replaced by its checksum. If the server lacks this put, the
-    /// cluster was re-created or restored. This check is the fallback for when HashKV results
-    /// cannot be compared.
+    /// A recent put, with the value replaced by its checksum. After a reconnect, if HashKV results
+    /// cannot be compared, the backup looks for this put on the server instead. If the server lacks
+    /// it, the cluster was re-created or restored.
     #[prost(message, optional, tag = "7")]
     pub witness: Option<KeyValue>,
     #[prost(message, required, tag = "8")]
@@ -224,8 +224,8 @@ pub struct NewBase {
     pub digest: u64,
     #[prost(message, optional, tag = "4")]
     pub witness: Option<KeyValue>,
-    /// The keyspace's revision in the backup just before this record. It is the newest revision
-    /// that is restored from the previous base snapshot.
+    /// The keyspace's revision in the backup just before this record. Revisions up to this one are
+    /// restored from the previous base snapshot.
     #[prost(int64, tag = "5")]
     pub previous_revision: i64,
 }
@@ -253,8 +253,9 @@ impl Entry {
     }
 }
 
-/// Encodes and compresses an object. It yields between steps, because the followers share its task,
-/// and a keyspace loses coverage if its follower cannot poll the server.
+/// Encodes and compresses an object, yielding between steps. The loops that poll the server run on
+/// the same task. If they were blocked for too long, their keyspaces would no longer count as up to
+/// date in the backup.
 pub async fn compress(message: &impl Message) -> Bytes {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
     for (i, step) in message.encode_to_vec().chunks(COMPRESSION_STEP_BYTES).enumerate() {

@@ -69,8 +69,8 @@ impl Object {
 pub struct Chain<'a> {
     pub base: &'a Object,
     pub after: Vec<&'a Object>,
-    /// The first missing revision, if the backup has a hole: changes were recorded after the
-    /// missing revision, but no new base snapshot was taken before them.
+    /// The first missing revision, if later changes were recorded but no new base snapshot bridges
+    /// the gap.
     pub gap: Option<i64>,
 }
 
@@ -116,8 +116,9 @@ pub fn choose(objects: &[Object], target: Target) -> Result<Chain<'_>, Error> {
     let at = match target {
         Target::Latest => chains.len().checked_sub(1),
         Target::Revision(revision) => chains.iter().rposition(|chain| chain.base.last <= revision),
-        // Choose the newest base snapshot that certainly predates `until_ms`. The time in its name
-        // is rounded down to the second, so it may contain writes from up to 999 ms later.
+        // Choose the newest base snapshot that certainly predates `until_ms`. The time in a
+        // snapshot's name is rounded down to the second, so the snapshot may contain writes from up
+        // to 999 ms later.
         Target::Time { until_ms, .. } => {
             chains.iter().rposition(|it| it.base.time_ms() + 999 < until_ms)
         }
@@ -145,8 +146,8 @@ pub fn choose(objects: &[Object], target: Target) -> Result<Chain<'_>, Error> {
             )));
         }
         // Format 1 does not record whether the backup was still running after its last change. So
-        // refuse a later time, unless the next base snapshot has the same revision, which proves
-        // that nothing changed in between.
+        // refuse a time after that change. The exception is when the next base snapshot has the
+        // same revision as that change, which proves that nothing was written in between.
         Target::Time { from_ms, .. }
             if from_ms > last.time_ms() + 999 && next.is_none_or(|next| next.last > last.last) =>
         {
@@ -203,9 +204,9 @@ pub async fn state_to_continue(
     Ok(state)
 }
 
-/// Returns the format 1 files that can be deleted, base snapshots first. These are the files that
-/// no restore to a time after `horizon_ms` needs. `is_replaced` means that format 2 objects cover
-/// all those times, in which case every file is returned.
+/// Returns the format 1 files that can be deleted, base snapshots first. A file is kept if it is
+/// needed to restore some time after `horizon_ms`. If `is_replaced` is true, all such times can be
+/// restored from format 2 objects, so no file is kept.
 pub fn expired(objects: &[Object], horizon_ms: u64, is_replaced: bool) -> Vec<String> {
     let bases = objects.iter().filter(|it| it.is_base && it.time_ms() <= horizon_ms);
     let needed =

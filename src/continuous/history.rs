@@ -35,8 +35,8 @@ pub struct Run {
     /// Index of the first segment that has not expired, or `None` if all have expired. An expired
     /// segment may still exist, because restoring a later state can need the changes in it.
     pub start: Option<usize>,
-    /// An error message, if it is unknown where these segments end. Either the backup process's
-    /// heartbeat object is damaged, or the heartbeat refers to a segment that is missing.
+    /// An error message if the end of this run cannot be determined. That happens if the run's
+    /// heartbeat object is damaged, or refers to a segment that is missing.
     pub problem: Option<String>,
 }
 
@@ -142,9 +142,9 @@ impl History {
     /// Sorts the runs (one per backup process), oldest first, and finds each run's first unexpired
     /// segment (`Run::start`). The retention period starts at the latest time in `self.horizons`.
     pub fn sort_and_mark_expired(&mut self) {
-        // Sort by segment sequence number, which does not depend on clocks. Backup processes that
-        // ran concurrently can have overlapping numbers. If the newest ones overlap, sort those by
-        // their end time instead.
+        // Sort the runs by segment sequence number, which does not depend on clocks. Runs of backup
+        // processes that ran concurrently can have overlapping numbers. So among the runs that
+        // overlap the newest run, sort by end time instead.
         let newest_start = self.runs.iter().map(|run| run.segment(0).sequence).max().unwrap_or(0);
         let order = |run: &Run| (run.segment(run.last()).sequence, run.id);
         self.runs.sort_by_key(order);

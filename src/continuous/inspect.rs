@@ -194,8 +194,8 @@ async fn check_segments(
     location: &Location,
     history: &History,
 ) -> Result<(BTreeMap<(u64, Base), String>, usize), Error> {
-    // Maps (keyspace ID, base snapshot) to the keyspace's name and the highest unexpired revision
-    // that is restored from that snapshot.
+    // Maps (keyspace ID, base snapshot) to (keyspace name, revision). The revision is the highest
+    // one in the retention period whose restore starts from that snapshot.
     let mut needs = BTreeMap::<(u64, Base), (String, i64)>::new();
     let mut note = |state: &State, id: u64| {
         if let Some(keyspace) = state.keyspaces.get(&id)
@@ -206,7 +206,8 @@ async fn check_segments(
             need.1 = need.1.max(keyspace.revision);
         }
     };
-    // The ranges of revisions found in the segments, by (keyspace ID, `Change::chain`).
+    // The ranges of revisions found in the segments, by (keyspace ID, chain ID). A chain is a
+    // stretch of a keyspace's backup without gaps.
     let mut stored = BTreeMap::<(u64, u64), Vec<(i64, i64)>>::new();
     let mut count = 0;
     for run in &history.runs {

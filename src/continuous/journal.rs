@@ -60,8 +60,8 @@ pub struct KeyspaceStatus {
 /// In-memory status of the task that backs up one keyspace. It is not written to the backup.
 #[derive(Debug, Default)]
 pub struct FollowerStatus {
-    /// Start time of the last probe (a poll of the server's revision) that the backup has caught up
-    /// with.
+    /// When the backup last asked the server for its revision, counting only the requests whose
+    /// revision the backup has since reached.
     pub probed: Mono,
     /// When the backup of this keyspace was last confirmed to be up to date, in milliseconds since
     /// the Unix epoch.
@@ -73,8 +73,9 @@ pub struct FollowerStatus {
     pub is_finished: bool,
     /// Whether the follower is still verifying that the keyspace continues the stored history.
     pub is_verifying: bool,
-    /// While a base snapshot is being uploaded, the sequence number of the first segment that it
-    /// needs (`Base::sequence`). Pruning keeps the segments from this number on.
+    /// Set while a base snapshot is being uploaded. It is the sequence number of the first segment
+    /// that a restore from that snapshot will need (`Base::sequence`). Pruning keeps that segment
+    /// and all later ones.
     pub uploading_from: Option<u64>,
 }
 
@@ -168,8 +169,9 @@ impl Journal {
         self.newest_ms > now.wall_ms + millis(TOLERANCE) / 2
     }
 
-    /// Starts a new run (a separate sequence of segments) at the current wall time, which may be
-    /// earlier than timestamps already issued. There must be no pending records.
+    /// Starts a new run (a separate sequence of segments). Its timestamps begin at the current wall
+    /// time, even if the clock has been set back since the previous run. There must be no pending
+    /// records.
     pub fn restart(&mut self, run: u64, now: Now) {
         assert!(self.pending.is_empty(), "records of one run went into another");
         (self.run, self.checkpoint) = (run, Some(self.state.clone()));
@@ -204,10 +206,10 @@ impl Journal {
             self.liveness.remove(&id);
             self.record(id, Entry::Removed(()), now);
         }
-        // Decide whether a newly listed keyspace starts as stalled (not up to date). Each poll of
-        // the default keyspace also fetches the list. So if the default keyspace's backup is up to
-        // date, the previous list was recent and the keyspace has only just been created. Otherwise
-        // it may have existed for a while without a backup.
+        // A keyspace that is new in the list starts as stalled (not up to date), unless it has only
+        // just been created. That is known only if the previous list is recent. The list is fetched
+        // with each poll of the default keyspace, so the previous list is recent if the default
+        // keyspace's backup is up to date.
         let default = self.state.keyspaces.get(&DEFAULT);
         let was_covered = default.is_some_and(|default| default.stall.is_none());
         let listed_before = self.liveness.get(&DEFAULT).map_or(probed, |it| it.probed);
@@ -292,8 +294,8 @@ impl Journal {
         }
     }
 
-    /// Marks a keyspace as stalled (not up to date) if the last poll that its backup caught up with
-    /// started more than `TOLERANCE` ago. Checks all keyspaces.
+    /// Marks every keyspace as stalled (not up to date) whose backup has not been confirmed as up
+    /// to date within `TOLERANCE`.
     pub fn expire(&mut self, now: Now) {
         let is_expired = |it: &FollowerStatus| now.mono - it.probed > TOLERANCE;
         // If the whole cluster is unreachable, mark all keyspaces as stalled as soon as one has
@@ -326,7 +328,8 @@ impl Journal {
         else {
             return;
         };
-        // If the process exited now, the backup would end with this keyspace not covered.
+        // The follower is no longer finished: if the process exited now, this keyspace's backup
+        // would be out of date.
         liveness.is_finished = false;
         let (time_ms, stall) = match (&keyspace.stall, &liveness.problem) {
             (Some(stall), Some(problem)) if stall.reason != *problem => {
@@ -349,8 +352,9 @@ impl Journal {
     }
 
     /// Returns whether a segment should be written. That is the case if records are pending. It is
-    /// also the case after a segment that recorded a new base snapshot: pruning needs a further
-    /// segment that starts with a full `State` referring to that snapshot.
+    /// also the case if the previous segment recorded a new base snapshot. Older snapshots can be
+    /// pruned only after one more segment, which starts with a full `State` that refers to the new
+    /// snapshot.
     pub fn has_pending(&self) -> bool {
         !self.pending.is_empty() || self.follows_base
     }
@@ -401,15 +405,17 @@ impl Journal {
     /// segment and `now`. There must be no pending records, and all segments must have been
     /// written.
     ///
-    /// Returns the object's name, its contents, and the time to which it makes the whole cluster
-    /// restorable. That time is `None` if the backup of any keyspace is not up to date.
+    /// Returns the object's name, its contents, and the latest time to which the whole cluster can
+    /// be restored once the object is written. That time is `None` if the backup of any keyspace is
+    /// not up to date.
     pub fn heartbeat(&mut self, now: Now) -> Option<(String, Heartbeat, Option<u64>)> {
         if self.since_checkpoint == 0 || !self.is_any_covered() {
             return None;
         }
-        // A heartbeat does not advance `from_ms`, so the next segment will span the heartbeat's
-        // time too. The two agree, because that segment's records get later timestamps. The
-        // exception is a `Stalled` record, which may be backdated by up to `TOLERANCE`.
+        // A heartbeat does not advance `from_ms`, so the next segment will also span the time that
+        // this heartbeat covers. That segment will not contradict the heartbeat, because its
+        // records get timestamps after `until_ms`. The exception is a `Stalled` record, which may
+        // be backdated by up to `TOLERANCE`.
         let until_ms = self.stamp(now);
         let heartbeat = Heartbeat { sequence: self.sequence - 1, until_ms };
         let object = Name::Heartbeat { run: self.run }.object_name(&self.history);

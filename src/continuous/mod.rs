@@ -76,8 +76,8 @@ use crate::member::restore::RestoreError;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// How far a backup may lag and still count as up to date. A restore to a given time may lack the
-/// writes that were acknowledged within this duration before that time, but no earlier ones.
+/// How far a backup may lag and still count as up to date. A restore to time T contains every write
+/// that was acknowledged before T minus this duration. It may lack later writes.
 pub const TOLERANCE: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]

@@ -18,9 +18,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Highest group ID that `original_groups` tries when it searches for the group ID behind a
-/// keyspace ID. Group IDs are assigned in creation order, so the search counts upwards. A keyspace
-/// that is not found gets a new group ID above this limit.
+/// A keyspace ID is derived from a group ID, and `original_groups` finds that group ID again by
+/// trying each candidate in ascending order. This is the highest candidate that it tries. If none
+/// matches, the keyspace gets a new group ID above this limit.
 const GROUP_SEARCH_MAX: u64 = 1 << 22;
 
 /// The downloaded input of a restore. Dropping it removes the scratch files.

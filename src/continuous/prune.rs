@@ -94,10 +94,11 @@ async fn expired_objects(
     horizon_ms: u64,
     pinned: u64,
 ) -> Result<Vec<String>, Error> {
-    // Collect the oldest states that must stay restorable. Each run (the segments of one backup
-    // process) has a first unexpired state. Take that state from the two oldest unexpired runs, and
-    // from every run that began before the retention period. The remaining runs continue from one
-    // of the collected states, so they need no older objects.
+    // Collect the oldest states that must stay restorable, because they determine which old objects
+    // are still needed. Each run (the segments of one backup process) contributes at most its first
+    // unexpired state. A run contributes if it is one of the two oldest unexpired runs, or if it
+    // began before the retention period. Any other run continues from a collected state, and so
+    // needs no older objects.
     let mut oldest: Vec<(u64, State)> = Vec::new();
     let mut retained: Vec<_> =
         history.runs.iter().filter_map(|run| Some((run, run.start?))).collect();
@@ -127,8 +128,9 @@ async fn expired_objects(
 
     let keyspaces = oldest.iter().flat_map(|(_, state)| &state.keyspaces);
     let mut needed: Vec<_> = keyspaces.filter_map(|(_, it)| it.needed_segments()).collect();
-    // Some kept base snapshots are newer than all states in `oldest`, so `needed` does not cover
-    // them yet. Restoring from such a snapshot needs every segment since its upload started.
+    // `needed` covers only the base snapshots that the states in `oldest` refer to. For each newer
+    // snapshot that is kept, add all segments since its upload started, because a restore from that
+    // snapshot needs them.
     for &(keyspace, base) in history.bases.keys().filter(|(id, base)| is_base_needed(*id, *base)) {
         let is_recorded = |(_, state): &(u64, State)| {
             state.keyspaces.get(&keyspace).is_some_and(|state| state.base == Some(base))

@@ -263,9 +263,9 @@ fn coverage_problems(point: &Point, selection: &Selection) -> Vec<(String, bool)
             continue;
         }
         let needs_consent = match selection.target {
-            // No keyspace is up to date, and this one's backup ended at about the same time as the
-            // last. That is what losing the whole cluster looks like, so do not report it as
-            // outdated.
+            // No keyspace is up to date, and the backup of this keyspace ended at about the same
+            // time as the most recent one. This happens when the whole cluster is lost, so do not
+            // report the keyspace as outdated.
             Target::Latest
                 if !is_any_covered && newest_ms - stall.since_ms <= 2 * millis(TOLERANCE) =>
             {
@@ -276,9 +276,10 @@ fn coverage_problems(point: &Point, selection: &Selection) -> Vec<(String, bool)
             {
                 continue;
             }
-            // The user asked for a revision of one keyspace (`subject`), and the others are
-            // restored to the time of that revision. If the backup of `subject` was lagging then,
-            // that time is unknown. In that case an outdated keyspace only causes a warning.
+            // The user asked for a revision of one keyspace (`subject`). The other keyspaces are
+            // restored to the time at which that revision was written. That time is unknown if the
+            // backup of `subject` was lagging. In that case, only warn about an outdated keyspace
+            // instead of requiring `--allow-incomplete`.
             Target::Revision(_) => subject.is_some_and(KeyspaceState::is_covered),
             Target::Latest | Target::Time { .. } => true,
         };
@@ -331,8 +332,9 @@ async fn download(
             )));
         }
         let file = location.download_base(&object, base.revision).await?;
-        // A keyspace's users are recorded just after its base snapshot. If the restore point lies
-        // between those two records, read the users from the snapshot.
+        // The backup records a keyspace's users just after it records the base snapshot. If the
+        // restore point lies between those two records, the state has no users yet, so read them
+        // from the snapshot.
         let users = match keyspace.users.rows.is_empty() {
             true => Some(base::open(&file)?.keyspace_meta(GroupId::ROOT)?.users),
             false => keyspace.users.decode_rows(),

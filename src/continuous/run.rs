@@ -29,8 +29,8 @@ use tokio::sync::{Notify, Semaphore};
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the final write to the object store may take, plus a second for each MiB.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum time for which segments are held back while the named keyspaces are checked for
-/// divergence from the backup.
+/// After connecting, the backup checks that the named keyspaces have not diverged from their
+/// backed-up data, and writes no segments meanwhile. This is the maximum duration of that pause.
 const CONTINUITY_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of attempts to follow a keyspace or write an object before giving up. Applies only with
 /// `Options::once` and during shutdown.
@@ -98,11 +98,12 @@ impl Shared {
         let caught_up = |attempts: u32| async move {
             let is_done = |inner: &mut Inner, now| {
                 let Some(journal) = &mut inner.journal else { return false };
-                // After a pause of this process, the followers must confirm their keyspaces again.
+                // This process may have been suspended for a while. Mark the keyspaces that were
+                // not confirmed recently as stalled, so that they have to catch up again.
                 journal.expire(now);
                 // Give up on a named keyspace after `attempts` failures, but never on the default
-                // keyspace. A failure there counts as a lost connection, and `keep_connected`
-                // decides when to give up on that.
+                // keyspace. A failure in the default keyspace counts as a lost connection, and
+                // `keep_connected` decides when to stop reconnecting.
                 journal.liveness.get(&DEFAULT).is_some_and(|default| default.is_finished)
                     && journal.liveness.values().all(|it| it.is_finished || it.failures >= attempts)
             };
@@ -142,9 +143,9 @@ impl Shared {
             if journal.is_any_covered() && !journal.has_pending() {
                 inner.outbox.push_back(Arc::new(journal.seal(now)));
             }
-            // Queue up to two segments. The first takes the pending records. If those include a new
-            // base snapshot, the second starts with a full `State` that refers to the snapshot,
-            // which pruning needs.
+            // Queue up to two segments. The first takes the pending records. A second segment is
+            // queued only if those records include a new base snapshot. It starts with a full
+            // `State` that refers to the new snapshot, which allows older snapshots to be pruned.
             inner.seal_pending(now);
             inner.seal_pending(now);
             outcome
@@ -178,9 +179,10 @@ impl Shared {
                 Stop::Diverged(why) => {
                     self.log(&format!("the cluster was re-created or restored: {why}"));
                     self.with(|inner, now| {
-                        // Queue the pending records for writing only if this connection had already
-                        // passed its comparison with the backup. Otherwise they come from the
-                        // re-created cluster, and must not be added to the old cluster's backup.
+                        // Keep the pending records only if the check after connecting had shown
+                        // that the server matches the backup. If that check was still running, the
+                        // records come from the re-created cluster, and must not be added to the
+                        // old cluster's backup.
                         if inner.verifying_until.take().is_none() {
                             inner.seal_pending(now);
                         }
@@ -294,8 +296,8 @@ impl Shared {
         Ok(self.with(|inner, now| {
             let Some((history, state)) = stored else {
                 // The new history's name contains a start time, and must sort after all earlier
-                // names. The object store's listing may still lack the history that this process
-                // wrote last, so consider that name too.
+                // names. The object store's listing can lag, and may lack the history that this
+                // process has been writing until now. So compare with that history's name too.
                 let previous = inner.journal.as_ref().map(|journal| journal.history.clone());
                 let previous = History { name: previous.unwrap_or_default(), ..History::default() };
                 let start_secs = start_secs.max(previous.start_secs());

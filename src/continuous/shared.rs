@@ -49,9 +49,9 @@ pub(super) struct Inner {
     pub is_finishing: bool,
     /// The last connection error, or `None` while connected.
     pub disconnected: Option<String>,
-    /// Set after connecting, while the keyspaces are compared with the backup. The value is the
-    /// deadline for that comparison. Meanwhile no new records are written, because they may turn
-    /// out to come from a re-created cluster.
+    /// Set after connecting, while the backup checks that the server's keyspaces match the
+    /// backed-up data. The value is the deadline for that check. Meanwhile no new records are
+    /// written, because the check may show that they come from a re-created cluster.
     pub verifying_until: Option<Mono>,
     pub written_revisions: BTreeMap<u64, i64>,
     pub covered_ms: u64,

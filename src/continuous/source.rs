@@ -93,9 +93,9 @@ pub struct Probe {
     /// Whether the server compared its leases and users with those that the backup already has. If
     /// so, `None` in the field `users` or `leases` means "unchanged". If not, it means "unknown".
     pub has_details: bool,
-    /// The server's users, if they may differ from those that the backup already has. Likewise, the
-    /// field `leases` below is set only if the leases may differ. It holds (digest of all leases,
-    /// TTL by lease ID).
+    /// The server's users, or `None` if they were not read or have not changed. The field `leases`
+    /// below is `None` in the same cases. Otherwise it holds (digest of all leases, TTL by lease
+    /// ID).
     pub users: Option<Users>,
     pub leases: Option<(u64, BTreeMap<i64, i64>)>,
 }
@@ -259,9 +259,10 @@ impl Source {
     /// Returns the HashKV at `revision` and the compact revision that the hash depends on, or
     /// `None` if the server cannot compute the hash.
     pub async fn hash(&self, revision: i64) -> Result<Option<(u32, i64)>, Status> {
-        // The server refuses an explicit request to hash its compact revision. If that is also its
-        // newest revision, a request for revision 0 (meaning "newest") gives the same hash. So try
-        // that second, and check that it hashed `revision`.
+        // The server refuses a request that names its compact revision. But if that revision is
+        // also its newest, a request for revision 0 (meaning "newest") returns the wanted hash. So
+        // if the first request fails, ask for revision 0, and check that the server hashed
+        // `revision`.
         for hash_at in [revision, 0] {
             let response = match self.protocol {
                 Protocol::Native => {
@@ -311,8 +312,8 @@ impl Source {
         }
     }
 
-    /// Returns whether the keyspace's data proves that the put `expected` never happened in it.
-    /// `expected` has a checksum in place of its value (see `state::witness`).
+    /// Returns true if the server's data proves that the put `expected` never happened in this
+    /// keyspace. `expected` has a checksum in place of its value (see `state::witness`).
     pub async fn contradicts(&self, expected: &KeyValue) -> Result<bool, Status> {
         if self.protocol != Protocol::Etcd && self.id != DEFAULT {
             return Ok(false);
@@ -458,9 +459,10 @@ pub struct UsersPoller {
     /// cannot have changed. `None` forces the next poll to read them.
     index: Option<u64>,
     pub version: u64,
-    /// A random value that differs for each backup process. etcd 3.4 does not expose password
-    /// changes, so only a snapshot captures them. If such a cluster has users, this value is mixed
-    /// into `version`, which makes each new process take a base snapshot.
+    /// A random value that differs for each backup process. On etcd 3.4, polling cannot detect a
+    /// password change, and only a new base snapshot captures the new password. So if an etcd 3.4
+    /// cluster has users, this value is mixed into `version`. Each new backup process then sees a
+    /// changed version, and takes a base snapshot.
     salt: u64,
 }
 
@@ -469,7 +471,8 @@ impl UsersPoller {
         UsersPoller { index: None, version: 0, salt }
     }
 
-    /// Updates `version`. Returns the maximum number of Raft entries that the poll added.
+    /// Checks the server for changes to users and roles, and updates `version`. Returns an upper
+    /// bound on the number of Raft entries that this check's own RPCs added.
     pub async fn poll(&mut self, source: &Source) -> Result<u64, Status> {
         let (client, timeout) = (&source.client, source.timeout);
         let raft_index = || rpc!(client, timeout, MaintenanceClient.status(etcd::StatusRequest {}));

@@ -53,9 +53,10 @@ impl State {
 impl KeyspaceState {
     fn apply(&mut self, entry: &Entry, sequence: u64) {
         match entry {
-            // Apply a change only if it follows the current base snapshot without a gap, which
-            // equal chain IDs show. Other changes were recorded after a gap, while a new snapshot
-            // was still uploading. The `Entry::Base` of that snapshot accounts for them.
+            // Apply a change only if it has the same chain ID as the current base snapshot, which
+            // means that no revision is missing between them. A change with another chain ID was
+            // recorded after a gap, while a new snapshot was still uploading. Skip it: the
+            // `Entry::Base` record of the new snapshot advances the state past such changes.
             Entry::Change(change) if self.chain() == Some(change.chain) => {
                 self.revision = change.revision;
                 self.digest = self.digest.wrapping_add(change.digest());

@@ -53,8 +53,9 @@ pub struct Point {
 }
 
 impl History {
-    /// Computes the times to which the keyspace named `only` can be restored, or all keyspaces if
-    /// `only` is `None`. `wanted` selects the runs to consider (one run per backup process).
+    /// Computes the times to which the keyspace named `only` can be restored. If `only` is `None`,
+    /// computes the times to which all keyspaces can be restored. `wanted` selects the runs to
+    /// consider (one run per backup process).
     ///
     /// This reads only some segments of each run: the first with a full `State`, and those that
     /// change what can be restored (`Entry::is_transition`).
@@ -135,8 +136,10 @@ impl History {
     /// Returns the last point in the backup at which keyspace `name` can be restored. If `revision`
     /// is given, the keyspace must be at that revision.
     ///
-    /// A keyspace can stay at one revision for a long time. In that case this prefers a point at
-    /// which the backup was up to date: for the keyspace `only`, or for all if `only` is `None`.
+    /// Several points can match, because a keyspace can stay at one revision for a long time. This
+    /// function then prefers a point at which the backup of the keyspace named `only` was up to
+    /// date. If `only` is `None`, it prefers a point at which the backups of all keyspaces were up
+    /// to date.
     pub async fn last_point(
         &self,
         location: &Location,
@@ -160,8 +163,9 @@ impl History {
                 }
                 let search = Search { run: run_index, name, revision, only };
                 let (found, last_id) = self.search(location, &search, range, checkpoint).await?;
-                // A deleted keyspace may have had the same name. The search goes back in time, so
-                // keep the first ID found, and match only that newest keyspace.
+                // The name may also have belonged to an older keyspace that was deleted, and only
+                // the newest keyspace with the name may match. The search goes back in time, so
+                // that keyspace's ID is the first one found.
                 keyspace_id = keyspace_id.or(last_id);
                 if let Some(found) = found.filter(|found| Some(found.keyspace) == keyspace_id)
                     && (found.is_covered || best.is_none())
@@ -192,9 +196,9 @@ impl History {
         Ok(Some(Point { time_ms: found.time_ms, state }))
     }
 
-    /// Searches the segments with indexes in `range`. `state` is the backup's state before the
-    /// first of them. Returns the best match, and the ID of the newest keyspace in those segments
-    /// that has the name being searched for.
+    /// Searches the segments with indexes in `range` for the keyspace and revision in `search`.
+    /// `state` is the backup's state before the first of those segments. Returns the best match,
+    /// and the ID of the newest keyspace in those segments that has the wanted name.
     async fn search(
         &self,
         location: &Location,
@@ -207,9 +211,10 @@ impl History {
             let name = run.segment(at);
             let segment = self.read(location, name).await?;
             let end_ms = if at == run.last() { run.until_ms } else { name.until_ms };
-            // The ID of a keyspace whose backup has just started, or restarted after a gap, from a
-            // new base snapshot. Its `revision` then jumps to the newest change recorded during the
-            // upload. Every revision from the snapshot's up to that one can be restored too.
+            // The ID of a keyspace whose backup has just started (or restarted after a gap) from a
+            // new base snapshot, until its next change. The snapshot's record advances the
+            // keyspace's `revision` to the newest change recorded during the snapshot's upload. The
+            // revisions in between can be restored too, starting with the snapshot's own revision.
             let mut begins_chain = None;
             for records in 0..=segment.records.len() {
                 let next = segment.records.get(records);
@@ -269,7 +274,8 @@ struct Found {
     is_covered: bool,
 }
 
-/// Turns the successive states of one run into restorable periods (`Span`) and outages.
+/// Builds the restorable periods (`Span`) and the outages of one backup process, from the states
+/// that the process recorded one after another.
 struct TimelineBuilder<'a> {
     timeline: &'a mut Timeline,
     run: usize,
@@ -297,8 +303,9 @@ impl TimelineBuilder<'_> {
             };
             self.timeline.bases.entry(base).or_insert(reach);
         }
-        // An outage concerns a single keyspace. If the default keyspace's backup is not up to date
-        // either, the whole cluster was unreachable, so record no outage.
+        // An `Outage` records that one keyspace's backup failed while the cluster was reachable. If
+        // the default keyspace's backup is not up to date, the whole cluster was unreachable, so
+        // record no outages.
         let is_connected = state.keyspaces.get(&DEFAULT).is_some_and(|it| it.is_covered());
         let stall = |id: &u64| state.keyspaces.get(id)?.stall.as_ref().filter(|_| is_connected);
         let ended = self.stalls.extract_if(.., |id, _| stall(id).is_none());

@@ -40,8 +40,8 @@ const COMPUTING_MAX: usize = 4;
 const COMPUTING_IN_KEYSPACE_MAX: usize = 2;
 
 impl KvFrontend {
-    /// Creates the etcd server's state for a member. The idle time before a keyspace is evicted,
-    /// and the limit on watch buffers, get their default values.
+    /// Creates the etcd server's state for a member. Two settings get their default values: the
+    /// idle time before a keyspace is evicted from memory, and the limit on watch buffers.
     pub fn new(
         limits: RequestLimits,
         quota_bytes: u64,

@@ -210,7 +210,8 @@ impl NodeHandle {
     pub fn raft_term(&self) -> u64 {
         self.slot.term().0
     }
-    /// Returns the number of iterations of the core's loop. It stops growing if the core is stuck.
+    /// Returns how many iterations the member's main event loop (the core) has run. The number
+    /// stops growing if that loop is stuck.
     pub fn core_iterations(&self) -> u64 {
         self.shared.iterations.load(Ordering::Relaxed)
     }
@@ -442,8 +443,8 @@ impl NodeHandle {
         self.shared.io.clock.wall_ms()
     }
 
-    /// Converts a read error into the error for the client. A damaged page starts a repair, and any
-    /// other storage error stops the member.
+    /// Converts a read error into the error for the client. If the read hit a damaged page, this
+    /// also starts a repair. After any other storage error, it stops the member.
     pub fn read_failed(&self, error: ReadError) -> ApiError {
         match error {
             ReadError::Api(error) => error,
@@ -532,8 +533,8 @@ impl NodeHandle {
         self.shared.repair_status()
     }
 
-    /// Starts a pass of the scrubber. It is complete once `ScrubStatus::request_done` has reached
-    /// the returned number.
+    /// Starts a scrub, which checks the store and the WAL for damage. Returns a request number. The
+    /// scrub is complete once `ScrubStatus::request_done` has reached that number.
     pub fn start_scrub(&self) -> u64 {
         self.shared.start_scrub()
     }
@@ -622,8 +623,8 @@ impl NodeHandle {
 
 impl NodeHandle {
     /// Returns whether this member's replica of the keyspace has caught up enough to serve clients.
-    /// It must be at least as new as anything that the member has served from it, even before a
-    /// restart.
+    /// The replica must be at least as new as any data that this member has ever served from the
+    /// keyspace, including before a restart.
     pub fn is_current(&self) -> bool {
         self.shared.is_current(self.group())
     }

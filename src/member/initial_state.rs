@@ -49,9 +49,9 @@ pub(super) fn load_or_compute(
     Ok(computed)
 }
 
-/// Writes the fingerprint of the member's initial state to the data directory. The file also gets a
-/// hash of `incarnation`, the directory's random ID, so that a later member in the same directory
-/// ignores it.
+/// Writes the fingerprint of the member's initial state to the data directory. The file also holds
+/// a hash of `incarnation`, the directory's random ID. If the directory is reused for a new member,
+/// that ID changes, and the new member ignores the file.
 pub fn record(
     disk: &dyn Disk,
     data_dir: &Path,
@@ -79,10 +79,10 @@ fn compute(applier: &Applier) -> Result<Option<Fingerprint>, StorageError> {
             hash.bytes(listed.keyspace.name.as_bytes());
             hash.number(listed.keyspace.quota_bytes);
         }
-        // Include the running state hash, which replicas compare to detect corruption. Equal keys
-        // do not imply equal state hashes: a restore from a store file keeps the hash, but a
-        // restore from a snapshot does not. Members restored in these two ways would later raise a
-        // CORRUPT alarm.
+        // Include the running state hash, which replicas compare to detect corruption. Members with
+        // equal keys can have different state hashes, because a restore from a store file keeps the
+        // hash and a restore from a snapshot does not. Such members must not form a cluster,
+        // because they would later raise a CORRUPT alarm.
         hash.number(applier.state_hash(group).map_or(0, |(_, running)| running));
         hash.keyspace(&applier.view(group).expect("the group has a meta"))?;
     }

@@ -48,7 +48,8 @@ const META_BYTES_MAX: u64 = 1 << 20;
 #[derive(Debug)]
 pub struct KeyspaceLimiter {
     rates: Mutex<Rates>,
-    /// Limits how many of the keyspace's requests may wait for the core at once.
+    /// Limits how many of the keyspace's requests may be queued for the member's main event loop
+    /// (the core) at once.
     pub(super) request_permits: Semaphore,
     /// Permits for the bytes of writes in flight.
     write_permits: Semaphore,
@@ -139,9 +140,9 @@ struct TokenBucket {
 }
 
 impl TokenBucket {
-    /// Takes `amount` tokens, and returns the time at which the caller may proceed. The caller
-    /// waits only for the tokens that earlier callers took. Its own `amount` delays the callers
-    /// after it.
+    /// Takes `amount` tokens, and returns the time at which the caller may proceed. That time
+    /// depends only on the tokens that earlier callers took, so a large `amount` delays later
+    /// callers but not this one.
     fn take(&mut self, now: Mono, amount: u64, per_second: Option<u64>) -> Mono {
         let Some(per_second) = per_second else { return now };
         let from = self.paid_until.0.max(now.0.saturating_sub(BURST.as_nanos() as u64));
@@ -202,9 +203,9 @@ impl NodeHandle {
             }
         }
         let (mut cost, now, adds_meta) = (quota_cost(command), self.now(), adds_meta(command));
-        // `quota_cost` counts only the keys, values and leases that a command adds. That
-        // understates deletes, txns, and commands that add users, roles or alarms, all of which
-        // take space in the Raft log. So charge them at least their encoded size.
+        // `quota_cost` counts only the keys, values and leases that a command adds. That cost is
+        // too low for deletes, txns, and commands that add users, roles or alarms, because they
+        // take space in the Raft log too. So charge such a command at least its encoded size.
         let is_paced = limits.of(Limit::BytesPerSecond).is_some();
         if adds_meta || is_paced && matches!(command, Command::Txn(_) | Command::DeleteRange(_)) {
             let mut encoded = BytesMut::new();
@@ -218,9 +219,9 @@ impl NodeHandle {
                 self.sleep_until(at).await;
             }
         }
-        // Commands in flight can overshoot `META_BYTES_MAX`, because the check below sees only
-        // applied ones. So a command that adds users, roles or alarms takes a quarter of the write
-        // permits, which allows at most four of them in flight.
+        // The check of `META_BYTES_MAX` below sees only applied commands, so commands in flight can
+        // exceed that limit. To bound the excess, allow at most four commands in flight that add
+        // users, roles or alarms: each takes a quarter of the write permits.
         let bytes = if adds_meta { WRITING_BYTES_MAX / SHARE_DIVISOR } else { cost as usize };
         let bytes = bytes.min(WRITING_BYTES_MAX) as u32;
         let permit = match limiter.write_permits.try_acquire_many(bytes) {

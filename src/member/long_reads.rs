@@ -204,7 +204,8 @@ pub async fn run(shared: Arc<Shared>) {
 /// A permit to run one long read. Dropping it releases the permit.
 pub struct ReadPermit {
     shared: Arc<Shared>,
-    /// The member-wide permit and, for a named keyspace, the keyspace's own.
+    /// A permit from the member-wide limit on long reads and, in a named keyspace, a permit from
+    /// that keyspace's own limit.
     _permits: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
     order_bytes: usize,
 }
@@ -363,9 +364,9 @@ struct Kept<T> {
     state: Option<T>,
     timeouts: ResponseTimeouts,
     suspend: fn(T) -> Option<T>,
-    /// The semaphore for the keyspace's waiting reads (`read_queue_permits`). If any of its permits
-    /// is taken, other reads are waiting, so the shorter idle timeout applies. `None` for the
-    /// default keyspace.
+    /// The keyspace's `read_queue_permits`, of which each long read holds one while it waits to
+    /// start. If any permit is taken, this response gets the shorter timeout
+    /// `idle_while_contended`. `None` for the default keyspace.
     queue: Option<Arc<Semaphore>>,
     /// When the response began to hold pages of the store, for the total timeout. `None` while the
     /// response is suspended.

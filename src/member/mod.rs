@@ -52,7 +52,8 @@ pub struct NodeHandle {
 /// The state that a member's tasks share with its clients.
 pub type Shared = quorate_engine::runtime::shared::Shared<KvFrontend>;
 
-/// The state of one keyspace that a member's tasks share with its clients.
+/// The per-keyspace state that is shared between a member's tasks and the code that handles client
+/// requests.
 pub type GroupSlot = quorate_engine::runtime::slots::GroupSlot<KvFrontend>;
 
 /// The etcd server's state for a whole member.
@@ -66,8 +67,8 @@ pub struct KvFrontend {
     /// `CheckpointPolicy::fold_ms`.
     pub eviction_delay_ms: u64,
     pub long_reads: LongReadQueue,
-    /// Wakes the watch maintenance task, which sleeps while there are no watch streams and no
-    /// streamed responses that are waiting for a slow client.
+    /// Wakes the watch maintenance task. That task sleeps when it has nothing to check: no watch
+    /// stream is open, and no streamed response is waiting for a slow client.
     pub upkeep: Notify,
     /// The groups that the watch maintenance task visits: those with open watch streams. A group
     /// whose last stream has closed stays until the task's next pass.
@@ -83,8 +84,8 @@ pub struct KvFrontend {
 pub struct KeyspaceSlot {
     /// The cluster ID that the keyspace's clients see.
     pub cluster: ClusterId,
-    /// Caches that the keyspace is not waiting for a backup to be restored into it, so that
-    /// `check_served` can skip that check. Never reset.
+    /// True once the keyspace is known not to be in the middle of a restore from a backup.
+    /// `check_served` then skips its check for an unfinished restore. Never reset.
     pub is_loaded: AtomicBool,
     pub watches: Mutex<WatchRegistry>,
     pub tokens: Mutex<Tokens>,

@@ -4,10 +4,11 @@
 //! revisions continue from the last one. The membership is not preserved: the configured members
 //! replace all others, removed IDs are forgotten, and every group's Raft log restarts at its
 //! initial index. Each member of the new cluster must be restored from the same source with the
-//! same member list, because that is the state that all their logs start from.
+//! same member list, because the Raft logs of all members must start from the same state.
 //!
-//! A keyspace that has a replica count keeps it. It is still restored onto every member, so that
-//! all restored stores are equal, and the running cluster then removes the surplus replicas.
+//! Every keyspace is restored onto every member, so that all restored stores are equal. If a
+//! keyspace has a replica count, that setting is preserved, and the running cluster later removes
+//! the surplus replicas.
 //!
 //! Members of the old cluster cannot join by accident: IDs are derived from the URLs and the token,
 //! and the handshake checks the cluster ID (the engine's `handshake`).
@@ -241,8 +242,9 @@ pub fn restore(
     restore_for(ClusterVersion::LATEST, disk, source, config)
 }
 
-/// Like `restore`, but writes a data directory that the releases of cluster version `version` can
-/// open. At version 1, values are not compressed.
+/// Like `restore`, but writes the data directory in the format of cluster version `version`, so
+/// that older releases that support this version can open it. At version 1, values are not
+/// compressed.
 pub fn restore_for(
     version: ClusterVersion,
     disk: &Arc<dyn Disk>,
@@ -273,7 +275,8 @@ pub fn restore_for(
     // cause.
     let done = source.confirm().and(built);
     if done.is_err() {
-        // If this fails, the next attempt cleans up, and `boot` refuses the directory until then.
+        // Remove the unfinished files, and ignore a failure to do so. Any leftovers make `boot`
+        // refuse the directory until the next restore removes them.
         let _ = clear(disk, &unfinished, &wal_path);
     }
     let revisions = done?;
@@ -283,8 +286,8 @@ pub fn restore_for(
 }
 
 /// Returns whether the WAL at `wal_path` belongs to `unfinished`, the store file that an
-/// interrupted restore left behind. Only then may the WAL be deleted: a retry can name a different
-/// `--wal-dir`, even that of a live member.
+/// interrupted restore left behind. The next restore may delete the WAL only in that case, because
+/// its `--wal-dir` could point to some other WAL, even that of a running member.
 fn is_wal_of(disk: &Arc<dyn Disk>, wal_path: &Path, unfinished: &Path) -> bool {
     let store = Store::open_to_read(disk.clone(), unfinished, StoreOptions::default());
     let (Ok(store), Ok(Some(wal))) = (store, Wal::owner(&**disk, wal_path)) else {

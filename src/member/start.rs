@@ -23,8 +23,8 @@ pub struct StartConfig {
     pub listen_peers: Vec<String>,
     /// The peer URLs that this member advertises.
     pub peer_urls: Vec<String>,
-    /// The `host:port` addresses of the peers that this member asks for the member list. It stops
-    /// asking once the cluster has recorded the random ID of its data directory (its incarnation).
+    /// The `host:port` addresses of the peers that this member asks for the member list. The member
+    /// stops asking once the cluster has recorded the random ID of the member's data directory.
     pub ask_peers: Vec<String>,
     pub limits: RequestLimits,
     /// Number of applied entries that triggers a checkpoint (etcd's `--snapshot-count`).

@@ -22,13 +22,15 @@ use tokio::sync::Notify;
 /// Maximum bytes taken from a stream's buffer at once: enough to fill the connection, while holding
 /// the lock only briefly.
 const TAKE_BYTES: usize = 1 << 20;
-/// Maximum number of history records read for lagging watchers in one pass. A pass holds the hub's
-/// lock, so this bounds how long the apply worker waits to publish new events.
+/// Maximum number of history records read for lagging watchers in one pass. A pass holds the lock
+/// on the `WatchRegistry`, so this value bounds how long the apply worker waits to publish new
+/// events.
 const CATCH_UP_RECORDS: usize = 1_000;
 /// Maximum number of watchers closed per acquisition of the lock.
 const CLOSE_WATCHERS: usize = 1_000;
 
-/// Wakes a stream, through the wake queue of its thread if that has one.
+/// The means to wake a stream: the wake-up queue of the stream's thread, if the thread has one, and
+/// the `Notify` that the stream waits on.
 type StreamWaker = (Option<Arc<WakeQueue<Keyspace>>>, Arc<Notify>);
 
 /// A group's watch hub, and the waker of each stream.
@@ -124,16 +126,17 @@ impl WatchRegistry {
     pub fn is_full(&self, id: StreamId) -> bool {
         self.hub.is_full(id)
     }
-    /// Takes the next messages to send on a stream. If there are none, the stream's owner is woken
-    /// when there are.
+    /// Takes the next messages to send on a stream. If none is ready, the stream will be woken as
+    /// soon as a message arrives.
     pub fn take(&mut self, id: StreamId, bytes_max: usize) -> Vec<WatchOut> {
         let out = self.hub.take(id, bytes_max);
         self.wake();
         out
     }
 
-    /// Returns whether any watcher wants `prev_kv`. If so, apply adds previous values to its
-    /// events. A watcher that needs them for events applied earlier reads them from the history.
+    /// Returns whether any watcher wants `prev_kv`. If so, the apply worker includes the previous
+    /// values in new events. For events that were applied without them, a watcher reads the
+    /// previous values from the MVCC history.
     pub fn wants_prev_kv(&self) -> bool {
         self.hub.wants_prev_kv()
     }
@@ -143,8 +146,9 @@ impl WatchRegistry {
         self.publish_within(new, None);
     }
 
-    /// Like `publish`. If the events are incomplete, only the watchers of keys in `unreported` have
-    /// to read them from the history, or all watchers if it is `None`.
+    /// Like `publish`, but with a hint for the case that `new` lacks some events. `unreported` is
+    /// the key range of the missing events, so only the watchers of that range have to catch up
+    /// from the MVCC history. If it is `None`, all watchers have to.
     pub fn publish_within(&mut self, new: Events, unreported: Option<&KeyRange>) {
         if new.has_leapt {
             return self.hub.skip_changes(new.revision, unreported);
@@ -298,8 +302,9 @@ impl WatchStream {
             if self.shared.is_stopping() || self.slot.is_closed() {
                 return None;
             }
-            // Waiting before checking the queue cannot miss a message. The waker is notified
-            // whenever messages arrive, and again if `take_ready` leaves some in the queue.
+            // It is safe to wait first and check the queue afterwards. The waker is notified
+            // whenever messages arrive, and again if `take_ready` leaves some in the queue, so no
+            // message is missed.
             self.waker.notified().await;
             let out = self.take_ready();
             if !out.is_empty() {

@@ -99,8 +99,8 @@ pub(super) fn decide(found: &Found) -> Result<Action, Refusal> {
         (StoreFile::Etcd, Some(etcd)) => with_etcd(found, etcd).map(|()| Action::TakeOver),
         (StoreFile::Etcd, None) => unreachable!("etcd's files are inspected with its database"),
         (StoreFile::Absent | StoreFile::Restoring, Some(etcd)) => {
-            // A conversion of etcd's files was interrupted. It may have created its own Quorate WAL
-            // already, which is allowed. Any other Quorate WAL is refused.
+            // A conversion of etcd's files was interrupted. Accept a Quorate WAL only if that
+            // conversion created it.
             if !matches!(found.wal.quorate, QuorateWal::Own { .. }) {
                 check_no_quorate_wal(found)?;
             }
@@ -214,7 +214,8 @@ fn without_store(found: &Found) -> Result<Action, Refusal> {
     )
 }
 
-/// Checks whether a directory in which `member/snap/db` is etcd's database can be taken over.
+/// Checks whether Quorate can take over a data directory whose `member/snap/db` is an etcd
+/// database.
 fn with_etcd(found: &Found, etcd: &Result<EtcdMember, String>) -> Result<(), Refusal> {
     let (dir, wal) = (found.data_dir.display(), found.wal.path.display());
     check_no_quorate_wal(found)?;
@@ -239,8 +240,9 @@ fn with_etcd(found: &Found, etcd: &Result<EtcdMember, String>) -> Result<(), Ref
     }
 }
 
-/// Checks that etcd's database can be converted on its own, because etcd's WAL is not replayed. The
-/// member must be freshly restored, or be its cluster's only member and have applied its whole WAL.
+/// Checks that etcd's database is complete without etcd's WAL, which the conversion does not
+/// replay. That holds in two cases: the member is freshly restored, or it is its cluster's only
+/// member and has applied its whole WAL.
 fn check_etcd_member(found: &Found, etcd: &Result<EtcdMember, String>) -> Result<(), Refusal> {
     let dir = found.data_dir.display();
     let (cause, remedy) = match etcd {

@@ -25,11 +25,12 @@ use tokio::sync::oneshot;
 pub async fn force_new_cluster(io: &Io, config: &BootConfig) -> Result<(), StartError> {
     let failed = |error: BootError| StartError::boot(error, &config.data_dir);
     let found = boot::whose(&io.disk, &config.data_dir, config.wal_dir.as_deref());
-    // Without data the member bootstraps or joins as it would without the flag.
+    // If the data directory holds no member, `--force-new-cluster` has no effect: the member
+    // bootstraps or joins as usual.
     let Some((identity, root)) = found.map_err(failed)? else { return Ok(()) };
-    // Replay the WAL, because the store's checkpoint may lack members that were added later. The
-    // replay repairs files, but this start may still be refused and must then change nothing. So
-    // run the replay on an overlay of the disk.
+    // Replay the WAL, because the store's checkpoint may lack members that were added later. A
+    // replay can write to the files, but no file may change while this start can still be refused.
+    // So replay on an overlay disk, which keeps all writes in memory.
     let overlay = Arc::new(OverlayDisk::new(io.disk.clone()));
     let replayed = force_new_cluster::caught_up(overlay, config.clone(), Tail::Kept)
         .map(|member| member.state.applier.root())

@@ -60,8 +60,8 @@ pub(super) async fn check(
             config.name, member.name
         ));
     }
-    // Compare cluster IDs only if the flags determine one. With discovery they do not, because
-    // `initial_cluster` lists all members only at the first start.
+    // Compare cluster IDs only if the ID can be computed from the flags. That is not possible with
+    // discovery, because after the first start `initial_cluster` no longer lists all members.
     let has_initial_cluster = config.state == InitialClusterState::New && !config.uses_discovery;
     if has_initial_cluster && config.cluster_id() != cluster {
         differences.push("--initial-cluster or --initial-cluster-token".to_string());

@@ -76,12 +76,12 @@ pub(super) struct WalDir {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum QuorateWal {
     Absent,
-    /// The WAL belongs to this data directory's store. `is_ahead` is true for a second copy of the
-    /// WAL that is newer (has more batches) than the copy in the configured WAL directory.
+    /// The WAL belongs to this data directory's store. `is_ahead` is true if this is a second copy
+    /// of the WAL, and is newer (has more batches) than the copy in the configured WAL directory.
     Own {
         is_ahead: bool,
     },
-    /// The WAL was created by a bootstrap of this data directory that did not complete.
+    /// The WAL is left over from an interrupted bootstrap of this data directory.
     Leftover,
     /// The WAL belongs to a store that is not in this data directory.
     Foreign {
@@ -314,7 +314,7 @@ pub(super) fn defaults<'a>(
         Ok(true) if is_used_by_etcd() => Occupant::UsedByEtcd,
         Ok(true) => Occupant::Member,
         // The fallback (etcd's default directory) may be unreadable because another user owns it.
-        // That is no error if Quorate's own default directory holds a member.
+        // Ignore that error if Quorate's own default directory holds a member.
         Err(_) if is_default_occupied => Occupant::UsedByEtcd,
         Err(error) => return Err(error),
     };
@@ -328,8 +328,8 @@ pub(super) fn open_etcd(
     wal_dir: Option<&Path>,
 ) -> Result<EtcdDirectory, RestoreError> {
     match wal_dir {
-        // Use `--wal-dir` only if it holds WAL files. It may point inside `member/`, and then the
-        // WAL has moved, because a takeover renames that directory.
+        // Use `--wal-dir` only if it holds WAL files. If it points inside `member/`, the WAL may no
+        // longer be there, because the conversion of etcd's files renames `member/`.
         Some(wal_dir) if !EtcdDirectory::wal_files(&**disk, wal_dir)?.is_empty() => {
             EtcdDirectory::open_with_wal(disk, member_dir, wal_dir)
         }

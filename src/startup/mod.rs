@@ -170,14 +170,14 @@ async fn starting(io: &Io, mut options: Options) -> Result<Running, StartError> 
 }
 
 /// Returns `options.boot` with the member's identity filled in. The identity comes from the data
-/// directory if that holds a member, and otherwise from the options. This writes nothing, and skips
-/// the checks of the files that `plan` makes.
+/// directory if that holds a member, and otherwise from the options. This function writes nothing.
+/// Unlike `plan`, it does not check whether the files allow a start.
 pub async fn boot_config(io: &Io, options: &Options) -> Result<BootConfig, StartError> {
     Ok(identify(io, options, false).await?.0)
 }
 
-/// Implements `boot_config`. For a member that joins a cluster, it also returns the hash that
-/// identifies the state from which that cluster's Raft logs start.
+/// Implements `boot_config`. If the member is joining a cluster, this also returns the cluster's
+/// fingerprint: a hash of the data that the cluster had before its first Raft log entry.
 async fn identify(
     io: &Io,
     options: &Options,
@@ -222,8 +222,8 @@ async fn new_cluster(
         names.learn(own.peer_urls.iter().chain(&cluster.advertise_peer_urls).collect(), io).await;
     }
     cluster.check_bootstrap(&names)?;
-    // Derive the ID from `--initial-cluster`, as the other members do, and not from the advertised
-    // URLs.
+    // Derive this member's ID from its URLs in `--initial-cluster`, not from its advertised URLs,
+    // so that the other members compute the same ID.
     let members = cluster.members();
     let node = members.iter().find(|member| member.name == own.name).expect("it has an entry").id;
     Ok((cluster.cluster_id(), node, Bootstrap::New { members, groups: Vec::new() }))

@@ -12,8 +12,9 @@ use tonic::Status;
 use tonic::codegen::http::HeaderMap;
 
 pub struct Deadline {
-    /// Gives access to the node's clock. This is a `Front` because each client thread has its own,
-    /// so cloning one causes no contention between threads.
+    /// Gives access to the member's clock. A `NodeHandle` would do that too, but its reference
+    /// counts are shared by all threads. Each client thread has its own `Front`, so cloning a
+    /// `Front` causes no contention.
     front: Front,
     at: Mono,
     /// The timer that fires at the deadline. It is created only when the RPC first has to wait, so

@@ -65,8 +65,8 @@ impl AsyncWrite for CountedStream {
             }
         }
     }
-    /// Returns false, because h2 then combines frames below 1 KiB into one write. With vectored
-    /// writes it would send each frame above 256 bytes separately, at one system call per small
+    /// Returns false, which makes h2 combine frames below 1 KiB into one write. If this returned
+    /// true, h2 would send each frame above 256 bytes separately, at one system call per small
     /// response or event.
     ///
     /// The drawback is that h2 writes a longer frame in two parts. `buffered` holds the first part,

@@ -63,7 +63,8 @@ pub trait RequestHandler: Clone + Send + Sync + 'static {
         None
     }
 
-    /// Returns background work that the client thread runs for as long as it serves.
+    /// Returns a background task, which the client thread runs for as long as that thread serves
+    /// requests.
     fn beside(&self) -> impl Future<Output = ()> + Send + 'static {
         std::future::ready(())
     }
@@ -144,8 +145,9 @@ const HANDOVER_MAX: usize = 256;
 /// Timeout for a connection's first byte, and for the whole TLS handshake. It is long because some
 /// clients connect well before their first request. grpc-go's servers use the same value.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long an HTTP/1.1 connection may wait for its next request. Client pools drop idle
-/// connections sooner, so they do not send a request just as the server closes the connection.
+/// How long an HTTP/1.1 connection may wait for its next request. This is longer than the idle
+/// timeout of clients' connection pools, so the client closes an idle connection first. Otherwise
+/// the server could close it just as the client sends a request.
 const HTTP1_IDLE_MAX: Duration = Duration::from_secs(30 * 60);
 /// How long in-flight requests may run after shutdown begins. Streams that are still open then are
 /// cut off.
@@ -154,9 +156,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// immediate retry would spin.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// HTTP/2 flow-control window of a connection. h2 also derives a limit from it: small frames that
-/// the server has not read yet may use up to half of this size. If a client exceeds that limit, h2
-/// closes the connection.
+/// HTTP/2 flow-control window of a connection. This value also sets a second limit in h2: if small
+/// frames that the server has not read yet take up more than half of this size, h2 closes the
+/// connection.
 const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
 /// HTTP/2 flow-control window of a stream. The largest request fits without a round trip.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;

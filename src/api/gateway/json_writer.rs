@@ -1,8 +1,9 @@
 //! Converts a protobuf message to JSON incrementally, buffering no more than its longest value.
 //!
-//! The writer emits exactly the fields that are on the wire. It relies on the server's encoder,
-//! which omits fields that are zero, as grpc-gateway does, writes fields in the order of their
-//! numbers, and keeps the elements of a repeated field together.
+//! The writer emits exactly the fields that are on the wire. It relies on three properties of the
+//! server's protobuf encoder. The encoder omits fields that are zero, as grpc-gateway does. It
+//! writes fields in the order of their numbers. And it keeps the elements of a repeated field
+//! together.
 
 use bytes::{Buf as _, BytesMut};
 use prost_reflect::{Kind, MessageDescriptor};

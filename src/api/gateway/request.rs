@@ -1,7 +1,8 @@
 //! Converts a request body, which is a sequence of JSON objects, to gRPC frames.
 //!
-//! An object ends at its closing brace, so a client may send several on one connection at any time,
-//! with or without line breaks between them. The size of an incomplete object is limited.
+//! A client may send several objects in one body, and may pause between them. No line break is
+//! needed between objects, because the closing brace marks the end of each. The size of an
+//! incomplete object is limited.
 
 use super::{StreamBody, json};
 use crate::api::responses::step_stream::unfold;
@@ -13,9 +14,9 @@ use tonic::body::Body as TonicBody;
 use tonic::codegen::Body as _;
 use tonic::{Code, Status};
 
-/// A JSON request may be this many times the maximum size of a protobuf message. Base64 makes
-/// values a third larger, and escapes and field names add some more, so a factor of 2 leaves enough
-/// margin.
+/// The size limit for a JSON request is this factor times the size limit for a protobuf message.
+/// Base64 makes values a third larger, and escapes and field names add some more, so a factor of 2
+/// leaves enough margin.
 const JSON_TO_MESSAGE: usize = 2;
 
 /// Maximum number of bytes that are read and discarded from a rejected body.

@@ -184,8 +184,9 @@ async fn check(node: &NodeHandle, page: &str, name: &str) -> Result<(), String> 
         && name.ends_with("_read")
         && let Some(why) = node.catching_up()
     {
-        // A member that has a leader usually catches up within milliseconds. In that case the
-        // `linearizable_read` check waits for it. In all other cases, fail at once.
+        // This member is still catching up with the cluster. If it knows a leader, that usually
+        // takes only milliseconds, so the `linearizable_read` check waits. Without a leader, or for
+        // the `serializable_read` check, fail at once.
         if !why.has_leader || name == "serializable_read" {
             return Err(why.describe("keyspace"));
         }

@@ -201,9 +201,10 @@ impl Encoded {
     }
 }
 
-/// A key of the cache of encoded events: all events of one revision, and the subset that a watcher
-/// receives. The events are compared by address. The `Weak` does not keep them alive, but it keeps
-/// their address from being reused.
+/// A key in the cache of encoded watch events. The first field is the list of all events of one
+/// revision, and the second says which of them the watcher receives. Lists are compared by address.
+/// The `Weak` does not keep a list's events alive, but it prevents another list from getting the
+/// same address.
 type EventsKey = (Weak<[Event]>, Picked);
 
 /// A per-thread cache of the events that were encoded last. Watchers of the same keys often get
@@ -228,8 +229,8 @@ impl Encodings {
             return encoded.clone();
         }
         let encoded = Encoded::new(batches, with_prev);
-        // Cache the encoding only if something else still refers to the events. Otherwise no other
-        // watcher is waiting to send them.
+        // Cache the encoding only if another watcher may be waiting to send the same events. That
+        // is possible only if the events' `Arc` has another owner.
         let is_shared = batches.iter().any(|refs| Arc::strong_count(&refs.events) > 1);
         self.last = (is_shared && encoded.bytes.len() <= ENCODINGS_BYTES_MAX).then(|| {
             let events_key = |refs: &EventRefs| (Arc::downgrade(&refs.events), refs.picked.clone());

@@ -1,14 +1,14 @@
-//! Responses that are too large to buffer. Their bytes are encoded from a pinned view as the client
-//! reads them.
+//! Responses that are too large to buffer. Their bytes are encoded as the client reads them, from a
+//! read-only view of the store.
 //!
 //! ```text
 //! 5-byte gRPC prefix │ header │ a range ......... │ more, count │ the next operation ...
 //! ```
 //!
 //! tonic encodes each message as a whole. A service therefore returns an empty message and stores
-//! the real body in the response's extensions, and `routing::dispatch` substitutes that body. A
-//! client that stops reading costs one pinned view plus its stream's window, and only until a
-//! timeout in `member::long_reads` expires.
+//! the real body in the response's extensions, and `routing::dispatch` substitutes that body. If a
+//! client stops reading, its response keeps the view open and fills the stream's HTTP/2
+//! flow-control window, until a timeout in `member::long_reads` expires.
 
 use super::chunk_stream::{NextChunk, suspendable_chunk_stream};
 use super::encoding::{DELETED_TAG, ENTRIES_TAG, put_entry};
@@ -75,8 +75,9 @@ impl ResponsePlan {
         self.len += bytes;
     }
 
-    /// Builds a transaction's response. `reply` omits the results of its range operations. `ranges`
-    /// yields the reads that will produce those results, in the order of the operations.
+    /// Builds a transaction's response from two inputs. `reply` has the results of all operations
+    /// except the ranges. `ranges` yields one pending read for each range operation, in the order
+    /// of the operations.
     pub fn txn(
         header: pb::ResponseHeader,
         reply: TxnReply,

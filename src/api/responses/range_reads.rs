@@ -1,6 +1,7 @@
-//! Executes range reads for clients. Short reads run on the client thread, and longer ones on the
-//! long-read worker. So does a read that needs the disk, because a client thread serves many
-//! connections. A large result is never held in memory as a whole.
+//! Executes range reads for clients. Short reads run on the client thread, and longer ones on a
+//! separate thread, the long-read worker. A short read also moves to that worker if it has to wait
+//! for the disk, so that it does not block the client thread's other connections. A large result is
+//! never held in memory as a whole.
 //!
 //! A gRPC message starts with its length, so a large range is scanned twice: once to measure it,
 //! mostly without loading values, and once to encode it as the client reads (`large_response`).
@@ -38,8 +39,9 @@ pub enum Paused {
 }
 
 impl Paused {
-    /// Lets the store reuse the pages that the read has kept in use. Returns `None` if the read
-    /// cannot be resumed without those pages, for example because it sorts its results.
+    /// Releases the read's view of the store, so that the store can reuse that view's pages.
+    /// Returns `None` if the read cannot be resumed without those pages, for example because it
+    /// sorts its results.
     pub fn suspend(self) -> Option<Paused> {
         match self {
             Paused::Pinned(read) => Some(Paused::Suspended(Box::new(read.suspend()?))),
@@ -95,7 +97,9 @@ pub async fn ranges(node: &NodeHandle, mut reads: Vec<RangeRead>) -> Result<Rang
     let failed = |error| node.read_failed(error);
     let short = match without_disk_waits(|| read_short(&mut reads)) {
         Some(short) => short,
-        // A short read needs no permit, so that a cold cache does not make gets fail.
+        // The read has to wait for the disk, so retry it on the long-read worker. Do not take a
+        // long-read permit for this retry: permits are limited, so small gets could otherwise be
+        // refused just because the cache is cold.
         None => {
             let mut cold: Vec<_> = reads.drain(..).map(|read| read.restarted()).collect();
             let retry = move || Some((read_short(&mut cold), std::mem::take(&mut cold)));

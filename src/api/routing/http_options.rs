@@ -17,9 +17,9 @@ pub struct HttpOptions {
     /// Host names that requests without TLS may use (`--host-whitelist`). `*` or an empty list
     /// allows all.
     pub hosts: Vec<String>,
-    /// Optional limit on concurrent JSON requests; excess requests wait. It imitates etcd, whose
-    /// gateway sends all JSON requests over one gRPC connection, so that they share that
-    /// connection's stream limit.
+    /// Optional limit on concurrent JSON requests; excess requests wait. etcd has a similar limit:
+    /// its gateway sends all JSON requests over one gRPC connection, which allows only so many
+    /// concurrent streams.
     pub json_streams: Option<Arc<Semaphore>>,
 }
 

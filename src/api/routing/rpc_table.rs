@@ -40,7 +40,8 @@ pub enum Access {
     /// Users with the root role.
     Admin,
     /// Like `Admin`, but the root role is checked after a read barrier, so that the check sees the
-    /// latest roles. This is for Raft commands whose permissions are not checked again on apply.
+    /// latest roles. Used for RPCs that propose a Raft command if applying that command does not
+    /// check permissions again.
     AdminNow,
     /// The required permission depends on the request's content. It is checked by the service, or
     /// when the Raft entry is applied.
@@ -264,8 +265,8 @@ impl Counters {
         (0..threads).map(|_| shard()).collect()
     }
 
-    /// Sets this thread's limit on unsent response bytes and on partially received request bytes.
-    /// Only the first call has an effect.
+    /// Sets two limits of this thread to `bytes`: the limit on unsent response bytes, and the limit
+    /// on partially received request bytes. Only the first call has an effect.
     pub fn limit_buffers(&self, bytes: usize) {
         self.buffer_bytes_max.get_or_init(|| bytes as u64);
     }

@@ -68,8 +68,9 @@ impl ClusterService {
         Ok((member, members.iter().map(member_to_proto).collect()))
     }
 
-    /// Builds the error for a refused removal. The leader's error has no details, so this member
-    /// looks up the blocking keyspaces in its own catalogue.
+    /// Builds the error for a member removal that the leader has refused. The leader's error has no
+    /// details, so this member finds the keyspaces that block the removal in its own list of
+    /// keyspaces.
     async fn explain_refused_removal(&self, id: NodeId) -> Status {
         let (code, text) = errors::row(&ApiError::Unhealthy);
         // If the barrier fails, the local list of keyspaces may be stale, which only makes the
@@ -129,8 +130,8 @@ impl Cluster for ClusterService {
     ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
         let pb::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
         let id = NodeId(id);
-        // etcd's server accepts any URL text here and leaves validation to its client, so an
-        // unknown member is reported before an invalid URL.
+        // If the member is unknown and a URL is invalid too, report the unknown member. etcd's
+        // server does the same, because it leaves the validation of URLs to its client.
         let known = self.node.members().iter().any(|member| member.id == id);
         let peer_urls = peer_urls(&peer_ur_ls)
             .map_err(|bad| if known { bad } else { ApiError::MemberNotFound })?;

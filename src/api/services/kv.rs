@@ -27,8 +27,9 @@ pub struct KvService {
 }
 
 impl KvService {
-    /// Proposes a command and waits until it is applied. Returns the header, the command's reply,
-    /// and the deferred range reads that complete the reply.
+    /// Proposes a command and waits until it is applied. Returns the response header, the command's
+    /// reply, and any range reads that were postponed during apply. The caller must run those reads
+    /// to complete the reply.
     async fn write(
         &self,
         caller: Option<Caller>,

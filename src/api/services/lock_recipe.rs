@@ -30,8 +30,9 @@ use tonic::Status;
 
 /// TTL of the lease that is granted when the client supplies none.
 const SESSION_TTL_SECONDS: i64 = 60;
-/// Number of operations in the largest transaction built here. It is allowed even if the configured
-/// limit, which is meant for clients, is lower.
+/// Number of operations in the largest transaction that this module builds. Such a transaction is
+/// allowed even if the configured limit on operations is lower, because that limit is meant for
+/// clients.
 const OPS_MAX: usize = 2;
 
 /// Converts an error as etcd's internal client does: the code is `Unknown`, and the text is kept.
@@ -188,8 +189,8 @@ impl Undo {
 impl Drop for Undo {
     fn drop(&mut self) {
         // Skip the undo if this member has stopped serving the keyspace, for example because its
-        // replica moved. The client then retries on another member with the same key, which the
-        // undo would delete.
+        // replica moved. The client then retries on another member, and that retry uses the same
+        // key. The undo would delete the key that the retry depends on.
         if let Some(undo) = self.undo.take().filter(|_| !self.recipe.node.is_closed()) {
             // Nothing waits for the result.
             let Recipe { node, caller } = &self.recipe;

@@ -9,8 +9,9 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Number of revisions after which the anchor (the stored HashKV result) is refreshed. A continuity
-/// check re-reads all revisions after the anchor.
+/// The backup stores a HashKV result (the anchor), and refreshes it after this many revisions.
+/// After a reconnect, the backup re-reads all revisions since the anchor to verify them, so this
+/// value limits that work.
 const ANCHOR_REVISIONS: i64 = 100_000;
 
 impl Follower<'_> {
@@ -48,10 +49,9 @@ impl Follower<'_> {
         let mut watch = self.source.watch(anchor.revision + 1).await?;
         match self.source.hash(anchor.revision).await? {
             Some(found) if found == (anchor.hash, anchor.compact_revision) => {}
-            // The results differ, but that proves nothing if their compact revisions differ too.
-            // The server may have compacted since the stored hash was computed (a higher compact
-            // revision). Or etcd may have returned a hash that it cached before a compaction (a
-            // lower one).
+            // Hashes with different compact revisions cannot be compared. If the server's compact
+            // revision is higher, it has compacted since the stored hash was computed. If it is
+            // lower, etcd may have returned a hash that it cached before a compaction.
             Some((_, compacted))
                 if compacted > anchor.compact_revision
                     || compacted < anchor.compact_revision
@@ -148,9 +148,10 @@ impl Follower<'_> {
         loop {
             self.wait(|progress| {
                 let is_outdated = |anchor: Anchor| {
-                    // To verify the stored hash, the server must hash the same revision again. It
-                    // refuses to do so at or below its compact revision, unless that is its newest
-                    // revision. So replace such a hash after the next write.
+                    // The stored hash is useful only while the server can hash the same revision
+                    // again. The server refuses to hash a revision at or below its compact
+                    // revision, unless that is its newest revision. So once the hashed revision is
+                    // compacted, replace the stored hash after the next write.
                     let is_unusable = anchor.revision <= progress.compact_revision;
                     progress.revision - anchor.revision
                         > if is_unusable { 0 } else { ANCHOR_REVISIONS }
@@ -166,9 +167,10 @@ impl Follower<'_> {
             // snapshot, so no data is lost.
             let hash = self.source.hash(revision).await.ok().flatten();
             drop(permit);
-            // etcd caches the hash that it computes during a compaction. HashKV at the compact
-            // revision returns that cached result, which reports the previous compact revision. So
-            // find out separately whether `revision` is the compact revision.
+            // Check separately whether `revision` is the server's compact revision, because the
+            // HashKV response can be misleading. If asked to hash its compact revision, etcd
+            // returns a result that it cached during that compaction, and that result reports the
+            // previous compact revision.
             let is_compact_revision = self.source.is_compact_revision(revision).await?;
             self.update(|progress| {
                 if let Some((hash, compact_revision)) = hash {

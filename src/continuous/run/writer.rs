@@ -48,8 +48,8 @@ impl Shared {
             let result = match heartbeat {
                 Some((object, heartbeat, covered_ms)) => {
                     // Reset the write timer even if this heartbeat fails. The next heartbeat or
-                    // segment covers the same period, so a failure only makes that period
-                    // restorable later.
+                    // segment covers the same period, so a failure only delays the moment from
+                    // which that period can be restored.
                     written = began;
                     let result = self.location.put(&object, compress(&heartbeat).await).await;
                     result.map(|()| {
@@ -107,7 +107,8 @@ impl Shared {
             until(&*self.clock, self.clock.now() + interval, self.prune_due.notified()).await;
             let began = self.clock.now();
             self.prune().await;
-            // Each pass lists the whole location, so pause for 10 times as long as the pass took.
+            // Each pass lists every object in the backup, which can be expensive. To limit the
+            // load, pause for 10 times as long as the pass took.
             self.sleep(STATUS_INTERVAL + (self.clock.now() - began) * 10).await;
         }
     }
@@ -119,8 +120,9 @@ impl Shared {
             Some((journal.history.clone(), pinned.unwrap_or(u64::MAX)))
         });
         let Some((history, pinned)) = current else { return };
-        // Compute the start of the retention period. A new segment can be stamped 1 ms ahead of the
-        // clock. Adding 2 ms puts even that segment's start before the result when `keep` is zero.
+        // Compute the start of the retention period. If `keep` is zero, it must be later than the
+        // start of every segment. A new segment's timestamp can be 1 ms ahead of the clock, so add
+        // 2 ms.
         let horizon_ms = (self.clock.wall_ms() + 2).saturating_sub(millis(self.options.keep));
         if let Err(error) = prune::prune(&self.location, &history, horizon_ms, pinned).await {
             self.with(|inner, _| inner.prune_failures += 1);

@@ -20,25 +20,28 @@ use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
-/// What to do at a damaged log entry that the store lacks.
+/// What WAL replay does when it reaches a damaged log entry that had not been applied to the store
+/// file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AtDamagedEntry {
-    /// Stop, which gives a state that the keyspace really had.
+    /// Stop replaying before the damaged entry. The result is an older state that the keyspace
+    /// really had.
     Stop,
-    /// Apply the later entries. They get lower revisions than they had, so a transaction that
-    /// compares revisions may have a different outcome.
+    /// Skip the damaged entry and apply the later ones. They get lower revisions than they
+    /// originally had, so a transaction that compares revisions may have a different outcome.
     Skip,
 }
 
-/// Something that a salvaged state lacks.
+/// Data that `salvage` could not recover.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Missing {
-    /// A part of the named keyspace's data in the store.
+    /// A part of one keyspace's data in the store file. The string is the keyspace's name.
     Data(String, Loss),
-    /// The named keyspace's log entries from the first index to the second.
+    /// A range of one keyspace's log entries: the keyspace's name, the first index and the last
+    /// index.
     Entries(String, LogIndex, LogIndex),
-    /// All log entries after the store's checkpoint, for this reason.
+    /// All log entries after the store's checkpoint. The string says why the WAL could not be used.
     Wal(String),
     /// The names and settings of the keyspaces.
     KeyspaceNames,
@@ -95,12 +98,13 @@ impl fmt::Display for Missing {
     }
 }
 
-/// A WAL that is open on an overlay, so that recovery does not change it.
+/// A WAL that is opened on an overlay disk, which keeps all writes in memory. Recovery therefore
+/// does not change the WAL's files.
 struct OpenWal {
     wal: Wal,
     logs: BTreeMap<GroupId, GroupLog>,
     damaged: Vec<DamagedEntry>,
-    /// Whether the WAL ends with bytes of which not even the entries' indexes can be read.
+    /// Whether the WAL ends with bytes that are too damaged to tell which entries they held.
     has_invalid_tail: bool,
 }
 
@@ -122,8 +126,9 @@ pub fn salvage(
         )));
     }
     let wal = open_wal(disk, wal_dir, store.identity());
-    // If the newest checkpoint is damaged, the older one may not use the damaged pages. Start from
-    // the older one if it is intact and the WAL has every entry since.
+    // If the newest checkpoint is damaged, the previous checkpoint may still be intact, because it
+    // refers to partly different pages. Start from the previous checkpoint if it is intact and the
+    // WAL has every entry since.
     if wal.as_ref().is_ok_and(|it| it.damaged.is_empty())
         && !store.verify()?.is_clean()
         && let Ok(Some(older)) = Store::open_older_to_read(disk.clone(), path, options)
@@ -142,8 +147,8 @@ pub fn salvage(
         Err(why) => missing.push(Missing::Wal(why)),
     }
     for (group, loss) in losses {
-        // A loss no longer matters if the replayed entries have deleted the keyspace, or have
-        // written a new version of the lost key.
+        // Do not report damaged data as missing if the replayed entries have deleted the keyspace,
+        // or have written a new version of the lost key.
         let Some(view) = source.view(group) else { continue };
         if !matches!(&loss, Loss::Key(key, _) if view.has_version_of(key)?) {
             missing.push(Missing::Data(name_of(&source, group), loss));
@@ -157,7 +162,7 @@ fn name_of(source: &StoreSource, group: GroupId) -> String {
     root.catalogue.groups.get(&group).map_or(DEFAULT_KEYSPACE, |it| &it.keyspace.name).into()
 }
 
-/// Writes a store at `scratch` whose checkpoint has the intact data of `from`.
+/// Creates a store at `scratch`, and copies the undamaged data of the store `from` into it.
 fn copy_intact(
     disk: &Arc<dyn Disk>,
     from: &Store,
@@ -256,7 +261,8 @@ impl OpenWal {
             }
             next = source.applier().groups().find(|other| *other > group);
         }
-        // These logs belong to keyspaces that a lost entry of the root group may have created.
+        // Report the logs of keyspaces that are newer than any in the salvaged list of keyspaces.
+        // The log entry that created such a keyspace may have been lost.
         let root = source.applier().root();
         for (&group, log) in self.logs.iter().filter(|(group, _)| **group > root.catalogue.newest) {
             missing.push(Missing::Entries(unnamed(group).name, log.start.0.next(), log.last));

@@ -7,10 +7,10 @@
 //!
 //! ## Copies of a running member
 //!
-//! A copy of the store file is one checkpoint or is refused. Every page reference, from the meta
-//! page down, holds the CRC of its target and the number of the checkpoint that wrote it, and every
-//! page is read at `open`. A page that a later checkpoint reused during the copy is valid in
-//! itself, but it does not match the reference.
+//! A copy of the store file is accepted only if it holds one consistent checkpoint. To check that,
+//! `open` reads every page. Each reference to a page holds that page's CRC and the number of the
+//! checkpoint that wrote the page. If a later checkpoint overwrote a page during the copy, the page
+//! no longer matches its reference.
 //!
 //! The WAL may have been copied before or after the store. Each group is checked separately:
 //!
@@ -20,8 +20,8 @@
 //! | ends before that entry, disagrees with it, or is absent | the store is newer and is used alone |
 //! | starts after that entry | entries in between are lost: refused |
 //!
-//! The whole log is replayed, because the recorded commit index lags behind what was acknowledged
-//! (see `quorate_engine::boot::force_new_cluster`).
+//! Entries beyond the recorded commit index are replayed too, because that index can lag behind the
+//! acknowledged writes (see `quorate_engine::boot::force_new_cluster`).
 
 use super::{MissingKeyspace, RestoreError, RestoreSource, Timestamp};
 use crate::kv::Applier;
@@ -236,8 +236,8 @@ impl StoreSource {
     }
 
     /// Returns the term and index of the group's last entry, for finding the newest of several
-    /// replicas. By Raft's up-to-date rule, the replica with the greater pair has every committed
-    /// entry of the other. A greater revision would not guarantee that.
+    /// replicas. By Raft's up-to-date rule, the replica with the greatest (term, index) has every
+    /// committed entry that the other replicas have. Comparing revisions would not guarantee that.
     pub fn log_position(&self, group: GroupId) -> Option<(Term, LogIndex)> {
         self.applier.meta(group).map(|meta| (meta.term, meta.applied))
     }
@@ -283,7 +283,8 @@ impl RestoreSource for StoreSource {
         let mut keyspaces = Vec::new();
         for group in groups {
             // `pin` returns immutable views of the group's B+trees, the same ones that a Raft
-            // snapshot sends. The view of `BY_KEY` includes the contents of `BY_KEY_BUFFER`.
+            // snapshot sends. The tree `BY_KEY_BUFFER` needs no view of its own, because the view
+            // of `BY_KEY` includes its contents.
             let pinned = self.applier.pin(group)?.expect("the group has a view").trees;
             let mut trees = BTreeMap::new();
             for kind in TREE_KINDS {
@@ -342,9 +343,9 @@ pub(super) fn lock_member(
     match disk.lock(&lock) {
         Ok(lock) => Ok(Some(lock)),
         Err(StorageError::Locked { .. }) => Err(RestoreError::SourceInUse { path: path.into() }),
-        // The lock cannot be taken on a read-only mount, such as a machine image, so continue
-        // without it. If a member is writing to the store after all, the page checksums will detect
-        // an inconsistent read.
+        // The lock file is not writable, for example on a read-only mount of a machine image, so
+        // continue without the lock. If a running member does write to the store meanwhile, the
+        // page checksums will detect an inconsistent read.
         Err(StorageError::Io { source, .. })
             if matches!(
                 source.kind(),

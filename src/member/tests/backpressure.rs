@@ -14,9 +14,9 @@ fn set_unsaved_bytes(cluster: &mut Cluster, id: NodeId, unsaved_bytes: u64) {
     cluster.tell(id, Action::Space { pressure });
 }
 
-/// Runs the cluster until no checkpoint is pending, and returns the cluster and its leader. Tests
-/// need this because a checkpoint would overwrite the value that they fake with
-/// `set_unsaved_bytes`.
+/// Runs the cluster until no checkpoint is pending, and returns the cluster and its leader. Call
+/// this before faking a backlog with `set_unsaved_bytes`, because a checkpoint would overwrite the
+/// faked value.
 fn idle(mut cluster: Cluster) -> (Cluster, NodeId) {
     cluster.run(6_000);
     let leader = cluster.leader(ROOT).unwrap();

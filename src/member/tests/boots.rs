@@ -56,8 +56,9 @@ fn founding_survives_a_crash_at_every_operation() {
     assert!(cut > 10, "only {cut} crashes");
 }
 
-/// Interrupts the bootstrap of one data directory three times in a row. The risk is that a killed
-/// attempt removes files without syncing, and a power failure in the next attempt brings them back.
+/// Interrupts the bootstrap of one data directory three times in a row. This tests one risk in
+/// particular: the second attempt deletes the first attempt's files but is killed before it syncs
+/// the deletion, and a power failure during the third attempt brings those files back.
 #[test]
 fn a_second_founding_survives_being_killed_and_a_third_a_power_failure() {
     let cut = |disk: &Arc<MemDisk>, nth| {

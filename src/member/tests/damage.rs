@@ -42,7 +42,8 @@ fn applied(cluster: &Cluster, id: NodeId) -> LogIndex {
     cluster.member(id).state.applier.meta(G).expect("the root group").applied
 }
 
-/// Returns the file and the position of one bit of the entry's data.
+/// Returns the WAL file that holds log entry `index` on member `id`, and the offset in bits at
+/// which the entry's data starts.
 fn bit_of(cluster: &Cluster, id: NodeId, index: LogIndex) -> (PathBuf, u64) {
     let (path, data) = cluster.member(id).log.wal.location_of(G, index).expect("a written entry");
     (path, data.start * 8)
@@ -104,8 +105,9 @@ fn a_log_is_recovered_exactly_if_each_entry_has_a_good_copy() {
     assert_eq!((recovered, stopped), (2_401, 1_695));
 }
 
-/// Returns a stopped cluster in which only the first two members have the acknowledged key `a`, and
-/// the first one's copy, in its last batch, has a flipped bit.
+/// Returns a stopped three-member cluster and its member IDs. The first two members have the
+/// acknowledged key `a`, and the third does not. On the first member, the log entry for `a` is in
+/// the last WAL batch and has a flipped bit.
 fn with_damaged_tail() -> (Cluster, [NodeId; 3]) {
     let mut cluster = started();
     let intact = cluster.leader(G).expect("a leader");
@@ -166,7 +168,8 @@ fn an_old_copy_of_a_directory_is_detected_after_every_other_member_has_restarted
         cluster.run(LONG_MS);
     }
     cluster.nodes.get_mut(&reverted).expect("a member").disk = Arc::new(copy);
-    // A supervisor that restarts the member must not make the copy acceptable.
+    // Restart the member repeatedly, as a supervisor would. It must detect the outdated copy of its
+    // data directory every time.
     for _ in 0..5 {
         cluster.start(reverted).expect("nothing in the directory shows its age");
         cluster.run_until("the stop", 2_000, |it| it.nodes[&reverted].stopped.is_some());

@@ -39,8 +39,8 @@ fn a_member_on_an_older_copy_of_its_disk_ends_and_costs_its_leader_nothing() {
         "{stopped:?}"
     );
     // The leader must not flood the outdated member with messages. The bound of ten per tick covers
-    // normal traffic: heartbeats to both followers, read-index rounds for leases and reads, and the
-    // log probes that these trigger.
+    // normal traffic: heartbeats to both followers, ReadIndex heartbeats for leases and reads, and
+    // the Raft log probes that those heartbeats trigger.
     let (messages, ticks) = (sent(&cluster) - before, (cluster.now_ms - at) / 100 + 1);
     assert!(messages < 10 * ticks, "{messages} messages in {ticks} heartbeats");
     assert_eq!(cluster.leader(ROOT), Some(leader), "and disturbs nobody");

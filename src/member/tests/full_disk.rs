@@ -208,8 +208,8 @@ fn a_follower_without_room_for_a_deletion_holds_its_checkpoint_back() {
     assert!(cluster.member(full).state.applier.is_checkpoint_postponed());
     assert_eq!(cluster.view(full, ROOT).live_keys(), 1);
 
-    // The member must be able to restart while its disk is full. It reports how many bytes it
-    // lacks, and must recover once that many are freed.
+    // The member must be able to restart while its disk is full. It reports how many bytes of disk
+    // space it needs, and must recover once that many are freed.
     cluster.crash(full);
     cluster.start(full).expect("it starts on a full disk");
     run_with_upkeep(&mut cluster, 5_000);

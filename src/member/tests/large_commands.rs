@@ -49,7 +49,8 @@ fn about_to_delete() -> (Cluster, NodeId) {
     (cluster, id)
 }
 
-/// Runs one step and any checkpoint that it begins. Returns the group that it has published.
+/// Runs one step of the apply worker, and completes any checkpoint that the step begins. Returns
+/// the group whose new state the step made visible to readers, if any.
 fn step(cluster: &mut Cluster) -> Option<GroupId> {
     let (now_ms, mut published) = (cluster.now_ms, None);
     for effect in worker(cluster).step(now_ms).unwrap() {

@@ -49,8 +49,9 @@ const WAL_STATES: [WalState; 6] = [
     WalState::Garbage,
 ];
 
-/// Creates a disk with the given files. `named` is the WAL that the flags point to. `unnamed` is
-/// the WAL in the default directory when `--wal-dir` is set, and `None` without that flag.
+/// Creates a disk with the given files. `named` describes the WAL directory that the member is
+/// configured to use. If `unnamed` is `Some`, that directory is set with `--wal-dir`, and `unnamed`
+/// describes the default WAL directory.
 fn lay_out(fixtures: &Fixtures, db: Db, named: WalState, unnamed: Option<WalState>) -> MemDisk {
     let disk = MemDisk::new(1);
     let own = match db {

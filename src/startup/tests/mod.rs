@@ -1,8 +1,8 @@
 //! Tests of startup on in-memory disks.
 //!
-//! The only data in each fixture is one lease. A fixture thus has no keys and is at revision 1, and
-//! some fixtures have never run, so they are easy to mistake for an empty member. A start that
-//! makes this mistake loses the lease, which the tests detect.
+//! The only data in each fixture is one lease. That makes a fixture easy to mistake for an empty
+//! member: it has no keys, is at revision 1, and may never have run. If the startup code makes this
+//! mistake, the lease is lost and the test fails.
 
 mod decision_table;
 mod takeover;
@@ -63,8 +63,8 @@ impl MemberFiles {
 }
 
 struct Fixtures {
-    /// A member that acknowledged the lease and crashed before its first checkpoint, so its store
-    /// is empty.
+    /// A member that acknowledged the grant of the test lease, and crashed before its first
+    /// checkpoint. Its store is empty, so the lease is only in its WAL.
     crashed: MemberFiles,
     /// A member that was restored from a snapshot containing the test lease, and never started.
     restored: MemberFiles,

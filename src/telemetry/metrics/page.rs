@@ -2,9 +2,9 @@
 //!
 //! ## Why not the `prometheus` crate?
 //!
-//! It would add code. This writer is about 80 lines. Its seven methods (`new`, `finish`, `family`,
-//! `value`, `one`, `buckets` and `histogram`) are public API in a release, so they would have to
-//! stay, as adapters that build the crate's `MetricFamily` values.
+//! Using that crate would need more code, not less. This writer is about 80 lines. Its seven
+//! methods (`new`, `finish`, `family`, `value`, `one`, `buckets` and `histogram`) are public API in
+//! a release, so they would have to stay, as adapters that build the crate's `MetricFamily` values.
 //!
 //! The crate also cannot produce the same output. Its encoder rejects a family without samples,
 //! such as the alarms of a healthy member. And it takes only `f64` values, whereas `value` takes

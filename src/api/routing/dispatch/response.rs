@@ -160,7 +160,8 @@ pub struct CountedBody {
     delayed: Option<(Frame<Bytes>, BoxFuture<()>)>,
 }
 
-/// Frames up to this size contain little more than a response header, and are not rate-limited.
+/// Frames up to this size are exempt from the keyspace's byte rate limit. They contain little more
+/// than a response header.
 const UNPACED_BYTES: usize = 64;
 
 /// Minimum size of a frame that counts towards `bytes_unsent`. For smaller frames the accounting
@@ -255,8 +256,8 @@ impl Body for CountedBody {
                 std::task::ready!(poll_deadline(&mut this.deadline, cx));
                 // The client's deadline has expired. Normally, end the response with an error in
                 // the trailers. But if a unary response has started, part of its message may have
-                // been sent, so reset the stream instead. Streaming responses are never cut off
-                // within a message.
+                // been sent, so reset the stream instead. A streaming response needs no reset,
+                // because it is never cut off within a message.
                 let is_unary = |call: &Call| RPCS[call.rpc].kind == rpc_table::Kind::Unary;
                 match this.has_started && this.call.as_ref().is_some_and(is_unary) {
                     true => Some(Err(deadline::exceeded_mid_message())),

@@ -136,8 +136,9 @@ impl Front {
         }
     }
 
-    /// Routes a request once the local replica of the root group has caught up. Until then, its
-    /// catalogue of keyspaces may map the name to the wrong keyspace or to the wrong members.
+    /// Waits until this member's replica of the root group (the Raft group that holds the list of
+    /// keyspaces) has caught up, and then routes the request. An outdated list could map `name` to
+    /// the wrong keyspace or to the wrong members.
     fn route_when_current<B>(
         &self,
         name: String,
@@ -160,10 +161,10 @@ impl Front {
         })
     }
 
-    /// Routes a request for a keyspace that cannot be served yet, after a wait. If the keyspace is
-    /// evicted, `evicted` is its group, and this waits until the group is loaded into memory.
-    /// Otherwise the lookup of `name` failed, and this waits for a read barrier, in case the
-    /// keyspace was just created through another member.
+    /// Waits for the keyspace `name` to become available, and then routes the request. If `evicted`
+    /// is set, the keyspace was evicted from memory, and this waits until that Raft group is loaded
+    /// again. If `evicted` is `None`, this member does not know the name. It then waits for a read
+    /// barrier, in case the keyspace was just created through another member.
     fn route_after_wait<B>(
         &self,
         name: String,
@@ -258,7 +259,8 @@ impl Front {
 }
 
 impl Services {
-    /// Locks the routing cache, and resets it if the root group's state has changed.
+    /// Locks the routing cache. Resets the cache first if the cluster state (the membership and the
+    /// list of keyspaces) has changed.
     fn routes(&self) -> MutexGuard<'_, RouteCache> {
         let (root, routes) = (self.node.cluster_state(), self.routes.lock());
         let mut routes = routes.unwrap_or_else(PoisonError::into_inner);
@@ -281,8 +283,8 @@ impl Services {
     }
 
     /// Returns the user name from the client certificate. In a named keyspace, the common name must
-    /// have the form `user@keyspace`. One CA may sign the certificates for all keyspaces, so a
-    /// plain user name would be valid in all of them.
+    /// have the form `user@keyspace`. A plain user name is not accepted there: one CA may sign the
+    /// certificates for all keyspaces, so such a certificate would be valid in every keyspace.
     fn certificate(&self, via: &ConnectionInfo) -> Option<CertificateName> {
         let common_name = via.certificate.as_ref()?;
         let Some(keyspace) = &self.keyspace else { return Some(common_name.clone()) };

@@ -114,7 +114,8 @@ impl Services {
         mut request: http::Request<TonicBody>,
     ) -> http::Response<TonicBody> {
         let mut is_paced = rpc.is_rate_limited();
-        // Bidirectional streams authenticate each message themselves.
+        // Skip authentication here for a bidirectional stream, because its service authenticates
+        // each message.
         let is_bidi = rpc.kind == rpc_table::Kind::BidiStream;
         if self.node.auth_enabled() && rpc.access != rpc_table::Access::Open && !is_bidi {
             let credentials = Credentials::of(request.headers(), request.extensions());

@@ -132,8 +132,8 @@ fn short_digest(digest: Context) -> u64 {
     u64::from_be_bytes(*digest.finish().as_ref().first_chunk().expect("32 bytes")).max(1)
 }
 
-/// Returns a fingerprint of each member's data directory: a hash of the directory's random ID (its
-/// incarnation), which must itself stay secret.
+/// Returns a fingerprint of each member's data directory. The fingerprint is a hash of the
+/// directory's random ID (`Member::incarnation`), because the ID itself must stay secret.
 fn member_fingerprints(node: &NodeHandle) -> Vec<u64> {
     let incarnations = node.members().into_iter().filter_map(|member| member.incarnation);
     let fingerprints = incarnations.map(|incarnation| {

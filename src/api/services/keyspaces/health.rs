@@ -102,9 +102,10 @@ impl Observer {
         }
     }
 
-    /// Returns a message that names the keyspaces that block the removal of `member`, and the
-    /// remedy. Returns `None` if no keyspace blocks it. Also returns `None` if the removal would
-    /// leave the cluster without a quorum: clients expect etcd's exact error text for that case.
+    /// Returns an error message that says which keyspaces block the removal of `member`, and what
+    /// to do about them. Returns `None` if no keyspace blocks it. Also returns `None` if the
+    /// removal would leave the cluster without a quorum: clients expect etcd's exact error text for
+    /// that case.
     pub fn removal_blockers(&self, member: NodeId) -> Option<String> {
         let remaining = self.voters.iter().filter(|id| **id != member);
         let reachable = remaining.clone().filter(|id| self.reachable.contains(id)).count();
@@ -182,7 +183,7 @@ fn write_metrics(page: &mut Page, mut keyspaces: Vec<(&str, State)>, with_counts
     }
     keyspaces.retain(|(_, state)| *state != State::Healthy);
     // Sort worst first, then by name, so that all members pick the same `LABELLED_MAX` keyspaces to
-    // report. The limit then also holds for the metrics of all members together.
+    // report. Prometheus then sees at most that many keyspaces across the whole cluster.
     keyspaces.sort_unstable_by_key(|(name, state)| (Reverse(*state), *name));
     let help = format!(
         "1 for each unhealthy keyspace. At most {LABELLED_MAX} keyspaces are reported, worst first."

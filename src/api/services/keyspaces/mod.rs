@@ -86,7 +86,8 @@ impl KeyspacesService {
             .map(drop)
     }
 
-    /// Describes a keyspace from the catalogue and this member's replica.
+    /// Returns a keyspace's settings, health and statistics, using only what this member knows
+    /// locally.
     fn describe_local(&self, group: GroupId) -> Result<pb::Keyspace, ApiError> {
         self.describe_from(&Observer::of(&self.node), group)
     }

@@ -1,7 +1,8 @@
 //! `Keyspaces.Status`: lists the keyspaces, even during an outage.
 //!
-//! Every wait has a timeout. If the default keyspace has no quorum, the response comes from the
-//! local catalogue. If a member does not respond, only the statistics of its keyspaces are missing.
+//! Every wait has a timeout. If the default keyspace has no quorum, this member answers from its
+//! own, possibly stale, list of keyspaces. If another member does not respond, the keyspaces that
+//! it hosts are still listed, but without statistics.
 
 use super::KeyspacesService;
 use super::health::Observer;
@@ -16,8 +17,8 @@ use std::task::Poll;
 use std::time::Duration;
 use tonic::{Code, Request};
 
-/// How long to wait for the default keyspace's quorum. Added to `HOST_TIMEOUT`, it stays below a
-/// client's usual timeout of 5 s.
+/// How long to wait for the default keyspace's quorum. This timeout plus `HOST_TIMEOUT` is less
+/// than a client's usual timeout of 5 s.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for the statistics of keyspaces that are on other members.
 const HOST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -37,8 +38,9 @@ impl KeyspacesService {
         let catalogue = &observer.root.catalogue;
         let wanted = catalogue.groups.iter().filter(|(group, listed)| {
             let is_named = name.is_empty() || listed.keyspace.name == *name;
-            // If another member forwarded this request, it wants only the statistics that it lacks.
-            // So omit the keyspaces that have a replica on every member.
+            // A member forwards this request only to get the statistics of keyspaces that it does
+            // not host. So in a forwarded request, omit the keyspaces that have a replica on every
+            // member.
             is_named && (!is_relayed(request) || catalogue.placement(**group).is_some())
         });
         let mut keyspaces: BTreeMap<GroupId, pb::Keyspace> = wanted
@@ -127,7 +129,7 @@ impl KeyspacesService {
         let (mut client, request) = self.forward_to(host, original, status);
         match client.status(request).await {
             Ok(reply) => reply.into_inner().keyspaces,
-            // The host runs an older release without the Status RPC.
+            // The other member runs an older release that lacks the Status RPC, so use List.
             Err(error) if error.code() == Code::Unimplemented => {
                 let (mut client, request) =
                     self.forward_to(host, original, pb::KeyspaceListRequest { name });

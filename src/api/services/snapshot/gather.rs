@@ -2,11 +2,12 @@
 //!
 //! Each keyspace comes from the first of these sources that works:
 //!
-//! 1. The local replica after a read barrier, or another member's export, which passes a barrier on
-//!    that member. Either contains every write that was acknowledged before the request.
-//! 2. The local replica without a barrier, recorded as unconfirmed, because a backup is needed most
-//!    when the quorum is lost. This does not apply if the keyspace has a quorum and only this
-//!    replica is behind.
+//! 1. The local replica after a read barrier, or an export (a snapshot of one keyspace) that
+//!    another member takes after its own read barrier. Both contain every write that was
+//!    acknowledged before the request.
+//! 2. The local replica without a read barrier. Its data may be stale, so the file marks it as
+//!    unconfirmed. This fallback exists because a backup is needed most when the quorum is lost. It
+//!    is not used if the keyspace has a quorum and only this replica is behind.
 //! 3. No source: the file records that the keyspace is missing, and why.
 //!
 //! Step 1 is retried for a while, so that an election or a replica move does not make a snapshot
@@ -73,9 +74,9 @@ pub async fn gather(node: &NodeHandle, fetcher: Fetcher) -> Result<Image, Status
     let mut found = BTreeMap::new();
     let mut pending: Vec<GroupId> = root.catalogue.groups.keys().copied().collect();
     while !pending.is_empty() {
-        // Fetch the keyspaces on other members first, and the local ones last. Once a local
-        // keyspace's read-only view is taken, the store cannot reuse its pages until the snapshot
-        // ends.
+        // Fetch the keyspaces on other members first, and the local ones last. Reading a local
+        // keyspace opens a view of the store, and the store cannot reuse that view's pages until
+        // the snapshot ends. So open the views as late as possible.
         let (local, remote): (Vec<_>, Vec<_>) =
             std::mem::take(&mut pending).into_iter().partition(|it| node.host_of(*it).is_none());
         for groups in remote.chunks(1).chain(local.chunks(BARRIERS_MAX)) {
@@ -92,9 +93,9 @@ pub async fn gather(node: &NodeHandle, fetcher: Fetcher) -> Result<Image, Status
             node.sleep_until(node.now() + RETRY_PAUSE).await;
         }
     }
-    // Refresh this member's list of keyspaces, so that any that were destroyed meanwhile are left
-    // out below. Remote keyspaces are fetched by name, so the data fetched for a destroyed keyspace
-    // may really belong to a new keyspace of the same name.
+    // Refresh this member's list of keyspaces, so that the loop below leaves out any keyspace that
+    // was destroyed while the data was being collected. The data for such a keyspace may be wrong:
+    // remote keyspaces are fetched by name, and a new keyspace may have taken that name.
     if gathering.is_confirmed && found.values().any(|it| !matches!(it, Source::Confirmed(_))) {
         gathering.confirm_default().await;
     }
@@ -122,7 +123,7 @@ pub async fn gather(node: &NodeHandle, fetcher: Fetcher) -> Result<Image, Status
 }
 
 impl Gathering<'_> {
-    /// Returns the group's voters according to this member's catalogue.
+    /// Returns the group's voters according to this member's copy of the cluster state.
     fn voters(&self, group: GroupId) -> Members {
         let root = self.node.cluster_state();
         root.catalogue.placement(group).map_or_else(|| root.staying(), |it| it.homes.clone())
@@ -216,8 +217,9 @@ impl Gathering<'_> {
             Some(Ok(view)) => return Some(Source::Confirmed(view)),
             Some(Err(why)) => {
                 // The local read barrier failed. Another member's barrier needs the same quorum, so
-                // it will probably fail too. Skip the other members if the local replica's possibly
-                // stale data can be used instead, or if no majority is reachable.
+                // it will probably fail too. So do not ask the other members in two cases: if
+                // `fallback` can supply the local replica's (possibly stale) data, or if no
+                // majority of the replicas is reachable.
                 if self.fallback(group, listed).await.is_some() || !self.reaches_majority(group) {
                     others.clear();
                 }
@@ -225,8 +227,8 @@ impl Gathering<'_> {
             }
             None => {}
         }
-        // To export this keyspace, another member needs a quorum for both it and the default
-        // keyspace. Use the long timeout only if both seem to have one.
+        // The other member can export this keyspace only if both this keyspace and the default
+        // keyspace have a quorum. Use the long timeout only if that seems to be the case.
         let timeout = self.timeout(self.is_confirmed && self.reaches_majority(group));
         let began = node.now();
         for member in others {
@@ -251,9 +253,9 @@ impl Gathering<'_> {
         })
     }
 
-    /// Returns the local replica's data without a read barrier, so possibly stale. This is the last
-    /// resort when the group has lost its quorum. Returns `None` if the group has a quorum, or if
-    /// the replica is still catching up.
+    /// Returns the local replica's data without a read barrier. The data may therefore be stale.
+    /// This is the last resort when the group has lost its quorum. Returns `None` if the group has
+    /// a quorum, or if the replica is still catching up.
     async fn fallback(&self, group: GroupId, listed: &CatalogueEntry) -> Option<KeyspaceView> {
         let is_usable = self.node.is_group_current(group) && !self.has_quorum(group);
         let replica = self.node.load(group).await.filter(|_| is_usable)?;

@@ -29,8 +29,9 @@ use tonic::{Response, Status};
 /// Maximum number of names in `MISSING_HEADER`, because clients limit the size of headers. The
 /// snapshot file lists all missing keyspaces.
 const MISSING_NAMES_MAX: usize = 50;
-/// Maximum growth of the store file's unused space during a snapshot download, in bytes. That space
-/// grows because pages that the snapshot reads cannot be reused.
+/// Maximum number of bytes by which the store file's unused space may grow during a snapshot
+/// download. Writes normally reuse the pages of outdated data. They cannot reuse pages that the
+/// snapshot still has to read, so the file grows instead.
 const GROWTH_BYTES_MAX: u64 = 1 << 30;
 
 /// The state of a snapshot stream between two messages.
@@ -69,9 +70,9 @@ async fn with_timeout<T>(
     }
 }
 
-/// Streams a snapshot of one keyspace, whose handle is `of`. `node` is the handle of the keyspace
-/// that the client is connected to. The snapshot counts against `node`'s limit on concurrent long
-/// reads.
+/// Streams a snapshot of one keyspace. The parameter `of` is the handle of that keyspace, and
+/// `node` is the handle of the keyspace that the client is connected to. The snapshot counts
+/// against `node`'s limit on concurrent long reads.
 pub async fn stream(
     node: &NodeHandle,
     of: &NodeHandle,

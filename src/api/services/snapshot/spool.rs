@@ -61,8 +61,8 @@ impl Spool {
         if let Some(file) = &self.file {
             file.set_len(self.file_bytes).map_err(text)?;
         }
-        // Require spare disk space beyond this reservation: the spool file's new size or
-        // `FREE_BYTES_MIN`, whichever is larger.
+        // Leave spare disk space after this reservation. The spare space must be at least
+        // `FREE_BYTES_MIN`, and at least as large as the spool file will then be.
         let end = self.file_bytes.saturating_add(len);
         let needed = len.saturating_add(end.max(FREE_BYTES_MIN));
         let free = self.disk.free_bytes(&self.dir).map_err(text)?;
