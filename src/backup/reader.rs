@@ -316,9 +316,9 @@ impl RestoreSource for Snapshot {
                 dir.display()
             )
         }));
-        // Warn if an earlier Quorate release wrote this snapshot. Such a snapshot lacks all three
-        // of the marks that other writers leave: etcd records its cluster version, and this release
-        // records either the time or (for a single keyspace) a manifest.
+        // Warn if an earlier Quorate release wrote this snapshot. Detect that by ruling out the
+        // other writers. etcd would have recorded its cluster version. This release would have
+        // recorded the time or, in a snapshot of a single keyspace, a manifest.
         let has_time = self.timestamp().is_some_and(|time| time.is_recorded);
         if self.sum.is_present
             && !has_time
@@ -326,9 +326,9 @@ impl RestoreSource for Snapshot {
             && self.rows("cluster")?.is_empty()
         {
             warnings.push(
-                "this snapshot may lack keyspaces: an earlier release of Quorate wrote it, and \
-                 that release left out keyspaces placed on other members. Restore each missing \
-                 keyspace from its own backup"
+                "this snapshot may lack keyspaces: it was written by an earlier release of \
+                 Quorate, which saved only the keyspaces on one member and left out those placed \
+                 on other members. Restore each missing keyspace from its own backup"
                     .to_string(),
             );
         }

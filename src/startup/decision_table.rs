@@ -58,7 +58,7 @@ pub enum RefusalKind {
 
 const REPLACE: &str = "remove this member from the cluster and add it again with empty \
                        directories, or restore the cluster from a backup";
-const SALVAGE: &str = "to save the intact data, run `quorate utl salvage`";
+const SALVAGE: &str = "to recover the undamaged data from this member, run `quorate utl salvage`";
 const MIGRATE: &str = "take a snapshot of the etcd cluster (etcdctl snapshot save), restore each \
                        member from it (quorate utl snapshot restore), and start quorate on the \
                        restored directories";
@@ -99,8 +99,8 @@ pub(super) fn decide(found: &Found) -> Result<Action, Refusal> {
         (StoreFile::Etcd, Some(etcd)) => with_etcd(found, etcd).map(|()| Action::TakeOver),
         (StoreFile::Etcd, None) => unreachable!("etcd's files are inspected with its database"),
         (StoreFile::Absent | StoreFile::Restoring, Some(etcd)) => {
-            // A conversion of etcd's files was interrupted. It may have created its own Quorate WAL
-            // already, which is allowed. Any other Quorate WAL is refused.
+            // A conversion of etcd's files was interrupted. Accept a Quorate WAL only if that
+            // conversion created it.
             if !matches!(found.wal.quorate, QuorateWal::Own { .. }) {
                 check_no_quorate_wal(found)?;
             }
@@ -160,8 +160,9 @@ fn with_store(found: &Found) -> Result<Action, Refusal> {
                     newer.path.display()
                 ),
                 format!(
-                    "{}. If you rolled {dir} back on purpose, delete the file {dir}/member/wal-dir \
-                     instead. The member then ignores the newer WAL",
+                    "{}. But if you rolled {dir} back to an older state on purpose, delete the \
+                     file {dir}/member/wal-dir, which points to the newer WAL. The member then \
+                     uses the older WAL",
                     use_wal(found, newer)
                 ),
             ),
@@ -213,7 +214,8 @@ fn without_store(found: &Found) -> Result<Action, Refusal> {
     )
 }
 
-/// Checks whether a directory in which `member/snap/db` is etcd's database can be taken over.
+/// Checks whether Quorate can take over a data directory whose `member/snap/db` is an etcd
+/// database.
 fn with_etcd(found: &Found, etcd: &Result<EtcdMember, String>) -> Result<(), Refusal> {
     let (dir, wal) = (found.data_dir.display(), found.wal.path.display());
     check_no_quorate_wal(found)?;
@@ -238,8 +240,9 @@ fn with_etcd(found: &Found, etcd: &Result<EtcdMember, String>) -> Result<(), Ref
     }
 }
 
-/// Checks that etcd's database can be converted on its own, because etcd's WAL is not replayed. The
-/// member must be freshly restored, or be its cluster's only member and have applied its whole WAL.
+/// Checks that etcd's database is complete without etcd's WAL, which the conversion does not
+/// replay. That holds in two cases: the member is freshly restored, or it is its cluster's only
+/// member and has applied its whole WAL.
 fn check_etcd_member(found: &Found, etcd: &Result<EtcdMember, String>) -> Result<(), Refusal> {
     let dir = found.data_dir.display();
     let (cause, remedy) = match etcd {
@@ -250,8 +253,8 @@ fn check_etcd_member(found: &Found, etcd: &Result<EtcdMember, String>) -> Result
                 "{dir} is an etcd data directory, and its database may lack the last writes in \
                  etcd's WAL"
             ),
-            "to flush those writes, start etcd on the directory again, put any key, and stop etcd \
-             with SIGTERM",
+            "to flush the last writes from etcd's WAL to its database, start etcd on the directory \
+             again, put any key, and stop etcd with SIGTERM",
         ),
         Ok(_) => (
             format!(
@@ -293,8 +296,8 @@ fn use_wal(found: &Found, wal: &WalDir) -> String {
         false => format!("start with --wal-dir={}", wal.path.display()),
     };
     format!(
-        "{flag}. Or, to keep the WAL in {}, empty that directory and move the member's current WAL \
-         files into it",
+        "{flag}. Or, if you want to use {} as the WAL directory, empty it and then move the \
+         member's current WAL files there",
         found.wal.path.display()
     )
 }
@@ -307,7 +310,8 @@ fn foreign_wal<T>(found: &Found) -> Result<T, Refusal> {
         found.data_dir.display()
     );
     let remedy = "set --wal-dir to this member's own WAL directory. If you have just restored this \
-        member, move the old WAL away and restore again into empty directories";
+                  member, the WAL may be from before the restore: move it away, then restore again \
+                  into empty directories";
     refuse(RefusalKind::WalForeign, cause, remedy)
 }
 
