@@ -36,7 +36,10 @@ impl LogSlice {
         entries: Vec<Entry>,
     ) -> Result<LogSlice, &'static str> {
         if (prev.0 == LogIndex::ZERO) != (prev.1 == Term::ZERO) {
-            return Err("the previous log index and its term must both be 0 or both be nonzero");
+            return Err(
+                "the append request is invalid: its previous log index and previous log term must \
+                 both be 0 or both be nonzero",
+            );
         }
         let (mut index, mut newest) = prev;
         for entry in &entries {

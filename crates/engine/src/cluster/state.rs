@@ -372,8 +372,8 @@ impl ClusterState {
         if version > ClusterVersion::LATEST {
             let latest = ClusterVersion::LATEST;
             let cause = format!(
-                "the entry sets cluster version {version}, but this release supports only up to \
-                 {latest}"
+                "the Raft log entry sets the cluster version to {version}, but this release \
+                 supports only cluster versions up to {latest}"
             );
             return Err(StorageError::UnknownEntry { group: GroupId::ROOT, index: at, cause });
         }

@@ -55,11 +55,15 @@ impl fmt::Display for DiskReport {
             )?;
         }
         match self.is_left_behind {
-            true => write!(f, "the member has stopped replicating. Free up space on that disk"),
+            true => write!(
+                f,
+                "the member has stopped replicating, because it has no space for new Raft log \
+                 entries. Free up space on the full disk"
+            ),
             false => write!(
                 f,
-                "the member refuses writes that add data. Free up space on that disk, or delete \
-                 keys and then compact and defragment"
+                "the member refuses writes that add data. Free up space on the full disk, or \
+                 delete keys and then compact and defragment"
             ),
         }
     }

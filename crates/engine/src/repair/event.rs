@@ -165,42 +165,49 @@ impl fmt::Display for RepairEvent {
             Status(status) => write!(f, "{status:?}"),
             EntriesDamaged { index, count, was_synced, path, offset, .. } => {
                 let cause = match was_synced {
-                    true => "The disk has damaged them; check it",
-                    false => "This is normal after a power failure; otherwise check the disk",
+                    true => "The entries were damaged after they were written, so check the disk",
+                    false => {
+                        "The entries may have been only partly written, which is normal after a \
+                         power failure. If there was no power failure, check the disk"
+                    }
                 };
                 write!(
                     f,
-                    "log entries fail their checksums ({count} from index {index}, at offset \
-                     {offset} of {}); asking the other members for copies. {cause}",
+                    "Raft log entries fail their checksums. The number of damaged entries is \
+                     {count}; the first has index {index} and is at offset {offset} of {}. \
+                     {cause}. This member is asking the other members for good copies",
                     path.display()
                 )
             }
             EntryMissing { index, silent, .. } if silent.is_empty() => write!(
                 f,
-                "log entry {index} is damaged, and no member has a good copy. This replica cannot \
-                 apply later entries. Restore a backup, or discard the damaged entries and accept \
-                 the loss (see docs/recovery/damage.md)"
+                "Raft log entry {index} is damaged, and no member has a good copy. This replica \
+                 cannot apply later entries. Restore a backup, or discard the damaged entries and \
+                 accept the data loss (see docs/recovery/damage.md)"
             ),
             EntryMissing { index, silent, .. } => {
                 let silent: Vec<String> = silent.iter().map(NodeId::to_string).collect();
                 write!(
                     f,
-                    "log entry {index} is damaged and may have been acknowledged; waiting for \
-                     these members, which may have a copy: {}. Start them. If they are lost, \
-                     discard the damaged entries and accept the loss (see docs/recovery/damage.md)",
+                    "Raft log entry {index} is damaged and may have been acknowledged to a client, \
+                     so this member needs a good copy. It is waiting for these members to answer: \
+                     {}. Start those members. If they are permanently lost, discard the damaged \
+                     entries and accept the data loss (see docs/recovery/damage.md)",
                     silent.join(", ")
                 )
             }
-            LogRepaired(_) => write!(f, "the log has no damaged entries any more"),
+            LogRepaired(_) => {
+                write!(f, "Raft log repair is complete: the log has no damaged entries any more")
+            }
             TailDiscarded(_, from) => write!(
                 f,
-                "discarded the log from the damaged entry {from} on, because no other voter has a \
-                 good copy or knows that it was committed"
+                "discarded the log from the damaged entry at Raft index {from} to the end. No \
+                 other voter has a good copy of that entry, and none knows it to be committed"
             ),
             PageDamaged(_, offset) => write!(
                 f,
-                "the page at offset {offset} of the store file is damaged; asking the other \
-                 members for its contents. Check the disk"
+                "the page at offset {offset} of the store file is damaged. This member is asking \
+                 the other members for a good copy. Check the disk"
             ),
             PageRepaired(_, offset) => {
                 write!(f, "repaired the damaged page at offset {offset} of the store file")
@@ -212,7 +219,10 @@ impl fmt::Display for RepairEvent {
                  none, restore a backup or salvage the intact data (see docs/recovery/damage.md)"
             ),
             Quarantined(_) => {
-                write!(f, "stopped applying entries until a damaged page is repaired")
+                write!(
+                    f,
+                    "stopped applying entries until a damaged page is repaired in the store file"
+                )
             }
             Released(_) => write!(f, "resumed applying entries after a repair"),
             Resyncing(_, from) => {
@@ -226,14 +236,15 @@ impl fmt::Display for RepairEvent {
             }
             SegmentRetired(path) => write!(
                 f,
-                "{} is damaged, and is being replaced from its intact parts. Check the disk",
+                "the WAL file {} is damaged, and is being replaced from its intact parts. Check \
+                 the disk",
                 path.display()
             ),
             Scrubbed(bytes) => write!(f, "scrubbed the store and the WAL ({bytes} bytes)"),
             PeerOutdated(peer) => write!(
                 f,
                 "member {peer} is stopping, because its data directory is an older copy (such as a \
-                 restored disk image). Replace that member"
+                 restored disk image). Replace that member with `quorate ctl member replace`"
             ),
         }
     }
