@@ -107,7 +107,8 @@ impl Common {
         self.hard.commit
     }
 
-    /// Returns the index up to which entries are committed and can be read.
+    /// Returns the index up to which entries can be applied: the commit index, or the index before
+    /// the next damaged entry if that is lower.
     pub fn applicable(&self) -> LogIndex {
         let damaged = self.log.first_damaged_after(self.apply.handed_out());
         damaged.map_or(self.commit(), |index| self.commit().min(index.prev()))
@@ -185,7 +186,8 @@ impl Common {
         self.election_timeout = self.prng.between(ticks, 2 * ticks - 1) as u32;
     }
 
-    /// Discards the randomness of the election timeout, which matters only to `Input::Tick`.
+    /// Resets the randomized election timeout and its generator, so that tests can compare
+    /// replicas. Only `Input::Tick` depends on them.
     #[cfg(test)]
     pub fn erase_randomness(&mut self) {
         self.prng = Prng::new(0);

@@ -107,8 +107,9 @@ pub fn on_append(
 }
 
 fn accept(common: &Common, leader: NodeId, index: LogIndex, fx: &mut Effects) {
-    // A damaged entry must not count toward a quorum. The leader keeps sending empty appends, so it
-    // gets its reply once the entry is repaired.
+    // Do not acknowledge a damaged, uncommitted entry, because it must not count toward a quorum.
+    // The leader keeps sending empty appends, so this follower can acknowledge the entry once it is
+    // repaired.
     if common.log.first_damaged_after(common.commit()).is_some_and(|damaged| damaged <= index) {
         return;
     }
@@ -178,8 +179,8 @@ pub fn on_snapshot_installed(common: &mut Common, meta: SnapshotMeta, fx: &mut E
     assert_eq!(requested, meta, "another snapshot was asked for");
     let SnapshotMeta { index, term, conf } = meta;
     if common.log.matches(index, term) {
-        // The snapshot has replaced damaged state (`Replica::restore_from`). The entries after it
-        // may have been acknowledged, so they stay.
+        // The snapshot has replaced a damaged state machine (`Replica::restore_from`). Keep the log
+        // entries after the snapshot, because this replica may have acknowledged them.
         common.log.conf_change_decided(index);
     } else {
         assert!(index > common.commit(), "a snapshot contradicts a committed entry");

@@ -88,9 +88,9 @@ impl Leader {
         common.append(entries, fx);
         self.uncommitted.add(common.log.last(), bytes);
         self.replicate_to_all(common, SendEmpty::Never, fx);
-        // An append also serves as a heartbeat, so postpone the next heartbeat. Do this only if the
-        // new append is the only one in flight to each follower. Otherwise it might be stuck in a
-        // queue behind an earlier append.
+        // An append also serves as a heartbeat, so postpone the next heartbeat. Do this only if no
+        // follower has an earlier append in flight, because the new append could be stuck in a
+        // queue behind the earlier one.
         if self.is_streaming(common) && self.peers.values().all(|peer| peer.window.len() == 1) {
             self.heartbeat_elapsed = 0;
         }

@@ -405,7 +405,8 @@ pub enum Input {
         /// At least one entry, starting at `from`, or none if the read failed.
         entries: Vec<Entry>,
     },
-    /// Answers `Effect::MakeSnapshot`: the snapshot is pinned, and the follower can fetch it.
+    /// Answers `Effect::MakeSnapshot`: the host holds a snapshot ready, and the follower can fetch
+    /// it.
     SnapshotReady {
         /// The follower that needs the snapshot.
         to: NodeId,

@@ -418,9 +418,10 @@ impl Log {
         self.conf_changes.clear();
         self.damaged.clear();
         self.unloaded_through = LogIndex::ZERO;
-        // The host may still report WAL writes from before the snapshot as durable. Such a report
-        // must not count for a later entry with the same index and term. Queue an empty write after
-        // the old ones, which marks their entries as replaced.
+        // WAL writes from before the snapshot may still be pending, and the host will report them
+        // as durable. Such a report must not be mistaken for one about a later entry with the same
+        // index and term. So queue an empty write after the old writes, which tells `persist` that
+        // their entries were replaced.
         self.writes.push_back(Write { from: index.next(), last: index, term });
     }
 

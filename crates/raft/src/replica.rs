@@ -142,7 +142,8 @@ impl Replica {
         self.finish(fx);
     }
 
-    /// Makes replicas equal that differ only in their random election timeouts.
+    /// Erases the randomized election timeout, so that replicas that differ only in that timeout
+    /// compare as equal.
     #[cfg(test)]
     pub(crate) fn erase_randomness(&mut self) {
         self.common.erase_randomness();

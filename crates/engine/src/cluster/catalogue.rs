@@ -34,8 +34,8 @@ pub struct CatalogueEntry {
     /// The group's name and settings. The field is called `keyspace` because that name is part of
     /// the released API.
     pub keyspace: GroupInfo,
-    /// Identifies the backup, if the group was created to restore one. A restored group has data,
-    /// so a replica that is still empty must be lagging.
+    /// If the group was created to restore a backup, the ID of that backup. Such a group is known
+    /// to have data, so a replica of it that is still empty must be lagging.
     pub load: Option<LoadId>,
     /// Where the replicas are. `None` means on every member.
     pub placement: Option<Box<Placement>>,
@@ -57,7 +57,8 @@ pub struct Catalogue {
     pub newest: GroupId,
     /// Whether any group is placed, that is, has replicas on only some members.
     pub has_placed: bool,
-    /// Each member's zone and its drained and full flags. Members with none set are absent.
+    /// Each member's placement attributes: its zone, whether the operator has drained it, and
+    /// whether it is low on space. A member with none of these set has no entry.
     pub sites: BTreeMap<NodeId, Site>,
 }
 
@@ -66,7 +67,8 @@ const NEWEST: u8 = b'n';
 const SITE: u8 = b's';
 
 impl Catalogue {
-    /// Creates the catalogue of a new cluster, with `voters` as the initial voters of all `groups`.
+    /// Creates the catalogue (the list of non-root groups) of a new cluster. Each of `groups` gets
+    /// `voters` as its initial voters.
     pub fn founded(
         groups: impl IntoIterator<Item = (GroupId, GroupInfo)>,
         voters: &[NodeId],

@@ -203,9 +203,9 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Checks a committed membership change, and the Raft configuration change `conf` that carries
-    /// it, against the current membership. Returns whether Raft's configuration changes, which is
-    /// false for `UpdatePeerUrls` and `Depart`.
+    /// Checks a committed membership change against the current membership. Also checks that
+    /// `conf`, the Raft configuration change that carries it, matches `change`. Returns true if the
+    /// change alters Raft's configuration, as all changes except `UpdatePeerUrls` and `Depart` do.
     pub fn verdict(&self, conf: &ConfChange, change: &RootChange) -> Result<bool, Error> {
         self.check(change)?;
         let joint = matches!(change, RootChange::Joint { .. });

@@ -28,9 +28,9 @@ pub struct Token(pub u64);
 /// An input event for the core.
 #[derive(Debug)]
 pub enum Action<M: StateMachine> {
-    /// A clock tick, sent at least once per heartbeat interval. `now_ms` never decreases. It drives
-    /// Raft ticks, deadlines and the extension's timers. After a pause, the core catches up at most
-    /// two Raft ticks.
+    /// A clock tick, sent at least once per heartbeat interval. It drives Raft ticks, deadlines and
+    /// the timers of the state machine's extension (`CoreHooks`). `now_ms` never decreases. After a
+    /// pause, the core catches up at most two Raft ticks.
     Tick {
         /// The monotonic time in milliseconds.
         now_ms: u64,
@@ -242,7 +242,8 @@ pub enum Action<M: StateMachine> {
         /// Whether a majority of the other known members have rejected this member.
         agreed: bool,
     },
-    /// An input that concerns damage or the scrubber.
+    /// An input for self-repair: it concerns damaged data, or the scrubber that searches the disk
+    /// for damage.
     Repair(RepairAction),
     /// Starts a graceful shutdown: fails pending requests and transfers leadership.
     Stop,
@@ -262,7 +263,8 @@ pub enum AnswerOf<R, Q> {
         /// The term of the log entry.
         term: Term,
     },
-    /// The answer to a query of the extension.
+    /// The answer to a query, which is a request that the state machine's extension (`CoreHooks`)
+    /// serves without a Raft log entry.
     Extension(Q),
     /// The answer to `Action::ProposeCluster`. This member has applied the command, and has updated
     /// its groups and connections to match.
@@ -318,8 +320,9 @@ pub enum StopReason {
     Removed,
     /// The cluster has a different data directory registered for this member's ID.
     IncarnationRefused,
-    /// This member's data directory is an outdated copy. The positions are indexes of a Raft log,
-    /// or numbers of WAL batches if a peer's report has revealed the loss.
+    /// This member's data directory is an outdated copy. `acked` and `last` are indexes in a Raft
+    /// log if Raft detected this. They are counts of WAL batches if it was detected from a peer's
+    /// report of how many batches this member once had.
     OlderCopy {
         /// The position that this member had reported to a peer.
         acked: LogIndex,

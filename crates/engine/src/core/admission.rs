@@ -1,6 +1,8 @@
-//! What an extension tells the core about a command that it has checked.
+//! The result of the checks that a state machine's extension (`CoreHooks`) runs on a command before
+//! the core proposes it.
 
-/// The result of an extension's checks on a command, before the command is proposed.
+/// The result of the checks that a state machine's extension (`CoreHooks`) runs on a command before
+/// the command is proposed.
 #[derive(Debug)]
 pub struct Admission<E> {
     /// Estimated bytes that the command adds to the store.

@@ -25,7 +25,7 @@ pub struct CoreConfig {
     /// Random ID of this process, chosen at each start. It distinguishes this process's requests
     /// and read-index rounds from those of other members, and from those made before a restart.
     pub origin: u64,
-    /// Seeds the election timeouts and the extension's random choices.
+    /// Seed for the election timeouts, and for the random choices of the state machine's extension.
     pub seed: u64,
     /// The name that the member publishes to the cluster.
     pub name: String,

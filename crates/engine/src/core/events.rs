@@ -105,7 +105,7 @@ pub enum Event {
     DiskChanged(DiskReport),
     /// A snapshot that was being fetched does not fit on the disk. It is tried again later.
     SnapshotTooLarge(GroupId),
-    /// A Raft snapshot was pinned for a follower.
+    /// A Raft snapshot is being held ready for a follower to fetch.
     SnapshotOffered {
         /// The snapshot's group.
         group: GroupId,

@@ -39,9 +39,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The WAL's free space is measured again after this many bytes were accepted for writing.
 const MEASURE_AFTER_BYTES: u64 = 1 << 20;
-/// When a follower is almost out of disk space, it refuses entries that add data. If its group then
-/// cannot commit without it, it accepts them again for this long. That is ample time to commit and
-/// apply its NOSPACE alarm.
+/// A follower that is almost out of disk space refuses entries that add data. If the group cannot
+/// commit without this follower, the follower accepts such entries again for this many
+/// milliseconds. That is ample time to commit and apply the follower's NOSPACE alarm.
 const NEEDED_MS: u64 = 5_000;
 /// After a member with a full disk has withdrawn its NOSPACE alarm, it ignores other members'
 /// alarms for this long. Normally it would add its own alarm to theirs (`joins_nospace`).
@@ -57,7 +57,8 @@ struct GroupDiskState {
     /// full. It starts no further transfer before `offer_ends_ms`.
     offered: Vec<NodeId>,
     offer_ends_ms: u64,
-    /// Whether this member leads and has no follower left to offer leadership to.
+    /// Whether this member still leads despite its full disk, because it has no follower left to
+    /// offer leadership to.
     is_stuck_leading: bool,
     /// Since when this member has been refusing uncommitted entries for lack of disk space. If that
     /// lasts an election timeout, it concludes that the group cannot commit without it.
@@ -248,8 +249,8 @@ impl<M: StateMachine> Core<M> {
                 || self.disk.group_states.get(&group).is_some_and(is_needed))
     }
 
-    /// Returns whether this member's disk is full and it should raise its own NOSPACE alarm because
-    /// another member has raised one.
+    /// Returns whether this member should raise a NOSPACE alarm of its own, because its disk is
+    /// full and another member has already raised NOSPACE.
     pub(super) fn joins_nospace(&self, group: GroupId) -> bool {
         let entry = &self.groups[&group];
         self.disk.is_full

@@ -18,7 +18,7 @@ use std::sync::Arc;
 /// The core's state for one Raft group.
 #[derive(Debug)]
 pub struct Group<M: StateMachine> {
-    /// The extension's state for this group.
+    /// The state that the state machine's extension (`CoreHooks`) keeps for this group.
     pub extension: GroupOf<M>,
     pub(super) soft: SoftState,
     /// When this member learned of the current leader.
@@ -177,8 +177,8 @@ impl<M: StateMachine> Group<M> {
             && self.fetch.is_none())
     }
 
-    /// Returns whether timed work can become due without any request: disarming an alarm, or a timer
-    /// of the extension.
+    /// Returns whether the group has work that can become due without any request: an alarm to
+    /// disarm, or a timer of the state machine's extension.
     pub(super) fn has_timed_work(&self) -> bool {
         !self.alarms.is_empty() || M::Extension::has_timers(&self.extension, self.leads())
     }

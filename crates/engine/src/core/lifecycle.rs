@@ -312,9 +312,10 @@ impl<M: StateMachine> Core<M> {
         };
         let leaving = change.removes();
         if leaving.contains(&self.config.node) {
-            // The root leader must confirm that the departing members have left all other groups.
-            // This member is one of them, and stops hearing from each group that it leaves, so it
-            // cannot confirm that. Hand over to a leader that stays.
+            // The root group's leader must confirm that the members being removed have left all
+            // other groups. This leader is itself being removed, and stops hearing from each group
+            // that it leaves, so it cannot confirm that. Transfer leadership to a member that
+            // stays.
             return self.transfer_to_best(GroupId::ROOT, |id| !leaving.contains(&id));
         }
         let catalogue = &self.root.catalogue;
@@ -324,8 +325,9 @@ impl<M: StateMachine> Core<M> {
         let mut non_root = self
             .group_ids()
             .filter(|group| *group != GroupId::ROOT && catalogue.placement(*group).is_none());
-        // Whether `conf` still includes a member that is being removed. The configurations checked
-        // here are committed, so a member that is missing from one has left that group permanently.
+        // Whether `conf` still includes a member that is being removed. Only committed
+        // configurations are checked here, so a member that is missing from `conf` has left that
+        // group permanently.
         let held = |conf: &ConfState| conf.members().iter().any(|id| leaving.contains(id));
         // If this member does not know a group's configuration yet, assume that it still includes
         // the departing members.

@@ -14,21 +14,23 @@
 //!
 //! # Why discarding is safe
 //!
-//! The member discards an entry, and everything after it, only if it follows no leader, has applied
-//! all that it knows to be committed, and *every* other voter has answered in two consecutive
-//! rounds that one of these holds:
+//! The member discards an entry, and everything after it, only if it follows no leader and has
+//! applied every entry that it knows to be committed. It must also have asked *every* other voter
+//! twice in a row. Both rounds of answers must show one of these cases:
 //!
 //! 1. No other voter has the entry. Then it was never on a quorum of disks, unless this member is
 //!    the only voter; a sole voter therefore may not use this case.
-//! 2. No voter has it intact, and no voter knows that its own copy was ever synced. Every copy is
-//!    then in the last batch that a crash interrupted. To call that damage, the disks of a whole
-//!    quorum would have had to lose the same entry in the moment between a sync and a crash.
+//! 2. No voter has the entry intact, and no voter knows that its own copy was ever synced. Every
+//!    copy is then in the last WAL batch before a crash, and is taken to be a torn write. That is
+//!    wrong only if the disks of a whole quorum damaged the same entry in the moment between its
+//!    sync and the crash.
 //!
-//! The danger is a leader that has already received this member's acknowledgement, and commits the
-//! entry after some voter has answered that it lacks it. Such a leader is one of the voters, and
-//! holds the entry for as long as it leads. The first round proves that it no longer does. Whatever
-//! it committed was on a quorum of disks by then, so the second round sees it. No later leader
-//! counts this member's copy, because damaged entries are not acknowledged.
+//! One round would not be enough. A leader may already have this member's acknowledgement, and
+//! could commit the entry after another voter has answered that it lacks the entry. But that leader
+//! is itself a voter, and has the entry for as long as it leads. In the first round it has answered
+//! that it has no intact copy, which proves that it no longer leads. If it committed the entry
+//! earlier, the entry was on a quorum of disks by then, and the second round finds it. No later
+//! leader counts this member's copy, because damaged entries are not acknowledged.
 //!
 //! Each answer also carries the peer's commit index. A committed entry is never discarded, and a
 //! committed change of the voters is applied before their answers are counted.
@@ -46,7 +48,8 @@ use std::collections::BTreeMap;
 
 #[derive(Debug)]
 pub(super) struct LogRepair {
-    /// The groups that have damaged entries, each with its search for the first one.
+    /// The groups that have damaged log entries. Each maps to its search for a good copy of the
+    /// entry that it repairs first.
     searches: BTreeMap<GroupId, Option<Search>>,
     /// Damaged entries in logs whose replicas have not been started yet.
     unstarted: Vec<DamagedEntry>,
@@ -57,9 +60,11 @@ pub(super) struct LogRepair {
 #[derive(Debug)]
 struct Search {
     request: EntryRequest,
-    /// The newest answer of each peer in this round. Intact copies are not kept.
+    /// Each peer's newest answer to the current round of requests for the entry. A
+    /// `Holding::Intact` answer is stored without its entries.
     answers: BTreeMap<NodeId, Holding>,
-    /// Whether the previous round allowed the entry to be discarded.
+    /// Whether the peers' answers to the previous round of requests already allowed the entry to be
+    /// discarded. Discarding needs two such rounds in a row.
     is_second_round: bool,
     ask_at_ms: u64,
     remind_at_ms: u64,
@@ -78,7 +83,8 @@ impl LogRepair {
         self.searches.remove(&group);
     }
 
-    /// Returns the index of the entry that the group is looking for, if a peer has trimmed it.
+    /// Returns the index of the damaged entry for which the group is seeking a good copy, if a peer
+    /// has answered that it has already trimmed that entry.
     pub fn trimmed_by_peer(&self, group: GroupId) -> Option<LogIndex> {
         let search = self.searches.get(&group)?.as_ref()?;
         search.answers.values().any(|it| *it == Holding::Trimmed).then_some(search.request.from)
@@ -90,15 +96,17 @@ impl LogRepair {
     }
 }
 
-/// Returns the damaged entry to repair first. Entries that hold up applying come before those that
-/// only other replicas or a restart might need.
+/// Returns the damaged entry to repair first. Entries that are not applied yet come first, because
+/// they block the state machine. Applied entries are needed only by other replicas or after a
+/// restart.
 fn most_urgent(replica: &Replica) -> Option<Damage> {
     let unapplied = replica.damaged_from(replica.applied().next()).next();
     unapplied.or_else(|| replica.damaged_from(LogIndex::ZERO).next())
 }
 
 impl<M: StateMachine> Core<M> {
-    /// Marks the entries that recovery has found damaged, before the group's replica takes a step.
+    /// Tells the group's replica which of its log entries were found damaged during WAL recovery.
+    /// Called before the replica's first step.
     pub(super) fn mark_recovered_damage(&mut self, group: GroupId) {
         let unstarted = &mut self.repair.log.unstarted;
         let entries = unstarted.extract_if(.., |entry| entry.group == group).collect();
@@ -183,7 +191,8 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Discards the damaged entry if the module's rules allow it, and otherwise reports the wait.
+    /// Discards the damaged entry if that is safe (see the module documentation). Otherwise reports
+    /// that the member is still waiting for a good copy.
     fn discard_or_wait(&mut self, group: GroupId, damage: Damage) {
         let (me, now, round) = (self.config.node, self.now_ms, self.repair.log.next_round());
         let status = self.status(group).expect("a group with damage is hosted");
@@ -232,7 +241,8 @@ impl<M: StateMachine> Core<M> {
     pub(super) fn entries_requested(&mut self, peer: NodeId, request: EntryRequest) {
         let EntryRequest { group, from, to, term, .. } = request;
         let holding = match self.host.replica(group) {
-            // The log exists, but its replica will start only after the root group is replayed.
+            // This member has the group's Raft log, but the replica starts only after the root
+            // group's log is replayed. Do not answer yet: `Absent` could be false.
             None if self.lifecycle.orphan(group).is_some_and(|log| log.last >= from) => return,
             None => Holding::Absent,
             Some(replica) if from <= replica.log_start().0 => Holding::Trimmed,
@@ -257,8 +267,8 @@ impl<M: StateMachine> Core<M> {
         request: EntryRequest,
         entries: Vec<Entry>,
     ) {
-        // An empty read means that the entry is damaged or gone here too. Send no reply: the peer
-        // asks again, and that reply says which.
+        // If no entries were read, the entry is damaged or gone on this member too. Send no reply
+        // now. The peer will ask again, and the reply to that request says which is the case.
         if !entries.is_empty() {
             self.reply_with(peer, request, Holding::Intact(entries));
         }

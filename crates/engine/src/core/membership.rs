@@ -131,9 +131,10 @@ impl<M: StateMachine> Core<M> {
 
     /// Returns whether `change` removes members that must first leave the non-root groups.
     ///
-    /// A group's creation may be in the log without being applied, and the group would then count
-    /// on a member that is removed right afterwards. This member has seen every such proposal of
-    /// its own term as leader. Raft accepts no change until those of earlier terms are applied.
+    /// A non-root group counts as soon as its creation is proposed. Otherwise the new group could
+    /// depend on a member that is removed right after the creation is applied. This leader has seen
+    /// every creation proposed in its own term (`has_seen_creation`). Creations from earlier terms
+    /// are applied before Raft accepts any configuration change.
     fn must_depart(&self, change: &RootChange) -> bool {
         let may_have_groups =
             !self.root.catalogue.groups.is_empty() || self.membership.has_seen_creation;
@@ -141,7 +142,8 @@ impl<M: StateMachine> Core<M> {
     }
 
     fn propose_conf(&mut self, id: RequestId, change: RootChange) {
-        // The first group may have been created while the change was waiting.
+        // Check `must_depart` again, because the first non-root group may have been created while
+        // this change was waiting to be proposed.
         let change =
             if self.must_depart(&change) { RootChange::Depart(Box::new(change)) } else { change };
         let joint = self.groups.get(&GroupId::ROOT).is_some_and(|entry| entry.conf.is_joint());

@@ -224,8 +224,8 @@ impl<M: StateMachine> Core<M> {
     fn start_group(&mut self, GroupStart { group, boot, state }: GroupStart<M>) {
         let alone = boot.conf.voters == [self.config.node] && !boot.conf.is_joint();
         let mut entry = Group::new(group, &boot);
-        // If the group's state could not be opened, `state` is an empty placeholder. Its index is
-        // below Raft's applied index, which makes reads wait.
+        // If the group's state could not be opened, `state` is an empty placeholder. The
+        // placeholder's index is below Raft's applied index, so reads of the group wait.
         entry.applied = state.index;
         entry.state_hash = (state.index, state.state_hash);
         entry.follow_hash(state.sampled_hashes);
@@ -389,7 +389,8 @@ impl<M: StateMachine> Core<M> {
     pub fn config(&self) -> &CoreConfig {
         &self.config
     }
-    /// Returns the applied root state: the membership and the catalogue.
+    /// Returns the cluster state that this member has applied in the root group: the membership and
+    /// the catalogue (list) of groups.
     pub fn root(&self) -> &Arc<ClusterState> {
         &self.root
     }

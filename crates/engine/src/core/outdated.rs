@@ -1,12 +1,13 @@
 //! Detects that this member was started on an old copy of its data directory.
 //!
-//! Nothing in such a copy shows that votes and acknowledged entries are missing, but the number of
-//! batches in a WAL never decreases. Each member therefore reports its number of synced batches to
-//! its peers, together with the highest numbers that it has heard from all the others. A member that
-//! hears of a higher number than its own WAL has had takes no further part, and stops.
+//! Nothing in such a copy shows that votes and acknowledged entries are missing. But the number of
+//! batches in a WAL never decreases, so the peers can reveal the loss. Each member reports to its
+//! peers how many batches it has synced, and the highest count that it has heard for every other
+//! member. If a member hears a count for itself that is higher than its WAL has reached, it takes
+//! no further part, and stops.
 //!
-//! Only the member itself draws that conclusion, so a delayed report can never stop a healthy
-//! member. Reports are not stored. They outlive restarts as long as one member keeps running.
+//! A member judges only itself, never a peer, so a delayed report cannot stop a healthy member. The
+//! counts are kept only in memory. They survive restarts as long as one member keeps running.
 
 use super::Core;
 use super::action::StopReason;
@@ -18,11 +19,13 @@ use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]
 pub(super) struct WalPositions {
-    /// Number of batches in the WAL when this process started. Without it, nothing is detected.
+    /// Number of batches in the WAL when this process started. While this is `None`, the member
+    /// cannot detect that its data directory is an old copy.
     recovered: Option<u64>,
-    /// The highest position that each member, this one included, is known to have reached.
+    /// For each member, including this one, the highest number of WAL batches that it is known to
+    /// have synced.
     highest: BTreeMap<NodeId, WalPosition>,
-    /// Whether the WAL worker has been asked for its position.
+    /// Whether a request to the WAL worker for its number of synced batches is pending.
     is_asking: bool,
     is_outdated: bool,
 }
@@ -40,8 +43,9 @@ impl WalPositions {
 
 impl<M: StateMachine> Core<M> {
     pub(super) fn measure_wal_position(&mut self) {
-        // Report no position until this member's directory ID is in the membership. Before that, a
-        // new member may legitimately start again with an empty data directory.
+        // Do not report the number of WAL batches until the ID of this member's data directory is
+        // registered in the membership. Until then, a new member may legitimately start again with
+        // an empty data directory.
         let is_registered = self
             .root
             .members
@@ -104,8 +108,10 @@ impl<M: StateMachine> Core<M> {
 
     fn check_own_position(&mut self, reported: WalPosition) {
         let Some(recovered) = self.positions.recovered else { return };
-        // Batches that this process has written do not make up for those of an earlier one. A
-        // process is behind its own reports only if the machine's memory was reverted too.
+        // If the report dates from before this member's restart, compare it with the number of
+        // batches at startup, because batches written since then do not make up for lost ones. If
+        // the report came from this process, compare it with this process's latest count. Such a
+        // report can be higher only if the machine's memory was reverted along with its disk.
         let own = self.positions.highest.get(&reported.member);
         let own = own.filter(|it| it.origin == reported.origin).map_or(recovered, |it| it.batches);
         if reported.batches > own && !self.positions.is_outdated {

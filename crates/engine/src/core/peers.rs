@@ -150,8 +150,8 @@ impl<M: StateMachine> Core<M> {
         self.outbox.other(to, message);
     }
 
-    /// Sends a message to the extension on another member. Its first byte must be one of
-    /// `EXTENSION_TAGS`. It may be lost.
+    /// Sends `message` to the state machine's extension on member `to`. The message's first byte
+    /// must be one of `EXTENSION_TAGS`. Delivery is not guaranteed.
     pub fn send_extension(&mut self, to: NodeId, message: Bytes) {
         assert!(
             message.first().is_some_and(|tag| EXTENSION_TAGS.contains(tag)),

@@ -45,7 +45,7 @@ pub(super) struct Quiescence {
     /// wake first.
     to_take_over: BTreeSet<GroupId>,
     /// The groups that `run_timers` visits even while they are quiesced, because they may have an
-    /// alarm to disarm or a timer of the extension.
+    /// alarm to disarm or a timer of the state machine's extension.
     timed: BTreeSet<GroupId>,
 }
 
@@ -57,9 +57,9 @@ impl Quiescence {
 }
 
 impl<M: StateMachine> Core<M> {
-    /// Runs the periodic work of each group: the extension's timers, and the handling of a full
-    /// disk and of NOSPACE alarms. It visits the `awake` groups, and the quiesced groups that have
-    /// timers or alarms.
+    /// Runs the periodic work of each group: the timers of the state machine's extension, and the
+    /// handling of a full disk and of NOSPACE alarms. It visits the `awake` groups, and the
+    /// quiesced groups that have timers or alarms.
     pub(super) fn run_timers(&mut self, awake: Vec<GroupId>) {
         self.quiescence.timed.extend(awake);
         for group in self.quiescence.timed.iter().copied().collect::<Vec<_>>() {
@@ -191,9 +191,10 @@ impl<M: StateMachine> Core<M> {
         self.groups.peek(group, has_leader_or_quorum) == Some(true)
     }
 
-    /// Returns whether the group's leader is absent and this member should be the first to
-    /// campaign. All voters compute the same first candidate from the group ID. With random
-    /// election timeouts alone, a few among thousands of groups would have repeated split votes.
+    /// Returns whether the group's leader has gone silent and this member should be the first to
+    /// campaign. All voters compute the same first candidate from the group ID. If they relied on
+    /// random election timeouts alone, a few among thousands of groups would have repeated split
+    /// votes.
     fn should_take_over(&self, group: GroupId) -> bool {
         let Some(entry) = self.groups.get(&group) else { return false };
         let voters = || entry.conf.voters.iter().copied().filter(|id| self.is_present(*id));
@@ -228,8 +229,9 @@ impl<M: StateMachine> Core<M> {
             && self.is_idle(group)
             && entry.conf.members().iter().all(agrees)
             && !self.is_changing(group)
-            // After a move, `lead_move` needs one more tick to drop the mover and to queue the
-            // group for leader balancing. A quiesced group would not get that tick.
+            // After the group's replicas have moved, `lead_move` needs one more tick to clear
+            // `entry.mover` and to queue the group for leader balancing. A quiesced group would not
+            // get that tick.
             && entry.mover.is_none()
     }
 

@@ -98,9 +98,9 @@ impl<M: StateMachine> Core<M> {
             && replica.log_term(entry.applied) == Some(replica.term())
     }
 
-    /// Obtains a read index for the extension's `reader`, and calls `CoreHooks::on_read` once that
-    /// index is applied. The read fails if the request timeout, counted from `start_ms`, passes
-    /// first.
+    /// Obtains a read index on behalf of the state machine's extension, and calls
+    /// `CoreHooks::on_read` with `reader` once that index is applied. The read fails if the request
+    /// timeout, counted from `start_ms`, passes first.
     pub fn read_index(&mut self, group: GroupId, reader: ReaderOf<M>, start_ms: u64) {
         let deadline_ms = start_ms + self.config.request_ms();
         self.group_mut(group).reads.push(Waiting {

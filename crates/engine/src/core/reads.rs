@@ -18,9 +18,9 @@ const ROUNDS_MAX: usize = 8;
 /// The party that is waiting for a read index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reader<R> {
-    /// A client's read barrier.
+    /// A client that is waiting to do a linearizable read.
     Client(Token),
-    /// A reader of the state machine's extension.
+    /// A read that the state machine's extension started with `Core::read_index`.
     Extension(R),
     /// The core itself, which is reading the latest membership before it reconfigures a non-root
     /// group (`Core::knows_membership_for`).
@@ -87,7 +87,8 @@ impl<R: PartialEq> Reads<R> {
         true
     }
 
-    /// Records the read index of a round. Unknown or abandoned rounds are ignored.
+    /// Records the read index that Raft has confirmed for the read-index request `context`. Does
+    /// nothing if that request is unknown or was abandoned.
     pub fn ready(&mut self, context: u64, index: LogIndex) {
         if let Some(round) = self.rounds.remove(&context) {
             self.confirmed.entry(index).or_default().extend(round.readers);

@@ -38,7 +38,9 @@ pub(super) struct Repair {
 }
 
 impl Repair {
-    /// `origin` must differ between processes. `damaged` are the entries that recovery has found.
+    /// Creates the repair state. `origin` is the number from which requests for log entries are
+    /// numbered, and must differ after every restart. `damaged` holds the log entries that WAL
+    /// recovery has found damaged.
     pub fn new(origin: u64, damaged: Vec<DamagedEntry>) -> Repair {
         Repair {
             log: LogRepair::new(origin, damaged),
@@ -92,7 +94,8 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Reports a shared structure of the store that is being rebuilt because it is damaged.
+    /// Reports that a part of the store file that all groups share, such as its free-space map, is
+    /// damaged and is being rebuilt.
     pub(crate) fn structure_rebuilt(&mut self, name: &'static str) {
         self.repair.totals.structures_rebuilt += 1;
         self.report_repair(RepairEvent::StructureRebuilt(name));
@@ -127,7 +130,8 @@ impl<M: StateMachine> Core<M> {
     }
 
     pub(super) fn tick_repair(&mut self) {
-        // Older releases cannot read the new format, so wait until none of them can return.
+        // Switch the WAL to the format that stores its metadata twice. Older releases cannot read
+        // that format, so wait for cluster version 2, which rules out a rollback to them.
         if !self.repair.has_raised_format && self.root.version >= ClusterVersion::V2 {
             self.repair.has_raised_format = true;
             self.on_wal_worker(WalRepairJob::RaiseFormat);

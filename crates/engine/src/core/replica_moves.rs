@@ -50,8 +50,8 @@ pub(super) struct Moves {
 #[derive(Debug, Default)]
 pub(super) struct Mover {
     /// For each learner that this leader has added, the leader's last log index just before it
-    /// proposed the addition. An acknowledgement up to that index may come from a discarded replica
-    /// on the same member, and is ignored.
+    /// proposed the addition. The learner's acknowledgements up to that index are ignored, because
+    /// they may come from an earlier replica that the same member has since discarded.
     added_after: BTreeMap<NodeId, LogIndex>,
     /// The end of the leader's log just after it proposed its latest configuration change. The next
     /// change waits until this index is applied.
@@ -201,10 +201,11 @@ impl<M: StateMachine> Core<M> {
         let Some(placement) = self.root.catalogue.placement(group) else { return true };
         let Some(replica) = self.host.replica(group) else { return false };
         if replica.last() == LogIndex::ZERO {
-            // This replica is new and empty, so a message may be meant for a discarded replica on
-            // this member. `placement.cleared` is the (index, term) by which all discarded replicas
-            // had left the configuration. Accept only leaders of that term or later, which treat
-            // this replica as a learner at most.
+            // This replica is new and empty, so the message may be meant for an earlier replica
+            // that this member has discarded. All discarded replicas had left the group's
+            // configuration by the (index, term) in `placement.cleared`. Accept messages only from
+            // leaders of that term or later, because those leaders do not count this replica as a
+            // voter.
             return message.term >= placement.cleared.1
                 && match &message.body {
                     MessageBody::Append { .. } => true,

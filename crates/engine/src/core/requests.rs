@@ -53,7 +53,7 @@ pub(super) enum RequestKind<M: StateMachine> {
     /// proposals wait until that ID is registered (`Core::has_published_incarnations`), so this one
     /// is exempt from the wait.
     Publish,
-    /// A request of the extension that does not go through the log.
+    /// A request that the state machine's extension answers without a Raft log entry.
     Query(QueryOf<M>),
     /// A proposal that has taken the place of a `Query` (`Core::propose_for_query`). The query's
     /// client gets this answer once the proposal is applied.
@@ -284,8 +284,9 @@ impl<M: StateMachine> Core<M> {
             return Err(Error::Stopped);
         }
         self.check_served(group)?;
-        // Most quarantines end before a waiting request would time out, so refuse requests only
-        // once the quarantine has lasted for an election timeout.
+        // A group is quarantined (stops applying entries) while a damaged page is repaired. Most
+        // repairs finish before a waiting request would time out, so refuse requests only once the
+        // quarantine has lasted for an election timeout.
         let quarantined_ms = self.repair.store.quarantined_since_ms(group);
         if quarantined_ms.is_some_and(|since| self.now_ms >= since + self.config.election_ms()) {
             return Err(Error::Damaged);

@@ -2,10 +2,10 @@
 //! pages that no peer can rebuild and for log entries that the peers have already trimmed.
 //!
 //! The snapshot must include every entry that was handed to the apply worker, so that the state
-//! never goes back. Under steady writes, a peer's snapshot is always slightly too old when its offer
-//! arrives. The replica is therefore suspended, which stops it from handing out entries, and asks
-//! again. It is suspended only once a peer has shown that it can supply a snapshot, so that a
-//! replica that cannot be repaired keeps serving what is intact.
+//! never goes back. Under steady writes, the replica is always slightly ahead of a peer's snapshot
+//! by the time the offer arrives. The replica is therefore suspended, which means that it applies
+//! no more entries, and then asks for a newer snapshot. It is suspended only after a peer has made
+//! an offer, so that a replica that no peer can repair keeps serving its intact data.
 
 use super::Core;
 use super::effect::Effect;
@@ -20,7 +20,8 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug, Default)]
 pub(super) struct Resyncs {
     own: BTreeMap<GroupId, Resync>,
-    /// The group and the requesting peer of each snapshot that the apply worker is pinning.
+    /// The snapshots that the apply worker is preparing for peers with damaged replicas, as (group,
+    /// requesting peer).
     pinning: BTreeSet<(GroupId, NodeId)>,
 }
 
@@ -28,9 +29,10 @@ pub(super) struct Resyncs {
 struct Resync {
     /// Whether the Raft replica is suspended.
     is_suspended: bool,
-    /// The peer that has offered a snapshot, and until when to stay suspended for a newer offer.
+    /// The peer that has offered a snapshot, and a deadline. Until the deadline, the replica is
+    /// suspended (applies no entries), so that the peer can offer a snapshot that is new enough.
     source: Option<(NodeId, u64)>,
-    /// Number of requests so far. It selects the next peer to ask.
+    /// Number of snapshot requests sent so far. It is used to ask the peers in rotation.
     requests: usize,
     ask_at_ms: u64,
     transfer_at_ms: u64,
@@ -54,13 +56,15 @@ impl Resyncs {
 }
 
 impl<M: StateMachine> Core<M> {
-    /// Returns the peers to ask for a snapshot, which are none if the group does not need one.
+    /// Returns the peers to ask for a snapshot that repairs the group. The list is empty if the
+    /// group needs no snapshot.
     fn resync_sources(&self, group: GroupId) -> Vec<NodeId> {
         let mut peers = self.other_replicas(group);
         let request = RepairMessage::SnapshotRequest { group, at_least: LogIndex::ZERO };
         let request = NodeMessage::Repair(Box::new(request));
-        // Leave out peers that are disconnected or run an older release. They answer no repair
-        // request, so `needs_snapshot` must not wait for them to refuse to rebuild a leaf.
+        // Leave out the peers that are disconnected or run an older release, because they never
+        // answer repair requests. Otherwise `needs_snapshot`, which waits until every peer has
+        // failed to rebuild a damaged B-tree leaf, would wait for them forever.
         peers
             .retain(|id| self.peers.connected_since(*id).is_some() && self.may_send(*id, &request));
         let is_quarantined = self.repair.store.quarantined_since_ms(group).is_some();
@@ -90,8 +94,8 @@ impl<M: StateMachine> Core<M> {
         let (leads, has_fetch) = (self.groups[&group].leads(), self.groups[&group].fetch.is_some());
         let resync = self.repair.resyncs.own.entry(group).or_default();
         if resync.source.take_if(|(_, until)| now >= *until || sources.is_empty()).is_some() {
-            // No usable offer came in time, or none is needed any more. Let the replica apply
-            // entries for a while before it asks again.
+            // No usable snapshot was offered in time, or the group no longer needs a snapshot. Let
+            // the replica apply entries for a while before it asks for a snapshot again.
             resync.ask_at_ms = now + 2 * election_ms;
         }
         // A leader cannot install a snapshot, so it transfers leadership first. Rate-limit the
@@ -119,8 +123,9 @@ impl<M: StateMachine> Core<M> {
         }
         if should_transfer {
             self.transfer_to_best(group, |id| source.is_none_or(|source| id == source));
-            // A transfer needs an active follower, and none counts as active just after a quorum
-            // check. Delay the next attempt only if this transfer has really begun.
+            // The leadership transfer may not have begun: it needs an active follower, and a quorum
+            // check briefly marks all followers as inactive. Delay the next attempt only if the
+            // transfer has begun.
             let has_begun = self.status(group).is_some_and(|it| !it.transferee.is_none());
             if let Some(resync) = self.repair.resyncs.own.get_mut(&group).filter(|_| has_begun) {
                 resync.transfer_at_ms = now + 3 * election_ms;
@@ -143,8 +148,9 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Handles the apply worker's attempt to pin a snapshot for `peer`. Returns false if the peer
-    /// has not asked for one, so that the snapshot is for Raft.
+    /// Offers `peer` the snapshot that the apply worker has prepared, if `peer` asked for it to
+    /// repair its replica. `meta` is `None` if the worker failed. Returns false if `peer` made no
+    /// such request, which means that Raft asked for the snapshot.
     pub(super) fn offer_for_repair(
         &mut self,
         group: GroupId,
@@ -179,8 +185,9 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Records that the group's fetch of a snapshot has ended. Any installed snapshot repairs the
-    /// group's trees, even one that the leader sent for another reason.
+    /// Records that the group's snapshot fetch has ended. Installing a snapshot replaces the
+    /// group's damaged B-trees, even if the leader sent the snapshot for a reason other than
+    /// repair.
     pub(super) fn fetch_ended(&mut self, group: GroupId, is_installed: bool) {
         let ask_at_ms = self.now_ms + 2 * self.config.election_ms();
         if let Some(resync) = self.repair.resyncs.own.get_mut(&group) {

@@ -5,11 +5,13 @@ use super::Core;
 use crate::StateMachine;
 use crate::repair::{RepairEvent, ScrubConfig, ScrubStatus, StoreRepairJob, WalRepairJob};
 
-/// Maximum time from a member's start to its first pass.
+/// Maximum time from a member's start until the scrubber's first pass over the store and the WAL.
 const FIRST_PASS_MS: u64 = 600_000;
-/// Maximum bytes of one step in the store. A checkpoint waits for the step.
+/// Maximum bytes of the store that the scrubber reads in one step. The limit exists because a
+/// checkpoint has to wait for the running step.
 const STORE_STEP_BYTES_MAX: u64 = 64 << 20;
-/// Maximum bytes of one step in the WAL. The next batch of writes waits for the step.
+/// Maximum bytes of the WAL that the scrubber reads in one step. The limit exists because the next
+/// WAL write has to wait for the running step.
 const WAL_STEP_BYTES_MAX: u64 = 4 << 20;
 
 #[derive(Debug, Default)]
@@ -18,10 +20,10 @@ pub(super) struct Scrubber {
     status: ScrubStatus,
     /// When the next pass is due. It is set at the first tick.
     due_ms: Option<u64>,
-    /// The highest number in a `RepairAction::StartScrub`.
+    /// The highest request number received in a `RepairAction::StartScrub`.
     requested: u64,
     pass: Option<Pass>,
-    /// Whether a worker has a step to run.
+    /// Whether the scrubber is waiting for a worker to finish reading a step.
     is_waiting: bool,
 }
 
@@ -31,7 +33,8 @@ struct Pass {
     request: u64,
     is_in_wal: bool,
     is_first_step: bool,
-    /// When the next step may run. Steps can overshoot, and this keeps the average rate.
+    /// When the scrubber's next step may run. A step can read more than it was asked to, and a
+    /// later start then keeps the average rate at the configured limit.
     step_at_ms: u64,
 }
 
@@ -60,7 +63,8 @@ impl<M: StateMachine> Core<M> {
         let ScrubConfig { interval_ms, bytes_per_second } = scrubber.config;
         let due_ms = *scrubber.due_ms.get_or_insert(now + interval_ms.min(FIRST_PASS_MS));
         let is_due = scrubber.pass.is_none() && interval_ms > 0 && now >= due_ms;
-        // A request restarts a running pass, which may already be past the damage in question.
+        // A `StartScrub` request restarts a running pass, because that pass may already have gone
+        // past the data that the requester wants checked.
         let served = scrubber.pass.as_ref().map_or(scrubber.status.request_done, |it| it.request);
         if is_due || scrubber.requested > served {
             let request = scrubber.requested;
@@ -96,7 +100,8 @@ impl<M: StateMachine> Core<M> {
         let Some(running) = pass else { return };
         status.pass_bytes += bytes;
         status.total_bytes += bytes;
-        // Round down to ticks, or a step that is slightly over its budget would skip a whole tick.
+        // Round the pause down to whole ticks. Otherwise a step that read slightly more than one
+        // tick's worth of bytes would delay the next step by a whole extra tick.
         let pause_ms = bytes.saturating_mul(1000) / config.bytes_per_second.max(1);
         running.step_at_ms += pause_ms - pause_ms % self.config.tick_ms;
         if is_done && !running.is_in_wal {

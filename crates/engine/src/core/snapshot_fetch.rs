@@ -86,8 +86,9 @@ impl<M: StateMachine> Core<M> {
             Some((*group, entry.fetch.as_ref()?.state == State::Queued))
         });
         let (queued, busy): (Vec<_>, Vec<_>) = fetches.partition(|(_, is_queued)| *is_queued);
-        // The other groups' fetches may be waiting for the root group's repair, so a damaged root
-        // group may fetch even beyond `FETCHES_MAX`. The root group is the first in `queued`.
+        // The other groups' fetches may be unable to finish until the root group is repaired. So a
+        // damaged root group may start its fetch even if `FETCHES_MAX` fetches are running. The
+        // root group comes first in `queued`.
         let is_urgent =
             self.repair.store.is_damaged(GroupId::ROOT) && queued.contains(&(GroupId::ROOT, true));
         let free = FETCHES_MAX.saturating_sub(busy.len()).max(usize::from(is_urgent));
@@ -217,7 +218,8 @@ impl<M: StateMachine> Core<M> {
         // new leader offers its own.
         let leader = self.groups[&group].soft.leader;
         let is_obsolete = match self.repair.resyncs.is_fetching(group) {
-            // A snapshot for a repair can come from any peer.
+            // A snapshot that repairs damage can come from any peer, so a leader change does not
+            // matter. Abort only if that peer is down.
             true => self.peers.is_down(fetch.from),
             false => !leader.is_none() && leader != fetch.from,
         };
@@ -236,7 +238,9 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Records that the snapshot `meta` is pinned for `to`, and notifies Raft or the peer.
+    /// Handles the apply worker's report that the snapshot `meta` is ready for member `to` to
+    /// fetch. If `to` asked for the snapshot to repair its replica, offers it directly. Otherwise
+    /// notifies Raft.
     pub(super) fn snapshot_ready(&mut self, group: GroupId, to: NodeId, meta: SnapshotMeta) {
         if self.offer_for_repair(group, to, Some(&meta)) {
             return;

@@ -34,7 +34,7 @@ struct GroupDamage {
 #[derive(Debug)]
 struct Page {
     leaf: Option<LostLeaf>,
-    /// The peers that could not rebuild the leaf.
+    /// The peers that could not rebuild this page, a B-tree leaf, from their own data.
     refused_by: BTreeSet<NodeId>,
     ask_at_ms: u64,
     is_writing: bool,
@@ -64,7 +64,8 @@ impl StoreRepair {
         self.0.contains_key(&group)
     }
 
-    /// Returns when the group was quarantined, if it is.
+    /// Returns when the group was quarantined, that is, stopped applying entries because of a
+    /// damaged page. Returns `None` if it is not quarantined.
     pub fn quarantined_since_ms(&self, group: GroupId) -> Option<u64> {
         Some(self.0.get(&group)?.quarantine?.since_ms)
     }
@@ -118,7 +119,8 @@ impl<M: StateMachine> Core<M> {
         if !self.groups.contains_key(&group) {
             return;
         }
-        // Give the store worker time to locate the page before the first attempt to reopen.
+        // Give the store worker time to locate the damaged page before the first attempt to reopen
+        // the group from its last checkpoint.
         let reopen_at_ms = self.now_ms + self.repair_retry_ms();
         let since_ms = self.repair.store.quarantined_since_ms(group).unwrap_or_else(|| {
             self.report_repair(RepairEvent::Quarantined(group));
@@ -148,7 +150,8 @@ impl<M: StateMachine> Core<M> {
         }
         let is_due = |page: &&mut Page| !page.is_writing && now >= page.ask_at_ms;
         let is_open = |page: &Page| page.leaf.is_some() && page.refused_by.len() < peers.len();
-        // Leaves that every peer has refused come last, so that they do not hold up the others.
+        // Ask last for the B-tree leaves that every peer has already failed to rebuild, so that
+        // they do not delay the repair of other leaves.
         let (open, refused): (Vec<_>, Vec<_>) =
             damage.pages.values_mut().partition(|page| is_open(page));
         let mut leaves = Vec::new();
@@ -156,7 +159,8 @@ impl<M: StateMachine> Core<M> {
             page.ask_at_ms = now + if is_open(page) { retry_ms } else { 4 * retry_ms };
             leaves.extend(page.leaf.clone());
         }
-        // Try to reopen even while pages are damaged, because applying may not need those.
+        // Try to reopen a quarantined group even while some of its pages are still damaged, because
+        // applying its entries may not need those pages.
         let is_due = |it: &&mut Quarantine| it.can_reopen && now >= it.reopen_at_ms && !is_fetching;
         let reopens = damage
             .quarantine

@@ -60,9 +60,9 @@ struct Slot {
     durable: LogIndex,
     /// The commit index that is durable in the WAL.
     durable_commit: LogIndex,
-    /// The lowest index after which entries were appended or replaced since the last WAL batch was
-    /// sealed. If that batch has entries after this index, they have been overwritten, and must not
-    /// count as durable when the batch is persisted.
+    /// The lowest index after which the Raft log was written to since the last WAL batch was handed
+    /// over for writing. If that batch has entries after this index, they have since been replaced,
+    /// and must not count as durable when the batch is persisted.
     cut: Option<LogIndex>,
     /// Whether this group's messages must wait for the next WAL batch, the one that is still
     /// collecting records.
@@ -280,8 +280,8 @@ impl Host {
         self.awake[&group]
     }
 
-    /// Returns whether the group has nothing left to persist, to apply, or to send to a peer that
-    /// is present.
+    /// Returns whether the group has nothing left to persist, to apply, or to send. Peers that have
+    /// been silent for an election timeout are ignored.
     pub fn is_quiet(&self, group: GroupId) -> bool {
         let slot = &self.slots[&group];
         !slot.forming && !slot.in_flight && slot.replica.is_quiet(|id| self.silence.is_present(id))
@@ -368,8 +368,9 @@ impl Host {
         self.effects = effects;
     }
 
-    /// Wakes a group and calls a method of its replica that has no `Input`, such as one that
-    /// concerns damage. Panics without a local replica.
+    /// Wakes a group, runs `call` on its replica, and carries out the resulting effects. Use it for
+    /// operations that have no `Input` variant, such as marking an entry as damaged. Panics if this
+    /// node has no replica of the group.
     pub fn with_replica<R>(
         &mut self,
         group: GroupId,
@@ -390,8 +391,9 @@ impl Host {
         self.slots[&group].forming
     }
 
-    /// Removes the group's log from the damaged entry at `from` on. The caller must make the WAL do
-    /// the same before the next batch, which must not have any of the group's entries yet.
+    /// Truncates the group's Raft log, starting with the damaged entry at `from`. The caller must
+    /// truncate the log in the WAL too, before the next WAL batch is written. That batch must not
+    /// yet contain any of the group's entries.
     pub fn discard_damaged(&mut self, group: GroupId, from: LogIndex) {
         assert!(!self.has_unsealed_writes(group), "group {group}: a write would follow the cut");
         self.slot(group).cut_back(from.prev());

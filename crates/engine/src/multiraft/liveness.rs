@@ -17,12 +17,13 @@ pub struct Liveness {
 }
 
 impl Liveness {
-    /// Creates a detector in which all peers start as absent.
+    /// Creates a failure detector in which every peer counts as absent until its first message.
     pub fn new(ticks_max: u32) -> Liveness {
         Liveness { ticks: BTreeMap::new(), ticks_max }
     }
 
-    /// Records a message from `peer`. Returns true if the peer was absent.
+    /// Records a message from `peer`. Returns true if the peer counted as absent until now, because
+    /// it had been silent for an election timeout or had never been heard from.
     pub fn heard(&mut self, peer: NodeId) -> bool {
         self.ticks.insert(peer, 0).is_none()
     }

@@ -12,7 +12,8 @@ const MARKS_MAX: usize = 1024;
 /// total at some log indexes.
 #[derive(Clone, Debug)]
 pub struct LogSizes {
-    /// (index, bytes of all entries up to and including it), ascending.
+    /// The samples, in ascending order. Each is a log index and the total bytes of all entries up
+    /// to and including that index.
     marks: VecDeque<(LogIndex, u64)>,
     total: u64,
     last: LogIndex,

@@ -62,7 +62,7 @@ pub enum NodeMessage {
     },
     /// A per-node heartbeat that replaces the Raft heartbeats of all quiesced groups.
     NodeHeartbeat(NodeHeartbeat),
-    /// The sender's state in an upgrade.
+    /// Reports how far the sender has got in an upgrade of the cluster version.
     VersionReport(VersionReport),
     /// Asks the receiver to prepare its data directory for `version`. The receiver then cannot be
     /// rolled back to a release that lacks that version (`core::upgrade`).
@@ -77,7 +77,8 @@ pub enum NodeMessage {
     Repair(Box<RepairMessage>),
 }
 
-/// The sender's state in an upgrade that is not finalized.
+/// How far the sender has got in an upgrade of the cluster version. It is sent until the upgrade is
+/// finalized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VersionReport {
     /// The cluster version that the sender has prepared for: a binary must support it to open the

@@ -20,7 +20,8 @@ pub struct RepairStatus {
     pub entries_discarded: u64,
     /// Store pages that were rewritten from the cache or from a peer's data.
     pub pages_repaired: u64,
-    /// Damaged WAL segments and shared structures of the store that were rebuilt without a peer.
+    /// Number of repairs that needed no peer: rebuilt WAL segments, and rebuilt parts of the store
+    /// file that all groups share, such as its free-space map.
     pub structures_rebuilt: u64,
     /// Times that a group's state was replaced with a peer's snapshot.
     pub snapshots_installed: u64,
@@ -32,19 +33,23 @@ pub struct RepairStatus {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ScrubStatus {
-    /// Whether a pass is running.
+    /// Whether the scrubber is running a pass, which is one full read of the store and the WAL.
     pub is_running: bool,
-    /// Bytes that the running pass has read, or that the last one read.
+    /// Bytes that the scrubber has read in its current pass over the store and the WAL, or in its
+    /// last pass if none is running.
     pub pass_bytes: u64,
-    /// Bytes of the store that were in use when that pass began. The WAL's bytes come on top.
+    /// Bytes of the store that were in use when the scrubber's latest pass began. A pass reads
+    /// these bytes and also the WAL.
     pub store_bytes: u64,
-    /// Bytes that all passes have read.
+    /// Total bytes that the scrubber has read since the member started.
     pub total_bytes: u64,
-    /// Number of completed passes.
+    /// Number of times that the scrubber has read the whole store and WAL.
     pub passes: u64,
-    /// When the last pass was completed, on the member's monotonic clock.
+    /// When the scrubber last finished reading the store and the WAL, on the member's monotonic
+    /// clock.
     pub completed_ms: Option<u64>,
-    /// The highest number in a `RepairAction::StartScrub` whose pass is complete.
+    /// The highest request number (see `RepairAction::StartScrub`) for which the requested scrub
+    /// has finished.
     pub request_done: u64,
 }
 
@@ -58,24 +63,26 @@ pub enum RepairEvent {
     EntriesDamaged {
         /// The affected group.
         group: GroupId,
-        /// Index of the first of the entries.
+        /// Index of the first damaged entry.
         index: LogIndex,
-        /// Number of entries.
+        /// Number of damaged entries.
         count: u64,
-        /// Whether the first entry is known to have been written in full.
+        /// Whether the first damaged entry is known to have been written in full. If not, a crash
+        /// may have interrupted its write.
         was_synced: bool,
-        /// The WAL segment with the first entry.
+        /// The WAL segment that holds the first damaged entry.
         path: PathBuf,
-        /// The first entry's offset in that file.
+        /// The offset of the first damaged entry in the WAL segment `path`.
         offset: u64,
     },
-    /// A damaged entry is still missing.
+    /// No good copy of a damaged log entry has been found yet.
     EntryMissing {
         /// The affected group.
         group: GroupId,
         /// The entry's index.
         index: LogIndex,
-        /// The voters that have not answered. If there are none, no member has a good copy.
+        /// The voters that have not answered the request for a copy of the entry. If this list is
+        /// empty, all have answered and no member has a good copy.
         silent: Vec<NodeId>,
     },
     /// The group's log has no damaged entries any more.
@@ -87,15 +94,16 @@ pub enum RepairEvent {
     PageDamaged(GroupId, u64),
     /// The group's page at this offset of the store file was rewritten.
     PageRepaired(GroupId, u64),
-    /// The group still has damaged pages, or is still quarantined.
+    /// The group still has damaged pages, or still cannot apply entries because of earlier damage.
     StillDamaged(GroupId),
     /// The member has stopped applying the group's entries.
     Quarantined(GroupId),
-    /// The member applies the group's entries again.
+    /// The member has resumed applying the group's entries after a repair.
     Released(GroupId),
     /// The group's state is being replaced with a snapshot from this peer.
     Resyncing(GroupId, NodeId),
-    /// This shared structure of the store was damaged, and is being rebuilt.
+    /// The named part of the store file, which all groups share (such as the free-space map), was
+    /// damaged and is being rebuilt.
     StructureRebuilt(&'static str),
     /// This WAL segment was damaged, and is being replaced.
     SegmentRetired(PathBuf),

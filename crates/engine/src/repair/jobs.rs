@@ -14,7 +14,8 @@ pub enum WalRepairJob {
     RaiseFormat,
     /// Reports the number of synced batches, with `RepairAction::BatchesCounted`.
     CountBatches,
-    /// Reports the WAL's damaged entries to the core. The worker queues this itself.
+    /// Reports the WAL's damaged entries to the core. Unlike the other jobs, this one is queued by
+    /// the WAL worker itself.
     Report(Vec<DamagedEntry>),
     /// Reads entries that a peer has asked for.
     ReadForPeer(NodeId, EntryRequest),
@@ -33,9 +34,10 @@ pub enum WalRepairJob {
     Discard(GroupId, LogIndex),
     /// Runs one step of the scrubber.
     Scrub {
-        /// Whether this step begins a pass.
+        /// Whether the scrubber starts at the beginning of the WAL, instead of continuing after its
+        /// previous step.
         is_first: bool,
-        /// Bytes to read.
+        /// Bytes of the WAL to read in this step.
         bytes: u64,
     },
 }
@@ -45,15 +47,17 @@ pub enum WalRepairJob {
 pub enum StoreRepairJob {
     /// Locates the damaged pages, and reports them with `RepairAction::Examined`.
     Examine,
-    /// Rebuilds a leaf that a peer has asked for, and replies to the peer.
+    /// Rebuilds a B-tree leaf that is damaged on a peer from this member's own data, and sends it
+    /// to that peer.
     Rebuild(NodeId, LostLeaf),
     /// Writes a leaf that a peer has rebuilt.
     Replace(LostLeaf, Bytes),
     /// Runs one step of the scrubber.
     Scrub {
-        /// Whether this step begins a pass.
+        /// Whether the scrubber starts at the beginning of the store, instead of continuing after
+        /// its previous step.
         is_first: bool,
-        /// Bytes to read.
+        /// Bytes of the store to read in this step.
         bytes: u64,
     },
 }
@@ -61,9 +65,11 @@ pub enum StoreRepairJob {
 /// A job for the apply worker.
 #[derive(Debug)]
 pub enum ApplyRepairJob {
-    /// Tries to open a quarantined group again from its last checkpoint.
+    /// Tries to reopen a group from its last checkpoint, after a damaged page stopped it from
+    /// applying entries.
     Reopen(GroupId),
-    /// Applies entries that the group had already applied before its quarantine.
+    /// Applies these entries again to a group that was reopened from its last checkpoint. The group
+    /// had already applied them before a damaged page stopped it.
     Replay(GroupId, Vec<Entry>),
     /// Runs a checkpoint that includes this group, even if nothing has changed.
     Checkpoint(GroupId),
@@ -80,7 +86,8 @@ pub enum RepairAction {
     ReadForReplay(GroupId, Vec<Entry>),
     /// The result of `WalRepairJob::Replace`: the entries that were replaced.
     EntriesReplaced(GroupId, Vec<(LogIndex, Term)>),
-    /// The result of `WalRepairJob::CountBatches`, or `None` while the WAL has format 1.
+    /// The result of `WalRepairJob::CountBatches`. It is `None` while the WAL is still in its older
+    /// format (see `WalRepairJob::RaiseFormat`).
     BatchesCounted(Option<u64>),
     /// A reader has met a damaged page.
     PageDamaged,
@@ -96,7 +103,8 @@ pub enum RepairAction {
         /// not, it needs a snapshot.
         can_reopen: bool,
     },
-    /// A reopened group needs these entries again.
+    /// A group was reopened from its last checkpoint after a repair, and must apply the entries
+    /// `from..=to` again.
     ReplayWanted {
         /// The group that is being reopened.
         group: GroupId,
@@ -105,10 +113,10 @@ pub enum RepairAction {
         /// Index of the last entry.
         to: LogIndex,
     },
-    /// The group's quarantine has ended.
+    /// The apply worker has resumed applying the group's entries after a repair.
     Released(GroupId),
-    /// Starts a pass of the scrubber now. `ScrubStatus::request_done` reports the number once that
-    /// pass is complete.
+    /// Makes the scrubber start reading the store and the WAL now. The value is a request number,
+    /// which appears in `ScrubStatus::request_done` once the scrubber has finished.
     StartScrub(u64),
     /// Sets how often and how fast the scrubber runs.
     ConfigureScrub(super::ScrubConfig),
@@ -116,9 +124,11 @@ pub enum RepairAction {
     Scrubbed {
         /// Bytes read.
         bytes: u64,
-        /// Whether the pass over this file, the store or the WAL, is complete.
+        /// Whether the scrubber has reached the end of what it is currently reading: the store or
+        /// the WAL.
         is_done: bool,
-        /// The shared structures of the store that were damaged, and are being rebuilt.
+        /// The names of the damaged parts of the store file that are being rebuilt. These are parts
+        /// that all groups share, such as the free-space map.
         rebuilt: Vec<&'static str>,
         /// A WAL segment that was damaged, and is being replaced.
         retired: Option<PathBuf>,

@@ -26,24 +26,26 @@ pub struct EntryRequest {
 /// What a peer has of the first entry in an `EntryRequest`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Holding {
-    /// Its log does not have the entry.
+    /// The peer's log does not have the entry.
     Absent,
-    /// Its copy is damaged too, and may never have been synced.
+    /// The peer's copy of the entry is damaged too, and may never have been synced to disk.
     Unconfirmed,
-    /// Its copy is damaged too, and was synced.
+    /// The peer's copy of the entry is damaged too, and is known to have been synced to disk.
     Damaged,
-    /// It has applied and trimmed its log past the entry's index.
+    /// The peer has already applied the entry at that index, and has trimmed it from its log.
     Trimmed,
-    /// It has the entry. These are the entry and some of those after it.
+    /// The peer has a good copy. The list holds the requested entry, possibly followed by later
+    /// ones.
     Intact(Vec<Entry>),
 }
 
-/// How far a member's WAL is known to have reached (`core/outdated.rs`).
+/// The number of batches that a member's WAL is known to have synced. It is used to detect a member
+/// that was started on an old copy of its data directory (`core/outdated.rs`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WalPosition {
     /// The member that owns the WAL.
     pub member: NodeId,
-    /// The random ID of the member's process that reported the position.
+    /// The random ID of the process that counted the batches. A member gets a new ID at each start.
     pub origin: u64,
     /// Number of batches that the WAL had synced.
     pub batches: u64,
@@ -58,10 +60,10 @@ pub enum RepairMessage {
     EntryReply {
         /// The request that is answered.
         request: EntryRequest,
-        /// What the sender has.
+        /// Whether the sender has the requested entry, and if so, the copy.
         holding: Holding,
-        /// Index and term of the last entry, at or before the requested one, that the sender knows
-        /// to be committed.
+        /// Index and term of the newest entry that the sender knows to be committed, capped at the
+        /// requested index.
         committed: (LogIndex, Term),
     },
     /// Asks the receiver to rebuild a leaf of the sender's store.
@@ -70,7 +72,8 @@ pub enum RepairMessage {
     LeafReply {
         /// The request that is answered.
         leaf: LostLeaf,
-        /// The leaf's pages, or `None` if the sender's entries do not give the right checksum.
+        /// The pages of the rebuilt B-tree leaf. `None` if the sender's own key-value pairs do not
+        /// yield a leaf with the requested checksum.
         image: Option<Bytes>,
     },
     /// Asks for a snapshot. A receiver that cannot supply one does not reply.
@@ -80,14 +83,14 @@ pub enum RepairMessage {
         /// The lowest log index at which the snapshot may be taken.
         at_least: LogIndex,
     },
-    /// The reply to `SnapshotRequest`: the snapshot is pinned and can be fetched.
+    /// The reply to `SnapshotRequest`: the sender holds a snapshot ready for fetching.
     SnapshotOffer {
         /// The snapshot's group.
         group: GroupId,
         /// The snapshot's log position and configuration.
         meta: SnapshotMeta,
     },
-    /// The highest positions of the members' WALs that the sender knows of.
+    /// For each member, the highest number of synced WAL batches that the sender has heard of.
     WalPositions {
         /// At most one position for each member.
         positions: Vec<WalPosition>,

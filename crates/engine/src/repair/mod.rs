@@ -29,7 +29,7 @@ pub struct ScrubConfig {
     /// request. The first pass starts after this time or ten minutes, whichever is shorter, so that
     /// a member that restarts often is scrubbed too.
     pub interval_ms: u64,
-    /// Bytes read per second during a pass.
+    /// The rate at which the scrubber reads, in bytes per second.
     pub bytes_per_second: u64,
 }
 

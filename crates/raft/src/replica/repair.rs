@@ -57,9 +57,10 @@ impl Replica {
         repaired
     }
 
-    /// Removes the log from the damaged entry at `from` on. The host must have established that the
-    /// entry is not committed and never will be on the strength of this replica's acknowledgement.
-    /// It must remove the entries from its WAL before it writes any later effect.
+    /// Truncates the log, starting with the damaged entry at `from`. The host must have made sure
+    /// that the entry is not committed, and that no leader can still commit it by counting this
+    /// replica's acknowledgement. The host must remove the entries from its WAL before it writes
+    /// any later effect.
     pub fn discard_damaged(&mut self, from: LogIndex, fx: &mut Effects) {
         assert!(from > self.common.commit(), "a committed entry would be discarded");
         if !matches!(self.state, State::Follower(_)) {
@@ -94,8 +95,9 @@ impl Replica {
     }
 
     /// Starts replacing the state machine's state with a snapshot that the peer `from` has offered,
-    /// by emitting `Effect::InstallSnapshot`. Returns false if this replica leads, is installing
-    /// another snapshot, or has already handed out entries after this one.
+    /// by emitting `Effect::InstallSnapshot`. Returns false if the offer is invalid, or if this
+    /// replica leads, is installing another snapshot, or has already emitted entries past the
+    /// snapshot's index for applying.
     pub fn restore_from(&mut self, from: NodeId, meta: SnapshotMeta, fx: &mut Effects) -> bool {
         let common = &self.common;
         let (to, term) = (common.id(), common.term().max(meta.term));
@@ -118,7 +120,7 @@ impl Replica {
         true
     }
 
-    /// Continues whatever the damage has held up.
+    /// Resumes the work that damage may have blocked: campaigning, and emitting committed entries.
     fn resume(&mut self, fx: &mut Effects) {
         let is_alone = self.common.other_voters().is_empty();
         if (self.common.campaign_wanted || is_alone) && self.common.campaign_obstacle().is_none() {

@@ -178,8 +178,9 @@ impl Node {
         !self.writes.is_empty()
     }
 
-    /// Erases what cannot matter if no clock ticks and the network duplicates messages: the random
-    /// election timeout, and repeats of a message that waits for the disk.
+    /// Erases two details, so that equivalent nodes compare as equal. The random election timeout
+    /// is irrelevant because the search never ticks a clock. Duplicates among the messages that
+    /// wait for the disk are irrelevant because the network duplicates messages anyway.
     pub fn normalize(&mut self) {
         self.replica.as_mut().expect("the node is up").erase_randomness();
         let mut waiting = Vec::new();
@@ -522,8 +523,9 @@ impl Cluster {
         self.finish_install(id, meta, state.filter(|_| works));
     }
 
-    /// Installs the snapshot that the node is waiting for, as if it had been fetched when it was
-    /// offered. The state machine then lacks the list of applied entries.
+    /// Installs the snapshot that the node is waiting for, as if it had been fetched at the moment
+    /// of the offer. Only the snapshot's metadata is used, so the installed `Store` has an empty
+    /// list of applied entries.
     pub fn install_fetched(&mut self, id: NodeId) {
         let Some((_, meta)) = self.node_mut(id).install.take() else { return };
         let SnapshotMeta { index, term, conf } = meta.clone();

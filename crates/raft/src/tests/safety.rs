@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 /// Something that a node did, and that a safety property constrains.
 #[derive(Clone, Debug, Hash)]
 pub enum Event {
-    /// The node became the leader of `term`. Its log had entries of the terms in `log`, after the
-    /// trimmed entry `start`.
+    /// The node became the leader of `term`. At that moment its log was trimmed up to index
+    /// `start`, and `log` lists the terms of the remaining entries.
     Elected {
         term: Term,
         start: LogIndex,
@@ -19,7 +19,8 @@ pub enum Event {
         term: Term,
         candidate: NodeId,
     },
-    /// The node appended entries after one of term `before`.
+    /// The node appended `entries` to its log. `before` is the term of the entry that precedes
+    /// them.
     Appended {
         before: Term,
         entries: Vec<Entry>,

@@ -95,8 +95,9 @@ impl Script {
         script
     }
 
-    /// Returns a silent script that continues with `node` alone. The same parts are paused, and
-    /// safety is left for the caller to check.
+    /// Returns a new script whose cluster consists only of `node`. It prints nothing, keeps the
+    /// same disks, state machines and snapshots paused as this script, and leaves the safety checks
+    /// to the caller.
     pub fn continue_with(&self, node: Node) -> Script {
         let nodes = [(node.config.id, node)].into();
         Script {

@@ -44,7 +44,7 @@ impl Catalogue {
         self.groups.get(&group)?.placement.as_deref()
     }
 
-    /// Returns all placed groups with their placements.
+    /// Returns each group that has replicas on only some members, together with its `Placement`.
     pub fn placements(&self) -> impl Iterator<Item = (GroupId, &Placement)> {
         self.groups
             .iter()
@@ -56,8 +56,8 @@ impl Catalogue {
         group == GroupId::ROOT || self.groups.get(&group).is_some_and(|listed| listed.is_on(member))
     }
 
-    /// Returns the groups whose replicas `member` still has to delete, each with the index of the
-    /// root group's entry that removed the replica.
+    /// Returns the groups that have moved away from `member`, but whose replicas `member` has yet
+    /// to delete. Each comes with the index of the root group's log entry that removed the replica.
     pub fn left_by(&self, member: NodeId) -> impl Iterator<Item = (GroupId, LogIndex)> {
         self.placements().filter_map(move |(group, it)| Some((group, *it.left.get(&member)?)))
     }
@@ -72,9 +72,10 @@ impl Catalogue {
     pub fn leader_among(&self, group: GroupId, voters: &[NodeId]) -> Option<NodeId> {
         let rotation = match self.placement(group) {
             None => group.0,
-            // For a group that is on only some members, use a hash of the ID instead of the ID.
-            // Consecutive groups of this kind already get different voters in rotation, and a
-            // second rotation by ID could keep landing on the same members.
+            // For a group that is on only some members, pick by a hash of the group ID, not by the
+            // ID modulo the number of voters. Groups with consecutive IDs already get their voters
+            // in rotation. If their leaders rotated by ID too, the two rotations could line up and
+            // keep choosing the same members.
             Some(_) => Prng::stream(group.0, "leader").next_u64(),
         };
         let from_there =

@@ -51,8 +51,9 @@ impl<'a> Planner<'a> {
     /// `copies` members if too few are eligible, and none if the eligible ones would not be a
     /// majority of `copies`.
     ///
-    /// This gives every existing replica a load of 1, whatever its `Placement::weight`. All members
-    /// must compute the same result, and older releases do not know about weights.
+    /// This function counts every existing replica as a load of 1, and ignores `Placement::weight`.
+    /// The reason is that all members must compute the same result, and older releases do not know
+    /// about weights.
     pub fn first_homes(mut self, copies: u64) -> Members {
         for (_, placement) in self.root.catalogue.placements() {
             self.count(&placement.target, 1 - placement.load() as isize);
@@ -69,8 +70,8 @@ impl<'a> Planner<'a> {
     pub fn moves(mut self) -> Vec<PlaceCommand> {
         let (root, unreachable) = (self.root, self.unreachable);
         let has_quorum = |of: &Members| of.difference(unreachable).count() > of.len() / 2;
-        // Skip the groups without a quorum. They cannot move, and must not use up the `MOVES_MAX`
-        // concurrent moves.
+        // Skip the groups that lack a reachable quorum. Their replicas cannot move, so they must
+        // not count toward `MOVES_MAX`, the limit on concurrent moves.
         let with_quorum =
             || root.catalogue.placements().filter(|(_, placement)| has_quorum(&placement.homes));
         let can_progress = |placement: &Placement| {
@@ -109,8 +110,9 @@ impl<'a> Planner<'a> {
                 .difference(&placement.target)
                 .find(|id| self.loads.contains_key(id));
             let former = former.copied().filter(|_| !placement.homes.contains(&id));
-            // A removal cannot be cancelled, and waits until the member's last replicas have moved.
-            // They therefore go to a drained member if there is no other.
+            // The removal of a member cannot be cancelled, and it waits until that member's last
+            // replicas have moved. So if no other member can take such a replica, give it to a
+            // member that the operator has drained.
             let is_stranded =
                 reason == Reason::Departs && target.is_empty() && placement.homes.contains(&id);
             let drained = || {
@@ -213,8 +215,8 @@ impl<'a> Planner<'a> {
 
     /// Returns the cost of putting a replica on member `id`; lower is better. `others` are the
     /// hosts of the group's other replicas. The tuple holds, in order of importance: whether `id`
-    /// is outside the group's pinned members, how many of `others` are in the same zone as `id`,
-    /// and the load on `id`.
+    /// is missing from the hosts that the operator chose for the group (`Placement::pins`), how
+    /// many of `others` are in the same zone as `id`, and the load on `id`.
     fn cost(&self, placement: &Placement, others: &Members, id: NodeId) -> (bool, usize, usize) {
         let zone = |id| self.root.catalogue.sites.get(&id).map_or("", |site| site.zone.as_str());
         let shared =

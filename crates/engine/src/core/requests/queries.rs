@@ -14,13 +14,13 @@ pub struct PendingQuery<'a, Q> {
     pub group: GroupId,
     /// When the query began.
     pub start_ms: u64,
-    /// The extension's state for the query.
+    /// The state that the state machine's extension keeps for this query.
     pub query: &'a mut Q,
 }
 
 impl<M: StateMachine> Core<M> {
-    /// Registers a client's query, and calls `CoreHooks::dispatch_query` for it. The extension ends
-    /// it with `finish`.
+    /// Registers a client's query, and passes it to the state machine's extension
+    /// (`CoreHooks::dispatch_query`). The extension answers the query by calling `finish`.
     pub fn begin_query(&mut self, group: GroupId, token: Token, query: QueryOf<M>) {
         if let Err(error) = self.check_open(group) {
             return self.reply(token, Err(error));

@@ -56,7 +56,8 @@ fn every_history_within_the_large_bounds_is_safe() {
 
 #[test]
 fn a_violation_is_reported_as_a_script_that_reproduces_it() {
-    // Raft is unsafe if a disk loses what it has synced, which is what `boot` does to node 2.
+    // Provoke a violation: the script's `boot 2` replaces the disk of node 2, and Raft is unsafe if
+    // a disk loses what it has synced.
     let scenario = Scenario {
         name: "lost disk",
         setup: "

@@ -88,7 +88,7 @@ impl<T: Hash> Numbering<T> {
     }
 }
 
-/// A set of the messages to one node, by their numbers.
+/// The messages in flight to one node, as a bit set indexed by message number.
 type Inbox = [u64; INBOX_WORDS];
 
 /// A state of the whole cluster. The arrays are indexed by the node's ID minus one.
@@ -107,7 +107,8 @@ impl State {
     pub fn fingerprint(&self) -> u64 {
         let mut hash = u64::from_le_bytes(self.used) ^ 0x243f_6a88_85a3_08d3;
         let mut add = |word: u64| {
-            // Each round is a bijection of `hash`, so it never discards what earlier rounds added.
+            // The mixing step is a bijection of `hash`, so it loses nothing of the words added
+            // earlier.
             hash = (hash ^ hash >> 32).wrapping_mul(0xd6e8_feb8_6659_fd93);
             hash = (hash ^ hash >> 32).wrapping_mul(0xd6e8_feb8_6659_fd93) ^ word;
         };
@@ -129,7 +130,8 @@ impl State {
 #[derive(Clone, Copy)]
 pub struct Action {
     node: usize,
-    /// An index into `Model::commands`, or the number of commands plus the number of a message.
+    /// What the node is given. A value below `Model::commands.len()` is the index of a command. Any
+    /// other value is that length plus the ID of a message to the node.
     input: usize,
 }
 
@@ -137,21 +139,23 @@ pub struct Action {
 struct Command {
     node: usize,
     lines: Vec<String>,
-    /// The limit that the command counts against, and how often that must have been used before.
+    /// For a limited command: the index of its limit in `Scenario::limited`, and the exact number
+    /// of earlier uses of that limit at which this command may run.
     limit: Option<(usize, u8)>,
 }
 
 /// The result of giving an input to a node in some state.
 struct Step {
     node: u32,
-    /// The receiver and the number of each message sent.
+    /// Each message that the step sent, as (receiver, the message's ID in `Model::messages`).
     sent: Vec<(u8, u16)>,
-    /// The number of the list of safety events, or 0 for none.
+    /// The ID in `Model::events` of the safety events that the step produced, or 0 if it produced
+    /// none.
     events: u32,
     commits: Vec<Commit>,
 }
 
-/// In `Model::known`: the step has not been computed.
+/// A value in `Model::known` that means that the step has not been computed yet.
 const UNKNOWN: u32 = u32::MAX;
 /// In `Model::known`: the step has no effect.
 const NO_EFFECT: u32 = u32::MAX - 1;
@@ -166,9 +170,11 @@ pub struct Model {
     events: Numbering<(NodeId, Vec<Event>)>,
     histories: Numbering<Safety>,
     steps: Vec<Step>,
-    /// For each node state and input, an index into `steps`.
+    /// A cache of computed steps: for each node state and input, the index of the result in
+    /// `steps`.
     known: Vec<Vec<u32>>,
-    /// For each history and list of events, the next history.
+    /// A cache of safety checks. It maps a history and a list of new safety events to the history
+    /// that results, all by their IDs.
     checked: HashMap<u64, u32, BuildHasherDefault<WordHasher>>,
     notes: BTreeSet<&'static str>,
 }
@@ -320,8 +326,8 @@ impl Model {
             return Ok(None);
         }
         match action.input.checked_sub(self.commands.len()) {
-            // Each copy of a forwarded request makes the leader do new work, so duplicating one
-            // would make the number of states infinite.
+            // A forwarded request is removed once delivered, unlike other messages. Each delivery
+            // makes the leader do new work, so duplicates would make the number of states infinite.
             Some(number) => {
                 if let MessageBody::Propose { .. } | MessageBody::ReadIndex { .. } =
                     self.messages[action.node].values[number].body
@@ -338,7 +344,7 @@ impl Model {
         Ok(Some(next))
     }
 
-    /// Runs a step on the real replica, and returns its entry for `known`.
+    /// Runs a step on the real replica, and returns the value to cache for it in `Model::known`.
     fn compute(&mut self, before: u32, action: Action) -> Result<u32, String> {
         let mut script = self.script.continue_with(self.nodes.values[before as usize].clone());
         catch(|| match self.message(action) {

@@ -1,7 +1,8 @@
 //! The explored scenarios and their bounds.
 //!
-//! All of them turn check-quorum off. It only makes a leader step down, as after a restart, and a
-//! follower ignore votes, as if they were lost.
+//! All scenarios turn check-quorum off, because the search covers both of its effects anyway. It
+//! makes a leader step down, which a restart also does. And it makes a follower ignore vote
+//! requests, which is the same as losing them.
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Size {
@@ -14,9 +15,9 @@ pub struct Scenario {
     pub name: &'static str,
     /// The script that prepares the cluster. Messages that it leaves in flight may still arrive.
     pub setup: &'static str,
-    /// Commands, with how often they may run within the small and the large bounds. `*` stands for
-    /// any node and `#` for a new number. `;` joins commands into one step, and `|` separates
-    /// commands that share a limit.
+    /// The commands that may run only a limited number of times, as (commands, limit for
+    /// `Size::Small`, limit for `Size::Large`). `*` stands for any node and `#` for a new number.
+    /// `;` joins commands into one step, and `|` separates commands that share a limit.
     pub limited: &'static [(&'static str, u8, u8)],
     /// Commands that may run any number of times.
     pub unlimited: &'static [&'static str],

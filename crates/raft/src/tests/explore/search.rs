@@ -14,12 +14,12 @@ pub struct Violation {
 /// A state that is waiting to be expanded, and the actions that lead to it from its parent.
 struct Pending {
     state: State,
-    /// The length of the history that leads to the parent.
+    /// The number of actions that lead from the initial state to this state's parent.
     depth: usize,
     action: Option<Action>,
 }
 
-/// Visits every reachable state, and returns their number.
+/// Visits every reachable state, and returns how many there are.
 pub fn exhaust(model: &mut Model) -> Result<u64, Violation> {
     let mut visited = HashSet::<u64, BuildHasherDefault<WordHasher>>::default();
     let mut stack = vec![Pending { state: model.initial, depth: 0, action: None }];
@@ -32,8 +32,9 @@ pub fn exhaust(model: &mut Model) -> Result<u64, Violation> {
         for action in actions.drain(..) {
             match model.next(&state, action) {
                 Ok(None) => {}
-                // Messages need never arrive, so everything that can follow `state` can also follow
-                // `next`. The other actions are explored from there.
+                // This action only adds messages, and a message need never arrive. So everything
+                // that can follow `state` can also follow `next`, and it is enough to explore the
+                // other actions from `next`.
                 Ok(Some(next)) if next.only_adds_messages_to(&state) => {
                     successors.clear();
                     successors.push((next, action));
@@ -69,8 +70,8 @@ fn shorten(model: &mut Model, mut history: Vec<Action>, mut message: String) -> 
     Violation { message, script: model.script(&history) }
 }
 
-/// Runs those of `actions` that are possible. If one fails, returns the actions that had an effect,
-/// and the violation.
+/// Runs `actions` from the initial state, skipping any that are not possible. If one causes a
+/// safety violation, returns the actions that had an effect, and the violation's message.
 fn replay(model: &mut Model, actions: &[Action]) -> Option<(Vec<Action>, String)> {
     let (mut state, mut taken) = (model.initial, Vec::new());
     for &action in actions {
