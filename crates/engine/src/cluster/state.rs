@@ -203,9 +203,9 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Checks a committed membership change, and the Raft configuration change `conf` that carries
-    /// it, against the current membership. Returns whether Raft's configuration changes, which is
-    /// false for `UpdatePeerUrls` and `Depart`.
+    /// Checks a committed membership change against the current membership. Also checks that
+    /// `conf`, the Raft configuration change that carries it, matches `change`. Returns true if the
+    /// change alters Raft's configuration, as all changes except `UpdatePeerUrls` and `Depart` do.
     pub fn verdict(&self, conf: &ConfChange, change: &RootChange) -> Result<bool, Error> {
         self.check(change)?;
         let joint = matches!(change, RootChange::Joint { .. });
@@ -372,8 +372,8 @@ impl ClusterState {
         if version > ClusterVersion::LATEST {
             let latest = ClusterVersion::LATEST;
             let cause = format!(
-                "the entry sets cluster version {version}, but this release supports only up to \
-                 {latest}"
+                "the Raft log entry sets the cluster version to {version}, but this release \
+                 supports only cluster versions up to {latest}"
             );
             return Err(StorageError::UnknownEntry { group: GroupId::ROOT, index: at, cause });
         }
