@@ -111,7 +111,10 @@ impl<T: MemoryMachine> StateMachine for InMemory<T> {
             Some(bytes) => T::load(&bytes).map_err(|error| StorageError::Mismatch {
                 path: "member/snap/db".into(),
                 what: "saved state",
-                expected: format!("data that `load` can decode for Raft group {group}"),
+                expected: format!(
+                    "a saved state of Raft group {group} that the application's `load` function \
+                     can decode"
+                ),
                 found: error.to_string(),
             })?,
         };

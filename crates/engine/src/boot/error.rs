@@ -136,8 +136,9 @@ pub enum BootError {
     #[error(
         "{} is damaged at offset {}: log entry {} of one keyspace (internal ID {}) fails its \
          checksum, and the cluster has no other member to supply a copy. All earlier entries are \
-         intact, and the log ends at entry {last}. Restore a backup, salvage the intact data, or \
-         discard the damaged entries and accept the loss (see docs/recovery/damage.md)",
+         intact. The damaged entry and all later entries, up to entry {last}, cannot be applied. \
+         Restore a backup, salvage the intact data, or discard the damaged entries and accept the \
+         loss (see docs/recovery/damage.md)",
         entry.path.display(), entry.offset, entry.index, entry.group
     )]
     EntryLost {

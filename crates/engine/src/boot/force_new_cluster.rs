@@ -64,7 +64,8 @@ pub fn caught_up<M: StateMachine>(
             && member.state.applier.meta(group).is_some_and(|meta| meta.applied < torn.index)
         {
             let (file, entry) = (torn.path.display(), torn.index.0);
-            tracing::warn!(%file, entry, "skipping the end of a Raft log, whose last write is incomplete");
+            tracing::warn!(%file, entry, "skipping the last entries of a Raft log because they were not completely written \
+                 to the WAL");
             end = torn.index.prev();
         }
         while let Some(meta) = member.state.applier.meta(group) {
@@ -132,8 +133,8 @@ fn log_dropped_groups<M: StateMachine>(applier: &Applier<M>) {
         tracing::warn!(
             keyspace = listed.keyspace.name,
             "replicas-on" = holders.join(", "),
-            "--force-new-cluster drops a keyspace: this member has no replica of its data. Restore \
-             the keyspace from a backup"
+            "--force-new-cluster drops a keyspace because this member has no replica of that \
+             keyspace. Restore the keyspace from a backup"
         );
     }
 }

@@ -141,8 +141,9 @@ impl Recovery {
         if store.had_one_checkpoint() {
             tracing::warn!(
                 file = %path.display(),
-                "the store file has only one valid checkpoint, from which the WAL is replayed. \
-                 This is normal after a power failure; otherwise check the disk"
+                "the store file has only one valid checkpoint instead of two. This member recovers \
+                 by replaying the WAL from that checkpoint. This is normal after a power failure; \
+                 otherwise check the disk"
             );
         }
         let had_damage = store.keep_copies(GroupId::ROOT, TreeKind(ROOT_TREE))?;
@@ -172,9 +173,9 @@ impl Recovery {
                 file = %tail.path.display(),
                 offset = tail.offset,
                 bytes = tail.bytes,
-                "discarding an invalid tail of the WAL. This is normal after a power failure, and \
-                 then no acknowledged write is lost. If the power did not fail, check the disk: \
-                 acknowledged writes may be damaged"
+                "discarding an invalid tail of the WAL. After a power failure this is normal, and \
+                 no acknowledged write is lost. If there was no power failure, check the disk: the \
+                 discarded data may include acknowledged writes"
             );
         }
         let (damaged, retired) =

@@ -90,7 +90,7 @@ impl ConnectionLimit {
             tracing::warn!(
                 "remote-addr" = %from, max, "left-out" = left_out,
                 "too many open {} connections: closed a new one to keep file descriptors free. \
-                 Raise the limit with ulimit -n or LimitNOFILE", self.of
+                 Raise the file descriptor limit with ulimit -n or systemd's LimitNOFILE", self.of
             );
         }
         None

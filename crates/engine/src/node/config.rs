@@ -153,7 +153,8 @@ impl Config {
             (heartbeat.as_millis() > 0, "heartbeat_interval must be at least 1 ms"),
             (
                 (election_min..=ELECTION_TIMEOUT_MAX).contains(&self.election_timeout),
-                "election_timeout must be at least five times heartbeat_interval, and at most 50 s",
+                "election_timeout must be at least five times as long as heartbeat_interval, and \
+                 at most 50 s",
             ),
             (
                 (1..=COMMAND_BYTES_MAX).contains(&self.command_bytes_max),
@@ -175,10 +176,13 @@ impl Config {
             let url = Url::parse(text)?;
             match (url.scheme().is_secure(), self.tls.is_some()) {
                 _ if url.scheme().is_unix() => Err(format!("{url} must be an http or https URL")),
-                (true, false) => {
-                    Err(format!("{url} uses TLS, but tls is not set in the node's configuration"))
+                (true, false) => Err(format!(
+                    "{url} is an https URL, but tls is not set in this member's configuration; \
+                         set the `tls` field or use an http URL"
+                )),
+                (false, true) => {
+                    Err(format!("the `tls` setting is present, so {url} must be an https URL"))
                 }
-                (false, true) => Err(format!("tls is set, so {url} must be an https URL")),
                 _ => Ok(url),
             }
         };
@@ -186,7 +190,11 @@ impl Config {
         let mut peers = self.peers.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
         peers.sort();
         if peers.is_empty() {
-            return Err("peers is empty; for a cluster of one, list this member's own URL".into());
+            return Err(
+                "the list of peers is empty; for a single-member cluster, put this member's own \
+                 URL in the `peers` setting"
+                    .into(),
+            );
         }
         if let Some(pair) = peers.windows(2).find(|pair| pair[0] == pair[1]) {
             return Err(format!("peers lists {} twice", pair[0]));
@@ -198,7 +206,9 @@ impl Config {
         let listen = match &self.listen {
             None => own.address(),
             Some(address) => Url::parse(&format!("{scheme}://{address}"))
-                .map_err(|_| format!("listen must have the form host:port, but is {address:?}"))?
+                .map_err(|_| {
+                    format!("the `listen` setting must have the form host:port, but is {address:?}")
+                })?
                 .address(),
         };
         Ok(Urls { own, peers, listen })

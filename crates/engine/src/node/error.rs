@@ -23,8 +23,8 @@ pub enum StartError {
     OtherCluster(String),
     /// The data directory belongs to another member of this cluster.
     #[error(
-        "{data_dir} belongs to the member at {owner}, but the configured URL {url} belongs to a \
-         different member; give each member its own data directory"
+        "{data_dir} belongs to the member at {owner}, but this process is configured with {url}, \
+         which is the URL of a different member; give each member its own data directory"
     )]
     OtherMember {
         /// The data directory.
@@ -126,8 +126,8 @@ fn describe(error: &BootError) -> String {
         | BootError::StoreEmpty { .. } => error.to_string(),
         BootError::EntryLost { entry, last } => format!(
             "{} is damaged at offset {}: log entry {} of Raft group {} fails its checksum, and the \
-             cluster has no other member to supply a copy. All earlier entries are intact, and the \
-             log ends at entry {last}",
+             cluster has no other member to supply a copy. All earlier entries are intact. The \
+             damaged entry and all later entries, up to entry {last}, cannot be applied",
             entry.path.display(),
             entry.offset,
             entry.index,
@@ -163,7 +163,7 @@ pub enum RequestError {
     },
     /// This member's replica is new or was not shut down gracefully, and has yet to catch up.
     #[error(
-        "this member has not caught up with the latest writes to group {group:?}: {}",
+        "this member has not caught up with the latest writes to Raft group {group:?}: {}",
         if *has_leader { "it is applying the leader's log" } else { "it knows of no leader" }
     )]
     CatchingUp {
@@ -226,15 +226,16 @@ pub enum ExitError {
     /// The cluster has registered a different data directory for this member, which means that the
     /// member's disk was wiped or replaced.
     #[error(
-        "the cluster has registered another data directory for this member, so the member's disk \
-         was wiped or replaced. Use the original directory. If that is lost, {REPLACE}"
+        "this member's data directory is not the one that the cluster has registered for it. This \
+         means that the member's disk was wiped or replaced. Use the original directory. If that \
+         directory is lost, {REPLACE}"
     )]
     DataLost,
     /// The data directory is an outdated copy, such as a restored backup.
     #[error(
-        "the data directory is an outdated copy: its log ends at position {last}, but this member \
-         had already reached position {acked} (a Raft index or a count of WAL writes). To \
-         recover, {REPLACE}"
+        "the data directory is an outdated copy, such as a restored backup: its log ends at \
+         position {last}, but this member had earlier reported position {acked} to a peer. Both \
+         positions are Raft log indexes, or both are counts of WAL writes. To recover, {REPLACE}"
     )]
     OutdatedCopy {
         /// The position that this member had reported to a peer: an index of a Raft log, or a

@@ -157,8 +157,8 @@ fn check_url(
     tracing::warn!(
         registered = owner,
         configured = url,
-        "this member's URL differs from the one in the membership; if the member has moved, \
-         register its new URL with `Node::set_member_url`"
+        "this member's configured URL differs from its URL in the cluster's member list; if the \
+         member has moved, register its new URL with `Node::set_member_url`"
     );
     Ok(())
 }
@@ -201,8 +201,10 @@ async fn ask_peers<'a>(io: &Io, urls: &'a Urls) -> (Vec<(&'a Url, Roster)>, Vec<
                 failures.push(format!("{url}: still joining"))
             }
             Ok(roster) => answers.push((url, roster)),
-            Err(StreamError::Ended(ANSWERS_IN_HTTP)) => failures
-                .push(format!("{url}: an HTTP server answered, so this is not a member's URL")),
+            Err(StreamError::Ended(ANSWERS_IN_HTTP)) => failures.push(format!(
+                "{url}: an HTTP server answered instead of a cluster member; check that this \
+                     is a peer URL"
+            )),
             Err(error) => failures.push(format!("{url}: {error}")),
         }
     }
@@ -243,8 +245,8 @@ fn decide(
     let Some((peer, first)) = answers.first() else {
         return is_listed.then_some(initial).ok_or_else(|| {
             StartError::Join(format!(
-                "no peer answered ({}). To start a new cluster instead, add this member's URL \
-                 {own} to its list of peers",
+                "no peer answered ({}). If you meant to start a new cluster, add this member's own \
+                 URL {own} to the `peers` setting",
                 failures.join("; ")
             ))
         });
@@ -270,8 +272,8 @@ fn decide(
         }
         Some(_) if first.cluster == initial.cluster => Ok(initial),
         Some(_) => Err(StartError::OtherCluster(format!(
-            "the peer {peer} was bootstrapped with other initial members. Configure the same list \
-             of peers on every initial member"
+            "the peer {peer} was bootstrapped with other initial members than the ones in this \
+             member's `peers` setting. Configure the same list of peers on every initial member"
         ))),
         None if listed().next().is_some() => {
             Err(StartError::DataLost { data_dir: config.data_dir.clone(), url: own.to_string() })
@@ -279,8 +281,8 @@ fn decide(
         None => {
             let members = first.members.iter().map(|member| member.peer_urls.join(","));
             Err(StartError::Join(format!(
-                "it has no member at {own}, only at {}. Add this member to the cluster first, or \
-                 correct this member's URL",
+                "the cluster has no member with this member's URL {own}; its members are at {}. \
+                 Add this member to the cluster first, or correct this member's URL",
                 members.collect::<Vec<_>>().join(", ")
             )))
         }
@@ -297,8 +299,8 @@ fn check_roster(config: &Config, url: &Url, roster: &Roster) -> Result<(), Start
     }
     if !(PROTOCOL_VERSION_MIN..=PROTOCOL_VERSION).contains(&roster.protocol_version) {
         return Err(StartError::Join(format!(
-            "its cluster version is {}, but this release of the engine supports versions \
-             {PROTOCOL_VERSION_MIN} to {PROTOCOL_VERSION}",
+            "the cluster runs at cluster version {}, but this release of the engine supports only \
+             versions {PROTOCOL_VERSION_MIN} to {PROTOCOL_VERSION}",
             roster.protocol_version
         )));
     }

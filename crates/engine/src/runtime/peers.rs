@@ -360,8 +360,9 @@ impl<F: Frontend> Streams<F> {
                 "remote-peer-id" = %peer,
                 "local-member-id" = %self.node,
                 error = %refusal,
-                "a peer rejected this member as removed, or as having a replaced data directory. \
-                 This member will stop if most of the other members also reject it"
+                "a peer rejected this member, reporting that this member was removed from the \
+                 cluster or that its data directory was replaced. This member will stop if most of \
+                 the other members also reject it"
             );
         }
         majority

@@ -64,13 +64,13 @@ impl CatchingUp {
     pub fn describe(&self, noun: &str) -> String {
         let cause = match self.cause {
             Cause::UncleanShutdown => "its last shutdown was not clean",
-            Cause::NewReplica => "its replica is new or is being repaired",
+            Cause::NewReplica => "this member's replica is new or is being repaired",
         };
         let waits = match self.has_leader {
             true => "it is applying the leader's log",
             false => {
-                "it has no leader. Make sure that a quorum of members is running, and check this \
-                 member's log output for refused peer connections"
+                "it has no leader to catch up from. Make sure that a quorum of members is running, \
+                 and check this member's log output for refused peer connections"
             }
         };
         format!("member is catching up in {noun} \"{}\" because {cause}: {waits}", self.group)

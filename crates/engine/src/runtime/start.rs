@@ -107,8 +107,8 @@ impl<F: Frontend> Running<F> {
         {
             tracing::warn!(
                 %error,
-                "cannot record the clean shutdown. No data is lost. After its next start, this \
-                 member will serve clients only once it has contacted a quorum"
+                "cannot record the clean shutdown on disk. No data is lost, but after its next \
+                 start this member must contact a quorum before it serves clients"
             );
         }
         ended

@@ -70,7 +70,10 @@ pub enum RejectReason {
     )]
     IssuerKeyMismatch { issuer: String },
     /// A certificate further up the chain is not an acceptable issuer.
-    #[error("tls: the certificate chain is refused because of its issuer {name:?}: {reason}")]
+    #[error(
+        "tls: the certificate chain is refused because the issuer {name:?} failed a check: \
+         {reason}"
+    )]
     Issuer { name: String, reason: String },
     /// The presented certificate itself is defective.
     #[error("tls: certificate is refused: {0}")]
@@ -93,7 +96,10 @@ pub enum RejectReason {
 fn covered(wanted: &str, covers: &[String]) -> String {
     match covers {
         [] => {
-            format!("no name, not for {wanted} (add a subject alternative name to the certificate)")
+            format!(
+                "no host name, so it does not match {wanted} (add a subject alternative name to \
+                 the certificate)"
+            )
         }
         _ => format!("{}, not {wanted}", covers.join(", ")),
     }

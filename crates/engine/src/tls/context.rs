@@ -76,9 +76,10 @@ impl TlsContext {
         if options.auto && options.client_cert_auth && options.trusted_ca_file.is_none() {
             let prefix = if port == Port::Peers { "peer-" } else { "" };
             return Err(format!(
-                "--{prefix}client-cert-auth cannot verify the self-signed certificates of \
-                 --{prefix}auto-tls: set --{prefix}trusted-ca-file, or remove either \
-                 --{prefix}client-cert-auth or --{prefix}auto-tls"
+                "--{prefix}client-cert-auth needs a CA to verify certificates, but \
+                 --{prefix}auto-tls creates only self-signed certificates: set \
+                 --{prefix}trusted-ca-file, or remove either --{prefix}client-cert-auth or \
+                 --{prefix}auto-tls"
             ));
         }
         let files = Files::open(options, &provider)?;

@@ -341,7 +341,8 @@ async fn read_pongs(
             Ok(PeerFrame::Pong { .. }) => {}
             Ok(_) => {
                 return StreamError::Ended(
-                    "a peer sent an unexpected message on an outbound stream, where only ping responses are allowed",
+                    "a peer sent an unexpected message: on a connection that this member opened, \
+                     the peer may send only ping responses",
                 );
             }
             Err(error) => return error,

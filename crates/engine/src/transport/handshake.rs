@@ -148,8 +148,8 @@ pub enum Refusal {
     },
     /// The other side's release does not support the cluster version.
     #[error(
-        "incompatible peer protocol: the cluster version is {local}, but the refused member \
-         supports only version {remote}. Upgrade that member"
+        "incompatible peer protocol: the cluster version is {local}, but the member whose \
+         connection was refused supports only versions up to {remote}. Upgrade that member"
     )]
     Version {
         /// The cluster version that the refusing side requires.
@@ -170,8 +170,8 @@ pub enum Refusal {
     },
     /// The other side claims the ID 0, or the local member's own ID.
     #[error(
-        "the connecting peer cannot use the member ID {id}: the ID is 0 or belongs to the \
-         receiving member"
+        "the connecting peer claims the member ID {id}, which is not allowed: a peer's ID must not \
+         be 0 or equal to the ID of the member that it connects to"
     )]
     OwnId {
         /// The claimed ID.
@@ -206,8 +206,8 @@ pub enum Refusal {
     /// The other side claims a member's ID, but did not prove that it knows the secret ID of that
     /// member's data directory.
     #[error(
-        "peer claiming to be member {id} failed the identity check: it did not prove that it has \
-         that member's data directory"
+        "peer claiming to be member {id} failed the identity check: it did not prove that it knows \
+         the secret ID stored in that member's data directory"
     )]
     Unproven {
         /// The claimed ID.
@@ -216,8 +216,9 @@ pub enum Refusal {
     /// The other side is a new member that has not published its data directory's ID, so it cannot
     /// prove its identity. The refusing side accepts it only after dialing it at its peer URL.
     #[error(
-        "member {id} is new. Each existing member refuses it until that member has connected to it \
-         once. If this persists, check the new member's peer URL"
+        "member {id} is new and not yet verified. An existing member refuses connections from a \
+         new member until it has reached the new member at its peer URL. If this persists, check \
+         the new member's peer URL"
     )]
     NotMet {
         /// The new member.

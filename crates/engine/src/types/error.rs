@@ -7,15 +7,16 @@ use super::version::ClusterVersion;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The quota is exceeded, or the disk is nearly full.
-    #[error("the quota is exceeded, or the disk is nearly full")]
+    #[error("the storage quota is exceeded, or the disk is nearly full")]
     NoSpace,
     /// The command is larger than the request size limit.
     #[error("the command is larger than the request size limit")]
     RequestTooLarge,
     /// The command could be encoded, but the result cannot be decoded, so no member could apply it.
     #[error(
-        "the command cannot be decoded after encoding; its type may use a serde attribute that \
-         postcard does not support, such as `flatten`, `untagged`, `tag` or `skip_serializing_if`"
+        "the command cannot be decoded after encoding, so no member could apply it. The command's \
+         type may use a serde attribute that the postcard format does not support, such as \
+         `flatten`, `untagged`, `tag` or `skip_serializing_if`"
     )]
     UndecodableCommand,
     /// Too many requests are pending; try again later.
@@ -98,7 +99,10 @@ pub enum Error {
     #[error("cannot move a replica: this Raft group has a replica on every member")]
     GroupEverywhere,
     /// A group name must have 1 to 63 lowercase letters, digits and inner hyphens.
-    #[error("a group name must have 1 to 63 lowercase letters, digits and inner hyphens")]
+    #[error(
+        "a group name must be 1 to 63 characters long, contain only lowercase letters, digits and \
+         hyphens, and not start or end with a hyphen"
+    )]
     BadGroupName,
     /// The replica count must be 1 to 7, and at most the number of voting members.
     #[error("the replica count must be 1 to 7, and at most the number of voting members")]
@@ -108,8 +112,8 @@ pub enum Error {
     TooManyGroups,
     /// The request needs a newer cluster version.
     #[error(
-        "the request needs cluster version {needed}, but the cluster has not upgraded to it. The \
-         upgrade is held back by: {held_back_by}"
+        "the request needs cluster version {needed}, but the cluster is still at an older version. \
+         The upgrade is held back by: {held_back_by}"
     )]
     ClusterVersionTooLow {
         /// The version that the request needs.
@@ -118,6 +122,6 @@ pub enum Error {
         held_back_by: String,
     },
     /// The request needs a page of this member's store that is damaged and not yet repaired.
-    #[error("the request needs damaged data on this member, which is being repaired")]
+    #[error("the data that the request needs is damaged on this member and is being repaired")]
     Damaged,
 }

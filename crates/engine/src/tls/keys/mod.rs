@@ -122,7 +122,8 @@ impl Curve {
         let advice = "use P-256, P-384 or P-521";
         let oid = oid.ok_or_else(|| {
             format!(
-                "the EC key does not name its curve (it has explicit curve parameters); {advice}"
+                "the EC key does not name its curve: it has explicit curve parameters, which are \
+                 not supported; {advice}"
             )
         })?;
         let name = match oid.to_string().as_str() {

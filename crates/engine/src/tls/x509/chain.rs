@@ -29,8 +29,8 @@ pub fn verify(
     }
     if let Some(oid) = &leaf.extensions.unhandled_critical {
         return Err(RejectReason::Invalid(format!(
-            "the certificate has an unhandled critical extension: Quorate cannot check extension \
-             {oid}, which is marked as critical (mandatory)"
+            "the certificate has an unhandled critical extension ({oid}), which Quorate does not \
+             support"
         )));
     }
     let mut path = vec![leaf];
@@ -176,8 +176,8 @@ fn check_issuer(
     }
     if let Some(oid) = &extensions.unhandled_critical {
         return Err(format!(
-            "the issuer's certificate has an unhandled critical extension: Quorate cannot check \
-             extension {oid}, which is marked as critical (mandatory)"
+            "the issuer's certificate has an unhandled critical extension ({oid}), which Quorate \
+             does not support"
         ));
     }
     match extensions.path_length_max {

@@ -71,9 +71,11 @@ impl Certificate {
             return Err("the serial number is not valid DER".to_string());
         }
         if body.signature != parsed.signature_algorithm {
-            return Err("the certificate is malformed: it states its signature algorithm \
-                        twice, and the two algorithms differ"
-                .to_string());
+            return Err(
+                "the certificate is malformed: it has two signature algorithm fields, which must \
+                 match, but the algorithms differ"
+                    .to_string(),
+            );
         }
         // Check that the extensions field is at its expected position. x509-parser ignores
         // unexpected fields, so an extra field before the extensions could otherwise hide them.
