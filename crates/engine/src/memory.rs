@@ -8,8 +8,8 @@ use serde::{Serialize, de::DeserializeOwned};
 use std::fmt::{self, Debug};
 use std::sync::{Arc, PoisonError, RwLock};
 
-/// The saved state is stored in chunks of this size, so that a checkpoint rewrites only those that
-/// have changed.
+/// The serialized state is split into chunks of this size, so that a checkpoint rewrites only the
+/// chunks that have changed.
 const CHUNK_BYTES: usize = 32 << 10;
 
 /// Why saved bytes could not be loaded.

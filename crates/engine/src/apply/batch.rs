@@ -31,24 +31,28 @@ pub enum Outcome<R> {
     /// A reply that the core sends after it has updated its own state for the command, such as its
     /// copy of the alarms. The client's next request therefore finds the change in effect.
     Followed(R),
-    /// The reply to a cluster command in the root group. The core sends this reply.
+    /// The reply to a `ClusterCommand`, such as creating a group. The core, not the apply worker,
+    /// sends this reply to the client.
     Root(ClusterReply),
-    /// The reply has already been sent.
+    /// The apply worker has already sent the reply to the client, so the core only has to forget
+    /// the request.
     Answered,
     /// The result of a membership change.
     Members {
-        /// The affected member, unless it was removed or the change affected several.
+        /// The member that the change affected. `None` if the change removed that member, or
+        /// affected several members.
         member: Option<Member>,
         /// All members after the change.
         members: Vec<Member>,
     },
-    /// The first step of removing a member is applied: the member is now leaving the non-root
-    /// groups. The reply follows when the removal is complete.
+    /// The first of the two log entries that remove a member has been applied. The member now
+    /// leaves every group except the root group. The client gets its reply when the removal is
+    /// complete.
     Departing,
     /// A reply that is held back until the group's background compaction is complete.
     AfterCompaction(R),
-    /// Takes the place of an `AfterCompaction` reply that the applier is holding back. It informs
-    /// the core that the request is waiting for a compaction and must not time out.
+    /// The request is waiting for a background compaction, so the core must not let it time out.
+    /// The applier holds back the real reply (`AfterCompaction`) until the compaction is complete.
     Compacting,
 }
 
@@ -76,7 +80,7 @@ pub struct AppliedBatch<M: StateMachine> {
     pub confs: Vec<(LogIndex, Option<ConfChange>)>,
     /// All active alarms, if they changed.
     pub alarms: Option<Vec<(NodeId, AlarmKind)>>,
-    /// The cluster's membership and catalogue of groups, if they changed.
+    /// The cluster's membership and its list of groups, if this batch changed either of them.
     pub root: Option<Arc<ClusterState>>,
     /// The state after the last entry.
     pub view: M::View,

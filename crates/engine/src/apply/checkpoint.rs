@@ -52,14 +52,15 @@ pub(super) struct Running {
 #[derive(Debug, Default)]
 pub struct CheckpointOutcome {
     /// For each group, the index up to which its Raft log may be trimmed
-    /// (`Action::CheckpointDone`). The store keeps its last two checkpoints, and this is the
-    /// applied index that both cover.
+    /// (`Action::CheckpointDone`). The store keeps its last two checkpoints, and this index is the
+    /// group's applied index in the older of the two.
     ///
-    /// A group is listed if either checkpoint contains it. As an exception, an evicted group is
-    /// listed only once, by the first checkpoint after its eviction.
+    /// A group is listed if either checkpoint contains it. The exception is a group that was
+    /// evicted from memory: only the first checkpoint after the eviction lists it.
     pub held: Vec<(GroupId, LogIndex)>,
-    /// The installed Raft snapshots that this checkpoint has made durable. The driver must report
-    /// them to the core (`Action::SnapshotDurable`) before it reports the trim indexes in `held`.
+    /// The installed Raft snapshots that this checkpoint has made durable. The caller must report
+    /// these snapshots to the core (`Action::SnapshotDurable`) first, and only then report how far
+    /// the Raft logs may be trimmed (`held`).
     pub durable: Vec<(GroupId, SnapshotMeta)>,
     /// The bytes that the checkpoint wrote, by cause.
     pub written: Causes,
@@ -155,10 +156,9 @@ impl<M: StateMachine> Applier<M> {
         self.is_far_ahead() || self.running.is_some() && is_full()
     }
 
-    /// Returns whether applying has run too far ahead of the running checkpoint: the entries not
-    /// yet checkpointed total at least four times `CheckpointPolicy::tail_bytes`. The result does
-    /// not depend on the timing of the thread that writes the checkpoint, whereas that of
-    /// `is_overfull` does.
+    /// Returns whether a checkpoint is running and too many entries have been applied without being
+    /// checkpointed. The limit is four times `CheckpointPolicy::tail_bytes`. Unlike `is_overfull`,
+    /// this check does not depend on how far the thread that writes the checkpoint has progressed.
     pub(super) fn is_far_ahead(&self) -> bool {
         self.running.is_some() && self.unsaved_bytes >= self.policy.tail_bytes.saturating_mul(4)
     }
@@ -177,7 +177,9 @@ impl<M: StateMachine> Applier<M> {
                 || self.unsaved_bytes >= (self.policy.tail_bytes / 4).saturating_mul(5)
                 || self.free_bytes < self.policy.tail_bytes.saturating_mul(16)
                 || self.is_compaction_awaited()
-                // A large command cannot spill while a checkpoint runs.
+                // A large command, which is applied in steps, frees memory by writing its changed
+                // pages to the store file early. It cannot do so until the running checkpoint has
+                // ended.
                 || self.has_unfinished_commands()
                 || self.store.sizes().dirty_bytes >= self.cache_bytes_max / 4 * 3)
     }
@@ -206,14 +208,14 @@ impl<M: StateMachine> Applier<M> {
     }
 
     /// Raises the store file's format number, so that a binary that does not support `version`
-    /// refuses the data directory. The file has two meta pages, and both need the new number. Until
-    /// they have it, each checkpoint writes only a meta page (`Store::raise_format`).
+    /// refuses the data directory. The new number must reach both of the file's meta pages
+    /// (`Store::raise_format`). Until it has, checkpoints are empty: each writes only a meta page.
     pub fn prepare_version(&mut self, version: ClusterVersion) {
         self.store.raise_format(version.store_format());
     }
 
-    /// Returns the cluster version that a binary must support to open the data directory, according
-    /// to the store format on disk.
+    /// Returns the cluster version that corresponds to the store file's format on disk. A binary
+    /// must support this version to open the data directory.
     pub fn prepared_version(&self) -> ClusterVersion {
         ClusterVersion::of_store_format(self.store.durable_format())
     }
@@ -293,7 +295,8 @@ impl<M: StateMachine> Applier<M> {
         self.pending_background_steps -= running.background_steps;
         self.checkpoints += 1;
         let durable = self.pending_snapshots.drain(..running.pending_snapshots).collect();
-        // Snapshots installed during this checkpoint need another one.
+        // If a Raft snapshot was installed while this checkpoint was running, another checkpoint is
+        // needed to make that snapshot durable.
         self.checkpoint_wanted |= !self.pending_snapshots.is_empty();
         self.measure_disk();
         self.defragment_if_worth_it();
@@ -306,9 +309,10 @@ impl<M: StateMachine> Applier<M> {
                 (_, Some(older)) => {
                     held.push((group, GroupMeta::decode(&older, &self.path)?.applied))
                 }
-                // The older checkpoint lacks this group, so recovering from it would need the
-                // group's whole log: trim nothing. List the group even if it has since been
-                // destroyed, so that the core keeps its log.
+                // The group is only in the newer of the store's two checkpoints. A recovery from
+                // the older checkpoint would need the group's whole Raft log, so allow no trimming.
+                // List the group even if it has since been destroyed, so that the core keeps its
+                // log.
                 (Some(_), None) => held.push((group, LogIndex::ZERO)),
                 (None, None) => {}
             }
@@ -326,15 +330,16 @@ impl<M: StateMachine> Applier<M> {
         self.checkpoint_wanted |= left.any(|(_, at)| at > self.root_checkpointed);
     }
 
-    /// Removes and returns the group's installed Raft snapshot, if no checkpoint has begun to write
-    /// it.
+    /// If the group has installed a Raft snapshot that no checkpoint has begun to write, removes
+    /// that snapshot from `pending_snapshots` and returns its metadata.
     pub(super) fn take_unsaved_snapshot(&mut self, group: GroupId) -> Option<SnapshotMeta> {
         let begun = self.running.as_ref().map_or(0, |running| running.pending_snapshots);
         let at = self.pending_snapshots.iter().position(|(other, _)| *other == group)?;
         (at >= begun).then(|| self.pending_snapshots.remove(at).1)
     }
 
-    /// Stops waiting for a checkpoint of the group's installed Raft snapshot, if there is one.
+    /// Removes the group from `pending_snapshots`, the list of installed Raft snapshots that are
+    /// waiting to be checkpointed. Does nothing if the group is not listed.
     pub(super) fn forget_pending_snapshot(&mut self, group: GroupId) {
         if let Some(at) = self.pending_snapshots.iter().position(|(other, _)| *other == group) {
             self.pending_snapshots.remove(at);
@@ -348,10 +353,10 @@ impl<M: StateMachine> Applier<M> {
 
     /// Forces a new cluster: makes `node` the only member, and the only voter of every group.
     ///
-    /// Each group's Raft log must then restart after its last applied entry. Returns the index and
-    /// term of that entry for each group. The caller must write a checkpoint, and then record these
-    /// log starts in the WAL. After a crash between the two steps, startup recovers the log starts
-    /// from `GroupMeta::installed`.
+    /// Returns the index and term of each group's last applied entry. The group's Raft log must
+    /// restart after that entry. So the caller must first write a checkpoint, and then record each
+    /// log's new start in the WAL. If the process crashes between those two steps, the next startup
+    /// reads the new starts from `GroupMeta::installed`.
     pub fn stand_alone(
         &mut self,
         node: NodeId,

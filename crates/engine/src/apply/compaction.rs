@@ -79,7 +79,8 @@ impl<M: StateMachine> Applier<M> {
     }
 
     /// Returns the groups whose background compaction should run a step. The result is empty while
-    /// compaction has to wait for a checkpoint to catch up.
+    /// compaction is paused until a checkpoint has written the pages that are already dirty, or
+    /// until the root group is repaired.
     pub fn compacting(&self) -> impl Iterator<Item = GroupId> + '_ {
         let waits = self.is_overfull() || self.is_background_work_ahead() || self.is_frozen();
         self.compacting.iter().copied().filter(move |group| !waits && self.may_compact(*group))
@@ -87,7 +88,8 @@ impl<M: StateMachine> Applier<M> {
 
     fn may_compact(&self, group: GroupId) -> bool {
         let Some(state) = self.groups.get(&group) else { return true };
-        // A conversion needs disk space before it frees any, and nothing depends on it.
+        // Converting old data to a newer format is optional, so skip it while the disk is short of
+        // space. The conversion needs more space before it frees any, and nothing waits for it.
         let is_optional = || {
             let compaction = M::Extension::compaction(&state.machine);
             compaction.is_converting && !compaction.is_pending() && state.deferred.is_empty()
@@ -95,8 +97,10 @@ impl<M: StateMachine> Applier<M> {
         state.unfinished.is_none() && !(self.is_short_of_space() && is_optional())
     }
 
-    /// Prepares the store for the applied cluster version. If that has just risen above `before`,
-    /// every group gets a background step, in which it can begin to convert its data.
+    /// Raises the store's format to match the cluster version that this member has applied.
+    /// `before` is the previous cluster version. If the version has risen, also schedules a
+    /// compaction step for every group, so that the group can begin to convert its data to the new
+    /// format.
     pub(super) fn follow_version(&mut self, before: ClusterVersion) {
         self.prepare_version(self.root.version);
         if self.root.version > before {

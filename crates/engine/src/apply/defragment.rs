@@ -104,9 +104,11 @@ impl<M: StateMachine> Applier<M> {
         }
     }
 
-    /// Returns whether the store file needs defragmenting. It does if it is longer than 1.25 times
-    /// its contents plus `slack_bytes`, and has also grown by a quarter since the last
-    /// defragmentation. It does not while shrinking is deferred (`defer_shrinking`).
+    /// Returns whether the store file needs defragmenting. All of these must hold:
+    ///
+    /// - The file is longer than 1.25 times its contents plus `slack_bytes`.
+    /// - The file has grown by a quarter since the last defragmentation.
+    /// - Automatic defragmentation is not postponed (`defer_shrinking`).
     pub fn is_too_long(&self) -> bool {
         let file_bytes = self.store.sizes().file_bytes;
         let grown = file_bytes > self.packed_bytes.saturating_add(self.packed_bytes / 4);
@@ -120,14 +122,16 @@ impl<M: StateMachine> Applier<M> {
         sizes.file_bytes.saturating_sub(needed) > self.policy.slack_bytes
     }
 
-    /// Returns whether the data has grown back into the space that the last defragmentation gave up.
+    /// Returns whether the store's data has grown again since the last defragmentation. That is the
+    /// case once the data exceeds 1.25 times the defragmented file's length plus `slack_bytes`.
     pub(crate) fn has_regrown(&self) -> bool {
         let (sizes, packed) = (self.store.sizes(), self.packed_bytes);
         let regrown = packed.saturating_add(packed / 4).saturating_add(self.policy.slack_bytes);
         packed > 0 && sizes.in_use_bytes > regrown
     }
 
-    /// Puts off automatic defragmentation, unless the disk is short of space, or allows it again.
+    /// Postpones automatic defragmentation if `is_deferred` is true, and allows it otherwise. It is
+    /// never postponed while the disk is short of space.
     pub(crate) fn defer_shrinking(&mut self, is_deferred: bool) {
         self.is_shrink_deferred = is_deferred && !self.is_short_of_space();
     }
@@ -144,8 +148,9 @@ impl<M: StateMachine> Applier<M> {
         let may_run = |_: &_| !self.is_frozen() && !self.has_unfinished_commands();
         let Some(running) = self.defragmentation.as_ref().filter(may_run) else { return false };
         if self.is_checkpoint_postponed() {
-            // A checkpoint lacks disk space, so the next step would abandon the defragmentation.
-            // Delay that step while compactions are running, because they may free enough space.
+            // A checkpoint is waiting for disk space. In this state, the next defragmentation step
+            // would abandon the defragmentation. Delay that step while compactions are running,
+            // because they may free enough space for the checkpoint.
             return self.compacting().next().is_none();
         }
         match &running.phase {
@@ -209,9 +214,9 @@ impl<M: StateMachine> Applier<M> {
         Ok(None)
     }
 
-    /// Requests a checkpoint, and returns the `Settling` phase, which waits until the pages that
-    /// are already freed become reusable. That takes two more checkpoints, not counting one that is
-    /// already running.
+    /// Requests a checkpoint, and returns the `Settling` phase. In that phase, the defragmentation
+    /// waits until the pages that were freed so far can be reused. The wait lasts for two new
+    /// checkpoints, in addition to any checkpoint that is already running.
     fn settle(&mut self) -> Phase {
         self.checkpoint_wanted = true;
         Phase::Settling(self.checkpoints + 2 + u64::from(self.running.is_some()))
@@ -233,17 +238,18 @@ impl<M: StateMachine> Applier<M> {
         }
         let next = match self.groups.range_mut(group..).next() {
             Some((&found, state)) => {
-                // `from` is a position in the trees of `group`. If that group is gone or finished,
-                // `found` is a later group, so start at the beginning of its first tree.
+                // `found` is the group to work on. If it is still `group`, continue at the saved
+                // position `from`. Otherwise `group` is gone or finished, so start at the beginning
+                // of the first tree of `found`.
                 let from = if found == group { from } else { (0, Vec::new()) };
                 let from = relocate(&mut state.machine, offset, from, step_pages);
-                // If relocation meets a damaged page, the tree stays usable, so the group needs no
-                // quarantine. Skip the rest of the group.
+                // A damaged page stops the relocation but leaves the tree usable, so the group can
+                // keep applying entries. In that case, skip the rest of the group's pages.
                 let from = self.unless_damaged(from)?.flatten();
                 from.map_or((GroupId(found.0 + 1), (0, Vec::new())), |from| (found, from))
             }
-            // The trees of all groups have been moved. Finish the pass with the tree that holds the
-            // membership and the catalogue.
+            // The pages of all groups' trees have been moved. Finish the pass by moving the tree
+            // that holds the cluster's membership and its list of groups.
             None => {
                 if !self.is_quarantined(GroupId::ROOT) {
                     let moved = self.root_tree.relocate(offset, b"", usize::MAX);

@@ -14,7 +14,8 @@ use quorate_raft::conf_change;
 use quorate_storage::btree::Tree;
 use std::sync::Arc;
 
-/// The cluster's state and its tree, which only entries of the root group may change.
+/// The cluster-wide state (the membership and the list of groups) and the B+tree that stores it.
+/// Only log entries of the root group may change them.
 pub(super) struct Membership<'a> {
     pub root: &'a mut Arc<ClusterState>,
     pub tree: &'a mut Tree,
@@ -26,8 +27,9 @@ impl<M: StateMachine> GroupState<M> {
         StorageError::UnknownEntry { group, index, cause: cause.to_string() }
     }
 
-    /// Applies the entry that follows the applied index. Without `steps`, even a large command is
-    /// applied at once.
+    /// Applies `entry`, which must directly follow the group's applied index. If `steps` is given,
+    /// a command that changes many records is split into steps, one per call. If `steps` is `None`,
+    /// every command is applied completely in one call.
     pub(super) fn apply_entry(
         &mut self,
         entry: &Entry,

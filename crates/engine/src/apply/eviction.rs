@@ -17,17 +17,17 @@ use std::collections::BTreeSet;
 
 /// Groups examined for eviction between two apply jobs. This takes a fraction of a millisecond.
 const GROUPS_PER_STEP: usize = 32;
-/// Number of passes over the loaded groups after which eviction requests a checkpoint, if none has
-/// begun in that time. An unused group cannot be evicted until its changes are checkpointed.
+/// An unused group cannot be evicted from memory until its changes are checkpointed. So eviction
+/// requests a checkpoint if none has begun during this many passes over the loaded groups.
 const ROUNDS_WITHOUT_CHECKPOINT_MAX: u32 = 12;
 
 #[derive(Debug, Default)]
 pub(super) struct Eviction {
     /// The evicted groups.
     pub evicted: BTreeSet<GroupId>,
-    /// Groups that were evicted or destroyed since the last checkpoint began. The next checkpoint
-    /// must still handle them: it reports how far an evicted group's Raft log may be trimmed, and
-    /// frees a destroyed group's trees.
+    /// Groups that were evicted from memory or destroyed since the last checkpoint began. The next
+    /// checkpoint must still handle these groups. For an evicted group, it reports how far the Raft
+    /// log may be trimmed. For a destroyed group, it frees the trees.
     pub left: BTreeSet<GroupId>,
     /// The groups that the current eviction round (a pass over all loaded groups) has yet to
     /// examine. The next round starts at `due_ms`.
@@ -84,14 +84,16 @@ impl<M: StateMachine> Applier<M> {
                 self.eviction.evicted.insert(group);
                 self.eviction.left.insert(group);
                 // The store keeps two checkpoints, and the group's Raft log can be trimmed only up
-                // to the older one. If that one lacks the group's latest state, count a pending
-                // change so that another checkpoint runs and replaces it.
+                // to the older checkpoint. If the older checkpoint lacks the group's latest state,
+                // make another checkpoint run and replace it. Counting a pending step has that
+                // effect.
                 self.pending_background_steps += u64::from(newest != older);
             }
         }
     }
 
-    /// Loads the group's state machine into memory if it is evicted. That may quarantine it.
+    /// Loads the group's state machine into memory if it is evicted. If loading meets a damaged
+    /// page, the group is quarantined: it applies no entries until it is repaired.
     pub fn load(&mut self, group: GroupId) -> Result<(), StorageError> {
         if !self.groups.contains_key(&group) && self.eviction.evicted.remove(&group) {
             let meta = self.store.metas_of(group).0.expect("an evicted group is in the store");

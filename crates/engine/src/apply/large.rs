@@ -10,15 +10,19 @@ use crate::types::{GroupId, StorageError};
 use crate::{ApplyContext, StateMachine};
 use quorate_storage::btree::{TreeKind, View};
 
-/// A large command is spilled whenever it has dirtied this fraction of the cache.
+/// Limits the memory of a large command that is applied in steps. Whenever the command has dirtied
+/// 1/`SPILL_DIVISOR` of the cache, its changed B+tree leaves are written (spilled) to the store
+/// file.
 const SPILL_DIVISOR: u64 = 32;
 
-/// A group's state from before the large command that it is applying.
+/// A copy of a group's state from before a large command that is still being applied in steps.
+/// Readers and checkpoints use this copy until the command's last step.
 #[derive(Debug)]
 pub(super) struct Unfinished<M: StateMachine> {
     view: M::View,
     trees: Vec<(TreeKind, View)>,
-    /// Bytes of tree nodes that the command has dirtied since it was last spilled.
+    /// Bytes of B+tree nodes that the command has dirtied since its changes were last written
+    /// (spilled) to the store file.
     dirty_bytes: u64,
 }
 
@@ -27,7 +31,8 @@ pub(super) struct Unfinished<M: StateMachine> {
 pub(super) struct Steps {
     /// Number of records that one step may change.
     pub budget: usize,
-    /// Whether the entry is the first of its batch. A large command needs a batch of its own.
+    /// Whether the entry is the first of its batch. A command that is split into steps must be
+    /// alone in its batch, so it can begin only if this is true.
     pub is_first: bool,
 }
 
@@ -35,14 +40,17 @@ pub(super) struct Steps {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Progress {
     Applied,
-    /// The entry was a large command, and the batch must end with it.
+    /// The entry was a large command whose last step is now applied. No further entry may be
+    /// applied in the same batch.
     AppliedLarge,
-    /// The entry is a large command that needs more steps, or has to wait for the next batch.
+    /// The entry is a large command that is not yet fully applied. Either it needs more steps, or
+    /// it has not begun because it must be the first entry of a batch.
     NotYet,
 }
 
 impl<M: StateMachine> GroupState<M> {
-    /// Applies a command, or one step of it. Returns the reply, unless the result is `NotYet`.
+    /// Applies a command, or one step of a large command. Returns the progress and the command's
+    /// reply. The reply is `None` if the progress is `NotYet`.
     pub(super) fn run_command(
         &mut self,
         command: M::Command,
@@ -80,7 +88,8 @@ impl<M: StateMachine> GroupState<M> {
         self.unfinished.as_ref().map_or_else(|| self.machine.view(), |before| before.view.clone())
     }
 
-    /// Returns the trees as of the applied index, for a checkpoint.
+    /// Returns the trees that a checkpoint must write. In the middle of a command that is applied
+    /// in steps, these are the trees from before that command.
     pub(super) fn checkpoint_trees(&mut self) -> Result<Vec<(TreeKind, View)>, StorageError> {
         let Some(before) = &self.unfinished else { return flushed_trees(&mut self.machine) };
         Ok(before.trees.iter().map(|(kind, view)| (*kind, view.renewed())).collect())
@@ -98,8 +107,9 @@ impl<M: StateMachine> Applier<M> {
         self.unfinished.iter().any(|group| self.has_unfinished_command(*group))
     }
 
-    /// Accounts for a step that has left the group's command unfinished. `dirty` is the store's
-    /// count of dirty bytes before the step.
+    /// Runs after a step of a large command that needs more steps. Counts the bytes that the step
+    /// has dirtied, and writes the changed leaves to the store file once enough have accumulated.
+    /// `dirty` is the store's count of dirty bytes before the step.
     pub(super) fn end_step(&mut self, group: GroupId, dirty: u64) -> Result<(), StorageError> {
         self.unfinished.insert(group);
         let may_spill = self.running.is_none() && !self.is_short_of_space();

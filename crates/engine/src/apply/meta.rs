@@ -23,19 +23,19 @@ pub struct GroupMeta {
     pub conf: ConfState,
     /// Index and term of the last installed Raft snapshot, or of the group's initial state.
     ///
-    /// Startup uses this to explain a Raft log that ends before `applied`. If `applied` equals this
-    /// index, nothing is lost: the node stopped after checkpointing the snapshot, but before
-    /// restarting the log at that index in the WAL. Startup then restarts the log. In any other
-    /// case the log has lost entries.
+    /// Startup uses this if the Raft log ends before `applied`, to decide whether entries were
+    /// lost. If `applied` equals this index, nothing is lost: the member had checkpointed the
+    /// snapshot, but stopped before it recorded the log's new start in the WAL. Startup then writes
+    /// that record. In any other case the log has lost entries.
     pub installed: (LogIndex, Term),
 }
 
 impl GroupMeta {
-    /// Returns the initial metadata for a new replica on `node`. `listed` is the group's entry in
-    /// the catalogue.
+    /// Returns the initial metadata for a new replica on the member `node`. `listed` is the group's
+    /// entry in the cluster's list of groups.
     ///
-    /// If `node` has hosted the group since its creation, the replica starts from the group's
-    /// initial state, at `BOOT_INDEX`. Otherwise it starts empty and needs a Raft snapshot.
+    /// If `node` has hosted the group since the group was created, the replica starts from the
+    /// group's initial state, at `BOOT_INDEX`. Otherwise it starts empty and needs a Raft snapshot.
     pub fn born(listed: &CatalogueEntry, node: NodeId) -> GroupMeta {
         if !listed.placement.as_ref().map_or(&*listed.born, |it| &it.natives).contains(&node) {
             return GroupMeta::default();

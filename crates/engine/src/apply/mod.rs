@@ -54,9 +54,12 @@ use std::sync::Arc;
 
 /// Number of applied bytes after which the free disk space is checked again.
 const FREE_SPACE_CHECK_BYTES: u64 = 1 << 20;
-/// Lower bound on the bytes of tree nodes that one call to `apply` may dirty. The actual limit is
-/// an eighth of the cache size, if that is more. `is_background_work_ahead` uses the same bound for
-/// the limit that it derives from the free disk space.
+/// One call to `apply` may dirty B+tree nodes up to an eighth of the cache size, or this many bytes
+/// if that is more.
+///
+/// Background work (compaction and defragmentation) has a similar limit, which depends on the free
+/// disk space (`is_background_work_ahead`). Low disk space never reduces that limit below this many
+/// bytes.
 const STEP_BYTES: u64 = 256 << 10;
 /// Number of entries whose pages are prefetched after an entry has had to wait for the disk.
 const READ_AHEAD_ENTRIES: usize = 64;
@@ -142,12 +145,13 @@ pub struct Applier<M: StateMachine> {
     /// Length of the store file after the last defragmentation, or 0 if this process has finished
     /// none.
     packed_bytes: u64,
-    /// Whether automatic defragmentation is put off, because the free pages will be needed again.
+    /// Whether automatic defragmentation is postponed, because the data is expected to grow again
+    /// and reuse the store file's free pages.
     is_shrink_deferred: bool,
-    /// Bytes of disk space available to the store, as of the last `measure_disk`. That call also
-    /// saves `applied_bytes` in `free_checked_at_bytes`, to schedule the next measurement.
+    /// Bytes of disk space available to the store, as last measured by `measure_disk`.
     free_bytes: u64,
     space: Space,
+    /// The value of `applied_bytes` at the last `measure_disk`, used to schedule the next one.
     free_checked_at_bytes: u64,
     applied_bytes: u64,
     /// Installed Raft snapshots that are not yet checkpointed.
@@ -157,8 +161,8 @@ pub struct Applier<M: StateMachine> {
     /// Groups that may be in the middle of a large command.
     unfinished: BTreeSet<GroupId>,
     opened: Vec<(GroupId, LogIndex, M::View)>,
-    /// The root group's applied index in the older of the two checkpoints that the store keeps. It
-    /// is zero until this process has finished a checkpoint.
+    /// The store keeps two checkpoints, and this is the root group's applied index in the older
+    /// one. It is zero until this process has finished a checkpoint.
     root_checkpointed: LogIndex,
     next_pin: u64,
     /// Number of checkpoints finished since the applier was opened.
@@ -177,8 +181,9 @@ impl<M: StateMachine> Applier<M> {
         Applier::open_with(store, path, origin, policy, cache_bytes_max, false)
     }
 
-    /// Like `open`. With `quarantines`, a damaged page quarantines its group instead of being an
-    /// error, both now and later.
+    /// Like `open`, but `quarantines` chooses how the applier handles a damaged page, both while
+    /// opening and afterwards. If it is true, only the page's group stops applying entries until it
+    /// is repaired. If it is false, a damaged page is an error.
     pub(crate) fn open_with(
         store: Store,
         path: PathBuf,
@@ -297,8 +302,9 @@ impl<M: StateMachine> Applier<M> {
         self.apply_within(group, entries, None)
     }
 
-    /// Like `apply`, but a command that changes more than `budget` records is applied in steps, one
-    /// per call (`large`). Returns `None` after each of its steps except the last.
+    /// Like `apply`, but a command that changes more than `budget` records is applied in several
+    /// steps, one step per call (see the module `large`). For such a command, every call except the
+    /// last returns `None`.
     pub(crate) fn apply_within(
         &mut self,
         group: GroupId,
@@ -334,8 +340,9 @@ impl<M: StateMachine> Applier<M> {
         Ok(Some(AppliedBatch { index: last.index, term: last.term, ..applied }))
     }
 
-    /// Applies entries to a loaded group. Returns their results and the last entry processed, or
-    /// `None` if the first entry is an unfinished command.
+    /// Applies entries to a group that is in memory. Returns their results and the last entry that
+    /// was processed. That entry is `None` if the first entry is a large command that needs more
+    /// steps.
     fn apply_loaded<'e>(
         &mut self,
         group: GroupId,
@@ -350,8 +357,8 @@ impl<M: StateMachine> Applier<M> {
             M::Extension::begin_batch(&mut state.machine, &self.policy);
         }
         let (mut last, mut prefetched_until) = (None, 0);
-        // Limit the memory that this call dirties. Even a small entry can dirty several pages, and
-        // each stays in memory in full until it is checkpointed.
+        // Limit the bytes of pages that this call may dirty. Even a small entry can dirty several
+        // pages, and each of those pages stays in memory until it is checkpointed.
         let dirty_max = self.store.sizes().dirty_bytes + (self.cache_bytes_max / 8).max(STEP_BYTES);
         let mut batch = BatchBuilder::new(Default::default());
         let mut root = (group == GroupId::ROOT)
@@ -391,7 +398,8 @@ impl<M: StateMachine> Applier<M> {
         Ok((batch, last))
     }
 
-    /// Returns the group's state, or its placeholder if that could not be opened at startup.
+    /// Returns the group's state. If damage kept the state from being opened at startup, returns an
+    /// empty placeholder instead.
     fn state(&self, group: GroupId) -> &GroupState<M> {
         let state = self.groups.get(&group).map(|state| &**state);
         let state = state.or_else(|| self.quarantines.placeholder(group));
@@ -425,7 +433,8 @@ impl<M: StateMachine> Applier<M> {
 }
 
 impl<M: StateMachine> Applier<M> {
-    /// Creates and removes local replicas to match the catalogue.
+    /// Creates and removes this member's replicas, to match the cluster's replicated list of groups
+    /// (the catalogue).
     fn follow_catalogue(&mut self) -> Result<(), StorageError> {
         let node = self.store.identity().node;
         let root = self.root.clone();
@@ -482,16 +491,18 @@ impl<M: StateMachine> Applier<M> {
         self.follow_catalogue()
     }
 
-    /// Installs a fetched Raft snapshot, unless the group's state is newer. It requests a
-    /// checkpoint, which must be durable before the Raft log may restart at the snapshot's index.
+    /// Installs a fetched Raft snapshot, unless the group's current state is newer than the
+    /// snapshot. Also requests a checkpoint. Only once that checkpoint is durable may the Raft log
+    /// discard its entries and restart at the snapshot's index.
     pub fn install(
         &mut self,
         ready: InstallReady,
     ) -> Result<Option<AppliedBatch<M>>, StorageError> {
         let InstallReady { group, meta, mut trees } = ready;
         self.load(group)?;
-        // Skip the snapshot if the group was destroyed during the fetch, or has applied later
-        // entries. A snapshot at the applied index itself replaces damaged trees.
+        // Skip the snapshot if the group was destroyed during the fetch, or has applied entries
+        // beyond the snapshot's index. A snapshot at exactly the applied index is installed,
+        // because that is how a group's damaged trees are replaced.
         let applied = self.groups.get(&group).map(|state| state.meta.applied);
         if applied.or(self.quarantines.published(group)).is_none_or(|applied| meta.index < applied)
         {
@@ -508,14 +519,15 @@ impl<M: StateMachine> Applier<M> {
             })
         };
         let machine = M::open(group, M::TREES.iter().map(take).collect::<Result<_, _>>()?)?;
-        // The sender may use a newer format than this member's root group has announced so far.
+        // The snapshot's data may be in the format of a cluster version that this member has not
+        // applied yet. Raise the store's format to cover that data.
         self.prepare_version(M::Extension::data_version(&machine));
         self.space.set_reserved_bytes(group, M::Extension::reserved_bytes(&machine));
         let installed = (meta.index, meta.term);
         let conf = meta.conf.clone();
         let known = GroupMeta { applied: meta.index, term: meta.term, conf, installed };
-        // Some replies may be held back until a compaction finishes. Move them to the group's new
-        // state, so that they are sent when its compaction finishes.
+        // Some replies may be waiting for the group's background compaction to finish. Move them
+        // from the group's old state to its new state, so that they are still sent.
         let before = self.groups.remove(&group).map(|state| state.deferred);
         let mut state = GroupState::new(group, machine, known);
         state.deferred = before.or_else(|| self.quarantines.end(group)).unwrap_or_default();
@@ -530,13 +542,15 @@ impl<M: StateMachine> Applier<M> {
         Ok(Some(batch))
     }
 
-    /// Returns a batch that describes the group's whole state, for the core to start from.
+    /// Returns a batch that describes the group's whole state. At startup, the core initializes its
+    /// own state for the group from this batch.
     pub fn boot_batch(&self, group: GroupId) -> Result<AppliedBatch<M>, StorageError> {
         self.describe(group, false)
     }
 
-    /// Like `boot_batch`, but quarantines the group if its state is damaged. The batch then
-    /// describes an empty state at index 0.
+    /// Like `boot_batch`, but a damaged page is not an error. Instead, the group is quarantined (it
+    /// applies no entries until it is repaired), and the returned batch describes an empty state at
+    /// index 0.
     pub(crate) fn boot_batch_or_placeholder(
         &mut self,
         group: GroupId,
@@ -549,8 +563,9 @@ impl<M: StateMachine> Applier<M> {
         self.boot_batch(group)
     }
 
-    /// Like `unless_damaged`, except that damage to the root group stays an error in a
-    /// single-member cluster. No peer could repair it, so the member could never serve anything.
+    /// Turns a damaged-page error in `result` into `Ok(None)`, as `unless_damaged` does. The
+    /// exception is the root group of a single-member cluster, whose damage stays an error. No peer
+    /// could repair that damage, and without the root group the member could never serve anything.
     fn unless_unrepairable<T>(
         &self,
         group: GroupId,
@@ -575,8 +590,9 @@ impl<M: StateMachine> Applier<M> {
         Ok(self.batch(group, built, LogIndex::ZERO))
     }
 
-    /// Pins the group's current state as a Raft snapshot for another node to fetch. Returns `None`
-    /// in the middle of a large command, and Raft asks again later.
+    /// Pins the group's current state as a Raft snapshot for another member to fetch. Returns
+    /// `None` while the group is partway through a command that is applied in steps. Raft then asks
+    /// for a snapshot again later.
     pub fn pin(&mut self, group: GroupId) -> Result<Option<Pin>, StorageError> {
         self.load(group)?;
         let state = self.groups.get_mut(&group).filter(|state| state.unfinished.is_none());
@@ -588,8 +604,9 @@ impl<M: StateMachine> Applier<M> {
         }
         trees.sort_by_key(|(kind, _)| kind.0);
         let meta = SnapshotMeta { index: meta.applied, term: meta.term, conf: meta.conf };
-        // The IDs of pinned snapshots start at a random number in each process. A follower that
-        // began fetching before a restart therefore never matches a snapshot pinned after it.
+        // The IDs of pinned snapshots start at a random number in each process. So if this member
+        // restarts while a follower is fetching, the follower's old ID does not match a new
+        // snapshot.
         let id = self.next_pin;
         self.next_pin = self.next_pin.wrapping_add(2);
         Ok(Some(Pin { group, id, meta, trees }))

@@ -13,10 +13,11 @@ pub struct CheckpointPolicy {
     /// Bytes of tolerated waste. The store file is defragmented once it is longer than 1.25 times
     /// its contents plus this amount.
     pub slack_bytes: u64,
-    /// A checkpointed group is evicted after this many milliseconds without use.
+    /// A group is evicted from memory after this many milliseconds without use, provided that all
+    /// of its changes are checkpointed.
     pub fold_ms: u64,
-    /// Maximum bytes of overwrites that a large group buffers before merging them into its tree
-    /// (`btree::Buffered`).
+    /// Maximum size in bytes of a large group's overwrite buffer. The buffer collects new values
+    /// for existing keys before they are merged into the group's main tree (`btree::Buffered`).
     pub buffer_bytes: u64,
 }
 

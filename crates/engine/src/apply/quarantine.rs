@@ -31,12 +31,15 @@ pub enum QuarantineChange {
     Began {
         /// The affected group.
         group: GroupId,
-        /// Whether the group can continue from its last checkpoint.
+        /// Whether the group can be restored by opening its last checkpoint and replaying the log.
+        /// If not, the group needs a Raft snapshot.
         can_reopen: bool,
     },
-    /// This snapshot of the group was installed, but will never be checkpointed.
+    /// The group had installed this Raft snapshot, but was quarantined before a checkpoint could
+    /// save it. The snapshot is therefore lost.
     SnapshotLost(GroupId, SnapshotMeta),
-    /// The group needs the entries in this inclusive range again.
+    /// The group has been reopened from its last checkpoint, and needs to replay the log entries in
+    /// this inclusive range.
     ReplayWanted(GroupId, LogIndex, LogIndex),
     /// The group is no longer quarantined.
     Ended(GroupId),
@@ -44,8 +47,9 @@ pub enum QuarantineChange {
 
 #[derive(Debug)]
 pub(super) struct Quarantines<M: StateMachine> {
-    /// Whether damage quarantines a group. Otherwise it is an error, as it must be for tools that
-    /// have no peers to repair it from.
+    /// Whether a damaged page quarantines its group, that is, stops only that group until it is
+    /// repaired. If false, a damaged page is an error. Offline tools need the error, because they
+    /// have no peers that could supply a repair.
     pub is_enabled: bool,
     /// Whether a group was created or dropped since the root group was last checkpointed.
     pub has_unsaved_groups: bool,
@@ -55,10 +59,10 @@ pub(super) struct Quarantines<M: StateMachine> {
 
 #[derive(Debug)]
 struct Quarantined<M: StateMachine> {
-    /// The applied index of the state that readers have.
+    /// The applied index of the last view that was published to readers before the quarantine.
     published: LogIndex,
-    /// An empty state that stands in for the group's own if that could not be opened at startup.
-    /// Like the empty state of a new replica, it is never served to clients.
+    /// An empty state that stands in for the group's real state, if the real state could not be
+    /// opened at startup. Like the empty state of a new replica, it is never served to clients.
     placeholder: Option<Box<GroupState<M>>>,
     can_reopen: bool,
     /// The group may be reopened once `Applier::checkpoints` has reached this value. By then, any
@@ -71,7 +75,8 @@ struct Quarantined<M: StateMachine> {
 #[derive(Debug)]
 struct Replay<M: StateMachine> {
     state: Box<GroupState<M>>,
-    /// For the root group, the cluster's state and its tree.
+    /// The cluster-wide state (the membership and the list of groups) and the B+tree that stores
+    /// it. Set only when the root group is being replayed.
     root: Option<(Arc<ClusterState>, Tree)>,
 }
 
@@ -93,12 +98,14 @@ impl<M: StateMachine> Quarantines<M> {
         self.groups.get(&group)?.placeholder.as_deref()
     }
 
-    /// Returns the applied index of the state that readers have, if the group is quarantined.
+    /// If the group is quarantined, returns the applied index of the last view that was published
+    /// to its readers.
     pub fn published(&self, group: GroupId) -> Option<LogIndex> {
         self.groups.get(&group).map(|it| it.published)
     }
 
-    /// Ends the group's quarantine, and returns its replies that wait for a compaction.
+    /// Ends the group's quarantine. Returns the replies that the group was holding back until its
+    /// background compaction finishes.
     pub fn end(&mut self, group: GroupId) -> Option<Vec<AppliedEntry<M>>> {
         let ended = self.groups.remove(&group)?;
         self.changes.push(QuarantineChange::Ended(group));
@@ -112,7 +119,9 @@ impl<M: StateMachine> Applier<M> {
         self.quarantines.groups.contains_key(&group)
     }
 
-    /// Returns whether all groups and checkpoints have to wait for the root group's repair.
+    /// Returns whether all groups and checkpoints must wait until the root group is repaired. They
+    /// must if the root group is quarantined, and has created or dropped a group since it was last
+    /// checkpointed.
     pub fn is_frozen(&self) -> bool {
         self.quarantines.has_unsaved_groups && self.is_quarantined(GroupId::ROOT)
     }
@@ -127,12 +136,14 @@ impl<M: StateMachine> Applier<M> {
         !self.quarantines.changes.is_empty()
     }
 
-    /// Takes the changes of quarantines since the last call.
+    /// Removes and returns the quarantine events, such as a quarantine beginning or ending, that
+    /// have occurred since the last call.
     pub fn take_quarantine_changes(&mut self) -> Vec<QuarantineChange> {
         std::mem::take(&mut self.quarantines.changes)
     }
 
-    /// Returns `None` if `result` is an error that a repair can cure.
+    /// Turns a damaged-page error in `result` into `Ok(None)`, provided that quarantines are
+    /// enabled. A success becomes `Ok(Some(_))`, and any other error is returned unchanged.
     pub(super) fn unless_damaged<T>(
         &self,
         result: Result<T, StorageError>,
@@ -143,8 +154,9 @@ impl<M: StateMachine> Applier<M> {
         }
     }
 
-    /// Quarantines the group and returns `None` if an operation on its state machine has met a
-    /// damaged page. `published` is the group's applied index before that operation.
+    /// Checks `result`, the result of an operation on the group's state machine. If the operation
+    /// met a damaged page, quarantines the group and returns `None`. `published` is the group's
+    /// applied index before the operation.
     pub(super) fn guard<T>(
         &mut self,
         group: GroupId,
@@ -180,8 +192,9 @@ impl<M: StateMachine> Applier<M> {
             self.groups.remove(&group).map(|state| state.deferred).unwrap_or_default();
         deferred.retain(|entry| entry.index <= published);
         self.compacting.remove(&group);
-        // If an installed snapshot has not been checkpointed yet, replaying the log from the last
-        // checkpoint cannot restore the state. The group then needs another snapshot.
+        // If the group has installed a Raft snapshot that is not checkpointed yet, that snapshot is
+        // now lost. Replaying the log from the last checkpoint cannot restore the state, so the
+        // group needs another snapshot.
         let lost = self.take_unsaved_snapshot(group);
         let can_reopen = lost.is_none();
         let reopen_after = self.checkpoints + u64::from(self.running.is_some());
@@ -201,9 +214,12 @@ impl<M: StateMachine> Applier<M> {
         changes.push(QuarantineChange::Began { group, can_reopen });
     }
 
-    /// Opens a quarantined group from its last checkpoint, unless an earlier call has, and replays
-    /// those of `entries` that it lacks. Returns a batch only if the quarantine ends and readers
-    /// have had a placeholder so far. That batch replaces the placeholder.
+    /// Restores a quarantined group. The first call opens the group from its last checkpoint, and
+    /// each call replays those of `entries` that the group has not applied again yet.
+    ///
+    /// Usually returns `None`. The exception is a group that could not be opened at startup, whose
+    /// readers have only an empty placeholder. The call that ends such a group's quarantine returns
+    /// a batch with the real state.
     pub fn reopen(
         &mut self,
         group: GroupId,
@@ -217,8 +233,9 @@ impl<M: StateMachine> Applier<M> {
         let (replay, published) = (quarantined.replay.take(), quarantined.published);
         let has_placeholder = quarantined.placeholder.is_some();
         let result = self.replay(group, replay, entries, published).and_then(|replay| {
-            // Readers that have only a placeholder need a description of the real state. Building
-            // it may meet a damaged page too, so do that before ending the quarantine.
+            // If the group could not be opened at startup, its readers have only an empty
+            // placeholder, and need a description of the real state. Building that description may
+            // meet another damaged page, so build it before ending the quarantine.
             let describe =
                 || M::Extension::describe(&replay.state.machine, published, &self.path, true);
             let changes = has_placeholder.then(describe).transpose()?;
@@ -269,7 +286,8 @@ impl<M: StateMachine> Applier<M> {
         let Replay { state, root } = &mut replay;
         let mut root = root.as_mut().map(|(root, tree)| Membership { root, tree });
         M::Extension::begin_batch(&mut state.machine, &self.policy);
-        // The entries' clients have been answered, so pretend that another process proposed them.
+        // The clients that proposed these entries already have their replies. Use an `origin` other
+        // than this process's, so that the replay produces no replies.
         let (origin, mut ignored) = (!self.origin, BatchBuilder::new(Default::default()));
         for entry in entries {
             if entry.index == state.meta.applied.next() && entry.index <= until {

@@ -25,9 +25,11 @@ pub struct Pressure {
 /// The disk space that the store needs in addition to its current usage (`Pressure`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreSpace {
-    /// Disk space that the state machines may need without warning (`ApplyHooks::reserved_bytes`).
+    /// Bytes of disk space to keep free for commands that the state machines' extension proposes
+    /// even on a full disk, such as lease expiry (`ApplyHooks::reserved_bytes`).
     pub reserved_bytes: u64,
-    /// Additional bytes of disk space that a postponed checkpoint needs, or 0 if none is postponed.
+    /// If a checkpoint is postponed for lack of disk space, the number of bytes that are missing.
+    /// Otherwise 0.
     pub missing_bytes: u64,
 }
 
@@ -48,7 +50,8 @@ impl Causes {
         self.compaction + self.defragmentation
     }
 
-    /// Splits `bytes` among the causes, in the same proportions as `self`.
+    /// Splits `bytes` into the three kinds of work (requests, compaction and defragmentation), in
+    /// the same proportions as the counts in `self`.
     pub(super) fn share(&self, bytes: u64) -> Causes {
         let all = u128::from(self.requests + self.background_bytes()).max(1);
         let part = |of| (u128::from(bytes) * u128::from(of) / all) as u64;

@@ -69,6 +69,6 @@ pub struct InstallReady {
     pub group: GroupId,
     /// The snapshot's log position and configuration.
     pub meta: SnapshotMeta,
-    /// The loaded trees, which belong to no checkpoint yet.
+    /// The trees that were built from the snapshot's chunks. No checkpoint includes them yet.
     pub trees: BTreeMap<TreeKind, Tree>,
 }

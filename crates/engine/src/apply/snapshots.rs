@@ -44,8 +44,8 @@ use quorate_storage::btree::{BulkLoader, Store, Tree, TreeKind};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-/// A pinned snapshot is released if no follower has requested a chunk of it for this long. A
-/// follower that gets no chunk gives up sooner than this, even with retries.
+/// A pinned snapshot is released if no follower has requested a chunk of it for this long. This
+/// exceeds the total time for which a follower retries an unanswered request.
 pub const PIN_IDLE_MS: u64 = 60_000;
 /// Maximum time that a snapshot stays pinned. Pages freed in the meantime cannot be reused.
 pub const PIN_AGE_MS: u64 = 3_600_000;
@@ -115,8 +115,8 @@ impl SnapshotServer {
         offered.used_ms = now;
         let (items, last) = match read_chunk(&offered.pin, fetch.cursor.as_ref(), self.chunk_bytes)
         {
-            // Report the snapshot as gone. The peer then asks for another one, and the page may
-            // have been repaired by then.
+            // A page of the snapshot is damaged. Reply that the snapshot is gone, so that the peer
+            // asks for a new snapshot. The page may have been repaired by then.
             Err(error) if error.is_damaged_page() => {
                 return Ok(NodeMessage::SnapshotGone { group, id, meta_index });
             }
@@ -202,8 +202,8 @@ struct Loading {
     cursor: Option<(u8, Bytes)>,
 }
 
-/// Loads fetched Raft snapshots into new trees, which belong to no checkpoint until they are
-/// installed.
+/// Builds new B+trees from the chunks of fetched Raft snapshots. Checkpoints ignore these trees
+/// until `Applier::install` makes them the group's state.
 #[derive(Debug)]
 pub struct Installer {
     store: Store,
@@ -292,7 +292,8 @@ impl Installer {
             return Ok(InstallOutcome::Nothing);
         };
         loading.close()?;
-        // An empty tree sends no items, so create the trees that are missing.
+        // A tree that is empty on the sender contributes no items to the snapshot, so it does not
+        // exist here yet. Create each missing tree as an empty tree.
         let kinds =
             self.trees.iter().copied().chain(
                 (group == GroupId::ROOT).then_some(TreeKind(crate::cluster::state::ROOT_TREE)),

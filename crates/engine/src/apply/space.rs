@@ -30,7 +30,9 @@ pub(super) struct Space {
     /// meta page, yet it replaces the older of the store's two checkpoints. That releases the pages
     /// and WAL entries that only the older one needed.
     pub wants_release: bool,
-    /// The `ApplyHooks::reserved_bytes` of each group, including evicted groups. Zeros are omitted.
+    /// For each group, the bytes of disk space that its extension wants kept free
+    /// (`ApplyHooks::reserved_bytes`). Groups that are evicted from memory are included, and groups
+    /// that want 0 bytes are omitted.
     reserved: BTreeMap<GroupId, u64>,
     reserved_bytes: u64,
 }
@@ -48,7 +50,7 @@ impl Space {
 /// The result of an attempt to begin a checkpoint.
 #[derive(Debug)]
 pub enum CheckpointAttempt {
-    /// The requested checkpoint has begun. The job writes it.
+    /// The requested checkpoint has begun. Run the contained job to write it to disk.
     Begun(CheckpointJob),
     /// An empty checkpoint, which writes only a meta page, has begun instead of the requested one.
     /// It releases the pages of the store's older checkpoint, or records a new store format.

@@ -36,8 +36,8 @@ pub fn store_path(data_dir: &Path) -> PathBuf {
     data_dir.join("member/snap/db.bootstrapping")
 }
 
-/// Whether the WAL in `wal_dir` was created by an incomplete bootstrap of `data_dir`, and holds
-/// nothing beyond its first batch.
+/// Whether the WAL in `wal_dir` is left over from an incomplete bootstrap of `data_dir`. Such a WAL
+/// holds at most the one batch of records that the bootstrap writes.
 pub fn is_leftover_wal(
     disk: &Arc<dyn Disk>,
     data_dir: &Path,

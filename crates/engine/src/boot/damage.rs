@@ -1,6 +1,7 @@
-//! Damaged log entries at startup: when they stop a member, and how an operator gives them up.
+//! Handles damaged log entries at startup: decides whether they keep the member from starting, and
+//! lets an operator discard them.
 //!
-//! A member normally starts with damaged entries and fetches them from its peers
+//! Normally a member starts despite damaged entries, and fetches intact copies from its peers
 //! (`core/log_repair.rs`).
 
 use super::{BootConfig, BootError, Recovery, examine, lock_existing};
@@ -14,7 +15,8 @@ use std::sync::Arc;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Discarded {
-    /// The first damaged entry that the store lacks. The log is removed from this entry on.
+    /// The first damaged entry that has not been applied to the store. This entry and all later
+    /// entries are removed from the log.
     pub first: DamagedEntry,
     /// Index of the log's last entry.
     pub last: LogIndex,
@@ -29,7 +31,8 @@ impl Recovery {
         replica.or_else(|| self.orphans.get(&group).map(|log| (log.start.0, log.hard, log.last)))
     }
 
-    /// Returns the first damaged entry of each log that the store's checkpoint does not cover.
+    /// For each Raft log, returns the first damaged entry after the applied index in the store's
+    /// checkpoint. Logs without such an entry are omitted.
     pub(super) fn unapplied_damage(&self) -> Vec<Discarded> {
         let mut all: Vec<Discarded> = Vec::new();
         for first in self.wal.damaged_entries() {
@@ -41,7 +44,9 @@ impl Recovery {
         all
     }
 
-    /// Refuses to start a member that has lost a synced entry and has no peer to fetch it from.
+    /// Fails if the member cannot start because of a damaged log entry. That is the case if the
+    /// entry had been synced, is not yet in the store, and the cluster has no other member to
+    /// supply a copy.
     pub(super) fn check_repairable(&self) -> Result<(), BootError> {
         let root = &self.root;
         let applied = self.log(GroupId::ROOT).map_or(LogIndex::ZERO, |(applied, ..)| applied);
@@ -59,11 +64,13 @@ impl Recovery {
     }
 }
 
-/// Removes each Raft log of a stopped member from its first damaged entry on, and returns what was
-/// removed. With `is_dry_run`, it only returns that.
+/// Truncates the Raft logs of a stopped member: removes each log's first damaged entry and all
+/// later entries. Returns what was removed. With `is_dry_run`, it changes nothing and returns what
+/// would be removed.
 ///
-/// This can lose acknowledged writes. If another member has committed them, the replicas diverge,
-/// so members that are down must be removed from the cluster and not started again.
+/// This can lose acknowledged writes. If another member has committed those writes, its replica now
+/// differs from this member's. So any member that is down must be removed from the cluster, and
+/// must not be started again.
 pub fn discard_damaged_entries<M: StateMachine>(
     disk: &Arc<dyn Disk>,
     config: &BootConfig<M>,

@@ -70,7 +70,8 @@ pub enum BootError {
         /// The index after which the group's Raft log begins.
         log_start: LogIndex,
     },
-    /// The Raft log ends before the store's applied index, or has another term there.
+    /// The Raft log ends before the store's applied index, or its entry at that index has a
+    /// different term than the store has recorded.
     #[error(
         "the WAL has lost entries of one keyspace (internal ID {group}): the store has applied \
          index {applied}, but the WAL ends at index {log_last}. To recover, {}",
@@ -132,7 +133,8 @@ pub enum BootError {
         /// The group without a Raft log.
         group: GroupId,
     },
-    /// The cluster's only member has lost the data of a synced log entry that the store lacks.
+    /// A log entry is damaged that was synced to the WAL but is not yet in the store. The cluster
+    /// has no other member that could supply a copy.
     #[error(
         "{} is damaged at offset {}: log entry {} of one keyspace (internal ID {}) fails its \
          checksum, and the cluster has no other member to supply a copy. All earlier entries are \

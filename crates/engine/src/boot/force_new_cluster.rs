@@ -30,9 +30,9 @@ use std::sync::Arc;
 /// the WAL, which may or may not have been committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tail {
-    /// Keep the entries, which may include acknowledged writes.
+    /// Keep the entries after the WAL's commit index. They may include acknowledged writes.
     Kept,
-    /// Discard the entries, as etcd does.
+    /// Discard the entries after the WAL's commit index, as etcd does.
     #[cfg(any(test, feature = "inside"))]
     Committed,
 }
@@ -58,21 +58,27 @@ pub fn caught_up<M: StateMachine>(
         // decide or send anything during this offline recovery.
         let (hard, last) = member.core.logged(group).unwrap_or_default();
         let mut end = if tail == Tail::Kept { last } else { hard.commit };
-        // The last write before a crash may be torn. Any other damage fails the read below.
+        // The last write before a crash may be torn, so stop before a damaged entry that was never
+        // synced. Any other damaged entry makes the WAL read below fail.
         if let Some(torn) =
             damaged.iter().find(|it| it.group == group && !it.was_synced && it.index <= end)
             && member.state.applier.meta(group).is_some_and(|meta| meta.applied < torn.index)
         {
             let (file, entry) = (torn.path.display(), torn.index.0);
-            tracing::warn!(%file, entry, "skipping the last entries of a Raft log because they were not completely written \
-                 to the WAL");
+            tracing::warn!(
+                %file,
+                entry,
+                "skipping the last entries of a Raft log because they were not completely \
+                 written to the WAL"
+            );
             end = torn.index.prev();
         }
         while let Some(meta) = member.state.applier.meta(group) {
             let applied = meta.applied;
             let entries = member.log.wal.read(group, applied.next(), end, APPLY_BYTES)?;
-            // The WAL may end before `end`: at boot, a sole voter appends the first entry of a new
-            // term, and that entry is still only in memory.
+            // The WAL may end before the index `end`. At boot, a group's only voter elects itself
+            // and appends an entry for its new term. `end` may count that entry, which is not in
+            // the WAL yet.
             if entries.is_empty() {
                 break;
             }
@@ -120,7 +126,8 @@ pub fn stand_alone<M: StateMachine>(
     Ok(())
 }
 
-/// Logs each group that this member has no replica of: its data is lost with the other members.
+/// Logs a warning for each group that has no replica on this member. Such a group's data exists
+/// only on the other members, so the forced new cluster loses it.
 fn log_dropped_groups<M: StateMachine>(applier: &Applier<M>) {
     let root = applier.root();
     for (&group, listed) in &root.catalogue.groups {

@@ -124,7 +124,7 @@ pub enum Bootstrap {
     New {
         /// The initial members.
         members: Vec<MemberRow>,
-        /// The groups to create besides the root group.
+        /// The Raft groups to create in addition to the root group, which every cluster has.
         groups: Vec<GroupId>,
     },
     /// Bootstrap a member that was added to a running cluster. The member has no state and does not
@@ -135,9 +135,9 @@ pub enum Bootstrap {
     Never,
 }
 
-/// Returns a data directory's identity (its cluster, member and directory IDs), and the cluster
-/// state in its last checkpoint. That state is empty if the member had not joined yet. Returns
-/// `None` if the directory was not completely bootstrapped.
+/// Returns a data directory's identity (its cluster, member and directory IDs), and the membership
+/// and list of groups in its last checkpoint. Both lists are empty if the member had not joined its
+/// cluster yet. Returns `None` if the directory was not completely bootstrapped.
 pub fn whose(
     disk: &Arc<dyn Disk>,
     data_dir: &Path,
@@ -180,7 +180,8 @@ pub fn boot<M: StateMachine>(
     boot_with(disk, config, true)
 }
 
-/// Like `boot`. Unless the member `has_peers` that can repair it, a damaged page is an error.
+/// Like `boot`, but `has_peers` says whether other members can repair a damaged page. If it is
+/// false, a damaged page is an error.
 fn boot_with<M: StateMachine>(
     disk: Arc<dyn Disk>,
     config: BootConfig<M>,
@@ -189,9 +190,9 @@ fn boot_with<M: StateMachine>(
     let lock = match lock_existing(&*disk, &config.data_dir)? {
         Some(lock) => lock,
         None => {
-            // Examine the directory before creating the lock file, so that a refused start does not
-            // leave that file behind. Only an error matters here: the directory is examined again
-            // below, under the lock.
+            // Check the directory before creating the lock file, so that a refused start does not
+            // leave a lock file behind. Ignore a successful result, because the directory is
+            // examined again below while the lock is held.
             examine(&disk, &config)?;
             disk.create_dir_all(&config.data_dir.join("member"))?;
             disk.lock(&config.data_dir.join("member/lock"))?
@@ -223,9 +224,11 @@ pub struct WalReport {
     pub damaged_segments: Vec<PathBuf>,
 }
 
-/// Runs the checks of `boot` on an existing member, and changes nothing. It returns the same
-/// errors, except that it lists damaged entries even if there is no peer to repair them. The
-/// caller must hold the data directory's lock.
+/// Runs the checks of `boot` on an existing member, without changing anything. The caller must hold
+/// the data directory's lock.
+///
+/// This fails with the same errors as `boot`, with one exception. `boot` fails on a damaged log
+/// entry that no peer can repair, whereas this function lists that entry in the report.
 pub fn check<M: StateMachine>(
     disk: &Arc<dyn Disk>,
     config: &BootConfig<M>,
@@ -254,8 +257,9 @@ fn examine<M: StateMachine>(
     if disk.exists(&store_path)? {
         return Recovery::plan(disk, config).map(Some);
     }
-    // There is no store. Bootstrap only if there is no WAL either, or just the WAL of an incomplete
-    // bootstrap. Any other WAL has lost its store or belongs to another member.
+    // There is no store. Bootstrapping is allowed only if there is no WAL, or if the WAL is left
+    // over from an incomplete bootstrap. Any other WAL means that this member's store is lost, or
+    // that the WAL belongs to another member.
     let is_vacant = !Wal::exists(&**disk, &wal_path)?
         || bootstrap::is_leftover_wal(disk, &config.data_dir, &wal_path)?;
     match is_vacant && !matches!(config.bootstrap, Bootstrap::Never) {
@@ -280,8 +284,8 @@ pub fn init_wal(
     wal.sync()
 }
 
-/// Writes the first checkpoint of a new store: the initial members, the catalogue, and every group
-/// at the index and term in `initial`.
+/// Writes the first checkpoint of a new store. It holds the initial members, the list of groups,
+/// and each group's state. `initial` is the applied index and term that every group starts at.
 pub fn init_store<M: StateMachine>(
     store: &Store,
     machines: &mut [(GroupId, M)],

@@ -46,7 +46,7 @@ pub(super) struct Recovery {
     pub orphans: BTreeMap<GroupId, GroupLog>,
     /// WAL records that a crash kept from being written. Recovery appends them.
     repair_records: Vec<Record>,
-    /// The cluster's state in the store's checkpoint.
+    /// The membership and the list of groups, as of the store's checkpoint.
     pub root: ClusterState,
 }
 
@@ -69,8 +69,8 @@ impl Recovery {
         if ours.incarnation != theirs.incarnation {
             return Err(BootError::Mixed { store: ours.incarnation, wal: theirs.incarnation });
         }
-        // The store exists under its final name, `db`. Bootstrap gives it that name only after
-        // syncing the WAL's first batch, so an empty WAL means that data was lost.
+        // A bootstrap renames the store file to `db` only after it has synced the first records of
+        // the WAL. `db` exists here, so an empty WAL means that data was lost.
         if logs.is_empty() {
             return Err(BootError::LogMissing { path: wal_path });
         }
@@ -85,9 +85,9 @@ impl Recovery {
             let mut log = match logs.remove(&group) {
                 Some(log) => log,
                 // The group is in the store but has no log in the WAL. The checkpoint was taken
-                // just after the group was created or installed a snapshot, before any of its log
-                // was synced. Starting a new log is safe, because a replica that has synced nothing
-                // has neither voted nor acknowledged entries.
+                // just after the replica was created, or just after it installed a snapshot, and
+                // none of its log had been synced yet. Starting a new log is safe, because a
+                // replica that has synced nothing has neither voted nor acknowledged entries.
                 None if meta.is_as_installed() => {
                     let (hard, (index, term)) = (HardState::default(), meta.installed);
                     repair_records.push(Record::HardState { group, hard });
@@ -100,15 +100,17 @@ impl Recovery {
             let boot = quorate_raft::Boot { conf: meta.conf, applied: meta.applied, ..logged(log) };
             replicas.push((group, boot));
         }
-        // The remaining logs belong to groups that are not in the store's checkpoint. A log is
-        // trimmed only after its group was checkpointed, so these logs should be untrimmed. A
-        // trimmed one is valid only if its group was destroyed or has moved off this member.
-        // Otherwise the store does not match the WAL.
+        // The remaining logs belong to groups that are not in the store's checkpoint. Usually such
+        // a group is new, and then its log is untrimmed, because a log is trimmed only after a
+        // checkpoint includes its group. A trimmed log is valid only if its group was destroyed or
+        // has moved to other members. Any other trimmed log means that the store does not match the
+        // WAL.
         let root = ClusterState::load(&store.tree(GroupId::ROOT, TreeKind(ROOT_TREE)))?;
         for (&group, log) in &logs {
             let has_moved = root.catalogue.placement(group).is_some_and(|it| {
-                // This member's old replica had left the group by the log position `cleared`. A log
-                // that starts after `cleared` is not the old replica's: it belongs to a new one,
+                // The group has moved away if this member is listed in `left` and the log is that
+                // of the old replica. The old replica was removed at or before the log index in
+                // `cleared`. So a log that starts after that index belongs to a new replica,
                 // created when the group moved back to this member.
                 it.left.contains_key(&config.core.node) && log.start.0 <= it.cleared.0
             });
@@ -129,9 +131,10 @@ impl Recovery {
     ) -> Result<Engine<M>, BootError> {
         let Recovery { wal, replicas, orphans, repair_records, .. } = self;
         let path = config.store_path();
-        // Make the rename of the store to `db` durable: a bootstrap or restore may have been killed
-        // right after it. If a power failure undid the rename later, a member that has run would
-        // look like an unfinished bootstrap or restore.
+        // Sync the store's directory. A bootstrap or restore ends by renaming the store file to
+        // `db`, and may have been killed before that rename was durable. If a later power failure
+        // undid the rename, this member's data would be mistaken for an unfinished bootstrap or
+        // restore.
         disk.sync_dir(path.parent().expect("the store is in a directory"))?;
         if !wal.has_space() {
             Store::release_unused_space(&*disk, &path)?;
@@ -221,8 +224,8 @@ impl Recovery {
 }
 
 /// Returns whether this is an initial member of a new or restored cluster, and has no log entries
-/// yet. Such a member has no earlier release to roll back to, so it can switch to the newest store
-/// format at once.
+/// yet. Such a member has never run an earlier release, so it need not allow a rollback to that
+/// release, and can switch to the newest store format at once.
 fn is_of_new_cluster(root: &ClusterState, replicas: &[(GroupId, quorate_raft::Boot)]) -> bool {
     !root.members.is_empty()
         && root.members.values().all(|member| member.incarnation.is_none())
@@ -269,9 +272,9 @@ fn reconcile(
         if meta.installed != (applied, meta.term) {
             return Err(BootError::LogLost { group, applied, log_last: log.last });
         }
-        // The store holds an installed snapshot that the log does not match, so discard the whole
-        // log. The snapshot covers the entries up to its index, and any later entries belong to a
-        // history that was never committed.
+        // The store holds an installed Raft snapshot, but the log has no entry with that snapshot's
+        // index and term. Discard the whole log. The snapshot replaces the entries up to its index.
+        // Any later entries conflict with the snapshot, so they were never committed.
         let (hard, start) = (log.hard, (applied, meta.term));
         *log = GroupLog { hard, start, last: applied, ..GroupLog::default() };
         repair_records.push(Record::LogStart { group, index: applied, term: meta.term });

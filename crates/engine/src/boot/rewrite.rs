@@ -41,7 +41,8 @@ pub fn rewrite(disk: &Arc<dyn Disk>, data_dir: &Path) -> Result<(u64, u64), Boot
     drop((trees, new, old));
     disk.rename(&aside, &path)?;
     disk.sync_dir(path.parent().expect("the store is in a directory"))?;
-    // Every page has moved, so the existing second copies match none of them.
+    // The store keeps backup copies of its most important pages, for repairing damage. The rewrite
+    // has moved every page, so the old copies match no page any more. Make new copies.
     Store::open(disk.clone(), &path, options)?.keep_copies(GroupId::ROOT, TreeKind(ROOT_TREE))?;
     Ok((before, length(&path)?))
 }

@@ -14,9 +14,9 @@ pub struct DecodeError {
     pub offset: usize,
 }
 
-/// Maximum number of elements to reserve capacity for before decoding a list. An element can be
-/// much larger in memory than encoded, so even a count that the input is long enough for could
-/// allocate too much.
+/// Maximum number of elements to reserve capacity for before decoding a list. Checking the list's
+/// element count against the input's length is not enough to bound the allocation, because an
+/// element can be much larger in memory than in its encoding.
 const RESERVE_MAX: usize = 1024;
 
 /// Reads a buffer from front to back. A failed read of a primitive value does not advance the

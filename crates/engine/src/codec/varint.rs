@@ -32,7 +32,7 @@ pub fn split_varint(bytes: &[u8]) -> Option<(u64, usize)> {
     let mut value = 0_u64;
     for (i, byte) in bytes.iter().take(VARINT_BYTES_MAX).enumerate() {
         let bits = u64::from(byte & 0x7f);
-        // Only one of the 64 bits is left for the tenth byte.
+        // The first nine bytes hold 63 bits, so the tenth byte may hold only one more bit.
         if i == VARINT_BYTES_MAX - 1 && bits > 1 {
             return None;
         }

@@ -24,8 +24,8 @@ pub struct Compaction {
     /// Number of records that the state machine currently stores. The engine compares this before
     /// and after each compaction step, to log how many records were removed.
     pub records: u64,
-    /// Whether old data remains to be converted to a newer format. `compact_step` does that when no
-    /// compaction is pending.
+    /// Whether old data remains to be converted to a newer format. `compact_step` performs the
+    /// conversion when no compaction is pending.
     pub is_converting: bool,
 }
 
@@ -45,7 +45,7 @@ pub trait ApplyHooks<M: StateMachine>: Debug + Sized + Send + 'static {
     type Error: From<Error> + Clone + Debug + PartialEq + Send;
     /// What the commands of one batch changed, for the core and the frontend.
     type Changes: Default + Debug + Send;
-    /// Work that the core asks the apply worker to do.
+    /// An extension-specific job that the core sends to the apply worker, where `run_job` runs it.
     type Job: Debug + Send + Sync;
     /// An effect that the frontend executes.
     type Effect: Debug + Send;
@@ -85,9 +85,10 @@ pub trait ApplyHooks<M: StateMachine>: Debug + Sized + Send + 'static {
     /// Runs before the commands of a batch are applied.
     fn begin_batch(machine: &mut M, policy: &CheckpointPolicy) {}
 
-    /// Passes the current cluster version, before commands are applied or data is compacted. The
-    /// state machine may then use that version's data formats. Replicas learn of a new version at
-    /// different log indexes, so it must not affect any result.
+    /// Gives the state machine the current cluster version. Called before commands are applied or
+    /// data is compacted. The state machine may then store data in that version's formats. The
+    /// version must not affect any command's result, because replicas learn of a new version at
+    /// different log indexes.
     fn on_cluster_version(machine: &mut M, version: ClusterVersion) {}
 
     /// Returns the oldest cluster version whose releases can read the state machine's trees.
@@ -135,7 +136,8 @@ pub trait ApplyHooks<M: StateMachine>: Debug + Sized + Send + 'static {
         Ok(Self::Changes::default())
     }
 
-    /// Adds effects that run after readers can see a batch, and before its clients are answered.
+    /// Lets the extension add its own effects for `batch` to `effects`. They are executed after the
+    /// batch becomes visible to readers, and before the batch's clients get their replies.
     fn publish(batch: &mut AppliedBatch<M>, effects: &mut Vec<Effect<M>>) {}
 
     /// Returns the progress of background compaction.
@@ -148,8 +150,9 @@ pub trait ApplyHooks<M: StateMachine>: Debug + Sized + Send + 'static {
         Ok(false)
     }
 
-    /// Returns the bytes of disk space to keep free for commands that the extension proposes even
-    /// on a full disk, such as lease expiry.
+    /// Returns the bytes of disk space that the engine should keep free for this state machine. The
+    /// space is for commands that the extension must propose even when the disk is nearly full,
+    /// such as those that expire leases.
     fn reserved_bytes(machine: &M) -> u64 {
         0
     }

@@ -17,11 +17,13 @@ pub trait CoreHooks<M: StateMachine>: ApplyHooks<M> {
     type Config: Clone + Debug + Default + Send + Sync;
     /// An input that only the extension handles.
     type Action: Debug + Send;
-    /// A pending request that does not go through the log (see [`Core::begin_query`]).
+    /// A pending client request that the extension answers without writing to the Raft log (see
+    /// [`Core::begin_query`]).
     type Query: Debug + Send;
     /// The answer to a query.
     type Answer: Clone + Debug + Send;
-    /// Something that waits for a read index (see [`Core::read_index`]).
+    /// The extension's identifier for a read that is waiting for a Raft read index. The extension
+    /// passes it to [`Core::read_index`], and gets it back in `on_read`.
     type Reader: Copy + Debug + PartialEq + Send;
     /// The extension's state for one group.
     type Group: Default + Debug + Send;
@@ -31,7 +33,8 @@ pub trait CoreHooks<M: StateMachine>: ApplyHooks<M> {
     /// Creates the extension's state for one core.
     fn new(config: Self::Config, core: &CoreConfig) -> Self;
 
-    /// Returns the compact form of a quiesced group's state, or `None` to keep the group loaded.
+    /// Called before the core evicts a quiesced group from memory. Returns a compact form of the
+    /// extension's state for that group, or `None` to prevent the eviction.
     fn evict_group(group: &Self::Group) -> Option<Self::EvictedGroup>;
 
     /// Restores an evicted group's state.
@@ -54,8 +57,9 @@ pub trait CoreHooks<M: StateMachine>: ApplyHooks<M> {
     /// Handles a message that the extension on another member sent with [`Core::send_extension`].
     fn on_message(core: &mut Core<M>, from: NodeId, message: &Bytes) {}
 
-    /// Starts or retries the query `seq`. Called for a new query, and for one that
-    /// [`Core::park_query`] has queued.
+    /// Starts or retries the query with the sequence number `seq`. Called once for a new query. If
+    /// the extension defers the query with [`Core::park_query`], this is called again once the
+    /// group has a leader.
     fn dispatch_query(core: &mut Core<M>, seq: u64) {}
 
     /// Completes a read that was started with [`Core::read_index`]. `is_confirmed` is true if this
@@ -68,7 +72,8 @@ pub trait CoreHooks<M: StateMachine>: ApplyHooks<M> {
     /// Runs on every tick.
     fn on_tick(core: &mut Core<M>) {}
 
-    /// Runs twice a second for each group that is awake or has timers.
+    /// Runs twice a second for each group that is not quiesced, and for each quiesced group for
+    /// which `has_timers` returns true.
     fn on_scan(core: &mut Core<M>, group: GroupId) {}
 
     /// Returns whether `on_scan` must run for a group even while it is quiesced.

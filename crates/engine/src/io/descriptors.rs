@@ -12,8 +12,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 /// Number of file descriptors reserved for files, outbound connections and waking threads. etcd
 /// reserves the same number.
 const RESERVE: usize = 150;
-/// Inbound peer connections may use 1/`PEERS_SHARE` of the file descriptors that remain after
-/// `RESERVE`, but no more than `PEERS_MAX`.
+/// The limit on inbound peer connections is the file descriptor limit minus `RESERVE`, divided by
+/// this number. It is capped at `PEERS_MAX`.
 const PEERS_SHARE: usize = 8;
 const PEERS_MAX: usize = 2048;
 

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::{LazyLock, Mutex, PoisonError};
 use std::time::Instant;
 
-/// Maximum number of kinds of log line that have their own rate limit. Any further kinds share one.
+/// Maximum number of kinds of log line that each get their own rate limit. All further kinds share
+/// a single rate limit.
 const KINDS_MAX: usize = 64;
 
 /// A rate limiter for log lines, keyed by the kind of line.

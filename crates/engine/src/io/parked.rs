@@ -23,8 +23,9 @@ use std::thread::Thread;
 use std::time::Instant;
 
 thread_local! {
-    /// The time at which `run` polls its future even without a wake-up. It is `None` on a thread
-    /// outside `run`, and `Some(None)` inside `run` while no timer is pending.
+    /// The earliest pending timer: the time at which `run` polls its future even without a wake-up.
+    /// `Some(None)` means that no timer is pending. `None` means that this thread is not inside
+    /// `run`.
     static ALARM: Cell<Option<Option<Instant>>> = const { Cell::new(None) };
 }
 

@@ -115,8 +115,8 @@ where
         }
     }
 
-    /// Waits, for a few seconds at most, until this replica is at least as recent as any state that
-    /// this member has served, even before a restart.
+    /// Waits until this replica has caught up, so that it cannot return an older state than this
+    /// member has already served, even before a restart. Gives up after a few seconds.
     pub(super) async fn wait_current(&self) -> Result<(), RequestError> {
         self.check_hosted()?;
         let (shared, id) = (&self.member.shared, self.id);
@@ -168,8 +168,9 @@ where
         }
         let state = lock(&shared.root);
         let entry = state.catalogue.groups.get(&self.id).ok_or(Error::GroupNotFound)?;
-        // Having a replica is not enough: during a move, a member has one before it starts serving
-        // the group and after it stops. `homes` lists the members that serve it.
+        // Check `homes`, the list of members that serve the group. Having a replica is not enough:
+        // while a group moves between members, a new member has a replica before it starts serving,
+        // and an old member keeps its replica after it has stopped serving.
         match entry.placement.as_ref().is_none_or(|it| it.homes.contains(&shared.node)) {
             true => Ok(()),
             false => Err(self.not_hosted(&state)),

@@ -50,7 +50,7 @@ impl<M: StateMachine> Handle<M> {
         handle.await.expect("the member's thread panicked during the start")
     }
 
-    /// Returns the applied membership and catalogue.
+    /// Returns the cluster's membership and its list of groups, as this member has applied them.
     pub fn cluster_state(&self) -> Arc<ClusterState> {
         lock(&self.shared.root).clone()
     }

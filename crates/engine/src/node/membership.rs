@@ -78,7 +78,8 @@ where
         Ok(added.await?.expect("an addition is answered with the new member").id)
     }
 
-    /// Checks that the members could connect to `url`.
+    /// Converts `url` to a member's list of peer URLs. Fails if other members could not connect to
+    /// `url`, or if its scheme does not match the cluster's use of TLS.
     fn peer_urls(&self, url: &str) -> Result<Vec<String>, Error> {
         let is_usable = |url: &Url| {
             super::config::check_reachable(url).is_ok()

@@ -41,8 +41,9 @@ impl<M> Node<M>
 where
     M: StateMachine<Extension = (), Command: Serialize + DeserializeOwned>,
 {
-    /// Starts the member in the data directory. If the directory has none, bootstraps an initial
-    /// member or joins the running cluster, as [`Config::new`] describes.
+    /// Starts the member whose data is in the configured data directory. If that directory is
+    /// empty, the process becomes a new member: it either bootstraps a new cluster or joins a
+    /// running one, as [`Config::new`] describes.
     ///
     /// This returns once the member listens for peers, without waiting for a quorum.
     ///
@@ -90,10 +91,11 @@ where
         self.root.transfer_leadership(to).await
     }
 
-    /// Creates a group with a replica on every member, including members that are added later.
-    /// Does nothing if the group exists with the same settings, so every member may call this.
+    /// Creates a group with a replica on every member, including members that are added later. Does
+    /// nothing if the group exists with the same settings, so every member may call this.
     ///
-    /// A name has 1 to 63 lowercase letters, digits and inner hyphens. `default` is reserved.
+    /// A name has 1 to 63 lowercase letters, digits and hyphens, and cannot start or end with a
+    /// hyphen. `default` is reserved.
     pub async fn create_group(&self, name: &str) -> Result<(), RequestError> {
         let name = unreserved(name)?.to_string();
         self.propose_cluster(ClusterCommand::CreateGroup { name, quota_bytes: 0 }).await
@@ -143,8 +145,9 @@ where
         Ok(group::hosts(&self.root.member.cluster_state(), id))
     }
 
-    /// Deletes a group and its data on every member. This cannot be undone. Handles to the group
-    /// then fail with [`Error::GroupNotFound`], even if the name is used again.
+    /// Deletes a group and its data on every member. This cannot be undone. Requests through
+    /// existing handles to the group then fail with [`Error::GroupNotFound`], even if a new group
+    /// is created with the same name.
     pub async fn delete_group(&self, name: &str) -> Result<(), RequestError> {
         let group = self.find_group(unreserved(name)?).await?;
         self.propose_cluster(ClusterCommand::DestroyGroup { group, only_in: None }).await

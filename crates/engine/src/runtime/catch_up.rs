@@ -1,5 +1,6 @@
-//! Runs the read-index rounds through which replicas catch up, and lets requests wait for them.
-//! `readiness` says which replicas have to catch up, and why.
+//! Makes replicas catch up before they serve clients, and lets requests wait until they have. A
+//! replica catches up by getting a read index from its leader and applying the log up to that
+//! index. The module `readiness` tracks which replicas have to catch up, and why.
 
 use super::readiness::{CatchingUp, Cause};
 use super::shared::{Shared, lock};
@@ -70,14 +71,14 @@ async fn catch_up<F: Frontend>(shared: Arc<Shared<F>>, group: GroupId, generatio
     let mut pause = RETRY_MIN;
     while shared.readiness.is_pending(group, generation) {
         let (token, answer) = shared.waiters.register(None);
-        // Check after registering the waiter, so that a concurrent shutdown is either seen here or
-        // fails the waiter.
+        // Check for a shutdown only after registering the waiter. A shutdown fails the waiters that
+        // are registered at that moment, so this order cannot miss one.
         if shared.is_stopping() {
             shared.waiters.remove(token);
             return;
         }
-        // Bypass the limit on queued client requests, because each group has at most one such read
-        // pending.
+        // Use `send`, which ignores the limit on queued client requests. The queue stays bounded,
+        // because each group has at most one catch-up read pending.
         shared.core.send(Action::ReadInAnyPhase { group, token });
         match answer.await.unwrap_or_else(|_| Err(Error::Stopped.into())) {
             Ok(_) => {
@@ -121,7 +122,7 @@ impl<F: Frontend> Shared<F> {
         Some(self.describe(group, cause))
     }
 
-    /// How many of this member's replicas are catching up for `cause`.
+    /// Returns the number of this member's replicas that are catching up for the reason `cause`.
     pub fn replicas_catching_up(&self, cause: Cause) -> usize {
         self.readiness.pending().iter().filter(|it| it.1 == cause).count()
     }

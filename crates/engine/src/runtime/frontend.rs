@@ -22,12 +22,12 @@ use std::time::Duration;
 pub enum Observation<'a, M: StateMachine> {
     /// The core or a worker has reported an event.
     Event(Event),
-    /// The membership or the catalogue has changed.
+    /// The cluster's membership or its list of groups has changed.
     ClusterChanged(&'a Arc<ClusterState>),
     /// The core has ticked. The value is the number of groups that are not quiesced.
     Ticked(usize),
-    /// This member leads the root group and has ticked late, which delays its heartbeats. The
-    /// values are the configured tick interval and the actual time since the last tick.
+    /// This member leads the root group, and its Raft tick ran late, which delays its heartbeats.
+    /// The values are the configured tick interval and the actual time since the last tick.
     HeartbeatLate(Duration, Duration),
     /// A WAL batch was written: the time taken, and its size in bytes.
     WalWritten(Duration, u64),
@@ -46,8 +46,8 @@ pub enum Observation<'a, M: StateMachine> {
     CheckpointChunk(Duration),
     /// A step of installing a snapshot is about to run.
     Installing(&'a InstallStep),
-    /// A chunk of a Raft snapshot, or a notice that the snapshot is gone, is being sent to the
-    /// given peer.
+    /// This member is answering the given peer's request for a chunk of a Raft snapshot. The
+    /// message holds the chunk, or says that the snapshot is no longer available.
     ChunkSent(NodeId, &'a NodeMessage),
     /// Some replicas have yet to catch up. This repeats every few seconds until they have.
     CatchingUp {
@@ -93,7 +93,8 @@ pub trait Frontend: Sized + Send + Sync + 'static {
         summary: Option<&Self::Summary>,
     ) -> Self::Slot;
 
-    /// Returns what to remember of a group if it is evicted.
+    /// Returns the part of a group's frontend state that must be kept while the group is evicted
+    /// from memory.
     fn summarize(slot: &GroupSlot<Self>) -> Self::Summary;
 
     /// Logs or counts something that the runtime has done.

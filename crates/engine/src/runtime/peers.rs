@@ -29,7 +29,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
-/// Length of the core's queue at which incoming frames are dropped.
+/// Incoming peer frames are dropped while the core has this many actions queued.
 const INBOX_MAX: usize = 65_536;
 /// Maximum number of extra peers to dial. These are peers that have completed a handshake, but are
 /// not yet in the membership that this member has applied.
@@ -136,9 +136,10 @@ impl<F: Frontend> Streams<F> {
         for member in root.members.values() {
             self.reach(peers, &mut known, member.id, &member.peer_urls);
         }
-        // A peer that is missing from the applied membership may be a newer member, learned from
-        // another member's list. So drop it only if it is marked as removed, or if the applied
-        // membership is recent enough to trust. It is once it contains this member's own data
+        // A known peer that is missing from the applied membership is not necessarily gone. It may
+        // have been added recently, and this member may know it only from another member's list. So
+        // drop such a peer only if it is marked as removed, or if the applied membership is recent
+        // enough to trust. The membership is recent enough once it contains this member's own data
         // directory ID.
         let is_gone = |id: &&NodeId| {
             !root.members.contains_key(id)
@@ -168,8 +169,9 @@ impl<F: Frontend> Streams<F> {
         }
     }
 
-    /// Adds the unknown members from a peer's member list. The applied membership takes precedence
-    /// over that list.
+    /// Takes `members`, a member list received from a peer, and adds those members that this member
+    /// does not know yet. Members that are already known, or known to be removed, are left
+    /// unchanged.
     fn add_unknown_members(&self, members: &[Member]) {
         let Some(peers) = self.peers.get() else { return };
         let mut known = lock(&self.known);

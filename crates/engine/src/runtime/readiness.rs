@@ -64,7 +64,7 @@ impl CatchingUp {
     pub fn describe(&self, noun: &str) -> String {
         let cause = match self.cause {
             Cause::UncleanShutdown => "its last shutdown was not clean",
-            Cause::NewReplica => "this member's replica is new or is being repaired",
+            Cause::NewReplica => "its replica is new or is being repaired",
         };
         let waits = match self.has_leader {
             true => "it is applying the leader's log",

@@ -30,8 +30,9 @@ impl<F: Frontend> Shared<F> {
         lock(&self.repairs.status).clone()
     }
 
-    /// Starts a pass of the scrubber. The pass is complete once `ScrubStatus::request_done` has
-    /// reached the returned number.
+    /// Starts a scrub, a background pass that reads all stored data to find damage. Returns the
+    /// number of this request. The pass is complete once `ScrubStatus::request_done` has reached
+    /// that number.
     pub fn start_scrub(&self) -> u64 {
         let request = self.repairs.scrub_requests.fetch_add(1, Ordering::Relaxed) + 1;
         self.core.send(Action::Repair(RepairAction::StartScrub(request)));

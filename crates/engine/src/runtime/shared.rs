@@ -107,7 +107,8 @@ pub enum ExitReason {
     IncarnationRefused,
     /// The data directory is an outdated copy (see `StopReason::OlderCopy`).
     OlderCopy {
-        /// The position that this member had reported to a peer.
+        /// The position that this member had earlier reported to a peer: an index of a Raft log, or
+        /// a number of WAL batches.
         acked: LogIndex,
         /// The position at which the data directory ends.
         last: LogIndex,
@@ -135,7 +136,7 @@ pub struct Shared<F: Frontend> {
     pub(super) slots: Slots<F>,
     pub(super) readiness: Readiness,
     pub(super) repairs: Repairs,
-    /// The membership and the catalogue, as last published.
+    /// The cluster's membership and its list of groups, as last published to client tasks.
     pub root: Mutex<Arc<ClusterState>>,
     /// The store's space usage, as last published.
     pub pressure: Mutex<Pressure>,

@@ -27,14 +27,14 @@ pub struct RaftStatus {
     pub commit: AtomicU64,
     /// Number of leader changes that this member has seen.
     pub leader_changes: AtomicU64,
-    /// Whether this member is the group's leader and only voter. Its view then has every
-    /// acknowledged write, so linearizable reads skip the read-index round.
+    /// Whether this member is the group's leader and only voter. If so, the member's published
+    /// state includes every acknowledged write, and linearizable reads need no read index.
     pub alone: AtomicBool,
 }
 
 impl RaftStatus {
-    /// Returns a copy of the status. The caller must hold the write lock of `Slots`, which excludes
-    /// concurrent updates.
+    /// Returns a copy of the status. The caller must hold the write lock of `Slots`, so that no
+    /// other thread updates the status during the copy.
     fn copy(&self) -> RaftStatus {
         let copy = |number: &AtomicU64| AtomicU64::new(number.load(Ordering::Relaxed));
         RaftStatus {
@@ -96,7 +96,8 @@ impl<F: Frontend> GroupSlot<F> {
             F::on_settings(&self.frontend, &listed.keyspace);
             // If the group is moving away from this member, stop serving it now, while this replica
             // still receives entries. Clients then reopen their streams (such as watches) on the
-            // new replicas. Otherwise those streams would stall here.
+            // new replicas. If the streams stayed open here, they would stall once the entries
+            // stop.
             let is_leaving = listed.placement.as_ref().is_some_and(|it| it.is_left_by(node));
             self.close(listed.keyspace.phase != Phase::Serving || is_leaving);
         }
@@ -293,9 +294,9 @@ impl<F: Frontend> Shared<F> {
     /// Publishes a new membership and catalogue. Updates the published state (`GroupSlot`) of each
     /// group that has changed, and removes that of each group that has left this member.
     pub fn follow(&self, root: Arc<ClusterState>) {
-        // Remove only the groups that the previous catalogue placed on this member and the new one
-        // does not. Other groups that are missing from the new catalogue must stay: the apply
-        // worker may be further ahead in the log, and may have created them for a later catalogue.
+        // Remove a group only if the previous list of groups placed it on this member and the new
+        // list does not. A group that is in neither list must stay: the apply worker may be further
+        // ahead in the log, and may already have created that group.
         let before = lock(&self.root).clone();
         let (was, now) = (&before.catalogue, &root.catalogue);
         let is_gone =

@@ -71,8 +71,8 @@ pub async fn start<F: Frontend>(
     streams.start(io.clone(), local, listen, ask, &shared).await.map_err(OpenError::Peers)?;
     let _ = shared.streams.set(streams.clone());
 
-    // Reading the clean-shutdown file removes it, so read it only after the other steps that can
-    // fail. A failed start then keeps the file.
+    // Reading the clean-shutdown file also deletes it. So read it only after all other steps that
+    // can fail, and a failed start leaves the file in place for the next attempt.
     let marker = CleanShutdownFile::new(data_dir, incarnation);
     let positions = marker.take(&*io.disk).map_err(|error| {
         streams.stop();
@@ -95,7 +95,8 @@ impl<F: Frontend> Running<F> {
     pub async fn close(&self, clock: &dyn Clock) -> ExitReason {
         self.stop();
         let shared = &self.shared;
-        // The core gives up handing over leadership after two election timeouts.
+        // Wait for the leadership transfers. The core abandons them after two election timeouts, so
+        // wait no longer than that.
         let handover = 2 * Duration::from_millis(shared.election_ms.load(Ordering::Relaxed));
         until(clock, clock.now() + handover, shared.stopping()).await;
         let Some(ended) = until(clock, clock.now() + STOP_LIMIT, self.ended()).await else {

@@ -44,9 +44,9 @@ use std::time::Duration;
 
 /// Maximum number of WAL maintenance steps per tick. Each writes about a megabyte and syncs.
 const WAL_UPKEEP_STEPS_PER_TICK: usize = 4;
-/// WAL maintenance, which prepares segment files in advance, is skipped in a tick in which this
-/// many bytes were appended. A WAL that busy allocates segments through its own writes, and soon
-/// has old ones to reuse.
+/// WAL maintenance, which preallocates segment files, is skipped in any tick in which at least this
+/// many bytes were appended. Under such a load, the appends themselves allocate segments, and old
+/// segments soon become available for reuse.
 const BUSY_BYTES_PER_TICK: u64 = 64 << 10;
 /// A checkpoint that is not urgent is written and synced in small chunks. After each chunk it
 /// pauses for this many times as long as the chunk took. Without the pauses, WAL syncs would queue
@@ -90,8 +90,8 @@ impl<F: Frontend> Running<F> {
         self.why()
     }
 
-    /// Takes the reason why the member is stopping, so that only the first call returns it. Returns
-    /// `ExitReason::Asked` on later calls, and if no reason was recorded.
+    /// Returns the reason why the member is stopping. The call consumes the reason, so later calls
+    /// return `ExitReason::Asked`. That is also the result if no reason was recorded.
     pub fn why(&self) -> ExitReason {
         self.shared.take_end().unwrap_or(ExitReason::Asked)
     }
@@ -238,9 +238,9 @@ impl<F: Frontend> CoreTask<F> {
         let mut next_tick = clock.now();
         let mut inbox = Vec::new();
         let mut appended = 0;
-        // Whether to start the next iteration without waiting for an action or a tick. It is set
-        // after any iteration that produced effects. Those may include WAL jobs, whose results go
-        // straight to the core and need another iteration to be acted on.
+        // Whether to start the next iteration without waiting for an action or a tick. The flag is
+        // set after any iteration that produced effects. Those effects may include WAL jobs, whose
+        // results bypass the core's queue. The core needs another iteration to act on such results.
         let mut is_busy = false;
         while !shared.is_stopping() {
             if !is_busy && shared.core.is_empty() {
@@ -355,9 +355,9 @@ impl<F: Frontend> CoreTask<F> {
         });
         shared.update_statuses(stepped.iter().map(|it| (*it.0, it)), |shown, (group, stepped)| {
             shown.commit.store(stepped.commit.0, Ordering::Relaxed);
-            // While the `alone` flag is set, this member counts as the only voter, and reads skip
-            // the read-index round. The flag must be cleared before a second voter appears, so
-            // update it here, before the apply task can make a configuration change visible.
+            // The `alone` flag says that this member is the group's only voter, and lets reads skip
+            // the read index. The flag must be cleared before a second voter appears. So update it
+            // here, before the apply task can make a configuration change visible.
             let is_alone = stepped.leads_alone && self.core.reads_alone(*group);
             shown.alone.store(is_alone, Ordering::Release);
         });

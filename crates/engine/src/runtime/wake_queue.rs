@@ -1,8 +1,9 @@
-//! Batched wake-ups for client threads.
+//! Wakes the tasks that serve clients in batches, from the thread that those tasks run on.
 //!
-//! Waking a task from another thread costs a system call, and tasks woken that way run one at a
-//! time, each followed by a write to its socket. Tasks that are woken by their own thread run back
-//! to back, so their responses on one connection go out in a single write.
+//! Waking a task from another thread costs a system call. Tasks that are woken that way also run
+//! one at a time, and each makes its own write to the client's socket. Tasks that are woken by
+//! their own thread run back to back, so their responses on one connection go out in a single
+//! write.
 
 use super::mailbox::Mailbox;
 use crate::StateMachine;

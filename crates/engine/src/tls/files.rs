@@ -120,7 +120,8 @@ pub struct ActiveConfig {
 }
 
 impl ActiveConfig {
-    /// Builds the state from loaded files, with new ticket keys and an empty session cache.
+    /// Builds the TLS configuration from the loaded certificate files, with new session ticket keys
+    /// and an empty session cache.
     pub fn new(
         options: &TlsOptions,
         _provider: &Arc<CryptoProvider>,

@@ -34,9 +34,9 @@ use tokio::task::JoinSet;
 
 /// Timeout for the TLS handshake, and then again for the first frame.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of accepted connections that have not yet sent their first frame. The next
-/// constant is the limit per IP address. It must allow for two connections from each member, and
-/// for several members that share an address.
+/// Maximum number of accepted connections that have not yet sent their first frame.
+/// `PENDING_PER_IP_MAX` limits those from one IP address. That limit must allow for two connections
+/// from each member, even if several members share an address.
 const PENDING_MAX: usize = 256;
 const PENDING_PER_IP_MAX: usize = 32;
 
@@ -135,8 +135,8 @@ fn host(place: &SocketAddress) -> String {
     let (SocketAddress::Tcp(text) | SocketAddress::Unix(text)) = place;
     let host = text.rsplit_once(':').map_or(text.as_str(), |(host, _)| host);
     match place {
-        // Use `localhost` for a Unix socket path with a slash, which cannot be a host name. A
-        // socket named like `host:port` is treated as that host.
+        // A Unix socket has no host name. If its path contains a slash, use `localhost`. Otherwise
+        // take the socket's name as the host, without any `:port` suffix.
         SocketAddress::Unix(_) if host.contains('/') => "localhost".to_string(),
         _ => host.trim_matches(['[', ']']).to_string(),
     }

@@ -168,9 +168,10 @@ impl PeerBook {
         }
     }
 
-    /// Records that `peer` has refused this member, `me`, because it was removed or its disk was
-    /// wiped. Returns true once a majority of the other members have refused it. A single peer may
-    /// be mistaken or an impostor, but a majority shows that the cluster has agreed.
+    /// Records that `peer` has refused this member (`me`) as a member that was removed or whose
+    /// disk was wiped. Returns true once a majority of the other members have refused this member.
+    /// A single peer may be mistaken or an impostor, but a majority shows that the cluster has
+    /// agreed.
     pub fn refused_by(&mut self, me: NodeId, peer: NodeId) -> bool {
         if self.is_known(peer) {
             self.refused_by.insert(peer);

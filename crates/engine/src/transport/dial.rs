@@ -235,9 +235,10 @@ async fn run_handshake(
         ctx.book().pin(peer.id, reply.hello.directory);
     }
     let (by, refusal) = match (verdict, reply.verdict) {
-        // Each side has refused the other. In a restored cluster, a member that was wiped or
-        // removed also has a different initial state, so this member's refusal is only a symptom.
-        // Report the peer's refusal, which names the real cause.
+        // Each side has refused the other. This member saw that the two started from different
+        // data, and the peer says that this member was wiped or removed. In a restored cluster,
+        // being wiped or removed also causes such a mismatch. So report the peer's refusal, which
+        // names the real cause.
         (
             Verdict::Refuse(Refusal::InitialStateMismatch { .. }),
             Verdict::Refuse(

@@ -183,7 +183,8 @@ pub enum Refusal {
         /// The removed member.
         id: NodeId,
     },
-    /// The other side is not a known member, and did not prove that it has read the cluster's log.
+    /// The other side is not a known member. It also did not prove that it knows this member's
+    /// secret data directory ID, which a recently added member would know from the cluster's log.
     #[error("member {id} is not in the member list")]
     UnknownMember {
         /// The claimed ID.
@@ -344,9 +345,9 @@ pub fn encode_hello_reply(reply: &HelloReply, out: &mut BytesMut) {
                 (7, vec![id.0, expected.0, found.0])
             }
             Refusal::Unproven { id } => (8, vec![id.0]),
-            // `InitialStateMismatch` is sent with the tag of `NotMet`. It needs no tag of its own,
-            // because the dialer detects the mismatch itself, by comparing the `Fingerprint` in
-            // this reply's hello with its own.
+            // `InitialStateMismatch` has no tag of its own, and is sent with the tag of `NotMet`.
+            // The dialer still detects the mismatch: the reply contains the acceptor's
+            // `Fingerprint` (a hash of its initial data), which the dialer compares with its own.
             Refusal::NotMet { id } | Refusal::InitialStateMismatch { id, .. } => (9, vec![id.0]),
         },
     };

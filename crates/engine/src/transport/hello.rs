@@ -59,7 +59,7 @@ impl Fingerprint {
         Fingerprint::parse(server_version.split_once(Fingerprint::IN_VERSION)?.1)
     }
 
-    /// `version` with this fingerprint appended.
+    /// Returns the server version string `version` with this fingerprint appended.
     pub fn append_to(self, version: &str) -> String {
         format!("{version}{}{self}", Fingerprint::IN_VERSION)
     }

@@ -160,7 +160,7 @@ impl Queue {
 /// items dropped because they are too large for a frame.
 pub fn encode_items(items: &mut Vec<Item>, out: &mut BytesMut) -> u64 {
     let mut too_large = 0;
-    // The offset of the unfinished frame that Raft messages are being added to.
+    // The offset in `out` of the frame that is still being filled with Raft messages, if any.
     let mut open: Option<usize> = None;
     for item in items.drain(..) {
         match item {

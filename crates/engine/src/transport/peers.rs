@@ -20,8 +20,9 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
 const SECOND: Duration = Duration::from_secs(1);
-/// Maximum number of member list requests answered per second. The next constant is the limit per
-/// host. A joining member sends only one or two requests.
+/// Maximum number of member list requests answered per second, in total.
+/// `ROSTER_REQUESTS_PER_HOST_MAX` is the limit for one host. A joining member sends only one or two
+/// requests.
 const ROSTER_REQUESTS_MAX: u32 = 100;
 const ROSTER_REQUESTS_PER_HOST_MAX: u32 = 20;
 

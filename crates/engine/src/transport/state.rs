@@ -116,9 +116,9 @@ impl Inbound {
     /// Registers a new stream and returns its number, or `None` if the limit is reached or the
     /// transport has stopped.
     pub fn add(&mut self, cancel: Arc<Notify>) -> Option<u64> {
-        // Tunnels (streams that relay clients) must not crowd out the Raft streams, and a peer
-        // opens one per thread. So up to `8 * PEER_INBOUND_MAX` tunnels are not counted toward the
-        // limit on inbound streams.
+        // A peer opens one tunnel (a stream that relays client requests) for each of its threads.
+        // So many tunnels could use up the limit on inbound streams and leave none for Raft. To
+        // prevent that, the first `8 * PEER_INBOUND_MAX` tunnels do not count toward the limit.
         let is_tunnel = |it: &&InboundStream| matches!(it.from, Some((_, StreamKind::Tunnel, _)));
         let tunnels =
             self.streams.values().filter(is_tunnel).count().min(8 * limits::PEER_INBOUND_MAX);
@@ -135,8 +135,8 @@ impl Inbound {
     /// them.
     pub fn claim(&mut self, number: u64, hello: &Hello) {
         let of = (hello.from, hello.kind);
-        // Tunnels are the exception: a new one does not replace older ones, because a peer keeps a
-        // tunnel open for each of its threads.
+        // Cancel the peer's older streams of the same kind, unless they are tunnels (streams that
+        // relay client requests). A peer keeps several tunnels open, one for each of its threads.
         for (other, stream) in self.streams.iter().filter(|_| hello.kind != StreamKind::Tunnel) {
             if *other != number && stream.from.is_some_and(|(id, kind, _)| (id, kind) == of) {
                 stream.cancel.notify_one();

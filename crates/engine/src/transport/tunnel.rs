@@ -34,8 +34,8 @@ pub(super) fn open(ctx: Arc<Context>, peer: Arc<Peer>) -> Tunnel {
 pub(super) async fn serve(inner: &Inner, from: NodeId, stream: Stream) {
     let (near, far) = duplex(BUFFER_BYTES);
     // This member will trust what the peer says about its clients' certificates, so the peer must
-    // have proved its identity. Passing the handshake is not enough: only a peer that has published
-    // its data directory's ID had to give that proof.
+    // have proved its identity. The handshake demands that proof only from a peer that has
+    // published its data directory's ID. So refuse the tunnel if the peer has not published one.
     let is_proven = inner.ctx.book().published(from).is_some();
     if is_proven && inner.opened.try_send(near).is_ok() {
         carry(stream, far).await;

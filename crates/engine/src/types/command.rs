@@ -65,7 +65,8 @@ pub enum ClusterCommand {
         /// Identifies the backup.
         load: LoadId,
     },
-    /// Starts serving a group that is in `Phase::Loading`. Does nothing in any other phase.
+    /// Marks a group's restore from a backup as complete, so that the group starts serving clients.
+    /// Does nothing unless the group is in `Phase::Loading`.
     GroupLoaded {
         /// The group whose restore from a backup is complete.
         group: GroupId,
@@ -156,7 +157,7 @@ impl ClusterCommand {
     }
 }
 
-/// The response to an applied root command.
+/// The response to an applied `ClusterCommand`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterReply {
     /// The command succeeded and has no result.

@@ -98,7 +98,8 @@ pub enum Error {
     /// changed.
     #[error("cannot move a replica: this Raft group has a replica on every member")]
     GroupEverywhere,
-    /// A group name must have 1 to 63 lowercase letters, digits and inner hyphens.
+    /// A group name must have 1 to 63 lowercase letters, digits and hyphens, and must not start or
+    /// end with a hyphen.
     #[error(
         "a group name must be 1 to 63 characters long, contain only lowercase letters, digits and \
          hyphens, and not start or end with a hyphen"

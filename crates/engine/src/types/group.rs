@@ -37,8 +37,9 @@ impl Phase {
 }
 
 /// Identifies the backup that a group is restored from. The client that creates the group chooses
-/// this ID, so that a retried create request can be matched to the first one. 0 means that the
-/// backup is unknown, and then a retry is refused.
+/// this ID. If the client retries its create request, the same ID shows that the existing group
+/// came from its first attempt. The ID 0 means that the backup is unknown, and a retry with it is
+/// refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LoadId(pub u64);
 
@@ -92,7 +93,8 @@ pub struct GroupInfo {
 }
 
 /// Returns whether `name` is valid for a named group. Like a DNS label, it must consist of
-/// lowercase letters, digits and inner hyphens. The root group's name is reserved.
+/// lowercase letters, digits and hyphens, and must not start or end with a hyphen. The root group's
+/// name is reserved.
 pub fn is_group_name(name: &str) -> bool {
     let is_inner = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     (1..=NAME_BYTES_MAX).contains(&name.len())

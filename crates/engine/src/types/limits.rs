@@ -80,8 +80,9 @@ pub const PEER_ROSTER_BYTES_MAX: usize = 1 << 20;
 pub const PEER_INBOUND_MAX: usize = 1024;
 
 /// Returns the maximum size in bytes of a group's overwrite buffer, given the size of the page
-/// cache. The buffer is a small B+tree that collects overwrites before they are merged into the
-/// main tree. Its size is limited because every checkpoint may have to write all of it.
+/// cache. The buffer is a small B+tree that collects new values for existing keys, before they are
+/// merged into the main tree. Its size is limited because every checkpoint may have to write the
+/// whole buffer.
 pub const fn buffer_bytes(cache_bytes: usize) -> u64 {
     cache_bytes as u64 / 8
 }

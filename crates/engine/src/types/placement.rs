@@ -5,8 +5,8 @@ use super::group::LoadId;
 use super::{GroupId, LogIndex, NodeId, Term};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum replica count of a group that is on only some members. More voters make a group slower
-/// and no safer.
+/// Maximum replica count of a group that is not replicated on every member. More voters than this
+/// make a group slower, but no safer.
 pub const REPLICAS_MAX: u64 = 7;
 
 /// A set of members.
@@ -44,8 +44,8 @@ pub struct Placement {
     /// `Stage::Taken` report. Only the group's leader of that term may change the group's Raft
     /// configuration.
     pub mover: Term,
-    /// The index and term of a committed entry in the group's own log, as of which all members in
-    /// `left` had been removed from the group's Raft configuration.
+    /// The index and term of a committed entry in this group's own Raft log. By that entry, every
+    /// former host listed in `left` had been removed from the group's Raft configuration.
     pub cleared: (LogIndex, Term),
     /// An estimate of how much more load one replica of this group puts on its member than a
     /// replica of an empty group. `core::weights` derives it from the group's size and write rate.
@@ -102,7 +102,7 @@ pub enum Reason {
     Departs,
     /// The operator drained a member that hosts the group.
     Drained,
-    /// The group had more or fewer replicas than desired.
+    /// The move brings the group's number of replicas to the desired count.
     Copies,
     /// The operator pinned the group to members other than its current hosts.
     Pinned,

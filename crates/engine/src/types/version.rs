@@ -1,5 +1,5 @@
-//! This build's release number (`QUORATE_VERSION`), and `ClusterVersion`, which determines the
-//! commands, messages and disk formats that a cluster's members may use.
+//! Defines two versions. `QUORATE_VERSION` is this build's release number. `ClusterVersion`
+//! determines the commands, messages and disk formats that a cluster's members may use.
 
 /// The Quorate release.
 pub const QUORATE_VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -11,15 +11,17 @@ pub const QUORATE_VERSION: &str = env!("CARGO_PKG_VERSION");
 pub struct ClusterVersion(pub u32);
 
 impl ClusterVersion {
-    /// Release 0.1, which does not know about cluster versions.
+    /// The cluster version of Quorate 0.1. That release itself does not know about cluster
+    /// versions.
     pub const V1: ClusterVersion = ClusterVersion(1);
-    /// Release 0.2, which adds the cluster version itself, compression and store format 5.
+    /// The cluster version of Quorate 0.2. It adds compression, version 5 of the store file format,
+    /// and the cluster version mechanism itself.
     pub const V2: ClusterVersion = ClusterVersion(2);
     /// The newest version that this build supports.
     pub const LATEST: ClusterVersion = ClusterVersion::V2;
 
-    /// Returns the version at which a new cluster starts: the first if the operator holds the
-    /// cluster version, and otherwise the newest.
+    /// Returns the version at which a new cluster starts: `LATEST`, or `V1` if `is_held` is true.
+    /// `is_held` means that the operator has asked to keep the cluster version from being raised.
     pub fn newest_unless(is_held: bool) -> ClusterVersion {
         if is_held { ClusterVersion::V1 } else { ClusterVersion::LATEST }
     }

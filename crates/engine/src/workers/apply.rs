@@ -1,13 +1,16 @@
-//! The apply worker. It applies entries in log order, and interleaves compaction, defragmentation
-//! and the start of checkpoints.
+//! The apply worker. It applies entries in log order. Between entries, it also runs compaction and
+//! defragmentation, and begins checkpoints.
 //!
 //! If checkpoints cannot keep up, the worker stops applying. Raft then stops delivering entries and
-//! the leader refuses writes, so memory stays bounded. Compaction and defragmentation run in small
-//! steps. After each step, the jobs that were queued at that time run before the next step.
-//! Compaction also pauses between its steps while clients are writing (`compaction`).
+//! the leader refuses writes, so memory stays bounded.
 //!
-//! Groups are scheduled round-robin: after `ApplyWorkerLimits::turn_entries` consecutive entries, a group
-//! moves behind the other waiting groups. So it does after each step of a large command.
+//! Compaction and defragmentation run in small steps. Between two steps, the worker runs the jobs
+//! that were queued when the first of the two ended. Compaction also pauses between its steps while
+//! clients are writing (see the module `compaction`).
+//!
+//! Groups are scheduled round-robin. A group moves behind the other waiting groups after
+//! `ApplyWorkerLimits::turn_entries` consecutive entries, and after each step of a large command
+//! that is applied in steps.
 
 use super::compaction::{CompactionPacer, Running};
 use super::file_age::{CopyWindow, FileAge};
@@ -33,9 +36,10 @@ const RETRY_MS: u64 = 500;
 /// is low because removing one record may dirty two B+tree leaves, and the next checkpoint needs
 /// disk space for every dirty leaf.
 const SHORT_COMPACT_ENTRIES: usize = 64;
-/// Once the store has grown back after a defragmentation, the next automatic one waits until the
-/// space has been unused for this many times `ApplyWorkerLimits::idle_ms`. By default that is 15
-/// minutes, or three of Kubernetes' compaction intervals.
+/// Delays automatic defragmentation of a store whose data has grown back since the last
+/// defragmentation. The file's free space must then stay unused for this number multiplied by
+/// `ApplyWorkerLimits::idle_ms`. By default that is 15 minutes, which is three times the interval
+/// at which Kubernetes compacts.
 const SHRINK_DELAY_IDLE_PERIODS: u64 = 900;
 
 /// The next step of the apply worker.
@@ -59,8 +63,9 @@ pub struct ApplyWorkerLimits {
     /// Number of applied entries that triggers a checkpoint, provided that it is cheap (like etcd's
     /// snapshot count).
     pub save_entries: u64,
-    /// Minimum time after the end of a checkpoint before the `save_entries` threshold may trigger
-    /// the next one. Other triggers ignore it.
+    /// Minimum time from the end of a checkpoint until the number of applied entries
+    /// (`save_entries`) may trigger the next checkpoint. Checkpoints that are due for other reasons
+    /// do not wait for this time.
     pub save_gap_ms: u64,
     /// Maximum time that an applied entry may wait to be checkpointed under light load. Under heavy
     /// load the limit grows to five times this.
@@ -97,7 +102,8 @@ pub struct ApplyWorker<M: StateMachine> {
     /// The queued jobs that change a group's state: applying entries, installing a snapshot, or
     /// loading an evicted group. Each group's jobs run in order.
     changes: VecDeque<ApplyWorkerJob>,
-    /// The jobs that were taken out of `changes` because of a quarantine, in order.
+    /// The jobs that must wait until a damaged group is repaired, in their original order. They
+    /// return to `changes` when the group's quarantine ends.
     parked: Vec<ApplyWorkerJob>,
     /// The group whose entries were applied last, and how many were applied consecutively.
     turn: (GroupId, usize),
@@ -120,7 +126,7 @@ pub struct ApplyWorker<M: StateMachine> {
     /// When the worker last ran a step. Its idle time counts from then.
     busy_ms: u64,
     reported_pressure: Pressure,
-    /// The job that the last step applied, if any.
+    /// If the worker's last step applied log entries, the job that held those entries.
     newest: Option<ApplyJob>,
     is_stopping: bool,
     is_abandoned: bool,
@@ -157,8 +163,9 @@ impl<M: StateMachine> ApplyWorker<M> {
     /// Queues a job.
     pub fn add(&mut self, job: ApplyWorkerJob) {
         match job {
-            // If a quarantine has begun outside a step, the group's earlier jobs are not parked
-            // yet, and this one must stay behind them.
+            // Set the job aside in `parked` if its group is quarantined. The exception is a
+            // quarantine that `follow_quarantines` has not handled yet. The group's earlier jobs
+            // are then still in `changes`, so this job must go there too, to stay behind them.
             _ if self.must_wait(&job) && !self.applier.has_quarantine_changes() => {
                 self.parked.push(job)
             }
@@ -214,12 +221,13 @@ impl<M: StateMachine> ApplyWorker<M> {
         self.is_abandoned || self.is_stopping && is_saved
     }
 
-    /// Returns the job that the last step applied, if any.
+    /// If the worker's last step applied log entries, returns the job that held those entries.
     pub fn newest(&self) -> Option<&ApplyJob> {
         self.newest.as_ref()
     }
 
-    /// Returns whether something is waiting for the checkpoint to finish, or soon will be.
+    /// Returns whether the running checkpoint should write at full speed, because something is
+    /// waiting for it or soon will be.
     pub fn is_save_urgent(&self) -> bool {
         self.is_stopping || self.age.is_unpaced() || self.applier.is_checkpoint_urgent()
     }
@@ -313,10 +321,10 @@ impl<M: StateMachine> ApplyWorker<M> {
         match self.next(now_ms) {
             None => return Ok(effects),
             Some(ApplyWorkerStep::Job(job)) if job.changes().is_some() => {
-                // Assert that this job does not run ahead of a defragmentation step whose turn it
-                // is. The same cannot be asserted for compaction. Whether a compaction step is due
-                // depends on the store's memory usage, which other threads may have changed since
-                // `next` checked it.
+                // Jobs alternate with defragmentation steps. Assert that this job is not taking the
+                // turn of a defragmentation step that is due. There is no such assertion for
+                // compaction steps: whether one is due depends on the store's memory usage, which
+                // other threads may have changed since `next` checked it.
                 let is_its_turn = self.changes_first > 0 || self.is_stopping;
                 let waits = !is_its_turn && self.applier.has_defragment_step();
                 assert!(!waits, "upkeep gets its turn, however busy the writers are");
@@ -386,7 +394,9 @@ impl<M: StateMachine> ApplyWorker<M> {
         }
     }
 
-    /// Keeps the store file from shrinking and regrowing in every compaction cycle.
+    /// Postpones automatic defragmentation if the data has grown back since the last one.
+    /// Otherwise, with periodic compactions, the store file would shrink after each compaction and
+    /// then grow again.
     fn review_shrinking(&mut self, now_ms: u64) {
         if self.applier.has_regrown() && !self.applier.has_much_free_space() {
             let delay_ms = self.bounds.idle_ms.saturating_mul(SHRINK_DELAY_IDLE_PERIODS);
@@ -438,8 +448,9 @@ impl<M: StateMachine> ApplyWorker<M> {
                 let ends_turn = job.entries.len() >= left && !self.changes.iter().all(is_own);
                 let now = if ends_turn { &job.entries[..left] } else { &job.entries };
                 self.turn = (job.group, had.saturating_add(now.len()));
-                // There is no batch if the group was destroyed while the job was queued, if the job
-                // has quarantined it, or if its first entry needs more steps.
+                // `apply_within` returns no batch in three cases: the group was destroyed while the
+                // job was queued, the job met a damaged page, or the job's first entry is a large
+                // command that needs more steps.
                 let budget = Some(self.bounds.compact_entries.max(1));
                 if let Some(batch) = self.applier.apply_within(job.group, now, budget)? {
                     let done = job.entries.partition_point(|entry| entry.index <= batch.index);
@@ -467,7 +478,8 @@ impl<M: StateMachine> ApplyWorker<M> {
                 let (group, meta) = (ready.group, ready.meta.clone());
                 match self.applier.install(*ready)? {
                     Some(batch) => {
-                        // The snapshot covers every entry that has waited for the group's repair.
+                        // Drop the group's jobs that were waiting for its repair, because the
+                        // installed snapshot already includes their entries.
                         self.parked.retain(|job| job.changes() != Some(group));
                         effects.push(Effect::Report(Event::SnapshotInstalled { group, meta }));
                         self.publish(batch, effects);
@@ -549,9 +561,10 @@ impl<M: StateMachine> ApplyWorker<M> {
         Ok(())
     }
 
-    /// Moves the group's jobs to the back of the queue. That cannot reorder them with the jobs of a
-    /// later replica of the same group: a job that recreates the group is never queued while the
-    /// group still exists.
+    /// Moves the group's jobs to the back of the queue. This is safe even if the group is later
+    /// removed from this member and created again. The job that recreates a group is never queued
+    /// while the group still exists, so the old replica's jobs cannot move behind the new
+    /// replica's.
     fn end_turn(&mut self, group: GroupId) {
         let is_own = |job: &ApplyWorkerJob| job.changes() == Some(group);
         let (mut own, others) = self.changes.drain(..).partition(is_own);
@@ -594,7 +607,8 @@ impl<M: StateMachine> ApplyWorker<M> {
         if self.applier.is_short_of_space() {
             budget = budget.min(SHORT_COMPACT_ENTRIES);
         }
-        // A step that catches up is split, so that it can stop when a checkpoint has to run first.
+        // If compaction is behind the writes, `budget` can exceed a normal step. Spend it in
+        // normal-sized parts, so that the loop can stop early if a checkpoint has to run first.
         let mut answered = Vec::new();
         loop {
             let part = budget.min(full.max(1));

@@ -13,17 +13,20 @@ use crate::extension::Compaction;
 use crate::types::GroupId;
 use std::collections::BTreeMap;
 
-/// A step is followed by a pause of this many times its duration, while clients are writing.
+/// While clients are writing, compaction pauses after each step for this many times the step's
+/// duration.
 const PAUSE_FACTOR: u64 = 31;
 const PAUSE_MS_MAX: u64 = 200;
-/// A pause ends early once nothing has been applied for this long.
+/// The pause between two compaction steps ends early once no entry has been applied for this long.
 const QUIET_MS: u64 = 10;
-/// Steps are small for this long after the last write, so that they delay the next one little.
+/// For this long after the last client write, compaction runs only small steps, so that a further
+/// write never waits long behind a step.
 const WRITING_MS: u64 = 1_000;
 /// Maximum number of records in a small step.
 const SMALL_STEP_RECORDS: usize = 32;
-/// Records to examine for each one written, while compaction is behind. A record is examined twice,
-/// to find it obsolete and to remove it, so this is twice the rate of the writes.
+/// Number of records that a compaction examines for each newly written record, while it is behind
+/// the writes. Removing a record takes two examinations: one to find that it is obsolete, and one
+/// to remove it. A factor of 4 therefore removes records twice as fast as they are written.
 const CATCH_UP_FACTOR: u64 = 4;
 
 /// A group's compaction in progress.
@@ -34,7 +37,8 @@ pub(super) struct Running {
     pub began_ms: u64,
     /// Number of records that the group had after the last step.
     records: u64,
-    /// Whether the target has been raised since the compaction began.
+    /// Whether compaction has fallen behind: a further compaction was requested, raising `target`,
+    /// before this one had finished.
     is_behind: bool,
 }
 
@@ -42,10 +46,12 @@ pub(super) struct Running {
 pub(super) struct CompactionPacer {
     running: BTreeMap<GroupId, Running>,
     applied_ms: Option<u64>,
-    /// When the last step began, until its duration is known.
+    /// When the last compaction step began. `tick` clears this once it has measured the step's
+    /// duration.
     step_began_ms: Option<u64>,
     pause_until_ms: u64,
-    /// The group of the last step. Groups take turns.
+    /// The group that ran the last compaction step. The next step goes to the following group, in
+    /// round-robin order.
     last: GroupId,
 }
 
@@ -55,9 +61,10 @@ impl CompactionPacer {
         self.applied_ms = Some(now_ms);
     }
 
-    /// Must be called before each step of the worker. If the previous one was a compaction step,
-    /// this measures it. Most steps take less than the clock's resolution, but the measured times
-    /// are right on average.
+    /// Must be called before each step of the apply worker. If the worker's previous step was a
+    /// compaction step, this measures its duration and sets the pause that follows it. Most steps
+    /// are shorter than the clock's resolution, so a single measurement is imprecise, but the
+    /// average is right.
     pub fn tick(&mut self, now_ms: u64) {
         if let Some(began_ms) = self.step_began_ms.take() {
             let pause_ms = now_ms.saturating_sub(began_ms).saturating_mul(PAUSE_FACTOR);
@@ -70,7 +77,8 @@ impl CompactionPacer {
         self.applied_ms.map_or(0, |applied_ms| self.pause_until_ms.min(applied_ms + QUIET_MS))
     }
 
-    /// Chooses the group for the next step among `candidates`, which are in ascending order.
+    /// Chooses the group that runs the next compaction step, in round-robin order. `candidates`
+    /// must be in ascending order of group ID. Returns `None` if no candidate is due for a step.
     pub fn choose(
         &self,
         candidates: impl Iterator<Item = GroupId>,
@@ -84,8 +92,9 @@ impl CompactionPacer {
         due.find(|group| *group > self.last).or(Some(first))
     }
 
-    /// Begins a step, and returns the number of records that it may examine. `full` is the size of
-    /// a full step, and `state` is the group's state before this one.
+    /// Begins a compaction step, and returns the number of records that the step may examine.
+    /// `full` is that number for a full-size step. `state` is the progress of the group's
+    /// compaction before the step.
     pub fn begin_step(
         &mut self,
         group: GroupId,

@@ -26,7 +26,7 @@ const BASES_MAX: u64 = 5;
 /// times the duration of each chunk that it writes (`PAUSE_PER_WORK` in `runtime::tasks`).
 const PACED_SLOWDOWN: u64 = 4;
 
-/// Applied entries that are not in the file yet.
+/// Applied entries that no checkpoint has written to the store file yet.
 #[derive(Clone, Copy, Debug)]
 struct Backlog {
     since_ms: u64,
@@ -141,8 +141,8 @@ pub(super) struct CopyWindow {
 #[derive(Debug)]
 struct Held {
     _pages: PageHold,
-    /// When the checkpoint became durable. `bytes` is how much the checkpoint wrote, and serves as
-    /// an estimate of the size of the pages that it replaced.
+    /// When the checkpoint became durable. The field `bytes` is the amount that the checkpoint
+    /// wrote. That amount also estimates the size of the old pages that the checkpoint replaced.
     at_ms: u64,
     bytes: u64,
 }
@@ -157,9 +157,10 @@ impl CopyWindow {
 
     /// Releases the pages of old checkpoints for reuse.
     ///
-    /// A copy of the store file can start from a checkpoint only until the next one is durable. So
-    /// a checkpoint is released once enough time to copy the whole file has passed since then. If
-    /// the held pages exceed about `bytes_max`, the oldest checkpoints are released early.
+    /// A program that copies the store file reads the checkpoint that is newest when the copy
+    /// starts. So a checkpoint's pages are held until the next checkpoint is durable, and then for
+    /// as long as a copy of the whole file takes. If the held pages exceed about `bytes_max`, the
+    /// oldest checkpoints are released early.
     pub fn expire(&mut self, now_ms: u64, file_bytes: u64, bytes_max: u64) {
         let window_ms = COPY_MS + file_bytes / COPY_BYTES_PER_MS;
         while let Some(oldest) = self.holds.front() {

@@ -25,7 +25,7 @@ pub enum WalJob {
         /// Whether disk space is short.
         is_short: bool,
     },
-    /// A job that concerns damage.
+    /// A job that finds or repairs damage in the WAL, or reads entries for a repair elsewhere.
     Repair(WalRepairJob),
 }
 
@@ -43,9 +43,9 @@ pub enum ApplyWorkerJob {
         /// The follower that needs the snapshot.
         to: NodeId,
     },
-    /// Loads an evicted group for a waiting client.
+    /// Loads an evicted group back into memory, because a client request is waiting for that group.
     Unfold(GroupId),
-    /// Reports that the running checkpoint is durable.
+    /// Notifies the apply worker that the store worker has made the running checkpoint durable.
     Saved(Box<CheckpointDone>),
     /// Returns the store file's free pages to the file system, then notifies the core.
     Defragment,
@@ -55,7 +55,7 @@ pub enum ApplyWorkerJob {
     SpacePolicy(SpacePolicy),
     /// Raises the store format, and notifies the core once that is durable.
     PrepareVersion(ClusterVersion),
-    /// A job that concerns damage.
+    /// A job that helps a group to recover from a damaged page of the store.
     Repair(ApplyRepairJob),
     /// Checkpoints all applied entries, then exits.
     Stop,
@@ -93,7 +93,7 @@ pub enum StoreJob {
     },
     /// Runs one step of installing a fetched Raft snapshot.
     Install(InstallStep),
-    /// A job that concerns damage.
+    /// A job that finds or repairs damaged pages of the store, on this member or for a peer.
     Repair(StoreRepairJob),
     /// Stops the worker. Sent once the apply worker has exited.
     Stop,

@@ -25,7 +25,7 @@ pub enum StoreStep<'a> {
 /// The store worker: its queue of snapshot jobs and the running checkpoint.
 #[derive(Debug)]
 pub struct StoreWorker {
-    /// Holds the pinned Raft snapshots, and serves their chunks.
+    /// Holds the Raft snapshots that followers may fetch, and answers their requests for chunks.
     pub server: SnapshotServer,
     installer: Installer,
     jobs: VecDeque<StoreJob>,

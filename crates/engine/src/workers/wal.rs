@@ -52,7 +52,8 @@ impl WalWorker {
         }
     }
 
-    /// Queues a job. A `Measure` job also retries a batch that is waiting for disk space.
+    /// Queues a job. If the queue is blocked by a write that did not fit on the disk, adding a
+    /// `Measure` job (a check of the free disk space) makes the worker retry that write.
     pub fn add(&mut self, job: WalJob) {
         self.is_blocked &= !matches!(job, WalJob::Measure { .. });
         self.jobs.push_back(job);
@@ -104,7 +105,8 @@ impl WalWorker {
                 if is_short {
                     self.wal.shed_spares()?;
                 }
-                // If space has been freed since preallocation failed, try again.
+                // If preallocating a WAL segment has failed, and the disk now has more free space
+                // than it had then, schedule another attempt.
                 let space = self.wal.space();
                 self.needs_upkeep |=
                     self.free_at_failure.take_if(|free| space.free_bytes > *free).is_some();
@@ -113,7 +115,8 @@ impl WalWorker {
         })
     }
 
-    /// Puts back a job for which the disk has no space, and stops until the next `Measure`.
+    /// Puts a job that does not fit on the disk back at the front of the queue. The worker then
+    /// runs no jobs until the next `WalJob::Measure` is added.
     fn block<M: StateMachine>(&mut self, job: WalJob) -> Action<M> {
         self.is_blocked = true;
         self.jobs.retain(|job| !matches!(job, WalJob::Measure { .. }));

@@ -1,8 +1,9 @@
-//! Checks certificate policies (RFC 5280, 6.1). This verifier asks for no particular policy.
+//! Checks certificate policies (RFC 5280, 6.1).
 //!
-//! A path therefore fails only if one of its CAs requires an explicit policy, and no policy is
-//! valid for the whole path. That depends only on the deepest level of the RFC's policy tree, so
-//! only that level is kept.
+//! This verifier does not require any particular policy. A certificate path therefore fails only if
+//! one of its CAs requires an explicit policy, and no policy is valid for the whole path. The RFC
+//! builds a tree of valid policies, but this check needs only the tree's deepest level, so only
+//! that level is kept.
 
 use std::collections::{BTreeMap, BTreeSet};
 
