@@ -70,7 +70,8 @@ pub enum BootError {
         /// The index after which the group's Raft log begins.
         log_start: LogIndex,
     },
-    /// The Raft log ends before the store's applied index, or has another term there.
+    /// The Raft log ends before the store's applied index, or its entry at that index has a
+    /// different term than the store has recorded.
     #[error(
         "the WAL has lost entries of one keyspace (internal ID {group}): the store has applied \
          index {applied}, but the WAL ends at index {log_last}. To recover, {}",
@@ -132,12 +133,14 @@ pub enum BootError {
         /// The group without a Raft log.
         group: GroupId,
     },
-    /// The cluster's only member has lost the data of a synced log entry that the store lacks.
+    /// A log entry is damaged that was synced to the WAL but is not yet in the store. The cluster
+    /// has no other member that could supply a copy.
     #[error(
         "{} is damaged at offset {}: log entry {} of one keyspace (internal ID {}) fails its \
          checksum, and the cluster has no other member to supply a copy. All earlier entries are \
-         intact, and the log ends at entry {last}. Restore a backup, salvage the intact data, or \
-         discard the damaged entries and accept the loss (see docs/recovery/damage.md)",
+         intact. The damaged entry and all later entries, up to entry {last}, cannot be applied. \
+         Restore a backup, salvage the intact data, or discard the damaged entries and accept the \
+         loss (see docs/recovery/damage.md)",
         entry.path.display(), entry.offset, entry.index, entry.group
     )]
     EntryLost {

@@ -148,8 +148,8 @@ pub enum Refusal {
     },
     /// The other side's release does not support the cluster version.
     #[error(
-        "incompatible peer protocol: the cluster version is {local}, but the refused member \
-         supports only version {remote}. Upgrade that member"
+        "incompatible peer protocol: the cluster version is {local}, but the member whose \
+         connection was refused supports only versions up to {remote}. Upgrade that member"
     )]
     Version {
         /// The cluster version that the refusing side requires.
@@ -170,8 +170,8 @@ pub enum Refusal {
     },
     /// The other side claims the ID 0, or the local member's own ID.
     #[error(
-        "the connecting peer cannot use the member ID {id}: the ID is 0 or belongs to the \
-         receiving member"
+        "the connecting peer claims the member ID {id}, which is not allowed: a peer's ID must not \
+         be 0 or equal to the ID of the member that it connects to"
     )]
     OwnId {
         /// The claimed ID.
@@ -183,7 +183,8 @@ pub enum Refusal {
         /// The removed member.
         id: NodeId,
     },
-    /// The other side is not a known member, and did not prove that it has read the cluster's log.
+    /// The other side is not a known member. It also did not prove that it knows this member's
+    /// secret data directory ID, which a recently added member would know from the cluster's log.
     #[error("member {id} is not in the member list")]
     UnknownMember {
         /// The claimed ID.
@@ -206,8 +207,8 @@ pub enum Refusal {
     /// The other side claims a member's ID, but did not prove that it knows the secret ID of that
     /// member's data directory.
     #[error(
-        "peer claiming to be member {id} failed the identity check: it did not prove that it has \
-         that member's data directory"
+        "peer claiming to be member {id} failed the identity check: it did not prove that it knows \
+         the secret ID stored in that member's data directory"
     )]
     Unproven {
         /// The claimed ID.
@@ -216,8 +217,9 @@ pub enum Refusal {
     /// The other side is a new member that has not published its data directory's ID, so it cannot
     /// prove its identity. The refusing side accepts it only after dialing it at its peer URL.
     #[error(
-        "member {id} is new. Each existing member refuses it until that member has connected to it \
-         once. If this persists, check the new member's peer URL"
+        "member {id} is new and not yet verified. An existing member refuses connections from a \
+         new member until it has reached the new member at its peer URL. If this persists, check \
+         the new member's peer URL"
     )]
     NotMet {
         /// The new member.
@@ -343,9 +345,9 @@ pub fn encode_hello_reply(reply: &HelloReply, out: &mut BytesMut) {
                 (7, vec![id.0, expected.0, found.0])
             }
             Refusal::Unproven { id } => (8, vec![id.0]),
-            // `InitialStateMismatch` is sent with the tag of `NotMet`. It needs no tag of its own,
-            // because the dialer detects the mismatch itself, by comparing the `Fingerprint` in
-            // this reply's hello with its own.
+            // `InitialStateMismatch` has no tag of its own, and is sent with the tag of `NotMet`.
+            // The dialer still detects the mismatch: the reply contains the acceptor's
+            // `Fingerprint` (a hash of its initial data), which the dialer compares with its own.
             Refusal::NotMet { id } | Refusal::InitialStateMismatch { id, .. } => (9, vec![id.0]),
         },
     };
