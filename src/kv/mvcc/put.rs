@@ -71,8 +71,13 @@ impl Write<'_> {
             // corruption instead of causing a panic, because the data may have come from a peer's
             // Raft snapshot.
             if self.keyspace.lease_keys.remove(&attachment_key(lease, key))?.is_none() {
-                let expected = format!("an entry for the key in lease {lease}");
-                return Err(StorageError::corrupt("keyspace", 0, expected, "none"));
+                let expected = format!("a complete list of the keys attached to lease {lease}");
+                return Err(StorageError::corrupt(
+                    "keyspace",
+                    0,
+                    expected,
+                    "a list that lacks one of the keys",
+                ));
             }
         }
         Ok(())

@@ -141,10 +141,11 @@ impl Buffered {
     }
 
     fn damaged(&self) -> StorageError {
-        let expected = format!(
-            "the key that a buffered update modifies, in the key index of Raft group {}",
-            self.tree.group()
-        );
-        self.tree.view().pager().corrupt(0, expected, "none".into())
+        let expected = format!("a consistent key index in Raft group {}", self.tree.group());
+        self.tree.view().pager().corrupt(
+            0,
+            expected,
+            "a buffered update for a key that is deleted or does not exist".into(),
+        )
     }
 }

@@ -164,8 +164,10 @@ fn read_below(
             _ => None,
         };
         if known.is_none() {
-            let found =
-                format!("the unrecognized key {key:02x?} in entry {i} of the catalogue page");
+            let found = format!(
+                "an unrecognized key in the store file's list of B-trees (key {key:02x?}, \
+                 entry {i} of the page)"
+            );
             return Err(pager.corrupt(
                 at.offset(),
                 "a tree root or Raft group metadata".into(),

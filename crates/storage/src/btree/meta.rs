@@ -126,14 +126,15 @@ impl Meta {
         let crc = crc32fast::hash(&bytes[..CRC_AT]);
         if crc != u32_at(bytes, CRC_AT) {
             return Err(format!(
-                "a meta page with CRC {crc:08x} instead of the recorded {:08x}",
+                "the meta page fails its checksum (computed CRC {crc:08x}, stored CRC {:08x})",
                 u32_at(bytes, CRC_AT)
             ));
         }
         let (format, page_bytes) = (u32_at(bytes, 8), u32_at(bytes, 12));
         if !(1..=FORMAT).contains(&format) || page_bytes as usize != PAGE_BYTES {
             return Err(format!(
-                "unsupported format {format} with a page size of {page_bytes} bytes"
+                "this release cannot read a store file that has format {format} and a page size of \
+                 {page_bytes} bytes"
             ));
         }
         let word = |i: usize| u64_at(bytes, 16 + 8 * i);
@@ -159,7 +160,7 @@ impl Meta {
         }
         if meta.page() != page {
             return Err(format!(
-                "checkpoint {}, which belongs in the store file's other meta page",
+                "the store file has two meta pages, and checkpoint {} is recorded in the wrong one",
                 meta.checkpoint
             ));
         }

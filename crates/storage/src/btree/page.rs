@@ -571,7 +571,7 @@ impl Slotted {
         if count == 0 || count > capacity / SLOT_BYTES || heap > capacity - SLOT_BYTES * count {
             let bytes = SLOT_BYTES * count + heap;
             return Err((
-                format!("a B-tree node with at least one entry and at most {capacity} bytes"),
+                format!("a non-empty B-tree node of at most {capacity} bytes"),
                 format!("a node with {count} entries and {bytes} bytes"),
             ));
         }

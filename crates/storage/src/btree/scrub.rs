@@ -15,7 +15,8 @@ use crate::types::{GroupId, StorageError};
 use std::sync::atomic::Ordering;
 
 /// The name in `StoreScrubStep::rebuilt` for a page that has a second copy (`Store::keep_copies`).
-pub const ESSENTIAL_PAGE: &str = "catalogue or membership, or its second copy,";
+pub const ESSENTIAL_PAGE: &str =
+    "startup data (the list of B-trees and the cluster membership) or its backup copy";
 
 /// The progress of one pass over the store.
 #[derive(Debug, Default)]

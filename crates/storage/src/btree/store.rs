@@ -525,7 +525,7 @@ pub(super) fn read_metas(
     };
     if newest.high > pages {
         let expected = format!(
-            "a store file of at least {} pages, the size that checkpoint {} recorded",
+            "a store file of at least {} pages (as recorded by checkpoint {})",
             newest.high, newest.checkpoint
         );
         let end = pages * PAGE_BYTES as u64;

@@ -112,9 +112,7 @@ fn verify(store: &StoreInner) -> Result<VerifyReport, StorageError> {
         if listed.trees.keys().ne(stored.keys()) {
             verifier.report.problem(
                 0,
-                "the catalogue (the store file's list of B-trees) on disk differs \
-                 from the one in memory"
-                    .into(),
+                "the list of B-trees in the store file differs from the list in memory".into(),
             );
         }
         for root in listed.trees.values() {
@@ -135,7 +133,7 @@ impl Verifier<'_> {
     fn compare(&mut self, at: &PageRef, what: &str, recorded: u64, found: u64) {
         if recorded != found {
             let line = format!(
-                "found {found} {what}, but the count recorded for that subtree is {recorded}"
+                "a B-tree has {found} {what}, but the store file records a count of {recorded}"
             );
             self.report.problem(at.offset(), line);
         }
@@ -150,7 +148,8 @@ impl Verifier<'_> {
             Ok(found) if found == *meta || found.checkpoint > meta.checkpoint => {}
             Ok(found) => {
                 let line = format!(
-                    "the meta page on disk (checkpoint {}) differs from the one in use",
+                    "the store file's meta page on disk differs from the copy in memory (the page \
+                     on disk records checkpoint {})",
                     found.checkpoint
                 );
                 self.report.problem(offset, line);
@@ -167,8 +166,8 @@ impl Verifier<'_> {
         let inside = self.store.pager.file_pages.load(std::sync::atomic::Ordering::Acquire);
         if at.page < META_PAGES || pages.end > inside {
             let line = format!(
-                "a reference points to pages {pages:?}, which are not all data pages (the file \
-                 has {inside} pages)"
+                "the store file refers to pages {pages:?}, but some of them are reserved \
+                 or lie beyond the end of the file, which has {inside} pages"
             );
             self.report.problem(at.offset(), line);
             return false;
@@ -242,15 +241,21 @@ impl Verifier<'_> {
         }
         for page in 0..self.seen.top().max(map.used.top()) {
             let what = match (self.seen.get(page), map.used.get(page)) {
-                (true, false) => "is referenced but marked as free",
-                (false, true) => "is marked as used but not referenced",
+                (true, false) => {
+                    "the free-space map marks this page as free, but the store file still uses it"
+                }
+                (false, true) => {
+                    "the free-space map marks this page as used, but nothing in the store file \
+                     refers to it"
+                }
                 _ => continue,
             };
-            self.report.problem(page * PAGE_BYTES as u64, format!("page {page} {what}"));
+            self.report.problem(page * PAGE_BYTES as u64, format!("page {page}: {what}"));
         }
         if map.used.count() != meta.used {
             let line = format!(
-                "the free-space map marks {} pages as in use, but the meta page records {}",
+                "the store file's free-space map marks {} pages as in use, but its meta page says \
+                 that {} pages are in use",
                 map.used.count(),
                 meta.used
             );

@@ -261,11 +261,7 @@ impl ValidBatch {
             let record = DecodedRecord::decode(&raw).map_err(|what| invalid(next, what))?;
             if let DecodedRecord::Commit { sum: expected } = record {
                 if sum.finalize() != expected {
-                    return Err(invalid(
-                        next,
-                        "a batch of WAL records that does not match the checksum in its commit \
-                         record",
-                    ));
+                    return Err(invalid(next, "a batch of WAL records that fails its checksum"));
                 }
                 if end - raw.end() >= ALIGN {
                     return Err(invalid(raw.end(), "extra data after a commit record"));

@@ -89,7 +89,8 @@ impl Image {
         if self.is_mirrored {
             let mirror = mirror::encode(batch.metadata(&self.bytes), seed, back, number);
             let start = back.checked_sub(mirror.len()).filter(|start| *start >= batch.end);
-            let what = "a batch that overlaps the copies of the segment's metadata";
+            let what = "a batch of WAL records that overlaps the backup metadata at the end of the \
+                        segment file";
             self.back = start.ok_or(Invalid { offset: end, what })?;
             self.heal(self.back, &mirror, number);
         }

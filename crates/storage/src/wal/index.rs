@@ -203,7 +203,10 @@ impl GroupIndex {
         live: &mut LiveCounts,
     ) -> Result<(), &'static str> {
         if self.last().0.checked_add(1) != Some(first.0) {
-            return Err("entries that do not continue the log from its last index");
+            return Err(
+                "new Raft entries that do not continue the log (they leave a gap or overlap \
+                 existing entries)",
+            );
         }
         if self.terms.back().is_none_or(|(_, newest)| *newest != term) {
             self.terms.push_back((first, term));
@@ -225,10 +228,7 @@ impl GroupIndex {
         live: &mut LiveCounts,
     ) -> Result<(), &'static str> {
         if index <= self.start.0 || index > self.last() {
-            return Err(
-                "a log entry, copied from an older WAL segment, whose index is outside the \
-                 Raft log",
-            );
+            return Err("a WAL record that relocates an entry that is not in the Raft log");
         }
         live.add(slot);
         let old = if index <= self.base {
@@ -236,8 +236,7 @@ impl GroupIndex {
         } else {
             if self.term(index) != Some(term) {
                 return Err(
-                    "a log entry, copied from an older WAL segment, whose term differs from the \
-                     original's",
+                    "a WAL record that relocates a Raft log entry but changes the entry's term",
                 );
             }
             let at = (index.0 - self.base.0 - 1) as usize;
@@ -274,8 +273,8 @@ impl GroupIndex {
         }
         if self.term(index).is_some_and(|known| known != term) {
             return Err(
-                "a log compaction record whose term differs from the term of the last compacted \
-                 entry",
+                "a WAL record that compacts the Raft log but gives the wrong term for the \
+                 last compacted entry",
             );
         }
         let needed = self.copied.split_off(&index.next());

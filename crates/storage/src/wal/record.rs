@@ -188,7 +188,7 @@ pub(super) fn run_covered_bytes(payload: &[u8]) -> Result<usize, &'static str> {
     let covered = count.checked_mul(RUN_ROW_BYTES).and_then(|t| t.checked_add(RUN_FIXED_BYTES));
     covered
         .filter(|c| *c <= payload.len())
-        .ok_or("a list of log entries that is longer than the WAL record that holds it")
+        .ok_or("a WAL record that declares more Raft log entries than it can hold")
 }
 
 /// A decoded record.
@@ -232,7 +232,7 @@ impl<'a> DecodedRecord<'a> {
                 words(2)?;
                 let (index, term) = (LogIndex(u64_at(payload, 0)), Term(u64_at(payload, 8)));
                 if index.0 > INDEX_MAX {
-                    return Err("a log index that is out of range");
+                    return Err("a WAL record with a Raft log index that is too large");
                 }
                 match raw.kind {
                     Kind::Trim => DecodedRecord::Trim { group, index, term },
@@ -253,7 +253,9 @@ impl<'a> DecodedRecord<'a> {
             }
             Kind::Commit => {
                 if payload.len() != 4 {
-                    return Err("a WAL batch whose closing (commit) record has the wrong length");
+                    return Err(
+                        "a batch of WAL records whose checksum record has the wrong length",
+                    );
                 }
                 DecodedRecord::Commit { sum: u32_at(payload, 0) }
             }
@@ -288,16 +290,15 @@ impl<'a> Run<'a> {
             return Err("an empty entry list");
         }
         if run.first.0.saturating_add(rows.len() as u64) > INDEX_MAX {
-            return Err("a list of log entries whose indexes are out of range");
+            return Err("a WAL record whose Raft log entries exceed the maximum log index");
         }
         let mut left = run.data.len();
         for row in rows {
             let bytes = u32_at(row, 1) as usize;
             EntryKind::of_number(row[0]).ok_or("an entry of unknown kind")?;
-            left = left.checked_sub(bytes).ok_or(
-                "a list of log entries that is shorter than the sum of its recorded entry \
-                 sizes",
-            )?;
+            left = left
+                .checked_sub(bytes)
+                .ok_or("a WAL record that ends in the middle of a Raft log entry")?;
             if bytes > ENTRY_DATA_BYTES_MAX {
                 return Err("an oversized entry");
             }
@@ -305,7 +306,7 @@ impl<'a> Run<'a> {
         if left == 0 {
             Ok(run)
         } else {
-            Err("a list of log entries that is longer than the sum of its recorded entry sizes")
+            Err("a WAL record with extra bytes after its last Raft log entry")
         }
     }
 

@@ -282,7 +282,8 @@ impl Loaded {
         }
         let is_unreadable = |at: usize| unreadable.iter().any(|it| it.contains(&(at as u64)));
         if invalid.is_some() && is_unreadable(image.end) && is_unreadable(image.back - 1) {
-            let expected = "a batch of WAL records or the copy of its metadata";
+            let expected =
+                "a readable batch of WAL records, or a readable backup of the batch's metadata";
             return Err(damage(&segment.path, image.end as u64, expected, "unreadable sectors"));
         }
         (segment.end, segment.back) = (image.end as u64, image.back as u64);
@@ -303,12 +304,15 @@ impl Loaded {
             return Err(missing_segment(dir, self.segment.sequence + 1));
         };
         if !self.has_room_for_seal() {
-            let expected = "space for the record that ends the WAL segment";
+            let expected = "enough space in the WAL segment for its end-of-segment record";
             return Err(self.damaged(self.image.end, expected, "none"));
         }
         let image = &mut self.image;
         if let Some(later) = image.find_begun(image.number + 1) {
-            let expected = format!("a valid batch (a later batch follows at offset {later})");
+            let expected = format!(
+                "a valid batch of WAL records (this is not the end of the WAL: another \
+                 batch follows at offset {later})"
+            );
             return Err(self.damaged(invalid.offset, expected, invalid.what));
         }
         let is_open = |last: &&mut Found| !last.damaged.is_empty() && !last.batch.is_unconfirmed;
@@ -351,8 +355,8 @@ impl Loaded {
             if let DecodedRecord::Release { oldest: later } = record {
                 if later < oldest || later > self.header.sequence {
                     let expected = format!(
-                        "a record that marks old WAL segments as unused, with a segment number \
-                         from {oldest} to {}",
+                        "a number from {oldest} to {} in the WAL record that names the oldest \
+                         segment still needed",
                         self.header.sequence
                     );
                     return Err(self.damaged(offset, expected, &later.to_string()));
@@ -512,8 +516,8 @@ impl Replay {
         }
         Err(loaded.damaged(
             0,
-            "a segment header that continues from the end of the previous WAL segment",
-            "a mismatch",
+            "a WAL segment header that matches the state at the end of the previous segment",
+            "a header that does not match",
         ))
     }
 
@@ -528,8 +532,8 @@ impl Replay {
                 {
                     return Err(loaded.damaged(
                         offset,
-                        "a record at the end of this WAL segment that names the next segment",
-                        "a different segment number",
+                        "an end-of-segment record with the number of the next WAL segment",
+                        "a record with another number or in the wrong place",
                     ));
                 }
                 self.record(sequence, found, record).map_err(|what| {

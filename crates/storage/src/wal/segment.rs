@@ -181,7 +181,7 @@ impl Header {
                 path,
                 80,
                 "a WAL segment header that fits in the file",
-                format!("{rows} groups"),
+                format!("a header that lists {rows} Raft groups"),
             ));
         }
         // The group count `rows` comes from the file and may be corrupt. The check above keeps this
@@ -255,7 +255,7 @@ impl Header {
             path,
             0,
             "a consistent segment header",
-            "a WAL segment header whose fields are out of range or out of order",
+            "a WAL segment header with an out-of-range value or an unsorted list of Raft groups",
         ))
     }
 }
