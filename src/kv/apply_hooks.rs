@@ -112,7 +112,8 @@ impl ApplyHooks<Keyspace> for KvExtension {
         changes.tokens.extend(applied.tokens);
         changes.alarms_changed |= applied.alarm_changed;
         changes.events.has_leapt |= matches!(command, Command::Load(_)) || unreported.is_some();
-        // Only a large command has unreported changes, and it is alone in its batch.
+        // `unreported` is set only for a command with too many events to collect. Such a command is
+        // alone in its batch, so this assignment overwrites nothing.
         changes.unreported = unreported;
 
         let committed =

@@ -14,13 +14,15 @@ use std::collections::VecDeque;
 
 pub use super::retention::{Progress, Retention};
 
-/// Maximum interval between compactions by time, even for longer retentions (etcd: 1 hour).
+/// Maximum interval between automatic compactions when history is retained for a period of time,
+/// however long that period is (etcd: 1 hour).
 const INTERVAL_MS_MAX: u64 = 3_600_000;
 /// Number of times that the current revision is sampled per compaction interval, with retention by
 /// time. Only a sampled revision can be compacted to, so up to one sampling period of extra history
 /// is kept.
 const SAMPLES_PER_INTERVAL: u64 = 10;
-/// Interval between compactions by count (etcd: 5 minutes).
+/// Interval between automatic compactions when a fixed number of revisions is retained (etcd: 5
+/// minutes).
 const COUNT_INTERVAL_MS: u64 = 300_000;
 
 /// The automatic compaction schedule of one keyspace.
@@ -109,7 +111,7 @@ impl Compactor {
     }
 }
 
-/// Proposes an automatic compaction if one is due. A keyspace that is not serving is left alone.
+/// Proposes an automatic compaction if one is due. Skips a keyspace that is not serving clients.
 pub(super) fn compact_history(core: &mut Core, group: GroupId) {
     let default = core.extension.config.auto_compaction;
     let retention = match core.root().catalogue.groups.get(&group).map(|it| &it.keyspace) {

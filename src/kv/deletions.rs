@@ -17,7 +17,8 @@ use super::types::{ApiError, GroupId, StorageError};
 use super::{Action, Applier, Core, Effect, KvAction, admission};
 use std::collections::BTreeMap;
 
-/// Bytes that a deletion may always use when nothing is left to compact.
+/// Disk space in bytes that a deletion may use even on a full disk, provided that no compaction
+/// could free space instead.
 const LAST_RESORT_BYTES: u64 = 1 << 20;
 
 #[derive(Debug, Default)]
@@ -105,7 +106,8 @@ pub(super) fn count(
     applier.load(group)?;
     if let Some(keyspace) = applier.machine(group) {
         match keyspace.delete_cost(&counting.deletion, counting.limit) {
-            // Let the deletion proceed. Applying it meets the same page, and waits for its repair.
+            // A page is damaged, so the cost is unknown. Let the deletion proceed anyway: applying
+            // it will read the same page, and wait until that page is repaired.
             Err(error) if error.is_damaged_page() => {}
             cost => counting.cost = cost?,
         }

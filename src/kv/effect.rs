@@ -15,8 +15,9 @@ pub struct Events {
     /// The newest revision.
     pub revision: i64,
     pub has_prev_kv: bool,
-    /// Whether `events` is incomplete, because data arrived through a Raft snapshot or a backup,
-    /// neither of which produces events, or because a command had too many.
+    /// Whether `events` is incomplete. That happens when data arrives through a Raft snapshot or a
+    /// backup, neither of which produces events. It also happens when a command has too many events
+    /// to hold in memory.
     pub has_leapt: bool,
 }
 
@@ -25,7 +26,8 @@ pub struct Events {
 #[derive(Debug, Default)]
 pub struct Changes {
     pub events: Events,
-    /// If `events` is incomplete, a range that includes every changed key, where one is known.
+    /// A key range that includes every changed key. Set only if `events` is incomplete and such a
+    /// range is known.
     pub unreported: Option<KeyRange>,
     pub lease_changes: Vec<LeaseChange>,
     /// How many of `lease_changes` are expiries.

@@ -71,7 +71,8 @@ struct Revoke {
     seq: u64,
     ids: Vec<LeaseId>,
     /// The highest log index that the revocation's entry can have, if it reached the log at all.
-    /// Set to the last log index when the proposal stops being pending, and `None` until then.
+    /// `None` while the proposal is pending. When it stops being pending, this is set to the log's
+    /// last index at that moment.
     not_after: Option<LogIndex>,
 }
 
@@ -249,8 +250,8 @@ impl Lessor {
         self.revokes.push(Revoke { seq, ids, not_after: None });
     }
 
-    /// Finds proposed revocations that never reached the Raft log, and makes `expired` return their
-    /// leases again.
+    /// Finds proposed revocations that never reached the Raft log. `expired` then returns their
+    /// leases again, so that the revocations are retried.
     ///
     /// `applied` is the last log index whose lease changes this lessor has received, and `last` is
     /// the last index in the log. `is_open(seq)` says whether proposal `seq` may still reach the

@@ -25,7 +25,8 @@ impl From<Command> for Request {
 pub struct Output {
     pub command: Command,
     pub applied: Applied,
-    /// Set if the command had too many events to collect: a range with all the keys it changed.
+    /// A range that includes every key that the command changed. Set only if the command had too
+    /// many watch events to hold in memory.
     pub unreported: Option<KeyRange>,
 }
 

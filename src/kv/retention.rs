@@ -28,7 +28,7 @@ pub struct Progress {
     pub took_ms: Option<u64>,
 }
 
-/// Uses etcd's log messages.
+/// Formats the start or end of a compaction with the same text that etcd logs.
 impl fmt::Display for Progress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let what = if self.took_ms.is_some() { "completed" } else { "starting" };

@@ -40,7 +40,7 @@ pub struct AuthState {
 
 impl Default for AuthState {
     fn default() -> AuthState {
-        // A store whose users have never changed is at revision 1.
+        // The auth revision starts at 1.
         AuthState { enabled: false, revision: 1, users: BTreeMap::new(), roles: BTreeMap::new() }
     }
 }

@@ -41,7 +41,8 @@ const ALARM: u8 = 8;
 const AUTH: u8 = 12;
 const LOAD: u8 = 19;
 
-/// Tag of a lease command without a `LeaseLeader`.
+/// Tag of a lease command that carries no leader term and applied index (`LeaseLeader`), such as a
+/// client's revoke.
 const NO_LEADER: u8 = 0;
 /// Tag of the older encoding of `LeaseLeader`, which has a term but no applied index. Decoding sets
 /// the applied index to `u64::MAX`, as if the leader had applied every lease grant.

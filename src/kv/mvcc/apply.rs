@@ -16,8 +16,8 @@ use quorate_engine::ApplyContext;
 pub struct Applied {
     /// The response to the command. If it is an error, the command wrote nothing.
     pub reply: Result<Reply, ApiError>,
-    /// Range reads that the command deferred, in order. The caller runs them to complete the reply,
-    /// or drops them if no client is waiting.
+    /// Range reads that the command contains but that were not run while applying it, in order. The
+    /// caller runs them to complete the reply, or drops them if no client is waiting.
     pub late: Vec<DeferredRange>,
     /// The keyspace's revision after the command, for the response header.
     pub revision: i64,
@@ -62,8 +62,8 @@ impl Keyspace {
     /// Like `apply_for`, but returns `None` after deleting `budget` keys. The caller then repeats
     /// the call with the same command, and must not read or checkpoint the keyspace in between.
     ///
-    /// If the command has too many events to hold in memory, it has none, and the second result is
-    /// a range that includes every key that it changed.
+    /// If the command has too many events to hold in memory, no events are returned. The second
+    /// element of the result is then a range that includes every key that the command changed.
     pub(crate) fn apply_step(
         &mut self,
         caller: Option<&Caller>,
@@ -72,7 +72,8 @@ impl Keyspace {
         budget: usize,
     ) -> Result<Option<(Applied, Option<KeyRange>)>, StorageError> {
         let mut state = self.suspended.take().unwrap_or_else(|| {
-            // The overwrite buffer's limit follows the cache size.
+            // Limit the memory for this command's events. The size limit of the overwrite buffer is
+            // reused here because it scales with the cache size.
             let bytes = self.by_key.buffer_bytes.min(WATCHER_BUFFER_BYTES_MAX as u64);
             Box::new(WriteState { event_bytes_left: Some(bytes as usize), ..WriteState::new(self) })
         });

@@ -1,26 +1,29 @@
 //! Turns compression on, and compresses the existing history in the background.
 //!
-//! The progress is local to a replica and never affects a result. It is checkpointed with the data
-//! and travels with it in a Raft snapshot.
+//! Each replica compresses at its own pace, which never affects the result of a request. How far it
+//! has got is saved in checkpoints, and sent in Raft snapshots, together with the data.
 
 use super::Keyspace;
 use super::key::revision_key;
 use super::record::Record;
 use crate::kv::types::{Revision, StorageError};
 
-/// A record counts as one more unit of a step's budget for each this many bytes.
+/// When old values are compressed, a record costs one unit of the step's budget, plus one more unit
+/// for every `BUDGET_UNIT_BYTES` bytes.
 const BUDGET_UNIT_BYTES: usize = 1 << 10;
-/// Number of already converted revisions whose leaves a step repacks together with its own.
+/// After compressing old values, a step merges the B-tree leaves that have shrunk. It starts this
+/// many revisions before its own first one, to include the previous step's last leaves.
 const PACKED_REVISIONS: i64 = 8;
 
 /// Which of a keyspace's values are compressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Compression {
-    /// None, so release 0.1 can read the keyspace.
+    /// No value is compressed, so release 0.1 can read the keyspace.
     Off,
-    /// New values, and the old ones before this revision.
+    /// New values are compressed when they are written. Existing values have been compressed up to,
+    /// but not including, this revision.
     Converting(Revision),
-    /// All that are worth it.
+    /// Every value that is worth compressing is compressed.
     On,
 }
 
@@ -45,7 +48,8 @@ impl Keyspace {
         matches!(self.state.compression, Compression::Converting(_))
     }
 
-    /// Compresses the values of up to `budget` old records.
+    /// Compresses the values of up to `budget` records that were written before compression was
+    /// enabled.
     pub fn convert_step(&mut self, budget: usize) -> Result<(), StorageError> {
         let Compression::Converting(from) = self.state.compression else { return Ok(()) };
         let mut cursor = self.by_rev.view().cursor_once();
@@ -67,7 +71,8 @@ impl Keyspace {
             self.changes += 1;
         }
         if let Some(last) = last {
-            // Start a little earlier, to include the last leaves of the previous step.
+            // Merge the leaves that have shrunk. Start a few revisions before this step's first, to
+            // include the last leaves of the previous step.
             let first = Revision::new(from.main.saturating_sub(PACKED_REVISIONS).max(0), 0);
             self.by_rev.pack(&revision_key(first), &revision_key(last));
         }

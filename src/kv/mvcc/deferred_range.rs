@@ -1,4 +1,5 @@
-//! A range read that apply leaves to the member that serves the client.
+//! Deferred range reads. When a command contains a range read, applying the command only captures
+//! the state to read. The member that serves the client runs the read afterwards.
 
 use super::range::TreeReader;
 use super::range_read::{RangeRead, Source};
@@ -19,7 +20,8 @@ impl DeferredRange {
 
     /// Starts the read.
     pub fn read(self) -> Result<RangeRead, ApiError> {
-        // This cannot fail, because `preflight` has checked the revision.
+        // This cannot fail, because `TreeReader::preflight` checked the revision before the read
+        // was deferred.
         let at = self.reads.resolve(self.request.revision)?;
         Ok(RangeRead::new(Source::State(self.reads), self.request, at))
     }

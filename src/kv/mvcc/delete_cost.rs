@@ -36,8 +36,8 @@ pub struct DeleteCost {
     /// and at least two keys have been counted.
     pub bytes: u64,
     pub keys: u64,
-    /// Number of keys, counted from the start of the deletion, whose total cost is at most half of
-    /// the caller's byte limit.
+    /// How many of the deletion's first keys could be deleted within half of the caller's byte
+    /// limit.
     pub keys_in_half: u64,
 }
 
@@ -81,9 +81,10 @@ impl Deletion {
 struct Counter {
     cost: DeleteCost,
     limit: u64,
-    /// Bytes of a second tree that have not been charged to the deletion yet. That tree is
-    /// `LEASE_KEYS` when a range is deleted, and `BY_KEY` when a lease is revoked. Each deleted key
-    /// may change a different leaf there, so each is charged one leaf until this reaches 0.
+    /// A deletion also changes a second tree, in which its keys are scattered: `LEASE_KEYS` when a
+    /// range is deleted, and `BY_KEY` when a lease is revoked. Each deleted key may change a
+    /// different leaf of that tree, so it is charged one leaf. This field is the part of that
+    /// tree's size, in bytes, that has not been charged yet.
     scattered_left: u64,
 }
 
@@ -118,9 +119,9 @@ impl Keyspace {
                 true => key == range.key,
                 false => range.is_from_key() || key < &range.end[..],
             };
-            // `passed` is the cost of reaching the next live key. Existing tombstones on the way
-            // add to it, because they spread the live keys over more leaves, which must be
-            // rewritten.
+            // `passed` is the cost to charge to the next live key, in addition to its own. Each
+            // existing tombstone before that key adds to it, because tombstones spread the live
+            // keys over more leaves, all of which must be rewritten.
             let mut passed = RANGE_BYTES;
             while !counter.exceeds_limit()
                 && let Some((key, _, live)) = index_cursor.next()?

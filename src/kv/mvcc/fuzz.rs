@@ -5,11 +5,14 @@ use super::record::{NewRecord, Record};
 use crate::kv::types::{LeaseId, Revision};
 use bytes::Bytes;
 
-/// Checks the decoding and decompression of stored records with arbitrary input:
+/// Checks the decoding and decompression of stored records. It uses the arbitrary input `data` in
+/// three ways:
 ///
-/// - as a record, it is refused or yields a value of the recorded, bounded length;
-/// - as a value, it survives compression;
-/// - as changes to that compressed record, it again is refused or yields such a value.
+/// - As a stored record. It must be rejected, or yield a value of the length that it declares,
+///   which must be within the size limit.
+/// - As a value, which must be unchanged after compression and decompression.
+/// - As a list of byte changes to that compressed record. The changed record must pass the same
+///   check as in the first case.
 pub fn fuzz_record(data: &[u8]) {
     read(Bytes::copy_from_slice(data));
     // Repeat a short input, because only long values are compressed.

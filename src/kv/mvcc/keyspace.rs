@@ -30,8 +30,9 @@ pub const BY_KEY_BUFFER: TreeKind = TreeKind(6);
 /// All trees of a keyspace, in the order in which `Keyspace::trees` returns them.
 pub const TREE_KINDS: [TreeKind; 6] = [BY_REV, BY_KEY, META, LEASES, LEASE_KEYS, BY_KEY_BUFFER];
 
-/// Format versions of the encoded `State`. Any other version is rejected. Only a keyspace with
-/// compressed values has the second, so release 0.1 refuses it instead of misreading them.
+/// Format versions of the encoded `State`. Any other version is rejected. `COMPRESSED_STATE_FORMAT`
+/// is used only for a keyspace with compressed values, so that release 0.1 refuses such a keyspace
+/// instead of misreading its values.
 const STATE_FORMAT: u64 = 1;
 const COMPRESSED_STATE_FORMAT: u64 = 2;
 /// Maximum size of the META tree for a keyspace to count as fast to open (`opens_quickly`). This is
@@ -49,7 +50,8 @@ pub(super) struct State {
     pub compact_revision: i64,
     /// The latest compact revision whose physical removal is complete; at most `compact_revision`.
     pub compacted: i64,
-    /// Where physical compaction resumes its scan; `(compacted, 0)` if none is pending.
+    /// The revision at which physical compaction resumes its scan. If no compaction is pending,
+    /// this is main revision `compacted`, sub revision 0.
     pub compact_scan: Revision,
     /// The last applied entry.
     pub applied: LogIndex,

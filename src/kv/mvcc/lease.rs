@@ -224,7 +224,8 @@ impl Write<'_> {
     /// Deletes a lease's keys. Returns false if the step's budget has run out.
     fn delete_attached(&mut self, id: LeaseId) -> Result<bool, StorageError> {
         while let limit @ 1.. = self.chunk_keys() {
-            // Deleting a key detaches it, so the remaining keys are always the lease's first.
+            // Deleting a key also removes it from the lease's key list, so each chunk can be read
+            // from the start of that list.
             let mut read = LeaseKeysRead::new(&self.keyspace.lease_keys.view(), id)?;
             let all = read.advance(limit)?;
             let is_last = all.is_some();

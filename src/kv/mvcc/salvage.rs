@@ -1,9 +1,11 @@
-//! Rebuilds a keyspace in another store from the intact pages of its trees, and says what is lost.
+//! Rebuilds a damaged keyspace in another store from the intact pages of its trees, and reports
+//! what is lost.
 //!
-//! The trees overlap, so much damage costs nothing. The key index and the lease attachments follow
-//! from the history. The index in turn names each key whose latest version was in a lost part of
-//! the history, and has the value too if it is small. A key whose latest value is lost is left out
-//! altogether, so that an older value never takes its place.
+//! The trees hold redundant data, so damage often loses nothing. The key index and each lease's
+//! list of keys can be rebuilt from the history. If part of the history is lost, the key index
+//! shows which keys had their latest version there, and it also holds their values if those are
+//! small. A key whose latest value is lost is left out altogether, so that an older value never
+//! takes its place.
 
 use super::Keyspace;
 use super::import::{Import, ImportedState};
@@ -25,22 +27,24 @@ const LEASE_TTL_SECONDS: i64 = 3600;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Loss {
-    /// This key, whose latest value was written at this revision.
+    /// This key is lost. Its latest value was written at this revision.
     Key(Bytes, i64),
-    /// Keys from the first up to the second (or to the end) may be absent, outdated, or present
-    /// although they were deleted. Both the history and the key index are damaged.
+    /// Both the history and the key index are damaged, so the keys in this range may be missing,
+    /// outdated, or present although they were deleted. The fields are the range's start and end;
+    /// an end of `None` is unbounded.
     UncertainKeys(Bytes, Option<Bytes>),
-    /// The history up to this revision, which becomes the compact revision.
+    /// The history up to this revision is lost, so this revision becomes the compact revision.
     History(i64),
-    /// The records of this many leases. Those with keys are recreated, and the others are gone.
+    /// The records of this many leases are lost. A lease that still has keys attached is recreated,
+    /// and the others are gone.
     Leases(u64),
-    /// The TTL of this lease, which is recreated with the given number of seconds.
+    /// This lease's TTL is lost, so the lease is recreated with the given TTL in seconds.
     LeaseTtl(LeaseId, i64),
-    /// All users and roles. Authentication is disabled.
+    /// All users and roles are lost, so authentication is disabled.
     Auth,
 }
 
-/// What the META tree still holds.
+/// The data that could still be read from a damaged keyspace's META tree.
 #[derive(Default)]
 struct Meta {
     counters: Option<State>,
@@ -49,7 +53,8 @@ struct Meta {
 }
 
 impl Keyspace {
-    /// Copies what is intact of `group` in `from` into `into`.
+    /// Copies the intact data of the keyspace `group` from the store `from` to the store `into`.
+    /// Returns the new keyspace and a list of what was lost.
     pub fn salvage(
         group: GroupId,
         from: &Store,
@@ -77,7 +82,9 @@ impl Keyspace {
             Ok(())
         })?;
         state.revision = counters.as_ref().map_or(newest, |it| it.revision);
-        // A read at an old revision could need a lost version, and would then be answered wrongly.
+        // If part of the history is lost, a read at an old revision could return a wrong result.
+        // Prevent such reads by compacting up to the latest revision. Do the same if the keyspace's
+        // counters are lost.
         let compact_revision = match counters.filter(|_| gaps[&BY_REV].is_empty()) {
             Some(counters) => counters.compact_revision,
             None => {
@@ -172,7 +179,9 @@ fn latest_in_gaps(
     Ok(latest)
 }
 
-/// Imports the intact history, merged with those versions in `latest` that have their values.
+/// Imports the intact part of the history. `latest` holds the key index's entries for versions in
+/// the lost part. Those that include their value are imported too, and the others are added to
+/// `losses`.
 fn import_history(
     group: GroupId,
     from: &Store,

@@ -254,8 +254,9 @@ impl Write<'_> {
         Ok(plan)
     }
 
-    /// Runs the operations of the selected branches, except the first `skip`, which earlier steps
-    /// have run. Appends their replies to `replies`, and returns false if it has to pause.
+    /// Runs the operations of the selected branches, and appends their replies to `replies`. Skips
+    /// the first `skip` operations, which ran before the command was last paused. Returns false if
+    /// the command has to pause again.
     fn run_ops(
         &mut self,
         txn: &TxnRequest,

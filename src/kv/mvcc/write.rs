@@ -51,11 +51,13 @@ pub(super) struct WriteState {
 pub(super) struct Position {
     /// Whether the command has passed its checks, which run only in the first step.
     pub has_begun: bool,
-    /// A txn's branches, and the replies of its finished operations other than nested txns.
+    /// The branches that a paused txn takes, and the replies of the operations that it has
+    /// finished. Nested txns have no reply of their own in this list.
     pub txn: Option<(Plan, Vec<ReplyOp>)>,
     /// The rest of the range that is being deleted, and the number of keys deleted from it.
     pub range: Option<(KeyRange, i64)>,
-    /// Number of leases that a revocation has finished, and whether it has begun the next one.
+    /// For a command that revokes leases: how many of them are fully revoked, and whether revoking
+    /// the next one has begun.
     pub leases: (usize, bool),
 }
 

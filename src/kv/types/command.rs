@@ -20,7 +20,8 @@ pub use quorate_engine::types::{AlarmKind, ClusterCommand};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposal {
     pub id: RequestId,
-    /// `None` for a member's internal requests, and while auth is disabled.
+    /// The user on whose behalf the command runs. `None` for a member's internal requests, and
+    /// while auth is disabled.
     pub caller: Option<Caller>,
     pub command: AnyCommand,
 }
@@ -29,7 +30,8 @@ pub struct Proposal {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AnyCommand {
     Keyspace(Command),
-    /// Valid only in the root group's log. Any other group refuses the command.
+    /// A command for the whole cluster. It is valid only in the log of the root group, the Raft
+    /// group that holds the membership. Any other group refuses it.
     Root(ClusterCommand),
 }
 

@@ -1,9 +1,9 @@
 //! The two error types that cross layers.
 //!
-//! `ApiError` is the outcome of a request. It is deterministic when it comes from apply, and one
-//! table maps it to a gRPC code and text (`api::errors`). `StorageError` is a disk failure or a
-//! damaged file. It stops the member and is never returned to a client. The third kind of failure,
-//! a broken invariant, is an assertion.
+//! `ApiError` is the outcome of a request. When it results from applying a log entry, it is the
+//! same on every member. One table maps it to a gRPC code and text (`api::errors`). `StorageError`
+//! is a disk failure or a damaged file. It stops the member and is never returned to a client. The
+//! third kind of failure, a broken invariant, is an assertion.
 
 use quorate_engine::Error;
 use quorate_engine::types::version::ClusterVersion;
@@ -106,9 +106,9 @@ pub enum ApiError {
     PermissionNotGiven,
     /// The caller lacks the required permission.
     PermissionDenied,
-    /// The user does not have the role to revoke.
+    /// The role to be revoked is not granted to the user.
     RoleNotGranted,
-    /// The role does not have the permission to revoke.
+    /// The permission to be revoked is not granted to the role.
     PermissionNotGranted,
     /// The request requires auth to be enabled.
     AuthNotEnabled,
@@ -126,7 +126,8 @@ pub enum ApiError {
     AuthOldRevision,
     /// The keyspace does not exist or was deleted.
     KeyspaceNotFound,
-    /// A keyspace with this name exists, but with different settings.
+    /// The keyspace cannot be created, because one with the same name but different settings
+    /// exists.
     KeyspaceExists,
     /// The keyspace is suspended.
     KeyspaceSuspended,

@@ -72,8 +72,9 @@ pub struct TxnReply {
 }
 
 impl DeleteRangeReply {
-    /// Completes a delete's reply. `late` yields the results of the range reads that apply
-    /// deferred, and its next result, if any, becomes `prev_kvs`.
+    /// Fills in the deleted key-value pairs (`prev_kvs`), which are read only after the delete has
+    /// been applied. `late` yields the results of such deferred reads, and this takes the next one,
+    /// if any.
     pub fn fill(&mut self, late: &mut impl Iterator<Item = RangeReply>) {
         self.prev_kvs.extend(late.next().into_iter().flat_map(|range| range.kvs));
     }

@@ -34,8 +34,9 @@ const INDEX_MAGIC: u8 = 0xd1;
 /// a quarter of the file is free, so that the file does not grow needlessly.
 const HOLE_PAGES_MIN: u64 = 8;
 /// Number of free pages (256 MiB) above which the allocator reuses even short runs of free pages.
-/// Otherwise it does so only once a quarter of the file is free. In a large file that is a lot of
-/// space, and shrinking the file again would mean moving that much data.
+/// Below this limit, it reuses them only once a quarter of the file is free. That rule alone would
+/// waste a lot of space in a large file, and shrinking the file again would mean moving as much
+/// data.
 const FREE_PAGES_MAX: u64 = 1 << 16;
 /// Minimum number of free pages at the end of the file before it is truncated, so that its length
 /// does not oscillate.
@@ -103,7 +104,7 @@ pub(super) struct Allocator {
     index: Option<PageRef>,
     /// The chunks of the free-space map whose stored bits differ from those in memory.
     dirty: BTreeSet<usize>,
-    /// Whether `used` may have pages that nothing references (see `reclaim`).
+    /// Whether `used` may include leaked pages: pages that nothing references (see `reclaim`).
     pub has_leaks: bool,
 }
 
@@ -589,7 +590,8 @@ pub(super) struct StoredMap {
 }
 
 impl StoredMap {
-    /// Returns a map in which every page that the checkpoint could use is marked as used.
+    /// Returns a map that marks every page up to the checkpoint's highest page as used. It replaces
+    /// a free-space map that is damaged.
     fn full(meta: &Meta) -> StoredMap {
         let mut used = Bits::default();
         (0..meta.high).for_each(|page| _ = used.set(page, true));

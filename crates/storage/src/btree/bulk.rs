@@ -15,7 +15,7 @@ use std::sync::Arc;
 #[derive(Debug)]
 struct Level {
     body: Slotted,
-    /// Lower bound of the node's keys, for its parent.
+    /// Lower bound of this node's keys. The parent node stores it as the key of this child.
     separator: Vec<u8>,
     entries: u64,
     live: u64,

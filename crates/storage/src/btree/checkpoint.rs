@@ -65,8 +65,8 @@ pub struct CheckpointJob {
     waiting: VecDeque<Changed>,
     /// Trees to delete, because the caller did not list them or they are empty.
     dropped: VecDeque<((GroupId, TreeKind), Root)>,
-    /// The previous catalogue entries of the groups that this checkpoint covers. `catalogue` holds
-    /// their new entries.
+    /// The catalogue entries (tree roots and metadata) that the groups in this checkpoint had
+    /// before it began. The next field, `catalogue`, holds their new entries.
     before: Catalogue,
     catalogue: Catalogue,
     metas: BTreeMap<GroupId, Bytes>,
@@ -463,8 +463,8 @@ impl CheckpointJob {
         self.note_damage(store, removed)
     }
 
-    /// Gives up the catalogue's tree if a change to it has met a damaged page. The tree is then
-    /// rebuilt from the catalogue in memory.
+    /// Checks the result of a change to the B-tree that stores the catalogue. If the change failed
+    /// on a damaged page, discards that B-tree, so that it is rebuilt from the catalogue in memory.
     fn note_damage<T>(
         &mut self,
         store: &StoreInner,
@@ -498,8 +498,9 @@ impl CheckpointJob {
         Ok(())
     }
 
-    /// Frees leaked pages, if there may be any. If an inner node is still damaged, that has to wait
-    /// until its tree is replaced, which triggers another attempt.
+    /// Frees leaked pages (those that no tree references), if there may be any. They cannot be
+    /// identified while an inner node of some tree is damaged. In that case nothing is freed, and
+    /// another attempt is made when the damaged tree is replaced.
     fn reclaim(&mut self, store: &StoreInner) -> Result<bool, StorageError> {
         store.space().ensure_read(&store.pager)?;
         if !std::mem::take(&mut store.space().has_leaks) {
@@ -547,7 +548,8 @@ impl CheckpointJob {
     fn copy_essential_pages(&self, store: &StoreInner) -> Result<(), StorageError> {
         let mut copies = store.copies();
         let Some(copies) = copies.as_mut() else { return Ok(()) };
-        // If this checkpoint skips the group of the essential tree, use that tree's stored root.
+        // `copies.tree` is the tree whose pages are stored twice. If this checkpoint skips that
+        // tree's group, use the tree's root from the previous checkpoint.
         let stored = || store.state().catalogue.trees.get(&copies.tree).cloned();
         let tree = self.catalogue.trees.get(&copies.tree).cloned().or_else(stored);
         copies.update(store, [Some(self.catalogue.root.clone()), tree])

@@ -22,7 +22,8 @@ thread_local! {
     static COLD_READS: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Returns how many cold reads this thread has made or been refused, in all stores.
+/// Returns how many cold reads (of pages that must come from the disk) this thread has attempted,
+/// in all stores. This includes the reads that `without_disk_waits` made fail.
 pub fn cold_reads() -> u64 {
     COLD_READS.get()
 }
@@ -83,8 +84,8 @@ impl Pager {
 }
 
 impl View {
-    /// Starts reading the leaf that would hold `key`, without waiting for it. Errors are left to
-    /// the lookup that follows.
+    /// Starts reading the leaf that would hold `key`, without waiting for the read. Errors are
+    /// ignored here, because a later lookup of the key reports them.
     pub fn prefetch(&self, key: &[u8]) {
         let mut node = self.root_node().ok().flatten();
         while let Some(inner) = node.filter(|node| !node.is_leaf()) {

@@ -1,5 +1,6 @@
 //! Second copies of the *essential* pages: those of the catalogue, and of one tree that the caller
-//! names. Without them a member cannot start or find its peers, so no peer can repair them.
+//! names. A member needs these pages to start and to find its peers, so it cannot ask a peer to
+//! repair them.
 //!
 //! The copies are in the file `<store>.copies`, which is nothing but page images in any order. A
 //! node's header has its page and checkpoint numbers, and its parent has its checksum, so the file
@@ -23,25 +24,30 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Maximum bytes of the file that are used. The essential pages of 10,000 groups take about 10 MB.
+/// Maximum size in bytes of the file that holds second copies of pages. For 10,000 groups, the
+/// copies take about 10 MB.
 const FILE_BYTES_MAX: u64 = 256 << 20;
 const PAGE: u64 = PAGE_BYTES as u64;
 
-/// The file of copies, open for writing.
+/// The file `<store>.copies`, open for writing. It holds second copies of the pages that a member
+/// needs at startup.
 #[derive(Debug)]
 pub(super) struct Copies {
     pub tree: (GroupId, TreeKind),
-    /// `None` as long as the disk is too full to create the file.
+    /// The open file. `None` as long as the disk is too full to create it.
     file: Option<Arc<dyn File>>,
-    /// The offset of each copy that must not be overwritten.
+    /// For each page whose copy is still needed, the offset of that copy in the file. These copies
+    /// must not be overwritten.
     offsets: BTreeMap<PageRef, u64>,
 }
 
-/// The contents of the file of copies, in memory.
+/// An in-memory image of the file `<store>.copies`, which holds second copies of the pages that a
+/// member needs at startup.
 #[derive(Debug, Default)]
 pub(super) struct Images {
     bytes: Bytes,
-    /// The offsets of the pages whose headers have these page and checkpoint numbers.
+    /// Maps the (page number, checkpoint number) in a copied page's header to the offsets in
+    /// `bytes` of all copies with that header.
     offsets: BTreeMap<(u64, u64), Vec<usize>>,
 }
 
@@ -52,7 +58,8 @@ fn path_for(store: &Path) -> PathBuf {
 }
 
 impl Images {
-    /// Reads the copies of the store at `store`. There are none if the file cannot be read.
+    /// Reads the second copies of pages that belong to the store file at path `store`. Returns an
+    /// empty set if the file that holds them cannot be read.
     pub fn of_store(disk: &dyn Disk, store: &Path) -> Images {
         let file = disk.open(&path_for(store), OpenMode::Read);
         file.and_then(|file| Images::read(&*file)).unwrap_or_default()
@@ -99,7 +106,8 @@ fn for_each_node(
 }
 
 impl Copies {
-    /// Copies the pages of a new checkpoint, whose essential trees have these `roots`.
+    /// Writes second copies of the pages that a member needs to start from a new checkpoint.
+    /// `roots` are that checkpoint's roots of the catalogue and of `self.tree`.
     pub fn update(
         &mut self,
         store: &StoreInner,
@@ -132,8 +140,8 @@ impl Copies {
         Ok(self.file.clone())
     }
 
-    /// Durably copies those of `pages` that have no copy. If the disk is too full, they stay without
-    /// one until a later checkpoint.
+    /// Durably writes a second copy of each of `pages` that has none yet. If the disk is too full,
+    /// the copying is left to a later checkpoint.
     fn add(&mut self, store: &StoreInner, pages: &[PageRef]) -> Result<(), StorageError> {
         let mut taken: Vec<(u64, u64)> =
             self.offsets.iter().map(|(at, offset)| (*offset, u64::from(at.pages) * PAGE)).collect();
@@ -164,8 +172,9 @@ impl Copies {
 }
 
 impl Store {
-    /// Keeps second copies of the catalogue and of this tree from now on, and rewrites their damaged
-    /// pages from the existing copies. Returns whether there were any such pages.
+    /// From now on, keeps a second copy of each page of the catalogue (the store's list of trees)
+    /// and of the tree (`group`, `kind`). Also compares those pages with any existing copies, and
+    /// repairs whichever side is damaged. Returns whether it found damage.
     pub fn keep_copies(&self, group: GroupId, kind: TreeKind) -> Result<bool, StorageError> {
         self.pager().read_copies_from(None);
         *self.0.copies() =
@@ -173,8 +182,8 @@ impl Store {
         self.compare_copies()
     }
 
-    /// Reads each essential page and its copy from the disk, and replaces whichever is damaged.
-    /// Returns whether any was.
+    /// Reads each page that has a second copy, and that copy, from the disk. If one of the two is
+    /// damaged, rewrites it from the other. Returns whether it found any damage.
     pub(super) fn compare_copies(&self) -> Result<bool, StorageError> {
         let mut copies = self.0.copies();
         let Some(copies) = copies.as_mut() else { return Ok(false) };
@@ -206,7 +215,8 @@ impl Store {
         copies.add(&self.0, &needed).map(|()| was_damaged)
     }
 
-    /// Rewrites a damaged page from its copy. Returns false if it has no intact copy.
+    /// Rewrites the damaged page at `at` from its second copy in `<store>.copies`. Returns false if
+    /// the page has no intact copy.
     pub(super) fn rewrite_from_copy(&self, at: &PageRef) -> Result<bool, StorageError> {
         let copies = self.0.copies();
         let place = copies.as_ref().and_then(|it| it.file.as_ref().zip(it.offsets.get(at)));

@@ -1,12 +1,13 @@
-//! The list of pages that reads have found damaged. Any thread adds to it, and `repair` works
-//! through it.
+//! The list of pages that reads have found damaged. Any thread may add a page, and the `repair`
+//! module examines the listed pages.
 
 use super::page::PageRef;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
-/// Maximum number of pages in the list. Any others are added when they are read again.
+/// Maximum number of pages in the list of damaged pages. A page that does not fit can be added
+/// later, when it is read again.
 const PAGES_MAX: usize = 4096;
 
 #[derive(Debug, Default)]
@@ -29,7 +30,8 @@ impl DamageList {
         }
     }
 
-    /// Returns whether the list has a page that has not been examined.
+    /// Returns whether the list has a damaged page that `Store::examine_damage` has not examined
+    /// yet.
     pub fn is_new(&self) -> bool {
         self.is_new.load(Ordering::Acquire)
     }

@@ -28,11 +28,11 @@ pub(super) struct Epochs {
 
 #[derive(Debug)]
 struct Inner {
-    /// The pin for the most recently begun checkpoint. Each new view of a tree holds a reference to
-    /// it.
+    /// The pin (a guard against page reuse) for the most recently begun checkpoint. Each new view
+    /// of a tree holds a reference to this pin.
     current: Arc<Pin>,
-    /// The pin for the newest durable checkpoint. Code that reads that checkpoint from the file
-    /// holds a reference to it.
+    /// The pin (a guard against page reuse) for the newest durable checkpoint. Code that reads that
+    /// checkpoint from the file holds a reference to this pin.
     durable: Arc<Pin>,
     /// The pins of all epochs, oldest first. The references are weak, so an epoch's pin disappears
     /// with its last holder.

@@ -35,7 +35,8 @@ impl Finder {
         Finder { view, leaf: None, bounds: Default::default(), descents: 0, bytes_left }
     }
 
-    /// Returns how many lookups had to descend from the root.
+    /// Returns how many lookups could not reuse the previous lookup's leaf, and had to descend from
+    /// the root.
     pub fn descents(&self) -> usize {
         self.descents
     }

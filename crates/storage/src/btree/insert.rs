@@ -145,7 +145,7 @@ impl Put<'_> {
         let cuts = leaf_cuts(&costs, max - HEADER_BYTES);
         let part = |from: usize, to: usize| {
             let bytes = HEADER_BYTES + costs[from..to].iter().sum::<usize>();
-            // Leave some space to grow, within the node size limit.
+            // Give the new leaf some spare capacity for later inserts, within the node size limit.
             let mut part = Slotted::with_capacity((bytes + max / 4).min(max).max(bytes));
             for (key, value, live) in &entries[from..to] {
                 part.push(key, value, *live);

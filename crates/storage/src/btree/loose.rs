@@ -1,5 +1,5 @@
-//! Ownership of the pages that were written outside a checkpoint, until one takes them over. A bulk
-//! loader and `Tree::spill` write such pages.
+//! Tracks *loose* pages: pages that were written outside a checkpoint, and that no checkpoint
+//! includes yet. A bulk loader and `Tree::spill` write such pages.
 
 use super::page::PageRef;
 use super::store::{Store, StoreInner};
@@ -12,7 +12,8 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 pub(super) struct LoosePages {
     store: Weak<StoreInner>,
     pub extents: Mutex<Vec<(u64, u32)>>,
-    /// The root reference and level of each subtree on these pages, once all are written.
+    /// The root reference and level of each subtree that is stored in these pages. Set once all the
+    /// pages are written.
     subtrees: OnceLock<Vec<(PageRef, u8)>>,
     pub owned: AtomicBool,
 }

@@ -14,7 +14,8 @@ const NODE_OVERHEAD_BYTES: usize = 160;
 pub(super) struct Shape {
     pub leaf_bytes: usize,
     pub inner_bytes: usize,
-    /// The size to which appends may grow a leaf, if that leaves less of its last page unused.
+    /// A higher size limit for the tree's last leaf while entries are appended to it. It applies
+    /// only if the leaf would otherwise end with much of its last page unused.
     pub appended_leaf_bytes: usize,
 }
 

@@ -24,8 +24,9 @@ pub(super) struct Pager {
     /// Length of the file in pages. References beyond it are invalid.
     pub file_pages: AtomicU64,
     pub damage: DamageList,
-    /// The second copies that reads use in place of damaged pages. A store has them only from
-    /// `Store::open_or_older` until `Store::keep_copies` has repaired those pages.
+    /// Second copies of the pages needed at startup, which reads fall back to if the original is
+    /// damaged. Set by `Store::open_or_older`, and cleared when `Store::keep_copies` repairs the
+    /// originals.
     pub fallback: Mutex<Option<Images>>,
 }
 

@@ -1,5 +1,8 @@
-//! Finds the pages that no tree references. Pages leak only through damage: the children of an
-//! unreadable inner node cannot be freed, and a lost free-space map is replaced with a full one.
+//! Finds leaked pages: those that are marked as used, although no tree references them.
+//!
+//! Pages leak only through damage, in two ways. The children of an unreadable inner node are
+//! unknown, so they cannot be freed. And a lost free-space map is replaced with one that marks
+//! every page as used.
 
 use super::allocator::Bits;
 use super::meta::{META_PAGES, Meta};
@@ -29,8 +32,9 @@ pub(super) fn referenced<'a>(
 }
 
 impl Store {
-    /// Returns whether the newest checkpoint, `meta`, has leaked pages, and makes the next one free
-    /// them. Leaks remain if other damage, or a restart, kept an earlier checkpoint from doing so.
+    /// Returns whether the newest checkpoint, `meta`, has leaked pages (marked as used, but not
+    /// referenced). If so, makes the next checkpoint free them. Checkpoints normally free such
+    /// pages by themselves, but other damage or a restart can prevent that.
     pub(super) fn find_leaks(
         &self,
         meta: &Meta,
@@ -39,8 +43,9 @@ impl Store {
     ) -> Result<bool, StorageError> {
         let trees: Vec<Root> = self.0.state().catalogue.trees.values().cloned().collect();
         let in_trees = meta.used.saturating_sub(META_PAGES + map_pages + catalogue_pages);
-        // No page has leaked if the trees' own page counts add up. Otherwise walk the trees,
-        // because the counts may only be missing: old releases did not store them.
+        // No page has leaked if the page counts that the trees record add up to `in_trees`. A
+        // mismatch does not prove a leak, because old releases did not store those counts. In that
+        // case, walk the trees to count their pages.
         if trees.iter().map(|root| root.pages).sum::<i64>() == in_trees as i64 {
             return Ok(false);
         }

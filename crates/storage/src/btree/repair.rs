@@ -1,10 +1,10 @@
 //! Repairs damaged pages in place.
 //!
 //! A parent stores the checksum of each child's page, and a node's entries determine its encoding.
-//! Any store with the same entries can therefore reproduce a lost leaf byte for byte, although its
-//! own file is laid out differently, and the checksum proves that it did. Writing those bytes
-//! back repairs every checkpoint and view that references the page, and a crash in the middle
-//! leaves it no worse than before.
+//! Any store with the same entries can therefore reproduce a lost leaf byte for byte, even if its
+//! own file is laid out differently. The checksum proves that the reproduced leaf is correct.
+//! Writing those bytes back repairs every checkpoint and view that references the page. A crash
+//! during that write leaves the page no worse than before.
 //!
 //! The pager records each page that fails its checksum, on whichever thread it was read.
 //! `Store::examine_damage` finds out what those pages held. The methods that write must run on the
@@ -19,7 +19,8 @@ use crate::types::{GroupId, StorageError};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
-/// Maximum size of a leaf that can be rebuilt, in pages. It has to fit in one message.
+/// Maximum size of a leaf that can be rebuilt, in pages. A peer must be able to send the rebuilt
+/// leaf in one message.
 const LEAF_PAGES_MAX: u32 = 1024;
 
 /// Everything that is needed to rebuild a leaf from another copy of its tree.
@@ -29,7 +30,7 @@ pub struct LostLeaf {
     pub group: GroupId,
     /// Which of the group's trees has the leaf.
     pub kind: TreeKind,
-    /// A lower bound of the leaf's keys, above all keys of the leaves before it.
+    /// A key that is at most the leaf's first key, and greater than every key in earlier leaves.
     pub from: Bytes,
     /// Number of entries in the leaf.
     pub entries: u64,
@@ -57,7 +58,8 @@ pub struct DamagedPage {
     pub group: GroupId,
     /// The node's byte offset in the store file.
     pub offset: u64,
-    /// How to rebuild the node. `None` for an inner node, which no other store can supply.
+    /// What another store needs to know to rebuild this node, if it is a leaf. `None` for an inner
+    /// node, because only leaves can be rebuilt from another store.
     pub leaf: Option<LostLeaf>,
 }
 
@@ -71,7 +73,7 @@ pub struct Examination {
     pub repaired: Vec<DamagedPage>,
 }
 
-/// A node to visit, with what its parent says about it.
+/// A B-tree node that the search for damaged pages has yet to visit, as its parent describes it.
 struct Visit {
     at: PageRef,
     level: u8,
@@ -144,9 +146,10 @@ impl Store {
 
     fn rewrite_from_cache(&self, at: &PageRef) -> Result<bool, StorageError> {
         let Some(node) = self.pager().cache.get(at) else { return Ok(false) };
-        // The rewritten page must have its original checksum. Try the node's buffer first, which is
-        // the original page if the node was read from the file. Encoding the node again may give
-        // another checksum, because earlier releases stored entries in any order.
+        // The rewritten page must have its original checksum. Try the cached node's buffer first:
+        // if the node was read from the file, that buffer is the original page. Encoding the node
+        // again is only the fallback, because earlier releases did not store entries in key order,
+        // so it may give another checksum.
         Ok(self.rewrite(at, node.body.buffer())?
             || self.rewrite(at, &encode(&node.body, node.level, at))?)
     }
@@ -163,8 +166,9 @@ impl Store {
         Ok(true)
     }
 
-    /// Rebuilds a leaf of another store from this store's newest checkpoint. Returns `None` if the
-    /// entries in that range differ here, or are damaged too.
+    /// Rebuilds a leaf that is damaged in another store, using the entries in this store's newest
+    /// checkpoint. Returns `None` if this store has different entries in the leaf's key range, or
+    /// if they are damaged here too.
     pub fn rebuild_leaf(&self, leaf: &LostLeaf) -> Result<Option<Bytes>, StorageError> {
         let state = self.0.state();
         let root = state.catalogue.trees.get(&(leaf.group, leaf.kind)).cloned();

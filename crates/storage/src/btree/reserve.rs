@@ -96,8 +96,8 @@ impl Store {
         let (mut extents, mut small_bytes) = (Vec::new(), 0);
         for bytes in sizes.map(|bytes| bytes + 64) {
             if bytes > PAGE_BYTES / 2 {
-                // A large entry may need a leaf of its own. Add one page for its key in the parent
-                // node.
+                // A large entry may need a leaf of its own. Reserve that leaf, plus one page for
+                // the entry's key in the parent node.
                 extents.push(bytes.div_ceil(PAGE_BYTES) as u32 + 1);
             } else {
                 small_bytes += bytes;
@@ -174,8 +174,9 @@ impl Store {
         file.and_then(|file| file.len()).unwrap_or(0)
     }
 
-    /// Frees the disk space that the closed store at `path` does not need: the reserve file, and
-    /// the pages after the last one that either checkpoint uses.
+    /// Frees the disk space that the closed store at `path` does not need. Deletes the reserve
+    /// file, which only sets space aside, and truncates the store file after the last page that one
+    /// of its two checkpoints uses.
     pub fn release_unused_space(disk: &dyn Disk, path: &Path) -> Result<(), StorageError> {
         let reserve = reserve_path(path);
         if disk.exists(&reserve)? {
@@ -184,8 +185,8 @@ impl Store {
         }
         let file = disk.open(path, OpenMode::ReadWrite)?;
         let (newest, older) = read_metas(&*file, file.len()? / PAGE)?;
-        // Truncating must keep the pages of both checkpoints, so skip it unless both meta pages are
-        // readable and known to be durable.
+        // Truncation must keep the pages of both the newest and the previous checkpoint. So do not
+        // truncate unless the meta pages of both are readable and known to be durable.
         let Some(older) = older else { return Ok(()) };
         let bytes = newest.high.max(older.high) * PAGE;
         if !disk.exists(&unsynced_marker_path(path))? && bytes < file.len()? {

@@ -1,8 +1,9 @@
 //! Reads every page of the newest checkpoint back from the disk in small steps, to find damage
 //! while other copies of the data still exist.
 //!
-//! A pass remembers only a tree and a key, so it keeps no pages from being reused. Each step
-//! continues in whichever checkpoint is the newest by then.
+//! Between steps, the scrubber remembers only the tree and the key at which to continue, so it does
+//! not keep any pages from being reused. Each step continues in whichever checkpoint is the newest
+//! by then.
 
 use super::allocator::StoredMap;
 use super::catalogue::{self, TreeKind};
@@ -14,7 +15,8 @@ use crate::io::reread::{is_medium_error, read_twice};
 use crate::types::{GroupId, StorageError};
 use std::sync::atomic::Ordering;
 
-/// The name in `StoreScrubStep::rebuilt` for a page that has a second copy (`Store::keep_copies`).
+/// How `StoreScrubStep::rebuilt` and the log output describe the pages that are stored twice
+/// (`Store::keep_copies`).
 pub const ESSENTIAL_PAGE: &str =
     "startup data (the list of B-trees and the cluster membership) or its backup copy";
 
@@ -31,8 +33,9 @@ pub struct StoreScrub {
 pub struct StoreScrubStep {
     /// Bytes read from the disk.
     pub bytes: u64,
-    /// The names of the damaged structures that all groups share. They are rebuilt from memory, and
-    /// the caller must run a checkpoint to complete that.
+    /// Names of the store-wide structures, such as the free-space map, that this step found
+    /// damaged. They are rebuilt from memory, and the caller must run a checkpoint to finish the
+    /// repair.
     pub rebuilt: Vec<&'static str>,
     /// Whether the pass is complete.
     pub is_done: bool,
@@ -62,7 +65,8 @@ impl Walk<'_> {
         let Some(node) = read.filter(|_| level > 0) else { return Ok(None) };
         let first = from.map_or(0, |from| node.body.child_for(from));
         for i in first..node.body.len() {
-            // The first child is read whatever the budget, so that every step makes progress.
+            // Read the first child even if the byte budget is used up, so that every step makes
+            // progress.
             if i > first && self.bytes >= self.budget {
                 return Ok(Some(node.body.key(i).to_vec()));
             }
@@ -77,8 +81,9 @@ impl Walk<'_> {
 }
 
 impl Store {
-    /// Reads about `budget` bytes. Damaged pages of trees are recorded for `examine_damage`. This
-    /// must run on the thread that runs checkpoints.
+    /// Checks about `budget` more bytes of the store for damage, continuing from the position in
+    /// `scrub`. Damaged pages of trees are recorded for `examine_damage`. This must run on the
+    /// thread that runs checkpoints.
     pub fn scrub_step(
         &self,
         scrub: &mut StoreScrub,
@@ -138,7 +143,8 @@ impl Store {
         // and the following checkpoint replaces the other.
         if !self.0.busy.load(Ordering::Acquire) {
             if self.read_meta(meta.page())?.as_ref() != Some(&meta) {
-                // The next checkpoint overwrites the other meta page, so repair this one first.
+                // The newest meta page is damaged. Repair it now, because the next checkpoint
+                // overwrites the other one, and a crash then could leave neither valid.
                 pager.file.write_at(&[&meta.encode()], meta.page() * PAGE_BYTES as u64)?;
                 pager.file.sync_data().inspect_err(|_| self.0.mark_unsynced())?;
                 rebuilt.push("newest meta page");

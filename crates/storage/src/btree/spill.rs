@@ -1,9 +1,9 @@
-//! Writes a tree's dirty leaves to the file outside a checkpoint.
+//! Spilling: writes a tree's dirty leaves to the file without running a checkpoint.
 //!
-//! This bounds the memory of a change that is too large for the cache, and that must not be
-//! checkpointed until it is complete. The leaves go to loose pages (`loose`), which are free after
-//! a crash. Their parents stay dirty, so the next checkpoint of the tree visits every reference to
-//! a spilled leaf, and frees the leaves that were replaced in the meantime.
+//! Spilling limits the memory used by a change that is too large for the cache, but must not be
+//! checkpointed until it is complete. The pages that it writes belong to no checkpoint yet (see
+//! `loose`), so a crash leaves them free. The parents of the spilled leaves stay dirty. The tree's
+//! next checkpoint therefore sees which spilled leaves are still referenced, and frees the others.
 
 use super::loose::LoosePages;
 use super::node::{Child, Node, Root};
@@ -16,12 +16,14 @@ use std::sync::atomic::Ordering;
 
 type Visit<'a> = &'a mut dyn FnMut(&Node) -> Result<Option<PageRef>, StorageError>;
 
-/// Spills the leaves below `root`, and returns their pages.
+/// Writes the dirty leaves below `root` to the file to free their memory. Returns the pages that it
+/// wrote, or `None` if it wrote nothing.
 pub(super) fn spill(
     store: &Store,
     root: &mut Root,
 ) -> Result<Option<Arc<LoosePages>>, StorageError> {
-    // A running checkpoint has reserved disk space for the very pages that a spill would take.
+    // Do not spill while a checkpoint is running. The spill would take the pages for which that
+    // checkpoint has reserved disk space.
     let is_busy = store.0.busy.load(Ordering::Acquire) || store.0.poisoned.load(Ordering::Acquire);
     let Some(Child::Mem(node)) = root.child.as_mut().filter(|_| !is_busy) else { return Ok(None) };
     let mut extents = Vec::new();
@@ -46,8 +48,8 @@ pub(super) fn spill(
     Ok(Some(loose))
 }
 
-/// Visits the dirty leaves below `slot` that only this tree can reach. If `visit` returns a page,
-/// the leaf is replaced with a reference to that page.
+/// Visits the dirty leaves below `slot` that are not shared with any view of the tree. If `visit`
+/// returns a page, the leaf is replaced with a reference to that page.
 fn each_private_leaf(slot: &mut Arc<Node>, visit: Visit<'_>) -> Result<(), StorageError> {
     let Some(node) = private(slot) else { return Ok(()) };
     for i in 0..node.children.len() {

@@ -86,8 +86,8 @@ pub(super) struct State {
     /// The metadata of the previous checkpoint, for the groups where it differs from the newest
     /// checkpoint's.
     pub older_metas: OlderMetas,
-    /// The groups whose trees the most recently begun checkpoint writes (see
-    /// `begin_checkpoint_of`), or `None` for all groups.
+    /// The groups that the most recently begun checkpoint is limited to (see
+    /// `begin_checkpoint_of`), or `None` if it covers all groups.
     pub part: Option<BTreeSet<GroupId>>,
     /// Whether the next checkpoint must write the whole catalogue to new pages.
     pub is_catalogue_damaged: bool,
@@ -107,15 +107,16 @@ impl StoreInner {
     pub fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("no holder panics")
     }
-    /// Locks the reservations. This lock must be taken before `space`.
+    /// Locks the record of reserved disk space. A caller that also needs the `space` lock must take
+    /// this one first.
     pub fn reserved(&self) -> MutexGuard<'_, Reserved> {
         self.reserved.lock().expect("no holder panics")
     }
     pub fn space(&self) -> MutexGuard<'_, Allocator> {
         self.space.lock().expect("no holder panics")
     }
-    /// Locks the file that holds second copies of the pages needed at startup (`copies`). This lock
-    /// must be taken before `state`.
+    /// Locks the file that holds second copies of the pages needed at startup (see the `copies`
+    /// module). A caller that also needs the `state` lock must take this one first.
     pub fn copies(&self) -> MutexGuard<'_, Option<Copies>> {
         self.copies.lock().expect("no holder panics")
     }
@@ -196,10 +197,11 @@ impl Store {
         Store::open_file(disk, file, options, Shape::DEFAULT, None)
     }
 
-    /// Like `open` or `open_to_read`, depending on `mode`, for a caller that can replay its WAL
-    /// from the older checkpoint. Reads use the second copies of damaged pages (`keep_copies`). If
-    /// the newest checkpoint's catalogue is unreadable even so, this gives that checkpoint up and
-    /// opens the older one.
+    /// Like `open` or `open_to_read`, depending on `mode`, but tolerates more damage. If a page is
+    /// damaged, reads use its second copy, if it has one (`keep_copies`). If the newest
+    /// checkpoint's list of trees (the catalogue) is still unreadable, opens the previous
+    /// checkpoint instead. The caller must therefore be able to replay its WAL from that previous
+    /// checkpoint.
     pub fn open_or_older(
         disk: Arc<dyn Disk>,
         path: &Path,
@@ -222,7 +224,8 @@ impl Store {
         let (metas, copies) = ((older, None), copies());
         let store = Store::open_at(disk, file.clone(), metas, options, shape, copies)?;
         if mode != OpenMode::Read {
-            // The newest checkpoint's pages are about to be reused, so it must never open again.
+            // The abandoned newest checkpoint's pages are about to be reused. Erase its meta page,
+            // so that it can never be opened again.
             file.write_at(&[&[0; PAGE_BYTES]], newest.page() * PAGE_BYTES as u64)?;
             file.sync_data()?;
         }
@@ -379,8 +382,8 @@ impl Store {
     pub fn checkpoint(&self) -> u64 {
         self.0.state().meta.checkpoint
     }
-    /// Returns whether only one of the two checkpoints was valid when the store was opened. Either
-    /// a crash interrupted a checkpoint, or the disk has damaged one.
+    /// Returns whether only one of the two checkpoints that the file keeps was valid when the store
+    /// was opened. The other one was then interrupted by a crash, or damaged on the disk.
     pub fn had_one_checkpoint(&self) -> bool {
         self.0.state().had_one_checkpoint
     }

@@ -53,8 +53,8 @@ impl Store {
 }
 
 impl Store {
-    /// Returns an empty tree, whatever the store holds. It must not be checkpointed, unless it is to
-    /// replace the stored one.
+    /// Returns a handle to an empty tree, even if the store has a tree for this `group` and `kind`.
+    /// Checkpointing the returned tree replaces the stored one, so do that only on purpose.
     pub fn empty_tree(&self, group: GroupId, kind: TreeKind) -> Tree {
         Tree::new(self.clone(), group, kind, Root::default(), Vec::new())
     }

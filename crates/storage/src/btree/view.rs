@@ -80,8 +80,9 @@ impl View {
         )
     }
 
-    /// Returns the same snapshot as if it had been created now, so that a checkpoint accepts it.
-    /// No checkpoint since this view was created may have included a newer state of the tree.
+    /// Returns a view with the same contents that counts as created now, because `begin_checkpoint`
+    /// does not accept old views. The caller must ensure that no newer state of the tree has been
+    /// checkpointed since this view was created.
     pub fn renewed(&self) -> View {
         let ViewInner { store, root, loose, buffer, .. } = &*self.0;
         View::new(store.clone(), root.clone(), store.pin(), loose.clone(), buffer.clone())

@@ -116,7 +116,7 @@ pub trait File: Send + Sync + Debug {
         ))
     }
     /// Fills `buf` if the operating system has the whole range in memory, without waiting for the
-    /// device. Errors are left to the ordinary read that follows.
+    /// device. It reports no errors: the caller falls back to an ordinary read, which does.
     fn read_cached(&self, _buf: &mut [u8], _offset: u64) -> CachedRead {
         CachedRead::Unknown
     }

@@ -140,7 +140,7 @@ struct NoLock;
 impl DiskLock for NoLock {}
 
 impl Data {
-    /// Fills `buf` from the base file, and with zeros beyond it.
+    /// Fills `buf` from the underlying disk's file. Bytes at or beyond `base_len` read as zeros.
     fn read_base(&self, buf: &mut [u8], offset: u64) -> Result<(), StorageError> {
         let visible = self.base_len.saturating_sub(offset).min(buf.len() as u64) as usize;
         buf[visible..].fill(0);

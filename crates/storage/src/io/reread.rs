@@ -1,4 +1,5 @@
-//! Reads that survive a failing medium. Unlike a write, a failed read can safely be repeated.
+//! Helpers that retry a failed read, or skip unreadable sectors. Unlike a write, a failed read can
+//! safely be repeated.
 
 use super::{File, SECTOR_BYTES};
 use crate::types::StorageError;

@@ -3,7 +3,8 @@
 use super::{GroupId, LogIndex};
 use std::path::PathBuf;
 
-/// How the `expected` text of a store page's checksum error begins.
+/// Prefix of the `expected` text in the error for a store page with a wrong checksum.
+/// `is_damaged_page` recognizes such errors by this prefix.
 const PAGE_CHECKSUM: &str = "a page with checksum ";
 
 /// A disk failure or a damaged file. A member that encounters one stops, unless it can repair the

@@ -17,9 +17,11 @@ use quorate_raft::types::variants::Numbered as _;
 use std::ops::Range;
 
 pub(super) const HEAD_MAGIC: u32 = 0x4843_5442; // "BTCH"
-/// Replaces `HEAD_MAGIC` in a batch that has damaged entries and may never have been synced.
+/// The magic number that replaces `HEAD_MAGIC` when recovery finds damaged entries in the WAL's
+/// last batch, and cannot tell whether that batch was ever synced.
 pub(super) const UNCONFIRMED_MAGIC: u32 = 0x5543_5442; // "BTCU"
-/// Begins the trailer of a mirror, the second copy of a batch's metadata.
+/// The magic number in the trailer that ends a mirror. A mirror is the second copy of a batch's
+/// metadata.
 pub(super) const MIRROR_MAGIC: u32 = 0x5252_494d; // "MIRR"
 pub(super) const HEAD_BYTES: usize = 24;
 pub(super) const COMMIT_BYTES: usize = RECORD_HEAD_BYTES + 4;
@@ -159,8 +161,9 @@ impl BatchWriter {
     }
 }
 
-/// Encodes a *marker*: the head of a batch, or the trailer of its mirror. A marker is recognizable
-/// without the bytes around it.
+/// Encodes a *marker*: either the head of a batch, or the trailer that ends the second copy of the
+/// batch's metadata (its mirror). A marker has its own checksum, so it can be recognized even if
+/// the bytes around it are damaged.
 pub(super) fn marker(magic: u32, seed: u32, number: u64, bytes: u64) -> [u8; HEAD_BYTES] {
     let mut head = [0; HEAD_BYTES];
     head[0..4].copy_from_slice(&magic.to_le_bytes());
@@ -225,7 +228,8 @@ pub(super) struct ValidBatch {
     seed: u32,
     /// Offset of the next batch.
     pub end: usize,
-    /// Whether a recovery found damaged entries here while this was the WAL's last batch.
+    /// Whether an earlier recovery marked this batch as possibly never synced. Recovery does that
+    /// if the WAL's last batch has damaged entries that a torn write could explain.
     pub is_unconfirmed: bool,
 }
 
@@ -327,8 +331,8 @@ fn without(bytes: &[u8], whole: Range<usize>, gaps: impl Iterator<Item = Range<u
     kept
 }
 
-/// Returns the magic number, batch number and length from the marker at `at`, or `None` if there is
-/// no valid marker.
+/// Decodes the marker (a batch's head, or the trailer of its metadata copy) at offset `at`. Returns
+/// its magic number, batch number and length, or `None` if it is not valid.
 pub(super) fn marker_at(bytes: &[u8], segment_seed: u32, at: usize) -> Option<(u32, u64, u64)> {
     let marker = bytes.get(at..)?.get(..HEAD_BYTES)?;
     let magic = u32_at(marker, 0);
@@ -337,11 +341,11 @@ pub(super) fn marker_at(bytes: &[u8], segment_seed: u32, at: usize) -> Option<(u
     is_valid.then(|| (magic, u64_at(marker, 8), u64_at(marker, 16)))
 }
 
-/// Searches a segment from offset `from` for a valid marker of a batch numbered `number` or higher,
-/// and returns the marker's offset.
+/// Searches a segment from offset `from` for a valid marker (a batch's head, or the trailer of its
+/// metadata copy) with batch number `number` or higher. Returns the marker's offset.
 ///
 /// A batch is written only after the previous one is durable. Finding such a marker therefore
-/// proves that batch `number - 1` was durable, even if the batch that it belongs to is torn.
+/// proves that batch `number - 1` was durable, even if the marker's own batch is torn.
 pub(super) fn find_marker(
     bytes: &[u8],
     segment_seed: u32,

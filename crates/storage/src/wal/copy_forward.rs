@@ -3,8 +3,8 @@
 //! Segments are released oldest first, so one small Raft log that is never trimmed would retain all
 //! later segments. An entry is *live* while it is part of a Raft log. When less than a third of the
 //! WAL is live, the live entries of the oldest segment are rewritten at the end of the WAL, one
-//! limited chunk with each batch. They are written as `Kind::Copied` records (*kept* in the format
-//! diagram in `wal/mod.rs`), which only move existing entries and never truncate a Raft log.
+//! limited chunk with each batch. They are written as `Kind::Copied` records, which only move
+//! existing entries and never truncate a Raft log.
 //!
 //! As a result, the WAL takes at most `SEGMENTS_MIN` segments or three times the size of its live
 //! entries. While copying goes through the whole WAL once, at most a third of the bytes written are
@@ -61,7 +61,8 @@ impl Wal {
         if self.live.count(self.live.oldest()).entries == 0 || self.is_oldest_blocked() {
             return false;
         }
-        // Segments are released oldest first, so removing a damaged one means emptying all before it.
+        // A damaged segment must be removed. Segments are released oldest first, so that requires
+        // copying the entries out of all earlier segments too.
         self.segments.iter().rev().skip(1).any(|segment| segment.is_damaged)
             || self.segments.len() > SEGMENTS_MIN
                 && self.live.bytes().saturating_mul(SLACK) < self.sizes().taken_bytes
@@ -118,7 +119,8 @@ impl Wal {
             let until = remaining.last().unwrap_or(first);
             let entries = self.read_intact(group, first, until, left)?;
             if entries.is_empty() {
-                // The entry is damaged. A new job copies the rest once it has been repaired.
+                // The next entry is damaged and cannot be copied, so abandon this job. Once the
+                // entry is repaired, a new job copies the remaining entries.
                 job.left.clear();
                 break;
             }

@@ -193,7 +193,8 @@ pub fn fuzz_recover(data: &[u8]) -> bool {
     true
 }
 
-/// Checks that a WAL whose only fault is damaged entries yields exactly the others.
+/// Opens a WAL whose only fault is damaged entries, and checks that an entry can be read if and
+/// only if it is not listed as damaged.
 fn check_with_damage(disk: Arc<MemDisk>, dir: &Path) {
     let Ok((scan, logs)) = Wal::scan_with_damage(disk, dir, OPTIONS) else { return };
     let damaged = scan.damaged_entries();

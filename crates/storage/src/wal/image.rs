@@ -12,11 +12,12 @@ use super::segment::Header;
 #[derive(Clone, Debug)]
 pub(super) struct Found {
     pub batch: ValidBatch,
-    /// Offset of the end of the batch's mirror.
+    /// Offset at which the second copy of this batch's metadata (its mirror) ends.
     pub back: usize,
     /// The entries whose data fails its checksum, in file order.
     pub damaged: Vec<EntryLocation>,
-    /// Whether the batch's own metadata was invalid, and was taken from the mirror.
+    /// Whether the metadata in the batch itself was invalid, so that it was restored from its
+    /// second copy (the mirror).
     pub was_restored: bool,
 }
 
@@ -35,7 +36,8 @@ pub(super) struct Image {
     pub is_mirrored: bool,
     /// Offset of the next batch.
     pub end: usize,
-    /// Offset of the end of the next batch's mirror.
+    /// Offset at which the second copy of the next batch's metadata (its mirror) ends. Mirrors are
+    /// stored backwards from the end of the segment.
     pub back: usize,
     /// Number of the next batch.
     pub number: u64,
@@ -45,7 +47,8 @@ pub(super) struct Image {
 }
 
 impl Image {
-    /// `bytes` must be the whole file that `header` was read from.
+    /// Prepares to walk a segment's batches. `bytes` must be the whole file that `header` was read
+    /// from.
     pub fn new(header: &Header, bytes: Vec<u8>) -> Image {
         let mut image = Image {
             bytes,
@@ -104,8 +107,9 @@ impl Image {
         (self.end, self.back, self.number) = (found.batch.at, found.back, self.number - 1);
     }
 
-    /// Searches the bytes after the batches returned so far for a trace of batch `number` or a
-    /// later one, and returns its offset. Such a trace proves that every earlier batch was synced.
+    /// Searches the bytes after the batches returned so far for evidence that batch `number`, or a
+    /// later one, was begun: a valid batch head or mirror trailer. Returns its offset. Such
+    /// evidence proves that all batches before `number` were synced.
     pub fn find_begun(&self, number: u64) -> Option<usize> {
         find_marker(&self.bytes[..self.back], self.seed, self.end, number)
     }
@@ -123,8 +127,9 @@ impl Image {
         found.batch.is_unconfirmed = true;
     }
 
-    /// Erases everything after the batches returned so far. With `keep_trace`, it leaves a head
-    /// for the next batch, so that the last one is still known to have been synced.
+    /// Erases everything after the batches returned so far. With `keep_trace`, it then writes just
+    /// the head of the next batch. That head proves to a later recovery that the last complete
+    /// batch was synced.
     pub fn erase_tail(&mut self, keep_trace: bool) {
         let unused = &mut self.bytes[self.end..self.back];
         unused.fill(0);

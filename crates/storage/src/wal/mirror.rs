@@ -30,8 +30,9 @@ pub(super) fn encode(
     metadata
 }
 
-/// Overwrites the metadata of the batch at offset `at` with the mirror that ends at offset `back`.
-/// Returns `None` and changes nothing unless the result is a valid batch with this `number`.
+/// Restores the metadata of the batch at offset `at` from its second copy (the mirror), which ends
+/// at offset `back`. Returns `None` and changes nothing unless the result is a valid batch with
+/// this `number`.
 pub(super) fn restore(
     bytes: &mut [u8],
     segment_seed: u32,
@@ -58,7 +59,8 @@ pub(super) fn restore(
     restored
 }
 
-/// Copies each record of `metadata` to its place in `batch`, leaving the entries' data in between.
+/// Copies each record of `metadata` to its place in `batch`. `metadata` omits the entries' data, so
+/// those parts of `batch` are skipped and stay unchanged.
 fn scatter(metadata: &[u8], batch: &mut [u8]) -> Option<()> {
     batch.get_mut(..HEAD_BYTES)?.copy_from_slice(&metadata[..HEAD_BYTES]);
     let (mut from, mut to) = (HEAD_BYTES, HEAD_BYTES);

@@ -93,7 +93,8 @@ impl Wal {
         let mut bytes = vec![0; (last.end() - first.offset()) as usize];
         if !bytes.is_empty() {
             match read_twice(&*segment.file, &mut bytes, first.offset()) {
-                // The unreadable sector may lie between the entries, so read them one by one.
+                // A sector is unreadable, but it may lie in a gap between the entries. Read the
+                // entries one by one to avoid the gaps.
                 Err(error) if is_medium_error(&error) && span.len() > 1 => {
                     let mut each = (from.0..).map(LogIndex).zip(span);
                     return each

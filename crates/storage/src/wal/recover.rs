@@ -255,7 +255,8 @@ struct Loaded {
     header: Header,
     image: Image,
     batches: Vec<Found>,
-    /// Why the batches end, or `None` if they end with a seal.
+    /// Why the data after the last valid batch is not a batch. `None` if the last valid batch is
+    /// the seal, which marks the segment as finished.
     invalid: Option<Invalid>,
 }
 
@@ -267,8 +268,9 @@ impl Loaded {
         let mut bytes = vec![0; segment.length as usize];
         let unreadable = match header.is_mirrored() {
             true => read_around_errors(&*segment.file, &mut bytes, 0)?,
-            // Without mirrors, an unreadable sector must be an error. If it were read as zeros,
-            // nothing would show that it had held the last batches.
+            // In a segment without second copies of its metadata (mirrors), an unreadable sector
+            // must be an error. If it were read as zeros, the batches in it would look as if they
+            // had never been written.
             false => read_twice(&*segment.file, &mut bytes, 0).map(|()| Vec::new())?,
         };
         let (mut image, mut batches) = (Image::new(&header, bytes), Vec::<Found>::new());
@@ -295,9 +297,11 @@ impl Loaded {
         damage(&self.segment.path, offset as u64, expected, found)
     }
 
-    /// Decides whether the newest segment ends with a torn write or with damage. Returns true if
-    /// the last batch has damaged entries, and only the remains of a later batch prove that it was
-    /// synced. Recovery must then keep that proof (`Image::erase_tail`).
+    /// Decides whether the newest segment ends with a torn write or with damage.
+    ///
+    /// Returns true in one special case: the last valid batch has damaged entries, and the only
+    /// proof that it was synced is the remains of a later, torn batch. Recovery must then keep that
+    /// proof when it erases the torn batch (`Image::erase_tail`).
     fn classify_tail(&mut self) -> Result<bool, StorageError> {
         let Some(invalid) = self.invalid else {
             let dir = self.segment.path.parent().expect("a segment lies in a directory");
@@ -482,7 +486,8 @@ impl Replay {
     /// Replays the newest segment, and checks that every entry has been found.
     fn newest(&mut self, tail: &Loaded) -> Result<(), StorageError> {
         self.replay(tail)?;
-        // One invalid copy of the last batch's metadata is the normal result of a crash.
+        // A crash can leave one of the two copies of the last batch's metadata invalid. So report
+        // the segment as damaged only if an earlier batch or the header is affected.
         if tail.image.first_healed.is_some_and(|number| number + 1 < self.next_batch) {
             self.healed.push(tail.segment.path.clone());
         }

@@ -1,8 +1,8 @@
 //! Damaged entries: listing them, and replacing them with good copies.
 //!
 //! A damaged entry stays in its Raft log, because its index, term and checksum are known. It cannot
-//! be read until the caller supplies a copy with the same checksum. The copy is appended like an
-//! entry that is copied forward, so nothing is ever overwritten in place.
+//! be read until the caller supplies a copy with the same checksum. That copy is appended to the
+//! WAL as a `Kind::Copied` record, so nothing is ever overwritten in place.
 
 use super::location::EntryLocation;
 use super::segment::{FORMAT, damage};
@@ -23,8 +23,9 @@ pub struct DamagedEntry {
     pub index: LogIndex,
     /// The entry's term.
     pub term: Term,
-    /// Whether the entry is known to have been written in full. If not, a crash may have torn the
-    /// write before anything was acknowledged, or the entry may have been damaged afterwards.
+    /// Whether the entry is known to have been written in full. If false, there are two possible
+    /// causes: a crash tore the write before the entry was acknowledged, or the entry was written
+    /// in full and damaged later.
     pub was_synced: bool,
     /// The segment file.
     pub path: PathBuf,
@@ -40,8 +41,9 @@ impl DamagedEntry {
     }
 }
 
-/// The location of each entry that was found damaged, and whether it was written in full. An item
-/// is obsolete once the log's index has another location for the entry.
+/// For each Raft log entry that was found damaged, its location in the WAL and whether it is known
+/// to have been written in full. An item is obsolete once the entry has a different location, for
+/// example after a repair.
 pub(super) type Damaged = BTreeMap<(GroupId, LogIndex), (EntryLocation, bool)>;
 
 impl Wal {
@@ -67,13 +69,15 @@ impl Wal {
         Some((self.segment(self.live.sequence(at)).path.clone(), at.offset()..at.end()))
     }
 
-    /// Returns the file and the offset of the newest batch's mirror, so that a test can damage it.
+    /// Returns the file and the offset of the second copy of the newest batch's metadata, so that a
+    /// test can damage that copy.
     #[cfg(any(test, feature = "inside"))]
     pub fn newest_mirror(&self) -> Option<(PathBuf, u64)> {
         self.has_mirrors().then(|| (self.current().path.clone(), self.current().back))
     }
 
-    /// Returns `damaged_entries` if more damage was found since the last call, and otherwise none.
+    /// If new damage was found since the last call, returns all entries that are known to be
+    /// damaged. Otherwise returns an empty list.
     pub fn take_new_damage(&mut self) -> Vec<DamagedEntry> {
         match std::mem::take(&mut self.has_new_damage) {
             true => self.damaged_entries(),
@@ -113,7 +117,8 @@ impl Wal {
         Ok(entries)
     }
 
-    /// Records damage that was found in a running WAL, where every readable entry has been synced.
+    /// Records a damaged entry that was found after recovery. The entry counts as written in full,
+    /// because an open WAL reads only entries that have been synced.
     pub(super) fn record_damage(&mut self, group: GroupId, index: LogIndex, at: EntryLocation) {
         if self.damaged.get(&(group, index)).is_none_or(|known| known.0 != at) {
             self.damaged.insert((group, index), (at, true));
@@ -137,8 +142,8 @@ impl Wal {
     }
 
     /// Durably replaces entries of `group` with the copies in `entries`. A copy is used only if it
-    /// has the index, term, kind and checksum of the log's entry. Returns the index and term of each
-    /// replaced entry, which are none if the disk is too full.
+    /// has the index, term, kind and checksum of the log's entry. Returns the index and term of
+    /// each replaced entry. If the disk is too full, nothing is replaced.
     pub fn repair(
         &mut self,
         group: GroupId,
@@ -194,8 +199,9 @@ impl Wal {
         self.current().is_mirrored()
     }
 
-    /// Returns the number of batches ever synced, which `Scan::batches` will never be below. Returns
-    /// `None` in format 1, where damage can remove the last batch.
+    /// Returns the number of batches ever synced. A later scan of this WAL finds at least as many
+    /// (`Scan::batches`). Returns `None` in file format 1, which cannot guarantee that: it stores
+    /// metadata only once, so damage can remove the last batch.
     pub fn synced_batches(&self) -> Option<u64> {
         let written = self.next_batch - 1;
         self.has_mirrors().then(|| written - u64::from(self.unsynced.is_some()))
@@ -208,7 +214,8 @@ impl Wal {
         if !current.is_damaged && current.format == self.format {
             return Ok(false);
         }
-        // A new member's first segment is small. Its replacement should not take more space.
+        // Do not make the new segment larger than the one that it replaces. This matters for a new
+        // member, whose first segment is smaller than the configured size.
         let segment_bytes = current.length.min(self.options.segment_bytes);
         let options = super::WalOptions { segment_bytes, ..self.options };
         let length = segment_length(options, self.format, self.groups.len(), Need::default());

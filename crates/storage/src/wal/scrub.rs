@@ -13,16 +13,17 @@ use std::path::PathBuf;
 #[derive(Debug, Default)]
 pub struct WalScrub {
     sequence: u64,
-    /// The newest segment when the pass began. Without this limit, a pass might never catch up with
-    /// the writes.
+    /// Sequence number of the last segment to check, which is the one that was newest when the pass
+    /// began. Without this limit, a pass might never catch up with the writes.
     last: Option<u64>,
     state: Option<State>,
 }
 
 #[derive(Debug)]
 struct State {
-    /// The start and end of the unused space between the batches and their mirrors, as of when the
-    /// pass reached this segment. The bytes outside this range never change.
+    /// The start and end of the unused space in the middle of the segment, at the time when the
+    /// scrubber reached it. Batches lie before this range, and the second copies of their metadata
+    /// after it. The bytes outside the range never change.
     unused: (usize, usize),
     phase: Phase,
 }
@@ -46,7 +47,8 @@ pub struct WalScrubStep {
 }
 
 impl Wal {
-    /// Reads or checks about `budget` bytes. Damaged entries are recorded for `take_new_damage`.
+    /// Scrubs about `budget` more bytes of the WAL, continuing from the position in `scrub`.
+    /// Damaged entries are recorded for `take_new_damage`.
     pub fn scrub_step(
         &mut self,
         scrub: &mut WalScrub,
@@ -114,7 +116,7 @@ impl Wal {
         Ok(step)
     }
 
-    /// Records the damaged entries of a batch that are still part of a Raft log.
+    /// Records those damaged entries of the batch `found` that are still part of a Raft log.
     fn record_damaged(&mut self, image: &Image, found: &Found, sequence: u64) {
         if found.damaged.is_empty() {
             return;

@@ -19,7 +19,8 @@ use std::sync::Arc;
 const MAGIC: &[u8; 8] = b"QUORWAL\n";
 /// The newest version of the WAL's file format. This release also reads every older one.
 pub const FORMAT: u32 = 2;
-/// The format of a new WAL, until `Wal::raise_format` is called. It has no mirrors.
+/// The file format of a new WAL, until `Wal::raise_format` is called. This format stores metadata
+/// only once.
 pub(super) const BASE_FORMAT: u32 = 1;
 /// Size of a header without its table of groups.
 pub(super) const HEADER_FIXED_BYTES: usize = 88;
@@ -91,7 +92,8 @@ impl Header {
         self.format > BASE_FORMAT
     }
 
-    /// Returns the offset at which the space for batches and their mirrors ends.
+    /// Returns the offset at which the segment's usable space ends. That is where the second copy
+    /// of the header begins, or the end of the file if the format has no such copy.
     pub fn back(&self) -> u64 {
         match self.is_mirrored() {
             true => self.length - self.length % 8 - 8 - self.bytes(),
@@ -99,7 +101,7 @@ impl Header {
         }
     }
 
-    /// Encodes the second copy of the header, which belongs at offset `back`.
+    /// Encodes the second copy of the header, which is stored at the offset that `back` returns.
     pub fn encode_mirror(&self) -> Vec<u8> {
         let mut out = self.encode();
         out.extend_from_slice(&self.bytes().to_le_bytes());

@@ -55,8 +55,8 @@ impl Wal {
         self.guarded(|wal| wal.spares.shed(&*wal.disk, 2))
     }
 
-    /// Returns true if a batch with this `need` can be written. Allocates the next segment if the
-    /// batch requires one.
+    /// Returns true if there is space for a batch of the size `need`. Allocates the next segment if
+    /// the batch does not fit into the current one.
     pub(super) fn ensure_space(&mut self, need: Need) -> Result<bool, StorageError> {
         self.next_length(need).map_or(Ok(true), |length| self.spares.reserve(&*self.disk, length))
     }

@@ -1,19 +1,21 @@
-//! Recognizes damage in the WAL's last batch that no interrupted write can have caused.
+//! Recognizes damage in the WAL's last batch that an interrupted write cannot have caused.
 //!
-//! A write is torn along sector boundaries. Even if the disk tears a sector, the wrong bytes reach
-//! one end of the part that was being written. Wrong bytes with correct new bytes on both sides, in
-//! the same sector, were therefore written correctly and damaged later.
+//! An interrupted write normally loses whole sectors. Even if the disk tears a sector, the wrong
+//! bytes extend to the start or the end of the data written to that sector. So if wrong bytes have
+//! correct new bytes on both sides within one sector, the write completed and the damage came
+//! later.
 
 use super::image::Found;
 use crate::io::SECTOR_BYTES;
 
-/// Number of correct, nonzero bytes that must lie on each side of the damage. Zeros prove nothing,
-/// because the sector may have held zeros before the write.
+/// Number of correct, nonzero bytes that must lie on each side of a damaged spot to rule out a torn
+/// write. Zeros prove nothing, because the sector may have held zeros before the write.
 const WITNESS_BYTES: usize = 8;
 /// The CRC-32 polynomial, with its bits in the order that `crc32fast` uses.
 const POLYNOMIAL: u32 = 0xedb8_8320;
 
-/// Returns whether `found`, a batch in the segment `bytes`, was certainly written in full.
+/// Returns true if the damage in the batch `found` cannot come from a torn write, so that the batch
+/// was certainly written in full. `bytes` is the whole segment.
 pub(super) fn was_written_in_full(bytes: &[u8], found: &Found) -> bool {
     let ([entry], false) = (&found.damaged[..], found.was_restored) else { return false };
     let (start, end) = (entry.offset() as usize, entry.end() as usize);
@@ -33,8 +35,8 @@ pub(super) fn was_written_in_full(bytes: &[u8], found: &Found) -> bool {
 /// the checksum `crc`. The result only locates the damage. It is never used to correct the data,
 /// because other damage can look the same.
 fn flipped_byte(data: &[u8], crc: u32) -> Option<usize> {
-    // A CRC is linear, so a flipped bit changes it by a value that depends only on the bit's
-    // distance from the end.
+    // A CRC is linear: flipping one bit of the data changes the CRC by a value that depends only on
+    // that bit's distance from the end of the data.
     let syndrome = crc32fast::hash(data) ^ crc;
     let mut change = 1u32;
     (0..data.len() * 8)

@@ -40,7 +40,7 @@ pub(super) struct Write<'a> {
     pub records: &'a [Record],
 }
 
-/// Upper bounds on the bytes that a batch and its mirror take.
+/// Upper bounds on the bytes that a batch and the second copy of its metadata (its mirror) take.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Need {
     batch: u64,
@@ -69,11 +69,12 @@ impl Need {
         Need { batch: metadata as u64 + data, mirror: (metadata + HEAD_BYTES) as u64 }
     }
 
-    /// Returns the free bytes that a segment of this `format` needs for the batch and for the seal
-    /// that may follow it.
+    /// Returns how many free bytes a segment of this `format` must have to take the batch. This
+    /// includes space for the seal, the final batch that ends a segment.
     pub fn in_segment(self, options: WalOptions, format: u32) -> u64 {
-        // Keep a batch and its mirror one disk block apart, so that no damaged block holds both.
-        // Only tests use segments so small that they have to make do with a sector.
+        // Keep a batch and the second copy of its metadata one disk block (4096 bytes) apart, so
+        // that one damaged block cannot destroy both. The tiny segments that tests use get a
+        // smaller gap, of at least one sector.
         let gap = (options.segment_bytes / 8).clamp(SECTOR_BYTES as u64, 4096);
         let mirrors = if format > BASE_FORMAT { gap + self.mirror + SEAL_MIRROR_BYTES } else { 0 };
         self.batch + SEAL_BATCH_BYTES + mirrors
@@ -231,8 +232,8 @@ impl Wal {
         self.append(Write { copies: &copies, truncation: None, records }).map(|()| true)
     }
 
-    /// Returns the length of the new segment that a batch with this `need` requires, or `None` if
-    /// the batch fits into the current one.
+    /// Returns the length of the new segment that a batch of the size `need` requires, or `None` if
+    /// the batch fits into the current segment.
     pub(super) fn next_length(&self, need: Need) -> Option<u64> {
         let &Segment { end, back, format, .. } = self.current();
         (end + need.in_segment(self.options, format) > back)
@@ -323,8 +324,9 @@ pub(super) fn write_seal(segment: &mut Segment, number: u64) -> Result<(), Stora
     segment.file.sync_data()
 }
 
-/// Writes a batch and its mirror without syncing. The mirror comes second, so that a process that
-/// is killed in between leaves a complete batch, and no doubt about its entries.
+/// Writes a batch and then the second copy of its metadata (its mirror), without syncing. The order
+/// matters if the process is killed between the two writes. Recovery then finds a complete batch,
+/// instead of metadata for entries whose data is missing.
 fn write_batch(
     segment: &mut Segment,
     batch: &FinishedBatch,

@@ -11,16 +11,19 @@ use std::cell::RefCell;
 use zstd::zstd_safe::{CCtx, CDict, DCtx, DDict};
 
 const DICTIONARY: &[u8] = include_bytes!("dictionary.txt");
-/// The fastest regular level, because every replica compresses on its apply worker.
+/// The zstd compression level. It is the fastest regular level, because every replica compresses
+/// values while it applies entries.
 const LEVEL: i32 = 1;
-/// Shorter values save too little to pay for the time.
+/// Minimum length of a value to compress. Compressing a shorter one would save too little space to
+/// be worth the CPU time.
 const VALUE_BYTES_MIN: usize = 320;
 /// Longer values are not compressed. This bounds what a stored record can make a reader allocate.
 pub(super) const VALUE_BYTES_MAX: usize = 16 << 20;
-/// A value is stored compressed only if that saves at least this fraction of it.
+/// A value is stored compressed only if that saves at least `1 / SAVING_DIVISOR` of its length.
 const SAVING_DIVISOR: usize = 8;
-/// Number of bytes that `looks_random` samples, and the number of distinct ones from which a value
-/// counts as random. Random data has about 101 distinct bytes among 128, and text fewer than 60.
+/// Number of bytes that `looks_random` samples from a value. The value counts as random if the
+/// sample has at least `RANDOM_DISTINCT_MIN` distinct bytes. A 128-byte sample of random data has
+/// about 101 distinct bytes, and one of text has fewer than 60.
 const SAMPLE_BYTES: usize = 128;
 const RANDOM_DISTINCT_MIN: u32 = 90;
 

@@ -115,7 +115,8 @@ fn an_imported_keyspace_is_the_same_and_lives_on() {
         for run_bytes in [usize::MAX, 4_000] {
             assert_same(&fixture.keyspace, &imported(&fixture, run_bytes));
         }
-        // The imported keyspace must also finish the removal that was pending in the original.
+        // The imported keyspace must also finish the physical compaction that was pending in the
+        // original.
         let mut other = imported(&fixture, 4_000);
         let revision = fixture.keyspace.revision();
         let at = |index| ApplyContext { index: LogIndex(index), term: Term(1) };

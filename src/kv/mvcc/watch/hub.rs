@@ -445,8 +445,8 @@ impl Hub {
         self.skip_changes(revision, None);
     }
 
-    /// Like `skip_to`. If `changed` is known to include every key that the skipped revisions
-    /// changed, the watchers of other keys stay synced.
+    /// Like `skip_to`, but if `changed` is given, watchers of keys outside that range stay synced.
+    /// The range must include every key that the skipped revisions changed.
     pub(crate) fn skip_changes(&mut self, revision: i64, changed: Option<&KeyRange>) {
         let is_affected = |watched: &KeyRange| {
             changed.is_none_or(|it| it.contains(&watched.key) || watched.contains(&it.key))

@@ -67,7 +67,7 @@ fn run(ops: Vec<Op>, shape: Shape) {
     let mut model = Model::new();
     let mut durable = Model::new();
     let mut kept = Vec::new();
-    // Pages in use besides the tree's.
+    // Number of pages in use that do not belong to the tree.
     let mut other = store.sizes().in_use_bytes as i64 / PAGE_BYTES as i64;
     for op in ops {
         match op {

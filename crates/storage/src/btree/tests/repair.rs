@@ -21,7 +21,8 @@ fn filled(disk: &MemDisk, step: u32) -> (Store, Tree) {
     (store, tree)
 }
 
-/// Runs a whole pass. Returns the damaged nodes, and the names of the rebuilt structures.
+/// Scrubs the whole store. Returns the damaged B-tree nodes, and the names of the store-wide
+/// structures that were rebuilt.
 fn scrub(store: &Store) -> (Vec<DamagedPage>, Vec<&'static str>) {
     let mut scrub = StoreScrub::default();
     loop {
@@ -157,7 +158,8 @@ fn essential_pages_survive_damage_to_either_copy() {
         checkpoint(&store, &mut [&mut tree]);
     }
     assert!(disk.contents(&copies).unwrap().len() < 2 * first_bytes, "old copies are overwritten");
-    // Both checkpoints now use the same pages, so falling back to the older one cannot help.
+    // After this empty checkpoint, the store's two checkpoints use the same pages. Falling back to
+    // the older one then cannot avoid the damage.
     store.begin_empty_checkpoint().run().unwrap();
     let expected = contents(&tree.view());
     let nodes = [store.nodes_of(GROUP), store.nodes_of(GroupId(0))].concat();

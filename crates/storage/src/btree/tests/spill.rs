@@ -64,7 +64,8 @@ fn a_spilled_change_is_all_or_nothing() {
                     (tree, model) = (store.tree(GROUP, KIND), stored.clone());
                 }
                 1 => (tree, model) = (store.tree(GROUP, KIND), stored.clone()),
-                // The next change begins while this one still has loose pages.
+                // Skip the checkpoint, so that the next change begins while the pages that this one
+                // spilled are in no checkpoint yet.
                 2 => {}
                 _ => {
                     checkpoint(&store, &mut [&mut tree]);

@@ -52,7 +52,7 @@ fn repair_from(model: &Model, wal: &mut Wal, damaged: &[DamagedEntry]) {
     }
 }
 
-/// The ways to damage the sector at `at`.
+/// Damages the sector at offset `at`. `how` selects one of four kinds of damage.
 fn damage(disk: &MemDisk, path: &Path, at: u64, how: u64) {
     match how {
         0 => disk.flip_bit(path, (at + at / 7 % SECTOR_BYTES as u64) * 8),
