@@ -255,7 +255,8 @@ struct Loaded {
     header: Header,
     image: Image,
     batches: Vec<Found>,
-    /// Why the batches end, or `None` if they end with a seal.
+    /// Why the data after the last valid batch is not a batch. `None` if the last valid batch is
+    /// the seal, which marks the segment as finished.
     invalid: Option<Invalid>,
 }
 
@@ -267,8 +268,9 @@ impl Loaded {
         let mut bytes = vec![0; segment.length as usize];
         let unreadable = match header.is_mirrored() {
             true => read_around_errors(&*segment.file, &mut bytes, 0)?,
-            // Without mirrors, an unreadable sector must be an error. If it were read as zeros,
-            // nothing would show that it had held the last batches.
+            // In a segment without second copies of its metadata (mirrors), an unreadable sector
+            // must be an error. If it were read as zeros, the batches in it would look as if they
+            // had never been written.
             false => read_twice(&*segment.file, &mut bytes, 0).map(|()| Vec::new())?,
         };
         let (mut image, mut batches) = (Image::new(&header, bytes), Vec::<Found>::new());
@@ -282,7 +284,8 @@ impl Loaded {
         }
         let is_unreadable = |at: usize| unreadable.iter().any(|it| it.contains(&(at as u64)));
         if invalid.is_some() && is_unreadable(image.end) && is_unreadable(image.back - 1) {
-            let expected = "a batch of WAL records or the copy of its metadata";
+            let expected =
+                "a readable batch of WAL records, or a readable backup of the batch's metadata";
             return Err(damage(&segment.path, image.end as u64, expected, "unreadable sectors"));
         }
         (segment.end, segment.back) = (image.end as u64, image.back as u64);
@@ -294,21 +297,26 @@ impl Loaded {
         damage(&self.segment.path, offset as u64, expected, found)
     }
 
-    /// Decides whether the newest segment ends with a torn write or with damage. Returns true if
-    /// the last batch has damaged entries, and only the remains of a later batch prove that it was
-    /// synced. Recovery must then keep that proof (`Image::erase_tail`).
+    /// Decides whether the newest segment ends with a torn write or with damage.
+    ///
+    /// Returns true in one special case: the last valid batch has damaged entries, and the only
+    /// proof that it was synced is the remains of a later, torn batch. Recovery must then keep that
+    /// proof when it erases the torn batch (`Image::erase_tail`).
     fn classify_tail(&mut self) -> Result<bool, StorageError> {
         let Some(invalid) = self.invalid else {
             let dir = self.segment.path.parent().expect("a segment lies in a directory");
             return Err(missing_segment(dir, self.segment.sequence + 1));
         };
         if !self.has_room_for_seal() {
-            let expected = "space for the record that ends the WAL segment";
+            let expected = "enough space in the WAL segment for its end-of-segment record";
             return Err(self.damaged(self.image.end, expected, "none"));
         }
         let image = &mut self.image;
         if let Some(later) = image.find_begun(image.number + 1) {
-            let expected = format!("a valid batch (a later batch follows at offset {later})");
+            let expected = format!(
+                "a valid batch of WAL records (this is not the end of the WAL: another \
+                 batch follows at offset {later})"
+            );
             return Err(self.damaged(invalid.offset, expected, invalid.what));
         }
         let is_open = |last: &&mut Found| !last.damaged.is_empty() && !last.batch.is_unconfirmed;
@@ -351,8 +359,8 @@ impl Loaded {
             if let DecodedRecord::Release { oldest: later } = record {
                 if later < oldest || later > self.header.sequence {
                     let expected = format!(
-                        "a record that marks old WAL segments as unused, with a segment number \
-                         from {oldest} to {}",
+                        "a number from {oldest} to {} in the WAL record that names the oldest \
+                         segment still needed",
                         self.header.sequence
                     );
                     return Err(self.damaged(offset, expected, &later.to_string()));
@@ -478,7 +486,8 @@ impl Replay {
     /// Replays the newest segment, and checks that every entry has been found.
     fn newest(&mut self, tail: &Loaded) -> Result<(), StorageError> {
         self.replay(tail)?;
-        // One invalid copy of the last batch's metadata is the normal result of a crash.
+        // A crash can leave one of the two copies of the last batch's metadata invalid. So report
+        // the segment as damaged only if an earlier batch or the header is affected.
         if tail.image.first_healed.is_some_and(|number| number + 1 < self.next_batch) {
             self.healed.push(tail.segment.path.clone());
         }
@@ -512,8 +521,8 @@ impl Replay {
         }
         Err(loaded.damaged(
             0,
-            "a segment header that continues from the end of the previous WAL segment",
-            "a mismatch",
+            "a WAL segment header that matches the state at the end of the previous segment",
+            "a header that does not match",
         ))
     }
 
@@ -528,8 +537,8 @@ impl Replay {
                 {
                     return Err(loaded.damaged(
                         offset,
-                        "a record at the end of this WAL segment that names the next segment",
-                        "a different segment number",
+                        "an end-of-segment record with the number of the next WAL segment",
+                        "a record with another number or in the wrong place",
                     ));
                 }
                 self.record(sequence, found, record).map_err(|what| {
