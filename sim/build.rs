@@ -1,4 +1,5 @@
-//! Enables debug assertions in test builds, as the library's build script does.
+//! Enables this crate's debug assertions in development and test builds, as `build.rs` in the
+//! repository root does for the `quorate` crate.
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");

@@ -74,8 +74,9 @@ pub enum Answer {
     },
 }
 
-/// Returns whether `error` is an authorization failure. A member can return one before it proposes
-/// the command (with `never` set in `Answer::Failed`), or when it applies the command.
+/// Returns whether `error` is an authorization failure. A member can return such an error at two
+/// points: before it proposes the command, or when it applies the command. In the first case,
+/// `never` is set in `Answer::Failed`.
 pub fn is_refusal(error: &ApiError) -> bool {
     matches!(
         error,

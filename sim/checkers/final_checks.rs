@@ -27,9 +27,10 @@ impl World {
         self.plan.election_us() * 10 + self.plan.timeout_us * 2 + 10 * SECOND
     }
 
-    /// Returns `bound_us` plus the time to commit the uncommitted entries in the Raft logs. After
-    /// all members have been paused for hours, there can be tens of thousands. In a run that allows
-    /// only one small append in flight, each entry takes a round trip.
+    /// Returns the usual time limit for recovery (`bound_us`), plus the time needed to commit the
+    /// entries that are still uncommitted in the Raft logs. That extra time can be long. After all
+    /// members have been paused for hours, there can be tens of thousands of such entries. If the
+    /// run allows only one small append in flight, each of them takes a round trip.
     pub fn bound_with_backlog_us(&self) -> u64 {
         let delay = self.plan.delay;
         let round_us = 2 * (delay.min_us + 2 * delay.mean_us + self.plan.sync_us);
@@ -150,9 +151,10 @@ impl World {
     /// Checks that every group accepts a write from the first client. This catches a leader that
     /// answers only reads because a leadership transfer or configuration change never finishes.
     ///
-    /// The client tries one member after another and cancels no call until the end. A write that
-    /// commits counts even if the member answered it with a timeout. Behind a long backlog of
-    /// uncommitted entries, every write times out before it commits.
+    /// The client tries one member after another, and leaves its earlier calls open until the end.
+    /// A write counts as accepted if it commits, even if the member answered it with a timeout.
+    /// This is necessary because a long backlog of uncommitted entries makes every write time out
+    /// before it commits.
     pub fn check_accepts_writes(&mut self, bound_us: u64) -> Checked {
         if self.may_refuse_writes() {
             return Ok(());
@@ -213,7 +215,7 @@ impl World {
             let groups = w.groups();
             let root = &w.chaos.roster.root;
             w.clients.iter().all(|c| c.open.is_empty())
-                // Every departing member has left, and no other change is in progress.
+                // No member is still being removed, and no other membership change is in progress.
                 && root.departing.is_none()
                 && w.is_membership_quiet()
                 && groups.iter().all(|group| !w.checkers.safety.confs.newest(*group).is_joint())

@@ -18,9 +18,10 @@ use quorate::kv::types::GroupId;
 /// The `kind` of lasting fault in which a member can talk to only one peer, which belongs to the
 /// healed quorum.
 ///
-/// The faulty member may remain leader if it forms a majority with that peer. The other healed
-/// members cannot reach it and start elections. They lose them, because the peer still hears from
-/// its leader and refuses to vote. Service continues, which is all that Raft promises in this case.
+/// The faulty member may remain leader if it and that peer form a majority. The other healed
+/// members cannot reach this leader, so they start elections. These elections fail, because the
+/// peer still hears from the leader and refuses to vote. Service continues, which is all that Raft
+/// promises in this case.
 const ONE_PEER: u64 = 4;
 
 impl World {
@@ -58,7 +59,10 @@ impl World {
             format!("the quorum {core:?} is healed, and {rest:?} stay faulty permanently")
         });
         self.heal_all()?;
-        // Only an absent voter may know whether an entry was torn, so a quorum alone may have to wait.
+        // Let the members repair their torn log entries first, while all of them can still be
+        // reached. A member with a torn entry may have to hear from every voter before it knows
+        // whether the entry was ever synced, and the healed quorum alone could not give it that
+        // answer.
         self.wait_for_torn_entries()?;
         let mut may_lead = false;
         for m in rest {

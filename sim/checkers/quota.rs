@@ -1,10 +1,12 @@
 //! Checks that members respect the quota and recover after reaching it.
 //!
 //! During a run, each member's B-trees must stay within the quota, and only requests that add data
-//! may be refused for it (`history::responses`). In the final fault-free phase, all keys are
-//! deleted and compacted and the members are defragmented. The alarms must then clear by
-//! themselves, and writes must succeed. Runs with the `no-space` fault first do a similar check on
-//! disks that another program has filled.
+//! may be refused because of the quota (`history::responses` checks this).
+//!
+//! In the final fault-free phase, all keys are deleted and compacted and the members are
+//! defragmented. The NOSPACE alarms must then clear by themselves, and writes must succeed. Before
+//! that, runs with the `no-space` fault check in a similar way that members recover after another
+//! program has filled their disks.
 
 use super::call::Call;
 use super::invariants::is_corrupted;
@@ -21,7 +23,7 @@ use quorate::kv::types::command::{
 use quorate::kv::types::{Command, GroupId, KeyRange};
 use quorate_engine::core::action::Token;
 
-/// Size of an empty group's trees, plus the store's own overhead.
+/// Allowance, in bytes, for the B-trees of an empty group and for the store's own overhead.
 const EMPTY_BYTES: u64 = 12 * 4096;
 
 impl World {
@@ -34,13 +36,15 @@ impl World {
         self.deliver_after(1, m, Action::Defragment { token: Token(0) });
     }
 
-    /// Checks that member `m` does not exceed the storage quota by more than two allowances.
+    /// Checks that the data on member `m` stays within the storage quota plus two allowances: one
+    /// for concurrent writes, and one for tombstones.
     ///
-    /// The first is one extra quota per member. A member does not see the writes that others have
-    /// admitted until they are applied, so each may admit a full quota of writes at once. The
-    /// second is for tombstones, because a delete uses space before it frees any.
+    /// The allowance for concurrent writes is one full quota per member. A member does not see the
+    /// writes that other members have admitted until it applies them, so all members may admit a
+    /// full quota of writes at the same time. Tombstones need an allowance because a delete uses
+    /// space before it frees any.
     ///
-    /// Runs with the `freeze-all` fault, which pauses all members, are exempt. In those runs,
+    /// Runs with the `freeze-all` fault, which pauses all members, are not checked. In those runs,
     /// requests time out but stay in the Raft logs, where no member counts them against the quota.
     pub fn check_quota(&mut self, m: usize) -> Checked {
         let plan = &self.plan;

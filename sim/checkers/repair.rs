@@ -1,5 +1,6 @@
-//! Checks that members repair their damage, and report none that does not exist. The fault injectors
-//! either leave one good copy or undo their damage, so none may remain at the end of a run.
+//! Checks that members repair the damage injected into their files, and never report damage that
+//! does not exist. No damage may remain at the end of a run, because the simulator either leaves
+//! one good copy of the data to repair from, or undoes the damage itself.
 
 use super::call::CallId;
 use super::raft::{Checked, broken, ensure};
@@ -17,11 +18,14 @@ use std::sync::Arc;
 /// Number of passes of the scrubber after which no damage may remain. One is not always enough: a
 /// pass skips the meta pages while a checkpoint runs, and stops at a damaged inner node.
 const PASSES_MAX: u64 = 4;
-/// The scrubber takes one step per tick, and needs several steps even for a small segment.
+/// Number of ticks allowed for scrubbing one WAL segment. The scrubber, which checks a member's
+/// files for damage, takes one step per tick and needs several steps even for a small segment.
 const SCRUB_TICKS_PER_SEGMENT: u64 = 6;
 
 impl World {
-    /// Handles the error of a client's read or a watcher's catch-up, as `Shared::read_failed` does.
+    /// Handles a storage error that member `m` hit while it read for a client's `call` or for a
+    /// lagging watcher. As in production (`Shared::read_failed`), a damaged page starts a repair,
+    /// and any other error stops the member.
     pub fn read_failed(&mut self, m: usize, call: Option<CallId>, error: &StorageError) -> Checked {
         if !error.is_damaged_page() || self.slots[m].damaged.is_none() {
             return self.storage_error(m, "read", error);
@@ -39,8 +43,9 @@ impl World {
         }
         self.report.coverage.reached(event.name());
         self.note(|| format!("{m} group {:?}: {event}", event.group()));
-        // The real transport stays connected, but the simulator connects only to send a message. A
-        // damaged member may send none until it has learned its peers' versions in a handshake.
+        // Connect the member to all its peers, as the real transport would. The simulator otherwise
+        // connects only to send a message, which could leave a damaged member stuck: it may send
+        // nothing until it has learned its peers' versions, and it learns those when it connects.
         if matches!(event, RepairEvent::EntryMissing { .. } | RepairEvent::StillDamaged(_)) {
             self.dial_all(m)?;
         }
@@ -66,8 +71,10 @@ impl World {
         Ok(())
     }
 
-    /// Acts as the operator when member `m` waits for the members in `silent` to say whether an
-    /// entry was torn. If they are permanently lost, it restarts `m` without the entry.
+    /// Handles member `m`'s report that it cannot repair a damaged Raft log entry. `silent` lists
+    /// the voters that have not answered its request for that entry. If all of them are wiped or
+    /// permanently down, this does what an operator would: it restarts `m` with its damaged entries
+    /// discarded.
     fn accept_loss(&mut self, m: usize, silent: &[NodeId]) -> Checked {
         let is_lost =
             |id: &NodeId| self.slots.iter().any(|it| it.node == *id && (it.wiped || it.is_gone()));
@@ -87,7 +94,8 @@ impl World {
         for it in discard_damaged_entries(&disk, &config, true).into_iter().flatten() {
             self.checkers.safety.on_discard(node, it.first.group, it.first.index)?;
         }
-        // This fails only on a full disk. The member then reports the entry again.
+        // Discarding fails only on a full disk. That needs no handling here, because the restarted
+        // member then reports the damaged entry again.
         let discarded = discard_damaged_entries(&disk, &config, false);
         self.note(|| format!("the operator discards the damaged entries of {m}: {discarded:?}"));
         Ok(())
@@ -100,7 +108,8 @@ impl World {
         })
     }
 
-    /// Waits until no member has an entry that a crash has torn.
+    /// Waits until no member has a torn Raft log entry, which is one that a crash left partly
+    /// written.
     pub fn wait_for_torn_entries(&mut self) -> Checked {
         let all_repaired = |world: &World| (0..world.slots.len()).all(|m| world.is_repaired(m));
         self.run_to(self.now_us + self.bound_us(), all_repaired).map(drop)
@@ -123,14 +132,16 @@ impl World {
         Ok(())
     }
 
-    /// Estimates the time of a pass over the member's WAL, which may have hundreds of segments.
+    /// Estimates how long the scrubber needs to check member `m`'s whole WAL for damage. The WAL
+    /// may have hundreds of segments.
     pub fn scrub_us(&self, m: usize) -> u64 {
         let (segments, _) = self.slots[m].disk.used_below(WAL_DIR);
         segments as u64 * SCRUB_TICKS_PER_SEGMENT * self.plan.tick_us
     }
 
-    /// Requests a checkpoint if the store file still has the trees of a deleted group. Nothing
-    /// repairs those, because the next checkpoint frees them, but that may be a long time away.
+    /// Requests a checkpoint if the store file still has the B-trees of a deleted group. A member
+    /// does not repair damage in those B-trees, because its next checkpoint frees them anyway.
+    /// Without this request, that checkpoint might not come for a long time.
     fn checkpoint_deletions(&mut self, m: usize) {
         let groups = self.groups_on(m);
         let Some(live) = &mut self.slots[m].live else { return };
@@ -141,7 +152,8 @@ impl World {
 
     /// Runs one pass of the scrubber on `members`, and gives them time to repair what it finds.
     pub fn scrub(&mut self, members: &[usize]) -> Checked {
-        // Each request needs a higher number than the process has seen before.
+        // Use the current time as the scrub request's number, which must be higher than that of any
+        // earlier request to the same process.
         let request = self.now_us;
         for &m in members {
             self.checkpoint_deletions(m);
@@ -157,13 +169,15 @@ impl World {
         let pass_us = members.iter().map(|m| self.scrub_us(*m)).max().unwrap_or(0);
         let repair_us = self.bound_with_backlog_us() + self.fetch_us();
         self.run_to(self.now_us + pass_us + repair_us, is_done)?;
-        // Rebuilt structures are written by the next checkpoint, and segments are retired in the
-        // background.
+        // Allow time for the last steps of the repairs. The next checkpoint has to write the store
+        // structures that the scrubber has rebuilt, and WAL segments are retired in the background.
         self.run_until(self.now_us + 3 * self.plan.election_us())
     }
 
-    /// Checks that member `m` does not report an entry to a peer as synced if its WAL may have
-    /// torn the entry. The peer would then wait forever for a good copy that never existed.
+    /// Checks member `m`'s reply to a peer that has asked for a copy of a log entry. If `m`'s own
+    /// copy may be a torn write, `m` must not reply that the entry was synced and then damaged
+    /// (`Holding::Damaged`). After such a reply, the peer would wait forever for a good copy that
+    /// never existed.
     pub fn check_repair_message(&self, m: usize, message: &RepairMessage) -> Checked {
         let RepairMessage::EntryReply { request, holding: Holding::Damaged, .. } = message else {
             return Ok(());
@@ -187,7 +201,8 @@ impl World {
         if slot.damaged.is_none() || slot.is_gone() || self.is_removed(m) {
             return None;
         }
-        // A rolling restart may have stopped the member just now.
+        // The member may be down because a rolling restart has just stopped it. Report that instead
+        // of reading its files.
         let Some(live) = &slot.live else { return Some("it is not running".into()) };
         let scan = Wal::scan(Arc::new(slot.disk.fork()), Path::new(WAL_DIR), WalOptions::default());
         let in_wal = match scan {

@@ -1,5 +1,6 @@
-//! Checks `salvage` on a copy of a damaged disk, against its result on the same disk before the
-//! damage. It must never return a wrong value, and must list whatever it leaves out.
+//! Checks `salvage`, which recovers what it can from a damaged data directory. It is run on copies
+//! of one disk from before and after the damage, and the results are compared. On the damaged disk
+//! it must never return a wrong value, and must list whatever it leaves out.
 
 use super::invariants::is_corrupted;
 use super::raft::{Checked, broken, ensure};
@@ -35,7 +36,9 @@ fn salvaged(disk: &MemDisk, wal_dir: &str) -> Result<(Contents, Vec<Missing>), S
     Ok((contents, missing))
 }
 
-/// Returns whether `missing` accounts for a key that is absent (`is_absent`) or differs.
+/// Returns whether `missing`, the list of losses that `salvage` has reported, explains why `key`
+/// was not recovered correctly. `is_absent` is true if the key was not recovered at all, and false
+/// if its recovered contents are wrong.
 fn is_listed(missing: &[Missing], key: &Bytes, is_absent: bool) -> bool {
     missing.iter().any(|it| match it {
         Missing::Data(_, Loss::Key(lost, _)) => is_absent && lost == key,
@@ -47,10 +50,12 @@ fn is_listed(missing: &[Missing], key: &Bytes, is_absent: bool) -> bool {
 }
 
 impl World {
-    /// `intact` is a copy of the disk of member `m` from just before it was damaged.
+    /// Checks that `salvage` recovers every key from member `m`'s damaged disk, or reports the key
+    /// as lost. `intact` is a copy of that disk from just before it was damaged.
     pub fn check_salvage(&mut self, m: usize, intact: &MemDisk) -> Checked {
         for wal_dir in [NO_WAL, WAL_DIR] {
-            // A member that has not joined yet has nothing to salvage.
+            // Salvaging even the intact disk fails if the member has not joined yet and so has no
+            // data.
             let Ok((whole, _)) = salvaged(intact, wal_dir) else { continue };
             let (mut found, missing) = match salvaged(&self.slots[m].disk, wal_dir) {
                 Ok(salvaged) => salvaged,
@@ -59,7 +64,9 @@ impl World {
             if is_corrupted("salvage") {
                 found.insert((GroupId::ROOT, Bytes::from("invented")), Default::default());
             }
-            // Entries that are applied after a loss may have other outcomes than they had.
+            // Skip the comparison if `salvage` has replayed the WAL although some data was lost.
+            // Log entries that are applied to incomplete data may have different results than they
+            // originally had.
             if wal_dir == WAL_DIR && !missing.is_empty() {
                 continue;
             }

@@ -20,14 +20,15 @@ use quorate_storage::wal::Record;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-/// The WAL's size is checked only once it has more segments than this. It may then occupy at most
-/// `SLACK` times the bytes of the records that are still needed.
+/// The WAL's size is checked only once it has more segments than this. The WAL may then be at most
+/// `SLACK` times as large as the records in it that are still needed.
 const SEGMENTS_ALWAYS_ALLOWED: usize = 4;
 const SLACK: u64 = 3;
 /// Maximum number of files in the WAL directory besides the segments in use. The sum stands for two
 /// preallocated segments, one that is being preallocated, and one that was just released.
 const SPARES_MAX: usize = 2 + 1 + 1;
-/// Maximum number of open handles besides the WAL's, for the store and a snapshot's reader.
+/// Maximum number of open file handles besides those of the WAL. These are for the store file and
+/// for reading a snapshot.
 const EXTRA_HANDLES: usize = 4;
 /// Bytes by which the B-tree nodes in memory may exceed the cache limit. An apply job adds nodes
 /// before the limit is checked, and old read snapshots keep some nodes alive.
@@ -45,7 +46,8 @@ impl World {
             "rename-not-durable",
             "member {m}: a power failure could undo a rename in the WAL's directory"
         );
-        // A damaged entry cannot be copied forward, so it holds its segment until it is repaired.
+        // Skip the size check while the WAL has a damaged entry. Such an entry cannot be copied to
+        // a newer segment, so its old segment cannot be freed until the entry is repaired.
         if !live.member.log.wal.damaged_entries().is_empty() {
             return Ok(());
         }
@@ -89,8 +91,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks a member that has just finished a checkpoint. If its store file is oversized, it must
-    /// shrink the file without waiting to become idle.
+    /// Called when member `m` has just finished a checkpoint. If its store file is oversized,
+    /// checks that the member shrinks the file without waiting to become idle.
     pub fn check_shrinks(&mut self, m: usize) -> Checked {
         let applier = self.live(m).applier();
         ensure!(
@@ -104,8 +106,10 @@ impl World {
         Ok(())
     }
 
-    /// Checks a member that is about to run a step of compaction. Once such steps have dirtied a
-    /// quarter of its cache, it must wait for a checkpoint, however large the store is.
+    /// Called before member `m` runs a step of compaction. Checks that the B-tree nodes that
+    /// compaction has changed since the last checkpoint began take up less than a quarter of the
+    /// cache. At that limit, compaction must wait for a checkpoint, however large the store is. The
+    /// check is waived while checkpoints are postponed.
     pub fn check_compaction_waits(&mut self, m: usize) -> Checked {
         let (limit, live) = (self.plan.cache_bytes as u64 / 4, self.live(m));
         ensure!(
@@ -164,7 +168,8 @@ impl World {
         Ok(())
     }
 
-    /// Occasionally verifies the older checkpoint while a new one is being written.
+    /// Called while a checkpoint is being written. Occasionally checks that member `m` could
+    /// recover from the older of the two checkpoints that its store keeps.
     pub fn check_older_checkpoint(&self, m: usize) -> Checked {
         let slot = &self.slots[m];
         // The check reads the whole file, so it runs less often as the file grows.

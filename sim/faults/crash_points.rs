@@ -66,7 +66,7 @@ kinds! {
     Answer "answer",
     Root "follow-root",
     Tell "tell",
-    // The end of a step.
+    // This marks the end of a step (one unit of a member's work).
     End "end",
 }
 
@@ -202,8 +202,9 @@ impl FromStr for CrashPosition {
 #[derive(Default)]
 pub struct EffectPairCounts {
     pub pairs: Map<Pair, PairCount>,
-    /// The unit of work in progress: the member that runs it, its latest effect, and how many
-    /// non-disk and disk effects it has had.
+    /// The step (one unit of a member's work) that is in progress, as (member, its latest effect,
+    /// counts). The counts are the step's effects so far: first those that are not disk operations,
+    /// and then the disk operations.
     step: Option<(usize, Kind, [u64; 2])>,
     event: u64,
     /// Every possible crash point of the run so far, or `None` if they are not being recorded.
@@ -211,8 +212,8 @@ pub struct EffectPairCounts {
 }
 
 impl EffectPairCounts {
-    /// Creates empty counters. If `keep` is true, every possible crash point is recorded in
-    /// `places`.
+    /// Creates empty counters. If `keep` is true, also records in `places` every point between two
+    /// effects at which a member could be crashed.
     pub fn new(keep: bool) -> EffectPairCounts {
         EffectPairCounts { places: keep.then(Vec::new), ..EffectPairCounts::default() }
     }
@@ -266,8 +267,9 @@ impl EffectPairCounts {
         self.next(m, kind.into())
     }
 
-    /// Picks a pair of consecutive effects that has occurred but never had a crash in between,
-    /// preferring rare pairs.
+    /// Picks a pair of consecutive effects, such as a disk write and a send, that has occurred in
+    /// this run but has never had a crash between its two effects. Prefers the pairs that occur
+    /// rarely.
     pub fn rare_pair(&self, draw: u64) -> Option<Pair> {
         let mut open: Vec<(u64, Pair)> = self
             .pairs

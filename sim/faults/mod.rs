@@ -409,7 +409,8 @@ pub enum Act {
         member: usize,
         down_us: u64,
     },
-    /// Changes the membership or the catalogue of groups (`World::change_members`).
+    /// Changes the cluster's members or its groups, for example by adding one
+    /// (`World::change_members`).
     Members {
         fault: Fault,
         draw: u64,

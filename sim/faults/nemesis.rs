@@ -12,8 +12,8 @@ pub fn log_uniform(draw: u64, low: u64, high: u64) -> u64 {
     (base + (draw >> 8) % base).min(high)
 }
 
-/// Chooses random fault actions (`Act`) from the enabled faults, one per round. Each round has its
-/// own random generator.
+/// Chooses the faults to inject. Each time, it draws one action (`Act`) from the enabled faults,
+/// with a newly seeded random generator.
 pub struct Nemesis {
     key: u64,
     turns: u64,

@@ -40,7 +40,8 @@ pub struct SideCluster {
     wires: Vec<(NodeId, Incarnation, NodeId, NodeMessage)>,
     /// The members that asked to stop, with their reasons.
     pub stopped: BTreeMap<usize, StopReason>,
-    /// The member that applies `DIVERGED_VALUE` where the others apply `AGREED_VALUE`.
+    /// The member, if any, that is made to diverge on purpose. When a put of `AGREED_VALUE`
+    /// commits, this member stores `DIVERGED_VALUE` instead.
     pub diverging_member: Option<usize>,
     /// The Raft log entries that member 0 has applied, each with its group.
     pub applied: Vec<(GroupId, Entry)>,
@@ -86,7 +87,8 @@ impl SideCluster {
         Ok(())
     }
 
-    /// Reports to every member that its connections are new, and which versions its peers support.
+    /// Notifies every member that each of its peers has disconnected and connected again, and of
+    /// the cluster version that each peer supports.
     pub fn reconnect(&mut self) {
         for (m, other) in
             (0..self.len()).flat_map(|m| (0..self.len()).map(move |o| (m, o))).collect::<Vec<_>>()
@@ -173,7 +175,8 @@ impl SideCluster {
         answer.map_err(|error| format!("{error:?}"))
     }
 
-    /// Proposes `command` through member `m`. The outer error means that no response came.
+    /// Proposes `command` through member `m`. The outer `Result` is an error if no response came,
+    /// and the inner one is the response.
     pub fn write(
         &mut self,
         m: usize,
@@ -203,7 +206,8 @@ impl SideCluster {
             let now_ms = self.now_ms;
             self.handle(m, Action::Tick { now_ms });
         }
-        // Each pass handles the messages of the previous one. The limit only guards against a bug.
+        // Messages that are sent in one pass of this loop are handled in the next. The limit of
+        // 1,000 passes only keeps a bug from causing an endless loop.
         for _ in 0..1_000 {
             let mut busy = false;
             for m in 0..self.members.len() {

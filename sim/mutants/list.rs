@@ -18,7 +18,8 @@ pub struct Mutant {
     pub why: String,
     /// The invariants that should detect the mutant.
     pub by: String,
-    /// If the simulator cannot detect this mutant, a note on which capability it lacks.
+    /// Empty unless the simulator cannot detect this mutant. It then says which capability the
+    /// simulator lacks.
     pub lacks: String,
 }
 

@@ -105,7 +105,8 @@ pub fn run(root: &Path, given: &[String]) -> Result<(), String> {
         }
         let from = match found.get(name) {
             Some(&MutantResult::Detected { seed, .. }) if args.detected => {
-                // Try the recorded seed first, because it may be beyond the limit.
+                // First try the seed that detected this mutant last time. A search from seed 1
+                // might not reach that seed within `--limit`.
                 let again = run_seeds(&simulator, Some(name), seed, seed + 1)?;
                 if matches!(again, MutantResult::Detected { .. }) {
                     continue;

@@ -65,8 +65,9 @@ pub enum OpKind {
 }
 }
 
-/// Relative frequencies of the lease operations, in seeds that test permissions on leased keys.
-/// They are high because a key stays attached to its lease only until another put overwrites it.
+/// Relative frequencies of the lease operations, in seeds that test permissions on leased keys. The
+/// frequencies are high so that some keys have leases: a key stays attached to its lease only until
+/// another put overwrites it.
 const LEASE_OPS: [(OpKind, u64); 6] = [
     (OpKind::LeaseGrant, 2),
     (OpKind::LeaseRevoke, 4),
@@ -145,8 +146,9 @@ fn pick<T: Copy>(rng: &mut Prng, from: &[T]) -> T {
     from[rng.below(from.len() as u64) as usize]
 }
 
-/// Builds a key from a hot or cold prefix, `stem_bytes` of filler and `number`. The filler follows
-/// the prefix, so that a range over all hot or all cold keys does not need it.
+/// Builds a key from a prefix, `stem_bytes` of filler, and `number`. The prefix is `hot/` for the
+/// few keys that most requests use, and `cold/` for the others. The filler comes after the prefix,
+/// so that the bounds of a range over all hot or all cold keys need no filler.
 pub fn key(stem_bytes: usize, hot: bool, number: u64) -> Bytes {
     let stem = "k".repeat(stem_bytes);
     Bytes::from(if hot { format!("hot/{stem}{number}") } else { format!("cold/{stem}{number:03}") })
@@ -239,8 +241,9 @@ impl Plan {
             fault_gap_us: tick_us * swarm.gap_ticks,
         };
         swarm.scenario.shape(seed, &mut plan);
-        // A restored cluster inherits the old cluster's alarms, which would fail the check that it
-        // accepts writes.
+        // Disable the quota and alarm requests in runs that test a restore. The restored cluster
+        // would inherit the old cluster's alarms, and would then fail the check that it accepts
+        // writes.
         if plan.on(Fault::Restored) {
             plan.quota_bytes = 0;
             plan.ops.insert(OpKind::Alarm, 0);

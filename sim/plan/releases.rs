@@ -1,4 +1,5 @@
-//! The two releases of a run with upgrades, and the release on which each member starts.
+//! For runs that test upgrades: the cluster versions of the old and the new release, and which of
+//! the two releases each member starts on.
 
 use super::Plan;
 use crate::faults::Fault;

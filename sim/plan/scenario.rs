@@ -25,8 +25,8 @@ pub enum Scenario {
     /// groups at once, from changing leaders.
     Fetches,
     /// Keyspaces move between members. No member may fail permanently, because the cluster might be
-    /// moving a keyspace's only replica to it. This also rules out the `quorum_liveness` check,
-    /// which leaves some members broken.
+    /// moving a keyspace's only replica to it. For the same reason, this scenario skips the
+    /// `quorum_liveness` check, which leaves some members broken.
     Moves,
     /// Data is damaged at rest, on one member or on several, while members crash and leaders change.
     Damage,
@@ -142,7 +142,8 @@ const DURING_REPAIRS: &[Fault] = &[
 
 impl Scenario {
     pub fn new(seed: &Seed) -> Scenario {
-        // Chosen by number, so that a list of seeds can select this scenario.
+        // This scenario depends on the seed's number instead of a random draw, so that it is easy
+        // to list the seeds that run it.
         if seed.number % 16 == 6 {
             return Scenario::Damage;
         }
@@ -181,7 +182,9 @@ impl Scenario {
                 }
                 faults.insert(Fault::AskedTwice, rng.chance(1, 2));
                 faults.insert(Fault::LostInChange, rng.chance(1, 2));
-                // This lets a member lead a named keyspace while its membership is out of date.
+                // In half of this scenario's runs, also partition single groups. A member can then
+                // lead a named keyspace while it is cut off from the root group, so that its view
+                // of the membership is out of date.
                 chosen.extend(take(&mut rng, &[Fault::GroupPartition], (1, 2)));
                 chosen
             }
@@ -206,7 +209,8 @@ impl Scenario {
                     false => chosen.extend(take(&mut rng, ON_ONE_MEMBER, (2, 3))),
                 }
                 chosen.push(Fault::IdleDamage);
-                // Sometimes replace the members that refuse to start.
+                // Sometimes enable `Fault::Remedy`, which replaces a member whose damaged files
+                // keep it from starting.
                 chosen.extend(take(&mut rng, &[Fault::Remedy], (1, 6)));
                 chosen
             }
@@ -233,7 +237,8 @@ impl Scenario {
     pub fn shape(self, seed: &Seed, plan: &mut Plan) {
         let mut rng = seed.stream("theme-shape");
         let mut pick = |from: &[u64]| from[rng.below(from.len() as u64) as usize];
-        // Any seed may have a few clients that hold leases.
+        // Even in scenarios that are not about leases, some seeds get one or two extra clients that
+        // keep leases alive.
         plan.lease_keepers = pick(&[0, 0, 0, 0, 0, 0, 1, 2]);
         match self {
             Scenario::None => {}

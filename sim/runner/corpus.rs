@@ -7,8 +7,8 @@
 use crate::plan::Seed;
 use std::collections::VecDeque;
 
-/// Names of the random streams that a variant of a seed may reseed. Reseeding one leaves the rest
-/// of the run similar.
+/// Names of the random streams that may be reseeded to derive a variant from a seed. When only one
+/// of them is reseeded, the variant's run stays similar to the original run.
 const STREAMS: [&str; 6] = ["nemesis", "client-", "net-", "crashes", "noise", "plan-limits"];
 /// Number of seeds that must finish before any is added to the corpus, because at first every
 /// protocol state is new.

@@ -153,8 +153,9 @@ fn by_pair(places: &[CrashPosition]) -> BTreeMap<Pair, Vec<CrashPosition>> {
     by_pair
 }
 
-/// Chooses the crash points to run: all of `places` if `all` is set, and otherwise a few for each
-/// pair of consecutive effects, spread over the whole run.
+/// Chooses the crash points to test, out of all those in `places`. If `all` is set, it chooses
+/// every one. Otherwise it groups them by the kinds of effect before and after the crash, such as a
+/// disk write and a send. From each group it chooses a few, spread over the whole run.
 fn choose(places: &[CrashPosition], all: bool) -> Vec<CrashPosition> {
     if all {
         return places.to_vec();

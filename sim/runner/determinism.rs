@@ -14,7 +14,7 @@ use crate::plan::Seed;
 use std::collections::BTreeMap;
 use std::process::{Command, ExitCode, Stdio};
 
-/// The trace's hash and the number of events.
+/// What two runs of a seed must agree on: the trace hash and the number of events.
 type History = (u64, u64);
 
 /// Maximum number of seeds that the determinism check reruns in a child process. A larger sample
@@ -53,8 +53,9 @@ fn run_in_child(tier: &Tier, seeds: &[&Seed]) -> Result<Vec<(Seed, History)>, St
     Ok(found)
 }
 
-/// Checks determinism across processes. Reruns some of the seeds that already ran twice in this
-/// process in a child process, and reports each seed whose trace differs there.
+/// Checks determinism across processes. Takes a sample of the seeds that have already run twice in
+/// this process, and runs them again in a child process. Reports each seed whose trace differs in
+/// the child.
 pub fn compare_processes(scheduler: &Scheduler) {
     let twice = lock(&scheduler.totals).twice.clone();
     if twice.is_empty() || scheduler.replays_tape() {

@@ -24,8 +24,9 @@ pub struct Totals {
     pub cpu_s: f64,
     pub events: u64,
     pub virtual_us: u64,
-    /// Number of events simulated, including the reruns that check determinism, so that it can be
-    /// compared with the CPU time. `run_us` is the virtual time, also including reruns.
+    /// Number of events simulated. It includes the reruns that check determinism, because it is
+    /// compared with the CPU time, which includes them too. `run_us` is the virtual time of the
+    /// same runs.
     pub run_events: u64,
     pub run_us: u64,
     pub acked: u64,
@@ -38,8 +39,9 @@ pub struct Totals {
     pub twice: BTreeMap<Seed, (u64, u64)>,
     pub faults: Counters,
     pub pairs: BTreeMap<Pair, PairCount>,
-    /// For each pair of consecutive effects, a few passing seeds in which it occurs.
-    /// `crash_points::fill_coverage_gaps` reruns them with a crash between the two effects.
+    /// For each pair of consecutive effects of a member (such as a disk write followed by a send),
+    /// a few passing seeds in which that pair occurs. `crash_points::fill_coverage_gaps` reruns
+    /// these seeds with a crash between the two effects.
     pub pair_seeds: BTreeMap<Pair, Vec<Seed>>,
     /// Number of seeds that reached each protocol state (see `coverage`).
     pub states: Map<u64, u32>,
@@ -49,7 +51,8 @@ pub struct Totals {
     /// are rerun with small random changes, and `derived` counts those reruns.
     pub novel: u64,
     pub derived: u64,
-    /// The seeds that passed, excluding variants derived from other seeds.
+    /// The seeds that passed. This excludes the variants that `corpus` derives from a seed by
+    /// reseeding one of its random streams.
     pub clean: Vec<u64>,
     /// Number of passing runs that `corpus` derived from an earlier seed, by reseeding one of its
     /// random streams.

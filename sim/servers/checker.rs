@@ -80,7 +80,8 @@ pub struct Checker {
     /// The root group's committed entries. Each has its term, a hash of its data, and the machine
     /// that applied it first.
     log: Log,
-    /// The committed entries of the non-root groups, whose responses `tenants` checks.
+    /// The committed entries of each non-root group. Responses from these groups are checked in
+    /// `tenants`, not here.
     non_root: BTreeMap<GroupId, Log>,
     /// The HashKV for each (revision, compact revision), and the machine that reported it first.
     hashes: BTreeMap<(i64, i64), (u32, usize)>,

@@ -234,8 +234,9 @@ async fn check_admin_call(
                     continue;
                 };
                 let left = left.into_inner();
-                // A new leader extends each lease by an election timeout, during which the old
-                // leader may have renewed it.
+                // The remaining TTL may exceed the granted TTL by one election timeout. A new
+                // leader adds that much to every lease, because the old leader may have renewed the
+                // lease during that time.
                 let grace = world.plan.election_us().div_ceil(SECOND) as i64;
                 ensure!(
                     left.id == status.id && left.ttl <= left.granted_ttl + grace,
@@ -263,9 +264,9 @@ async fn check_admin_call(
             let response = perform(channel, Call::Range(count)).await;
             if let Ok(Response::Range(response)) = response {
                 let revision = response.header.map_or(0, |header| header.revision);
-                // Check only that the response's revision is committed. It need not reach `before`,
-                // the newest committed revision when the call began. Linearizability requires that
-                // only if some client had already seen `before`.
+                // Check only that the response's revision is committed. It may be lower than
+                // `before`, the newest committed revision when the call began, because possibly no
+                // client has seen that revision yet. Linearizability then allows an older one.
                 let now = lock(&world.checker).revision();
                 ensure!(
                     revision <= now,

@@ -151,7 +151,7 @@ impl File for SimFile {
         self.disk.sim_process.charge_us(self.disk.sim_process.costs.write_us / 4);
         self.file.read_at(buf, offset)
     }
-    /// Treats every third page as absent from the page cache.
+    /// Simulates page cache misses, by reporting a miss for every third page of the file.
     fn read_cached(&self, _: &mut [u8], offset: u64) -> CachedRead {
         if (offset >> 12).is_multiple_of(3) { CachedRead::Miss } else { CachedRead::Unknown }
     }

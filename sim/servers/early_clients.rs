@@ -36,7 +36,8 @@ pub fn connect(world: &Arc<World>, host: usize) {
             let (world, keyspace) = (world.clone(), keyspace.clone());
             madsim::task::spawn(async move {
                 let Ok(Some(header)) = send(channel, request).await else { return };
-                // The keyspace may have been deleted, and its name reused, in the meantime.
+                // Check only if the keyspace is still on record. It may have been deleted in the
+                // meantime, and the response may come from a new keyspace of the same name.
                 if world.with(host, |machine| machine.served.contains_key(&keyspace)) {
                     let what = format!("{request:?} in {keyspace} at member {host}");
                     world.recorder.check(is_not_older(&what, before, header.revision));

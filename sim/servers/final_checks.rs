@@ -205,8 +205,9 @@ impl FinalChecks {
         Ok(false)
     }
 
-    /// Checks that, with all links healthy, the cluster and a foreign member both log that they
-    /// reject each other.
+    /// Runs a member of another cluster at the address of one of this cluster's members, with all
+    /// links healthy. Checks that both sides log a cluster ID mismatch, and that the real member
+    /// serves again afterward.
     async fn check_foreign_is_refused(&self) -> Checked {
         let world = &self.world;
         let host = (world.plan.seed % world.plan.members as u64) as usize;

@@ -1,7 +1,7 @@
-//! The `servers` tier (tier 2), which runs whole server processes and replaces only their sockets.
-//! It covers the async runtime, the gRPC services, and the peer connections with their handshake,
-//! dialing and framing. It uses madsim's executor and virtual time, with the simulator's own
-//! network, disk, clock and randomness.
+//! The `servers` tier (tier 2), which runs whole server processes, in which only the I/O is
+//! simulated. It covers the async runtime, the gRPC services, and the peer connections with their
+//! handshake, dialing and framing. It uses madsim's executor and virtual time, with the simulator's
+//! own network, disk, clock and randomness.
 //!
 //! The `members` tier already covers consensus and storage. This tier tests the code around them,
 //! looking for work that is lost, duplicated or forgotten between tasks, streams and services. It
@@ -9,8 +9,8 @@
 //! it, and compares every response with the reference model.
 //!
 //! Start with `world` (machines and processes), `net` and `process`, then read `checker` and
-//! `nemesis`. Half of the seeds then run `operator`, which backs up, loses and restores a second
-//! cluster.
+//! `nemesis`. In half of the seeds, `operator` runs after the main cluster has ended. It starts a
+//! second cluster, backs it up, wipes all its disks, and restores it.
 
 mod checker;
 mod clients;

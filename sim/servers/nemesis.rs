@@ -172,7 +172,7 @@ fn transfer(world: &Arc<World>, to: usize) {
 }
 
 /// Injects a fault that stops or replaces the member on one machine. The machine is marked `busy`
-/// until its real member runs again, which keeps other such faults off it.
+/// until its real member runs again, so that no second fault of this kind hits it meanwhile.
 fn inject_on_machine(world: &Arc<World>, fault: Fault, draw: Draw) {
     let host = draw.host;
     if world.node(host).is_none() || world.with(host, |machine| machine.busy) {
@@ -358,8 +358,9 @@ async fn wipe(world: &Arc<World>, draw: Draw) {
     // while.
     let until = world.recorder.now_us() + 2 * draw.for_us;
     while world.with(host, |m| m.process.is_some()) && world.recorder.now_us() < until {
-        // A peer that has just restarted may not have applied the entry with this member's
-        // incarnation yet.
+        // Stop checking if some peer cannot detect the wipe. A peer that has just restarted may not
+        // have applied the log entry that records this member's incarnation (data directory ID)
+        // yet.
         is_detectable &= is_known_to_all_peers(world, host);
         if is_detectable && has_leader(world, host) {
             world.violated(

@@ -33,7 +33,8 @@ pub const FAULTS: &[Fault] = &[
     Fault::Operator,
 ];
 
-/// The faults that apply throughout a run, instead of being injected by the nemesis.
+/// The faults that are active throughout a run, once enabled. The nemesis injects all other faults
+/// at particular times.
 pub const PERMANENT: &[Fault] = &[
     Fault::LostAnswer,
     Fault::ClockOffset,

@@ -12,8 +12,9 @@ use std::sync::{Arc, Mutex};
 /// Maximum number of lines kept for a failure report.
 const LINES_MAX: usize = 8_000;
 
-/// The trace hash and, in verbose runs, the text lines. The `members` tier's `Trace` does not fit
-/// here, because it draws timelines from internal state and is not `Send`.
+/// The trace hash and, in verbose runs, the lines of the event log. This tier cannot reuse the
+/// `members` tier's `Trace`, which is not `Send` and needs the members' internal state for its
+/// timeline.
 struct Trace {
     hash: u64,
     events: u64,

@@ -169,7 +169,8 @@ impl Tenant {
         .await;
     }
 
-    /// Pins the keyspace to other members, without waiting for the replicas to move.
+    /// Chooses random members to hold the keyspace's replicas (pins the keyspace to them). Does not
+    /// wait for the replicas to move.
     async fn move_replicas(&self) {
         if self.copies > 0 {
             let send = |channel| -> BoxFuture<_, Status> {
@@ -431,7 +432,8 @@ impl Tenant {
         };
         self.change(own::KeyspaceChangeRequest { limits: Some(limits), ..Default::default() })
             .await;
-        // Give the members that receive relayed requests time to apply the limit.
+        // Give all members time to apply the new rate limit, because the member that receives a
+        // request may relay it to another member.
         self.world.sleep_us(SECOND).await;
         let (own, other) = self
             .retry("finds a member that serves both", |channel| {

@@ -59,7 +59,8 @@ pub struct Machine {
     pub armed_disk_fault: Option<Fault>,
     /// Whether a graceful stop was requested.
     pub stopping: bool,
-    /// The role and exit reason of the latest process, if it exited by itself.
+    /// If the machine's latest process has exited by itself, that process's `Role` and the reason
+    /// for its exit.
     pub end: Option<(Role, String)>,
     /// Whether a fault of the nemesis is in progress on this machine.
     pub busy: bool,

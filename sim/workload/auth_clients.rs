@@ -44,7 +44,8 @@ pub(super) struct AuthState {
     older: Credential,
     /// Whether an error has indicated that the client needs a new token.
     needs_token: bool,
-    /// Index of the operator's next step in `setup`.
+    /// If this client is the operator (client 0), the index of its next command in the list that
+    /// `setup` returns.
     step: usize,
     /// Whether the operator has disabled auth temporarily.
     paused: bool,
@@ -85,8 +86,9 @@ fn some_range(rng: &mut Prng, plan: &Plan) -> KeyRange {
     }
 }
 
-/// Returns a range that tests the boundary right after `key`: the key alone (in either notation),
-/// the key and its immediate successors, or only keys after it.
+/// Returns a key range that begins or ends just after `key`, to test the boundaries of permissions.
+/// The range is one of: `key` alone (as a single key, or as a range up to `key` plus a zero byte),
+/// `key` and the keys that directly follow it, or only keys after `key`.
 pub(super) fn edge(rng: &mut Prng, key: Bytes) -> KeyRange {
     let with_suffix = |byte: u8| [&key[..], &[byte]].concat();
     match rng.below(4) {
@@ -180,7 +182,8 @@ impl Client {
         }
     }
 
-    /// Updates the client's credentials and the operator's progress from a response.
+    /// Updates the client's credentials from a response. If the client is the operator, which sets
+    /// up auth, also records how far that setup has got.
     pub fn update_auth_state(&mut self, plan: &Plan, group: GroupId, call: &Call, answer: &Answer) {
         let Some(identity) = self.identity.clone() else { return };
         if let (Answer::Leases { leases, .. }, true) = (answer, plan.auth.edges) {

@@ -66,8 +66,9 @@ impl Client {
         Some((keeper.group, call))
     }
 
-    /// Schedules the next keepalive for a live lease near its expiry, or forgets a lease that is
-    /// gone.
+    /// Handles a response for a client that keeps leases alive. If the lease is alive, schedules
+    /// its next keepalive for about the time when it would expire. If the lease is gone, forgets
+    /// it.
     pub(super) fn keeper_answered(&mut self, began_us: u64, call: &Call, answer: &Answer) {
         let (keeps, late) = (self.rng.chance(2, 3), self.rng.chance(2, 3));
         let (before, after) = (self.rng.below(SCAN_US), self.rng.below(SCAN_US + 100 * MS));

@@ -170,9 +170,9 @@ impl Client {
         let drawn = groups[self.rng.below(groups.len() as u64) as usize];
         // With `in_step`, each call is sent to all groups in order, so start with the first group.
         let drawn = if plan.in_step { groups[0] } else { drawn };
-        // Send an auth call to `drawn`, even in the replay of a recorded run. The recording may
-        // have had another kind of call here, such as a retry, so its group may not suit an auth
-        // call.
+        // An auth call always goes to the group `drawn`, even when a recorded run is replayed. In
+        // the recording, this call may have been of another kind, such as a retry. The recorded
+        // group may therefore not suit an auth call.
         if let Some(call) = self.auth_call(plan, drawn) {
             return (drawn, call);
         }
@@ -224,8 +224,8 @@ impl Client {
             }
             OpKind::DeleteRange => {
                 let mut range = self.range(plan);
-                // Start a range from the beginning of the keyspace at "b" instead. This spares the
-                // keys of the client programs (`programs`), which sort before "b".
+                // If the range starts at the lowest possible key, make it start at "b" instead. The
+                // delete then spares the keys that `programs` uses, which sort before "b".
                 if range.key.as_ref() == [0] {
                     range.key = Bytes::from_static(b"b");
                 }
@@ -312,7 +312,8 @@ impl Client {
         }
     }
 
-    /// Repeats the previous call in the next group, if there is one.
+    /// In runs that send every call to all groups, returns the previous call again, addressed to
+    /// the next group. Returns `None` if no group is left.
     fn fan_out_call(&mut self, plan: &Plan, groups: &[GroupId]) -> Option<(GroupId, Call)> {
         let (before, call) = self.fan_out.take()?;
         let next = groups.iter().copied().find(|group| *group > before)?;
@@ -339,8 +340,8 @@ impl Client {
     }
 
     /// Generates a random auth command for seeds that do not enable auth. There are few names, so
-    /// that most commands hit an existing user or role. `Enable` always fails, because root never
-    /// gets the root role.
+    /// that most commands hit an existing user or role. A generated `Enable` always fails, because
+    /// these commands never grant the root role to the user root.
     fn users(&mut self, plan: &Plan) -> AuthCommand {
         let user = ["", "root", "alice", "bob"][self.rng.below(4) as usize].to_owned();
         let role = ["", "reader", "writer"][self.rng.below(3) as usize].to_owned();

@@ -22,8 +22,8 @@ use std::collections::BTreeMap;
 /// Maximum number of steps of a program, after which the client starts a new one.
 const ROUNDS_MAX: u32 = 12;
 
-/// Offset of the programs' lease IDs within their client's range of IDs. Calls outside a program
-/// neither revoke these leases nor attach keys to them.
+/// Within each client's range of lease IDs, the IDs from this offset on are reserved for multi-call
+/// programs, such as the lock. Other calls neither revoke these leases nor attach keys to them.
 pub(super) const PROGRAM_LEASES: u64 = 5_000_000;
 
 /// The next step of a client's program.
@@ -82,7 +82,9 @@ pub struct ProgramChecker {
     /// The client that replaced each (group, key, mod revision).
     updates: BTreeMap<(GroupId, Bytes, i64), u64>,
     holders: BTreeMap<(GroupId, Bytes), Holder>,
-    /// For each lock, the fencing revision of each guarded write, by the write's revision.
+    /// The writes that were made while holding each lock. The inner map goes from a write's
+    /// revision to its fencing revision, which is the revision at which the writer acquired the
+    /// lock.
     guarded: BTreeMap<(GroupId, Bytes), BTreeMap<i64, i64>>,
     pub updated: u64,
     pub locked: u64,
@@ -253,8 +255,9 @@ impl Client {
         }
     }
 
-    /// Passes a response to the lease keeper (see `lease_holders`), and advances the program if the
-    /// call was its current step.
+    /// Handles a response for the client's multi-call program, and advances the program if it was
+    /// waiting for this call. Also passes the response to the code that keeps leases alive
+    /// (`lease_holders`).
     pub fn advance_program(
         &mut self,
         began_us: u64,
@@ -278,8 +281,8 @@ impl Client {
             }
             _ => None,
         };
-        // The key-value pair that the response read, if it read the key. A range request does, and
-        // so does a txn whose compare failed.
+        // The key's current state, if the response includes a read of the key. That is the case for
+        // a range request, and for a txn whose compare failed.
         let current = match answer {
             Answer::Wrote { reply: Ok(Reply::Txn(txn)), .. } => match txn.replies.first() {
                 Some(ReplyOp::Range { reply, .. }) => Some(reply.kvs.first()),
@@ -359,7 +362,8 @@ pub fn self_check() {
         let mut promises = ProgramChecker::default();
         promises.acquired(1, g, &lock, (1, lease(1), 10))?;
         promises.kept(1_000, g, lease(1), 2);
-        // Client 9 acquired the lock at an earlier revision, so its late response is ignored.
+        // This response arrives late. Client 9 acquired the lock at revision 8, before client 1 did
+        // at revision 10, so the checker must ignore the response.
         promises.acquired(5, g, &lock, (9, lease(9), 8))?;
         let now_us = if corrupt { 2_000_000 } else { 2_001_000 };
         promises.acquired(now_us, g, &lock, (2, lease(2), 12))
@@ -376,8 +380,9 @@ pub fn self_check() {
     control("mutual-exclusion", |corrupt| {
         let mut promises = ProgramChecker::default();
         promises.guarded(g, &lock, 20, 13)?;
-        // This write is reported second, with a lower fencing revision (12) than the first (13).
-        // That is valid, because it committed first (at revision 15, before 20).
+        // The checker learns of this write second, and its fencing revision (12) is lower than that
+        // of the write above (13). That is valid, because this write committed earlier: at revision
+        // 15, before the other one at 20.
         promises.guarded(g, &lock, 15, 12)?;
         promises.guarded(g, &lock, 30, if corrupt { 12 } else { 13 })
     });

@@ -48,7 +48,8 @@ impl Client {
             more => format!("c{}-{}.{more}", self.id, self.nth),
         };
         let fill = self.rng.below(plan.value_bytes_max as u64) as usize;
-        // Every other value can be compressed. The rest are needed to fill quotas and disks.
+        // Pad about half of the values with text that compresses well. Pad the others with
+        // incompressible text, so that runs can still fill quotas and disks.
         let fill = fill.saturating_sub(value.len());
         value += &if fill.is_multiple_of(2) { ".".repeat(fill) } else { incompressible_text(fill) };
         Bytes::from(value)

@@ -254,8 +254,8 @@ impl World {
         let demand = required_permission(call, what);
         if matches!(demand, RequiredPermission::Lease(..)) && self.is_auth_enabled(m, group) {
             // The permission depends on which keys are attached to the lease, and this member may
-            // not have applied the latest attachment. Wait for a read barrier (ReadIndex) before
-            // checking.
+            // not have applied the latest put that attached one. So wait for a read barrier
+            // (ReadIndex) before checking the permission.
             if !waited {
                 let held = Held { group, what: what.clone(), step: Step::Authorize(by) };
                 self.slots[m].reads.insert(call, held);
@@ -321,8 +321,8 @@ impl World {
         caller: Option<&Caller>,
         demand: &RequiredPermission,
     ) -> Result<Verdict, Violation> {
-        // A member without the group has no users to check against. The call's next step reports
-        // that the group is gone.
+        // Allow the call if the member does not have the group, because there are no users to check
+        // against. The code that handles the call next reports that the group is gone.
         if !self.plan.auth.on || !self.live(m).has_state(group) {
             return Ok(Ok(()));
         }
@@ -360,8 +360,8 @@ impl World {
         caller: Option<Caller>,
     ) -> Checked {
         let applied = self.live(m).applied(group);
-        // The applier may have destroyed the group before the core knows of it. The read then
-        // reports this.
+        // Skip this check if the apply worker has already destroyed the group, which the core may
+        // not know yet. The read below then reports that the group is gone.
         if self.live(m).has_state(group) {
             self.checkers.history.read_from(call, applied)?;
         }

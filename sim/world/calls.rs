@@ -50,8 +50,9 @@ impl World {
         if let Some((group, call)) = self.next_call(c) {
             self.clients[c].before_send(group, &call, &mut self.checkers.promises);
             self.start_call(c, group, call);
-            // If the client may have more calls outstanding, schedule the next as a separate event.
-            // A replay starts one call per event, and must produce the same events as this run.
+            // If the client has room for another outstanding call, schedule that call as a separate
+            // event instead of starting it here. The replay of a recorded run starts one call per
+            // event, and must produce the same events as this run.
             if self.clients[c].open.len() < self.plan.pipeline {
                 self.think_and_call(c);
             } else {
@@ -118,17 +119,19 @@ impl World {
         what: &Rc<Call>,
         by: Credential,
     ) -> Checked {
-        // Drop most calls that the client has already abandoned. In production, a process that
-        // resumes after a long pause reads each such call together with its cancellation. Handling
-        // them all here would leave a backlog that fails the liveness checks.
+        // Drop most of the calls that the client has already abandoned. A real process that resumes
+        // after a long pause does not run them either, because it reads each call together with its
+        // cancellation. Running them all here would create a backlog that fails the liveness
+        // checks.
         let given_up = self.calls.of.get(&call).is_none_or(|c| !self.clients[*c].waits_for(call));
         if given_up && !call.is_multiple_of(LATE_CALLS_ONE_IN) {
             return Ok(());
         }
         self.report.trace.word(call);
         self.report.trace.call_arrives(self.now_us, call);
-        // A real member refuses requests until its replica has caught up. A placeholder, the empty
-        // state of a group that could not be opened, has never caught up.
+        // If the member could not open the group at startup, it has only an empty placeholder for
+        // the group's state. Refuse the request in that case, as a real member does: it refuses
+        // requests until its replica has caught up, and a placeholder has not.
         if self.live(m).applier().placeholder_view(group).is_some() {
             return self.refuse(call, ApiError::Damaged, false);
         }
@@ -250,9 +253,9 @@ impl World {
         Ok(())
     }
 
-    /// Records the progress of a test write of the liveness check. `value` identifies the write,
-    /// and `news` is (has committed, was answered). The group counts as accepting writes once both
-    /// have been reported.
+    /// Records the progress of a put that the liveness check has sent to `group`. `value`
+    /// identifies the put. `news` has two flags: that the put has committed, and that it was
+    /// answered. Once both have been reported, the group counts as accepting writes.
     pub(super) fn record_probe(&mut self, group: GroupId, value: &Bytes, news: (bool, bool)) {
         let Some(probe) = self.service.probes.get_mut(&(group, value.clone())) else { return };
         *probe = (probe.0 | news.0, probe.1 | news.1);

@@ -89,8 +89,8 @@ impl World {
     }
 }
 
-/// Returns which of the two clock drift faults, normal or wide, this run's fault statistics should
-/// name.
+/// Returns the fault under which this run counts clock drift: `ClockDriftWide` if the run enables
+/// it, and otherwise `ClockDrift`.
 pub fn drift_fault(plan: &Plan) -> Fault {
     if plan.on(Fault::ClockDriftWide) { Fault::ClockDriftWide } else { Fault::ClockDrift }
 }

@@ -80,8 +80,8 @@ impl World {
     }
 
     /// May schedule a power failure during the creation of the data directory, in seeds with the
-    /// `crash-in-write` fault. Randomly timed crashes would rarely hit the creation, which happens
-    /// once per member and takes about thirty disk operations.
+    /// `crash-in-write` fault. Randomly timed crashes would rarely hit that moment, because each
+    /// member creates its directory only once, in about thirty disk operations.
     pub fn maybe_crash_at_creation(&mut self, m: usize) {
         let mut rng = self.plan.stream(&format!("birth-{m}"));
         if self.plan.on(Fault::CrashInWrite) && rng.chance(1, 2) {

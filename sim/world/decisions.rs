@@ -43,7 +43,8 @@ impl World {
         }
     }
 
-    /// Returns the nemesis' next fault action, preceded by the random seed for its details.
+    /// Returns the nemesis' next fault action, as (random seed, action). The seed determines the
+    /// action's details, such as which links are cut.
     pub fn next_act(&mut self) -> Option<(u64, Act)> {
         if let Some(script) = &mut self.decisions.script {
             let act = script.acts.pop_front().map(|(_, word, act)| (word, act));
@@ -96,8 +97,9 @@ impl World {
         if let Some(idle_period_us) =
             plan.idle_period_us().filter(|_| self.chaos.is_on && self.service.phase.is_none())
         {
-            // Alternate between sending no calls to the even and to the odd non-root groups. The
-            // idle groups quiesce, so that faults also hit quiescent groups.
+            // In each period, send calls to only half of the non-root groups: those with even IDs
+            // in one period, and those with odd IDs in the next. The idle half quiesces, so that
+            // faults also hit quiescent groups.
             let turn = self.now_us / idle_period_us;
             groups.retain(|group| *group == GroupId::ROOT || (group.0 + turn).is_multiple_of(2));
         }

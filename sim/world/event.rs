@@ -140,8 +140,8 @@ pub enum Event {
     Restart {
         m: usize,
     },
-    /// The operator takes the next step of a rolling upgrade. If `refused` is set, the peers have
-    /// refused that member because its release is too old, and the step upgrades it.
+    /// The operator takes the next step of a rolling upgrade. If `refused` names a member, this
+    /// step upgrades that member, because its peers have refused it for running too old a release.
     Upgrade {
         refused: Option<usize>,
     },

@@ -9,7 +9,8 @@ use crate::plan::MS;
 use quorate::kv::types::{GroupId, Term};
 use std::collections::BTreeMap;
 
-/// Members with a longer idle-checkpoint interval than this are not checked.
+/// The idle checks cover only the members that take a checkpoint after at most this many
+/// milliseconds of idleness.
 const IDLE_MS_MAX: u64 = 1_000;
 
 impl World {
@@ -20,7 +21,8 @@ impl World {
         self.run_to(last_stop, |world| {
             !world.slots.iter().any(|slot| slot.rolling && slot.live.is_some())
         })?;
-        // A message that a fault has delayed may still block its link, and so cause elections.
+        // Wait for any message that a fault has delayed by a long time. Later messages on its link
+        // queue behind it, which could cause elections during the check.
         if self.net.busy_until_us() > self.now_us + self.plan.election_us() {
             self.run_until(self.net.busy_until_us())?;
         }
@@ -30,8 +32,9 @@ impl World {
         // pre-vote is off and the quorum needs every remaining member.
         let is_led = |world: &World| world.groups().iter().all(|g| world.leader_of(*g).is_some());
         self.run_to(self.now_us + self.bound_us(), is_led)?;
-        // Count the members' stops, because one may still occur in the idle period: at a requested
-        // crash point (`Point`), or when a member finds injected damage.
+        // Count how often members have stopped, because a stop excuses an election. A member may
+        // stop even while the cluster is idle: at the crash point requested for this run (`Point`),
+        // or when it finds injected damage.
         let stops = |world: &World| {
             let found = world.slots.iter().filter(|slot| slot.damaged.is_some() && slot.is_gone());
             (world.report.restarts, found.count())
@@ -44,7 +47,8 @@ impl World {
         let moves_before = placements(self);
         let idle_ms = |world: &World, m: usize| {
             let live = world.slots[m].live.as_ref();
-            // A member that has found or suspects damage does no more background work.
+            // Leave out damaged and removed members. A member that has found or suspects damage
+            // does no more background work.
             let is_healthy = world.slots[m].damaged.is_none() && !world.is_removed(m);
             live.filter(|_| is_healthy).map(|live| live.member.state.bounds.idle_ms)
         };
@@ -82,7 +86,8 @@ impl World {
         }
         self.check_groups_quiesce()?;
         let (mut now, moves) = (self.terms(), placements(self));
-        // The loads of idle groups decay, so the balancer may move one and transfer its leadership.
+        // Ignore the groups whose replicas have moved. An idle group's recorded load decreases over
+        // time, so the balancer may move the group even now, and transfer its leadership.
         for terms in [&mut terms, &mut now] {
             terms.retain(|group, _| moves.get(group) == moves_before.get(group));
         }
@@ -180,7 +185,7 @@ impl World {
         let live = slot.live.as_ref()?;
         let applier = live.applier();
         // Expect a checkpoint only once the member has been idle for a while. As long as entries
-        // keep arriving, only the WAL's length triggers one.
+        // keep arriving, the member takes a checkpoint only when its WAL has grown too long.
         let idle_ms = slot.now_ms(self.now_us).saturating_sub(live.member.state.idle_at_ms());
         let unsaved = applier.unsaved_entries();
         if unsaved > 0 && idle_ms > IDLE_MS_MAX / 2 || is_corrupted("restless") {
@@ -188,8 +193,8 @@ impl World {
                 "member {m} is idle, but has not checkpointed {unsaved} applied entries"
             ));
         }
-        // A member shrinks its store file at the end of a checkpoint. So expect a small file only
-        // if nothing has been applied since the last checkpoint.
+        // Expect the store file to be small only if every applied entry is in a checkpoint, because
+        // a member shrinks the file only at the end of a checkpoint.
         if unsaved == 0 && applier.is_too_long() {
             return Some(format!(
                 "member {m} is idle, but has not shrunk its store file: {:?}",

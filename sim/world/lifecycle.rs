@@ -88,7 +88,8 @@ impl World {
             Err(error) => return broken!("boot", format!("member {m}: {error}")),
         };
         let (node, wiped) = (slot.node, slot.wiped);
-        // True if disk damage was injected, even if the member has not read the damaged bytes yet.
+        // `damaged` is true if disk damage was injected, even if the member has not read the
+        // damaged bytes yet.
         let damaged = slot.damaged.is_some();
         slot.live = Some(live);
         slot.condition = Condition::Up;
@@ -178,8 +179,8 @@ impl World {
     }
 
     /// Passes one action to the core of member `m`. The resulting effects are performed when the
-    /// core's loop iteration ends. If `Plan::turn_us` is 0 it ends at once, and otherwise it
-    /// collects further actions for that long.
+    /// core's loop iteration ends. The iteration ends at once if `Plan::turn_us` is 0. Otherwise it
+    /// first collects further actions for that many microseconds.
     pub fn act(&mut self, m: usize, action: Action) -> Checked {
         let turn_us = self.plan.turn_us;
         let now_ms = self.slots[m].now_ms(self.now_us);
@@ -264,7 +265,8 @@ impl World {
                 return self.stopped(m, reason);
             }
             self.perform_effect(m, effect)?;
-            // Serving a response may have hit damage on the disk and stopped the member.
+            // Skip the remaining effects if this one has stopped the member. That happens when
+            // reading the data for a response hits damage on the disk.
             if self.slots[m].live.is_none() {
                 return Ok(());
             }
@@ -422,7 +424,9 @@ impl World {
             return broken!("wiped-applies", format!("{node} was wiped, but applies entries"));
         }
         self.check_entries(m, job)?;
-        // A group that is being dropped has no status.
+        // `on_apply` needs an upper bound on the term in which the entries were committed. Use the
+        // replica's current term, or `u64::MAX` if the replica is being dropped and has no Raft
+        // status.
         let raft_state = self.live(m).raft_state(job.group);
         let term = raft_state.map_or(Term(u64::MAX), |raft_state| raft_state.term);
         for entry in self.checkers.safety.on_apply(node, job.group, term, &job.entries)? {
@@ -453,9 +457,9 @@ impl World {
     /// period.
     pub fn compacts(&mut self, m: usize, group: GroupId, progress: &Progress) -> Checked {
         self.note(|| format!("{m} group {group}: {progress}"));
-        // Check a compaction only when it starts; `took_ms` is set when it finishes. A member that
-        // has fetched a Raft snapshot or lost its disk is not exempt. It must wait for a whole
-        // retention period before it compacts.
+        // Check a compaction only when it starts, not when it finishes (which sets `took_ms`). The
+        // check also applies to a member that has fetched a Raft snapshot or lost its disk. Such a
+        // member must wait for a whole retention period before it compacts.
         if progress.took_ms.is_some() {
             return Ok(());
         }

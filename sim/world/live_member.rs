@@ -57,7 +57,7 @@ pub struct MemberSetup {
     /// The URLs on which the member listens for peers.
     pub peer_urls: Vec<String>,
     pub origin: Origin,
-    /// The release and upgrade flags for the member's next start.
+    /// The release that the member runs from its next start on, and its upgrade-related flags.
     pub binary: UpgradeConfig,
 }
 
@@ -130,21 +130,24 @@ pub struct Live {
     pub dirtied_by_compaction: u64,
     /// The root group's state at the beginning and at the end of the core's latest iteration.
     pub roots: [Arc<ClusterState>; 2],
-    /// Effects of the apply worker's last step that are waiting to be published.
+    /// The effects of the apply worker's last step that have not yet been passed to the watchers
+    /// and the core.
     pub publishing: Vec<Effect>,
     watch_hubs: BTreeMap<GroupId, WatchRegistry>,
     /// Each keyspace's stored state as of the last time it was evicted from memory. Readers and
     /// checkers use this copy, so that they do not load the keyspace again.
     evicted: BTreeMap<GroupId, (LogIndex, Keyspace)>,
-    /// Each group's applied index, state hash and view before the apply worker's last step. Readers
-    /// use it while the group is quarantined. It is kept only on a damaged member.
+    /// Each group's applied index, state hash and read-only view from before the apply worker's
+    /// last step. Reads use this copy while the group is quarantined, which means that its state
+    /// machine was dropped because of a damaged page. Only a member with injected damage keeps
+    /// these copies.
     published: BTreeMap<GroupId, ((LogIndex, u64), KeyspaceView)>,
     watch: WatchPlan,
     /// Each group's simple auth tokens, as of the last published index.
     tokens: BTreeMap<GroupId, (LogIndex, Tokens)>,
     token_ttl_ms: u64,
-    /// Whether this process was already upgrading its store to the new format when it started,
-    /// without a request from an operator.
+    /// Whether this process began to upgrade its store to the new format at startup, without a
+    /// request from an operator.
     pub has_prepared_at_boot: bool,
 }
 
@@ -214,7 +217,8 @@ impl Live {
         let arc: Arc<dyn Disk> = Arc::new(disk.clone());
         let mut member = boot::boot(arc, config)?;
         member.state.bounds = plan.state_bounds();
-        // A third of the seeds scrub all the time. In the others, reads have to find the damage.
+        // In a third of the seeds, the scrubber checks the member's files for damage all the time.
+        // In the other seeds, damage is found only when the member reads the damaged data.
         let mut scrub = ScrubConfig::default();
         if plan.seed.is_multiple_of(3) {
             scrub.interval_ms = 5 * plan.election_us() / 1000;
@@ -293,8 +297,8 @@ impl Live {
                 applier.store().metas_of(group).0.expect("an evicted keyspace is in the store");
             let applied = GroupMeta::decode(&meta, Path::new(STORE))?.applied;
             match Keyspace::open(group, applier.store()) {
-                // The evicted keyspace cannot be opened for readers. Load it into the applier
-                // below, as a reader's request would.
+                // A damaged page prevents opening the evicted keyspace for reads. Load the keyspace
+                // back into the applier below, as a read request would.
                 Err(error) if error.is_damaged_page() => unreadable.push(group),
                 opened => _ = self.evicted.insert(group, (applied, opened?)),
             }
@@ -310,7 +314,8 @@ impl Live {
         self.evicted.get(&group).filter(|_| self.applier().is_evicted(group))
     }
 
-    /// Keeps each group's current view, in case the apply worker's next step quarantines the group.
+    /// Saves a read-only view of each group's current state. Reads need that view if the apply
+    /// worker's next step finds a damaged page and drops (quarantines) the group's state machine.
     pub fn keep_views(&mut self) {
         let current = |group| Some((group, (self.state_hash(group)?, self.view(group)?)));
         self.published = self
@@ -321,7 +326,8 @@ impl Live {
             .filter_map(current)
             .collect();
     }
-    /// Drops the kept views that no reader needs, so that they do not hold on to pages.
+    /// Drops the views that `keep_views` has saved, except those of groups that are quarantined
+    /// after damage. An unused view would keep the store from reusing its pages.
     pub fn drop_views(&mut self) {
         self.published.retain(|group, _| self.member.state.applier.is_quarantined(*group));
     }
@@ -419,7 +425,8 @@ impl Live {
         self.watch_hubs.remove(&group);
         self.tokens.remove(&group);
     }
-    /// Updates the group's tokens with the changes applied up to `applied`.
+    /// Updates the group's simple auth tokens with `changes`, which come from the log entries up to
+    /// index `applied`.
     pub fn follow_tokens(
         &mut self,
         group: GroupId,
@@ -507,8 +514,9 @@ impl Live {
         core.pending() + log.waiting() + state.waiting() + store.waiting()
     }
 
-    /// Returns whether the applier has the group, which is false before the group is created or
-    /// fetched and after it is destroyed.
+    /// Returns whether the member's applier has the group's state machine. It does not have it
+    /// before the group is created or its Raft snapshot is fetched, or after the group is
+    /// destroyed.
     pub fn has_state(&self, group: GroupId) -> bool {
         self.state_hash(group).is_some()
     }
@@ -522,7 +530,8 @@ impl Live {
         self.member.core.root().members.get(&node)?.incarnation
     }
 
-    /// Returns whether both checkpoints that a restart could use include the entry at `index`.
+    /// Returns whether the store's two newest checkpoints both include the group's entry at
+    /// `index`. A restarted member could recover from either checkpoint.
     pub fn is_checkpointed(&self, group: GroupId, index: LogIndex) -> bool {
         is_checkpointed(self.applier().store(), group, index)
     }

@@ -153,8 +153,9 @@ impl World {
         let Some(live) = slot.live.as_ref().filter(|_| slot.process == sent_by) else {
             return true;
         };
-        // With several groups, any message can look like a sign of life, because it counts as a
-        // heartbeat for the quiescent groups that its sender leads.
+        // If the sender has several groups, any message from it can look like a sign of life from a
+        // leader. The receiver counts every message as a heartbeat for the quiescent groups that
+        // the sender leads.
         if live.group_ids().len() > 1 {
             return true;
         }

@@ -92,7 +92,7 @@ pub struct Checkers {
     pub promises: ProgramChecker,
     pub revision_times: RevisionTimes,
     hash_kvs: HashKvs,
-    /// Counts of the checks that the sampled checkers performed.
+    /// How many checks of each kind have been performed, for the checks that run only on a sample.
     pub sampled: CheckCounts,
 }
 
@@ -311,8 +311,9 @@ impl World {
     /// Reseeds the random generator for latencies (`latency_rng`) from the current time. Call it
     /// before code that runs between events.
     ///
-    /// Without this, latencies would depend on which event ran last. A replay could then differ
-    /// from the original run, because it omits the nemesis events that injected no fault.
+    /// Without this, the latencies that such code draws would depend on which event ran last. That
+    /// event can differ between a recorded run and its replay, because the replay omits the nemesis
+    /// events that injected no fault.
     fn reseed_latency_rng(&mut self) {
         self.decisions.latency_rng =
             Prng::new(seed::at(seed::at(self.decisions.latency_key, self.now_us), u64::MAX));
@@ -353,7 +354,8 @@ impl World {
             },
             None => event,
         };
-        // Do not trace nemesis events here. `run_nemesis` traces only those that inject a fault.
+        // Leave nemesis events out of the trace here. `run_nemesis` adds such an event itself, and
+        // only if the event injects a fault.
         if kind != Event::NEMESIS {
             self.report.trace.event(self.now_us, kind);
         }

@@ -26,15 +26,16 @@ pub struct Reading {
     /// The total size in bytes of the values in the current range. Each range is read twice, and
     /// the first pass only computes this total. It is `None` during that pass.
     measured: Option<usize>,
-    /// Running total of the value sizes in the current range, in bytes. Each range is read twice,
-    /// and this covers only the current pass.
+    /// Running total of the sizes of the values read so far from the current range, in bytes. Each
+    /// range is read twice (see `measured`), and this total covers only the current pass.
     bytes: usize,
     kvs: Vec<KeyValue>,
     done: Vec<RangeReply>,
-    /// The response that is being built. The finished ranges in `done` are filled into it when the
-    /// read ends.
+    /// The response that is being built. When the read ends, the results of the ranges in `done`
+    /// are added to it.
     answer: Answer,
-    /// The group, applied index and caller, for checking that the caller may see the result.
+    /// The group, applied index and caller of this read. They are needed to check that the caller
+    /// has permission to see the result.
     shown: Option<(GroupId, LogIndex, Option<Caller>)>,
 }
 
@@ -95,8 +96,9 @@ impl Reading {
         Ok(self.left.is_empty())
     }
 
-    /// Moves the read from its read snapshot to the newer one in `view`, as production does when a
-    /// client stalls. The read keeps its old snapshot if its revision has been compacted in `view`.
+    /// Suspends the read and resumes it on `view`, a newer view of the keyspace. Production does
+    /// this when a client stalls, so that the store can reuse the pages of the old view. The read
+    /// stays on its old view if its revision has been compacted in the newer one.
     fn suspend_and_resume(&mut self, view: KeyspaceView) {
         if let Some(read) = self.left.front_mut().filter(|_| self.measured.is_some())
             && let Some(Ok(resumed)) = read.suspend().map(|suspended| suspended.resume(view))
@@ -153,8 +155,9 @@ impl World {
         self.read_on(m, call)
     }
 
-    /// Starts reading the ranges of a write transaction. Applying the transaction does not read
-    /// them, but returns them as `late`, to be read before the response is sent.
+    /// Starts reading the range operations of a write transaction. These ranges are not read while
+    /// the transaction is applied. They are deferred (`late`), and must be read before the response
+    /// is sent.
     pub(super) fn read_late(
         &mut self,
         m: usize,

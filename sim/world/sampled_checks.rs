@@ -117,7 +117,9 @@ impl World {
         let wait_us = ttl_us + drift_us + self.bound_us();
         let (mut end, mut restarts) = (self.now_us + wait_us, self.report.restarts);
         while left(self) > 0 {
-            // A member may still stop at a requested crash point, and a new leader restarts the TTLs.
+            // Start the wait over if a member has restarted, because a new leader resets the
+            // leases' TTLs. A member may still crash at this stage, at the crash point requested
+            // for this run.
             if std::mem::replace(&mut restarts, self.report.restarts) != restarts {
                 end = self.now_us + wait_us;
             }

@@ -36,7 +36,8 @@ use std::path::Path;
 use std::rc::Rc;
 
 const G: GroupId = GroupId::ROOT;
-/// A seed whose plan has watchers that start at past revisions. The tests disable its faults.
+/// The seed for the self-tests. It was chosen because its plan has watchers that start at past
+/// revisions. The tests disable the plan's faults.
 const SEED: u64 = 1;
 const PAGE: usize = 4096;
 
@@ -157,8 +158,9 @@ fn releases() {
         root.version = ClusterVersion::V1;
         world.chaos.roster.root = root.clone().into();
         root.version = ClusterVersion::LATEST;
-        // `check_version` would first report that the running release is too old. Remove the
-        // member's process, so that it gets past that check to `version-unprepared`.
+        // `check_version` first checks that the running release is new enough, and that check would
+        // fail here. Remove the member's process to skip it, so that the test reaches the
+        // `version-unprepared` check.
         world.slots[0].live = None;
         world.check_version(0, &root)
     });
@@ -197,8 +199,8 @@ fn files() {
         if corrupt {
             empty_store(world, 0);
         }
-        // `check_older_checkpoint` does nothing unless the event count is a multiple of its
-        // sampling interval, so keep adding events.
+        // `check_older_checkpoint` runs its check only when the number of simulated events is a
+        // multiple of its sampling interval. So call it repeatedly, and add an event each time.
         for _ in 0..1_000 {
             world.check_older_checkpoint(0)?;
             world.report.trace.event(world.now_us, 0);
@@ -375,8 +377,8 @@ fn directories() {
     with_corrupted_observation("refused-dir-changed", other_cluster);
     with_corrupted_world("other-member-dir", |world, corrupt| {
         if corrupt {
-            // Give member 1 a copy of member 0's disk. Member 0 will accept that directory, which
-            // the checker must report.
+            // Give member 1 a copy of member 0's disk. When member 0 is then started on "member
+            // 1's" data directory, it accepts the directory, and the checker must report that.
             world.slots[1].disk = world.slots[0].disk.fork();
         }
         world.continue_act(Act::OtherMemberDir { member: 0, of: 1 })
@@ -477,8 +479,8 @@ fn space_and_idle() {
         let alarm = Command::Alarm(AlarmRequest { action, member, kind });
         world.start_call(0, G, Call::Write(alarm));
         later(world, SECOND)?;
-        // In the corrupted case the members get no ticks, so they never check whether they can
-        // clear the alarm.
+        // With `corrupt`, the members get no ticks. They then never check whether they can clear
+        // the alarm, so the alarm stays.
         let until_us = if corrupt { u64::MAX } else { 0 };
         world.slots.iter_mut().for_each(|slot| slot.starved_until_us = until_us);
         world.check_alarms_clear(G, SECOND)

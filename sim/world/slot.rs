@@ -46,8 +46,9 @@ pub struct Held {
 /// What a call does once it has passed its read barrier.
 #[derive(Clone, Debug)]
 pub enum Step {
-    /// Repeat the call's authentication and permission checks. For example, the member may not have
-    /// applied the entry that created the call's token before the barrier.
+    /// Repeat the call's authentication and permission checks, which may now give a different
+    /// result. For example, the member may only now have applied the entry that created the call's
+    /// token.
     Authorize(Credential),
     /// Serve the read on behalf of this caller.
     Read(Option<Caller>),
@@ -91,7 +92,7 @@ pub struct Slot {
     pub damaged: Option<Fault>,
     /// Whether the injected damage is of a kind that must not keep the member from starting.
     pub must_restart: bool,
-    /// An earlier copy of the disk, which supplies stale data when damage is injected.
+    /// An earlier copy of the member's disk. Faults that corrupt the disk take stale data from it.
     pub earlier: Option<MemDisk>,
     /// Whether the disk was wiped. No peer may then accept the member's messages.
     pub wiped: bool,

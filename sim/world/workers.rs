@@ -278,7 +278,8 @@ impl World {
                 other => next.push(other),
             }
         }
-        // The apply worker does nothing else until these results are published.
+        // Keep the apply worker marked as busy until the `Work::Publish` event has passed these
+        // results to the watchers and the core.
         let live = self.live(m);
         live.busy[1] = !next.is_empty();
         if live.busy[1] {

@@ -34,7 +34,8 @@ pub(super) struct Leases {
     pub rules: LeaseRules,
     /// The latest lifetime (from grant to revoke) of each lease ID.
     lives: BTreeMap<LeaseId, Life>,
-    /// Earlier lifetimes. A retried grant can reuse an ID after the lease has ended.
+    /// The earlier lifetimes (from grant to revoke) of lease IDs that have since been granted
+    /// again. That happens when a client retries a grant after the lease has ended.
     past: Vec<(LeaseId, Life)>,
     /// The start time in microseconds, and the TTL in seconds, of each lease's latest renewal.
     latest_renewal: BTreeMap<LeaseId, (u64, i64)>,
@@ -43,9 +44,9 @@ pub(super) struct Leases {
     renewals: BTreeMap<LeaseId, VecDeque<(u64, u64)>>,
 }
 
-/// Maximum number of renewals (grants and keepalives) remembered per lease. A TTL query is checked
-/// against the renewals that preceded it. If all of those are forgotten, its result has no lower
-/// bound.
+/// Maximum number of renewals (grants and keepalives) remembered per lease. The renewals that
+/// precede a TTL query give a lower bound for the TTL that the query may return. If all of them
+/// have been forgotten, no lower bound is checked.
 const RENEWALS_MAX: usize = 16;
 
 impl Leases {
@@ -62,9 +63,10 @@ impl Leases {
         self.latest_renewal.get(&id).map(|(since, ttl)| since + self.shortest_us(*ttl))
     }
 
-    /// Records a successful grant or keepalive that began at `began_us`, and checks that the lease
-    /// has not already expired within the TTL that the response promises. This catches a leader
-    /// that renews a lease after proposing its expiry.
+    /// Records that a grant or keepalive, whose call began at `began_us`, succeeded. Its response
+    /// promises that the lease lives for `ttl_seconds` from then. Checks that the leader has not
+    /// already expired the lease in breach of that promise. This catches a leader that renews a
+    /// lease after it has proposed the lease's expiry.
     pub fn record_renewal(
         &mut self,
         now_us: u64,
@@ -123,8 +125,9 @@ impl Leases {
         Ok(())
     }
 
-    /// Records the leases that the entry at `index` granted or revoked, by comparing `before` with
-    /// `model`. `expired_us` is set if the entry is a leader's expiry.
+    /// Records the leases that the entry at `index` granted or revoked. It finds them by comparing
+    /// the leases that existed `before` the entry with those now in `model`. If the leader proposed
+    /// the entry to revoke expired leases, `expired_us` is the time of that expiry.
     pub fn changed(
         &mut self,
         expired_us: Option<u64>,

@@ -284,8 +284,8 @@ pub(super) fn self_check() {
         let mut h = scenario()?;
         let call = h.begin(20, G, Call::Write(put("root's")));
         h.set_caller(call, Some(by(ROOT, 9)));
-        // The call was authenticated as root at auth revision 9. In the corrupted case, its log
-        // entry names auth revision 10.
+        // The call was authenticated as root at auth revision 9, so its log entry must name that
+        // revision too. With `corrupt`, the entry names auth revision 10 instead.
         let logged = by(ROOT, if corrupt { 10 } else { 9 });
         let index = commit(&mut h, Some(logged), put("root's"))?;
         let prev_kv = h.model(G).range_at(&read("b"), 2).kvs.pop();
@@ -299,8 +299,8 @@ pub(super) fn self_check() {
         scenario()?.permitted(G, now, Some(&by("bob", 9)), &demand, &verdict)
     });
     control("wrong-permission", |corrupt| {
-        // At index 9 auth is not enabled yet, so a member that lags there must accept even an old
-        // auth revision.
+        // Auth is not enabled yet at log index 9. A member that has applied only up to that index
+        // must therefore accept a caller even if the caller's auth revision is old.
         let verdict = if corrupt { Err(ApiError::AuthOldRevision) } else { Ok(()) };
         let demand = RequiredPermission::Read(KeyRange::single("c"));
         scenario()?.permitted(G, at(9), Some(&by("bob", 8)), &demand, &verdict)

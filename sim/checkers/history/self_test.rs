@@ -114,7 +114,8 @@ fn writes() {
         let call = h.begin(1, G, Call::Write(if corrupt { revoke } else { put("d") }));
         h.end(2, call, failed(ApiError::NoSpace))
     });
-    // A `LeaseNotFound` error is valid only if the Raft log has a command with that outcome.
+    // The client gets a `LeaseNotFound` error. That is valid only if its command is in the Raft log
+    // and failed with that error when it was applied.
     control("wrong-verdict", |corrupt| {
         let mut h = History::new(1, 0);
         let revoke = Command::LeaseRevoke { ids: vec![LeaseId(7)], leader: None };
@@ -145,8 +146,9 @@ fn writes() {
         let mut h = History::new(1, 0);
         h.commit(1, G, &log(if corrupt { 2 } else { 1 }), Some(proposal(1, put("a"))))
     });
-    // Puts of "a" and "b" commit in that order. In the corrupted case, the result of "a" goes to a
-    // call that began after "b" was acknowledged.
+    // Puts of "a" and "b" commit in that order. After "b" is acknowledged, a second call puts "a"
+    // again. With `corrupt`, that late call gets the result of the first put of "a", which violates
+    // real-time order.
     control("real-time-order", |corrupt| {
         let mut h = History::new(1, 0);
         let early = h.begin(1, G, Call::Write(put("a")));

@@ -30,8 +30,8 @@ use std::collections::BTreeMap;
 
 /// Maximum number of search steps for one key.
 const STEPS_MAX: u64 = 60_000;
-/// Maximum number of unanswered calls that a key may have and still be checked. Each such call may
-/// double the work.
+/// A key is checked only if it has at most this many unanswered calls, because each such call may
+/// double the work of the search.
 const UNKNOWN_MAX: usize = 40;
 
 /// One call as its client saw it. Times are positions in the global sequence of begin and end

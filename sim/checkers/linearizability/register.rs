@@ -58,8 +58,9 @@ fn run(execution: &[Step], state: &State) -> Option<State> {
     Some(state)
 }
 
-/// Checks that the observed `kv` matches `state`, and returns `None` if not. The values are
-/// compared only if `value` is set. Revisions that `state` did not know are then copied from `kv`.
+/// Checks that the observed `kv` matches `state`, and returns `None` if not. The key's value is
+/// compared only if `value` is true. On a match, any revisions that are still unknown (0) in
+/// `state` are filled in from `kv`.
 fn learn(state: &mut State, kv: &KeyValue, value: bool) -> Option<()> {
     let fits = |known: i64, seen: i64| known == 0 || known == seen;
     let same = state.version == kv.version

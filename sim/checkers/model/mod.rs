@@ -69,8 +69,8 @@ pub struct Model {
     events: Vec<Vec<Event>>,
     /// Every revision at which the keyspace was ever compacted.
     compactions: BTreeSet<i64>,
-    /// Whether a restore bumped the revision. The product's store then holds one extra version,
-    /// which belongs to no key and marks the bumped revision.
+    /// Whether a restore has bumped the revision. If so, Quorate's store holds one more record than
+    /// there are key versions. That record belongs to no key, and only marks the bumped revision.
     has_skipped: bool,
 }
 
@@ -102,9 +102,9 @@ impl Model {
     }
     /// Returns whether a command that names lease `id` applies to an existing lease.
     ///
-    /// `leader` is set if the leader issued the command itself, and holds its applied index at that
-    /// time. The command does not apply to a lease granted after that index, which only reuses the
-    /// ID.
+    /// `leader` is set if the leader, not a client, issued the command. It holds the leader's
+    /// applied index at that time. A lease that was granted after that index is a different lease
+    /// with the same ID, so the command does not apply to it.
     pub fn is_targeted(&self, id: LeaseId, leader: Option<LeaseLeader>) -> bool {
         let was_known = |lease: &Lease| leader.is_none_or(|by| lease.granted <= by.applied);
         self.leases.get(&id).is_some_and(was_known)
@@ -143,8 +143,8 @@ impl Model {
         (self.leases.len(), self.leases.values().map(left).sum())
     }
 
-    /// Returns the number of versions that survive compaction, including tombstones at exactly the
-    /// compact revision.
+    /// Returns the number of key versions that the store must still hold once compaction has
+    /// finished. This includes the tombstones at exactly the compact revision.
     pub fn kept(&self) -> u64 {
         let of_key = |versions: &Vec<Version>| {
             let old = versions.partition_point(|version| version.main <= self.compacted);

@@ -42,8 +42,8 @@ fn range_contains(range: &KeyRange, key: &Bytes) -> bool {
     range.key <= *key && exclusive_end(range).is_none_or(|exclusive_end| *key < exclusive_end)
 }
 
-/// Returns whether the `granted` ranges together cover `requested`. As in etcd, an empty range is
-/// covered if its start key is.
+/// Returns whether the `granted` ranges together cover `requested`. As in etcd, an empty range
+/// counts as covered if its start key is covered.
 fn covers(granted: &[&KeyRange], requested: &KeyRange) -> bool {
     let mut boundaries = vec![requested.key.clone()];
     for range in granted {
@@ -105,8 +105,8 @@ impl Users {
         if self.enabled && caller.is_none() { Err(ApiError::UserEmpty) } else { Ok(()) }
     }
 
-    /// Checks access to each of `keys`, which are attached to a lease. A user with the root role
-    /// passes even with an old auth revision.
+    /// Checks that `caller` has the given `access` to each of `keys`, the keys attached to a lease.
+    /// A caller with the root role passes even if its auth revision is out of date.
     pub fn keys(&self, caller: Option<&Caller>, access: Access, keys: &[Bytes]) -> Verdict {
         if self.admin(caller).is_ok() {
             return Ok(());

@@ -183,8 +183,9 @@ impl WatchChecker {
         Ok(())
     }
 
-    /// Checks a cancellation for a compaction at `compacted`, which must have removed the watch's
-    /// next revision.
+    /// Checks a message that cancels the watch because of a compaction at revision `compacted`.
+    /// That compaction must have happened, and must have removed the revision that the watch was to
+    /// receive next.
     pub fn compacted(&mut self, model: &Model, compacted: i64) -> Checked {
         ensure!(
             model.was_compacted_at(compacted) && self.next < compacted,

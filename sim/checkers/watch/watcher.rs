@@ -24,9 +24,9 @@ const CLIENT_WATCH_IDS: i64 = 1_000_000;
 /// Identifies a create request on the client side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Asked {
-    /// The watch in this slot of `Watcher::watches`.
+    /// A request for the watch at this index of `Watcher::watches`.
     Watch(usize),
-    /// The n-th deliberately invalid request, which the hub must reject.
+    /// The n-th deliberately invalid request, which the member must reject.
     Nonsense(u64),
 }
 
@@ -59,8 +59,9 @@ pub struct WatchCounts {
 struct Watch {
     checker: WatchChecker,
     progress_notify: bool,
-    /// The start revision to request until some member has created the watch, which sets `begun`.
-    /// From then on, a reconnecting watcher requests `checker.next` instead.
+    /// The start revision that the watcher asks for when it first creates the watch. Once a member
+    /// has created the watch, `begun` is set, and after a reconnect the watcher asks for
+    /// `checker.next` instead.
     start: i64,
     begun: bool,
     /// The watch ID on the current stream.
@@ -114,8 +115,8 @@ pub struct Watcher {
 impl Watcher {
     pub fn new(plan: &Plan, id: u64) -> Watcher {
         let mut rng = plan.stream(&format!("watcher-{id}"));
-        // Pick the group to watch. The `GroupMove` fault creates an extra group that moves between
-        // members, so in such runs shift the range of IDs up by one to include it.
+        // Pick the group to watch. In runs with the `GroupMove` fault, add 1 to the ID. This brings
+        // into range the extra group that the fault creates and moves between members.
         let group = GroupId(1 + rng.below(plan.groups) + u64::from(plan.on(Fault::GroupMove)));
         let member = rng.below(plan.members as u64) as usize;
         let slow = rng.chance(1, 3);
@@ -242,7 +243,7 @@ impl Watcher {
         )
     }
 
-    /// Generates an invalid create request, which the hub must reject.
+    /// Generates an invalid create request, which the member must reject.
     fn invalid_request(&mut self) -> WatchRequest {
         let (request, why) = match self.rng.below(2) {
             0 => {

@@ -26,8 +26,8 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 const TOLERANCE_US: u64 = continuous::TOLERANCE.as_micros() as u64;
-/// Time that the continuous backup may take to resume after a disturbance, such as a crash. Every
-/// later point in time must be restorable, except for the last `UPLOAD_US` before the next
+/// Time that the continuous backup may take to resume after a disturbance, such as a crash. After
+/// that, a point-in-time restore must succeed for any time up to `UPLOAD_US` before the next
 /// disturbance.
 const RECOVERY_US: u64 = 6 * SECOND;
 const UPLOAD_US: u64 = 4 * SECOND;
@@ -123,8 +123,8 @@ pub struct Point {
     /// Whether the restore must succeed. It must if the cluster and the backup process were both
     /// working around `at_us`.
     is_covered: bool,
-    /// A backup can hold several histories (timelines). If none of them includes `at_us`, this
-    /// random number selects the one to restore.
+    /// A random number that selects which timeline to restore, if the backup has several timelines
+    /// and none of them includes `at_us`.
     choice: usize,
 }
 
@@ -312,8 +312,8 @@ impl Backup {
         }
     }
 
-    /// Checks that `continuous::verify` accepts a timeline ("history") of the backup only if its
-    /// newest state can be restored.
+    /// Checks each timeline in the backup: if `continuous::verify` accepts the timeline, restoring
+    /// its newest state must succeed. (`continuous` calls a timeline a history.)
     pub async fn check_verify(&self, config: &RestoreConfig) -> Checked {
         let location = self.location(Arc::new(MemDisk::new(0)));
         for history in continuous::list(&location).await.unwrap_or_default() {

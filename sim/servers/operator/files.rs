@@ -52,8 +52,9 @@ impl Operator {
         if others.is_empty() {
             return Ok(());
         }
-        // With a member down, a keyspace may lose its quorum. The snapshot then takes it from a
-        // remaining replica, so let all replicas catch up first.
+        // Let all replicas catch up before the member goes down. A keyspace may then lose its
+        // quorum, in which case the snapshot copies the keyspace from one of the remaining
+        // replicas.
         self.world.sleep_us(REPLICA_LAG_US_MAX).await;
         let from_us = self.now_us() - REPLICA_LAG_US_MAX;
         self.backup.end_coverage();

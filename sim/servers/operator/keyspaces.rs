@@ -56,9 +56,9 @@ async fn write_steadily(
             "write {number} to {name} was acknowledged at the wrong revision {revision} by member \
              {host}"
         );
-        // Record this revision as a lower bound for what `host` may serve from now on. The bound
-        // does not hold for a keyspace with two replicas: `host` may have neither, and may relay a
-        // later read to the one that lags.
+        // From now on, `host` must not serve a revision older than this one, so record it. Skip
+        // that for a keyspace with two replicas. `host` may hold neither replica, and may relay a
+        // later read to the replica that lags.
         if replicas < 2 {
             world.note_served(host, &name, |served| served.revision = revision);
         }

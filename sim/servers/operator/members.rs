@@ -201,8 +201,9 @@ impl Operator {
         self.recover("a join").await
     }
 
-    /// Runs after a disturbance. Checks that the cluster has lost nothing, and requires every point
-    /// in time from now on to be restorable from the backup.
+    /// Runs after a disturbance, such as a crash. Checks that the cluster has lost no data. Also
+    /// begins a new period for which point-in-time restores from the continuous backup must
+    /// succeed.
     pub(super) async fn recover(&mut self, from: &str) -> Checked {
         self.check_cluster(from).await?;
         self.backup.begin_coverage();

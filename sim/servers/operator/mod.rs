@@ -99,7 +99,8 @@ struct Operator {
     client: Client,
     /// The history of each cluster so far. The last one belongs to the running cluster.
     histories: Arc<Mutex<Vec<History>>>,
-    /// Each keyspace's writer, by the keyspace's index in the running cluster's history.
+    /// The background client that writes to each keyspace. The map's key is the keyspace's index in
+    /// the running cluster's `History::keyspaces`.
     writers: BTreeMap<usize, keyspaces::Writer>,
     files: Vec<files::SavedFile>,
     backup: continuous::Backup,

@@ -15,8 +15,8 @@ use std::fmt::Debug;
 /// A key that every write puts, so that its version is the number of writes to the keyspace.
 pub const COUNT: &str = "count";
 
-/// A period of time. A state belongs to it if the state has every write acknowledged before
-/// `from_us`, and none sent after `to_us`.
+/// A period of time in which a cluster must have had a given state. The state must include every
+/// write that was acknowledged before `from_us`, and no write that was sent after `to_us`.
 #[derive(Clone, Copy, Debug)]
 pub struct Window {
     pub from_us: u64,
@@ -158,7 +158,8 @@ impl Keyspace {
     }
 }
 
-/// One cluster, from its bootstrap or restore to the loss of all its disks.
+/// The record of one cluster's keyspaces and writes. It covers the time from the cluster's
+/// bootstrap or restore until the loss of all its disks.
 #[derive(Clone, Debug)]
 pub struct History {
     pub began_us: u64,
@@ -174,8 +175,8 @@ impl History {
     /// Checks that this cluster had the state `observed` at some time during `window`. A keyspace
     /// may be absent from `observed` only if `missing` names it.
     ///
-    /// Returns the keyspaces as of that state. They become the initial record of a cluster that is
-    /// restored from it.
+    /// Returns a record of each keyspace as of that state. If a new cluster is restored from that
+    /// state, its `History` begins with these records.
     pub fn match_state(
         &self,
         window: Window,

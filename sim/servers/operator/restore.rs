@@ -154,8 +154,8 @@ impl Operator {
         }
     }
 
-    /// Cuts the power everywhere and empties every disk. Half of the time the next cluster gets the
-    /// same ID.
+    /// Cuts the power everywhere and empties every disk. Half of the time, the next cluster on
+    /// these machines gets the same cluster ID as the lost one.
     async fn lose_all(&mut self) {
         self.abort_writers();
         self.backup.end_coverage();
@@ -287,9 +287,9 @@ impl Operator {
         Ok(restored)
     }
 
-    /// Monitors a member whose disk was left empty, or was restored from a different backup than
-    /// its peers' disks. Returns whether the member serves a read anyway. If it does, checks that
-    /// it has the same state as its peers.
+    /// Monitors a member that was restored incorrectly: its disk was left empty, or was restored
+    /// from a different backup than its peers' disks. Returns whether the member serves a read
+    /// anyway. If it does, checks that it has the same state as its peers.
     async fn is_accepted_by_its_peers(&self, host: usize) -> Result<bool, Violation> {
         self.world.recorder.fired(Fault::MixedRestore);
         let from_us = self.now_us();

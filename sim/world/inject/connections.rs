@@ -31,7 +31,8 @@ impl World {
         }
     }
 
-    /// Closes the stream in one direction, and leaves the reverse one open.
+    /// Closes the stream from member `from` to member `to`, and leaves the stream in the opposite
+    /// direction open.
     pub(super) fn close_one_side(&mut self, from: usize, to: usize) {
         self.report.faults.fired(Fault::OneSideClosed);
         if self.net.reset(from, to, Fault::OneSideClosed) {

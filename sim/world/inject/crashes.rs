@@ -86,8 +86,9 @@ impl World {
         self.note(|| format!("{m} will crash between {} and {}", pair.0, pair.1));
     }
 
-    /// When fault injection ends, arms one more crash on every running member, at a rarely hit
-    /// point (`crash_rare`). Does nothing in runs without crash faults.
+    /// Called when fault injection ends. Arms one more crash on every running member, between two
+    /// effects that rarely follow each other (see `crash_rare`). Does nothing in runs without crash
+    /// faults.
     pub fn crash_rarely_at_the_end(&mut self) {
         const CRASHES: [Fault; 4] =
             [Fault::Crash, Fault::CrashInWrite, Fault::CrashBetween, Fault::CrashRare];

@@ -47,7 +47,7 @@ impl World {
             (FaultOp::SyncDir, 3),
         ];
         let (op, often) = OPS[(draw % OPS.len() as u64) as usize];
-        // Only these operations can fail for lack of space.
+        // Only these operations may be given an out-of-space error instead of a generic I/O error.
         let may_fill = matches!(
             op,
             FaultOp::Create | FaultOp::Write | FaultOp::Sync | FaultOp::SetLen | FaultOp::Allocate

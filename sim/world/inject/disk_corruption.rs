@@ -3,9 +3,10 @@
 //! A member is damaged only if every active configuration keeps a quorum without it and without the
 //! other damaged, wiped or gone members. Damaged data must never be served or truncated away.
 //!
-//! A running member must repair whatever it finds (`checkers::repair`). A start may be refused, with
-//! the file and offset, if the damage has hit data that only this member had. One damaged sector of
-//! a WAL segment with mirrors is never such a case, even at the end of the WAL.
+//! A running member must repair whatever damage it finds (`checkers::repair`). If the damage has
+//! hit data that no other member has, the member may refuse to start, and must name the file and
+//! offset. A single damaged sector never justifies that in a WAL segment that has mirrors (second
+//! copies of its metadata), even at the end of the WAL.
 
 use crate::checkers::raft::{Checked, ensure};
 use crate::faults::{Act, Fault};
@@ -48,9 +49,9 @@ impl World {
         let slot = &self.slots[m];
         let mut lost = self.lost_voters();
         let fresh = lost.insert(slot.node);
-        // Damage each member only once, so that any error it reports has a single cause. Check the
-        // member's own flags for this, because `lost` lists only voters and would miss a damaged
-        // learner.
+        // Damage each member only once, so that any error it reports has a single cause. Look at
+        // the member's own `Slot` to see whether it is damaged already, because `lost` lists only
+        // voters and would miss a damaged learner.
         let whole = slot.damaged.is_none() && !slot.wiped && !slot.is_gone();
         let quiet = slot.armed_disk_fault.is_none() && whole;
         // The previous release cannot repair anything.
@@ -67,7 +68,8 @@ impl World {
         let disk = self.slots[m].disk.clone();
         let now = disk.fork();
         let in_log = rng.chance(1, 2);
-        // Much of a WAL is obsolete, so often aim at what was written last.
+        // Often damage the most recently written part of the WAL, because the member no longer
+        // needs much of the older data.
         let hits_new_data = in_log && rng.chance(1, 2);
         let path = if in_log {
             let mut logs: Vec<PathBuf> =
@@ -158,9 +160,9 @@ impl World {
         }
     }
 
-    /// Saves a copy of each running member's disk before the final power failure. `rot_while_off`
-    /// needs the copies to corrupt a disk during that outage. Does nothing in runs without disk
-    /// corruption.
+    /// Saves a copy of each running member's disk before the power failure at the end of the run.
+    /// `rot_while_off`, which corrupts a disk while all members are down, needs such an earlier
+    /// copy of that disk. Does nothing in runs without disk corruption.
     pub fn copy_disks_for_damage(&mut self) {
         if DAMAGES.iter().any(|fault| self.plan.on(*fault)) {
             for slot in self.slots.iter_mut().filter(|slot| slot.live.is_some()) {
@@ -224,8 +226,8 @@ impl World {
         self.gone_damaged(m, fault)
     }
 
-    /// Takes a member down permanently after it has refused to start. Injected disk damage has made
-    /// its files inconsistent with each other.
+    /// Handles a member that has refused to start because injected disk damage has made its files
+    /// inconsistent with each other. Takes the member down permanently.
     pub fn refuses_damage(&mut self, m: usize, error: &BootError) -> Checked {
         let fault = self.slots[m].damaged.expect("the caller checked for damage");
         self.note(|| format!("{m} refuses to start, {}: {error}", fault.name()));
@@ -260,9 +262,10 @@ fn pop_any(from: &mut Vec<usize>, rng: &mut Prng) -> Option<usize> {
     (at < from.len()).then(|| from.swap_remove(at))
 }
 
-/// Returns the end of the part of a WAL file in which any amount of damage is noticed. That is the
-/// first offset at which the file (`new`) differs from its earlier copy (`old`), if any. Newer data
-/// follows that part, so the member cannot mistake damage in it for a torn final write.
+/// Returns the offset in a WAL file below which the member is sure to recognize any damage as
+/// damage. It is the first offset at which the file (`new`) differs from an earlier copy (`old`),
+/// or `None` if they do not differ. The member has since written data at that offset, so it cannot
+/// mistake damage before the offset for a torn final write.
 fn safe_end(old: &[u8], new: &[u8]) -> Option<usize> {
     old.iter().zip(new).position(|(a, b)| a != b)
 }

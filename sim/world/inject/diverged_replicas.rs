@@ -27,12 +27,13 @@ impl World {
         disks: &[MemDisk],
     ) -> Checked {
         let Some(leader) = side_cluster.leader(ROOT) else { return Ok(()) };
-        // Two members cannot tell which of them has diverged, and cannot write if one of them
-        // stops.
+        // Both tests need three members. With only two, the members cannot tell which of them has
+        // diverged, and lose their quorum if one stops.
         if side_cluster.len() < 3 {
             return Ok(());
         }
-        // A restored NOSPACE alarm makes the cluster refuse the puts that both tests need.
+        // Skip both tests if the restored cluster has inherited a NOSPACE alarm, because it would
+        // refuse their puts.
         let (_, _, alarms) = side_cluster.live(leader).revisions_and_alarms(ROOT);
         if alarms.iter().any(|(_, kind)| *kind == AlarmKind::NoSpace) {
             return Ok(());
@@ -60,12 +61,14 @@ impl World {
         Ok(())
     }
 
-    /// Checks that member `m` stops on an old copy of its disk, and then puts it back on its current
-    /// disk.
+    /// Starts member `m` on an old copy of its disk, and checks that it stops. Then restarts it on
+    /// its current disk.
     ///
-    /// In half of the seeds the cluster version stays at 1, so only the leader can notice. In the
-    /// others, all other members restart in turn, so only the WAL positions that they pass on can
-    /// reveal the copy.
+    /// The old copy can be detected in two ways, and half of the seeds test each. In the first
+    /// half, the cluster version stays at 1, at which only the leader can notice that `m` lacks
+    /// entries that it had acknowledged. In the second half, all other members restart in turn, so
+    /// that no leader remembers that. The copy is then revealed only by the members' reports to
+    /// each other of how far each member's WAL had got.
     fn start_on_older_copy(
         &mut self,
         cluster: &mut SideCluster,

@@ -40,10 +40,10 @@ impl World {
         let mut draws = self.plan.stream("stand-alone");
         let fit = |m: &usize| {
             let slot = &self.slots[*m];
-            // Choose a survivor whose Raft logs all end exactly at the commit index. A shorter log
-            // relies on a Raft snapshot, which is not durable until the next checkpoint. A longer
-            // log, left by a recent election, would make the survivor apply entries that the
-            // checkers never saw.
+            // Choose a survivor whose Raft logs all end exactly at the commit index. If a log ends
+            // earlier, the member has the missing data only in a Raft snapshot, which is not
+            // durable until the next checkpoint. If a log ends later, as after a recent election,
+            // the survivor would apply entries that the checkers never saw.
             let has_all = |live: &Live| {
                 let holds = |group| {
                     let last = live.raft_state(group).map(|raft_state| raft_state.last);
@@ -73,8 +73,8 @@ impl World {
             }
         }
         self.convert_directory(survivor, draws.chance(1, 2).then(|| 1 + draws.below(40)))?;
-        // Drop the disk copies that were saved for later faults, because they predate the forced
-        // new cluster.
+        // Drop the earlier copies of the disks, which some faults use as a source of stale data.
+        // They belong to the cluster as it was before `--force-new-cluster`.
         self.chaos.older.clear();
         self.slots[survivor].earlier = None;
         // No log entry records the new configuration, so give it to the checker directly.

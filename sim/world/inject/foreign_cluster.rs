@@ -32,12 +32,13 @@ pub struct Foreign {
     pub disk: MemDisk,
     pub setup: MemberSetup,
     pub incarnation: Incarnation,
-    /// The fault that created this member.
+    /// The fault that started this member of another cluster.
     pub by: Fault,
 }
 
 impl World {
-    /// Starts a foreign one-member cluster with the address and member ID of member `m`.
+    /// Starts a separate one-member cluster, whose member has the same address and member ID as
+    /// member `m` of this cluster.
     pub(super) fn start_foreign(
         &mut self,
         m: usize,
@@ -121,8 +122,9 @@ impl World {
     /// directions. The foreign member is the one that has taken the address of member `at`.
     pub(super) fn check_foreign_handshake(&mut self, member: usize, at: usize) -> Checked {
         self.report.trace.word(1 + at as u64);
-        // Give the core the member's own time, not true time. After a pause of minutes, a slow
-        // clock is seconds behind true time.
+        // Read the member's own clock instead of the simulator's true time, because this time is
+        // passed to its core. The two can differ a lot: after a pause of minutes, a slow clock is
+        // seconds behind.
         let now_ms = self.slots[member].now_ms(self.now_us);
         let Some(foreign) = self.chaos.foreign.get(&at) else { return Ok(()) };
         let Some(live) = self.slots[member].live.as_mut() else { return Ok(()) };
@@ -159,8 +161,9 @@ impl World {
         Ok(())
     }
 
-    /// Handles a frame for member `to` while a member of another cluster occupies its address.
-    /// Checks that this foreign member cannot mistake the frame for a handshake.
+    /// Handles a frame that was sent to member `to`, but reaches the member of another cluster that
+    /// has taken `to`'s address. Checks that the frame cannot be decoded as a handshake message, so
+    /// that this foreign member would reject it.
     pub fn deliver_to_foreign(&mut self, to: usize, what: &NodeMessage) -> Checked {
         let Some(foreign) = self.chaos.foreign.get(&to) else { return Ok(()) };
         let frame = match what {

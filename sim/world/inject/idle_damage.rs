@@ -1,9 +1,10 @@
 //! Repeated damage on one member of an idle cluster, at the end of a run.
 //!
-//! Under load, ordinary writes replace most damaged data before anything reads it, which hides a
-//! repair that does not work. Here no client writes, so the member must find and repair each piece
-//! of damage itself. The log's last entries stay the same from round to round, so later rounds
-//! damage the copies that earlier repairs have written.
+//! Under load, a broken repair would go unnoticed, because ordinary writes replace most damaged
+//! data before anything reads it. Here no client writes, so the member must find and repair each
+//! piece of damage itself. Damage and repair are repeated several times. The last entries of the
+//! Raft log stay the same meanwhile, so the later damage hits the copies that the earlier repairs
+//! have written.
 
 use super::disk_corruption::has_mirrors;
 use crate::checkers::raft::{Checked, ensure};
@@ -74,8 +75,10 @@ impl World {
             self.run_until(self.now_us + self.plan.election_us())?;
         }
         self.scrub(&[m])?;
-        // `check_repaired` relies on the WAL's own recovery code to see damage. Look at the bytes
-        // as well, because only a second failure would show that a mirror is unusable.
+        // If a mirror (the second copy of a WAL batch's metadata) was damaged, check directly that
+        // the damaged byte is gone. `check_repaired` is not enough, because it relies on the WAL's
+        // own recovery code to see damage. An unusable mirror would show only after a second
+        // failure.
         if let Some(DamagedByte { path, offset, value }) = mirror {
             let disk = self.slots[m].disk.clone();
             let is_gone = || disk.contents(&path).is_none_or(|it| it.get(offset) != Some(&value));
@@ -92,8 +95,9 @@ impl World {
         self.check_repaired()
     }
 
-    /// Returns the file's contents, unless it has unsynced writes. Those could hide the damage, or
-    /// may have moved the data that is to be damaged.
+    /// Returns the contents of member `m`'s file at `path`, or `None` if the file has unsynced
+    /// writes. Such a file is unsuitable for injecting damage: the unsynced writes could hide the
+    /// damage, or may have moved the data that is to be damaged.
     pub(super) fn synced_contents(&self, m: usize, path: &Path) -> Option<Vec<u8>> {
         let disk = &self.slots[m].disk;
         disk.contents(path).filter(|it| disk.fork().contents(path).as_ref() == Some(it))
@@ -107,15 +111,17 @@ impl World {
         Some(DamagedByte { path, offset: offset as usize, value })
     }
 
-    /// Damages the group's last entry that has data: one bit of it, or the sector in which it
-    /// starts. That sector usually holds metadata of the entry's batch too.
+    /// Damages the last entry with a payload in the group's Raft log on member `m`. Either one bit
+    /// of the entry is flipped, or the whole disk sector in which the entry starts is lost. That
+    /// sector usually also holds metadata of the WAL batch that contains the entry.
     fn damage_last_entry(&mut self, m: usize, group: GroupId, rng: &mut Prng) {
         let live = self.live(m);
         let last = live.raft_state(group).map_or(0, |it| it.last.0);
         let mut places =
             (1..=last).rev().map_while(|i| live.member.log.wal.location_of(group, LogIndex(i)));
         let Some((path, data)) = places.find(|(_, data)| !data.is_empty()) else { return };
-        // A segment from before an upgrade cannot survive the loss of a sector.
+        // Skip a WAL segment that was written before an upgrade. It has no mirrors (second copies
+        // of its metadata), so it cannot survive the loss of a sector.
         if !self.synced_contents(m, &path).is_some_and(|it| has_mirrors(&it)) {
             return;
         }

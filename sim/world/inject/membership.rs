@@ -108,8 +108,9 @@ impl World {
             let more: Vec<ConfState> =
                 all.iter().map(|conf| changed(conf, &asked.change)).collect();
             targets.push(changed(&targets[0], &asked.change));
-            // Non-root groups remove old members before they add new ones. Also include the
-            // configuration between those two steps.
+            // A non-root group follows a membership change in two steps: it first removes the old
+            // members, and then adds the new ones. Also include the configuration between those
+            // steps.
             targets.push(without(&targets[0], &asked.change));
             targets.extend(more);
         }
@@ -143,7 +144,8 @@ impl World {
             self.chaos.roster.root.members.get(&id).is_none_or(|_| {
                 self.index_of(CLUSTER, id).is_none_or(|m| {
                     let slot = &self.slots[m];
-                    // Scattered damage is always repaired or undone.
+                    // A member hit by `Fault::ScatteredDamage` still counts toward a quorum,
+                    // because that damage is always repaired or undone.
                     let will_serve = slot.damaged.is_none_or(|it| it == Fault::ScatteredDamage);
                     !slot.wiped && !slot.is_gone() && will_serve
                 })
@@ -212,7 +214,9 @@ impl World {
         let fault = asked.fault;
         match result {
             Ok(_) => self.report.faults.mattered(fault),
-            // One of the two identical requests was refused, or found the change already made.
+            // With `Fault::AskedTwice`, the same request may have been sent twice. An error then
+            // suggests that the duplicate had an effect: one request was refused, or found the
+            // change already made.
             Err(_) if self.plan.on(Fault::AskedTwice) => {
                 self.report.faults.mattered(Fault::AskedTwice)
             }
@@ -452,7 +456,7 @@ impl World {
         {
             return Ok(());
         }
-        // Wait for the longest time that a request can be in flight.
+        // First wait until no request to suspend or destroy a keyspace can still be in flight.
         self.run_until(self.now_us + 5 * SECOND + 2 * self.plan.election_us())?;
         let end = self.now_us + bound_us + self.plan.deleted_grace_us();
         loop {

@@ -48,8 +48,9 @@ impl World {
         } else {
             (&conf.voters_outgoing, &conf.voters)
         };
-        // Take down members of `half` until it loses its majority. Begin with those that are not
-        // also in `other`, so that `other` keeps its majority if possible.
+        // Take down members of one voter set (`half`) of the joint configuration until that set
+        // loses its majority. Begin with the members that are not also in the other voter set, so
+        // that the other set keeps its majority if possible.
         let mut order: Vec<(bool, u64, NodeId)> =
             half.iter().map(|id| (other.contains(id), rng.next_u64(), *id)).collect();
         order.sort_unstable();

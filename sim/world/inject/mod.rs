@@ -41,7 +41,9 @@ use quorate_engine::io::MemDisk;
 use quorate_raft::types::prng::Prng;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A period with its own liveness requirement, during which the nemesis injects no other faults.
+/// A period in which the simulator checks how the cluster behaves with certain members down or just
+/// restarted. Each variant says whether calls must be served. The nemesis injects no other faults
+/// meanwhile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
     /// As many members are down as the cluster can tolerate. Service must resume and continue.
@@ -65,16 +67,18 @@ pub struct Chaos {
     pub ends_us: u64,
     /// Members of other clusters, by the index of the member whose address they have taken.
     pub foreign: BTreeMap<usize, Foreign>,
-    /// The last copy of each member's disk, for the `older-store` fault.
+    /// The most recently saved copy of each member's disk. The `older-store` fault takes an
+    /// outdated store file from it.
     pub older: BTreeMap<usize, MemDisk>,
-    /// How to undo the damage that members are not expected to repair, by member.
+    /// The injected damage that the simulator will undo itself, because the members are not
+    /// expected to repair it. Each item is (member, how to undo the damage).
     undos: Vec<(usize, scattered_damage::Undo)>,
     /// The group and target member of the latest leadership transfer request.
     pub transfer: Option<(GroupId, usize)>,
     /// Duplicated messages, by receiver. They are held back until that receiver becomes leader.
     pub kept: BTreeMap<usize, Vec<HeldDuplicate>>,
-    /// Time that still has to be added to the fault phase, to make up for pauses of all members
-    /// (`freeze-all`).
+    /// Time by which the fault phase still has to be extended. Time during which all members are
+    /// paused (`freeze-all`) does not count toward that phase.
     pub frozen_us: u64,
     /// Total time for which all members were paused (`freeze-all`) during the run.
     pub frozen_in_all_us: u64,
@@ -117,19 +121,22 @@ pub struct LivenessCheck {
     pub acks: BTreeMap<GroupId, u64>,
     /// The groups that have accepted a write since `began_us`.
     pub wrote: BTreeSet<GroupId>,
-    /// The puts that the liveness check sends to test each group. The key is (group, value of the
-    /// put), and the value is (has committed, was answered). A put counts as accepted once both are
-    /// true, even if the answer was a timeout.
+    /// The puts that the liveness check sends to test each group. The map's key is the group and
+    /// the value that the put writes. The two flags say whether the put has committed, and whether
+    /// it was answered. A put counts as accepted once both are true, even if the answer was a
+    /// timeout.
     pub probes: BTreeMap<(GroupId, Bytes), (bool, bool)>,
     pub groups: Vec<GroupId>,
     /// The groups that must answer at least one call during this liveness check. A group is added
-    /// when it is sent a call that it can be expected to answer. Such a call begins after the time
-    /// allowed for recovery, and more than one call timeout before the check ends.
+    /// when a client sends it a call that it has enough time to answer. That means that the call
+    /// begins after the time allowed for recovery, and more than one call timeout before the check
+    /// ends.
     pub asked: BTreeSet<GroupId>,
     /// The groups that must also accept a write during this liveness check, because a client has
     /// sent them a plain put. This is a subset of `asked`.
     pub asked_write: BTreeSet<GroupId>,
-    /// Number of snapshots installed before the phase began, or `None` once it has been extended.
+    /// Number of Raft snapshots that had been installed when this liveness check began. If the
+    /// number has grown, the check may be extended once, which sets this field to `None`.
     pub snapshots_before: Option<u64>,
 }
 
@@ -155,7 +162,8 @@ impl World {
     /// Carries out a step that an earlier fault action scheduled for later.
     pub fn continue_act(&mut self, act: Act) -> Checked {
         // Skip the action while a liveness check (a `Phase`) is in progress, because a new fault
-        // would disturb the check. The two actions that only end an earlier fault always run.
+        // would disturb the check. `Silence` and `SpaceBack` always run, because they only end an
+        // earlier fault.
         let always = matches!(act, Act::Silence { .. } | Act::SpaceBack { .. });
         if self.chaos.is_on && self.service.phase.is_none() || always {
             return self.carry_out(act);

@@ -76,8 +76,8 @@ impl World {
     }
 
     /// Occasionally stalls the WAL sync that is about to start, while the member keeps receiving,
-    /// sending and writing its store. Syncs that enter a new term stall more often, because they
-    /// are rare and much depends on them.
+    /// sending and writing its store. A sync that records a new term (`enters_term`) is more likely
+    /// to be stalled, because such syncs are rare and much depends on them.
     pub fn stall_log(&mut self, m: usize, enters_term: bool) {
         let one_in = [20, 200, 1_000][self.plan.stream("log-stalls").below(3) as usize];
         if let Some(for_us) =

@@ -1,6 +1,7 @@
-//! Moves the replicas of keyspaces that live on only some members. A simulated operator pins
-//! keyspaces to members, changes replica counts, drains members and assigns zones. Meanwhile, some
-//! members stay down long enough for the cluster to consider them lost.
+//! Moves the replicas of keyspaces that live on only some members. A simulated operator chooses the
+//! members for a keyspace (pins it), changes replica counts, moves all replicas off a member
+//! (drains it), and assigns members to zones. Meanwhile, some members stay down long enough for the
+//! cluster to consider them lost.
 //!
 //! No replica may be dropped while its group still relies on it. Once all faults are healed, every
 //! keyspace must be on its intended members and have left no data on others. The replicas of a dead
@@ -38,8 +39,9 @@ impl World {
             (_, 3) => mark(Some(rng.below(2).to_string()), None),
             (Some(&group), 4) => PlaceCommand::Want { group, copies, pins: Members::new() },
             (Some(&group), 5 | 6) => PlaceCommand::Want { group, copies: 1, pins: [member].into() },
-            // Set the weight that tells replica placement how busy the keyspace is, as a burst of
-            // writes would. The keyspace's leader then lowers the weight again over time.
+            // Set the keyspace's weight, the measure of its load that replica placement uses. In
+            // production, a burst of writes would raise the weight. The keyspace's leader lowers it
+            // again over time.
             (Some(&group), 10) => PlaceCommand::Weigh { group, weight: rng.below(5) as u16 },
             (Some(&group), _) => {
                 PlaceCommand::Want { group, copies: some.len() as u64, pins: some }

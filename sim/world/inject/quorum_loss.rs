@@ -33,8 +33,8 @@ impl World {
         }
     }
 
-    /// Asks every remaining leader to transfer leadership to a lost member. The quorum must
-    /// continue to serve.
+    /// Asks each group's leader to transfer leadership to one of the unavailable members in `lost`,
+    /// unless the leader is one of them. The remaining quorum must continue to serve.
     pub fn transfer_to_lost(&mut self, lost: &BTreeSet<NodeId>) {
         for group in self.groups() {
             let Some(leader) = self.leader_of(group) else { continue };
@@ -163,8 +163,10 @@ impl World {
         self.after(for_us, Event::EndOfPhase);
     }
 
-    /// Returns whether writes may still be waiting because the quorum first needed a snapshot. With
-    /// small chunks, fetching one can take most of a phase. Returns true at most once per phase.
+    /// Returns whether this liveness check should be extended, because some writes are still
+    /// waiting and a Raft snapshot was installed during the check. The quorum may have needed that
+    /// snapshot before it could commit, and with small chunks a transfer can take most of the
+    /// check's time. Returns true at most once per check.
     fn was_held_up_by_snapshot(&mut self) -> bool {
         let service = &mut self.service;
         !service.asked_write.is_subset(&service.wrote)

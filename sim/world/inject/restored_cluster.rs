@@ -126,7 +126,7 @@ impl World {
         for &group in &groups {
             // A suspended keyspace is still suspended after the restore.
             let phase = side_cluster.live(0).root().catalogue.phase(group);
-            // As in etcd, a restore keeps a NOSPACE alarm until it is disarmed.
+            // As in etcd, a NOSPACE alarm survives a restore, and blocks puts until it is disarmed.
             let alarms =
                 side_cluster.live(0).view(group).map(|view| view.alarms(Some(AlarmKind::NoSpace)));
             let has_alarm = alarms.is_some_and(|alarms| !alarms.is_empty());
@@ -177,8 +177,9 @@ impl World {
                 Ok(Some((backup, SNAPSHOT)))
             }
             From::LiveCopy => {
-                // Imitate a copy made while the member kept writing: the first half of the file
-                // comes from an earlier copy of the disk, and the rest from the current one.
+                // Imitate a copy of the store file that was made while the member kept writing. The
+                // first half comes from an earlier version of the file, and the rest from the
+                // current version.
                 let Some(now) = slot.disk.contents(STORE) else { return Ok(None) };
                 let mut copy = now.clone();
                 if let Some(old) = self.chaos.older.get(&m).and_then(|disk| disk.contents(STORE)) {
@@ -195,7 +196,9 @@ impl World {
                     disk.sync_dir(Path::new("/backup"))
                 };
                 copied().map_err(|error| error.to_string())?;
-                // A torn copy should be refused. A copy that is accepted must be consistent.
+                // This copy mixes two versions of the store file, so the restore may refuse it as
+                // damaged. If the restore accepts it, the later checks require its contents to be
+                // consistent.
                 match StoreSource::open(&disk, Path::new(BACKUP)) {
                     Ok(_) => Ok(Some((backup, BACKUP))),
                     Err(RestoreError::SourceDamaged { .. }) => Ok(None),
@@ -228,9 +231,9 @@ impl World {
                     }
                 };
                 let revision = found.1 + i64::from(is_corrupted("restored-content"));
-                // The model has only the entries that some member has applied. A restore that
-                // includes the WAL may be ahead of it, but a restore from a store alone must not
-                // be.
+                // The model has only the entries that some member has applied. A restore from the
+                // whole data directory may be ahead of the model, because the WAL can hold further
+                // committed entries. A restore from the store file alone must not be ahead.
                 let ahead = revision > model.revision();
                 ensure!(
                     !ahead || from == From::Directory,
@@ -287,7 +290,8 @@ impl World {
     }
 }
 
-/// Returns a disk with a snapshot of a data directory, including the committed entries in its WAL.
+/// Makes a backup snapshot from the data directory on the disk `directory`, and returns a new disk
+/// that holds it. The snapshot also reflects the committed entries that are only in the WAL.
 fn snapshot(
     plan: &Plan,
     setup: &MemberSetup,
@@ -342,9 +346,9 @@ pub(super) fn opened(disk: &MemDisk, path: &str) -> Result<Box<dyn RestoreSource
     Ok(Box::new(state))
 }
 
-/// Restores into `disk`, and returns each group's revision. In half of the cases the power fails
-/// midway and the operator retries. Returns `None` if the first attempt had completed before the
-/// power failed.
+/// Restores into `disk`, and returns each group's revision. In half of the cases, the power fails
+/// at a random point and the restore is run again. Returns `None` if that second attempt finds that
+/// the first had already completed.
 pub(super) fn restore_maybe_crashing(
     disk: &MemDisk,
     source: Open<'_>,

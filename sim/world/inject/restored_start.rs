@@ -126,7 +126,8 @@ struct OldClusterBackup {
 
 fn run_old_cluster(plan: &Plan, from: From, draws: &mut Prng) -> Result<OldClusterBackup, String> {
     let mut plan = plan.clone();
-    // Disable the quota, because its alarms would name a member that the new cluster does not know.
+    // Disable the old cluster's quota. A NOSPACE alarm would be restored along with the data, and
+    // would name a member that the new cluster does not have.
     plan.quota_bytes = 0;
     let groups: Vec<GroupId> = (1..=plan.groups).map(GroupId).collect();
     let (node, peer_urls) = (NodeId(0x99), vec!["http://before:2380".to_owned()]);
@@ -179,7 +180,8 @@ fn run_old_cluster(plan: &Plan, from: From, draws: &mut Prng) -> Result<OldClust
 }
 
 impl OldClusterBackup {
-    /// Applies the old cluster's newly applied entries to the models.
+    /// Updates each group's reference model with the entries that the old cluster has applied since
+    /// the last call.
     fn apply_to_models(&mut self, side_cluster: &mut SideCluster, writer: &mut Client) {
         for (group, entry) in std::mem::take(&mut side_cluster.applied) {
             if entry.kind != EntryKind::Command {

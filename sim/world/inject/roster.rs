@@ -74,7 +74,7 @@ impl Roster {
         (self.index, self.root, self.asked) = (index, root, None);
     }
 
-    /// Returns the groups in the latest catalogue, including the root group.
+    /// Returns the root group and all other groups that exist in the newest cluster state.
     pub fn groups(&self) -> Vec<GroupId> {
         std::iter::once(GroupId::ROOT).chain(self.root.catalogue.groups.keys().copied()).collect()
     }
@@ -90,8 +90,8 @@ impl Roster {
         &self.root
     }
 
-    /// Returns a log index of the root group at which `incarnation` was already recorded as the
-    /// data directory ID of `node`.
+    /// Returns a log index of the root group by which the cluster had recorded `incarnation` as the
+    /// ID of member `node`'s data directory. Returns `None` if no member has applied such a record.
     pub fn bound_at(&self, node: NodeId, incarnation: Incarnation) -> Option<LogIndex> {
         let binds = |root: &ClusterState| {
             root.members.get(&node).is_some_and(|m| m.incarnation == Some(incarnation))
@@ -112,8 +112,9 @@ impl Roster {
 }
 
 impl World {
-    /// Checks a group's configuration change at `index`. It may remove only members that the root
-    /// group has marked as departing, and must not add a removed member back.
+    /// Checks that a group's configuration change at `index` agrees with the membership in the root
+    /// group. The change may remove a member only if the root group has begun to remove that
+    /// member, and must not add a removed member back.
     pub fn on_conf_change(&self, group: GroupId, index: LogIndex, change: &ConfChange) -> Checked {
         let Roster { root, reported, .. } = &self.chaos.roster;
         if root.catalogue.groups.get(&group).is_none_or(|listed| listed.placement.is_some()) {
@@ -199,8 +200,9 @@ impl World {
             if self.chaos.is_on && self.service.phase.is_none() {
                 self.maybe_crash_at_creation(m);
             }
-            // The new member starts almost immediately, after a while, or only once all faults are
-            // healed. The last option exists only during the fault phase.
+            // Choose when the new member starts: almost immediately, after a while, or not until
+            // all faults are healed. The last choice is possible only while faults are still being
+            // injected.
             let mut rng = self.plan.stream(&format!("join-{m}"));
             let delay = match rng.below(4) {
                 0 if self.chaos.is_on => self.plan.chaos_us * 2,

@@ -1,12 +1,13 @@
 //! Damage on several members at once. Every member must then start and keep running.
 //!
-//! Each group is damaged either in its logs or in its trees. Usually one member, the *keeper*, keeps
-//! a good copy of each damaged entry or of all the group's pages, and the others must repair
-//! themselves from it (`checkers::repair`).
+//! Each group is damaged either in its Raft log entries or in its B-tree pages. Usually one member,
+//! the *keeper*, is left with a good copy: of a damaged entry, or of all the group's pages. The
+//! other members must repair themselves from the keeper (`checkers::repair`).
 //!
-//! Otherwise no copy is left, or replicas move so that the keeper might lose its own. The members
-//! must then wait without discarding or serving anything that is damaged. The damage is undone
-//! before the next liveness check, so that the final checks can prove that nothing else was lost.
+//! Repair is not expected if there is no keeper, or if the keeper might lose its replica because
+//! replicas move between members. The members must then wait, without discarding or serving
+//! anything that is damaged. The simulator undoes such damage before the next liveness check, so
+//! that the final checks can prove that nothing else was lost.
 
 use crate::checkers::raft::Checked;
 use crate::faults::Fault;
@@ -24,7 +25,8 @@ use std::sync::Arc;
 /// Maximum number of entries or pages of one group that are damaged on one member.
 const PLACES_MAX: u64 = 4;
 const PAGE: usize = 4096;
-/// Stands for the store's catalogue in `Store::nodes_of`.
+/// The group ID that selects the store's catalogue (the B-tree that lists all other B-trees) in
+/// `Store::nodes_of`.
 const CATALOGUE: GroupId = GroupId(0);
 
 /// What is needed to undo one piece of damage on a member.
@@ -55,7 +57,9 @@ impl World {
         if !is_sound || members.len() < 2 {
             return Ok(());
         }
-        // Older segments cannot record that their last batch is in doubt.
+        // Damage log entries only if every WAL has mirrors (second copies of its metadata). Without
+        // them, a member treats any damage to its last batch as a torn write, and discards the
+        // batch.
         let has_mirrors = (0..self.slots.len()).all(|m| self.live(m).member.log.wal.has_mirrors());
         let changes_members = Fault::ALL.iter().any(|it| it.changes_members() && self.plan.on(*it));
         let mut rng = Prng::new(draw);
@@ -72,7 +76,8 @@ impl World {
             let undos = match has_mirrors && rng.chance(1, 2) {
                 true => self.damage_entries(group, &members, has_keeper, is_undone, &mut rng),
                 false => {
-                    // The keeper must be up to date, or it could need a snapshot itself.
+                    // Choose the member that has applied the most as the keeper, whose pages stay
+                    // intact. A lagging member might need a Raft snapshot itself.
                     let applied =
                         |m: &usize| self.slots[*m].live.as_ref().map(|it| it.applied(group));
                     let keeper = (0..self.slots.len()).max_by_key(applied).filter(|_| has_keeper);
@@ -89,7 +94,9 @@ impl World {
             self.chaos.undos.extend(undos);
         }
         for &m in &members {
-            // These pages have second copies on the same disk, so no keeper is needed.
+            // Also damage the pages that hold the store's list of B-trees and the membership. A
+            // member keeps second copies of these pages on its own disk, so it needs no good copy
+            // on another member.
             for group in [CATALOGUE, GroupId::ROOT] {
                 if rng.chance(1, 3) {
                     self.damage_pages(m, group, true, &mut rng);
@@ -108,8 +115,9 @@ impl World {
         Ok(())
     }
 
-    /// Damages some of the group's last entries on `members`. Returns how to undo that, if
-    /// `is_undone`.
+    /// Damages some of the last entries of the group's Raft log on `members`. If `has_keeper` is
+    /// set, each entry stays intact on one member. If `is_undone` is set, the damage is to be
+    /// undone later, and the result says how. Otherwise the result is empty.
     fn damage_entries(
         &mut self,
         group: GroupId,
@@ -124,7 +132,8 @@ impl World {
         let logs: Vec<_> =
             (0..self.slots.len()).map(|m| synced(self, m).unwrap_or_default()).collect();
         let last = logs.iter().map(|log| log.last().0).max().unwrap_or_default();
-        // The last entries matter most, because no checkpoint covers them and no batch follows.
+        // Favor the newest entries, which are the hardest case: no checkpoint includes them yet,
+        // and no later WAL batch proves that they were synced.
         let mut indexes: Vec<u64> =
             (0..PLACES_MAX).map(|i| last.saturating_sub(rng.below(1 << (2 * i)))).collect();
         indexes.sort_unstable();
@@ -147,8 +156,9 @@ impl World {
         undos
     }
 
-    /// Damages one entry, and returns its original data. With `must_show`, it does so only in a way
-    /// that cannot be taken for a torn write, which the members would rightly discard.
+    /// Damages one Raft log entry in member `m`'s WAL, and returns its original data. If
+    /// `must_show` is set and the damage would look like a torn write, leaves the entry intact and
+    /// returns `None`. The members would be right to discard a torn write.
     fn damage_entry(
         &mut self,
         m: usize,
@@ -174,7 +184,8 @@ impl World {
         Some(original)
     }
 
-    /// Damages some of the group's pages: those that have second copies, or those that do not.
+    /// Damages some of the group's B-tree pages on member `m`. `with_copies` selects which: the
+    /// pages of which the member keeps second copies on its own disk, or all the other pages.
     pub(super) fn damage_pages(
         &mut self,
         m: usize,
@@ -198,13 +209,14 @@ impl World {
         undos
     }
 
-    /// Undoes the damage that the members were not expected to repair, where it still exists.
+    /// Undoes the injected damage that the members were not expected to repair. Damage that has
+    /// disappeared in the meantime is skipped.
     pub fn undo_damage(&mut self) {
         for (m, undo) in std::mem::take(&mut self.chaos.undos) {
             if self.slots[m].is_gone() || self.slots[m].wiped {
                 continue;
             }
-            // The restart makes the member forget the damage.
+            // Restart the member, so that it forgets that it has seen the damage.
             self.power_off(m);
             self.schedule_restart(m, self.now_us + self.plan.tick_us);
             let disk = self.slots[m].disk.clone();

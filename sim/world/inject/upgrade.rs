@@ -102,8 +102,8 @@ impl World {
             7 | 8 => {
                 self.ask_to_finalize(any)?;
                 // Sometimes roll a member back to the old release while the upgrade is being
-                // finalized. The product guards against this race: every member must prepare for
-                // the new version before it takes effect.
+                // finalized. Quorate guards against this race: the new cluster version takes effect
+                // only after every member has prepared its data directory for it.
                 if what == 8 {
                     self.swap_binary(up[(draw >> 8) % up.len()], OLD, down_us);
                 }
@@ -113,7 +113,8 @@ impl World {
         Ok(())
     }
 
-    /// The version that the member's process supports.
+    /// Returns the newest cluster version that member `m`'s process supports, or `None` if the
+    /// member is down.
     pub fn runs(&self, m: usize) -> Option<ClusterVersion> {
         Some(self.slots[m].live.as_ref()?.supported())
     }
@@ -133,8 +134,8 @@ impl World {
             if down_us.is_multiple_of(2) {
                 return self.crash(m, down_us, Fault::Upgrade);
             }
-            // Crash the member in the middle of its work, for example between writing the store's
-            // two meta pages.
+            // In the other half of the cases, crash the member in the middle of its work, for
+            // example after it has written only one of the store's two meta pages.
             self.crash_between(m, 1 + down_us % 40, down_us);
         }
     }
@@ -169,16 +170,17 @@ impl World {
         self.deliver_after(1, to, Action::Frame { from, incarnation, message });
     }
 
-    /// Runs before each start of member `m`. The old release refuses a data directory that is
-    /// already prepared for the new version. If the member is about to start that way, this
-    /// installs the new release again, as an operator would.
+    /// Runs before each start of member `m`. If the member is about to start the old release on a
+    /// data directory that is already prepared for the new version, that start would be refused.
+    /// This function then installs the new release again, as an operator would.
     pub fn check_binary(&mut self, m: usize) -> Checked {
         let slot = &self.slots[m];
         if slot.setup.binary.supported == NEW {
             return Ok(());
         }
-        // Inspect the files as the next process would see them. If only the process was killed, its
-        // unsynced writes are still visible, so keep them all.
+        // Inspect the files as the member's next process would see them. Keep all unsynced writes
+        // in this copy of the disk, because they stay visible if the process was killed without a
+        // power failure.
         let disk = slot.disk.fork_crashed(CrashPlan { mode: CrashMode::All, torn: false });
         let required = required_versions(&disk);
         if required.contains(&OLD) && required.contains(&NEW) && slot.damaged.is_none() {
@@ -245,8 +247,8 @@ impl World {
     }
 
     /// Checks the cluster version in `root`, the root group's state that member `m` has just
-    /// applied. Call this before `Roster::root` is updated, because a version change is detected by
-    /// comparing the two.
+    /// applied. Call this before `Roster::root` is updated, because it detects a version change by
+    /// comparing `root` with `Roster::root`.
     pub fn check_version(&mut self, m: usize, root: &ClusterState) -> Checked {
         ensure!(
             self.runs(m).is_none_or(|supported| root.version <= supported),
@@ -274,21 +276,22 @@ impl World {
         Ok(())
     }
 
-    /// Checks that member `m` was allowed to prepare for the new version, after which it cannot be
-    /// rolled back.
+    /// Called when member `m` has prepared its data directory for the new cluster version, which
+    /// makes a rollback to the old release impossible. Checks that the member was allowed to do so.
     pub fn check_prepared(&mut self, m: usize) -> Checked {
         let (upgrades, binary) = (&self.chaos.upgrades, self.slots[m].setup.binary);
         let is_final = self.chaos.roster.root.version == NEW;
-        // An initial member that has not yet written to its Raft log treats its cluster as new. It
-        // may therefore prepare for the new version at startup, without waiting.
+        // One of the initial members may prepare its data directory for the new version at startup,
+        // without the usual wait. It does so if it has not yet written to its Raft log, because it
+        // then treats its cluster as new.
         let is_first = m < self.plan.members;
         let is_new =
             is_first && self.slots[m].live.as_ref().is_some_and(|it| it.has_prepared_at_boot);
         if !self.plan.on(Fault::Upgrade) || upgrades.is_asked || is_final || is_new {
             return Ok(());
         }
-        // The member must wait `finalize_after_ms` before it prepares. Require only 90 % of that
-        // (900 us per ms), because its clock may run up to 5 % fast.
+        // The member must wait `finalize_after_ms` before it prepares for the new version. Require
+        // only 90 % of that time (900 us per ms), because its clock may run up to 5 % fast.
         let delay_us = if is_first { binary.finalize_after_ms * 900 } else { 0 };
         let upgraded_us = upgrades.first_upgraded_us.get(&m).copied().unwrap_or(0);
         ensure!(
@@ -300,8 +303,8 @@ impl World {
         Ok(())
     }
 
-    /// Upgrades all members while they are down at the end of a run. Half of the seeds skip this
-    /// and end with mixed releases.
+    /// Installs the new release on all members, during the power failure at the end of a run. Half
+    /// of the seeds skip this, and may end with mixed releases.
     pub fn upgrade_all(&mut self) {
         if self.plan.on(Fault::Upgrade) && self.plan.seed.is_multiple_of(2) {
             (0..self.slots.len()).for_each(|m| self.install(m, NEW));

@@ -33,9 +33,10 @@ impl World {
         }
         let (node, incarnation) = (self.slots[m].node, self.slots[m].incarnation);
         let Some(bound_at) = self.chaos.roster.bound_at(node, incarnation) else { return Ok(()) };
-        // Wipe only if every peer has this member's incarnation (data directory ID) in its
-        // checkpoints. A restarted peer knows only its checkpointed state until a leader tells it
-        // the commit index. If the incarnation were only in its log, it would not detect the wipe.
+        // Wipe only if every peer has checkpointed this member's incarnation (data directory ID),
+        // which the peer needs in order to detect the wipe. Having it in the Raft log is not
+        // enough. After a restart, a peer knows only its checkpointed state until it learns the
+        // commit index from a leader.
         let known = (0..self.slots.len()).filter(|o| *o != m).all(|o| {
             let slot = &self.slots[o];
             slot.wiped
@@ -62,8 +63,9 @@ impl World {
         Ok(())
     }
 
-    /// Lets a new member `m` learn the membership from every peer that it can reach. Does nothing
-    /// once the member has seen its own incarnation (data directory ID) recorded in the Raft log.
+    /// Lets member `m`, which is joining the cluster, learn the membership from every peer that it
+    /// can reach. Does nothing once `m` has seen the Raft log entry that records its own
+    /// incarnation (data directory ID).
     fn discover_members(&mut self, m: usize) {
         if self.slots[m].live.as_ref().is_none_or(|live| live.is_bound()) {
             return;
@@ -120,9 +122,9 @@ impl World {
                 // so it cannot detect a wiped peer.
                 let knows_nothing = |m: usize| self.slots[m].wiped || !self.slots[m].settled;
                 if wiped && knows_nothing(from) && knows_nothing(to) {
-                    // One of the two members was wiped, but the other cannot detect that. This is
-                    // not a violation, because the two are not a quorum. Just leave them
-                    // unconnected.
+                    // One of the two members was wiped, but the other cannot detect that. The
+                    // successful handshake is not a violation, because these two members alone are
+                    // not a quorum. Leave them unconnected.
                     return Ok(false);
                 }
                 if wiped {

@@ -79,8 +79,8 @@ impl World {
         // Also test the reverse: start the other cluster's member on this member's data directory.
         let own = self.slots[m].disk.fork();
         if own.contents(STORE).is_none() || self.slots[m].damaged.is_some() {
-            // Skip the reverse test. This member's directory is either still empty, or damaged, in
-            // which case the start would fail before it checks the cluster ID.
+            // Skip the reverse test if this member's data directory is still empty or is damaged. A
+            // start on a damaged directory would fail before it checks the cluster ID.
             return Ok(());
         }
         let before = contents(&own);
@@ -168,11 +168,11 @@ impl World {
                 // after starting from the old copy. Their Raft logs must match, with three
                 // exceptions.
                 //
-                // The first exception (`gone`) is a group that was destroyed after the copy was
-                // made, so that the WAL has no log for it. The member can still start from a copy
-                // made just after the group's creation, because that looks like a crash before the
-                // group's first WAL record. The group then starts in its initial state, and
-                // replaying the root group's log destroys it again.
+                // The first exception (`gone`) is a group that is in the old store, but has since
+                // been destroyed and has no log in the WAL. If the old store was copied just after
+                // the group's creation, the member still starts: it assumes that it crashed before
+                // it wrote the group's first WAL record. The group then starts in its initial
+                // state, and is destroyed again when the member replays the root group's log.
                 let (gone, there) = mixed.logs.iter().partition::<BTreeMap<_, _>, _>(|(g, _)| {
                     catalogue.is_destroyed(**g) && !whole.logs.contains_key(g)
                 });
@@ -186,11 +186,11 @@ impl World {
                     };
                     logs.into_iter().map(end).collect::<Vec<_>>()
                 };
-                // The second exception is a group that was installing a Raft snapshot. The snapshot
-                // reaches the store before the WAL records it, and nothing is acknowledged in
-                // between, so both of these states are valid. With the old store, the group has its
-                // log from before the snapshot. With the current store, it has an empty log and
-                // knows only the snapshot's term.
+                // The second exception is a group that was installing a Raft snapshot, which the
+                // current store has but the WAL has not recorded yet. Started from the old store,
+                // the group has its log from before the snapshot. Started from the current store,
+                // it has an empty log and knows only the snapshot's term. Both states are valid,
+                // because a member acknowledges nothing until its WAL has recorded the snapshot.
                 let fetched = |group: &GroupId, old: &LogShape| {
                     whole.logs.get(group).is_some_and(|own| {
                         let promised = |log: &LogShape| (log.hard.term, log.hard.vote);
@@ -220,8 +220,9 @@ impl World {
                      store file, but {own:?} from its current one",
                     ends(gone)
                 );
-                // The member recovered from the old store by replaying its WAL. Count the fault
-                // only if the old store really was at a different checkpoint.
+                // Count the fault as having had an effect only if the old store was at a different
+                // checkpoint than the current one. Only then did the member have to make up the
+                // difference from its WAL.
                 if mixed.checkpoint != whole.checkpoint {
                     self.report.faults.mattered(Fault::OlderStore);
                 }
@@ -231,7 +232,8 @@ impl World {
             (_, Err(BootError::Gap { .. } | BootError::GroupMissing { .. })) => {
                 self.report.faults.mattered(Fault::OlderStore);
             }
-            // The member could not start from its current directory either.
+            // The member cannot start even with its current store file, so the old store file is
+            // not the cause of any failure.
             (Err(_), _) => {}
             (Ok(_), Err(error)) => {
                 return broken!(

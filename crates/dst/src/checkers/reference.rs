@@ -1,10 +1,13 @@
 //! Runs one group's committed commands on state machines outside the cluster, to learn what every
 //! replica must reply and contain.
 //!
-//! The *reference* machine is never saved. A second machine, the *twin*, is saved and reopened
-//! after every command. When the twin or a replica differs from the reference, the commands are
-//! replayed on new machines that are never saved. If those differ from the reference too, `apply`
-//! is not deterministic. If they agree with it, saving and reopening must have lost some state.
+//! Two state machines apply every command. The *reference* is never saved, and the *twin* is saved
+//! and reopened after every command.
+//!
+//! When the twin or a replica differs from the reference, the cause is found by replaying the
+//! commands on new state machines that are never saved. If a replay also differs from the
+//! reference, `apply` is not deterministic. If all replays agree with the reference, saving and
+//! reopening must have lost some state.
 
 use crate::Machine;
 use crate::kit::invariants::{Checked, Violation, catch_panic, ensure};

@@ -51,9 +51,9 @@ impl Endpoint {
         }
     }
 
-    /// Returns the `Hello` message in which this endpoint proves its identity to `to`. It is this
-    /// endpoint's second message in a handshake. `nonce` is this endpoint's own nonce. `drawn` is
-    /// the nonce that `to` chose, over which the proof is computed.
+    /// Returns this endpoint's second `Hello` message in a handshake, which proves its identity to
+    /// the peer `to`. The proof is computed over `drawn`, the nonce that the peer chose. `nonce` is
+    /// this endpoint's own nonce.
     fn proven_hello(&self, to: &Endpoint, nonce: u64, drawn: u64) -> Hello {
         let hello = self.identity.hello(to.identity.node, StreamKind::Messages, nonce);
         let hello = Hello { protocol_version: self.supported.0, ..hello };

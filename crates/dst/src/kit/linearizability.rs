@@ -16,8 +16,8 @@ pub trait Operation {
     /// Returns the number of alternative outcomes that the search must try for this call.
     fn ways(&self) -> usize;
     /// Runs the call on `state` and returns the new state, or `None` if the result contradicts what
-    /// the client saw. `way` selects one of the call's possible outcomes, and is less than
-    /// `ways()`.
+    /// the client saw. A call may have several possible outcomes, for example if it got no
+    /// response. `way` is the index of the outcome to try, and is less than `ways()`.
     fn run(&self, way: usize, state: &Self::State) -> Option<Self::State>;
     /// Describes the call as a candidate for the next step in `state`, for a failure report.
     fn describe(&self, state: &Self::State) -> String;
@@ -32,7 +32,8 @@ pub enum SearchResult {
     Undecided,
     /// No linearization exists.
     None {
-        /// The number of calls in the longest valid partial order that the search found.
+        /// The number of calls in the longest valid sequence that the search found before it got
+        /// stuck.
         longest: usize,
         /// A description of the calls at which the search got stuck. They are answered calls, and
         /// none of them could extend the longest valid order.

@@ -46,8 +46,8 @@ impl<P> Default for Seed<P> {
 }
 
 impl<P> Seed<P> {
-    /// Creates a plain seed from `number`. A plain seed neither reseeds any random generator nor
-    /// requests an extra crash.
+    /// Creates a seed that consists only of `number`. A run with this seed reseeds no random
+    /// generator, and gets no extra crash.
     pub fn new(number: u64) -> Seed<P> {
         Seed { number, reseeded: Vec::new(), point: None }
     }

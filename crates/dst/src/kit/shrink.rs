@@ -361,9 +361,9 @@ pub fn simpler(field: &str, value: &str, end_us: u64) -> Vec<String> {
         "groups" => texts(&[1, 2]),
         "clients" => texts(&[1, 2, 3]),
         "turn_us" | "sync_us" | "apply_us" | "write_us" => texts(&[1]),
-        // Try to end fault injection earlier. That shortens a run that fails only in the final
-        // checks, which begin when the faults end. The last value ends the faults just after the
-        // time of the failure, for a run that fails before the final checks.
+        // `chaos_us` is the time at which fault injection ends and the final checks begin. The
+        // fixed values shorten a run that fails in the final checks. The last value is for a run
+        // that fails earlier: it ends fault injection just after the failure.
         "chaos_us" => texts(&[1_000_000, 2_000_000, 4_000_000, end_us.saturating_add(1)]),
         "faults" => {
             let on = value.match_indices(": true");

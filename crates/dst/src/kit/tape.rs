@@ -133,8 +133,7 @@ impl Tape {
         })
     }
 
-    /// Returns the seed of the recorded run. The seed is stored as the parameter `name`, in the
-    /// line `plan name SEED`.
+    /// Returns the seed of the recorded run, which is stored in the line `plan name SEED`.
     pub fn seed<P: FromStr>(&self) -> Result<Seed<P>, String> {
         let name = self.plan_fields().find(|(field, _)| *field == "name");
         name.ok_or("the tape has no line `plan name SEED`")?.1.parse()

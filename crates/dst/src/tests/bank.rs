@@ -15,8 +15,8 @@ pub enum Bug {
     None,
     ReadsClock,
     MapOrder,
-    /// Saves a hash map in iteration order. This is not a bug: the saved bytes vary, but the state
-    /// that they restore does not.
+    /// Saves a hash map in iteration order. This is harmless, so the simulation must pass: the
+    /// saved bytes vary, but they always restore the same state.
     UnorderedSave,
     OmitsFees,
     OmitsSessions,

@@ -38,7 +38,8 @@ fn a_correct_machine_passes() {
 #[ignore = "takes minutes"]
 fn many_seeds_pass_and_inject_every_fault() {
     let summary = simulation(Bug::None).seeds(0..200).run();
-    // `HeavyTail` affects every message's delay, so the network does not count its injections.
+    // Skip `HeavyTail`, whose count is always 0. That fault changes the distribution of all message
+    // delays, so it has no separate injections to count.
     for fault in Fault::ALL.iter().filter(|fault| **fault != Fault::HeavyTail) {
         assert!(summary.injected(*fault) > 0, "{fault:?} was never injected");
     }

@@ -135,8 +135,8 @@ impl<M: Machine> World<'_, M> {
         let rng = &mut Prng::new(seed::at(seed::at(self.clients.key, c as u64), nth));
         let mut groups = self.groups();
         groups.retain(|group| !self.clients.served.contains(group));
-        // In each second, send requests to only half of the non-root groups. The other half are
-        // idle for that second, so they can quiesce and be evicted.
+        // In each second, send requests to only half of the non-root groups, and alternate between
+        // the two halves. The idle half can then quiesce and be evicted from memory.
         let second = self.now_us / crate::kit::SECOND;
         if self.phase == Phase::Faults {
             groups.retain(|group| *group == GroupId::ROOT || (group.0 + second).is_multiple_of(2));
@@ -234,7 +234,7 @@ impl<M: Machine> World<'_, M> {
         let delay_us = self.client_delay_us();
         self.input_after(delay_us, m, Input::Request(token));
         // A real client would notice at once that a member is down or wiped, because its connection
-        // is refused. Model that as a short timeout of one tick.
+        // is refused. Model that by letting the attempt time out after only one tick.
         let timeout_us = match self.phase {
             _ if self.members[m].live.is_none() || self.members[m].is_wiped => self.plan.tick_us,
             Phase::Faults => self.plan.timeout_us,

@@ -44,7 +44,8 @@ pub struct Member<M: Machine> {
     pub live: Option<Live<M>>,
     /// Whether the member has stopped permanently, because it was removed or its peers refused it.
     pub is_gone: bool,
-    /// Whether the operator discards the damaged entries before the next start.
+    /// Whether to discard the damaged Raft log entries before the member's next start, as an
+    /// operator would.
     pub discards_damage: bool,
     pub is_wiped: bool,
     /// Set while this member is down and a member of another cluster is listening at its address.
@@ -200,8 +201,10 @@ impl<M: Machine> World<'_, M> {
         self.end_iteration(m)
     }
 
-    /// Acts as the operator when member `m` waits for the members in `silent` to say whether an
-    /// entry was torn. If they have lost their disks, it restarts `m` without the entry.
+    /// Handles member `m`'s report that it cannot repair a damaged Raft log entry. `silent` lists
+    /// the voters that have not answered its request for that entry. If all of them are wiped or
+    /// permanently down, this does what an operator would: it restarts `m` with its damaged entries
+    /// discarded.
     fn on_entry_missing(&mut self, m: usize, silent: &[NodeId]) {
         let is_lost = |id: &NodeId| {
             self.members.iter().any(|it| it.node == *id && (it.is_wiped || it.is_gone))
@@ -376,8 +379,9 @@ impl<M: Machine> World<'_, M> {
             }
             Effect::Report(event) => self.on_log_event(m, &event)?,
             Effect::Stop(reason) => self.stops_itself(m, reason)?,
-            // The simulator ignores these effects. It does not need the read-only view in
-            // `Effect::View`, because simulated reads fetch that view directly from the applier.
+            // The simulator ignores these effects. `Effect::View` carries a read-only view of a
+            // state machine, which is not needed because simulated reads get their views directly
+            // from the applier.
             Effect::View { .. } | Effect::Pressure(_) | Effect::Wake(_) => {}
             Effect::Extension(never) => match never {},
         }

@@ -108,8 +108,9 @@ impl<M: Machine> World<'_, M> {
         let fate = match self.net.arrives(from, to, frame.stream) {
             _ if member.live.is_none() => Delivery::Down,
             Err(fault) if !is_late || !self.net.open(from, to) => Delivery::Lost(fault.name()),
-            // Once the faults have ended, drop the duplicates that a replay fault has delayed. Such
-            // an old message could make a former leader look alive.
+            // Once the faults have ended, drop the duplicate messages that the `late-replay` or
+            // `turn-replay` fault has delayed. Such an old message could make a former leader look
+            // alive.
             _ if is_late && self.phase != Phase::Faults => Delivery::Reset,
             _ if (!is_late || member.is_wiped) && frame.process != member.process => {
                 Delivery::Reset

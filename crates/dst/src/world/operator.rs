@@ -1,9 +1,9 @@
 //! The simulated operator, which changes the membership, the groups and their leaders under load,
 //! and wipes disks.
 //!
-//! The operator must never cost a group its quorum permanently, because that failure would not be
-//! the engine's fault. A wipe combined with a reconfiguration could do so. A run therefore either
-//! wipes one disk, or changes the membership and placement, but not both.
+//! A disk wipe combined with a reconfiguration could leave a group permanently without a quorum.
+//! The run would then fail through no fault of the engine. So a run either wipes one disk, or
+//! changes the membership and the placement of replicas, but never does both.
 
 use super::member::{Member, peer_urls};
 use super::{Event, World};

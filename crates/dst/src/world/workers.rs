@@ -81,9 +81,9 @@ impl<M: Machine> World<'_, M> {
                 Err(error) => self.storage_error(m, &error)?,
             },
         }
-        // An injected power failure normally shows up as a storage error, whose handler crashes the
-        // member. But the engine ignores the errors of some disk operations. If the power failed
-        // during one of those, crash the member here.
+        // An injected power failure normally shows up as a storage error, and `storage_error` then
+        // crashes the member. But the engine ignores the errors of some disk operations. If the
+        // power failed during such an operation, crash the member here.
         if self.members[m].disk.is_off() {
             let down_us = self.live(m).armed.map_or(MS, |armed| armed.down_us);
             self.crash(m, down_us);
@@ -157,9 +157,9 @@ impl<M: Machine> World<'_, M> {
     /// and state.
     pub(super) fn on_apply_job(&mut self, m: usize, job: &ApplyJob) -> Checked {
         ensure!(!self.members[m].is_wiped, "wiped-applies", "member {m} was wiped and applies");
-        // `on_apply` needs an upper bound on the term in which the entries were committed, and the
-        // replica's current term is one. A replica that is being dropped has no current term, so
-        // use `u64::MAX` instead.
+        // `on_apply` needs an upper bound on the term in which the entries were committed. Use the
+        // replica's current term, or `u64::MAX` if the replica is being dropped and has no current
+        // term.
         let soft = self.live(m).engine.core.soft(job.group);
         let term = soft.map_or(Term(u64::MAX), |soft| soft.term);
         for entry in self.safety.on_apply(self.members[m].node, job.group, term, &job.entries)? {

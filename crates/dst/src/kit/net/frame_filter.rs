@@ -124,7 +124,8 @@ pub fn filter_frame(
                 class: class_of(&other),
                 urgent: false,
                 // In production, non-Raft messages such as snapshot chunks have their own bounded
-                // queue. Here they share the outbox, and each counts as 1,000 bytes.
+                // queue. Here they share the outbox (the sender's queue for this peer) with Raft
+                // messages, and each counts as 1,000 bytes.
                 cost: 1_000,
             };
             keep(&part).then_some(other)

@@ -329,9 +329,9 @@ impl<F: LinkFault> Net<F> {
         fates.extend(roll(self.duplicate_one_in).map(|_| MessageFault::Duplicate));
         let replay = roll(self.replay_one_in);
         fates.extend(replay.map(|draw| MessageFault::Replay(10 * MS + draw % (8 * SECOND))));
-        // Occasionally add up to `tail_us` to the message's delay. A slow link does not multiply
-        // this addition, because the result would block an ordered link until long after the
-        // network heals.
+        // Occasionally add up to `tail_us` to the message's delay. This extra delay is not
+        // multiplied on a slow link. On a link that delivers in order, such a long delay would hold
+        // up all later messages until long after the network heals.
         let tail = roll(self.delay.tail_one_in);
         fates.extend(tail.map(|draw| MessageFault::Late(draw % self.delay.tail_us.max(1))));
         let leader_replay = roll(self.leader_replay_one_in);

@@ -48,8 +48,8 @@ impl CommittedLog {
     }
 
     /// Checks that `entries`, which a member is appending, do not conflict with committed entries.
-    /// A conflict is allowed only if the new entry's term is older than the term in which the
-    /// committed entry was committed. The new entry then comes from a stale leader.
+    /// The exception is an entry from a stale leader, which may conflict. Such an entry's term is
+    /// older than the term in which its index was committed.
     pub fn check_append(&self, node: NodeId, group: GroupId, entries: &[Entry]) -> Checked {
         for entry in entries {
             let Some(there) = self.entries.get(entry.index.0 as usize - 1) else { continue };

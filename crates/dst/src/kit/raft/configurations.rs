@@ -124,10 +124,10 @@ impl Confs {
         Some(&history[at.checked_sub(1)?].1)
     }
 
-    /// Returns the last two configurations before `index`. A quorum of either one may have
-    /// committed the entry at `index`, because the leader may not have applied the latest change
-    /// yet. The leader cannot be two changes behind, because it proposes a change only after
-    /// applying the previous one.
+    /// Returns the two newest configurations of the group before the entry at `index`. The leader
+    /// that committed that entry used one of them: the newest, or the previous one if it had not
+    /// applied the newest yet. It cannot have used an older one, because a leader proposes a
+    /// configuration change only after it has applied the previous change.
     pub fn deciding(&self, group: GroupId, index: LogIndex) -> impl Iterator<Item = &ConfState> {
         let history = self.groups.get(&group).map_or(&[][..], |track| &track.history);
         let behind = history.partition_point(|(at, _)| *at < index);

@@ -16,7 +16,8 @@ pub struct LogShape {
     pub start: (LogIndex, Term),
     /// Term of each entry after the start.
     pub terms: BTreeMap<LogIndex, Term>,
-    /// The entries that are in the log although their data never reached the disk in full.
+    /// The indexes of the torn entries. The log lists these entries, but their data never reached
+    /// the disk in full.
     pub torn: BTreeSet<LogIndex>,
 }
 

@@ -416,8 +416,9 @@ impl Safety {
         }
     }
 
-    /// Checks that a member that is about to discard its log from the damaged entry at `from` on
-    /// does not give up a committed entry that it had synced.
+    /// Called when member `node` is about to discard the damaged entry at index `from`, and all
+    /// later entries of its Raft log. Checks that this discards no committed entry that the member
+    /// had synced.
     pub fn on_discard(&mut self, node: NodeId, group: GroupId, from: LogIndex) -> Checked {
         let Some(log) = self.durable.get_mut(&node).and_then(|logs| logs.get_mut(&group)) else {
             return Ok(());
@@ -448,8 +449,9 @@ impl Safety {
         node: NodeId,
         mut found: BTreeMap<GroupId, LogShape>,
     ) -> Checked {
-        // `found` lists every damaged entry as torn. Unmark those that this member had synced
-        // before the damage, because they did count toward a quorum.
+        // `found` holds the recovered logs, and marks every damaged entry as torn (never fully
+        // written). Remove that mark from the entries that this member had synced before they were
+        // damaged, because those entries did count toward a quorum.
         for (group, LogShape { terms, torn, .. }) in &mut found {
             let had = self.durable.get(&node).and_then(|logs| logs.get(group));
             torn.retain(|index| !had.is_some_and(|had| had.holds(*index, terms[index])));
@@ -487,9 +489,10 @@ impl Safety {
             // Such writes may legitimately have replaced synced entries.
             let intended = intended.get(group);
             // The member may restart from a Raft snapshot that it fetched but had not yet recorded
-            // in its WAL. If the log before the restart (`had`) has another term at the snapshot's
-            // index, it had diverged from the committed log. The entries after that index were
-            // then never committed, so they may be gone.
+            // in its WAL. Compare the snapshot's term with the term that the member's old log
+            // (`had`) has at the snapshot's index. If they differ, the old log had diverged from
+            // the committed log. Its entries after that index were never committed, so it is no
+            // violation if they are gone.
             let has_diverged = had.term_at(has.start.0).is_some_and(|term| term != has.start.1);
             for (index, term) in &had.terms {
                 let replaced = intended.is_some_and(|w| w.term_at(*index) != Some(*term));
@@ -540,10 +543,11 @@ impl Safety {
             // A reply with index 0 acknowledges no entries, so it is not checked. Such a reply only
             // informs a stale leader of a newer term.
             MessageBody::AppendReply { index, reject: None } if index.0 > 0 => {
-                // Accept the reply if the disk already has entries of a newer term. A member
-                // handles many messages per WAL write, so a newer leader can replace the
-                // acknowledged entries before they reach the disk. That is safe: it is equivalent
-                // to syncing the entries, delaying the reply, and then replacing the entries.
+                // The acknowledged entries need not be on disk if the disk already has entries of a
+                // newer term. A member handles many messages per WAL write, so a newer leader can
+                // replace the acknowledged entries before they are written. That is safe, because
+                // the outcome is the same as if the member had synced the entries and replaced them
+                // later, and the network had delayed this reply.
                 let replaced = disk.term_at(disk.last()).is_some_and(|term| term > message.term);
                 ensure!(
                     disk.hard.term >= message.term && (disk.last() >= *index || replaced),

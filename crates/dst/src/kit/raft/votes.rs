@@ -36,9 +36,11 @@ pub struct Votes {
 
 impl Votes {
     /// Records the vote requests among `messages`, a batch that `voter` has received. `log_end`
-    /// returns the last term and index of the voter's log before the batch. If an earlier message
-    /// in the batch is for the same group as a request, that message may have changed the log. The
-    /// request is then recorded with an unknown voter's log.
+    /// returns the last term and index of the voter's log before the batch.
+    ///
+    /// A request may follow another message for the same group in the batch. That message may have
+    /// changed the voter's log, so for such a request the end of the voter's log is recorded as
+    /// unknown.
     pub fn on_frame(
         &mut self,
         voter: NodeId,

@@ -12,7 +12,8 @@ use quorate_storage::wal::Record;
 pub struct Describer {
     /// Describes an encoded proposal.
     pub proposal: fn(&Bytes) -> String,
-    /// Describes a message of the state machine's extension.
+    /// Describes a peer message that the state machine's `Extension` (its hooks into the engine)
+    /// has sent.
     pub extension: fn(&Bytes) -> String,
 }
 
