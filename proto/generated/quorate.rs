@@ -11,17 +11,17 @@ pub struct KeyspaceLimits {
     /// Maximum number of watchers on each member.
     #[prost(uint64, optional, tag = "3")]
     pub watchers: ::core::option::Option<u64>,
-    /// Rate limit for requests on each member.
+    /// Maximum number of requests per second on each member.
     #[prost(uint64, optional, tag = "4")]
     pub requests_per_second: ::core::option::Option<u64>,
-    /// Rate limit for client traffic on each member.
+    /// Maximum client traffic on each member, in bytes per second. Writes, responses and watch events all count.
     #[prost(uint64, optional, tag = "5")]
     pub bytes_per_second: ::core::option::Option<u64>,
-    /// History older than this many milliseconds is compacted. Setting it clears `history_revisions`. If neither is set,
-    /// the members' `--auto-compaction-*` flags apply.
+    /// History older than this many milliseconds is compacted. Setting this field clears `history_revisions`. If neither
+    /// field is set, the members' `--auto-compaction-*` flags apply.
     #[prost(uint64, optional, tag = "6")]
     pub history_ms: ::core::option::Option<u64>,
-    /// History older than this many revisions is compacted. Setting it clears `history_ms`.
+    /// History older than this many revisions is compacted. Setting this field clears `history_ms`.
     #[prost(uint64, optional, tag = "7")]
     pub history_revisions: ::core::option::Option<u64>,
 }
@@ -41,7 +41,7 @@ pub struct KeyspacePlacement {
     /// The replica count.
     #[prost(uint64, tag = "1")]
     pub copies: u64,
-    /// The members that an operator pinned the replicas to. Empty for automatic placement.
+    /// The members that an operator chose to hold the replicas. Empty if Quorate chooses the members automatically.
     #[prost(uint64, repeated, packed = "false", tag = "2")]
     pub pins: ::prost::alloc::vec::Vec<u64>,
     /// The members that currently hold a voting replica.
@@ -50,7 +50,7 @@ pub struct KeyspacePlacement {
     /// The members that will hold the replicas when the current move ends. Empty if no move is in progress.
     #[prost(uint64, repeated, packed = "false", tag = "4")]
     pub moving_to: ::prost::alloc::vec::Vec<u64>,
-    /// The reason for the most recent move, as human-readable text.
+    /// Why the replicas were last moved, as human-readable text.
     #[prost(string, tag = "5")]
     pub reason: ::prost::alloc::string::String,
 }
@@ -70,7 +70,8 @@ pub struct KeyspaceHealth {
     /// Whether the keyspace is available.
     #[prost(enumeration = "KeyspaceState", tag = "1")]
     pub state: i32,
-    /// The replica count. For a keyspace on every member, the number of voting members.
+    /// The number of replicas that the keyspace should have. If the keyspace is replicated on every member, this is the
+    /// number of voting members.
     #[prost(uint64, tag = "2")]
     pub replicas: u64,
     /// The number of voting replicas that are reachable.
@@ -97,19 +98,19 @@ pub struct Keyspace {
     /// The keyspace's name.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Whether it is serving, suspended, deleted or being loaded.
+    /// Whether the keyspace is serving, suspended, deleted or being restored from a snapshot.
     #[prost(enumeration = "KeyspacePhase", tag = "2")]
     pub phase: i32,
-    /// Storage quota for each replica. With 0, only the member's `--quota-backend-bytes` applies.
+    /// Storage quota for each replica. If it is 0, only the member's `--quota-backend-bytes` applies.
     #[prost(uint64, tag = "3")]
     pub quota_bytes: u64,
-    /// Its limits other than the quota.
+    /// The keyspace's limits, other than its storage quota.
     #[prost(message, optional, tag = "9")]
     pub limits: ::core::option::Option<KeyspaceLimits>,
-    /// Where its replicas are. Absent if it has a replica on every member.
+    /// Which members hold the keyspace's replicas. Absent if the keyspace has a replica on every member.
     #[prost(message, optional, tag = "10")]
     pub placement: ::core::option::Option<KeyspacePlacement>,
-    /// The space that it uses in a member's store.
+    /// The space that one replica of the keyspace uses in a member's store, in bytes.
     #[prost(uint64, tag = "4")]
     pub bytes: u64,
     /// The number of keys.
@@ -118,13 +119,14 @@ pub struct Keyspace {
     /// The current revision. 0 means that no replica supplied statistics.
     #[prost(int64, tag = "6")]
     pub revision: i64,
-    /// The member ID of its leader, or 0 if none is known.
+    /// The member ID of the keyspace's leader, or 0 if none is known.
     #[prost(uint64, tag = "7")]
     pub leader: u64,
-    /// The cluster ID in its clients' response headers. A later keyspace with the same name gets another ID.
+    /// The cluster ID that the keyspace's clients see in response headers. If the keyspace is deleted and created again,
+    /// it gets a new ID.
     #[prost(uint64, tag = "8")]
     pub cluster_id: u64,
-    /// Its health. Absent in responses from release 0.1.
+    /// The keyspace's health. Members that run release 0.1 do not set this field.
     #[prost(message, optional, tag = "11")]
     pub health: ::core::option::Option<KeyspaceHealth>,
 }
@@ -146,14 +148,16 @@ pub struct KeyspaceCreateRequest {
     /// Storage quota for each replica, or 0 for none.
     #[prost(uint64, tag = "2")]
     pub quota_bytes: u64,
-    /// Create the keyspace in the phase `LOADING`, to be filled by `Load`.
+    /// Create the keyspace in the phase `LOADING`, so that you can restore a snapshot into it with `Load`.
     #[prost(bool, tag = "3")]
     pub to_load: bool,
-    /// With `to_load`: an idempotency key that identifies the snapshot. A request with the same value resumes the load, or
-    /// returns the keyspace as `SERVING` if the load has finished. With 0, the name must be unused.
+    /// An idempotency key that identifies the snapshot to restore. Used only with `to_load`. If you repeat the request
+    /// with the same key, it succeeds, and you can resume the restore. If the restore has already finished, the response
+    /// has the phase `SERVING`. If the key is 0, the request fails if a keyspace with this name exists.
     #[prost(uint64, tag = "5")]
     pub load_id: u64,
-    /// The replica count, from 1 to 7. With 0 the keyspace has a replica on every member, which cannot be changed later.
+    /// The replica count, from 1 to 7. Pass 0 to keep a replica on every member; such a keyspace cannot be given a replica
+    /// count later.
     #[prost(uint64, tag = "4")]
     pub copies: u64,
 }
@@ -204,7 +208,8 @@ pub struct KeyspaceStatusRequest {
     /// The keyspace to return. Empty for all named keyspaces.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Use the member's local list of keyspaces, without waiting up to 2 seconds for a quorum in the default keyspace.
+    /// If true, the member answers from its local list of keyspaces, which may be stale. If false, the member first waits
+    /// up to 2 seconds for a quorum of the default keyspace to confirm the list.
     #[prost(bool, tag = "2")]
     pub serializable: bool,
 }
@@ -223,7 +228,8 @@ pub struct KeyspaceStatusResponse {
     /// The keyspaces, sorted by name.
     #[prost(message, repeated, tag = "1")]
     pub keyspaces: ::prost::alloc::vec::Vec<Keyspace>,
-    /// If false, the most recent changes to the set of keyspaces and their settings may be missing.
+    /// True if a quorum confirmed the list. If false, the list may not reflect recently created, changed or deleted
+    /// keyspaces.
     #[prost(bool, tag = "2")]
     pub linearizable: bool,
     /// The cluster's members.
@@ -255,11 +261,12 @@ pub struct KeyspaceChangeRequest {
     /// The limits to change.
     #[prost(message, optional, tag = "4")]
     pub limits: ::core::option::Option<KeyspaceLimits>,
-    /// The new replica count, from 1 to 7. If `pins` is empty, existing pins are removed.
+    /// The new replica count, from 1 to 7. If you set this field and leave `pins` empty, Quorate chooses the members
+    /// automatically, even if an operator chose them before.
     #[prost(uint64, optional, tag = "5")]
     pub copies: ::core::option::Option<u64>,
-    /// IDs of the members to pin the replicas to, one for each replica. If `copies` is absent, their number becomes the
-    /// replica count.
+    /// IDs of the members that must hold the replicas, one ID for each replica. If `copies` is absent, the number of IDs
+    /// becomes the replica count.
     #[prost(uint64, repeated, tag = "6")]
     pub pins: ::prost::alloc::vec::Vec<u64>,
 }
@@ -281,7 +288,8 @@ pub struct KeyspaceDeleteRequest {
     /// Destroy the data immediately instead of after one day. This cannot be undone.
     #[prost(bool, tag = "2")]
     pub now: bool,
-    /// If not 0, delete the keyspace only if it has this cluster ID. This protects a later keyspace with the same name.
+    /// If not 0, delete the keyspace only if it has this cluster ID. This keeps a delayed request from deleting a new
+    /// keyspace that reuses the name.
     #[prost(uint64, tag = "3")]
     pub cluster_id: u64,
     /// Delete the keyspace only if it is in the phase `LOADING`. Use this to abort a restore.
@@ -335,7 +343,8 @@ pub struct KeyspaceLoadRequest {
     /// The keyspace to fill.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// The cluster ID that `Create` returned. This protects a later keyspace with the same name.
+    /// The cluster ID that `Create` returned. This keeps a delayed request from writing to a new keyspace that reuses the
+    /// name.
     #[prost(uint64, tag = "2")]
     pub cluster_id: u64,
     /// One chunk of the snapshot, in the internal encoding that `quorate ctl keyspace restore` produces (`src/kv/codec/load.rs`).
@@ -361,7 +370,8 @@ pub struct SitesRequest {
     /// The member's new zone. The replicas of a keyspace are spread across zones.
     #[prost(string, optional, tag = "2")]
     pub zone: ::core::option::Option<::prost::alloc::string::String>,
-    /// True moves replicas and leadership off the member. False undoes that.
+    /// Set to true to drain the member, which moves its replicas and leaders to other members. Set to false to let the
+    /// member receive them again.
     #[prost(bool, optional, tag = "3")]
     pub drained: ::core::option::Option<bool>,
 }
@@ -387,7 +397,7 @@ pub struct Site {
     /// The member's zone, or empty if none is set.
     #[prost(string, tag = "3")]
     pub zone: ::prost::alloc::string::String,
-    /// The member is drained, or being drained.
+    /// True if the member's replicas have been moved to other members (drained), or are being moved.
     #[prost(bool, tag = "4")]
     pub drained: bool,
     /// The member is close to its quota or low on disk space, so it gets no new replicas.
@@ -396,7 +406,7 @@ pub struct Site {
     /// The member is unreachable from the responding member.
     #[prost(bool, tag = "6")]
     pub away: bool,
-    /// The number of replicas on the member, counting only keyspaces that have a replica count.
+    /// The number of replicas on the member. Keyspaces that are replicated on every member are not counted.
     #[prost(uint64, tag = "7")]
     pub copies: u64,
 }
@@ -437,23 +447,26 @@ pub struct KeyspaceProbeRequest {
     /// If not 0, the keyspace must have this cluster ID.
     #[prost(uint64, tag = "2")]
     pub cluster_id: u64,
-    /// If the replica has a leader and is still at this applied index, return `unchanged` without a linearizable read, so
-    /// that an idle keyspace stays quiesced. 0 always reads.
+    /// The `applied_index` of an earlier response. If the replica has applied nothing since then and has a leader, the
+    /// call only returns `unchanged`. This avoids a linearizable read, which would wake an idle keyspace. Pass 0 to always
+    /// read the keyspace.
     #[prost(uint64, tag = "3")]
     pub unless_applied: u64,
     /// Also return all leases, users and roles.
     #[prost(bool, tag = "4")]
     pub details: bool,
-    /// With `details`: the `leases_digest` of an earlier response. The leases are omitted if it still matches.
+    /// The `leases_digest` of an earlier response. If the leases have not changed since that response, they are omitted.
+    /// Used only if `details` is set.
     #[prost(uint64, tag = "5")]
     pub leases_digest: u64,
-    /// With `details`: the `users_version` of an earlier response. The users and roles are omitted if it still matches.
+    /// The `users_version` of an earlier response. If the users and roles have not changed since that response, they are
+    /// omitted. Used only if `details` is set.
     #[prost(uint64, tag = "6")]
     pub users_version: u64,
-    /// Without `details`: return the leases with these IDs, if they exist.
+    /// Return the leases with these IDs, if they exist. Used only if `details` is not set.
     #[prost(int64, repeated, tag = "7")]
     pub lease_ids: ::prost::alloc::vec::Vec<i64>,
-    /// Also compute the hash of `Maintenance.HashKV` at this revision.
+    /// Also return the hash that `Maintenance.HashKV` gives for this revision.
     #[prost(int64, optional, tag = "8")]
     pub hash_revision: ::core::option::Option<i64>,
 }
@@ -472,25 +485,27 @@ pub struct KeyspaceProbeResponse {
     /// The keyspace's cluster ID.
     #[prost(uint64, tag = "1")]
     pub cluster_id: u64,
-    /// The replica is still at `unless_applied`. Only `cluster_ID` is set besides this field.
+    /// True if the replica's applied index still equals the request's `unless_applied`. In that case, the only other field
+    /// that is set is `cluster_ID`.
     #[prost(bool, tag = "2")]
     pub unchanged: bool,
     /// The current revision.
     #[prost(int64, tag = "3")]
     pub revision: i64,
-    /// The revision of the last compaction, or -1 before the first one.
+    /// The revision of the last compaction, or -1 if the keyspace has never been compacted.
     #[prost(int64, tag = "4")]
     pub compact_revision: i64,
     /// The index of the last Raft entry that the replica has applied.
     #[prost(uint64, tag = "5")]
     pub applied_index: u64,
-    /// With `details`: a hash of the IDs and TTLs of all leases.
+    /// A hash of the IDs and TTLs of all leases. Set only if the request sets `details`.
     #[prost(uint64, tag = "6")]
     pub leases_digest: u64,
     /// The requested leases.
     #[prost(message, repeated, tag = "7")]
     pub leases: ::prost::alloc::vec::Vec<KeyspaceLease>,
-    /// With `details`: a number that changes when users or roles change, or authentication is enabled or disabled.
+    /// A number that changes when users or roles change, and when authentication is enabled or disabled. Set only if the
+    /// request sets `details`.
     #[prost(uint64, tag = "8")]
     pub users_version: u64,
     /// Users and roles in the store's internal encoding, including password hashes.
@@ -499,7 +514,8 @@ pub struct KeyspaceProbeResponse {
     /// The hash at `hash_revision`, if requested.
     #[prost(uint32, tag = "10")]
     pub hash: u32,
-    /// For the default keyspace: one fingerprint for each member, which changes when its data directory is created or restored.
+    /// One number for each member. A member's number changes when its data directory is created or restored. Set only for
+    /// the default keyspace.
     #[prost(uint64, repeated, packed = "false", tag = "11")]
     pub members: ::prost::alloc::vec::Vec<u64>,
 }
@@ -615,15 +631,15 @@ impl KeyspacePhase {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum KeyspaceState {
-    /// It has a leader, and as many reachable replicas as its replica count.
+    /// The keyspace has a leader, and the configured number of replicas is reachable.
     Healthy = 0,
-    /// It has a quorum, but fewer reachable replicas than its replica count.
+    /// The keyspace has a quorum, but fewer than the configured number of replicas are reachable.
     UnderReplicated = 1,
-    /// A majority of its replicas is reachable, but has no leader. This is normal during an election.
+    /// A majority of the replicas is reachable, but there is no leader. This is normal during an election.
     NoLeader = 2,
-    /// Half or more of its replicas are unreachable.
+    /// Half or more of the keyspace's replicas are unreachable.
     NoQuorum = 3,
-    /// None of its replicas is reachable.
+    /// None of the keyspace's replicas is reachable.
     NoReplicas = 4,
 }
 impl KeyspaceState {
@@ -682,25 +698,26 @@ pub struct StorageStatusResponse {
     /// etcd's response header.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<super::etcdserverpb::ResponseHeader>,
-    /// The number of log entries that are damaged now.
+    /// The number of Raft log entries that are currently damaged.
     #[prost(uint64, tag = "2")]
     pub damaged_entries: u64,
-    /// The number of store pages that are damaged now.
+    /// The number of store file pages that are currently damaged.
     #[prost(uint64, tag = "3")]
     pub damaged_pages: u64,
-    /// The keyspaces whose replicas on this member are damaged now.
+    /// The keyspaces whose replicas on this member are currently damaged.
     #[prost(string, repeated, tag = "4")]
     pub damaged_keyspaces: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The number of repairs of all kinds since the member started.
     #[prost(uint64, tag = "5")]
     pub repairs: u64,
-    /// A pass of the scrubber is running.
+    /// True while a scrub (a background check of all stored data) is running.
     #[prost(bool, tag = "6")]
     pub scrubbing: bool,
-    /// The bytes that the running pass has read, or that the last one read.
+    /// The number of bytes that the current scrub has read so far. If no scrub is running, the number that the last scrub
+    /// read.
     #[prost(uint64, tag = "7")]
     pub scrubbed_bytes: u64,
-    /// The highest `ScrubResponse.ticket` whose pass is complete.
+    /// Each `Scrub` call returns a ticket number. This is the highest ticket number whose scrub has finished.
     #[prost(uint64, tag = "8")]
     pub completed_ticket: u64,
 }
@@ -731,8 +748,8 @@ pub struct ScrubResponse {
     /// etcd's response header.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<super::etcdserverpb::ResponseHeader>,
-    /// The pass is complete once `StorageStatusResponse.completed_ticket` has reached this number. The numbers start again
-    /// when the member restarts.
+    /// A number that identifies the requested scrub. The scrub has finished once `StorageStatusResponse.completed_ticket`
+    /// reaches this number. The numbering starts over when the member restarts.
     #[prost(uint64, tag = "2")]
     pub ticket: u64,
 }
@@ -789,8 +806,8 @@ pub struct UpgradeStatusResponse {
     /// The cluster's members, including learners.
     #[prost(message, repeated, tag = "4")]
     pub members: ::prost::alloc::vec::Vec<UpgradeMember>,
-    /// Seconds until the responding member finalizes the upgrade automatically, provided that it is the leader at that time.
-    /// Absent if no finalization is scheduled.
+    /// Seconds until the responding member finalizes the upgrade automatically. The member does so only if it is the
+    /// leader at that time. Absent if no finalization is scheduled.
     #[prost(uint64, optional, tag = "5")]
     pub finalizes_in_seconds: ::core::option::Option<u64>,
 }
@@ -816,17 +833,18 @@ pub struct UpgradeMember {
     /// responding member started.
     #[prost(string, tag = "3")]
     pub release: ::prost::alloc::string::String,
-    /// The newest cluster version that this release supports, or 0 if it is not known.
+    /// The newest cluster version that the member's release supports, or 0 if it is not known.
     #[prost(uint64, tag = "4")]
     pub supported_version: u64,
-    /// The cluster version that a binary must support to open the member's data directory, or 0 if it is not known. It is
-    /// above the current cluster version while finalization is incomplete.
+    /// The cluster version that a binary must support to open the member's data directory, or 0 if it is not known. While
+    /// an upgrade is being finalized, this can be higher than the current cluster version.
     #[prost(uint64, tag = "5")]
     pub required_version: u64,
-    /// The member is connected to the responding member, or is that member.
+    /// True if the member is connected to the responding member. Always true for the responding member itself.
     #[prost(bool, tag = "6")]
     pub connected: bool,
-    /// The member runs with `--hold-cluster-version`. Other members report this only until the upgrade is finalized.
+    /// True if the member runs with `--hold-cluster-version`, which prevents upgrades from being finalized automatically.
+    /// Members tell each other this setting only until the upgrade is finalized.
     #[prost(bool, tag = "7")]
     pub hold: bool,
 }

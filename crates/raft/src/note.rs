@@ -252,7 +252,7 @@ impl fmt::Display for Note {
                 write!(f, "{}campaign for term {term} lost", pre(p))
             }
             Note::Elected { term, last } => write!(f, "elected in term {term}, log ends at {last}"),
-            Note::ToldToLead { by } => write!(f, "told to lead by {by}"),
+            Note::ToldToLead { by } => write!(f, "{by} is transferring leadership to this node"),
             Note::SteppedDown { term, why } => write!(f, "stepped down in term {term}: {why}"),
             Note::NewerTerm { from, term } => write!(f, "newer term {term} from {from}"),
             Note::VoteIgnored { from, term } => {
@@ -265,9 +265,15 @@ impl fmt::Display for Note {
                 write!(f, "{}vote for {to} in term {term} refused", pre(p))
             }
             Note::BadMessage { from, name, why } => write!(f, "bad {name} from {from}: {why}"),
-            Note::TermLeap { from, term } => write!(f, "term {term} of {from} ignored: a leap"),
+            Note::TermLeap { from, term } => write!(
+                f,
+                "term {term} from {from} ignored: it is too far ahead of this node's term"
+            ),
             Note::OlderCopy { acked, last } => {
-                write!(f, "the log ends at {last}, but {acked} was acknowledged: an older copy")
+                write!(
+                    f,
+                    "the log ends at {last}, but entry {acked} was acknowledged; the data may be an older copy"
+                )
             }
             Note::LogLost { peer, acked, last } => {
                 write!(f, "{peer} has lost its log after {last}, it had acknowledged {acked}")
@@ -280,7 +286,7 @@ impl fmt::Display for Note {
             Note::Probing { peer, next } => write!(f, "probing {peer} at {next}"),
             Note::Replicating { peer, next } => write!(f, "replicating to {peer} from {next}"),
             Note::SnapshotNeeded { peer, next } => {
-                write!(f, "{peer} needs a snapshot: {next} is trimmed")
+                write!(f, "{peer} needs a snapshot: entry {next} is no longer in the log")
             }
             Note::SnapshotIgnored { from, index, why } => {
                 write!(f, "snapshot {index} of {from} ignored: {why}")

@@ -2,8 +2,9 @@
 //!
 //! `ApiError` is the outcome of a request. When it results from applying a log entry, it is the
 //! same on every member. One table maps it to a gRPC code and text (`api::errors`). `StorageError`
-//! is a disk failure or a damaged file. It stops the member and is never returned to a client. The
-//! third kind of failure, a broken invariant, is an assertion.
+//! is a disk failure or a damaged file. It is never returned to a client, and it stops the member
+//! unless the damage can be repaired from another replica. The third kind of failure, a broken
+//! invariant, is an assertion.
 
 use quorate_engine::Error;
 use quorate_engine::types::version::ClusterVersion;

@@ -33,8 +33,8 @@ pub const WATCHERS_PER_STREAM_MAX: usize = 32_768;
 /// A watcher whose key and range end total at most this size does not count toward
 /// `WATCH_KEYS_BYTES_MAX`.
 pub const WATCH_KEY_BYTES_FREE: usize = 4 << 10;
-/// Maximum total size of the watched keys and range ends on one member. Only watchers above
-/// `WATCH_KEY_BYTES_FREE` count.
+/// Maximum total size of the watched keys and range ends of one keyspace on one member. Only
+/// watchers above `WATCH_KEY_BYTES_FREE` count.
 pub const WATCH_KEYS_BYTES_MAX: usize = 64 << 20;
-/// Maximum watchers on one member. Each takes about half a kilobyte.
+/// Maximum watchers of one keyspace on one member. Each takes about half a kilobyte.
 pub const WATCHERS_MAX: usize = 262_144;

@@ -44,8 +44,8 @@ pub struct NewKeyspace {
     /// forces clients such as Kubernetes to reload their caches
     #[arg(long, default_value_t = 0, value_parser = value_parser!(i64).range(0..1 << 60))]
     bump_revision: i64,
-    /// Storage quota of each replica, such as 500MB or 2GiB; 0 means no quota. The default is the
-    /// quota of the source keyspace
+    /// Storage quota of each replica, such as 500MB or 2GiB; 0 means that only the server's
+    /// --quota-backend-bytes applies. The default is the quota of the source keyspace
     #[arg(long, value_name = "SIZE", value_parser = bytes)]
     quota: Option<u64>,
     /// Number of members that store the keyspace; 0 means every member. The default is the replica
