@@ -2,7 +2,7 @@
 
 use std::io::{self, IsTerminal as _, Write as _};
 
-/// Whether the command reads standard input for something else, such as a value.
+/// Whether the command needs standard input for data, such as a value, and not only for a password.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Input {
     Free,
