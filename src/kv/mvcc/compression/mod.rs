@@ -14,6 +14,10 @@ const DICTIONARY: &[u8] = include_bytes!("dictionary.txt");
 /// The zstd compression level. It is the fastest regular level, because every replica compresses
 /// values while it applies entries.
 const LEVEL: i32 = 1;
+/// The level for values shorter than `SHORT_BYTES`. It omits Huffman coding, because building the
+/// code table would take most of the time spent on such a value.
+const SHORT_LEVEL: i32 = -1;
+const SHORT_BYTES: usize = 1024;
 /// Minimum length of a value to compress. Compressing a shorter one would save too little space to
 /// be worth the CPU time.
 const VALUE_BYTES_MIN: usize = 320;
@@ -29,8 +33,10 @@ const RANDOM_DISTINCT_MIN: u32 = 90;
 
 // zstd's working memory. It is expensive to set up, and does not affect the results.
 thread_local! {
-    static COMPRESSOR: RefCell<(CCtx<'static>, CDict<'static>)> =
-        RefCell::new((CCtx::create(), CDict::create(DICTIONARY, LEVEL)));
+    static COMPRESSOR: RefCell<(CCtx<'static>, [CDict<'static>; 2])> = RefCell::new((
+        CCtx::create(),
+        [SHORT_LEVEL, LEVEL].map(|level| CDict::create(DICTIONARY, level)),
+    ));
     static DECOMPRESSOR: RefCell<(DCtx<'static>, DDict<'static>)> =
         RefCell::new((DCtx::create(), DDict::create(DICTIONARY)));
 }
@@ -42,7 +48,8 @@ pub(super) fn compress(value: &[u8]) -> Option<Vec<u8>> {
     }
     let mut frame = Vec::with_capacity(zstd::zstd_safe::compress_bound(value.len()));
     COMPRESSOR
-        .with_borrow_mut(|(context, dictionary)| {
+        .with_borrow_mut(|(context, [short, long])| {
+            let dictionary = if value.len() < SHORT_BYTES { short } else { long };
             context.compress_using_cdict(&mut frame, value, dictionary)
         })
         .ok()?;
