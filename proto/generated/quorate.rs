@@ -116,7 +116,7 @@ pub struct Keyspace {
     /// The number of keys.
     #[prost(uint64, tag = "5")]
     pub keys: u64,
-    /// The current revision. 0 means that no replica supplied statistics.
+    /// The keyspace's current revision, or 0 if it is unknown because no replica reported it.
     #[prost(int64, tag = "6")]
     pub revision: i64,
     /// The member ID of the keyspace's leader, or 0 if none is known.

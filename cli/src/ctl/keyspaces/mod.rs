@@ -84,8 +84,8 @@ pub enum Keyspace {
         #[arg(long, value_parser = history)]
         history: Option<History>,
     },
-    /// Save one keyspace as a snapshot that etcd can also restore. You authenticate as the
-    /// cluster's administrator, and need no user in the exported keyspace
+    /// Save one keyspace as a snapshot that etcd can also restore. Authenticate as the
+    /// cluster's administrator; the keyspace's own user accounts are not used for this
     Export {
         /// Keyspace name
         name: String,
