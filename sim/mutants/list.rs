@@ -5,15 +5,18 @@
 //! mutants go into one copy of the source tree, each behind a run-time switch.
 
 use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hasher as _};
 use std::ops::Range;
 
-/// One deliberate bug, as `list.txt` describes it.
+/// One deliberate bug, from `list.txt` or from `generate`.
 #[derive(Clone, Debug, Default)]
 pub struct Mutant {
     pub name: String,
     pub area: String,
     pub file: String,
     pub find: String,
+    /// The bytes of the file to replace. Generated mutants have this instead of `find`.
+    pub at: Option<Range<usize>>,
     pub replace: String,
     pub why: String,
     /// The invariants that should detect the mutant.
@@ -21,6 +24,23 @@ pub struct Mutant {
     /// Empty unless the simulator cannot detect this mutant. It then says which capability the
     /// simulator lacks.
     pub lacks: String,
+    /// Empty unless the mutant changes no behaviour. It then says why.
+    pub equivalent: String,
+}
+
+impl Mutant {
+    /// Returns the number by which `switch.rs` knows this mutant.
+    pub fn id(&self) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        hasher.write(self.name.as_bytes());
+        hasher.finish()
+    }
+
+    /// Returns whether two generated mutants change the same code.
+    pub fn overlaps(&self, other: &Mutant) -> bool {
+        let (Some(a), Some(b)) = (&self.at, &other.at) else { return false };
+        self.file == other.file && a.start <= b.end && b.start <= a.end
+    }
 }
 
 /// Parses the text of `list.txt`. An error names the line or the mutant.
@@ -46,6 +66,7 @@ pub fn parse(text: &str) -> Result<Vec<Mutant>, String> {
             "why" => &mut mutant.why,
             "by" => &mut mutant.by,
             "lacks" => &mut mutant.lacks,
+            "equivalent" => &mut mutant.equivalent,
             _ => return Err(wrong("unknown keyword")),
         };
         if !field.is_empty() {
@@ -68,36 +89,45 @@ pub fn parse(text: &str) -> Result<Vec<Mutant>, String> {
     Ok(mutants)
 }
 
-/// Groups the mutants by source file. Each comes with its index in `mutants`, by which the inserted
-/// code tests whether that mutant is active.
-pub fn by_file(mutants: &[Mutant]) -> BTreeMap<&str, Vec<(usize, &Mutant)>> {
-    let mut files: BTreeMap<&str, Vec<(usize, &Mutant)>> = BTreeMap::new();
-    for (number, mutant) in mutants.iter().enumerate() {
-        files.entry(&mutant.file).or_default().push((number, mutant));
+pub fn by_file(mutants: &[Mutant]) -> BTreeMap<&str, Vec<&Mutant>> {
+    let mut files: BTreeMap<&str, Vec<&Mutant>> = BTreeMap::new();
+    for mutant in mutants {
+        files.entry(&mutant.file).or_default().push(mutant);
     }
     files
 }
 
+/// A source text with mutants, and the place of each mutant in it.
+type Mutated<'a> = (String, Vec<(Range<usize>, &'a Mutant)>);
+
 /// Returns `source` with all of `mutants` inserted.
-pub fn insert_mutants(source: &str, mutants: &[(usize, &Mutant)]) -> Result<String, String> {
-    let mut places: Vec<(Range<usize>, String)> = Vec::new();
-    for (number, mutant) in mutants {
-        let at = place(source, mutant)?;
-        let switch = format!("quorate_raft::mutant::on({number})");
-        places.push((at, mutant.replace.replace("MUTANT", &switch)));
+pub fn insert_mutants<'a>(source: &str, mutants: &[&'a Mutant]) -> Result<Mutated<'a>, String> {
+    let places = mutants.iter().map(|mutant| Ok((place(source, mutant)?, *mutant)));
+    let mut places = places.collect::<Result<Vec<_>, String>>()?;
+    places.sort_by_key(|(at, _)| (at.start, at.end));
+    let (mut text, mut copied) = (String::new(), 0);
+    for (at, mutant) in &mut places {
+        if at.start < copied {
+            return Err(format!("two mutants share the text {:?}", &source[at.clone()]));
+        }
+        let switch = format!(
+            "({{ use std::sync::atomic::AtomicBool; \
+             static REACHED: AtomicBool = AtomicBool::new(false); \
+             quorate_raft::mutant::is_active({}, &REACHED) }})",
+            mutant.id()
+        );
+        text += &source[copied..at.start];
+        let start = text.len();
+        text += &mutant.replace.replace("MUTANT", &switch);
+        (copied, *at) = (at.end, start..text.len());
     }
-    places.sort_by_key(|(at, _)| at.start);
-    if let Some(pair) = places.windows(2).find(|pair| pair[0].0.end > pair[1].0.start) {
-        return Err(format!("two mutants share the text {:?}", &source[pair[1].0.clone()]));
-    }
-    let mut mutated = source.to_string();
-    for (at, text) in places.into_iter().rev() {
-        mutated.replace_range(at, &text);
-    }
-    Ok(mutated)
+    Ok((text + &source[copied..], places))
 }
 
 fn place(source: &str, mutant: &Mutant) -> Result<Range<usize>, String> {
+    if let Some(at) = &mutant.at {
+        return Ok(at.clone());
+    }
     let Mutant { name, file, find, .. } = mutant;
     let visible = |text: &str| -> Vec<(usize, char)> {
         text.char_indices().filter(|(_, letter)| !letter.is_whitespace()).collect()
@@ -115,23 +145,4 @@ fn place(source: &str, mutant: &Mutant) -> Result<Range<usize>, String> {
             Err(format!("{name}: {file} contains more than one occurrence of: {find}"))
         }
     }
-}
-
-/// Returns the source of the `mutant` module that is added to the copied source tree. It reads the
-/// active mutant from the environment once.
-pub fn switch_module(mutants: &[Mutant]) -> String {
-    let names: Vec<&str> = mutants.iter().map(|mutant| mutant.name.as_str()).collect();
-    format!(
-        "use std::sync::LazyLock;\n\
-         const NAMES: [&str; {}] = {names:?};\n\
-         static ON: LazyLock<usize> = LazyLock::new(|| {{\n\
-             let wanted = std::env::var(\"MUTANT\").unwrap_or_default();\n\
-             NAMES.iter().position(|name| *name == wanted).unwrap_or(usize::MAX)\n\
-         }});\n\
-         #[inline]\n\
-         pub fn on(number: usize) -> bool {{\n\
-             *ON == number\n\
-         }}\n",
-        names.len()
-    )
 }

@@ -1,4 +1,4 @@
-//! Mutation testing: checks whether the simulator detects deliberate bugs.
+//! Mutation testing: checks whether the simulator and the unit tests detect deliberate bugs.
 //!
 //! ```sh
 //! cargo test --test mutants                        # checks that each mutant applies exactly once
@@ -10,21 +10,31 @@
 //! cargo test --test mutants -- run --detected      # checks that the detected ones still are
 //! cargo test --test mutants -- run --built         # reuses the last build
 //! cargo test --test mutants -- table               # shows which invariant detected each mutant
+//! cargo test --test mutants -- sample              # runs 300 generated mutants
+//! cargo test --test mutants -- sample --draw 2     # another sample; also --count N
+//! cargo test --test mutants -- sample --seeds 50   # fewer seeds; also --seconds N per mutant
+//! cargo test --test mutants -- sample NAME ...     # runs only these mutants of the sample
 //! ```
 //!
-//! `run` copies the source tree to `target/mutants/tree`, inserts all mutants from `list.txt`, and
+//! `run` copies the source tree to `target/mutants/list`, inserts all mutants from `list.txt`, and
 //! builds the simulator there once. Each mutant is behind a switch, and the environment variable
 //! `MUTANT` names the active one. The copy must first pass with no mutant active. It then runs
-//! seeds with one mutant at a time until an invariant is violated, and the results are saved in
-//! `found.txt`. The product's own source has no switches.
+//! seeds with one mutant at a time until an invariant is violated. A mutant that survives the seeds
+//! is tried with the unit tests. The results are saved in `found.txt`. `sample` builds a second
+//! copy in the same way. The product's own source has no switches.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
     reason = "a tool around the simulator: real files, processes and time"
 )]
 
+mod checks;
+mod generate;
 mod list;
+mod results;
 mod run;
+mod sample;
+mod tree;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -49,6 +59,8 @@ fn read(path: &Path) -> Result<String, String> {
 fn check() -> Result<usize, String> {
     let root = root();
     let mutants = mutants(&root)?;
+    generate::self_test()?;
+    sample::equivalent(&root, &generate::all(&root)?)?;
     let mut wrong = Vec::new();
     for (file, of_file) in list::by_file(&mutants) {
         let source = read(&root.join(file))?;
@@ -69,7 +81,8 @@ fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let outcome = match args.first().map(String::as_str) {
         Some("run") => run::run(&root(), &args[1..]),
-        Some("table") => run::table(&root()).map(|table| println!("{table}")),
+        Some("sample") => sample::run(&root(), &args[1..]),
+        Some("table") => results::table(&root()).map(|table| println!("{table}")),
         // `cargo test` passes its name filter to every test target.
         Some(filter) if !filter.starts_with('-') && !"mutants".contains(filter) => {
             println!("0 passed, 0 failed");
