@@ -145,4 +145,17 @@ mod tests {
         assert!(verdict(1, snapshot(&[])).is_err());
         assert!(verdict(1, snapshot(&[2, 1])).is_err());
     }
+
+    #[test]
+    fn a_snapshot_must_end_with_an_entry_that_its_sender_can_have() {
+        let is_valid = |index, term| {
+            let conf = ConfState::of_voters(vec![NodeId(1), NodeId(2)]);
+            let meta = SnapshotMeta { index: LogIndex(index), term: Term(term), conf };
+            verdict(3, MessageBody::Snapshot { meta }).is_ok()
+        };
+        assert!(is_valid(1, 1) && is_valid(5, 3));
+        assert!(!is_valid(0, 3), "no index");
+        assert!(!is_valid(5, 0), "no term");
+        assert!(!is_valid(5, 4), "a term after the sender's");
+    }
 }
