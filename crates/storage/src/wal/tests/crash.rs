@@ -343,3 +343,17 @@ fn what_a_start_finds_behind_a_failed_start_survives_a_power_failure() {
         assert!(failed > 0, "{fault:?} never hit a start");
     }
 }
+
+#[test]
+fn a_wal_is_unusable_after_a_failed_write_or_sync() {
+    for op in [FaultOp::Write, FaultOp::Sync] {
+        let disk = MemDisk::new(1);
+        let mut wal = create(&disk, tiny());
+        put(&mut wal, vec![vote(1, 1)]);
+        assert!(wal.is_usable());
+        disk.inject(Fault::next(op, FaultKind::Io));
+        let batch = Batch { records: vec![vote(1, 2)] };
+        assert!(wal.write(&batch).and_then(|()| wal.sync()).is_err());
+        assert!(!wal.is_usable(), "{op:?}");
+    }
+}

@@ -5,6 +5,7 @@ mod crash;
 mod damage;
 mod model;
 mod repair;
+mod scrub;
 mod tail;
 mod work;
 

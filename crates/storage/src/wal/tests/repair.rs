@@ -4,6 +4,7 @@ use super::model::Model;
 use super::work::{Mix, random_batch};
 use super::*;
 use crate::io::SECTOR_BYTES;
+use crate::wal::batch::{HEAD_BYTES, HEAD_MAGIC, MIRROR_MAGIC, batch_seed, marker};
 use crate::wal::{DamagedEntry, GroupLog, Scan, WalScrub};
 use quorate_raft::types::prng::Prng;
 use std::collections::BTreeMap;
@@ -212,4 +213,64 @@ fn an_unreadable_sector_that_held_only_zeros_does_not_stop_recovery() {
     disk.make_unreadable(path, data.start + SECTOR_BYTES as u64, 1);
     let (_, logs) = scan(&disk.fork());
     assert_eq!(logs[&GroupId(1)].last, LogIndex(1));
+}
+
+/// The trailers in this test have valid checksums, so only their fields can disqualify them.
+#[test]
+fn a_batch_is_restored_only_from_a_mirror_with_a_consistent_trailer() {
+    let disk = MemDisk::new(1);
+    let mut wal = mirrored(&disk);
+    put(&mut wal, vec![vote(1, 1)]);
+    let (number, end, back) = (wal.next_batch, wal.current().end, wal.current().back);
+    put(&mut wal, vec![vote(1, 2)]);
+    let (segment, trailer_at) = (wal.current(), back - HEAD_BYTES as u64);
+    disk.overwrite(&segment.path, end, &[0; HEAD_BYTES]);
+    let recovered_term = |magic, number, length| {
+        let (copy, seed) = (disk.fork(), batch_seed(segment.seed, trailer_at as usize));
+        copy.overwrite(&segment.path, trailer_at, &marker(magic, seed, number, length));
+        scan(&copy).1[&group(1)].hard.term
+    };
+    let length = back - segment.back;
+    assert_eq!(recovered_term(MIRROR_MAGIC, number, length), Term(2));
+    assert_eq!(recovered_term(MIRROR_MAGIC, number - 1, length), Term(1), "another batch's");
+    assert_eq!(recovered_term(HEAD_MAGIC, number, length), Term(1), "not a trailer");
+    for length in [0, HEAD_BYTES as u64, back - end + 8, back + 8] {
+        assert_eq!(recovered_term(MIRROR_MAGIC, number, length), Term(1), "{length} bytes");
+    }
+}
+
+#[test]
+fn a_read_that_meets_damage_stays_within_its_byte_limit() {
+    let disk = MemDisk::new(1);
+    let mut wal = mirrored(&disk);
+    let entries: Vec<Entry> = (1..=6).map(|index| entry(1, index, vec![7; 100])).collect();
+    put(&mut wal, vec![append(1, entries.clone())]);
+    for index in [2, 4, 5] {
+        let (path, data) = wal.location_of(group(1), LogIndex(index)).unwrap();
+        disk.flip_bit(path, data.start * 8);
+    }
+    let cost = entries[0].cost();
+    // Returns the entries read, and the indexes of all damaged entries found so far.
+    let mut read = |from, bytes_max| {
+        let read = wal.read_intact(group(1), LogIndex(from), LogIndex(6), bytes_max).unwrap();
+        (read, wal.take_new_damage().iter().map(|it| it.index.0).collect::<Vec<_>>())
+    };
+    assert_eq!(read(2, 0), (Vec::new(), vec![2]), "the first entry is always examined");
+    assert_eq!(read(1, 4 * cost - 1), (entries[..1].to_vec(), vec![2]));
+    assert_eq!(read(1, 4 * cost), (entries[..1].to_vec(), vec![2, 4]));
+    assert_eq!(read(3, usize::MAX), (entries[2..3].to_vec(), vec![2, 4, 5]));
+}
+
+#[test]
+fn a_segment_in_which_a_read_finds_damage_is_deleted_after_the_repair() {
+    let disk = MemDisk::new(1);
+    let (mut wal, model) = filled(&disk);
+    let (path, data) = wal.location_of(group(1), LogIndex(2)).unwrap();
+    disk.flip_bit(&path, data.start * 8);
+    assert_eq!(wal.read_intact(group(1), LogIndex(2), LogIndex(2), 0).unwrap(), []);
+    let damaged = wal.take_new_damage();
+    repair_from(&model, &mut wal, &damaged);
+    while wal.prepare_spare().unwrap() {}
+    assert!(!disk.files().contains(&path));
+    model.check_reads(&wal);
 }
