@@ -700,4 +700,33 @@ mod tests {
         space.release(2, u64::MAX);
         assert_eq!(space.free, CHUNK_PAGES + 10 - 4);
     }
+
+    #[test]
+    fn shrinking_moves_the_index_even_if_no_chunk_has_changed() {
+        let at = |page| PageRef { page, checkpoint: 1, crc: 0, pages: 1 };
+        let mut space = Allocator::unread(Meta::empty(Default::default(), 1), None, 20);
+        (space.source, space.free) = (None, 16);
+        [0, 1, 2, 19].into_iter().for_each(|page| space.set_used(page, true));
+        (space.chunks, space.index) = (vec![Some(at(2))], Some(at(19)));
+        space.dirty.clear();
+        space.set_shrink_target(Some(10));
+        assert_eq!(space.encode_free_map(2).high, 5);
+        space.release(2, u64::MAX);
+        assert_eq!(space.trim(), Some(5));
+    }
+
+    /// The file is full, and has as many chunks as an index of one page can list. The map's own
+    /// pages then need one more chunk, after the index has been allocated.
+    #[test]
+    fn the_index_grows_when_the_map_itself_needs_another_chunk() {
+        let chunks = (PAGE_BYTES - HEADER_BYTES) / PageRef::BYTES;
+        let pages = chunks as u64 * CHUNK_PAGES;
+        let mut space = Allocator::unread(Meta::empty(Default::default(), 1), None, pages);
+        (space.source, space.used) = (None, Bits(vec![u64::MAX; pages as usize / 64]));
+        (space.chunks, space.next) = (vec![None; chunks], pages);
+        space.dirty.insert(0);
+        let encoded_map = space.encode_free_map(2);
+        assert_eq!((encoded_map.chunks, encoded_map.index.unwrap().pages), (chunks as u64 + 1, 2));
+        assert_eq!(encoded_map.used, pages + 4, "two chunks and the index");
+    }
 }

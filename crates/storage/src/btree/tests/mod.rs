@@ -6,6 +6,7 @@ mod crash;
 mod layout;
 mod model;
 mod repair;
+mod reserve;
 mod space;
 mod spill;
 

@@ -1,6 +1,8 @@
 //! Tests that damaged pages are found, rebuilt from other stores, and replaced without leaks.
 
 use super::*;
+use crate::btree::allocator::StoredMap;
+use crate::btree::meta::Meta;
 use crate::btree::{DamagedPage, StoreScrub};
 use crate::io::OpenMode;
 
@@ -206,4 +208,82 @@ fn the_scrubber_frees_pages_that_leaked_while_another_tree_was_damaged() {
     assert_eq!(scrub(&store), (Vec::new(), vec!["free-space map"]));
     checkpoint(&store, &mut [&mut other]);
     assert_clean(&store);
+}
+
+#[test]
+fn a_checkpoint_without_changes_rebuilds_a_lost_free_space_map_exactly() {
+    let disk = MemDisk::new(1);
+    let meta = filled(&disk, 7).0.0.state().meta.clone();
+    assert!(meta.used < meta.high, "the file has no free pages that could leak");
+    disk.flip_bit(PATH, (meta.space.unwrap().offset() + 10) * 8);
+    let store = open(&disk, Shape::TINY);
+    checkpoint(&store, &mut [&mut store.tree(GROUP, KIND)]);
+    assert_clean(&store);
+    assert_eq!(store.sizes().in_use_bytes, meta.used * 4096);
+}
+
+#[test]
+fn every_key_is_either_salvaged_or_in_a_lost_range() {
+    let disk = MemDisk::new(1);
+    let (store, tree) = filled(&disk, 7);
+    let keys: Vec<Vec<u8>> = contents(&tree.view()).into_keys().collect();
+    for (_, offset) in store.nodes_of(GROUP) {
+        let copy = disk.fork();
+        copy.flip_bit(PATH, (offset + 100) * 8);
+        let (view, mut salvaged) = (open(&copy, Shape::TINY).tree(GROUP, KIND).view(), Vec::new());
+        let lost = view.scan_intact(&mut |key, _| {
+            salvaged.push(key.to_vec());
+            Ok(())
+        });
+        let [range] = &lost.unwrap()[..] else { panic!("one node is damaged, at {offset}") };
+        let (inside, outside): (Vec<_>, Vec<_>) =
+            keys.iter().cloned().partition(|key| range.contains(key));
+        assert_eq!((salvaged, range.entries), (outside, inside.len() as u64), "{range:?}");
+    }
+}
+
+/// The pages of the abandoned checkpoint are reused, so it must stay lost even if its damaged page
+/// becomes readable again.
+#[test]
+fn falling_back_to_the_older_checkpoint_is_permanent_unless_the_store_is_only_read() {
+    for (mode, checkpoints_lost) in [(OpenMode::Read, 0), (OpenMode::ReadWrite, 1)] {
+        let disk = MemDisk::new(1);
+        let meta = filled(&disk, 7).0.0.state().meta.clone();
+        let bit = (meta.catalogue.unwrap().offset() + 10) * 8;
+        disk.flip_bit(PATH, bit);
+        let opened = Store::open_or_older(Arc::new(disk.clone()), Path::new(PATH), OPTIONS, mode);
+        assert_eq!(opened.unwrap().checkpoint(), meta.checkpoint - 1);
+        disk.flip_bit(PATH, bit);
+        let store = open(&disk.fork(), Shape::TINY);
+        assert_eq!(store.checkpoint(), meta.checkpoint - checkpoints_lost, "{mode:?}");
+    }
+}
+
+#[test]
+fn a_repaired_leaf_that_is_damaged_again_is_reported_again() {
+    let disk = MemDisk::new(1);
+    let (peer, _) = filled(&MemDisk::new(2), 7);
+    let (_, offset) = *filled(&disk, 7).0.nodes_of(GROUP).last().unwrap();
+    let store = open(&disk, Shape::TINY);
+    for round in 0..2 {
+        disk.flip_bit(PATH, (offset + 100) * 8);
+        assert!(try_contents(&store.tree(GROUP, KIND).view()).is_err());
+        assert!(store.has_new_damage(), "round {round}");
+        let leaf = store.examine_damage().unwrap().damaged[0].leaf.clone().unwrap();
+        assert!(store.repair_leaf(&leaf, &peer.rebuild_leaf(&leaf).unwrap().unwrap()).unwrap());
+    }
+}
+
+/// Every page here matches its checksum, but is not the page that the meta page describes.
+#[test]
+fn a_free_space_map_that_contradicts_the_meta_page_is_corrupt() {
+    let (store, _tree) = filled(&MemDisk::new(1), 7);
+    let meta = store.0.state().meta.clone();
+    let read =
+        |space, chunks| StoredMap::read(store.pager(), &Meta { space, chunks, ..meta.clone() });
+    let chunk = read(meta.space, 1).unwrap().chunks[0];
+    for (index, chunks) in [(meta.space, 0), (meta.space, 2), (meta.space, 1000), (chunk, 0)] {
+        let is_corrupt = matches!(read(index, chunks), Err(StorageError::Corrupt { .. }));
+        assert!(is_corrupt, "{chunks} chunks in {index:?}");
+    }
 }

@@ -456,3 +456,65 @@ fn leaves_that_were_thinned_out_are_filled_again() {
     let keys: Vec<_> = contents(&tree.view()).into_keys().collect();
     assert_eq!(keys, (0..KEYS).filter(|n| n % 4 != 1).map(number).collect::<Vec<_>>());
 }
+
+#[test]
+fn inner_nodes_with_oversized_keys_split_as_soon_as_each_half_gets_two_children() {
+    let store = create(&MemDisk::new(1), Shape::TINY);
+    let mut tree = store.tree(GROUP, KIND);
+    for n in (0..100).map(|n| n * 37 % 100) {
+        let key = [vec![b'k'; Shape::TINY.inner_bytes], number(n)].concat();
+        tree.put(&key, Bytes::new(), true).unwrap();
+    }
+    let mut nodes = vec![tree.view().root_node().unwrap().unwrap()];
+    while let Some(node) = nodes.pop() {
+        assert!(node.children.len() <= 3, "{} children", node.children.len());
+        nodes.extend(node.children.iter().flatten().cloned());
+    }
+    assert!(tree_height(&tree) <= 8, "{} levels", tree_height(&tree));
+}
+
+#[test]
+fn cached_nodes_make_way_for_unwritten_ones() {
+    const BUDGET: u64 = 1 << 20;
+    let (disk, options) =
+        (Arc::new(MemDisk::new(1)), StoreOptions { cache_bytes: BUDGET as usize });
+    let store = Store::create(disk, Path::new(PATH), identity(), options).unwrap();
+    let mut tree = store.tree(GROUP, KIND);
+    let append = |tree: &mut Tree| {
+        for _ in 0..700 {
+            tree.put(&number(tree.len()), vec![7; 1000].into(), true).unwrap();
+        }
+    };
+    append(&mut tree);
+    checkpoint(&store, &mut [&mut tree]);
+    (0..tree.len()).for_each(|n| drop(tree.get(&number(n)).unwrap()));
+    append(&mut tree);
+    let before = store.sizes();
+    assert!(before.dirty_bytes < BUDGET && BUDGET < before.cache_bytes, "{before:?}");
+    store.enforce_cache_limit();
+    let after = store.sizes();
+    assert!(before.dirty_bytes < after.cache_bytes && after.cache_bytes <= BUDGET, "{after:?}");
+}
+
+#[test]
+fn a_gentle_checkpoint_syncs_as_it_goes_and_announces_those_syncs() {
+    let announced_syncs = |is_gentle| {
+        let disk = MemDisk::new(1);
+        let store = create(&disk, Shape::DEFAULT);
+        let mut tree = store.tree(GROUP, KIND);
+        (0..300).for_each(|n| _ = tree.put(&number(n), vec![7; 8000].into(), true).unwrap());
+        let mut job = store.begin_checkpoint(vec![(GROUP, KIND, tree.view())], BTreeMap::new());
+        let mut announced = 0;
+        loop {
+            let (will_sync, syncs) = (job.set_gentle(is_gentle), disk.ops().syncs);
+            let step = job.step().unwrap();
+            assert!(!will_sync || disk.ops().syncs == syncs + 1);
+            announced += u64::from(will_sync);
+            if let super::super::Step::Done(_) = step {
+                return announced;
+            }
+        }
+    };
+    assert_eq!(announced_syncs(false), 0);
+    assert!(announced_syncs(true) >= 2);
+}

@@ -77,3 +77,22 @@ fn a_spilled_change_is_all_or_nothing() {
         }
     }
 }
+
+#[test]
+fn spilling_waits_until_the_disk_has_space() {
+    let disk = MemDisk::new(1);
+    let store = create(&disk, Shape::TINY);
+    let mut tree = store.tree(GROUP, KIND);
+    for key in 0..100_u64 {
+        tree.put(&key.to_be_bytes(), vec![1; 50].into(), true).unwrap();
+    }
+    let before = store.sizes();
+    disk.set_capacity(Some(disk.used_bytes() + 10_000));
+    tree.spill().unwrap();
+    assert_eq!(store.sizes(), before);
+    disk.set_capacity(None);
+    tree.spill().unwrap();
+    assert!(store.sizes().dirty_bytes < before.dirty_bytes);
+    checkpoint(&store, &mut [&mut tree]);
+    assert_clean(&store);
+}

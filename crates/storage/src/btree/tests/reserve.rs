@@ -1,0 +1,48 @@
+//! Tests of reserving disk space.
+
+use super::super::reserve::extend;
+use super::*;
+use crate::io::mem_disk::{Fault, FaultKind, FaultOp};
+use crate::io::{File, OpenMode};
+
+/// A file that is extended in two steps. If the second one fails, the file keeps the blocks of the
+/// first, as it does after a failed `fallocate` on ext4.
+#[derive(Debug)]
+struct Stepwise(Arc<dyn File>);
+
+impl File for Stepwise {
+    fn path(&self) -> &Path {
+        self.0.path()
+    }
+    fn len(&self) -> Result<u64, StorageError> {
+        self.0.len()
+    }
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<usize, StorageError> {
+        self.0.read_at(buf, offset)
+    }
+    fn write_at(&self, bufs: &[&[u8]], offset: u64) -> Result<(), StorageError> {
+        self.0.write_at(bufs, offset)
+    }
+    fn set_len(&self, len: u64) -> Result<(), StorageError> {
+        self.0.set_len(len)
+    }
+    fn allocate(&self, len: u64) -> Result<(), StorageError> {
+        self.0.allocate(len / 2)?;
+        self.0.allocate(len)
+    }
+    fn sync_data(&self) -> Result<(), StorageError> {
+        self.0.sync_data()
+    }
+}
+
+#[test]
+fn an_extension_that_runs_out_of_space_gives_back_the_blocks_that_it_got() {
+    let disk = MemDisk::new(1);
+    let file = Stepwise(disk.open(Path::new(PATH), OpenMode::CreateNew).unwrap());
+    assert_eq!(extend(&disk, &file, 1000).unwrap(), 0);
+    disk.inject(Fault::nth(FaultOp::Allocate, FaultKind::NoSpace, 2));
+    assert_eq!((extend(&disk, &file, 8000).unwrap(), disk.used_bytes()), (7000, 1000));
+    disk.set_capacity(Some(5000));
+    assert_eq!((extend(&disk, &file, 8000).unwrap(), disk.used_bytes()), (3000, 1000));
+    assert_eq!((extend(&disk, &file, 5000).unwrap(), disk.used_bytes()), (0, 5000));
+}
