@@ -290,3 +290,38 @@ impl Leader {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::log::tests::entry;
+    use crate::types::{ConfState, GroupId, HardState, Term};
+    use crate::{Boot, Config};
+
+    #[test]
+    fn an_empty_append_is_sent_only_if_no_entries_are() {
+        let mut config = Config::new(NodeId(1), GroupId(1), 1, |_| bytes::Bytes::new());
+        config.bounds.append_entries_max = 2;
+        let conf = ConfState::of_voters(vec![NodeId(1), NodeId(2)]);
+        let hard = HardState { term: Term(1), ..HardState::default() };
+        let mut common = Common::new(config, Boot { hard, conf, ..Boot::default() });
+        common.log.append((1..=3).map(|index| entry(index, 1)).collect());
+        let mut peer = Progress::new(LogIndex::ZERO, true);
+        peer.replicate();
+        let mut append_lengths = |empty| {
+            let mut fx = Effects::new();
+            Leader::replicate(&mut peer, NodeId(2), &common, empty, &mut fx);
+            let length = |effect| match effect {
+                Effect::Send(message) => match message.body {
+                    MessageBody::Append { entries, .. } => entries.len(),
+                    other => panic!("{other:?}"),
+                },
+                other => panic!("{other:?}"),
+            };
+            fx.drain().map(length).collect::<Vec<_>>()
+        };
+        assert_eq!(append_lengths(SendEmpty::Always), [2, 1]);
+        assert_eq!(append_lengths(SendEmpty::Always), [0]);
+        assert!(append_lengths(SendEmpty::Never).is_empty());
+    }
+}
