@@ -46,3 +46,29 @@ fn an_extension_that_runs_out_of_space_gives_back_the_blocks_that_it_got() {
     assert_eq!((extend(&disk, &file, 8000).unwrap(), disk.used_bytes()), (3000, 1000));
     assert_eq!((extend(&disk, &file, 5000).unwrap(), disk.used_bytes()), (0, 5000));
 }
+
+/// Reserves space for loading 100 entries, and loads them on a disk that has no other space.
+/// Returns the size of the reservation.
+fn load_on_full_disk(key_bytes: usize, value_bytes: usize) -> u64 {
+    let disk = MemDisk::new(1);
+    let store = create(&disk, Shape::DEFAULT);
+    assert_eq!(store.reserve_load((0..100).map(|_| key_bytes + value_bytes)).unwrap(), 0);
+    let reserved = disk.used_bytes();
+    disk.set_capacity(Some(reserved));
+    let mut loader = store.bulk_loader(GROUP, KIND);
+    for n in 0..100 {
+        let key = [vec![b'k'; key_bytes - 1], vec![n]].concat();
+        loader.push(&key, &vec![7; value_bytes], true).unwrap();
+    }
+    assert_eq!(loader.finish().unwrap().len(), 100);
+    reserved
+}
+
+#[test]
+fn a_load_fits_in_its_reservation_which_is_close_to_the_size_of_large_values() {
+    for value_bytes in [0, 1900, 2800, 4100, 8200] {
+        load_on_full_disk(10, value_bytes);
+    }
+    let reserved = load_on_full_disk(10, 50_000);
+    assert!(reserved < 100 * 50_000 * 5 / 4, "{reserved}");
+}

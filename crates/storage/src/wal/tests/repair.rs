@@ -4,7 +4,9 @@ use super::model::Model;
 use super::work::{Mix, random_batch};
 use super::*;
 use crate::io::SECTOR_BYTES;
+use crate::types::StorageError;
 use crate::wal::batch::{HEAD_BYTES, HEAD_MAGIC, MIRROR_MAGIC, batch_seed, marker};
+use crate::wal::segment::{HEADER_FIXED_BYTES, Header, Segment};
 use crate::wal::{DamagedEntry, GroupLog, Scan, WalScrub};
 use quorate_raft::types::prng::Prng;
 use std::collections::BTreeMap;
@@ -273,4 +275,22 @@ fn a_segment_in_which_a_read_finds_damage_is_deleted_after_the_repair() {
     while wal.prepare_spare().unwrap() {}
     assert!(!disk.files().contains(&path));
     model.check_reads(&wal);
+}
+
+#[test]
+fn a_segment_that_is_too_short_for_both_copies_of_its_header_is_corrupt() {
+    let disk = MemDisk::new(1);
+    let path = mirrored(&disk).current().path.clone();
+    let header = Header::decode(&disk.contents(&path).unwrap()[..HEADER_FIXED_BYTES]);
+    let shortest = 2 * header.bytes() + 16;
+    for length in [shortest, shortest - 1, header.bytes()] {
+        disk.resize(&path, length);
+        disk.overwrite(&path, 0, &Header { length, ..header.clone() }.encode());
+        match Segment::open(&disk, dir(), header.sequence) {
+            Ok(_) => assert_eq!(length, shortest),
+            Err(error) => {
+                assert!(length < shortest && matches!(error, StorageError::Corrupt { .. }));
+            }
+        }
+    }
 }

@@ -325,3 +325,30 @@ fn a_gap_is_the_callers_mistake() {
     let mut wal = create(&MemDisk::new(1), tiny());
     put(&mut wal, vec![append(1, vec![entry(1, 2, vec![])])]);
 }
+
+/// Syncing a batch is cheaper in blocks that have been written before.
+#[test]
+fn the_first_segment_is_written_in_full_before_the_first_batch() {
+    let disk = MemDisk::new(1);
+    let options = WalOptions { segment_bytes: 64 << 10, spare_segments: 1 };
+    create(&disk, options);
+    assert!(disk.ops().written_bytes >= options.segment_bytes, "{:?}", disk.ops());
+    assert_eq!(disk.used_below(DIR), (1, options.segment_bytes));
+}
+
+#[test]
+fn one_batch_copies_at_most_a_quarter_of_a_segment_forward() {
+    let options = WalOptions { segment_bytes: 4096, spare_segments: 2 };
+    let mut wal = create(&MemDisk::new(1), options);
+    // Four idle groups have one entry each. No two of those fit in a quarter of a segment.
+    put(&mut wal, (1..=4).map(|n| append(n, vec![entry(1, 1, vec![7; 600])])).collect());
+    let first = wal.current().path.clone();
+    let mut left = vec![4];
+    for index in 1..=100 {
+        put(&mut wal, vec![append(5, vec![entry(1, index, vec![8; 300])]), trim(5, index, 1)]);
+        let is_left = |n: &u64| wal.location_of(group(*n), LogIndex(1)).unwrap().0 == first;
+        left.push((1..=4).filter(is_left).count());
+    }
+    left.dedup();
+    assert_eq!(left, [4, 3, 2, 1, 0]);
+}
