@@ -1,4 +1,5 @@
 use super::*;
+use crate::apply::meta::GroupMeta;
 use crate::cluster::state::ROOT_TREE;
 use crate::types::placement::Reason;
 use crate::types::{Incarnation, Member};
@@ -183,4 +184,21 @@ fn a_removed_members_only_replica_moves_to_a_drained_member_if_there_is_no_other
     assert_eq!(root.settle(&[]), [1, 0]);
     root.state.members.remove(&NodeId(1));
     assert_eq!(root.settle(&[]), [1]);
+}
+
+#[test]
+fn a_member_that_regains_a_replica_starts_it_empty() {
+    let mut root = Root::new(3, 0, 2);
+    root.create("k", 2, &[3]).expect("made");
+    let starts_empty = |root: &Root| {
+        [1, 2, 3].map(|id| GroupMeta::born(&root.state.catalogue.groups[&G], NodeId(id)).is_empty())
+    };
+    assert_eq!(starts_empty(&root), [false, false, true]);
+    for (pins, replicas) in [([2, 3], [0, 1, 1]), ([1, 2], [1, 1, 0])] {
+        root.run(PlaceCommand::Want { group: G, copies: 2, pins: ids(&pins) }).expect("possible");
+        assert_eq!(root.settle(&[]), replicas);
+    }
+    // Member 1 has deleted its log. If it started from the group's initial state again, it would
+    // vote in the initial configuration without the entries that it has acknowledged.
+    assert_eq!(starts_empty(&root), [true, false, true]);
 }
