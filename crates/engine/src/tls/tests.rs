@@ -2,6 +2,8 @@
 //! server, in `tests/it/tls.rs`.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "real sockets and files")]
 
+mod certificates;
+
 use super::net::http_channel;
 use super::*;
 use crate::codec::frame::put_frame;
@@ -141,4 +143,33 @@ async fn pending_connections_are_limited_per_address() {
     let read = tokio::time::timeout(Duration::from_secs(4), last.read(&mut nothing)).await;
     assert!(matches!(read.expect("closed soon"), Ok(0) | Err(_)));
     task.abort();
+}
+
+#[tokio::test]
+async fn a_tls_port_explains_itself_only_to_plain_http_1_clients() {
+    let folder = Folder::new("plain");
+    let net = PeerNet::new(Some(self_signed(&folder)), None);
+    let (mut listener, _) = listen(&net, "https://").await;
+    let address = listener.local_addr();
+    let task = tokio::spawn(async move { while listener.accept().await.is_ok() {} });
+    let answer_to = async |request: &str| {
+        let mut client = tokio::net::TcpStream::connect(&address).await.expect("it listens");
+        client.write_all(request.as_bytes()).await.expect("sent");
+        client.shutdown().await.expect("sent");
+        let mut answer = String::new();
+        client.read_to_string(&mut answer).await.expect("closed");
+        answer
+    };
+    assert!(answer_to("GET / HTTP/1.1\r\n\r\n").await.starts_with("HTTP/1.0 400 Bad Request"));
+    assert_eq!(answer_to("PRI * HTTP/2.0\r\n\r\n").await, "");
+    assert_eq!(answer_to("hello").await, "");
+    task.abort();
+}
+
+#[test]
+fn a_peekable_stream_keeps_vectored_writes() {
+    use tokio::io::AsyncWrite as _;
+    let (stream, _other_end) = tokio::io::duplex(1);
+    assert!(stream.is_write_vectored());
+    assert!(stream::Peekable::new(stream).is_write_vectored());
 }
