@@ -219,6 +219,20 @@ mod tests {
     }
 
     #[test]
+    fn the_refusal_of_a_former_member_no_longer_counts() {
+        let (me, former) = (NodeId(1), NodeId(2));
+        let ways: [fn(&mut PeerBook, NodeId); 2] =
+            [PeerBook::remove, |book, gone| book.retain(|id| id != gone)];
+        for leave in ways {
+            let mut book = book(1..=4);
+            assert!(!book.refused_by(me, former));
+            leave(&mut book, former);
+            assert!(!book.refused_by(me, NodeId(3)), "one of two is no majority");
+            assert!(book.refused_by(me, NodeId(4)));
+        }
+    }
+
+    #[test]
     fn a_refusal_counts_when_most_of_the_others_agree() {
         let me = NodeId(1);
         for (others, needed) in [(1, 1), (2, 2), (3, 2), (4, 3), (6, 4)] {

@@ -413,3 +413,6 @@ async fn write_messages(
         peer.counters.sent_bytes.fetch_add(len, Relaxed);
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,7 +1,7 @@
 //! Tests with two members and misbehaving peers, over real loopback sockets.
 
 use super::frame::{decode_greeting, decode_peer_frame, encode_peer_frame, message_cost};
-use super::outbox::{Outbox, encode_items};
+use super::outbox::{Item, Outbox, encode_items};
 use super::*;
 use crate::codec::arbitrary;
 use crate::codec::frame::{put_frame, split_frame};
@@ -234,6 +234,17 @@ async fn a_peer_that_restarts_is_reached_again() {
 
     a.peers.remove_peer(B);
     assert!(!a.peers.send(B, PeerFrame::Raft(vec![heartbeat(11)])));
+}
+
+#[tokio::test]
+async fn stopping_a_connected_member_ends_all_of_its_tasks() {
+    let (mut a, b) = pair().await;
+    a.peers.stop();
+    b.peers.stop();
+    drop(a.peers);
+    // Every task holds the event sender, so the channel closes only once all tasks have ended.
+    let all = async { while a.events.recv().await.is_some() {} };
+    until(&*a.io.clock, a.io.clock.now() + TIMEOUT, all).await.expect("all tasks end");
 }
 
 #[tokio::test]
@@ -475,6 +486,42 @@ fn a_full_queue_drops_entries_but_takes_heartbeats() {
     let many: Vec<Message> =
         (0..limits::PEER_QUEUE_MESSAGES_MAX as u64 + 5).map(heartbeat).collect();
     assert_eq!(outbox.push(PeerFrame::Raft(many)), 5, "urgent ones have a bound too");
+}
+
+#[test]
+fn closing_a_queue_reports_a_loss_only_if_it_held_messages() {
+    let outbox = Outbox::new(1 << 20);
+    for queued in [vec![], vec![heartbeat(1)], vec![heartbeat(1), append(1, 1), append(2, 1)]] {
+        outbox.open();
+        let count = queued.len() as u64;
+        assert_eq!(outbox.push(PeerFrame::Raft(queued)), 0);
+        assert_eq!((outbox.close(), outbox.take_lost()), (count, count > 0));
+    }
+    assert_eq!(outbox.push(PeerFrame::Raft(vec![heartbeat(2)])), 1);
+    assert_eq!((outbox.close(), outbox.take_lost()), (0, true), "an earlier loss is kept");
+}
+
+#[test]
+fn a_frame_takes_no_more_messages_once_it_exceeds_the_write_size() {
+    let outbox = Outbox::new(usize::MAX);
+    outbox.open();
+    let sent: Vec<Message> = (1..=3).map(|i| append(i, limits::PEER_WRITE_BYTES / 2)).collect();
+    outbox.push(PeerFrame::Raft(sent.clone()));
+    let expected = [PeerFrame::Raft(sent[..2].to_vec()), PeerFrame::Raft(sent[2..].to_vec())];
+    let frames = taken(&outbox, usize::MAX);
+    assert!(frames == expected, "{} frames", frames.len());
+}
+
+#[test]
+fn an_oversized_message_is_dropped_and_its_neighbours_are_sent() {
+    let bytes = limits::FRAME_BYTES_MAX / 2 + 1;
+    let mut items = Vec::from([heartbeat(1), append(1, bytes), heartbeat(2)].map(Item::Message));
+    items.push(Item::Node(Bytes::from(vec![0; bytes])));
+    let mut out = BytesMut::new();
+    assert_eq!(encode_items(&mut items, &mut out), 2);
+    let payload = split_frame(&mut out, limits::FRAME_BYTES_MAX).unwrap().unwrap();
+    assert_eq!(decode_peer_frame(&payload), Ok(PeerFrame::Raft(vec![heartbeat(1), heartbeat(2)])));
+    assert!(out.is_empty());
 }
 
 proptest! {

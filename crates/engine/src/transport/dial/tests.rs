@@ -1,0 +1,97 @@
+//! Tests of the writing half of an outbound stream, with a manual clock.
+
+use super::*;
+use crate::io::{BoxFuture, BoxFutureRef, Clock, Io, tokio_backend};
+use crate::transport::LocalIdentity;
+use crate::transport::rate_limit::RateLimiter;
+use crate::transport::state::{Counters, StreamQueue, lock};
+use crate::types::{ClusterId, Incarnation, NodeId};
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use std::future::{poll_fn, ready};
+use std::io;
+use std::pin::pin;
+use std::sync::Mutex;
+use std::task::Poll;
+
+/// A clock that the test sets. Its timers wake nothing, so the test must poll them.
+#[derive(Clone, Default)]
+struct ManualClock(Arc<Mutex<Mono>>);
+
+impl Clock for ManualClock {
+    fn now(&self) -> Mono {
+        *lock(&self.0)
+    }
+    fn wall_ms(&self) -> u64 {
+        0
+    }
+    fn sleep_until(&self, at: Mono) -> BoxFuture<()> {
+        let clock = self.clone();
+        Box::pin(poll_fn(move |_| if clock.now() >= at { Poll::Ready(()) } else { Poll::Pending }))
+    }
+}
+
+/// A stream that keeps the buffer of each write.
+#[derive(Clone, Default)]
+struct Writes(Arc<Mutex<Vec<Bytes>>>);
+
+impl WriteHalf for Writes {
+    fn write_all(&mut self, bytes: Bytes) -> BoxFutureRef<'_, io::Result<()>> {
+        lock(&self.0).push(bytes);
+        Box::pin(ready(Ok(())))
+    }
+    fn shutdown(&mut self) -> BoxFutureRef<'_, io::Result<()>> {
+        Box::pin(ready(Ok(())))
+    }
+}
+
+fn context(clock: ManualClock) -> Context {
+    Context {
+        io: Io { clock: Arc::new(clock), ..tokio_backend::io(tokio::runtime::Handle::current()) },
+        local: LocalIdentity {
+            cluster: ClusterId(1),
+            node: NodeId(1),
+            incarnation: Incarnation(1),
+            server_version: String::new(),
+            peer_urls: Vec::new(),
+        },
+        book: Arc::default(),
+        sink: Arc::new(|_| {}),
+        roster_limit: RateLimiter::new(PING_EVERY, 1, 1),
+        rejection_log_limit: RateLimiter::new(PING_EVERY, 1, 1),
+    }
+}
+
+#[tokio::test]
+async fn the_memory_of_a_burst_is_released_at_the_next_ping() {
+    let (clock, writes) = (ManualClock::default(), Writes::default());
+    let peer = Peer {
+        id: NodeId(2),
+        addrs: Mutex::default(),
+        messages: StreamQueue::new(1 << 20),
+        bulk: StreamQueue::new(1 << 20),
+        counters: Counters::default(),
+        up: true.into(),
+        tasks: Mutex::default(),
+    };
+    peer.messages.outbox.open();
+    let (ctx, mut writer) = (context(clock.clone()), writes.clone());
+    let mut writing = pin!(write_messages(&ctx, &peer, StreamKind::Messages, &mut writer));
+    let mut next_write = || {
+        assert!(writing.as_mut().now_or_never().is_none(), "the stream stays open");
+        lock(&writes.0).pop()
+    };
+    let ping = next_write().expect("a new stream starts with a ping");
+
+    // The second frame doubles the buffer, which leaves it with spare capacity.
+    for len in [100_000, 1_000] {
+        peer.messages.outbox.push(PeerFrame::Node(vec![7; len].into()));
+    }
+    let burst = next_write().expect("the frames are written");
+    assert!(burst.len() > 101_000);
+    assert_eq!(next_write(), None);
+
+    *lock(&clock.0) = Mono(0) + PING_EVERY;
+    assert_eq!(next_write().map(|bytes| bytes.len() < 2 * ping.len()), Some(true), "a ping");
+    assert!(burst.is_unique(), "the idle stream still holds the buffer of the burst");
+}
