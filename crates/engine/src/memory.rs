@@ -174,3 +174,43 @@ fn write_chunks(tree: &mut Tree, bytes: &[u8]) -> Result<(), StorageError> {
     }
     Ok(())
 }
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+    use crate::types::{LogIndex, Term};
+    use quorate_storage::btree::{Store, TreeKind};
+
+    /// A state of bytes, which each command replaces.
+    #[derive(Default)]
+    pub struct Blob(Vec<u8>);
+
+    impl MemoryMachine for Blob {
+        type Command = Vec<u8>;
+        type Reply = ();
+
+        fn apply(&mut self, bytes: Vec<u8>) {
+            self.0 = bytes;
+        }
+        fn save(&self) -> Vec<u8> {
+            self.0.clone()
+        }
+        fn load(bytes: &[u8]) -> Result<Blob, LoadError> {
+            Ok(Blob(bytes.to_vec()))
+        }
+    }
+
+    #[test]
+    fn a_flushed_state_is_restored_from_its_tree_after_growing_or_shrinking() {
+        let open = |tree| InMemory::<Blob>::open(GroupId::ROOT, vec![tree]).expect("no disk");
+        let mut machine = open(Store::in_memory().tree(GroupId::ROOT, TreeKind(1)));
+        for (index, len) in (1..).zip([5, 2 * CHUNK_BYTES + 1, CHUNK_BYTES, 0]) {
+            let bytes: Vec<u8> = (0..len).map(|at| (at % 251) as u8).collect();
+            let at = ApplyContext { index: LogIndex(index), term: Term(1) };
+            machine.apply(bytes.clone(), at).expect("no disk");
+            machine.flush().expect("no disk");
+            machine = open(machine.tree);
+            assert!(machine.view().read(|blob| blob.0 == bytes), "{len} bytes");
+        }
+    }
+}

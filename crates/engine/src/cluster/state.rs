@@ -525,3 +525,21 @@ impl AsRef<BTreeMap<NodeId, Member>> for ClusterState {
         &self.members
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate_storage::btree::{Store, TreeKind};
+
+    #[test]
+    fn a_downgrade_and_its_cancellation_survive_a_restart() {
+        let mut tree = Store::in_memory().tree(GroupId::ROOT, TreeKind(ROOT_TREE));
+        let mut root = ClusterState::default();
+        for target in ["3.5.0", ""] {
+            let command = ClusterCommand::SetDowngrade { target: target.to_string() };
+            root.run(&mut tree, LogIndex(2), command).expect("no disk").expect("accepted");
+            assert_eq!(root.downgrade, target);
+            assert_eq!(ClusterState::load(&tree).expect("no disk"), root);
+        }
+    }
+}

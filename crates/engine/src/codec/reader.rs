@@ -180,3 +180,27 @@ impl<'a> Reader<'a> {
         if self.bool(what)? { value(self).map(Some) } else { Ok(None) }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_read_reports_its_offset_and_does_not_advance() {
+        // After the first byte: a length of 2 and bytes that are not UTF-8.
+        let bytes = Bytes::from_static(&[1, 2, 0xff, 0xff]);
+        let mut r = Reader::new(&bytes);
+        assert_eq!(r.bool("first"), Ok(true));
+        let reads: [fn(&mut Reader<'_>) -> Option<DecodeError>; 5] = [
+            |r| r.bool("value").err(),
+            |r| r.string("value").err(),
+            |r| r.u32_le("value").err(),
+            |r| r.raw(4, "value").err(),
+            |r| r.count(2, "value").err(),
+        ];
+        for read in reads {
+            assert_eq!(read(&mut r), Some(DecodeError { what: "value", offset: 1 }));
+            assert_eq!((r.offset(), r.remaining()), (1, 3));
+        }
+    }
+}
