@@ -86,3 +86,43 @@ impl<T> Mailbox<T> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::pin::pin;
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+    use std::task::{Context, Wake, Waker};
+
+    #[derive(Default)]
+    struct Wakeups(AtomicUsize);
+
+    impl Wake for Wakeups {
+        fn wake(self: Arc<Wakeups>) {
+            self.0.fetch_add(1, Relaxed);
+        }
+    }
+
+    #[test]
+    fn the_consumer_is_woken_only_when_there_are_items() {
+        let (mailbox, wakeups) = (Mailbox::default(), Arc::new(Wakeups::default()));
+        let waker = Waker::from(wakeups.clone());
+        let mut cx = Context::from_waker(&waker);
+        let mut filled = pin!(mailbox.filled());
+        assert!(filled.as_mut().poll(&mut cx).is_pending());
+        mailbox.send_all(Vec::new());
+        assert_eq!(wakeups.0.load(Relaxed), 0);
+
+        mailbox.send_all(vec![1, 2]);
+        assert_eq!(wakeups.0.load(Relaxed), 1);
+        mailbox.send_all(vec![3]);
+        assert_eq!(mailbox.try_send(4, 3), Err(4));
+        assert_eq!(mailbox.try_send(5, 4), Ok(()));
+        assert!(filled.poll(&mut cx).is_ready());
+        let mut batch = Vec::new();
+        mailbox.take(&mut batch);
+        assert_eq!(batch, [1, 2, 3, 5]);
+        assert!(mailbox.is_empty());
+    }
+}

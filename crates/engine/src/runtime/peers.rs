@@ -417,3 +417,6 @@ pub struct PeerStatus {
     /// Whether the connection is up.
     pub is_up: bool,
 }
+
+#[cfg(test)]
+mod tests;
