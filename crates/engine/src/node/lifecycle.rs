@@ -169,3 +169,11 @@ async fn supervise<M: StateMachine>(
         ExitReason::Storage(error) => Err(ExitError::Storage(Arc::new(error))),
     }
 }
+
+#[cfg(test)]
+impl<M: StateMachine> Handle<M> {
+    /// Returns a handle to a member that has no thread, so that a test can act as its core.
+    pub fn without_thread(shared: Arc<Shared<Logger<M>>>) -> Handle<M> {
+        Handle { shared, uses_tls: false, signals: Arc::default() }
+    }
+}

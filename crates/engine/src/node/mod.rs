@@ -195,3 +195,6 @@ impl<M: StateMachine> fmt::Debug for Node<M> {
         write!(f, "Node(member {} of cluster {})", shared.node, shared.cluster)
     }
 }
+
+#[cfg(test)]
+mod tests;

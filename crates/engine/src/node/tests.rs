@@ -1,0 +1,143 @@
+//! Tests of the parts of a `Node` that need no running cluster.
+
+use super::logger::Logger;
+use super::*;
+use crate::InMemory;
+use crate::apply::Pressure;
+use crate::boot::Bootstrap;
+use crate::core::config::CoreConfig;
+use crate::core::events::Event;
+use crate::core::full_disk::DiskReport;
+use crate::io::tokio_backend;
+use crate::memory::tests::Blob;
+use crate::repair::RepairAction;
+use crate::runtime::shared::Shared;
+use crate::runtime::{Frontend as _, Observation, lock};
+use crate::types::Incarnation;
+use futures_util::FutureExt as _;
+use std::pin::pin;
+use std::sync::Mutex;
+use std::time::Duration;
+use tracing::{Level, Metadata, span};
+
+type Machine = InMemory<Blob>;
+
+/// Returns the shared state of a member whose tasks do not run.
+fn shared() -> Arc<Shared<Logger<Machine>>> {
+    let (io, pressure) =
+        (tokio_backend::io(tokio::runtime::Handle::current()), Pressure::default());
+    Arc::new(Shared::new(io, ClusterId(1), NodeId(1), Arc::default(), pressure, Logger::new()))
+}
+
+/// Takes the actions that are queued for the core.
+fn actions(shared: &Shared<Logger<Machine>>) -> Vec<Action<Machine>> {
+    let mut actions = Vec::new();
+    shared.core.take(&mut actions);
+    actions
+}
+
+#[test]
+fn the_settings_reach_the_core_and_the_member_is_named_after_its_url() {
+    let url = "http://member-1:7100";
+    let mut config = Config::new("test", "data", format!(" {url} "), [url]);
+    config.client_urls = vec!["http://member-1:80".to_string()];
+    config.heartbeat_interval = Duration::from_millis(20);
+    config.election_timeout = Duration::from_millis(300);
+    config.command_bytes_max = 1_000;
+    config.cache_bytes = 2 << 20;
+    config.quota_bytes = Some(5_000);
+    config.evict_after = Duration::from_secs(7);
+    config.replace_after = Duration::from_secs(9);
+    config.auto_finalize_upgrade = false;
+    let core = CoreConfig::new(ClusterId(1), NodeId(1), Incarnation(1), 1);
+    let boot = config.boot_config::<Machine>(core, Bootstrap::Never);
+    let core = &boot.core;
+    assert_eq!((core.name.as_str(), &core.client_urls), (url, &config.client_urls));
+    assert_eq!((core.tick_ms, core.election_ms(), core.healthy_ms), (20, 300, 1_500));
+    assert_eq!((core.request_bytes_max, core.quota_bytes), (1_000, 5_000));
+    assert_eq!((core.lost_ms, core.upgrade.hold), (9_000, true));
+    assert_eq!((boot.store.cache_bytes, boot.checkpoint.fold_ms), (2 << 20, 7_000));
+}
+
+#[tokio::test]
+#[allow(clippy::disallowed_methods, reason = "a `Node` uses the real file system")]
+async fn a_start_on_a_port_in_use_leaves_no_data_behind() {
+    let io = tokio_backend::io(tokio::runtime::Handle::current());
+    let taken = io.net.listen("127.0.0.1:0".to_string()).await.expect("a free port");
+    let url = format!("http://{}", taken.local_addr());
+    let dir = std::env::temp_dir().join(format!("quorate-node-{}-port", std::process::id()));
+    let started = Node::<Machine>::start(Config::new("test", &dir, &url, [&url])).await;
+    let has_written = std::fs::remove_dir_all(&dir).is_ok();
+    assert!(matches!(started, Err(StartError::Listen { .. })), "{started:?}");
+    assert!(!has_written);
+}
+
+#[tokio::test]
+async fn a_read_is_retried_three_times_and_only_after_leader_changes() {
+    let shared = shared();
+    let member = Arc::new(Handle::without_thread(shared.clone()));
+    let group = Group::new(member, GroupId::ROOT, ROOT_GROUP_NAME);
+    for (error, attempts) in [(Error::LeaderChanged, 4), (Error::TooManyRequests, 1)] {
+        let mut read = pin!(group.read());
+        for attempt in 0..attempts {
+            assert!(read.as_mut().now_or_never().is_none(), "{error} after {attempt} attempts");
+            let [Action::Read { token, .. }] = actions(&shared)[..] else { panic!("no read") };
+            let (answer, _) = shared.waiters.remove(token).expect("the read is waiting");
+            answer.send(Err(error.clone())).expect("the read is waiting");
+        }
+        let result = read.now_or_never();
+        assert!(matches!(result, Some(Err(RequestError::Engine(found))) if found == error));
+    }
+}
+
+#[tokio::test]
+async fn each_scrub_request_reaches_the_core_with_its_number() {
+    let shared = shared();
+    assert_eq!([shared.start_scrub(), shared.start_scrub()], [1, 2]);
+    assert!(matches!(
+        actions(&shared)[..],
+        [Action::Repair(RepairAction::StartScrub(1)), Action::Repair(RepairAction::StartScrub(2))]
+    ));
+}
+
+/// A subscriber that records the level of each log line.
+#[derive(Default)]
+struct Levels(Mutex<Vec<Level>>);
+
+impl tracing::Subscriber for Levels {
+    fn enabled(&self, _: &Metadata<'_>) -> bool {
+        true
+    }
+    fn event(&self, event: &tracing::Event<'_>) {
+        lock(&self.0).push(*event.metadata().level());
+    }
+    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
+        span::Id::from_u64(1)
+    }
+    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
+    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
+    fn enter(&self, _: &span::Id) {}
+    fn exit(&self, _: &span::Id) {}
+}
+
+/// Returns the levels of the lines that a member logs for `observation`.
+fn logged(observation: Observation<'_, Machine>) -> Vec<Level> {
+    let levels = Arc::new(Levels::default());
+    tracing::subscriber::with_default(levels.clone(), || Logger::observe(&shared(), observation));
+    lock(&levels.0).clone()
+}
+
+#[tokio::test]
+async fn only_a_wal_sync_of_more_than_a_second_is_logged() {
+    let synced = |ms| logged(Observation::WalSynced(Duration::from_millis(ms)));
+    assert_eq!([synced(1), synced(1_000), synced(1_001)], [vec![], vec![], vec![Level::WARN]]);
+}
+
+#[tokio::test]
+async fn a_full_disk_is_logged_as_an_error_and_its_recovery_is_not() {
+    let changed = |report| logged(Observation::Event(Event::DiskChanged(report)));
+    let free = DiskReport::default();
+    assert_eq!(changed(DiskReport { store_lacks_bytes: 1, ..free }), [Level::ERROR]);
+    assert_eq!(changed(DiskReport { wal_lacks_bytes: 1, ..free }), [Level::ERROR]);
+    assert_eq!(changed(free), [Level::INFO]);
+}
