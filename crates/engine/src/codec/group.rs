@@ -62,3 +62,20 @@ fn decode_limits(r: &mut Reader<'_>) -> Result<Limits, DecodeError> {
     }
     Ok(Limits::of_all(all))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_load_id_has_a_stable_encoding() {
+        let cases: [(_, &[u8]); 4] =
+            [(None, &[0]), (Some(0), &[1]), (Some(1), &[2, 1]), (Some(300), &[2, 0xac, 2])];
+        for (id, expected) in cases {
+            let (load, mut out) = (id.map(LoadId), BytesMut::new());
+            encode_load(load, &mut out);
+            assert_eq!(out, expected);
+            assert_eq!(decode_load(&mut Reader::new(&out.freeze())), Ok(load));
+        }
+    }
+}

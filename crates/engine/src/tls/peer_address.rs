@@ -85,3 +85,32 @@ fn matches_any(names: &[String], reverse_names: &[String]) -> bool {
         })
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_certificate_without_dns_names_covers_its_addresses_or_all_if_it_has_none() {
+        let covers = async |addresses: &[&str], from: &str| {
+            let addresses = addresses.iter().map(|it| it.parse().unwrap()).collect();
+            let summary = CertificateSummary { addresses, ..CertificateSummary::default() };
+            check(&summary, from.parse().unwrap(), None).await.is_ok()
+        };
+        assert!(covers(&[], "192.0.2.1").await);
+        assert!(covers(&["192.0.2.2", "192.0.2.1"], "::ffff:192.0.2.1").await);
+        assert!(!covers(&["192.0.2.2"], "192.0.2.1").await);
+    }
+
+    #[test]
+    fn a_certificate_name_matches_any_name_that_the_hosts_file_lists_for_the_address() {
+        let hosts = "192.0.2.1 a.b.test alias # comment\n192.0.2.2 other\n192.0.2.1 last.";
+        let listed = hosts_file_names(hosts, "192.0.2.1".parse().unwrap());
+        for name in ["a.b.test", "*.test", "alias", "last"] {
+            assert!(matches_any(&[name.to_string()], &listed), "{name}");
+        }
+        for name in ["b.test", "*.a.b.test", "*test", "comment", "other"] {
+            assert!(!matches_any(&[name.to_string()], &listed), "{name}");
+        }
+    }
+}
