@@ -739,3 +739,6 @@ impl Slot {
         self.sizes.truncate(index);
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -427,6 +427,9 @@ mod tests {
                     })
                 }
             ),
+            any::<(u64, u64, u64)>().prop_map(|(group, id, index)| {
+                NodeMessage::SnapshotGone { group: GroupId(group), id, meta_index: LogIndex(index) }
+            }),
             (proptest::sample::select(&EXTENSION_TAGS[..]), arbitrary::bytes()).prop_map(
                 |(tag, body)| NodeMessage::Extension([&[tag], &body[..]].concat().into())
             ),

@@ -1,0 +1,123 @@
+//! A host with one follower, whose leader and WAL the tests stand in for.
+
+use super::*;
+use crate::codec::raft::encode_conf_change;
+use crate::multiraft::output::{BOOT_INDEX, BOOT_TERM, hard_state_at};
+use crate::types::ConfState;
+use quorate_raft::types::message::SnapshotMeta;
+
+const GROUP: GroupId = GroupId(2);
+const LEADER: NodeId = NodeId(1);
+const ME: NodeId = NodeId(2);
+/// The index of the log's first entry.
+const FIRST: LogIndex = LogIndex(BOOT_INDEX.0 + 1);
+
+fn config() -> Config {
+    Config::new(ME, GROUP, 7, encode_conf_change)
+}
+
+fn conf() -> ConfState {
+    ConfState::of_voters(vec![LEADER, ME, NodeId(3)])
+}
+
+fn follower() -> Host {
+    let policy = TrimPolicy { keep_entries: 0, keep_bytes: 0, step_entries: 1 };
+    let mut host = Host::new(ME, policy, 10);
+    let start = (BOOT_INDEX, BOOT_TERM);
+    let boot = quorate_raft::Boot {
+        hard: hard_state_at(start),
+        conf: conf(),
+        applied: BOOT_INDEX,
+        start,
+        last: BOOT_INDEX,
+        ..quorate_raft::Boot::default()
+    };
+    host.add(config(), boot);
+    host
+}
+
+fn receive(host: &mut Host, body: MessageBody) {
+    host.receive(Message { group: GROUP, from: LEADER, to: ME, term: BOOT_TERM, body });
+}
+
+/// Delivers the entry at `FIRST`, together with the leader's commit index.
+fn append(host: &mut Host, commit: LogIndex) {
+    let entry = Entry { term: BOOT_TERM, index: FIRST, kind: EntryKind::Empty, data: "".into() };
+    let (prev_index, prev_term) = (BOOT_INDEX, BOOT_TERM);
+    receive(host, MessageBody::Append { prev_index, prev_term, commit, entries: vec![entry] });
+}
+
+fn persist(host: &mut Host) {
+    let batch = host.seal().expect("an urgent batch");
+    host.persisted(batch.id);
+}
+
+/// Takes the host's output, and returns the indexes of the entries that it hands out for applying.
+fn handed_out(host: &mut Host) -> Vec<LogIndex> {
+    let jobs = host.drain().unwrap_or_default().applies;
+    jobs.iter().flat_map(|job| &job.entries).map(|entry| entry.index).collect()
+}
+
+#[test]
+fn a_group_is_quiet_only_once_its_entries_are_durable_and_applied() {
+    let mut host = follower();
+    assert!(!host.is_quiet(GROUP), "it has no leader");
+    append(&mut host, FIRST);
+    assert_eq!((handed_out(&mut host), host.is_quiet(GROUP)), (vec![], false));
+    persist(&mut host);
+    assert_eq!((handed_out(&mut host), host.is_quiet(GROUP)), (vec![FIRST], false));
+    host.applied(GROUP, FIRST, Vec::new());
+    assert!(host.is_quiet(GROUP));
+}
+
+#[test]
+fn a_group_is_not_quiet_until_its_new_term_is_durable() {
+    let mut host = follower();
+    let (term, body) = (Term(2), MessageBody::Heartbeat { commit: BOOT_INDEX, context: 0 });
+    host.receive(Message { group: GROUP, from: LEADER, to: ME, term, body });
+    assert!(!host.is_quiet(GROUP));
+    let batch = host.seal().expect("an urgent batch");
+    assert!(!host.is_quiet(GROUP));
+    host.persisted(batch.id);
+    assert!(host.is_quiet(GROUP));
+}
+
+#[test]
+fn a_quiesced_replica_is_evicted_once_its_commit_index_is_durable() {
+    let mut host = follower();
+    append(&mut host, BOOT_INDEX);
+    persist(&mut host);
+    receive(&mut host, MessageBody::Heartbeat { commit: FIRST, context: 0 });
+    assert_eq!(handed_out(&mut host), [FIRST]);
+    host.applied(GROUP, FIRST, Vec::new());
+    host.quiesce(GROUP);
+    host.evict(config());
+    assert_eq!(host.slots.loaded().count(), 1);
+    (0..LAZY_TICKS).for_each(|_| host.tick());
+    persist(&mut host);
+    host.evict(config());
+    assert_eq!(host.slots.loaded().count(), 0);
+    assert_eq!(host.replica(GROUP).map(Replica::commit), Some(FIRST));
+}
+
+#[test]
+fn a_removed_group_has_no_output() {
+    let mut host = follower();
+    append(&mut host, FIRST);
+    persist(&mut host);
+    host.remove(GROUP);
+    assert!(host.drain().is_none());
+    assert!(!host.slots.contains_key(&GROUP));
+}
+
+#[test]
+fn an_entry_that_a_snapshot_covers_is_not_applied_after_it() {
+    let mut host = follower();
+    // The entry is committed, and waits for the WAL while the snapshot is installed.
+    append(&mut host, FIRST);
+    let meta = SnapshotMeta { index: FIRST, term: BOOT_TERM, conf: conf() };
+    assert!(host.with_replica(GROUP, |it, fx| it.restore_from(LEADER, meta.clone(), fx)));
+    host.step(GROUP, Input::SnapshotInstalled { meta });
+    persist(&mut host);
+    assert_eq!(handed_out(&mut host), []);
+}
