@@ -68,3 +68,27 @@ fn overload_is_refused_and_never_applied() {
     cluster.write(id, ROOT, "later", "v").unwrap();
     assert_eq!(cluster.view(id, ROOT).live_keys(), 1);
 }
+
+#[test]
+fn a_forwarded_write_waits_for_no_timer_while_the_leader_keeps_up() {
+    let (mut cluster, leader) = idle(Cluster::settled(3, 1, |_| {}));
+    let token = cluster.put(cluster.others(leader)[0], ROOT, "k", "v");
+    cluster.turns(20);
+    assert!(matches!(cluster.answers.get(&token), Some(Ok(_))));
+}
+
+#[test]
+fn the_leader_has_the_same_room_for_forwarded_writes_in_every_backlog() {
+    let (mut cluster, leader) =
+        idle(Cluster::settled(3, 1, |config| config.core.waiting_bytes_max = 2_500));
+    let (follower, value) = (cluster.others(leader)[0], "v".repeat(1_000));
+    for backlog in 0..10 {
+        set_unsaved_bytes(&mut cluster, leader, u64::MAX);
+        let tokens = ["a", "b", "c"].map(|key| cluster.put(follower, ROOT, key, &value));
+        cluster.turns(20);
+        set_unsaved_bytes(&mut cluster, leader, 0);
+        cluster.turns(20);
+        let applied = tokens.map(|token| matches!(cluster.answers.get(&token), Some(Ok(_))));
+        assert_eq!(applied, [true, true, false], "backlog {backlog}");
+    }
+}

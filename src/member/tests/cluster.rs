@@ -3,7 +3,8 @@
 use crate::kv::mvcc::KeyspaceView;
 use crate::kv::types::command::{CompactRequest, PutRequest, RangeRequest};
 use crate::kv::types::{
-    ApiError, ClusterId, Command, GroupId, Incarnation, KeyRange, LeaseId, Member as Row, NodeId,
+    ApiError, ClusterId, Command, GroupId, Incarnation, KeyRange, LeaseId, Member as Row, Message,
+    NodeId,
 };
 use crate::kv::{Action, Answer, BootConfig, Effect, Engine, Request};
 use bytes::{Bytes, BytesMut};
@@ -12,6 +13,7 @@ use quorate_engine::cluster::membership::{cluster_id, member_id};
 use quorate_engine::core::action::{StopReason, Token};
 use quorate_engine::core::config::CoreConfig;
 use quorate_engine::core::effect::publish;
+use quorate_engine::core::events::Event;
 use quorate_engine::io::{Disk, MemDisk};
 use quorate_engine::multiraft::output::ApplyJob;
 use quorate_engine::multiraft::wire::NodeMessage;
@@ -35,6 +37,17 @@ pub struct Node {
     pub held_applies: Option<Vec<ApplyJob>>,
     pub stopped: Option<StopReason>,
     pub refused: u64,
+    /// The events that the member has reported since its last start.
+    pub events: Vec<Event>,
+}
+
+/// A message that `Cluster::intercepts` kept from its recipient.
+#[derive(Debug)]
+pub struct Intercepted {
+    pub at_ms: u64,
+    pub from: NodeId,
+    pub to: NodeId,
+    pub message: NodeMessage,
 }
 
 pub struct Cluster {
@@ -43,6 +56,9 @@ pub struct Cluster {
     pub answers: BTreeMap<Token, Result<Answer, ApiError>>,
     pub wires: BTreeMap<(NodeId, NodeId), VecDeque<(Incarnation, NodeMessage)>>,
     pub cut: BTreeSet<(NodeId, NodeId)>,
+    /// Selects the messages that go to `intercepted` instead of their recipients.
+    pub intercepts: fn(&NodeMessage) -> bool,
+    pub intercepted: Vec<Intercepted>,
     next_token: u64,
     pub tune: fn(&mut BootConfig),
 }
@@ -62,6 +78,11 @@ pub fn group_ids(n: u64) -> Vec<GroupId> {
     (1..=n).map(GroupId).collect()
 }
 
+/// Returns whether `frame` has a Raft message for which `is_wanted` returns true.
+pub fn carries(frame: &NodeMessage, is_wanted: impl Fn(&Message) -> bool) -> bool {
+    matches!(frame, NodeMessage::Raft(messages) if messages.iter().any(is_wanted))
+}
+
 impl Cluster {
     /// Creates a cluster without members.
     pub fn empty(tune: fn(&mut BootConfig)) -> Cluster {
@@ -71,6 +92,8 @@ impl Cluster {
             answers: BTreeMap::new(),
             wires: BTreeMap::new(),
             cut: BTreeSet::new(),
+            intercepts: |_| false,
+            intercepted: Vec::new(),
             next_token: 1,
             tune,
         }
@@ -121,6 +144,7 @@ impl Cluster {
             held_applies: None,
             stopped: None,
             refused: 0,
+            events: Vec::new(),
         };
         self.nodes.insert(id, node);
         self.start(id).expect("a fresh member starts");
@@ -147,6 +171,7 @@ impl Cluster {
         node.member = Some(member);
         node.todo.clear();
         node.stopped = None;
+        node.events.clear();
         node.todo.push_back(Action::Tick { now_ms: self.now_ms });
         for peer in self.ids() {
             if peer != id && self.nodes[&peer].member.is_some() {
@@ -177,6 +202,16 @@ impl Cluster {
         {
             node.todo.push_back(action);
         }
+    }
+
+    /// Hands `message` to member `to` as if member `from` had sent it.
+    pub fn deliver(&mut self, from: NodeId, to: NodeId, message: NodeMessage) {
+        self.tell(to, Action::Frame { from, incarnation: Incarnation::default(), message });
+    }
+
+    /// Returns all members except `id`.
+    pub fn others(&self, id: NodeId) -> Vec<NodeId> {
+        self.ids().into_iter().filter(|other| *other != id).collect()
     }
 
     /// Runs the cluster for `ms` of virtual time.
@@ -277,7 +312,14 @@ impl Cluster {
                     let mut bytes = BytesMut::new();
                     message.encode(&mut bytes);
                     let message = NodeMessage::decode(&bytes.freeze()).expect("what was encoded");
-                    if self.nodes.get(&to).is_some_and(|peer| peer.member.is_some() || to == id) {
+                    if (self.intercepts)(&message) {
+                        let at_ms = self.now_ms;
+                        self.intercepted.push(Intercepted { at_ms, from: id, to, message });
+                    } else if self
+                        .nodes
+                        .get(&to)
+                        .is_some_and(|peer| peer.member.is_some() || to == id)
+                    {
                         self.wires.entry((id, to)).or_default().push_back((incarnation, message));
                     }
                 }
@@ -285,6 +327,7 @@ impl Cluster {
                     let before = self.answers.insert(token, answer);
                     assert!(before.is_none(), "{token:?} is answered twice");
                 }
+                Some(Effect::Report(event)) => node.events.push(event),
                 Some(Effect::Refuse(..)) => node.refused += 1,
                 Some(Effect::Stop(reason)) => node.stopped = Some(reason),
                 _ => {}

@@ -4,10 +4,12 @@
 use super::cluster::Cluster;
 use super::upgrade::introduce;
 use crate::kv::BootConfig;
+use crate::kv::mvcc::incompressible_text;
 use crate::kv::types::{GroupId, LogIndex, NodeId};
 use quorate_engine::boot::damage::discard_damaged_entries;
 use quorate_engine::core::action::StopReason;
 use quorate_engine::io::{Disk, MemDisk};
+use quorate_storage::io::SECTOR_BYTES;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -106,22 +108,60 @@ fn a_log_is_recovered_exactly_if_each_entry_has_a_good_copy() {
 }
 
 /// Returns a stopped three-member cluster and its member IDs. The first two members have the
-/// acknowledged key `a`, and the third does not. On the first member, the log entry for `a` is in
-/// the last WAL batch and has a flipped bit.
-fn with_damaged_tail() -> (Cluster, [NodeId; 3]) {
+/// acknowledged key `a` in their last WAL batch, and the third does not have it. Also returns where
+/// the first two have the log entry for `a`, as `bit_of` does.
+fn with_tail() -> (Cluster, [NodeId; 3], [(PathBuf, u64); 2]) {
     let mut cluster = started();
     let intact = cluster.leader(G).expect("a leader");
     let others: Vec<NodeId> = cluster.ids().into_iter().filter(|id| *id != intact).collect();
     let (damaged, behind) = (others[0], others[1]);
     cluster.crash(behind);
-    let token = cluster.put(intact, G, "a", "value");
+    let token = cluster.put(intact, G, "a", &incompressible_text(3 * SECTOR_BYTES));
     cluster.turn_until("the acknowledgement", |cluster| cluster.answers.contains_key(&token));
     cluster.answers[&token].as_ref().expect("a quorum");
-    let (path, bit) = bit_of(&cluster, damaged, applied(&cluster, intact));
+    let bits = [damaged, intact].map(|id| bit_of(&cluster, id, applied(&cluster, intact)));
     cluster.crash(damaged);
     cluster.crash(intact);
-    cluster.nodes[&damaged].disk.flip_bit(&path, bit);
-    (cluster, [damaged, intact, behind])
+    (cluster, [damaged, intact, behind], bits)
+}
+
+/// Like `with_tail`, but the first member's log entry for `a` has a flipped bit.
+fn with_damaged_tail() -> (Cluster, [NodeId; 3]) {
+    let (cluster, ids, [(path, bit), _]) = with_tail();
+    cluster.nodes[&ids[0]].disk.flip_bit(&path, bit);
+    (cluster, ids)
+}
+
+/// Like `with_tail`, but calls `damage` for both copies of the entry, and starts all members.
+fn without_a_good_copy(damage: fn(&MemDisk, PathBuf, u64)) -> (Cluster, [NodeId; 3]) {
+    let (mut cluster, ids, bits) = with_tail();
+    for (id, (path, bit)) in ids.iter().zip(bits) {
+        damage(&cluster.nodes[id].disk, path, bit);
+    }
+    ids.into_iter().for_each(|id| cluster.start(id).expect("a start"));
+    introduce(&mut cluster);
+    (cluster, ids)
+}
+
+#[test]
+fn an_entry_that_two_members_had_synced_is_kept_when_both_copies_are_damaged() {
+    let (mut cluster, ids) = without_a_good_copy(|disk, path, bit| disk.flip_bit(path, bit));
+    cluster.run(5 * LONG_MS);
+    assert_eq!(cluster.leader(G), None);
+    let damaged = ids.map(|id| cluster.member(id).core.repair_status().damaged_entries);
+    assert_eq!(damaged, [1, 1, 0]);
+}
+
+#[test]
+fn an_entry_that_is_torn_on_two_members_is_discarded() {
+    let (mut cluster, ids) = without_a_good_copy(|disk, path, bit| {
+        let sector = (bit / 8).next_multiple_of(SECTOR_BYTES as u64);
+        disk.overwrite(path, sector, &[0; SECTOR_BYTES]);
+    });
+    cluster.settle(1);
+    write(&mut cluster, "b");
+    cluster.converge(1);
+    assert!(ids.iter().all(|id| has(&cluster, *id, "b") && !has(&cluster, *id, "a")));
 }
 
 #[test]
@@ -157,6 +197,12 @@ fn the_operator_can_give_up_a_tail_whose_only_good_copy_is_lost() {
 fn an_old_copy_of_a_directory_is_detected_after_every_other_member_has_restarted() {
     let mut cluster = started();
     let [reverted, others @ ..] = &cluster.ids()[..] else { panic!("three members") };
+    // Process IDs are random, so the newer of two reports may have the lower one.
+    cluster.run(2 * quorate_engine::core::SCAN_MS);
+    cluster.crash(*reverted);
+    cluster.nodes.get_mut(reverted).expect("a member").config.core.origin = 1;
+    cluster.start(*reverted).expect("an intact directory");
+    cluster.run(LONG_MS);
     let (reverted, copy) = (*reverted, cluster.nodes[reverted].disk.fork());
     write(&mut cluster, "after the copy");
     cluster.run(2 * quorate_engine::core::SCAN_MS);

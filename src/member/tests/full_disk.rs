@@ -1,13 +1,14 @@
 //! Tests with full disks. The `Cluster` harness panics on any storage error, so each test also
 //! shows that a full disk stops no member.
 
-use super::cluster::Cluster;
+use super::cluster::{Cluster, carries};
 use crate::kv::mvcc::incompressible_text;
 use crate::kv::types::command::{
     AlarmKind, CompactRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest,
 };
-use crate::kv::types::{ApiError, Command, GroupId, KeyRange, LeaseId, NodeId};
+use crate::kv::types::{ApiError, Command, GroupId, KeyRange, LeaseId, MessageBody, NodeId};
 use crate::kv::{Action, Answer, BootConfig, Request};
+use quorate_engine::core::events::Event;
 use quorate_engine::io::{Disk, OpenMode};
 use quorate_engine::workers::wal::Maintenance;
 use std::path::Path;
@@ -325,4 +326,40 @@ fn a_start_takes_back_what_a_failed_checkpoint_left_or_says_what_it_needs() {
     fill(&cluster, id, 0);
     cluster.start(id).expect("the store's unused tail makes room");
     assert_eq!(cluster.view(id, ROOT).live_keys(), 10);
+}
+
+#[test]
+fn a_member_reports_that_it_is_full_for_as_long_as_it_refuses_writes() {
+    let mut cluster = Cluster::settled(1, 1, small_reserve);
+    let id = cluster.ids()[0];
+    let is_reported_full = |cluster: &Cluster| {
+        cluster.nodes[&id].events.iter().rev().find_map(|event| match event {
+            Event::DiskChanged(report) => Some(report.is_full()),
+            _ => None,
+        })
+    };
+    put_keys(&mut cluster, id, 100, LeaseId::NONE);
+    assert_eq!(is_reported_full(&cluster), Some(false));
+    fill(&cluster, id, 0);
+    run_with_upkeep(&mut cluster, 2_000);
+    assert_eq!(cluster.write(id, ROOT, "k", "v"), Err(ApiError::NoSpace));
+    assert_eq!(is_reported_full(&cluster), Some(true));
+    cluster.nodes[&id].disk.set_capacity(None);
+    accepts_writes_again(&mut cluster, id);
+    assert_eq!(is_reported_full(&cluster), Some(false));
+}
+
+/// A transfer blocks proposals for an election timeout, so some must get through between two.
+#[test]
+fn a_full_leader_pauses_between_its_attempts_to_hand_over() {
+    let mut cluster = Cluster::settled(3, 1, small_reserve);
+    let leader = cluster.leader(ROOT).unwrap();
+    put_keys(&mut cluster, leader, 100, LeaseId::NONE);
+    cluster.intercepts = |frame| carries(frame, |it| it.body == MessageBody::TimeoutNow);
+    fill(&cluster, leader, 0);
+    run_with_upkeep(&mut cluster, 5_000);
+    let mut offers: Vec<_> = cluster.intercepted.iter().map(|it| (it.to, it.at_ms)).collect();
+    offers.dedup_by_key(|(to, _)| *to);
+    let [(_, first_ms), (_, second_ms)] = offers[..] else { panic!("{offers:?}") };
+    assert!(second_ms - first_ms >= 1_250, "{offers:?}");
 }

@@ -1,8 +1,9 @@
 //! Quiescence and eviction of idle groups.
 
-use super::cluster::{Cluster, group_ids};
-use crate::kv::types::{Command, GroupId, Incarnation, LeaseId, NodeId, Term};
+use super::cluster::{Cluster, carries, group_ids, url};
+use crate::kv::types::{Command, GroupId, Incarnation, LeaseId, MessageBody, NodeId, Term};
 use crate::kv::{Action, Request};
+use quorate_engine::cluster::membership::MembershipChange;
 use quorate_engine::multiraft::wire::{NodeHeartbeat, NodeMessage};
 
 const GROUPS: u64 = 12;
@@ -156,4 +157,28 @@ fn quiesced_logs_are_kept_until_a_down_member_has_caught_up() {
     cluster.run(10_000);
     assert_eq!(cluster.member(id).core.loaded_groups(), 1, "group 1");
     assert_eq!((kept(&cluster), cluster.value(away, SOME, "a").unwrap()), (0, "1".into()));
+}
+
+#[test]
+fn groups_that_wake_for_a_membership_change_do_not_campaign() {
+    let mut cluster = quiesced_cluster();
+    cluster.intercepts =
+        |frame| carries(frame, |it| matches!(it.body, MessageBody::PreVote { .. }));
+    let id = follower(&cluster);
+    let change = MembershipChange::Add { peer_urls: url(4), learner: true, unix_seconds: 1 };
+    cluster.call(id, |token| Action::Membership { token, change }).unwrap();
+    cluster.run(2_000);
+    assert_eq!(cluster.member(id).core.status(SOME).unwrap().conf.learners.len(), 1);
+    assert!(cluster.intercepted.is_empty(), "{:?}", cluster.intercepted);
+}
+
+#[test]
+fn a_busy_group_keeps_checkpointed_entries_for_slow_followers() {
+    let mut cluster = Cluster::settled(3, SOME.0, |config| config.checkpoint.tail_entries = 10);
+    cluster.run(6_000);
+    let id = cluster.leader(SOME).unwrap();
+    (0..100).for_each(|_| drop(cluster.write(id, SOME, "a", "1").unwrap()));
+    assert!(cluster.member(id).state.applier.unsaved_entries() < 50);
+    let replica = cluster.member(id).core.replica(SOME).unwrap();
+    assert!(replica.last().0 - replica.log_start().0.0 >= 100);
 }
