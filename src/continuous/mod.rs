@@ -49,6 +49,8 @@ mod shared;
 mod source;
 mod state;
 mod store;
+#[cfg(test)]
+mod tests;
 mod timeline;
 
 pub use connection::{Connection, Connector};

@@ -79,3 +79,18 @@ fn a_conversion_survives_restarts_and_ends_with_the_same_records() {
     assert!(converted.keyspace.bytes() <= compressed.keyspace.bytes() * 3 / 2);
     assert_same_answers(&mut plain, &mut converted);
 }
+
+#[test]
+fn a_conversion_step_is_bounded_by_bytes_as_well_as_by_records() {
+    let steps = |value_bytes: usize| {
+        let mut fixture = Fixture::new();
+        (0..40).for_each(|key| _ = fixture.put(&format!("k{key:02}"), &"v".repeat(value_bytes)));
+        fixture.keyspace.enable_compression();
+        (1..).find(|_| {
+            fixture.keyspace.convert_step(20).unwrap();
+            !fixture.keyspace.is_converting()
+        })
+    };
+    // A record costs one unit, and one more for each KiB.
+    assert_eq!([100, 4 << 10, 19 << 10].map(steps), [Some(2), Some(10), Some(40)]);
+}

@@ -2,12 +2,14 @@
 
 mod compaction;
 mod compression;
+mod delete_cost;
 mod import;
 mod inconsistent;
 mod leases;
 mod model;
 mod props;
 mod ranges;
+mod salvage;
 mod steps;
 mod txns;
 mod writes;

@@ -266,6 +266,32 @@ fn a_full_stream_falls_back_to_the_feed() {
 }
 
 #[test]
+fn watchers_that_catch_up_together_share_their_streams_buffer() {
+    let mut world = World::new();
+    world.hub.set_buffer_bytes_max(10_000);
+    (0..20).for_each(|_| world.put("a", &"x".repeat(1_000)));
+    (0..4).for_each(|_| world.create("a", "", 2));
+    world.take();
+    world.catch_up();
+    let counts = world.hub.counts();
+    assert_eq!((counts.pending_events, counts.unsynced), (9, 4));
+}
+
+#[test]
+fn a_watcher_falls_behind_when_all_streams_together_are_full() {
+    let mut world = World::new();
+    world.hub.set_total_bytes_max(10_000);
+    world.hub.open_stream(StreamId(2));
+    for stream in [STREAM, StreamId(2)] {
+        world.hub.create(stream, CreateRequest { range: range("a", ""), ..Default::default() });
+    }
+    (0..20).for_each(|_| world.put("a", &"x".repeat(1_000)));
+    let counts = world.hub.counts();
+    assert_eq!(counts.unsynced, 2);
+    assert!((8_000..=10_000).contains(&counts.buffered_bytes), "{counts:?}");
+}
+
+#[test]
 fn a_revision_larger_than_the_buffer_is_sent_alone() {
     let mut world = World::new();
     world.hub.set_buffer_bytes_max(1000);

@@ -1,0 +1,197 @@
+//! Backups of a member that runs in this process, on an in-memory disk.
+
+use super::*;
+use crate::api::connection::server::{ConnectionInfo, RequestHandler};
+use crate::api::routing::dispatch::{Front, Setup};
+use crate::api::routing::rpc_table::Counters;
+use crate::kv::BootConfig;
+use crate::kv::types::command::PutRequest;
+use crate::kv::types::{Command, Incarnation};
+use crate::member::handle::RequestLimits;
+use crate::member::start::{self, Running, StartConfig};
+use crate::member::tests::cluster::{group_ids, initial_members};
+use crate::telemetry::logger::SlowThresholds;
+use quorate_engine::boot::Bootstrap;
+use quorate_engine::core::config::CoreConfig;
+use quorate_engine::io::{BoxFuture, BoxFutureRef, Disk, Io, MemDisk, TaskKind, tokio_backend};
+use std::convert::Infallible;
+use std::future::pending;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
+use tonic::body::Body;
+use tonic::codegen::Service;
+
+fn io() -> Io {
+    Io { disk: Arc::new(MemDisk::new(1)), ..tokio_backend::io(tokio::runtime::Handle::current()) }
+}
+
+async fn wait(what: &str, condition: impl Fn() -> bool) {
+    let clock = io().clock;
+    let deadline = clock.now() + Duration::from_secs(60);
+    while !condition() {
+        assert!(clock.now() < deadline, "timed out: {what}");
+        clock.sleep_until(clock.now() + Duration::from_millis(5)).await;
+    }
+}
+
+/// The only member of a cluster. All such clusters have the same cluster ID.
+#[derive(Clone)]
+struct Member {
+    running: Arc<Running>,
+    front: Front,
+}
+
+impl Member {
+    async fn start(incarnation: u64) -> Member {
+        let (io, (cluster, members)) = (io(), initial_members(1));
+        let mut core = CoreConfig::new(cluster, members[0].id, Incarnation(incarnation), 1);
+        core.tick_ms = 10;
+        let bootstrap = Bootstrap::New { members, groups: group_ids(1) };
+        let mut boot = BootConfig::new("/data", core, bootstrap);
+        boot.wal.segment_bytes = 256 << 10;
+        let config = StartConfig {
+            listen_peers: vec!["127.0.0.1:0".to_owned()],
+            peer_urls: Vec::new(),
+            ask_peers: Vec::new(),
+            limits: RequestLimits { request_bytes_max: 1 << 20, txn_ops_max: 1, token_ttl_ms: 1 },
+            checkpoint_entries: 10_000,
+            progress_interval_ms: 600_000,
+            expected: SlowThresholds::default(),
+            observer: None,
+        };
+        let running = Arc::new(start::open(&io, boot, config).await.unwrap());
+        let shards = Counters::shards(1);
+        let setup = Setup::new(Arc::default(), shards[0].clone(), shards);
+        let front = Front::new(&running.handle, setup);
+        io.tasks.spawn("beside", TaskKind::Shared, Box::pin(front.beside()));
+        wait("a leader", || running.handle.has_leader()).await;
+        Member { running, front }
+    }
+
+    async fn put(&self, key: &'static str) {
+        let put = PutRequest { key: key.into(), ..PutRequest::default() };
+        self.running.handle.propose(Command::Put(put)).await.unwrap();
+    }
+
+    async fn stop(self) {
+        start::close(&self.running, &*io().clock).await;
+    }
+}
+
+impl Service<http::Request<Body>> for Member {
+    type Response = http::Response<<Front as RequestHandler>::Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        let response = self.front.answer(request, &ConnectionInfo::default());
+        Box::pin(async { Ok(response.await) })
+    }
+}
+
+impl Connector for Member {
+    fn endpoints(&self) -> BoxFutureRef<'_, Result<Vec<String>, String>> {
+        Box::pin(async { Ok(vec!["in-process".to_string()]) })
+    }
+    fn connect<'a>(
+        &'a self,
+        _: &'a str,
+        _: Option<&'a str>,
+    ) -> BoxFutureRef<'a, Result<Connection, String>> {
+        Box::pin(async { Ok(Connection::new(self.clone())) })
+    }
+}
+
+/// An object store that can make the upload of base snapshots hang.
+#[derive(Default)]
+struct Bucket {
+    objects: MemoryStore,
+    stalls_bases: AtomicBool,
+    has_stalled_a_base: AtomicBool,
+}
+
+impl ObjectStore for Bucket {
+    fn list(&self) -> BoxFutureRef<'_, Result<Vec<Object>, String>> {
+        self.objects.list()
+    }
+    fn get<'a>(&'a self, name: &'a str, sink: Sink<'a>) -> BoxFutureRef<'a, Result<(), String>> {
+        self.objects.get(name, sink)
+    }
+    fn put<'a>(&'a self, name: &'a str, data: Chunks<'a>) -> BoxFutureRef<'a, Result<(), String>> {
+        if name.ends_with(".base.gz") && self.stalls_bases.load(Ordering::Relaxed) {
+            self.has_stalled_a_base.store(true, Ordering::Relaxed);
+            return Box::pin(pending());
+        }
+        self.objects.put(name, data)
+    }
+    fn delete<'a>(&'a self, name: &'a str) -> BoxFutureRef<'a, Result<(), String>> {
+        self.objects.delete(name)
+    }
+}
+
+impl Bucket {
+    fn location(self: &Arc<Bucket>) -> Location {
+        let disk = Arc::new(MemDisk::new(2));
+        disk.create_dir_all("/scratch".as_ref()).unwrap();
+        Location { store: self.clone(), disk, scratch: "/scratch".into() }
+    }
+
+    async fn back_up(
+        self: &Arc<Bucket>,
+        member: &Member,
+        options: Options,
+        stop: impl Future<Output = ()> + Send,
+    ) {
+        let Io { clock, entropy, .. } = io();
+        let (connector, observer) = (Arc::new(member.clone()), Arc::new(()));
+        let backup = Backup { connector, clock, entropy, observer, options };
+        assert_eq!(run(&self.location(), backup, stop).await.unwrap(), Outcome::default());
+    }
+}
+
+#[tokio::test]
+async fn a_recreated_cluster_with_the_same_id_and_a_later_revision_begins_a_new_history() {
+    let bucket = Arc::new(Bucket::default());
+    let newest_revisions = async |member: &Member| {
+        bucket.back_up(member, Options { once: true, ..Options::default() }, pending()).await;
+        let histories = list(&bucket.location()).await.unwrap();
+        histories.iter().map(|it| it.keyspaces[0].0.revision).collect::<Vec<_>>()
+    };
+    let original = Member::start(1).await;
+    original.put("a").await;
+    assert_eq!(newest_revisions(&original).await, [2]);
+    original.put("b").await;
+    assert_eq!(newest_revisions(&original).await, [3]);
+    original.stop().await;
+
+    let recreated = Member::start(2).await;
+    for key in ["x", "y", "z"] {
+        recreated.put(key).await;
+    }
+    assert_eq!(newest_revisions(&recreated).await, [3, 4]);
+    recreated.stop().await;
+}
+
+#[tokio::test]
+async fn changes_are_saved_while_a_base_snapshot_is_being_uploaded() {
+    let (bucket, member) = (Arc::new(Bucket::default()), Member::start(1).await);
+    bucket.back_up(&member, Options { once: true, ..Options::default() }, pending()).await;
+    bucket.stalls_bases.store(true, Ordering::Relaxed);
+    let writes = async {
+        wait("the next base", || bucket.has_stalled_a_base.load(Ordering::Relaxed)).await;
+        member.put("a").await;
+        member.put("b").await;
+    };
+    let options = Options { snapshot_every: Duration::ZERO, ..Options::default() };
+    bucket.back_up(&member, options, writes).await;
+    member.stop().await;
+    for revision in [2, 3] {
+        let selection = Selection { target: Target::Revision(revision), ..Selection::default() };
+        let restored = &verify(&bucket.location(), &selection).await.unwrap().report.keyspaces[0];
+        assert_eq!((restored.base_revision, restored.revision), (1, revision));
+    }
+}

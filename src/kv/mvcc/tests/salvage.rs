@@ -1,0 +1,38 @@
+//! Tests of rebuilding a keyspace from a damaged store.
+
+use super::*;
+use quorate_engine::io::OpenMode;
+
+/// Damages every place in the store file that holds `bytes`.
+fn damage(fixture: &Fixture, bytes: &[u8]) {
+    let file = fixture.disk.open(Path::new(PATH), OpenMode::ReadWrite).unwrap();
+    let mut all = vec![0; file.len().unwrap() as usize];
+    file.read_exact_at(&mut all, 0).unwrap();
+    let places: Vec<_> = (0..all.len()).filter(|at| all[*at..].starts_with(bytes)).collect();
+    assert!(!places.is_empty(), "the file holds the bytes");
+    places.into_iter().for_each(|at| file.write_at(&[&[!all[at]]], at as u64).unwrap());
+}
+
+#[test]
+fn an_intact_version_outweighs_an_outdated_index_entry_whose_version_is_lost() {
+    let mut fixture = Fixture::new();
+    let (old, new) = ("o".repeat(20_000), "n".repeat(20_000));
+    fixture.put("neighbour", "first");
+    fixture.put("key", &old);
+    // Both overwrites go to the index's buffer. The small value is stored there too, so damaging
+    // it destroys the buffer's only page.
+    fixture.put("neighbour", "second");
+    fixture.put("filler", &"f".repeat(20_000));
+    fixture.put("key", &new);
+    assert_eq!(fixture.keyspace.by_key.parts()[1].len(), 2);
+    fixture.checkpoint();
+    damage(&fixture, b"second");
+    damage(&fixture, &old.as_bytes()[..19_999]);
+
+    let from = Store::open(fixture.disk.clone(), Path::new(PATH), OPTIONS).unwrap();
+    let into = Store::in_memory();
+    let (keyspace, losses) = Keyspace::salvage(GroupId::ROOT, &from, &into).unwrap();
+    let request = RangeRequest { range: range("key", ""), ..all() };
+    assert!(values(&keyspace.view().range(&request).unwrap().kvs) == [new], "{losses:?}");
+    assert!(!losses.iter().any(|loss| matches!(loss, Loss::Key(key, _) if key == "key")));
+}
