@@ -236,7 +236,7 @@ impl Installer {
         if !self.loading.contains_key(&chunk.group) {
             return Ok(0);
         }
-        self.store.reserve_load(chunk.items.iter().map(|item| item.key.len() + item.value.len()))
+        self.store.reserve_load(chunk.items.iter().map(|item| (item.key.len(), item.value.len())))
     }
 
     /// Runs one step of loading a snapshot.

@@ -89,15 +89,19 @@ impl Store {
         Ok(missing)
     }
 
-    /// Reserves the disk space that bulk loaders need to add entries of the given sizes in bytes,
-    /// and to finish their trees afterwards. Returns the number of bytes that could not be
+    /// Reserves the disk space that bulk loaders need to add entries with the given key and value
+    /// lengths, and to finish their trees afterwards. Returns the number of bytes that could not be
     /// reserved. The reservation lasts until the next call of this method or of `end_load`.
-    pub fn reserve_load(&self, sizes: impl Iterator<Item = usize>) -> Result<u64, StorageError> {
+    pub fn reserve_load(
+        &self,
+        lengths: impl Iterator<Item = (usize, usize)>,
+    ) -> Result<u64, StorageError> {
         let (mut extents, mut small_bytes) = (Vec::new(), 0);
-        for bytes in sizes.map(|bytes| bytes + 64) {
+        // A key counts twice, because a parent node may need all of it as a separator.
+        for bytes in lengths.map(|(key, value)| 2 * key + value + 64) {
             if bytes > PAGE_BYTES / 2 {
                 // A large entry may need a leaf of its own. Reserve that leaf, plus one page for
-                // the entry's key in the parent node.
+                // rounding in the parent node.
                 extents.push(bytes.div_ceil(PAGE_BYTES) as u32 + 1);
             } else {
                 small_bytes += bytes;

@@ -52,7 +52,7 @@ fn an_extension_that_runs_out_of_space_gives_back_the_blocks_that_it_got() {
 fn load_on_full_disk(key_bytes: usize, value_bytes: usize) -> u64 {
     let disk = MemDisk::new(1);
     let store = create(&disk, Shape::DEFAULT);
-    assert_eq!(store.reserve_load((0..100).map(|_| key_bytes + value_bytes)).unwrap(), 0);
+    assert_eq!(store.reserve_load((0..100).map(|_| (key_bytes, value_bytes))).unwrap(), 0);
     let reserved = disk.used_bytes();
     disk.set_capacity(Some(reserved));
     let mut loader = store.bulk_loader(GROUP, KIND);
@@ -71,4 +71,11 @@ fn a_load_fits_in_its_reservation_which_is_close_to_the_size_of_large_values() {
     }
     let reserved = load_on_full_disk(10, 50_000);
     assert!(reserved < 100 * 50_000 * 5 / 4, "{reserved}");
+}
+
+#[test]
+fn a_load_of_keys_with_a_long_common_prefix_fits_in_its_reservation() {
+    for key_bytes in [500, 1000, 2000, 4000, 4200, 8200, 10_000, 40_000] {
+        load_on_full_disk(key_bytes, 10);
+    }
 }
