@@ -60,7 +60,7 @@ fn a_keyspace_keeps_its_configured_history() {
         "zero clears both history limits"
     );
     limit("long", "1h");
-    assert!(change(r#"{"history_ms":1,"history_revisions":1}"#).contains("not both"));
+    assert!(change(r#"{"history_ms":1,"history_revisions":1}"#).contains("only one"));
     assert!(
         !change(r#"{"history_revisions":5}"#).contains("history_ms"),
         "one takes the other's place"
@@ -567,7 +567,7 @@ fn a_keyspace_is_restored_and_cloned_while_the_cluster_runs() {
     for (flag, why) in [
         ("--rev=3", "compacted"),
         ("--rev=99", "future"),
-        ("--quota=200kB", "space exceeded; the data does not fit"),
+        ("--quota=200kB", "space exceeded; the restored data exceeds"),
     ] {
         ctl(member, &["keyspace", "clone", "a", "d", flag]).fails(why);
         ctl(member, &["keyspace", "list", "d"]).fails("keyspace not found");

@@ -131,7 +131,7 @@ fn new_bases_and_compactions_under_writes_leave_no_hole() {
         done >/dev/null 2>&1 & writer=$!
         several() { test "$(count '*.base.gz')" -ge 5; }
         eventually several; touch enough; wait $writer; unfollow; down
-        test -z "$(grep "cannot verify" backup.log)"
+        test -z "$(grep "cannot compare" backup.log)"
         quorate utl backup verify kept; quorate utl backup list kept >listed
         awk '/^history/ { if (NR > 1 && $4 > last + 0) exit 1; last = $6 }' listed
         for base in $(awk '/^history/ && $4 > 2 { print $4 - 1 }' listed | sort -u); do

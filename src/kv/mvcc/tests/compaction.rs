@@ -204,3 +204,35 @@ fn a_feed_is_cut_between_revisions() {
     assert_eq!(view.feed(3, 100, 100, 1 << 20, false, &mut |_| false).unwrap().next, 7);
     assert_eq!(view.feed(9, 100, 100, 1 << 20, false, &mut |_| true).unwrap().next, 9);
 }
+
+#[test]
+fn watchers_never_see_a_version_that_its_own_compacted_revision_replaced() {
+    let mut fixture = Fixture::new();
+    fixture.txn(then(vec![op_put("a", "1"), op_put("a", "2")]));
+    fixture.compact(2).unwrap();
+    for _ in 0..2 {
+        let feed = fixture.keyspace.view().feed(2, 2, 100, 1000, true, &mut |_| true).unwrap();
+        let seen: Vec<_> = feed.revisions[0].events.iter().map(|it| it.kv.clone()).collect();
+        assert_eq!(values(&seen), ["2"]);
+        fixture.compact_fully();
+    }
+}
+
+#[test]
+fn removing_every_other_version_frees_nearly_half_of_the_space() {
+    let (mut fixture, value) = (Fixture::new(), "v".repeat(300));
+    for n in 0..2000 {
+        fixture.put(&n.to_string(), &value);
+        fixture.put("overwritten", &value);
+    }
+    let in_use = |fixture: &mut Fixture| {
+        // The pages of the previous checkpoint stay in use, so write several.
+        (0..3).for_each(|_| fixture.checkpoint());
+        fixture.store.sizes().in_use_bytes
+    };
+    let before = in_use(&mut fixture);
+    fixture.compact(fixture.keyspace.revision()).unwrap();
+    while fixture.keyspace.compact_step(1000).unwrap() {}
+    let after = in_use(&mut fixture);
+    assert!(after < before * 6 / 10, "{after} of {before} bytes");
+}

@@ -153,6 +153,7 @@ pub(super) fn range_in_slices(
 ) -> Result<RangeReply, ReadError> {
     let whole = view.range(request)?;
     let mut read = view.clone().read(request.clone())?;
+    assert!(request.revision > 0 || read.revision() == view.revision());
     for (steps, breaks_off) in [(1, true), (1, false), (3, false), (usize::MAX, false)] {
         let (mut kvs, mut lengths) = (Vec::new(), Vec::new());
         let totals = loop {
