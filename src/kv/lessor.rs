@@ -19,6 +19,7 @@
 
 use super::mvcc::LeaseChange;
 use super::types::{LeaseId, LogIndex};
+use quorate_raft::buggify;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of leases per revocation (etcd: 500 per scan).
@@ -227,7 +228,7 @@ impl Lessor {
             lease.checkpointing = true;
             lease.counted_ms = now_ms;
             remaining.push((id, left));
-            if remaining.len() == CHECKPOINTS_MAX {
+            if remaining.len() == buggify::limit("lease-checkpoints", CHECKPOINTS_MAX, 1) {
                 break;
             }
         }
@@ -238,7 +239,9 @@ impl Lessor {
     /// their revocation, call `revoking`.
     pub fn expired(&self, now_ms: u64) -> Vec<LeaseId> {
         let due = self.deadlines.range(..=(now_ms, LeaseId(i64::MAX))).map(|&(_, id)| id);
-        due.filter(|id| self.leases[id].revoking.is_none()).take(REVOKES_MAX).collect()
+        due.filter(|id| self.leases[id].revoking.is_none())
+            .take(buggify::limit("lease-revocations", REVOKES_MAX, 2))
+            .collect()
     }
 
     /// Records that the revocation of the leases `ids` has been proposed, in the request with

@@ -27,6 +27,7 @@ use crate::kv::types::limits::{LONG_READS_MAX, LONG_READS_WAITING_MAX, ORDER_BYT
 use crate::kv::types::{ApiError, GroupId};
 use quorate_engine::io::{Disk, Mono, biased_select, until, yield_now};
 use quorate_engine::runtime::shared::lock;
+use quorate_raft::buggify;
 use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::Pin;
@@ -38,6 +39,12 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
 /// Number of steps in one time slice. A step takes about 0.5 µs.
 pub const SLICE_STEPS: usize = 1_000;
+
+/// Returns the number of steps that a read may take in one time slice.
+pub fn slice_steps() -> usize {
+    buggify::limit("long-reads", SLICE_STEPS, 8)
+}
+
 /// Maximum time that a long read waits for a permit.
 const PERMIT_WAIT: Duration = Duration::from_secs(10);
 

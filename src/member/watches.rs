@@ -13,6 +13,7 @@ use crate::kv::types::KeyRange;
 use quorate_engine::io::biased_select;
 use quorate_engine::runtime::shared::lock;
 use quorate_engine::runtime::wake_queue::{WakeBatch, WakeQueue, Wakeup};
+use quorate_raft::buggify;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -104,7 +105,7 @@ impl WatchRegistry {
     pub fn close(&mut self, id: StreamId) -> bool {
         self.wakers.remove(&id);
         self.exempt.remove(&id);
-        self.hub.close_stream(id, CLOSE_WATCHERS)
+        self.hub.close_stream(id, buggify::limit("watch-close", CLOSE_WATCHERS, 1))
     }
     /// Creates a watcher on the stream.
     pub fn create(&mut self, id: StreamId, request: CreateRequest) {
@@ -292,7 +293,7 @@ impl WatchStream {
 
     /// Takes the messages that are ready to send, in order, without waiting.
     pub fn take_ready(&self) -> Vec<WatchOut> {
-        self.with_hub(|hub| hub.take(self.id, TAKE_BYTES))
+        self.with_hub(|hub| hub.take(self.id, buggify::limit("watch-take", TAKE_BYTES, 256)))
     }
 
     /// Waits for the next messages to send, and returns at least one. Returns `None` once the

@@ -202,6 +202,8 @@ mod leader;
 mod replication;
 
 mod apply;
+#[doc(hidden)]
+pub mod buggify;
 pub mod conf_change;
 #[cfg(any(test, feature = "inside"))]
 pub mod harness;

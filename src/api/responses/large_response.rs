@@ -18,11 +18,12 @@ use crate::api::proto::etcdserverpb as pb;
 use crate::kv::mvcc::RangeRead;
 use crate::kv::types::reply::{ReplyOp, TxnReply};
 use crate::member::NodeHandle;
-use crate::member::long_reads::{ReadPermit, ResponseTimeouts, SLICE_STEPS};
+use crate::member::long_reads::{ReadPermit, ResponseTimeouts, slice_steps};
 use bytes::{BufMut, Bytes, BytesMut};
 use http_body::{Body, Frame};
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
+use quorate_raft::buggify;
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -205,14 +206,15 @@ async fn next_chunk(node: NodeHandle, mut remaining: Remaining) -> NextChunk<Byt
         }
         let read = read.resume(&node)?;
         let (mut read, mut out) = (Some(read), BytesMut::with_capacity(CHUNK_BYTES + 4096));
+        let chunk_bytes = buggify::limit("long-reads", CHUNK_BYTES, 256);
         let encoded = node.run_in_slices(move || {
-            let totals = read.as_mut()?.advance(&mut { SLICE_STEPS }, &mut |found| {
+            let totals = read.as_mut()?.advance(&mut slice_steps(), &mut |found| {
                 put_entry(tag, &found.key_value()?, &mut out);
-                Ok(if out.len() < CHUNK_BYTES { 1 } else { usize::MAX })
+                Ok(if out.len() < chunk_bytes { 1 } else { usize::MAX })
             });
             match totals {
                 Err(error) => Some(Err(error)),
-                Ok(None) if out.len() < CHUNK_BYTES => None,
+                Ok(None) if out.len() < chunk_bytes => None,
                 Ok(totals) => {
                     let read = read.take().filter(|_| totals.is_none());
                     Some(Ok((std::mem::take(&mut out).freeze(), read)))
@@ -221,7 +223,9 @@ async fn next_chunk(node: NodeHandle, mut remaining: Remaining) -> NextChunk<Byt
         });
         let (bytes, read) = encoded.await?.map_err(|error| node.read_failed(error.into()))?;
         if let Some(read) = read {
-            remaining.parts.push_front(Part::Entries(tag, Paused::Pinned(read)));
+            let suspended = buggify::sometimes("long-reads", 4).then(|| read.suspend()).flatten();
+            let paused = suspended.map_or(Paused::Pinned(read), |it| Paused::Suspended(it.into()));
+            remaining.parts.push_front(Part::Entries(tag, paused));
         }
         // The chunk is empty if the range ended exactly at the end of the previous chunk.
         if !bytes.is_empty() {

@@ -12,7 +12,8 @@ use crate::kv::mvcc::{RangeRead, ReadError, SuspendedRead, Totals, TxnRead};
 use crate::kv::types::reply::{KeyValue, RangeReply, TxnReply};
 use crate::kv::types::{ApiError, StorageError};
 use crate::member::NodeHandle;
-use crate::member::long_reads::{ReadPermit, SLICE_STEPS};
+use crate::member::long_reads::{ReadPermit, slice_steps};
+use quorate_raft::buggify;
 use quorate_storage::btree::without_disk_waits;
 
 /// Number of value bytes that count as one step of work. A read may do a fixed number of steps per
@@ -83,7 +84,7 @@ fn reply(kvs: Vec<KeyValue>, totals: Totals) -> RangeReply {
 
 /// Reads all ranges within one time slice, or returns `None` if that is not enough.
 fn read_short(reads: &mut [RangeRead]) -> Result<Option<Vec<RangeReply>>, StorageError> {
-    let (mut steps, mut replies) = (SLICE_STEPS, Vec::with_capacity(reads.len()));
+    let (mut steps, mut replies) = (slice_steps(), Vec::with_capacity(reads.len()));
     for read in reads {
         let mut kvs = Vec::new();
         let Some(totals) = collect(read, &mut steps, &mut kvs)? else { return Ok(None) };
@@ -116,7 +117,9 @@ pub async fn ranges(node: &NodeHandle, mut reads: Vec<RangeRead>) -> Result<Rang
     let measured =
         node.run_in_slices(move || Measuring::advance(&mut measuring).transpose()).await?;
     let (measured, permit) = measured.map_err(failed)?;
-    if measured.iter().map(|range| range.bytes).sum::<usize>() > BUFFERED_BYTES_MAX {
+    if measured.iter().map(|range| range.bytes).sum::<usize>()
+        > buggify::limit("long-reads", BUFFERED_BYTES_MAX, 256)
+    {
         return Ok(Ranges::Streamed(measured, permit));
     }
     let mut collecting =
@@ -132,12 +135,12 @@ pub async fn txn(
     mut txn: TxnRead,
 ) -> Result<(TxnReply, Vec<RangeRead>), ApiError> {
     let failed = |error| node.read_failed(error);
-    let short = match without_disk_waits(|| txn.advance(SLICE_STEPS)) {
+    let short = match without_disk_waits(|| txn.advance(slice_steps())) {
         Some(short) => short,
         None => {
             txn.restart();
             let mut cold = Some(txn);
-            let retry = move || cold.take().map(|mut txn| (txn.advance(SLICE_STEPS), txn));
+            let retry = move || cold.take().map(|mut txn| (txn.advance(slice_steps()), txn));
             let short;
             (short, txn) = node.run_in_slices(retry).await?;
             short
@@ -147,7 +150,7 @@ pub async fn txn(
         return Ok(read);
     }
     let _place = node.acquire_read_permit().await?;
-    node.run_in_slices(move || txn.advance(SLICE_STEPS).transpose()).await?.map_err(failed)
+    node.run_in_slices(move || txn.advance(slice_steps()).transpose()).await?.map_err(failed)
 }
 
 /// Like `ranges`, for callers whose results are known to be small.
@@ -192,7 +195,7 @@ impl Measuring {
         let Some((mut read, mut bytes)) = this.current.take().or_else(next) else {
             return Ok(slot.take().map(|this| (this.done, this.permit)));
         };
-        let totals = read.advance(&mut { SLICE_STEPS }, &mut |found| {
+        let totals = read.advance(&mut slice_steps(), &mut |found| {
             let (kv, value_len) = found.without_value()?;
             bytes += entry_len(&kv, value_len);
             Ok(1)
@@ -223,7 +226,7 @@ impl Collecting {
         let Some((mut read, mut kvs)) = self.current.take().or_else(next) else {
             return Ok(Some(std::mem::take(&mut self.replies)));
         };
-        match collect(&mut read, &mut { SLICE_STEPS }, &mut kvs)? {
+        match collect(&mut read, &mut slice_steps(), &mut kvs)? {
             None => self.current = Some((read, kvs)),
             Some(totals) => self.replies.push(reply(kvs, totals)),
         }

@@ -16,7 +16,7 @@ use crate::kv::types::command::Command;
 use crate::kv::types::reply::Reply;
 use crate::kv::types::{ApiError, LeaseId, StorageError};
 use crate::member::NodeHandle;
-use crate::member::long_reads::SLICE_STEPS;
+use crate::member::long_reads::slice_steps;
 use bytes::Bytes;
 use quorate_engine::io::biased_select;
 use std::sync::Arc;
@@ -112,7 +112,7 @@ impl Lease for LeaseService {
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
         // As in etcd, this reads the member's applied state without a read barrier.
         let view = self.node.view();
-        let leases = if view.lease_count() <= SLICE_STEPS as u64 {
+        let leases = if view.lease_count() <= slice_steps() as u64 {
             view.leases()
         } else {
             let view = view.clone();
@@ -213,9 +213,9 @@ async fn keys_of(
 ) -> Result<Vec<Bytes>, ApiError> {
     let failed = |error: StorageError| node.read_failed(error.into());
     let mut read = view.read_lease_keys(lease).map_err(failed)?;
-    if let Some(keys) = read.advance(SLICE_STEPS).map_err(failed)? {
+    if let Some(keys) = read.advance(slice_steps()).map_err(failed)? {
         return Ok(keys);
     }
     let _place = node.acquire_read_permit().await?;
-    node.run_in_slices(move || read.advance(SLICE_STEPS).transpose()).await?.map_err(failed)
+    node.run_in_slices(move || read.advance(slice_steps()).transpose()).await?.map_err(failed)
 }

@@ -15,7 +15,7 @@ use crate::kv::types::command::{AlarmKind, Command};
 use crate::kv::types::etcd_version::{ETCD_VERSION, STORAGE_VERSION};
 use crate::kv::types::reply::Reply;
 use crate::member::NodeHandle;
-use crate::member::long_reads::SLICE_STEPS;
+use crate::member::long_reads::slice_steps;
 use tonic::codegen::{BoxStream, async_trait};
 use tonic::{Request, Response, Status};
 
@@ -29,7 +29,7 @@ impl MaintenanceService {
         let view = self.node.view();
         let mut read = view.read_hash(revision)?;
         let _place = self.node.acquire_read_permit().await?;
-        let hash = self.node.run_in_slices(move || read.advance(SLICE_STEPS).transpose()).await?;
+        let hash = self.node.run_in_slices(move || read.advance(slice_steps()).transpose()).await?;
         let hash = hash.map_err(|error| self.node.read_failed(error.into()))?;
         Ok((view.revision(), hash))
     }

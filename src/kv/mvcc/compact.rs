@@ -29,6 +29,7 @@ use super::error::ReadError;
 use super::key::revision_key;
 use super::record::Record;
 use crate::kv::types::{ApiError, Revision, StorageError};
+use quorate_raft::buggify;
 use quorate_storage::btree::cold_reads;
 
 /// Maximum number of obsolete versions that physical compaction collects before it removes them.
@@ -159,7 +160,9 @@ impl Keyspace {
             let record = next.map(|(key, value, _)| Record::decode_at(&key, value)).transpose()?;
             let record = record.filter(|record| record.revision.main <= target);
             round.next = record.as_ref().map(|record| record.revision);
-            if record.is_none() || round.obsolete.len() >= ROUND_VERSIONS {
+            if record.is_none()
+                || round.obsolete.len() >= buggify::limit("compaction-round", ROUND_VERSIONS, 4)
+            {
                 round.finish_scan();
                 return Ok(seen);
             }

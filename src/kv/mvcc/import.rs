@@ -23,6 +23,7 @@ use crate::kv::types::command::AlarmKind;
 use crate::kv::types::{GroupId, LeaseId, NodeId, Revision, StorageError};
 use bytes::Bytes;
 use quorate_engine::types::version::ClusterVersion;
+use quorate_raft::buggify;
 use quorate_storage::btree::{BulkLoader, Cursor, Store, Tree};
 use quorate_storage::types::map::SecretState;
 use std::collections::BTreeSet;
@@ -83,7 +84,7 @@ impl Import {
             index_entries: IndexEntries::new(SecretState(secret)),
             record: Vec::new(),
             index_entry: Vec::new(),
-            run_bytes: RUN_BYTES,
+            run_bytes: buggify::limit("import-run", RUN_BYTES, 512),
             runs: Vec::new(),
             deleted: Some(BTreeSet::new()),
             compact_revision,
@@ -126,7 +127,7 @@ impl Import {
         self.newest = new.revision.main;
         if is_tombstone && let Some(deleted) = &mut self.deleted {
             deleted.insert(key());
-            if deleted.len() > DELETED_MAX {
+            if deleted.len() > buggify::limit("import-deleted", DELETED_MAX, 1) {
                 self.deleted = None;
             }
         }

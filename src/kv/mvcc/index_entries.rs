@@ -7,6 +7,7 @@
 //! A separate list, `places`, holds each key's location in the blocks. Iteration uses this list
 //! instead of the hash table, because the list visits memory almost sequentially.
 
+use quorate_raft::buggify;
 use quorate_storage::types::map::{HashTable, SecretState};
 use std::hash::BuildHasher;
 
@@ -83,7 +84,11 @@ impl IndexEntries {
     pub fn set(&mut self, found: Lookup, key: &[u8], index_entry: &[u8]) {
         let all = key.len() + index_entry.len();
         if self.blocks.last().is_none_or(|block| block.capacity() - block.len() < all) {
-            self.blocks.push(Vec::with_capacity(all.max(BLOCK_BYTES)));
+            self.blocks.push(Vec::with_capacity(all.max(buggify::limit(
+                "import-block",
+                BLOCK_BYTES,
+                128,
+            ))));
         }
         let nth = self.blocks.len() - 1;
         let block = &mut self.blocks[nth];

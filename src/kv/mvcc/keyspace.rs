@@ -9,6 +9,7 @@ use super::{Alarms, Keyspace};
 use crate::kv::auth::AuthState;
 use crate::kv::types::{GroupId, LeaseId, LogIndex, Revision, StorageError, Term};
 use bytes::Bytes;
+use quorate_raft::buggify;
 use quorate_storage::btree::{Buffered, Store, Tree, TreeKind, View};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -411,7 +412,7 @@ impl Keyspace {
     /// Whether reopening this keyspace with `open` would be fast. Most of that time goes into
     /// computing every user's permissions, so the size of the META tree decides.
     pub fn opens_quickly(&self) -> bool {
-        self.meta.bytes() <= QUICK_META_BYTES
+        self.meta.bytes() <= buggify::limit("quick-open", QUICK_META_BYTES, 256)
     }
 
     pub(super) fn latest_version(&self, key: &Bytes) -> Result<Option<Record>, StorageError> {

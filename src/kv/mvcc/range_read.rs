@@ -21,6 +21,7 @@ use crate::kv::types::command::{RangeRequest, SortOrder, SortTarget};
 use crate::kv::types::reply::{KeyValue, RangeReply};
 use crate::kv::types::{ApiError, KeyRange, Revision, StorageError};
 use bytes::Bytes;
+use quorate_raft::buggify;
 use quorate_storage::btree::{Finder, cold_reads};
 
 /// Cost of reading one key at a past revision, in steps (units of work of about 0.5 µs). Such a
@@ -456,7 +457,13 @@ impl Sorter {
         };
         self.bytes += by.bytes();
         self.entries.push((by, record.revision));
-        if self.entries.len() >= self.limit.saturating_mul(2).saturating_add(SORT_SLACK) {
+        if self.entries.len()
+            >= self.limit.saturating_mul(2).saturating_add(buggify::limit(
+                "sort-slack",
+                SORT_SLACK,
+                1,
+            ))
+        {
             self.sort_and_truncate();
         }
         Ok(cost)

@@ -6,6 +6,7 @@ use super::{Alarms, Keyspace};
 use crate::kv::auth::AuthState;
 use crate::kv::types::StorageError;
 use crate::kv::types::command::{Command, PutRequest, RequestOp, TxnRequest};
+use quorate_raft::buggify;
 use quorate_storage::btree::View;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -53,7 +54,7 @@ impl Pins {
         if pins.iter().any(|pin| pin.revision == revision) {
             return;
         }
-        if pins.len() == PINS_MAX {
+        if pins.len() == buggify::limit("list-pins", PINS_MAX, 1) {
             pins.pop_front();
         }
         pins.push_back(Pin { revision, by_key: by_key.clone(), changes, checkpoints: 0 });
@@ -62,8 +63,11 @@ impl Pins {
     /// the keyspace's current change count. Does nothing if a reader holds the lock, because the
     /// applier calls this for every new view and must not wait for readers.
     pub fn expire(&self, changes: u64) {
-        if let Ok(mut pins) = self.0.try_lock() {
-            pins.retain(|pin| changes.saturating_sub(pin.changes) <= PIN_AGE_CHANGES_MAX);
+        if let Ok(mut pins) = self.0.try_lock()
+            && !buggify::sometimes("list-pins-locked", 2)
+        {
+            let age_max = buggify::limit("list-pin-age", PIN_AGE_CHANGES_MAX, 4);
+            pins.retain(|pin| changes.saturating_sub(pin.changes) <= age_max);
         }
     }
     /// Called after each checkpoint. Releases the pinned roots that are more than

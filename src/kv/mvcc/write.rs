@@ -12,6 +12,7 @@ use super::txn::Plan;
 use crate::kv::types::auth::TokenChange;
 use crate::kv::types::reply::{Event, EventKind, KeyValue, LeaseChange, ReplyOp};
 use crate::kv::types::{KeyRange, Revision, StorageError};
+use quorate_raft::buggify;
 
 /// Maximum number of keys that a deletion collects before it deletes them.
 const CHUNK_KEYS: usize = 1024;
@@ -105,7 +106,7 @@ impl WriteState {
 impl Write<'_> {
     /// Returns the number of keys to delete next, which is 0 if the command has to pause.
     pub fn chunk_keys(&self) -> usize {
-        self.budget.min(CHUNK_KEYS)
+        self.budget.min(buggify::limit("deletion-chunk", CHUNK_KEYS, 2))
     }
 
     /// Ends the current revision, so that the next change gets a new main revision.

@@ -21,6 +21,7 @@ pub use super::reports::Defragmented;
 use crate::StateMachine;
 use crate::extension::ApplyHooks;
 use crate::types::{GroupId, StorageError};
+use quorate_raft::buggify;
 use quorate_storage::btree::Sizes;
 use std::collections::BTreeMap;
 
@@ -205,8 +206,11 @@ impl<M: StateMachine> Applier<M> {
                 Phase::Moving { offset, group: GroupId::default(), from: (0, Vec::new()) }
             }
             Phase::Moving { offset, group, from } => {
-                let pages_max =
-                    if running.asked { STEP_PAGES_MAX } else { AUTOMATIC_STEP_PAGES_MAX };
+                let pages_max = if running.asked {
+                    buggify::limit("defragment-step", STEP_PAGES_MAX, 4)
+                } else {
+                    AUTOMATIC_STEP_PAGES_MAX
+                };
                 self.move_tail(offset, group, from, pages_max)?
             }
         };

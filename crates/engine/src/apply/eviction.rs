@@ -13,6 +13,7 @@ use super::{Applier, GroupState, open_machine};
 use crate::StateMachine;
 use crate::extension::ApplyHooks;
 use crate::types::{GroupId, StorageError};
+use quorate_raft::buggify;
 use std::collections::BTreeSet;
 
 /// Groups examined for eviction between two apply jobs. This takes a fraction of a millisecond.
@@ -63,7 +64,11 @@ impl<M: StateMachine> Applier<M> {
             self.eviction.due_ms = now_ms.saturating_add(self.policy.fold_ms);
             self.eviction.rounds = self.eviction.rounds.saturating_add(1);
         }
-        let rest = self.eviction.round.len().saturating_sub(GROUPS_PER_STEP);
+        let rest = self.eviction.round.len().saturating_sub(buggify::limit(
+            "eviction-step",
+            GROUPS_PER_STEP,
+            1,
+        ));
         let step = self.eviction.round.split_off(rest);
         self.eviction.round.shrink_to(2 * rest);
         for group in step {

@@ -43,6 +43,7 @@ use large::{Progress, Steps, Unfinished};
 use meta::GroupMeta;
 use policy::CheckpointPolicy;
 use quarantine::Quarantines;
+use quorate_raft::buggify;
 use quorate_raft::types::message::SnapshotMeta;
 use quorate_storage::btree::{CheckpointDone, Store, Tree, TreeKind, View, cold_reads};
 use reports::Causes;
@@ -359,7 +360,8 @@ impl<M: StateMachine> Applier<M> {
         let (mut last, mut prefetched_until) = (None, 0);
         // Limit the bytes of pages that this call may dirty. Even a small entry can dirty several
         // pages, and each of those pages stays in memory until it is checkpointed.
-        let dirty_max = self.store.sizes().dirty_bytes + (self.cache_bytes_max / 8).max(STEP_BYTES);
+        let dirty_max = self.store.sizes().dirty_bytes
+            + (self.cache_bytes_max / 8).max(buggify::limit("apply-step", STEP_BYTES, 4 << 10));
         let mut batch = BatchBuilder::new(Default::default());
         let mut root = (group == GroupId::ROOT)
             .then_some(Membership { root: &mut self.root, tree: &mut self.root_tree });

@@ -11,6 +11,7 @@ use crate::StateMachine;
 use crate::types::{GroupId, LogIndex, NodeId};
 use bytes::Bytes;
 use quorate_raft::Input;
+use quorate_raft::buggify;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Maximum number of groups considered for a leadership transfer per tick.
@@ -42,7 +43,8 @@ impl<M: StateMachine> Core<M> {
             self.review_leaders();
             self.trim_again();
         }
-        while self.leaders.waiting.len() < TRANSFERS_PER_TICK
+        while self.leaders.waiting.len()
+            < buggify::limit("transfers-per-tick", TRANSFERS_PER_TICK, 1)
             && let Some(group) = self.leaders.to_rebalance.pop_first()
         {
             if self.successor(group).is_some() {
@@ -94,7 +96,9 @@ impl<M: StateMachine> Core<M> {
         for data in data {
             if self.has_accepting_leader(group) {
                 self.forward(group, data);
-            } else if self.leaders.buffered_bytes < BUFFERED_BYTES_MAX {
+            } else if self.leaders.buffered_bytes
+                < buggify::limit("transfer-buffer", BUFFERED_BYTES_MAX, 512)
+            {
                 self.leaders.buffered_bytes += data.len() + BUFFERED_OVERHEAD_BYTES;
                 self.leaders.buffered.push_back((group, data, self.now_ms));
             }

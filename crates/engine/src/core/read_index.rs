@@ -9,6 +9,7 @@ use crate::core::reads::Reader;
 use crate::extension::{CoreHooks, ReaderOf};
 use crate::types::{Error, GroupId};
 use quorate_raft::Input;
+use quorate_raft::buggify;
 use quorate_raft::types::prng::Prng;
 /// Maximum number of waiting reads per group; more are refused with "too many requests". Each takes
 /// only a few words of memory.
@@ -38,7 +39,7 @@ impl<M: StateMachine> Core<M> {
             return self.reply(token, Err(error));
         }
         let entry = self.group_mut(group);
-        if entry.reads.len() >= READS_MAX {
+        if entry.reads.len() >= buggify::limit("waiting-reads", READS_MAX, 4) {
             return self.reply(token, Err(Error::TooManyRequests));
         }
         entry.reads.push(Waiting { reader: Reader::Client(token), start_ms, deadline_ms });

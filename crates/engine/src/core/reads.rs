@@ -7,6 +7,7 @@
 
 use super::action::Token;
 use crate::types::LogIndex;
+use quorate_raft::buggify;
 use std::collections::BTreeMap;
 
 /// Time after which an unanswered read-index round or forwarded query is retried.
@@ -77,7 +78,9 @@ impl<R: PartialEq> Reads<R> {
     /// did. It does not if no read is queued, `ROUNDS_MAX` rounds are in flight, or a retry delay
     /// is running.
     pub fn issue(&mut self, now_ms: u64, context: u64) -> bool {
-        if self.queued.is_empty() || self.rounds.len() >= ROUNDS_MAX || now_ms < self.not_before_ms
+        if self.queued.is_empty()
+            || self.rounds.len() >= buggify::limit("read-rounds", ROUNDS_MAX, 2)
+            || now_ms < self.not_before_ms
         {
             return false;
         }

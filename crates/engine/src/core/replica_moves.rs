@@ -20,6 +20,7 @@ use crate::types::placement::{Members, PlaceCommand, Placement, Stage};
 use crate::types::{
     ClusterCommand, ConfChange, ConfChangeKind, GroupId, LogIndex, Message, MessageBody, NodeId,
 };
+use quorate_raft::buggify;
 use quorate_raft::{Input, Status};
 use std::collections::BTreeMap;
 
@@ -237,7 +238,11 @@ impl<M: StateMachine> Core<M> {
         let since = |group| catalogue.placement(group)?.left.get(&member).copied();
         self.moves.forgotten.retain(|group, at| since(*group) == Some(*at));
         if !self.host.is_dropping() && !self.is_leaving() {
-            for (group, at) in self.moves.forgotten.clone().into_iter().take(FORGOTTEN_PER_TICK) {
+            for (group, at) in self.moves.forgotten.clone().into_iter().take(buggify::limit(
+                "forgotten-per-tick",
+                FORGOTTEN_PER_TICK,
+                1,
+            )) {
                 self.propose_placement(PlaceCommand::Forgotten { group, member, at });
             }
         }

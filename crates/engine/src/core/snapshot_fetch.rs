@@ -12,6 +12,7 @@ use crate::types::{GroupId, LogIndex, NodeId};
 use crate::workers::jobs::StoreJob;
 use bytes::Bytes;
 use quorate_raft::Input;
+use quorate_raft::buggify;
 use quorate_raft::types::message::SnapshotMeta;
 
 /// Time after which a chunk that has not arrived is requested again.
@@ -91,7 +92,9 @@ impl<M: StateMachine> Core<M> {
         // root group comes first in `queued`.
         let is_urgent =
             self.repair.store.is_damaged(GroupId::ROOT) && queued.contains(&(GroupId::ROOT, true));
-        let free = FETCHES_MAX.saturating_sub(busy.len()).max(usize::from(is_urgent));
+        let free = buggify::limit("snapshot-fetches", FETCHES_MAX, 1)
+            .saturating_sub(busy.len())
+            .max(usize::from(is_urgent));
         for (group, _) in queued.into_iter().take(free) {
             let now = self.now_ms;
             let fetch = self.group_mut(group).fetch.as_mut().expect("it was just looked up");

@@ -4,6 +4,7 @@
 use super::wire::NodeMessage;
 use crate::types::limits::{FRAME_BYTES_MAX, QUEUE_CAPACITY_KEPT};
 use crate::types::{Message, MessageBody, NodeId};
+use quorate_raft::buggify;
 use std::collections::BTreeMap;
 
 /// Maximum size of a frame that combines several Raft messages; a message that would exceed it
@@ -30,7 +31,7 @@ impl Outbox {
         let bytes = size(&message);
         let (frames, open) = self.of(message.to);
         if let Some(NodeMessage::Raft(messages)) = frames.last_mut()
-            && *open + bytes <= FRAME_BYTES_GOAL
+            && *open + bytes <= buggify::limit("peer-frame", FRAME_BYTES_GOAL, 256)
         {
             messages.push(message);
             *open += bytes;

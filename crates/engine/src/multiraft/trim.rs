@@ -2,6 +2,7 @@
 //! entries total at most a given number of bytes.
 
 use crate::types::LogIndex;
+use quorate_raft::buggify;
 use std::collections::VecDeque;
 
 /// Maximum number of samples (`LogSizes::marks`). Beyond it, every second sample is dropped and the
@@ -36,7 +37,7 @@ impl LogSizes {
         if self.marks.back().is_none_or(|&(_, at)| self.total - at >= self.stride) {
             self.marks.push_back((index, self.total));
         }
-        if self.marks.len() > MARKS_MAX {
+        if self.marks.len() > buggify::limit("trim-marks", MARKS_MAX, 4) {
             let mut keep = false;
             self.marks.retain(|_| {
                 keep = !keep;

@@ -9,6 +9,7 @@ use super::mailbox::Mailbox;
 use crate::StateMachine;
 use crate::core::action::RequestResult;
 use crate::io::yield_now;
+use quorate_raft::buggify;
 use std::sync::Arc;
 use tokio::sync::{Notify, oneshot};
 
@@ -50,7 +51,7 @@ pub async fn attend<M: StateMachine>(wake_queue: &WakeQueue<M>) {
         for wakeup in batch.drain(..) {
             answers += usize::from(matches!(wakeup, Wakeup::Answer(..)));
             wakeup.deliver();
-            if answers == ANSWERS_PER_YIELD {
+            if answers == buggify::limit("answers-per-yield", ANSWERS_PER_YIELD, 1) {
                 answers = 0;
                 yield_now().await;
             }

@@ -7,6 +7,7 @@ use crate::codec::frame::{begin_frame, end_frame, frame_bytes_missing, split_fra
 use crate::io::{Clock, ReadHalf, WriteHalf, until};
 use crate::types::limits;
 use bytes::{Bytes, BytesMut};
+use quorate_raft::buggify;
 use std::io;
 use std::time::Duration;
 
@@ -75,7 +76,7 @@ impl FrameReader {
                 return Err(StreamError::Ended(ANSWERS_IN_HTTP));
             }
             if let Some(payload) = split_frame(&mut self.buf, bytes_max)? {
-                let small = payload.len() <= COPY_BYTES_MAX;
+                let small = payload.len() <= buggify::limit("frame-copy", COPY_BYTES_MAX, 64);
                 return Ok(if small { Bytes::copy_from_slice(&payload) } else { payload });
             }
             if self.buf.is_empty() && self.buf.capacity() > 4 * READ_BYTES_MIN {

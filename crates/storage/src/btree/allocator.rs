@@ -22,6 +22,7 @@ use super::meta::{META_PAGES, Meta};
 use super::page::{HEADER_BYTES, PAGE_BYTES, PageRef, u32_at};
 use super::pager::{Pager, unless_damaged};
 use crate::types::StorageError;
+use quorate_raft::buggify;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;
 
@@ -41,6 +42,10 @@ const FREE_PAGES_MAX: u64 = 1 << 16;
 /// Minimum number of free pages at the end of the file before it is truncated, so that its length
 /// does not oscillate.
 const TAIL_PAGES_MIN: u64 = if cfg!(any(test, fuzzing)) { 4 } else { 256 };
+
+fn tail_pages_min() -> u64 {
+    buggify::limit("store-tail", TAIL_PAGES_MIN, 4)
+}
 
 /// A set of page numbers, as a bitmap.
 #[derive(Clone, Debug, Default)]
@@ -421,14 +426,14 @@ impl Allocator {
             return (self.source.is_none() && page < self.pages).then_some(page);
         }
         let mostly_free = self.source.is_none() && self.free > self.pages / 2;
-        (mostly_free && self.pages > 2 * TAIL_PAGES_MIN).then_some(self.pages / 2)
+        (mostly_free && self.pages > 2 * tail_pages_min()).then_some(self.pages / 2)
     }
 
     /// Drops the free pages at the end of the file, if there are enough. Returns the new length in
     /// pages, to which the caller must truncate the file.
     pub fn trim(&mut self) -> Option<u64> {
         let top = self.used.top().max(self.held.top()).max(META_PAGES);
-        let least = if self.shrink_target.is_some() { 1 } else { TAIL_PAGES_MIN };
+        let least = if self.shrink_target.is_some() { 1 } else { tail_pages_min() };
         if self.source.is_some() || self.pages < top + least {
             return None;
         }

@@ -38,6 +38,7 @@ use super::writer::{RunWriter, written_record};
 use crate::types::map::Set;
 use crate::types::{GroupId, StorageError};
 use bytes::Bytes;
+use quorate_raft::buggify;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -201,7 +202,7 @@ impl CheckpointJob {
             loose: Vec::new(),
             writer: RunWriter::new(checkpoint, false),
             unsynced: 0,
-            bytes_per_sync: BYTES_PER_SYNC,
+            bytes_per_sync: buggify::limit("checkpoint-sync", BYTES_PER_SYNC, 16 << 10),
             in_use_before: store.0.in_use.load(Ordering::Relaxed),
             trees,
             finished: false,
@@ -259,7 +260,8 @@ impl CheckpointJob {
     /// shorter and delays other users of the disk less. Returns true if the next step will sync the
     /// file.
     pub fn set_gentle(&mut self, is_gentle: bool) -> bool {
-        self.bytes_per_sync = if is_gentle { GENTLE_BYTES_PER_SYNC } else { BYTES_PER_SYNC };
+        let usual = if is_gentle { GENTLE_BYTES_PER_SYNC } else { BYTES_PER_SYNC };
+        self.bytes_per_sync = buggify::limit("checkpoint-sync", usual, 16 << 10);
         self.unsynced >= self.bytes_per_sync
     }
 
@@ -296,7 +298,7 @@ impl CheckpointJob {
             return Ok(Step::More);
         }
         let (writes, bytes) = (self.writer.writes, self.writer.bytes);
-        for _ in 0..NODES_PER_STEP {
+        for _ in 0..buggify::limit("checkpoint-step", NODES_PER_STEP, 4) {
             let phase = std::mem::replace(&mut self.phase, Phase::Finished);
             let (next, pause) = self.run_phase(&store, phase)?;
             self.phase = next;

@@ -3,6 +3,7 @@
 use super::node::{Item, Node};
 use super::pager::Pager;
 use crate::types::StorageError;
+use quorate_raft::buggify;
 
 /// Whether a value is returned as a slice of its node or as a copy.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -21,7 +22,9 @@ const COPY_BYTES_MAX: usize = 2048;
 
 pub(super) fn item(node: &Node, i: usize, mode: ValueMode) -> Item {
     let value = node.body.value(i);
-    let copy = mode == ValueMode::Copy && node.written().is_none() && value.len() <= COPY_BYTES_MAX;
+    let copy = mode == ValueMode::Copy
+        && node.written().is_none()
+        && value.len() <= buggify::limit("value-copy", COPY_BYTES_MAX, 8);
     let value = if copy { value.to_vec().into() } else { node.body.value_shared(i) };
     Item { value, live: node.body.is_live(i) }
 }

@@ -4,6 +4,7 @@ use super::node::Node;
 use super::page::{ChildRecord, PAGE_BYTES, PageRef, Slotted};
 use super::store::StoreInner;
 use crate::types::StorageError;
+use quorate_raft::buggify;
 
 /// Maximum size of a coalesced write. It is large enough for sequential disk throughput, and small
 /// enough to keep a checkpoint step short.
@@ -81,7 +82,9 @@ impl RunWriter {
         page: u64,
         bytes: usize,
     ) -> Result<(), StorageError> {
-        if page != self.end() || self.buf.len() + bytes > RUN_BYTES_MAX {
+        if page != self.end()
+            || self.buf.len() + bytes > buggify::limit("checkpoint-run", RUN_BYTES_MAX, 8 << 10)
+        {
             self.flush(store)?;
         }
         if self.buf.is_empty() {

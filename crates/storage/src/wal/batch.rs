@@ -13,6 +13,7 @@ use super::record::{
 use crate::types::{Entry, GroupId};
 use bytes::Bytes;
 use crc32fast::Hasher;
+use quorate_raft::buggify;
 use quorate_raft::types::variants::Numbered as _;
 use std::ops::Range;
 
@@ -135,7 +136,7 @@ impl BatchWriter {
             let data_at = self.at + self.bytes() as u64;
             let bytes = entry.data.len();
             self.slots.push(EntryLocation::new(self.sequence, data_at, bytes, entry.kind, crc));
-            if bytes < GATHER_BYTES {
+            if bytes < buggify::limit("wal-gather", GATHER_BYTES, 64) {
                 self.buffer.extend_from_slice(&entry.data);
             } else {
                 self.gathered.push((self.buffer.len(), entry.data.clone()));

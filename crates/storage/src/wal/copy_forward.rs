@@ -14,6 +14,7 @@ use super::Wal;
 use super::segment::Segment;
 use super::writer::Copies;
 use crate::types::{Entry, GroupId, LogIndex, StorageError};
+use quorate_raft::buggify;
 use std::collections::VecDeque;
 
 /// Entries are copied out of old segments only when the WAL has more than this many segments.
@@ -79,7 +80,8 @@ impl Wal {
             Some(job) if job.sequence == sequence => job,
             _ => self.begin_copying(sequence),
         };
-        let budget = STEP_BYTES_MAX.min(self.options.segment_bytes as usize / 4);
+        let budget = buggify::limit("wal-copy-step", STEP_BYTES_MAX, 512)
+            .min(self.options.segment_bytes as usize / 4);
         let copies = self.take_chunk(&mut job, budget)?;
         self.copying = Some(job).filter(|job| !job.left.is_empty());
         Ok(copies)

@@ -8,6 +8,7 @@ use crate::io::reread::{is_medium_error, read_twice};
 use crate::types::limits::LOG_CACHE_BYTES_MAX;
 use crate::types::{Entry, GroupId, LogIndex, StorageError};
 use bytes::Bytes;
+use quorate_raft::buggify;
 
 /// Maximum bytes of the WAL that are read with one call. Entries that are close together in a
 /// segment are fetched with a single read, and share its buffer.
@@ -69,7 +70,8 @@ impl Wal {
                 let near = self.live.sequence(slot) == self.live.sequence(*last)
                     && slot.offset() >= last.end()
                     && slot.offset() - last.end() <= GAP_BYTES_MAX
-                    && slot.end() - first.offset() <= SPAN_BYTES_MAX;
+                    && slot.end() - first.offset()
+                        <= buggify::limit("wal-read-span", SPAN_BYTES_MAX, 512);
                 if !near {
                     break;
                 }

@@ -7,6 +7,7 @@ use super::segment::Segment;
 use super::{Wal, WalOptions};
 use crate::io::{Disk, File, OpenMode};
 use crate::types::StorageError;
+use quorate_raft::buggify;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -288,7 +289,8 @@ impl Spares {
 
 /// Writes up to `PREPARE_STEP_BYTES` zeros at offset `filled`, and returns how many it wrote.
 fn fill(file: &dyn File, filled: u64, length: u64) -> Result<u64, StorageError> {
-    let step = (length - filled).min(PREPARE_STEP_BYTES);
+    let step =
+        (length - filled).min(buggify::limit("wal-prepare-step", PREPARE_STEP_BYTES, 16 << 10));
     file.write_zeros(filled, step as usize)?;
     Ok(step)
 }

@@ -12,7 +12,7 @@ use crate::kv::mvcc::watch::{CreateRequest, WatchOut};
 use crate::kv::mvcc::{KeyspaceView, ReadError};
 use crate::kv::types::keyspace::keyspace_id;
 use crate::kv::types::{ApiError, GroupId, KeyRange, LeaseId, Phase, StorageError};
-use crate::member::long_reads::SLICE_STEPS;
+use crate::member::long_reads::slice_steps;
 use crate::member::{NodeHandle, WatchStream};
 use bytes::Bytes;
 use quorate_engine::io::biased_select;
@@ -94,7 +94,7 @@ impl KeyspacesService {
             let mut read = view.read_hash(revision)?;
             let _place = self.node.acquire_read_permit().await?;
             let hash =
-                self.node.run_in_slices(move || read.advance(SLICE_STEPS).transpose()).await?;
+                self.node.run_in_slices(move || read.advance(slice_steps()).transpose()).await?;
             response.hash = hash.map_err(failed)?.hash;
         }
         if params.details || !params.lease_ids.is_empty() {

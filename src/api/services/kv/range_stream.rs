@@ -11,7 +11,7 @@ use crate::kv::types::StorageError;
 use crate::kv::types::command::RangeRequest;
 use crate::kv::types::reply::{KeyValue, RangeReply};
 use crate::member::NodeHandle;
-use crate::member::long_reads::{ReadPermit, ResponseTimeouts, SLICE_STEPS};
+use crate::member::long_reads::{ReadPermit, ResponseTimeouts, slice_steps};
 use tonic::Status;
 use tonic::codegen::BoxStream;
 
@@ -67,7 +67,7 @@ impl Chunker {
     /// - `Some(Some(totals))` if this is the last chunk.
     fn advance(&mut self, read: &mut RangeRead) -> Result<Option<Option<Totals>>, StorageError> {
         let Chunker { kvs, bytes, keys, bytes_max, .. } = self;
-        let totals = read.advance(&mut { SLICE_STEPS }, &mut |found| {
+        let totals = read.advance(&mut slice_steps(), &mut |found| {
             let is_enough = kvs.len() >= *keys || *bytes >= *bytes_max;
             let kv = found.key_value()?;
             *bytes += kv.key.len() + kv.value.len();

@@ -18,7 +18,7 @@ use crate::backup::{Contents, Image, MissingKeyspace, Progress, SnapshotHasher, 
 use crate::kv::types::StorageError;
 use crate::kv::types::etcd_version::STORAGE_VERSION;
 use crate::member::NodeHandle;
-use crate::member::long_reads::{ReadPermit, ResponseTimeouts, SLICE_STEPS, SlicedWork};
+use crate::member::long_reads::{ReadPermit, ResponseTimeouts, SlicedWork, slice_steps};
 use quorate_engine::io::biased_select;
 use std::future::Future;
 use std::sync::Arc;
@@ -51,7 +51,7 @@ type WriterStep = Result<(Progress, SnapshotWriter), StorageError>;
 
 fn start_next_chunk(node: &NodeHandle, writer: SnapshotWriter) -> SlicedWork<WriterStep> {
     let mut writer = Some(writer);
-    node.run_in_slices(move || match writer.as_mut()?.advance(SLICE_STEPS) {
+    node.run_in_slices(move || match writer.as_mut()?.advance(slice_steps()) {
         Ok(Progress::Working) => None,
         Ok(progress) => Some(Ok((progress, writer.take()?))),
         Err(error) => Some(Err(error)),

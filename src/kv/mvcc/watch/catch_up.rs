@@ -7,6 +7,7 @@ use super::messages::{EventRefs, Picked, StreamId, WatchOut};
 use crate::kv::mvcc::error::ReadError;
 use crate::kv::mvcc::view::KeyspaceView;
 use crate::kv::types::{ApiError, StorageError};
+use quorate_raft::buggify;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of revisions that one catch-up pass reads, as in etcd.
@@ -31,7 +32,7 @@ impl Hub {
             .lagging
             .range(..=(until, WatcherKey::MAX))
             .filter(|(_, key)| self.has_capacity(*key))
-            .take(CATCH_UP_WATCHERS_MAX)
+            .take(buggify::limit("catch-up-watchers", CATCH_UP_WATCHERS_MAX, 1))
             .copied()
             .collect();
         let Some(&(from, _)) = ready.first() else { return Ok(false) };
@@ -39,7 +40,9 @@ impl Hub {
         let prev_kv = ready.iter().any(|key| self.watchers[key].request.prev_kv);
         let feed = view.feed(
             from,
-            until.min(from.saturating_add(CATCH_UP_REVISIONS_MAX as i64 - 1)),
+            until.min(from.saturating_add(
+                buggify::limit("catch-up-revisions", CATCH_UP_REVISIONS_MAX, 16) as i64 - 1,
+            )),
             records_max,
             self.buffer_bytes_max,
             prev_kv,

@@ -12,6 +12,7 @@ use crate::kv::types::limits::{
 };
 use crate::kv::types::reply::Event;
 use bytes::Bytes;
+use quorate_raft::buggify;
 use quorate_storage::types::map::Map;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -516,7 +517,7 @@ impl Hub {
         let id = watcher.stream;
         let stream = self.streams.get_mut(&id).expect("a watcher has a stream");
         if let Some((message, joined)) = stream.open_message(watcher.message)
-            && *joined + bytes <= COALESCED_BYTES_MAX
+            && *joined + bytes <= buggify::limit("watch-coalescing", COALESCED_BYTES_MAX, 256)
         {
             let WatchOut::Events { revision, batches: before, .. } = message else {
                 unreachable!("a watcher's message carries its events")
