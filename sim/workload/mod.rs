@@ -222,15 +222,7 @@ impl Client {
                 let prev_kv = self.rng.chance(1, 2);
                 Call::Write(Command::DeleteRange(DeleteRangeRequest { range, prev_kv }))
             }
-            OpKind::DeleteRange => {
-                let mut range = self.range(plan);
-                // If the range starts at the lowest possible key, make it start at "b" instead. The
-                // delete then spares the keys that `programs` uses, which sort before "b".
-                if range.key.as_ref() == [0] {
-                    range.key = Bytes::from_static(b"b");
-                }
-                Call::Write(Command::DeleteRange(DeleteRangeRequest { range, prev_kv: true }))
-            }
+            OpKind::DeleteRange => Call::Write(Command::DeleteRange(self.delete_range(plan))),
             OpKind::Txn => {
                 let txn = self.txn(plan, group);
                 if is_plain_read(&txn) {

@@ -10,7 +10,7 @@ use quorate::kv::types::command::{
     Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp,
     SortOrder, SortTarget, TxnRequest,
 };
-use quorate::kv::types::{GroupId, KeyRange, LeaseId};
+use quorate::kv::types::{ApiError, GroupId, KeyRange, LeaseId};
 
 /// Maximum nesting depth of txns.
 const DEPTH_MAX: u32 = 2;
@@ -56,7 +56,12 @@ impl Client {
     }
 
     pub(super) fn put(&mut self, plan: &Plan) -> PutRequest {
-        let (key, value, prev_kv) = (self.key(plan), self.value(plan), self.rng.chance(1, 3));
+        let key = self.key(plan);
+        self.put_of(plan, key)
+    }
+
+    fn put_of(&mut self, plan: &Plan, key: Bytes) -> PutRequest {
+        let (value, prev_kv) = (self.value(plan), self.rng.chance(1, 3));
         match self.rng.below(12) {
             0 => PutRequest { key, ignore_value: true, prev_kv, ..PutRequest::default() },
             1 => PutRequest { key, value, ignore_lease: true, prev_kv, ..PutRequest::default() },
@@ -69,6 +74,15 @@ impl Client {
             },
             _ => PutRequest { key, value, prev_kv, ..PutRequest::default() },
         }
+    }
+
+    /// Generates a deletion of a range. It spares the keys of `programs`, which sort before "b".
+    pub(super) fn delete_range(&mut self, plan: &Plan) -> DeleteRangeRequest {
+        let mut range = self.range(plan);
+        if range.key.as_ref() == [0] {
+            range.key = Bytes::from_static(b"b");
+        }
+        DeleteRangeRequest { range, prev_kv: self.rng.chance(1, 2) }
     }
 
     /// Generates a range request. Half of them use no options, and the others a random combination.
@@ -158,19 +172,24 @@ impl Client {
             match self.rng.below(9) {
                 0..=2 if !used.contains(&key) => {
                     used.push(key.clone());
-                    let value = self.value(plan);
-                    let prev_kv = self.rng.chance(1, 2);
-                    let put = PutRequest { key, value, prev_kv, ..PutRequest::default() };
+                    let mut put = self.put_of(plan, key);
+                    if !put.ignore_lease && self.rng.chance(1, 4) {
+                        put.lease = self.known_lease(group);
+                    }
                     ops.push(RequestOp::Put(put));
                 }
                 3 if !used.contains(&key) => {
                     used.push(key.clone());
-                    let range = KeyRange::single(key);
-                    ops.push(RequestOp::DeleteRange(DeleteRangeRequest { range, prev_kv: true }));
+                    let (range, prev_kv) = (KeyRange::single(key), self.rng.chance(1, 2));
+                    ops.push(RequestOp::DeleteRange(DeleteRangeRequest { range, prev_kv }));
+                }
+                8 if self.rng.chance(1, 2) => {
+                    ops.push(RequestOp::DeleteRange(self.delete_range(plan)));
                 }
                 4 | 5 => {
                     let newest = self.newest(group);
                     let mut range = self.read(plan, newest);
+                    range.serializable = self.rng.chance(1, 4);
                     if self.rng.chance(1, 3) {
                         range.revision = self.revision_in_txn(newest);
                     }
@@ -209,7 +228,7 @@ impl Client {
         let (value, prev_kv) = (self.value(plan), self.rng.chance(1, 2));
         let range = KeyRange::single(key.clone());
         let put = PutRequest { key, value, prev_kv, ..PutRequest::default() };
-        let delete = DeleteRangeRequest { range, prev_kv: true };
+        let delete = DeleteRangeRequest { range, prev_kv: self.rng.chance(1, 2) };
         [nested(RequestOp::Put(put)), nested(RequestOp::DeleteRange(delete))]
     }
 
@@ -227,23 +246,29 @@ impl Client {
     }
 
     pub(super) fn txn(&mut self, plan: &Plan, group: GroupId) -> TxnRequest {
-        let compare = (0..self.rng.below(3)).map(|_| self.compare(plan, group)).collect();
-        let success = self.branch(plan, group, 0, &mut Vec::new());
-        let failure = self.branch(plan, group, 0, &mut Vec::new());
-        let txn = TxnRequest { compare, success, failure };
-        debug_assert_eq!(
-            check_txn(&txn, usize::MAX),
-            Ok(()),
-            "the API accepts every generated txn"
-        );
-        txn
+        loop {
+            let compare = (0..self.rng.below(3)).map(|_| self.compare(plan, group)).collect();
+            let success = self.branch(plan, group, 0, &mut Vec::new());
+            let failure = self.branch(plan, group, 0, &mut Vec::new());
+            let txn = TxnRequest { compare, success, failure };
+            match check_txn(&txn, usize::MAX) {
+                // A deleted range contains a key that the txn also puts.
+                Err(ApiError::DuplicateKey) => {}
+                verdict => {
+                    assert_eq!(verdict, Ok(()), "the API accepts every other generated txn");
+                    return txn;
+                }
+            }
+        }
     }
 
     pub(super) fn read_txn(&mut self, plan: &Plan, group: GroupId) -> TxnRequest {
-        let serializable = self.rng.chance(1, 4);
+        // A txn is serializable only if all of its ranges are.
+        let serializable_in_4 = [0, 0, 2, 4][self.rng.below(4) as usize];
         let newest = self.newest(group);
         let op = |client: &mut Client| {
             let read = client.read(plan, newest);
+            let serializable = client.rng.chance(serializable_in_4, 4);
             RequestOp::Range(RangeRequest { serializable, ..read })
         };
         let (success, failure) = (vec![op(self), op(self)], vec![op(self)]);
