@@ -101,6 +101,7 @@ rules! {
     "overslept": "a quiesced group elects a new leader when its leader is lost, even if it receives no requests",
     "copy-dropped": "a replica is never deleted while its member is in the group's configuration",
     "tenant-content": "a tenant's reads and watches return exactly what it wrote; a clone has those writes up to the cloned revision",
+    "clone-content": "a restored or cloned keyspace has its source's keys, history, leases and users, and a new cluster ID",
     "tenant-admitted": "a keyspace serves no reads while it is partly loaded, and rejects a missing token or a token of another keyspace",
     "tenant-limit": "a keyspace cannot exceed its limits on keys, leases, watchers or bytes, and those limits do not affect other keyspaces",
     "tenant-share": "a keyspace's request and byte rate limits are enforced without delaying other keyspaces",
@@ -122,6 +123,8 @@ rules! {
     "black-box": "the history that clients observe is linearizable, checked without using the Raft log",
     "lost-update": "at most one compare-and-swap succeeds on each revision of a key",
     "mutual-exclusion": "a lock has at most one holder at a time, and its fencing tokens never decrease",
+    "lock-owner": "the Lock service grants a lock only to the oldest key that is waiting for it",
+    "election-leader": "the Election service elects and reports only the oldest candidate",
     // Leases.
     "lease-early": "a lease never expires before its TTL has elapsed",
     "lease-late": "a lease that is not renewed eventually expires",

@@ -101,7 +101,12 @@ quorate_dst::faults! {
     GroupHistory "group-history": "a keyspace's history retention is set to differ from that of the other keyspaces",
     GroupSuspend "group-suspend": "a keyspace is suspended for a while; it must reject its clients, and none of its leases may expire",
     GroupMove "group-move": "keyspaces with replicas on only some members are pinned, drained, rebalanced, and moved off unreachable members",
+    // Code paths.
+    Buggify "buggify": "a random quarter of the product's BUGGIFY points use a small limit or take a rare branch",
     // Only in the `servers` tier.
+    GroupClone "group-clone": "the workload's keyspace is exported under load and restored under a new name, and the workload continues there",
+    Auth "auth": "auth is enabled under load, and permissions and passwords change",
+    Locks "locks": "clients compete through the Lock and Election services, and some give up or let their leases expire",
     Stop "stop": "a server is asked to stop, as by SIGTERM, and must exit in time",
     LostAnswer "lost-answer": "a member's response is lost before it reaches the client",
     Garbled "garbled": "a bit is flipped on a peer connection; the connection must close, with no other effect",
@@ -119,7 +124,8 @@ impl Fault {
     /// faults separately.
     pub fn is_servers_only(self) -> bool {
         use Fault::*;
-        matches!(self, Stop | LostAnswer | Garbled | Stranger | WallJump)
+        matches!(self, GroupClone | Auth | Locks)
+            || matches!(self, Stop | LostAnswer | Garbled | Stranger | WallJump)
             || matches!(self, Operator | WrongFlags | MixedRestore | Takeover | BackupOutage)
     }
 
@@ -177,6 +183,7 @@ impl Fault {
                 | Fault::Inherited
                 | Fault::IdleDamage
                 | Fault::Upgrade
+                | Fault::Buggify
         ) && !self.is_servers_only()
     }
 }

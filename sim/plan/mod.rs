@@ -9,6 +9,7 @@
 //! others.
 
 pub mod auth;
+mod buggify;
 pub mod releases;
 pub mod scenario;
 mod self_test;

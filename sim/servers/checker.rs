@@ -10,19 +10,31 @@
 //! Calls are checked in the order in which they end, so the first such entry is always a valid
 //! choice. The remaining checks are in `history`, as for the `members` tier.
 
-use crate::checkers::call::{Answer, Call, CallId};
+use crate::checkers::call::{Answer, Call, CallId, is_refusal};
 use crate::checkers::history::History;
-use crate::checkers::model::Outcome;
-use crate::checkers::raft::{Checked, ensure};
+use crate::checkers::model::{Model, Outcome};
+use crate::checkers::raft::{Checked, Violation, ensure};
+use crate::plan::Plan;
+use crate::workload::ProgramChecker;
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::{convert, errors};
 use quorate::kv::codec::command::decode_proposal;
+use quorate::kv::types::command::Proposal;
 use quorate::kv::types::reply::{RangeReply, Reply, TxnReply};
-use quorate::kv::types::{ApiError, Entry, EntryKind, GroupId, LogIndex, Term};
-use quorate_dst::kit::trace::hash_bytes;
+use quorate::kv::types::{
+    AnyCommand, ApiError, Command, Entry, EntryKind, GroupId, LogIndex, Term,
+};
 use quorate_engine::multiraft::output::BOOT_INDEX;
 use std::collections::BTreeMap;
 use tonic::Status;
+
+/// A call that has been sent and entered in the history.
+pub struct Sent {
+    pub id: CallId,
+    pub group: GroupId,
+    pub user: &'static str,
+    pub call: Call,
+}
 
 /// A gRPC response. Its `Debug` text is mixed into the trace hash.
 #[derive(Clone, Debug, PartialEq)]
@@ -35,6 +47,7 @@ pub enum Response {
     Grant(pb::LeaseGrantResponse),
     Revoke(pb::LeaseRevokeResponse),
     KeepAlive(pb::LeaseKeepAliveResponse),
+    LeaseTtl(pb::LeaseTimeToLiveResponse),
 }
 
 impl Response {
@@ -48,6 +61,7 @@ impl Response {
             Response::Grant(r) => r.header.as_ref(),
             Response::Revoke(r) => r.header.as_ref(),
             Response::KeepAlive(r) => r.header.as_ref(),
+            Response::LeaseTtl(r) => r.header.as_ref(),
         }
     }
 }
@@ -72,79 +86,136 @@ fn expected_response(outcome: &Outcome, header: &pb::ResponseHeader) -> Option<R
     })
 }
 
-type Log = BTreeMap<LogIndex, (Term, u64, usize)>;
+/// A committed entry, with the time at which it was first applied and the machine that did so.
+struct Committed {
+    entry: Entry,
+    applied_us: u64,
+    host: usize,
+}
 
-#[derive(Default)]
+type Log = BTreeMap<LogIndex, Committed>;
+
 pub struct Checker {
     pub history: History,
-    /// The root group's committed entries. Each has its term, a hash of its data, and the machine
-    /// that applied it first.
-    log: Log,
-    /// The committed entries of each non-root group. Responses from these groups are checked in
-    /// `tenants`, not here.
-    non_root: BTreeMap<GroupId, Log>,
-    /// The HashKV for each (revision, compact revision), and the machine that reported it first.
-    hashes: BTreeMap<(i64, i64), (u32, usize)>,
+    pub programs: ProgramChecker,
+    drift_ppm: u64,
+    logs: BTreeMap<GroupId, Log>,
+    /// The initial state of each group that `history` models. Responses from the other groups are
+    /// checked in `tenants`.
+    initial: BTreeMap<GroupId, Model>,
+    /// The HashKV for each (group, revision, compact revision), and the machine that reported it
+    /// first.
+    hashes: BTreeMap<(GroupId, i64, i64), (u32, usize)>,
+}
+
+fn proposal_of(entry: &Entry) -> Option<Proposal> {
+    decode_proposal(&entry.data).ok().filter(|_| entry.kind == EntryKind::Command)
 }
 
 impl Checker {
-    /// Creates the checker. `drift_ppm` bounds how much faster than true time a member's clock
-    /// runs.
-    pub fn new(drift_ppm: u64) -> Checker {
-        Checker { history: History::new(1, drift_ppm), ..Checker::default() }
+    pub fn new(plan: &Plan) -> Checker {
+        let drift_ppm = plan.drift_ppm();
+        let mut history = History::new(1, drift_ppm);
+        history.lease_grace(plan.election_us());
+        Checker {
+            history,
+            programs: ProgramChecker::new(drift_ppm),
+            drift_ppm,
+            logs: BTreeMap::new(),
+            initial: [(GroupId::ROOT, Model::default())].into(),
+            hashes: BTreeMap::new(),
+        }
     }
 
-    /// Returns the highest index that any member has applied in the root group, or `BOOT_INDEX` if
-    /// none has applied an entry yet.
-    pub fn committed(&self) -> LogIndex {
-        self.log.last_key_value().map_or(BOOT_INDEX, |(index, _)| *index)
+    fn log(&self, group: GroupId) -> impl DoubleEndedIterator<Item = &Committed> {
+        self.logs.get(&group).into_iter().flat_map(Log::values)
     }
 
-    /// Returns the number of terms that have committed entries.
+    /// Returns the highest index that any member has applied in `group`, or `BOOT_INDEX` if none
+    /// has applied an entry yet.
+    pub fn committed(&self, group: GroupId) -> LogIndex {
+        self.log(group).next_back().map_or(BOOT_INDEX, |it| it.entry.index)
+    }
+
+    /// Returns the number of terms that have committed entries in the root group.
     pub fn terms(&self) -> u64 {
-        let mut terms: Vec<Term> = self.log.values().map(|row| row.0).collect();
+        let mut terms: Vec<Term> = self.log(GroupId::ROOT).map(|it| it.entry.term).collect();
         terms.dedup();
         terms.len() as u64
     }
 
-    pub fn revision(&self) -> i64 {
-        self.history.model(GroupId::ROOT).revision()
+    pub fn revision(&self, group: GroupId) -> i64 {
+        self.history.model(group).revision()
+    }
+
+    /// Starts to model `group`, whose state is `initial` once any backup has been loaded into it.
+    pub fn add_group(&mut self, group: GroupId, initial: Model) -> Checked {
+        self.history.add_group(group, self.drift_ppm);
+        self.history.inherit(group, initial.clone());
+        self.initial.insert(group, initial);
+        let mut log = self.logs.get(&group).into_iter().flat_map(Log::values);
+        log.try_for_each(|it| {
+            self.history.commit(it.applied_us, group, &it.entry, proposal_of(&it.entry))
+        })
+    }
+
+    /// Returns the state of a modelled group just after the entry at `index`.
+    pub fn model_at(&self, group: GroupId, index: LogIndex) -> Model {
+        let mut model = self.initial[&group].clone();
+        for Committed { entry, .. } in self.log(group).take_while(|it| it.entry.index <= index) {
+            if let Some(Proposal { caller, command: AnyCommand::Keyspace(command), .. }) =
+                proposal_of(entry)
+                && !matches!(command, Command::Load(_))
+            {
+                model.apply_for(caller.as_ref(), &command, entry.index, entry.term);
+            }
+        }
+        model
     }
 
     /// Checks an entry that `host` is about to apply, and adds it to the history if it is new.
     pub fn applying(&mut self, now_us: u64, host: usize, group: GroupId, entry: &Entry) -> Checked {
-        let mine = (entry.term, hash_bytes(&entry.data));
-        let is_root = group == GroupId::ROOT;
-        let log = if is_root { &mut self.log } else { self.non_root.entry(group).or_default() };
-        if let Some((term, hash, first)) = log.get(&entry.index) {
+        let log = self.logs.entry(group).or_default();
+        if let Some(first) = log.get(&entry.index) {
             ensure!(
-                (*term, *hash) == mine,
+                (first.entry.term, &first.entry.data) == (entry.term, &entry.data),
                 "state-machine-safety",
-                "index {}: member {host} applies {entry:?}, but member {first} applied a \
-                 different entry of term {term}",
-                entry.index
+                "group {group} index {}: member {host} applies {entry:?}, but member {} applied \
+                 {:?}",
+                entry.index,
+                first.host,
+                first.entry
             );
             return Ok(());
         }
-        log.insert(entry.index, (mine.0, mine.1, host));
-        if !is_root {
+        log.insert(entry.index, Committed { entry: entry.clone(), applied_us: now_us, host });
+        if !self.initial.contains_key(&group) {
             return Ok(());
         }
-        let proposal = match entry.kind {
-            EntryKind::Command => decode_proposal(&entry.data).ok(),
-            _ => None,
-        };
-        self.history.commit(now_us, group, entry, proposal)
+        self.history.commit(now_us, group, entry, proposal_of(entry))
+    }
+
+    /// Finds the entry of a write (see `History::find_index`). The entry has no caller if the
+    /// member that received the write had not enabled auth yet.
+    fn find_entry(
+        &mut self,
+        sent: &Sent,
+        fits: impl Fn(&Outcome) -> bool,
+    ) -> Result<(LogIndex, Outcome), Vec<(LogIndex, Outcome)>> {
+        self.history.find_index(sent.id, Some(sent.user), &fits).or_else(|near| {
+            self.history.find_index(sent.id, None, &fits).map_err(|more| [near, more].concat())
+        })
     }
 
     /// Checks a successful response, and converts it to an `Answer`.
     pub fn check_response(
         &mut self,
         now_us: u64,
-        id: CallId,
-        call: &Call,
+        sent: &Sent,
         response: &Response,
-    ) -> Result<Answer, crate::checkers::raft::Violation> {
+    ) -> Result<Answer, Violation> {
+        let Sent { id, group, user, ref call } = *sent;
+        self.history.check_read_decision(id, user, true)?;
         let header = response.header().copied().unwrap_or_default();
         let revision = header.revision;
         let answer = match (call, response) {
@@ -152,7 +223,7 @@ impl Checker {
                 let fits = |outcome: &Outcome| {
                     expected_response(outcome, &header).as_ref() == Some(response)
                 };
-                match self.history.find_index(id, fits) {
+                match self.find_entry(sent, fits) {
                     Ok((index, outcome)) => Answer::Wrote { reply: outcome.reply, revision, index },
                     Err(near) => {
                         ensure!(
@@ -171,7 +242,7 @@ impl Checker {
                 Answer::Range { reply, revision }
             }
             (Call::ReadTxn(request), Response::Txn(_)) => {
-                let model = self.history.model(GroupId::ROOT);
+                let model = self.history.model(group);
                 let reply: TxnReply = model.read_txn_at(request, revision);
                 let outcome = Outcome { reply: Ok(Reply::Txn(reply.clone())), revision };
                 let expected = expected_response(&outcome, &header);
@@ -184,6 +255,9 @@ impl Checker {
             }
             (Call::KeepAlive(_), Response::KeepAlive(r)) => {
                 Answer::KeptAlive { ttl_seconds: r.ttl }
+            }
+            (Call::LeaseTtl(_), Response::LeaseTtl(r)) => {
+                Answer::LeaseTtl { granted_seconds: r.granted_ttl, remaining_seconds: r.ttl }
             }
             (call, response) => {
                 ensure!(
@@ -198,31 +272,40 @@ impl Checker {
         Ok(answer)
     }
 
-    /// Treats a call as timed out, because its response makes no sense. Such a response normally
-    /// ends the run with a violation, so this is reached only if that invariant is disabled.
-    fn abandon_call(&mut self, id: CallId) -> Answer {
+    /// Ends a call whose outcome the client does not learn.
+    pub fn abandon_call(&mut self, id: CallId) -> Answer {
         self.history.abandon(id);
         Answer::Failed { error: ApiError::Timeout, never: false }
     }
 
     /// Checks an error response. An error that is not in `errors::ALL` leaves the call's outcome
     /// unknown.
-    pub fn check_error(&mut self, now_us: u64, id: CallId, status: &Status) -> Checked {
-        match api_error(status) {
-            Some(error) => {
-                let never = is_never(&error);
-                self.history.end(now_us, id, Answer::Failed { error, never })
-            }
-            None => {
-                self.history.abandon(id);
-                Ok(())
-            }
+    pub fn check_error(
+        &mut self,
+        now_us: u64,
+        sent: &Sent,
+        status: &Status,
+    ) -> Result<Answer, Violation> {
+        let Some(error) = api_error(status) else { return Ok(self.abandon_call(sent.id)) };
+        if error == ApiError::PermissionDenied {
+            self.history.check_read_decision(sent.id, sent.user, false)?;
         }
+        let is_logged = self.find_entry(sent, |it| it.reply.as_ref() == Err(&error)).is_ok();
+        // A refusal that is not in the Raft log was made before the command was proposed.
+        let never = is_never(&error) || is_refusal(&error) && !is_logged;
+        let answer = Answer::Failed { error, never };
+        self.history.end(now_us, sent.id, answer.clone())?;
+        Ok(answer)
     }
 
     /// Checks that all members report the same HashKV for the same revision and compact revision.
-    pub fn hash_kv(&mut self, host: usize, response: &pb::HashKvResponse) -> Checked {
-        let key = (response.hash_revision, response.compact_revision);
+    pub fn hash_kv(
+        &mut self,
+        group: GroupId,
+        host: usize,
+        response: &pb::HashKvResponse,
+    ) -> Checked {
+        let key = (group, response.hash_revision, response.compact_revision);
         let (hash, first) = *self.hashes.entry(key).or_insert((response.hash, host));
         ensure!(
             hash == response.hash,
@@ -254,5 +337,6 @@ fn is_never(error: &ApiError) -> bool {
             | InvalidSortOption
             | RequestTooLarge
             | TooManyRequests
+            | InvalidAuthToken
     )
 }

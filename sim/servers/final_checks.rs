@@ -2,16 +2,14 @@
 //! all replicas and watchers must agree with the Raft log. Then every machine loses power and the
 //! checks are repeated. Finally, every member must stop gracefully.
 
-use super::checker::Response;
-use super::clients::perform;
 use super::nemesis::run_foreign_member;
-use super::rpc::Channel;
 use super::select::{First, race};
+use super::session::Session;
 use super::tenants::Tenant;
-use super::unknown_peer;
 use super::watch::Watcher;
-use super::world::{Role, World};
-use crate::checkers::call::Call;
+use super::world::{Condition, Keyspace, Role, World};
+use super::{locks, membership, unknown_peer};
+use crate::checkers::call::{Answer, Call};
 use crate::checkers::invariants::is_corrupted;
 use crate::checkers::raft::{Checked, Violation, broken, ensure};
 use crate::faults::Fault;
@@ -21,11 +19,11 @@ use madsim::task::JoinHandle;
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use quorate::kv::types::GroupId;
+use quorate::kv::types::auth::ROOT;
 use quorate::kv::types::command::RangeRequest;
-use quorate_raft::types::prng::Prng;
+use quorate::kv::types::{GroupId, LeaseId};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 
 const POLL_US: u64 = 20 * MS;
 
@@ -34,7 +32,7 @@ pub struct FinalChecks {
     pub world: Arc<World>,
     pub watchers: Vec<Arc<Watcher>>,
     pub clients: Vec<JoinHandle<()>>,
-    delays: Arc<Mutex<Prng>>,
+    session: Session,
 }
 
 impl FinalChecks {
@@ -43,8 +41,8 @@ impl FinalChecks {
         watchers: Vec<Arc<Watcher>>,
         clients: Vec<JoinHandle<()>>,
     ) -> FinalChecks {
-        let delays = Arc::new(Mutex::new(world.plan.stream("finale-lines")));
-        FinalChecks { world, watchers, clients, delays }
+        let session = Session::new(world.clone(), ROOT, "final-checks");
+        FinalChecks { world, watchers, clients, session }
     }
 
     /// Returns the timeout for recovery. It allows for elections, a client waiting on a dead
@@ -59,12 +57,9 @@ impl FinalChecks {
         plan.election_us() * 10 + plan.timeout_us * 2 + 15 * SECOND + dead_bulk
     }
 
-    fn channel(&self, host: usize) -> Channel {
-        Channel::new(self.world.clone(), host, self.delays.clone())
-    }
-
     pub async fn run(
         mut self,
+        administrator: JoinHandle<()>,
         tenant_tasks: Vec<JoinHandle<Result<Tenant, Violation>>>,
     ) -> Checked {
         let world = self.world.clone();
@@ -89,9 +84,23 @@ impl FinalChecks {
         for client in self.clients.drain(..) {
             let _ = client.await;
         }
+        let administered = async {
+            administrator.await.expect("the task is never aborted");
+            Ok(())
+        };
+        self.await_task("the administration of the workload's keyspace", administered).await?;
         self.serve_everywhere().await?;
+        if let Some(keyspace) = world.keyspace().filter(|_| world.plan.on(Fault::Locks)) {
+            // The waiter must get the lock well before the holder's lease would expire.
+            let handed_over =
+                race(locks::hand_over(&world, &keyspace), world.sleep_us(50 * SECOND));
+            match handed_over.await {
+                First::A(checked) => checked?,
+                First::B(()) => broken!("no-service", "a released lock was not passed on")?,
+            }
+        }
         let mut tenants = Vec::new();
-        self.await_tenants(async {
+        self.await_task("a tenant's scenario", async {
             for tenant in tenant_tasks {
                 tenants.push(tenant.await.expect("tenant tasks are never aborted")?);
             }
@@ -119,23 +128,23 @@ impl FinalChecks {
         }
         self.serve_everywhere().await?;
         for tenant in &tenants {
-            self.await_tenants(tenant.check_content()).await?;
+            self.await_task("a tenant's read", tenant.check_content()).await?;
         }
         self.settle().await?;
         self.compare().await?;
         self.stop_all().await
     }
 
-    /// Waits for `work`, which runs the tenant clients (see `tenants`). The timeout is generous,
-    /// because they may not have started their scenario yet.
-    async fn await_tenants(&self, work: impl Future<Output = Checked>) -> Checked {
+    /// Waits for `work`, which retries until it succeeds. The timeout is generous, because the work
+    /// may have many steps.
+    async fn await_task(&self, what: &str, work: impl Future<Output = Checked>) -> Checked {
         match race(work, self.world.sleep_us(3 * self.bound_us())).await {
             First::A(checked) => checked,
             First::B(()) => {
                 broken!(
                     "no-service",
                     format!(
-                        "a tenant makes no progress in the fault-free phase\n  {}",
+                        "{what} makes no progress in the fault-free phase\n  {}",
                         self.world.states()
                     )
                 )
@@ -158,7 +167,8 @@ impl FinalChecks {
     async fn serve_somewhere(&self) -> Checked {
         let until = self.world.recorder.now_us() + self.bound_us();
         for host in self.world.hosts().cycle() {
-            if self.world.recorder.is_broken() || self.serves(host).await? {
+            let served = self.read(&Keyspace::default(), host, everything()).await;
+            if self.world.recorder.is_broken() || served.is_some() {
                 return Ok(());
             }
             if self.world.recorder.now_us() >= until {
@@ -169,40 +179,65 @@ impl FinalChecks {
         Ok(())
     }
 
+    /// Returns the default keyspace, and the workload's if that is another one.
+    fn keyspaces(&self) -> Vec<Keyspace> {
+        let mut keyspaces = vec![Keyspace::default()];
+        keyspaces.extend(self.world.keyspace().filter(|it| it.group != GroupId::ROOT));
+        keyspaces
+    }
+
     /// Checks that every member serves a linearizable read of all keys in time.
     async fn serve_everywhere(&self) -> Checked {
-        for host in self.world.hosts() {
-            let until = self.world.recorder.now_us() + self.bound_us();
-            while !self.world.recorder.is_broken() && !self.serves(host).await? {
-                if self.world.recorder.now_us() >= until {
-                    let what = "did not serve a read in time after all faults were healed";
-                    let detail = format!("member {host} {what}\n  {}", self.world.states());
-                    return broken!("no-service", detail);
-                }
+        for keyspace in self.keyspaces() {
+            for host in self.world.hosts() {
+                self.await_read(&keyspace, host, everything()).await?;
             }
         }
         Ok(())
     }
 
-    /// Reads all keys through `host` with a timeout of one second, and returns whether the read
-    /// succeeded.
-    async fn serves(&self, host: usize) -> Result<bool, Violation> {
-        let recorder = &self.world.recorder;
-        let call = Call::Range(everything());
-        let began_us = recorder.now_us();
-        let id = lock(&self.world.checker).history.begin(began_us, GroupId::ROOT, call.clone());
-        let request = perform(self.channel(host), call.clone());
-        let response = race(request, self.world.sleep_us(SECOND)).await;
-        if let First::A(Ok(response)) = response {
-            lock(&self.world.checker).check_response(recorder.now_us(), id, &call, &response)?;
-            return Ok(true);
+    /// Repeats a read at `host` until it is served, and returns its revision. Replaces the member
+    /// if it cannot start because of damage.
+    async fn await_read(
+        &self,
+        keyspace: &Keyspace,
+        host: usize,
+        range: RangeRequest,
+    ) -> Result<i64, Violation> {
+        let world = &self.world;
+        let mut until = world.recorder.now_us() + self.bound_us();
+        while !world.recorder.is_broken() {
+            if world.with(host, |machine| machine.condition == Condition::Lost) {
+                world.recorder.fired(Fault::Remedy);
+                let replace = async {
+                    membership::replace(world, host, 0).await;
+                    Ok(())
+                };
+                self.await_task("the replacement of a damaged member", replace).await?;
+                world.recorder.mattered(Fault::Remedy);
+                until = world.recorder.now_us() + self.bound_us();
+            }
+            if let Some(revision) = self.read(keyspace, host, range.clone()).await {
+                return Ok(revision);
+            }
+            if world.recorder.now_us() >= until {
+                let what = "did not serve a read in time after all faults were healed";
+                let detail = format!("member {host} {what}: {keyspace:?}\n  {}", world.states());
+                return broken!("no-service", detail);
+            }
         }
-        if let First::A(Err(status)) = response {
-            recorder.note(|| format!("member {host} does not serve yet: {status}"));
+        Ok(0)
+    }
+
+    /// Sends one read to `host`, and returns its revision if it is served.
+    async fn read(&self, keyspace: &Keyspace, host: usize, range: RangeRequest) -> Option<i64> {
+        if let Answer::Range { revision, .. } =
+            self.session.call(keyspace, host, Call::Range(range)).await
+        {
+            return Some(revision);
         }
-        lock(&self.world.checker).history.abandon(id);
         self.world.sleep_us(self.world.plan.tick_us).await;
-        Ok(false)
+        None
     }
 
     /// Runs a member of another cluster at the address of one of this cluster's members, with all
@@ -230,17 +265,19 @@ impl FinalChecks {
     /// watchers have caught up.
     async fn settle(&self) -> Checked {
         let world = &self.world;
+        let keyspace = world.keyspace().unwrap_or_default();
         let is_converged = || {
-            let committed = lock(&world.checker).committed().0;
-            world.hosts().all(|host| {
-                world.node(host).is_some_and(|node| {
-                    let status = node.status();
-                    status.applied_index == committed
-                        && status.commit_index == committed
-                        && !status.leader.is_none()
-                        && status.proposals_pending == 0
+            let committed = lock(&world.checker).committed(GroupId::ROOT).0;
+            self.is_applied_everywhere(keyspace.group)
+                && world.hosts().all(|host| {
+                    world.node(host).is_some_and(|node| {
+                        let status = node.status();
+                        status.applied_index == committed
+                            && status.commit_index == committed
+                            && !status.leader.is_none()
+                            && status.proposals_pending == 0
+                    })
                 })
-            })
         };
         // Wait twice, because an expiring lease or a new leader may add an entry just after the
         // members first agree.
@@ -253,14 +290,14 @@ impl FinalChecks {
                 "not-converged",
                 format!(
                     "the members did not converge on commit index {}\n  {}",
-                    lock(&world.checker).committed(),
+                    lock(&world.checker).committed(GroupId::ROOT),
                     self.world.states()
                 ),
             );
         }
         let is_delivered = || {
-            let revision = lock(&world.checker).revision();
-            self.watchers.iter().all(|watcher| watcher.done() >= revision)
+            let revision = lock(&world.checker).revision(keyspace.group);
+            self.watchers.iter().all(|watcher| watcher.has_reached(&keyspace, revision))
         };
         if !self.wait(is_delivered).await && !world.recorder.is_broken() {
             let done: Vec<i64> = self.watchers.iter().map(|watcher| watcher.done()).collect();
@@ -269,77 +306,64 @@ impl FinalChecks {
                 format!(
                     "the watchers reached only revisions {done:?}, but the committed revision is \
                      {}",
-                    lock(&world.checker).revision()
+                    lock(&world.checker).revision(keyspace.group)
                 ),
             );
         }
         Ok(())
     }
 
+    /// Returns whether every replica of `group` has applied all committed entries.
+    fn is_applied_everywhere(&self, group: GroupId) -> bool {
+        let committed = lock(&self.world.checker).committed(group);
+        let nodes = self.world.hosts().filter_map(|host| self.world.node(host));
+        nodes.filter_map(|node| node.stats(group)).all(|stats| stats.applied == committed)
+    }
+
     /// Checks the keys, leases and HashKV that each member reports through its API.
     async fn compare(&self) -> Checked {
-        let world = &self.world;
-        for host in world.hosts() {
-            if world.recorder.is_broken() {
-                return Ok(());
-            }
-            let before = lock(&world.checker).committed();
-            // A lease may have just expired, and this member may not have applied the revoke yet.
-            let is_caught_up =
-                world.node(host).is_some_and(|node| node.status().applied_index == before.0);
-            let call = Call::Range(RangeRequest { serializable: true, ..everything() });
-            let now_us = world.recorder.now_us();
-            let id = lock(&world.checker).history.begin(now_us, GroupId::ROOT, call.clone());
-            let response = match perform(self.channel(host), call.clone()).await {
-                Ok(response) => response,
-                Err(status) => return broken!("no-service", format!("member {host}: {status}")),
-            };
-            let now_us = world.recorder.now_us();
-            lock(&world.checker).check_response(now_us, id, &call, &response)?;
-            let revision = match &response {
-                Response::Range(response) => {
-                    response.header.as_ref().map_or(0, |header| header.revision)
-                }
-                _ => 0,
-            };
-            let leases = LeaseClient::new(self.channel(host))
-                .lease_leases(pb::LeaseLeasesRequest {})
-                .await
-                .map(|response| response.into_inner().leases);
-            {
-                let checker = lock(&world.checker);
-                let model = checker.history.model(GroupId::ROOT);
-                let expected: Vec<i64> = model.lease_ttls().map(|(id, _)| id.0).collect();
-                let now = checker.revision();
-                // Compare the responses with the model only if nothing was committed during the
-                // calls. A commit, such as a lease's expiry, could leave the responses older than
-                // the model.
-                let still = is_caught_up && checker.committed() == before;
-                if let Ok(leases) = leases
-                    && still
-                {
-                    let mut leases: Vec<i64> = leases.into_iter().map(|lease| lease.id).collect();
-                    leases.sort_unstable();
-                    ensure!(
-                        leases == expected,
-                        "replica-leases",
-                        "member {host} has the leases {leases:?}, expected {expected:?}"
-                    );
-                }
-                ensure!(
-                    revision == now || !still,
-                    "replica-content",
-                    "member {host} is at revision {revision}, but the committed revision is {now}"
-                );
-            }
-            let response = MaintenanceClient::new(self.channel(host))
-                .hash_kv(pb::HashKvRequest { revision: 0 })
-                .await;
-            if let Ok(response) = response {
-                lock(&world.checker).hash_kv(host, &response.into_inner())?;
+        for keyspace in self.keyspaces() {
+            for host in self.world.hosts().filter(|_| !self.world.recorder.is_broken()) {
+                self.compare_member(&keyspace, host).await?;
             }
         }
         Ok(())
+    }
+
+    async fn compare_member(&self, keyspace: &Keyspace, host: usize) -> Checked {
+        let (world, group) = (&self.world, keyspace.group);
+        let before = lock(&world.checker).committed(group);
+        // A lease may have just expired, and some member may not have applied the revoke yet.
+        let is_caught_up = self.is_applied_everywhere(group);
+        let range = RangeRequest { serializable: true, ..everything() };
+        let revision = self.await_read(keyspace, host, range).await?;
+        let channel = self.session.channel(keyspace, host);
+        let leases =
+            LeaseClient::new(channel.clone()).lease_leases(pb::LeaseLeasesRequest {}).await;
+        // Compare the responses with the model only if nothing was committed during the calls. A
+        // commit, such as a lease's expiry, could leave the responses older than the model.
+        if is_caught_up && lock(&world.checker).committed(group) == before {
+            let checker = lock(&world.checker);
+            if let Ok(leases) = leases {
+                let mut leases: Vec<_> =
+                    leases.into_inner().leases.iter().map(|lease| LeaseId(lease.id)).collect();
+                leases.sort_unstable();
+                let expected = checker.history.model(group).lease_ids();
+                ensure!(
+                    leases == expected,
+                    "replica-leases",
+                    "member {host} has the leases {leases:?}, expected {expected:?}"
+                );
+            }
+            let now = checker.revision(group);
+            ensure!(
+                revision == now,
+                "replica-content",
+                "member {host} is at revision {revision}, but the committed revision is {now}"
+            );
+        }
+        let hash = MaintenanceClient::new(channel).hash_kv(pb::HashKvRequest { revision: 0 }).await;
+        hash.map_or(Ok(()), |hash| lock(&world.checker).hash_kv(group, host, hash.get_ref()))
     }
 
     async fn stop_all(&self) -> Checked {

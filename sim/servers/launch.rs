@@ -4,12 +4,12 @@
 //! startup code starts the member, and the gRPC services serve it. This module also checks that
 //! every process exit was expected.
 
-use super::early_clients;
 use super::net::address;
 use super::process::{Costs, SimProcess};
 use super::process_io::io;
 use super::rpc::Tunnel;
-use super::world::{Process, Role, World};
+use super::world::{Condition, Process, Role, World};
+use super::{damage, early_clients};
 use crate::checkers::raft::{broken, rule};
 use crate::faults::Fault;
 use crate::isolation::lock;
@@ -85,10 +85,11 @@ impl World {
         self.recorder.note(|| format!("{host} process {number} exits: {end:?}"));
         process.sim_process.kill();
         self.fabric.process_gone(host, number, false);
-        let (disk, armed_disk_fault, stopping) = self.with(host, |machine| {
+        let (disk, armed_disk_fault, stopping, condition) = self.with(host, |machine| {
             machine.end = Some((role, format!("{end:?}")));
-            (machine.disk.clone(), machine.armed_disk_fault, machine.stopping)
+            (machine.disk.clone(), machine.armed_disk_fault, machine.stopping, machine.condition)
         });
+        let has_joined = self.with(host, |it| it.flags.contains_key("initial-cluster-state"));
         // Unlike a power failure, a process exit keeps unsynced writes. Only writes that a failed
         // sync has dropped are lost.
         disk.clear_faults();
@@ -100,6 +101,18 @@ impl World {
                 End::Member(ExitReason::IncarnationRefused | ExitReason::OlderCopy { .. }),
                 Role::Wiped,
             ) => true,
+            // A member that once joined tries that again on an empty disk, and the peers refuse.
+            (End::Refused(_), Role::Wiped) => has_joined,
+            (End::Member(ExitReason::Removed), Role::Member) => condition == Condition::Leaving,
+            (End::Refused(_), Role::Member) if condition == Condition::Joining => true,
+            (End::Refused(text), Role::Member)
+                if matches!(condition, Condition::Damaged | Condition::Lost)
+                    && armed_disk_fault.is_none() =>
+            {
+                self.with(host, |machine| machine.condition = Condition::Lost);
+                self.recorder.check(damage::check_refusal(host, text));
+                true
+            }
             (End::Refused(text), Role::Misplaced) => text.contains("belongs to"),
             (End::Member(ExitReason::Storage(_)), _) | (End::Refused(_), Role::Member) => {
                 if let Some(fault) = armed_disk_fault {
@@ -166,6 +179,9 @@ async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) 
             {
                 process.front = Some(front);
                 process.running = Some(running.clone());
+                if role.is_member() {
+                    machine.member = Some(running.handle.member_id());
+                }
             }
         });
         if role.is_member() {
@@ -177,21 +193,28 @@ async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) 
     End::Member(start::close(&running, &*io.clock).await)
 }
 
+pub fn peer_url(host: usize) -> String {
+    format!("http://{}", address(host))
+}
+
+/// Returns the value of `--initial-cluster` for the first `members` machines.
+pub fn initial_cluster(members: usize) -> String {
+    let each = (0..members).map(|host| format!("m{host}={}", peer_url(host)));
+    each.collect::<Vec<_>>().join(",")
+}
+
 /// Builds and parses the command line of the member on `host`.
 fn flags(plan: &Plan, host: usize, role: Role, extra: BTreeMap<&str, String>) -> Config {
-    let url = |host| format!("http://{}", address(host));
-    let cluster: Vec<String> =
-        (0..plan.members).map(|host| format!("m{host}={}", url(host))).collect();
     let client = format!("http://10.0.0.{}:2379", host + 1);
     let token = if role == Role::Foreign { "another" } else { "ours" };
     let flags = [
         ("name", format!("m{host}")),
         ("data-dir", "/data".to_string()),
-        ("listen-peer-urls", url(host)),
-        ("initial-advertise-peer-urls", url(host)),
+        ("listen-peer-urls", peer_url(host)),
+        ("initial-advertise-peer-urls", peer_url(host)),
         ("listen-client-urls", client.clone()),
         ("advertise-client-urls", client),
-        ("initial-cluster", cluster.join(",")),
+        ("initial-cluster", initial_cluster(plan.members)),
         ("initial-cluster-token", token.to_string()),
         ("heartbeat-interval", (plan.tick_us / MS).to_string()),
         ("election-timeout", (plan.election_us() / MS).to_string()),
@@ -199,6 +222,7 @@ fn flags(plan: &Plan, host: usize, role: Role, extra: BTreeMap<&str, String>) ->
         ("cache-bytes", plan.cache_bytes.max(1 << 20).to_string()),
         ("snapshot-count", plan.tail_entries.min(100_000).to_string()),
     ];
+    let extra = extra.into_iter().filter(|_| role != Role::Foreign);
     let flags: BTreeMap<&str, String> = flags.into_iter().chain(extra).collect();
     let args = flags.iter().map(|(name, value)| format!("--{name}={value}").into());
     match server_config(args, []) {

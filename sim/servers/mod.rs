@@ -9,26 +9,35 @@
 //! it, and compares every response with the reference model.
 //!
 //! Start with `world` (machines and processes), `net` and `process`, then read `checker` and
-//! `nemesis`. In half of the seeds, `operator` runs after the main cluster has ended. It starts a
+//! `nemesis`. `clients`, `watch` and `locks` make up the workload, whose keyspace `keyspaces`
+//! administers. In half of the seeds, `operator` runs after the main cluster has ended. It starts a
 //! second cluster, backs it up, wipes all its disks, and restores it.
 
+mod auth;
 mod checker;
 mod clients;
 mod clock;
+mod damage;
 mod disk;
 mod early_clients;
+mod export;
 mod final_checks;
+mod keyspaces;
 mod launch;
+mod locks;
 mod log_capture;
+mod membership;
 mod nemesis;
 mod net;
 mod operator;
 mod plan;
 mod process;
 mod process_io;
+mod retry;
 mod rpc;
 mod run_state;
 mod select;
+mod session;
 mod tenants;
 mod timer_wheel;
 mod unknown_peer;
@@ -49,7 +58,7 @@ use select::{First, race};
 use std::sync::Arc;
 use timer_wheel::Wheel;
 use watch::Watcher;
-use world::{Role, World};
+use world::World;
 
 const WATCHERS: usize = 3;
 /// Virtual time after which a seed is considered hung.
@@ -63,6 +72,9 @@ pub fn self_check() {
     operator::self_check();
     unknown_peer::self_check();
     tenants::self_check();
+    keyspaces::self_check();
+    locks::self_check();
+    damage::self_check();
 }
 
 /// Runs one seed. Must be called inside a madsim runtime, on a dedicated thread.
@@ -73,6 +85,7 @@ pub async fn run_seed(job: Job) -> Outcome {
     let log = Log { recorder: recorder.clone(), log_counts: log_counts.clone() };
     let _listening = tracing::subscriber::set_default(log);
     let world = World::new(plan(&job.seed), recorder.clone(), log_counts);
+    world.plan.enable_buggify();
     let run_us_max = if is_corrupted("hang") { MS } else { RUN_US_MAX };
     if let First::B(()) = race(run_phases(&world), wheel.sleep_us(run_us_max)).await {
         recorder.check(broken!(
@@ -91,6 +104,8 @@ pub async fn run_seed(job: Job) -> Outcome {
     }
     let (trace, events) = recorder.trace_hash();
     let acked = lock(&world.checker).history.acked();
+    let mut faults = recorder.counters();
+    world.plan.finish_buggify(&mut faults);
     Outcome {
         trace,
         events,
@@ -99,7 +114,7 @@ pub async fn run_seed(job: Job) -> Outcome {
         elections: world.elections(),
         restarts: world.restarts(),
         snapshots: world.log_counts.installs(),
-        faults: recorder.counters(),
+        faults,
         violation: recorder.take_violation(),
         lines: recorder.take_lines(),
         ..Outcome::default()
@@ -107,8 +122,11 @@ pub async fn run_seed(job: Job) -> Outcome {
 }
 
 async fn run_phases(world: &Arc<World>) {
-    for host in world.hosts() {
-        world.start(host, Role::Member);
+    membership::start_cluster(world);
+    let (administration, recorder) = (keyspaces::run(world.clone()), world.recorder.clone());
+    let administrator = madsim::task::spawn(async move { recorder.check(administration.await) });
+    if world.plan.on(Fault::Locks) {
+        locks::spawn(world);
     }
     let clients = (1..=world.plan.clients as u64)
         .map(|id| madsim::task::spawn(clients::run(world.clone(), id)))
@@ -127,6 +145,6 @@ async fn run_phases(world: &Arc<World>) {
         return;
     }
     let checks = final_checks::FinalChecks::new(world.clone(), watchers, clients);
-    let checked = checks.run(tenants).await;
+    let checked = checks.run(administrator, tenants).await;
     world.recorder.check(checked);
 }

@@ -4,22 +4,28 @@
 //! cluster's data directory) replace a member with an impostor for a while. The real member then
 //! returns, and the cluster must accept it again.
 
-use super::plan::{FAULTS, PERMANENT};
+use super::plan::{DAMAGES, FAULTS, PERMANENT};
+use super::retry::Client;
 use super::rpc::Channel;
-use super::unknown_peer;
-use super::world::{Role, World, member_ids};
+use super::world::{Role, World};
+use super::{damage, membership, unknown_peer};
 use crate::checkers::invariants::control::control;
 use crate::checkers::raft::{Checked, ensure, rule};
 use crate::faults::Fault;
+use crate::isolation::lock;
 use crate::plan::{MS, SECOND};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_engine::io::MemDisk;
 use quorate_storage::io::mem_disk::{Fault as DiskFault, FaultKind, FaultOp};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 /// Time allowed for a process that is expected to exit by itself.
 const STOP_US: u64 = 20 * SECOND;
+/// Time allowed for the faults in progress to finish. A membership change takes longest, because it
+/// waits for the members to be healthy, and for Raft snapshots.
+const FINISH_US: u64 = 120 * SECOND;
 /// Interval at which a condition is polled.
 const POLL_US: u64 = 20 * MS;
 
@@ -39,7 +45,7 @@ pub async fn run(world: Arc<World>) {
         let draw = Draw {
             what: rng.next_u64(),
             host: rng.below(plan.members as u64) as usize,
-            other: 1 + rng.below(plan.members as u64 - 1) as usize,
+            other: 1 + rng.below((plan.members as u64 - 1).max(1)) as usize,
             number: rng.next_u64(),
             for_us: rng.between(plan.tick_us, plan.election_us() * 4),
         };
@@ -56,8 +62,17 @@ pub async fn run(world: Arc<World>) {
             inject_fault(&world, fault, draw);
         }
     }
-    // Wait for the faults in progress, each of which restores its machine.
+    // Wait for the faults in progress, each of which restores its machine. A membership change
+    // needs a working network for that.
+    if world.is_degraded.load(Ordering::Relaxed) {
+        world.fabric.heal_all();
+    }
+    let until = world.recorder.now_us() + FINISH_US;
     while world.hosts().any(|host| world.with(host, |m| m.busy)) && !world.recorder.is_broken() {
+        if world.recorder.now_us() > until {
+            let what = "a membership change did not finish after all links were healed";
+            world.violated(rule!("no-service"), format!("{what}\n  {}", world.states()));
+        }
         world.sleep_us(POLL_US).await;
     }
 }
@@ -138,6 +153,7 @@ fn inject_fault(world: &Arc<World>, fault: Fault, draw: Draw) {
             });
         }
         Fault::Transfer => transfer(world, host),
+        Fault::Defragment => defragment(world, host),
         _ => inject_on_machine(world, fault, draw),
     }
 }
@@ -154,19 +170,31 @@ fn separate(world: &World, fault: Fault, side: impl Fn(usize) -> bool) {
 }
 
 fn transfer(world: &Arc<World>, to: usize) {
-    let (Some(leader), Some(ids)) = (world.leader(), member_ids(world)) else { return };
+    let target = world.with(to, |machine| machine.member);
+    let (Some(leader), Some(target)) = (world.leader(), target) else { return };
     world.recorder.fired(Fault::Transfer);
     let world = world.clone();
     madsim::task::spawn(async move {
         let delays = world.plan.stream("transfer-line");
         let channel = Channel::new(world.clone(), leader, Arc::new(Mutex::new(delays)));
-        let request = pb::MoveLeaderRequest { target_id: ids[to].0 };
+        let request = pb::MoveLeaderRequest { target_id: target.0 };
         let response = MaintenanceClient::new(channel).move_leader(request).await;
         world
             .recorder
             .note(|| format!("{leader} is asked to transfer leadership to {to}: {response:?}"));
         if response.is_ok() && leader != to {
             world.recorder.mattered(Fault::Transfer);
+        }
+    });
+}
+
+fn defragment(world: &Arc<World>, host: usize) {
+    world.recorder.fired(Fault::Defragment);
+    let client = Client::new(world.clone(), "defragment");
+    madsim::task::spawn(async move {
+        let mut maintenance = MaintenanceClient::new(client.channel(host));
+        if client.attempt(maintenance.defragment(pb::DefragmentRequest {})).await.is_ok() {
+            client.world.recorder.mattered(Fault::Defragment);
         }
     });
 }
@@ -179,8 +207,12 @@ fn inject_on_machine(world: &Arc<World>, fault: Fault, draw: Draw) {
         return;
     }
     let impostor = matches!(fault, Fault::Wipe | Fault::ForeignPeer | Fault::OtherClusterDir);
-    if impostor && !is_known_to_all_peers(world, host) {
-        return;
+    let degrades = fault == Fault::Remove || DAMAGES.contains(&fault);
+    if impostor || degrades {
+        if world.is_degraded.load(Ordering::Relaxed) || !is_known_to_all_peers(world, host) {
+            return;
+        }
+        world.is_degraded.store(degrades, Ordering::Relaxed);
     }
     world.recorder.fired(fault);
     world.with(host, |machine| machine.busy = true);
@@ -193,6 +225,11 @@ fn inject_on_machine(world: &Arc<World>, fault: Fault, draw: Draw) {
             Fault::Stop => stop(&world, draw).await,
             Fault::SlowDisk => slow_disk(&world, draw).await,
             Fault::DiskError => disk_error(&world, draw).await,
+            Fault::NoSpace => fill_disk(&world, draw).await,
+            Fault::BitRot | Fault::LatentSector | Fault::ZeroedPage => {
+                damage::inject(&world, host, fault, draw.number).await;
+            }
+            Fault::Remove => membership::replace(&world, host, draw.for_us).await,
             Fault::Wipe => wipe(&world, draw).await,
             Fault::ForeignPeer => {
                 run_foreign_member(&world, host, draw.for_us + SECOND).await;
@@ -209,10 +246,10 @@ fn inject_on_machine(world: &Arc<World>, fault: Fault, draw: Draw) {
 /// the member on `host`. A peer that does not know it cannot detect a wiped disk (sim/findings.md,
 /// "Known gaps").
 fn is_known_to_all_peers(world: &World, host: usize) -> bool {
-    let name = format!("m{host}");
+    let id = world.with(host, |machine| machine.member);
     world.hosts().filter(|other| *other != host).all(|other| {
         world.node(other).is_some_and(|node| {
-            node.members().iter().any(|m| m.name == name && m.incarnation.is_some())
+            node.members().iter().any(|m| Some(m.id) == id && m.incarnation.is_some())
         })
     })
 }
@@ -288,10 +325,22 @@ async fn wait_for_exit(world: &Arc<World>, host: usize) -> bool {
 async fn slow_disk(world: &Arc<World>, draw: Draw) {
     let sim_process = world.with(draw.host, |m| m.process.as_ref().map(|p| p.sim_process.clone()));
     let Some(sim_process) = sim_process else { return };
-    sim_process.slow_disk.store(true, std::sync::atomic::Ordering::Relaxed);
+    sim_process.slow_disk.store(true, Ordering::Relaxed);
     world.sleep_us(draw.for_us * 2).await;
-    sim_process.slow_disk.store(false, std::sync::atomic::Ordering::Relaxed);
+    sim_process.slow_disk.store(false, Ordering::Relaxed);
     world.recorder.mattered(Fault::SlowDisk);
+}
+
+/// Fills the disk for a while. The member must keep running.
+async fn fill_disk(world: &Arc<World>, draw: Draw) {
+    let disk = world.with(draw.host, |machine| machine.disk.clone());
+    lock(&world.checker).history.full_disk = true;
+    disk.set_capacity(Some(disk.used_bytes() + (draw.number % 4) * (16 << 10)));
+    world.sleep_us(draw.for_us * 2).await;
+    if world.node(draw.host).is_some_and(|node| node.disk_report().is_full()) {
+        world.recorder.mattered(Fault::NoSpace);
+    }
+    disk.set_capacity(None);
 }
 
 /// Fails one write or sync. The member must exit and report the error.
@@ -304,6 +353,7 @@ async fn disk_error(world: &Arc<World>, draw: Draw) {
     let op = [FaultOp::Write, FaultOp::Sync][(draw.number % 2) as usize];
     disk.inject(DiskFault::nth(op, FaultKind::Io, 1 + draw.number / 2 % 10));
     if wait_for_exit(world, host).await {
+        world.with(host, |machine| machine.armed_disk_fault = None);
         let end = world.with(host, |machine| machine.end.clone());
         world.recorder.check(check_exit_reason(host, end.as_ref().map(|(_, text)| text.as_str())));
         down_then_up(world, host, draw.for_us).await;

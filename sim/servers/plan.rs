@@ -31,7 +31,38 @@ pub const FAULTS: &[Fault] = &[
     Fault::WallJump,
     Fault::GroupCreate,
     Fault::Operator,
+    Fault::NoSpace,
+    Fault::BitRot,
+    Fault::LatentSector,
+    Fault::ZeroedPage,
+    Fault::Defragment,
+    Fault::Remove,
+    Fault::AddVoter,
+    Fault::AddLearner,
+    Fault::GroupMove,
+    Fault::GroupClone,
+    Fault::Auth,
+    Fault::Locks,
+    Fault::Buggify,
 ];
+
+/// The faults that need a second member.
+const NEEDS_PEER: &[Fault] = &[
+    Fault::Partition,
+    Fault::OneWay,
+    Fault::IsolateLeader,
+    Fault::SlowLink,
+    Fault::Transfer,
+    Fault::Wipe,
+    Fault::ForeignPeer,
+    Fault::OtherClusterDir,
+    Fault::Remove,
+    Fault::AddVoter,
+    Fault::AddLearner,
+];
+
+/// The faults that damage a disk. They need a quorum without the damaged member.
+pub const DAMAGES: &[Fault] = &[Fault::BitRot, Fault::LatentSector, Fault::ZeroedPage];
 
 /// The faults that are active throughout a run, once enabled. The nemesis injects all other faults
 /// at particular times.
@@ -42,23 +73,29 @@ pub const PERMANENT: &[Fault] = &[
     Fault::WallJump,
     Fault::GroupCreate,
     Fault::Operator,
+    Fault::AddVoter,
+    Fault::AddLearner,
+    Fault::GroupMove,
+    Fault::GroupClone,
+    Fault::Auth,
+    Fault::Locks,
+    Fault::Buggify,
 ];
 
-/// Returns the plan for `seed`. It has only the root group; `tenants` creates the named keyspaces.
+/// Returns the plan for `seed`. It has only the root group; `keyspaces` and `tenants` create the
+/// named keyspaces.
 pub fn plan(seed: &Seed) -> Plan {
     let mut plan = Plan::of(seed);
     let mut rng = seed.stream("plan-servers");
     plan.groups = 1;
-    // Disable multi-call programs, lease queries, alarms and auth changes, which the `members` tier
-    // tests. This tier's clients are too simple for them: they send one call at a time and remember
-    // only its response.
-    for kind in [OpKind::Program, OpKind::Alarm, OpKind::LeaseTtl, OpKind::Leases, OpKind::Users] {
+    // Only the `members` tier sends these. `Leases` is not a real RPC, and a raised alarm would
+    // keep the administrative clients from finishing. `auth` changes the users.
+    for kind in [OpKind::Alarm, OpKind::Leases, OpKind::Users] {
         plan.ops.insert(kind, 0);
     }
-    // This tier's workload clients do not authenticate.
+    // The clients' channels authenticate for them.
     plan.auth.on = false;
     plan.quota_bytes = 0;
-    plan.members = if rng.chance(4, 5) { 3 } else { 5 };
     plan.chaos_us = rng.between(6, 16) * SECOND;
     plan.think_us = plan.think_us.max(5 * MS);
     plan.fault_gap_us = plan.tick_us * rng.between(4, 30);
@@ -69,8 +106,23 @@ pub fn plan(seed: &Seed) -> Plan {
     plan.faults = BTreeMap::new();
     for fault in FAULTS {
         let draw = seed.stream(&format!("servers-{}", fault.name())).next_u64();
-        let on = draw.is_multiple_of(if few { 6 } else { 2 });
-        plan.faults.insert(*fault, on && !is_fault_free);
+        let is_damage = DAMAGES.contains(fault);
+        // Damage ends the other faults that replace a member's data, so keep it rare.
+        let on = draw.is_multiple_of(if few || is_damage { 6 } else { 2 });
+        let members_min = if is_damage { 3 } else { 1 + usize::from(NEEDS_PEER.contains(fault)) };
+        plan.faults.insert(*fault, on && !is_fault_free && plan.members >= members_min);
     }
     plan
+}
+
+/// Returns whether members are removed or added during the run.
+pub fn changes_members(plan: &Plan) -> bool {
+    [Fault::Remove, Fault::AddVoter].iter().chain(DAMAGES).any(|fault| plan.on(*fault))
+}
+
+/// Returns the replica count for a new keyspace that should have `wanted` replicas, where 0 means
+/// one on every member. A keyspace needs three replicas to survive damage.
+pub fn replicas(plan: &Plan, wanted: u64) -> u64 {
+    let may_be_damaged = DAMAGES.iter().any(|fault| plan.on(*fault));
+    if wanted > 0 && may_be_damaged { 3 } else { wanted.min(plan.members as u64) }
 }

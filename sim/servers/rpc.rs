@@ -5,14 +5,18 @@
 //! Every message is encoded and decoded as on the wire; only the HTTP/2 framing is missing.
 
 use super::process::SimProcess;
+use super::retry::is;
 use super::select::{First, race};
-use super::world::World;
+use super::world::{Keyspace, World};
 use crate::isolation::lock;
 use bytes::Bytes;
 use http_body::{Body, Frame};
 use quorate::api::connection::server::{ConnectionInfo, RequestHandler as _};
+use quorate::api::proto::etcdserverpb::AuthenticateRequest;
+use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
 use quorate::api::routing::keyspace_selection::KEYSPACE_HEADER;
-use quorate::kv::types::NodeId;
+use quorate::kv::types::auth::ROOT;
+use quorate::kv::types::{ApiError, GroupId, NodeId};
 use quorate::member::NodeHandle;
 use quorate_raft::types::prng::Prng;
 use std::fmt;
@@ -50,20 +54,56 @@ pub struct Channel {
     /// Headers added to every request.
     metadata: http::HeaderMap,
     is_relayed: bool,
+    /// The keyspace and the user that requests log in to, once the keyspace has auth enabled.
+    login: Option<(GroupId, &'static str)>,
 }
 
 impl Channel {
+    /// Creates a channel to the default keyspace, for the user root.
     pub fn new(world: Arc<World>, host: usize, delays: Arc<Mutex<Prng>>) -> Channel {
-        Channel { delays: Some(delays), ..Channel::without_delay(world, host) }
+        let login = Some((GroupId::ROOT, ROOT));
+        Channel { delays: Some(delays), login, ..Channel::without_delay(world, host) }
     }
 
     pub fn without_delay(world: Arc<World>, host: usize) -> Channel {
-        Channel { world, host, delays: None, metadata: http::HeaderMap::new(), is_relayed: false }
+        let metadata = http::HeaderMap::new();
+        Channel { world, host, delays: None, metadata, is_relayed: false, login: None }
     }
 
+    /// Selects a keyspace. Requests then carry only the token that `with_token` sets.
     pub fn within(mut self, keyspace: &str) -> Channel {
+        self.login = None;
         self.metadata.insert(KEYSPACE_HEADER, keyspace.parse().expect("a name is ASCII"));
         self
+    }
+
+    pub fn as_user(self, keyspace: &Keyspace, user: &'static str) -> Channel {
+        Channel { login: Some((keyspace.group, user)), ..self.within(&keyspace.name) }
+    }
+
+    /// Makes the next request log in again. A stream needs this, because it reports an invalid
+    /// token in its body, where `call` does not look.
+    pub fn forget_token(&self) {
+        if let Some(login) = self.login {
+            lock(&self.world.tokens).remove(&login);
+        }
+    }
+
+    /// Returns the user's token, and logs in if there is none. Returns `None` if auth is not
+    /// enabled or the login fails.
+    async fn token(&self) -> Option<String> {
+        let login @ (group, user) = self.login?;
+        if !lock(&self.world.checker).history.model(group).users().is_enabled() {
+            return None;
+        }
+        if let Some(token) = lock(&self.world.tokens).get(&login) {
+            return Some(token.clone());
+        }
+        let request = AuthenticateRequest { name: user.into(), password: user.into() };
+        let mut client = AuthClient::new(Channel { login: None, ..self.clone() });
+        let token = client.authenticate(request).await.ok()?.into_inner().token;
+        lock(&self.world.tokens).insert(login, token.clone());
+        Some(token)
     }
 
     pub fn with_token(mut self, token: Option<String>) -> Channel {
@@ -91,8 +131,12 @@ impl Service<http::Request<tonic::body::Body>> for Channel {
         request.headers_mut().extend(self.metadata.clone());
         let (there, back) = (self.delay_us(), self.delay_us());
         let via = ConnectionInfo { is_relayed: self.is_relayed, ..ConnectionInfo::default() };
-        let (world, host) = (self.world.clone(), self.host);
+        let channel = self.clone();
         Box::pin(async move {
+            let Channel { ref world, host, .. } = channel;
+            if let Some(token) = channel.token().await {
+                request.headers_mut().insert("token", token.parse().expect("a token is ASCII"));
+            }
             world.sleep_us(there).await;
             let Some((front, sim_process)) = world.front(host) else { return Err(Lost) };
             let (head, headed) = oneshot::channel();
@@ -100,6 +144,10 @@ impl Service<http::Request<tonic::body::Body>> for Channel {
             serve(&sim_process, front, request, via, head, parts);
             let answer = headed.await.map_err(|_| Lost)?;
             world.sleep_us(back).await;
+            let status = Status::from_header_map(answer.headers());
+            if status.is_some_and(|status| is(&status, &ApiError::InvalidAuthToken)) {
+                channel.forget_token();
+            }
             Ok(answer.map(|()| ResponseBody { parts: piped, is_finished: false }))
         })
     }
@@ -130,7 +178,7 @@ impl Service<http::Request<tonic::body::Body>> for Tunnel {
                 world.front(*host).is_some_and(|it| it.0.node().member_id() == self.to)
             };
             let host = world.hosts().find(is_it)?;
-            Some(Channel { is_relayed: true, ..Channel::new(world, host, delays) })
+            Some(Channel { is_relayed: true, login: None, ..Channel::new(world, host, delays) })
         });
         Box::pin(async { channel.ok_or(Lost)?.call(request).await })
     }

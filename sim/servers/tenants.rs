@@ -6,6 +6,9 @@
 //! is conditional on the previous one. Writes are therefore idempotent, and the content of every
 //! revision is known in advance. All tenants use the same keys, user and password.
 
+use super::export::{Export, encode};
+use super::keyspaces::pin_to_random_members;
+use super::plan::replicas;
 use super::rpc::Channel;
 use super::select::{First, race};
 use super::world::World;
@@ -14,7 +17,7 @@ use crate::checkers::raft::{Checked, Violation, ensure};
 use crate::faults::Fault;
 use crate::isolation::lock;
 use crate::plan::{MS, SECOND};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use quorate::api::errors;
 use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
@@ -22,15 +25,9 @@ use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate::api::proto::etcdserverpb::watch_client::WatchClient;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use quorate::api::proto::{etcdserverpb as pb, mvccpb, quorate as own};
-use quorate::backup;
-use quorate::backup::Source;
-use quorate::kv::codec::load::encode_chunk;
-use quorate::kv::types::load::LoadChunk;
-use quorate::kv::types::{ApiError, GroupId};
-use quorate_engine::io::{Disk, MemDisk, OpenMode};
+use quorate::kv::types::ApiError;
 use quorate_raft::types::prng::Prng;
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::{Arc, Mutex};
 use tokio_stream::StreamExt as _;
 use tonic::codegen::BoxFuture;
@@ -69,7 +66,7 @@ impl Tenant {
     pub async fn run(world: Arc<World>, number: u64) -> Result<Tenant, Violation> {
         let rng = Arc::new(Mutex::new(world.plan.stream(&format!("tenant-{number}"))));
         let name = format!("tenant-{number}");
-        let copies = [0, 0, 1, 2, 3][lock(&rng).below(5) as usize];
+        let copies = replicas(&world.plan, [0, 0, 1, 2, 3][lock(&rng).below(5) as usize]);
         let mut tenant = Tenant { copies, world, rng, name, writes: Vec::new(), has_auth: false };
         tenant.create(false).await;
         for generation in 0..3 {
@@ -173,19 +170,11 @@ impl Tenant {
     /// wait for the replicas to move.
     async fn move_replicas(&self) {
         if self.copies > 0 {
-            let send = |channel| -> BoxFuture<_, Status> {
-                Box::pin(async {
-                    KeyspacesClient::new(channel).sites(own::SitesRequest::default()).await
-                })
-            };
-            let sites = self.retry("asks for members", send).await.into_inner().sites;
-            let ids = sites
-                .iter()
-                .map(|site| site.id)
-                .cycle()
-                .skip(self.draw(sites.len() as u64) as usize);
-            let pins = ids.take(self.copies as usize).collect();
-            self.change(own::KeyspaceChangeRequest { pins, ..Default::default() }).await;
+            let draw = self.draw(u64::MAX);
+            self.retry("is moved", |channel| {
+                Box::pin(pin_to_random_members(channel, self.name.clone(), self.copies, draw))
+            })
+            .await;
         }
     }
 
@@ -295,12 +284,14 @@ impl Tenant {
                 check_refused(&source, "a read while it was suspended", response.ok())?;
             }
         }
-        let file = self.retry("is exported", |channel| export(channel, source.clone())).await;
+        let fetch =
+            |channel| -> BoxFuture<_, Status> { Box::pin(Export::fetch(channel, source.clone())) };
+        let export = self.retry("is exported", fetch).await;
         let until = (self.draw(2) == 0).then(|| 2 + self.draw(self.writes.len() as u64) as i64);
         self.writes.truncate(until.unwrap_or(self.revision()) as usize - 1);
         self.name.push('c');
         let own::Keyspace { name, cluster_id, .. } = self.create(true).await;
-        for piece in load_chunks(&file, until, 1 + self.draw(8) as usize) {
+        for piece in encode(export.chunks(until, 0, 1 + self.draw(8) as usize)) {
             self.check_read_refused("a read while it was partly loaded", None).await?;
             let load = own::KeyspaceLoadRequest { name: name.clone(), cluster_id, piece };
             // Sometimes send a chunk twice, as a client would after losing the response.
@@ -634,47 +625,4 @@ fn watch(channel: Channel, until: i64) -> BoxFuture<Vec<Row>, Status> {
 fn authenticate(channel: Channel) -> BoxFuture<String, Status> {
     let request = pb::AuthenticateRequest { name: ROOT.into(), password: ROOT.into() };
     Box::pin(async { Ok(AuthClient::new(channel).authenticate(request).await?.into_inner().token) })
-}
-
-fn export(channel: Channel, name: String) -> BoxFuture<Vec<u8>, Status> {
-    Box::pin(async {
-        let mut parts = KeyspacesClient::new(channel)
-            .export(own::KeyspaceExportRequest { name })
-            .await?
-            .into_inner();
-        let mut file = Vec::new();
-        while let Some(part) = parts.message().await? {
-            file.extend(part.blob);
-        }
-        Ok(file)
-    })
-}
-
-/// Splits an export into load chunks as `keyspace restore` does, but with at most `versions`
-/// versions per chunk.
-fn load_chunks(file: &[u8], until: Option<i64>, versions: usize) -> Vec<Bytes> {
-    let (disk, path): (Arc<dyn Disk>, _) = (Arc::new(MemDisk::new(0)), Path::new("/export"));
-    disk.open(path, OpenMode::CreateNew)
-        .and_then(|it| it.write_at(&[file], 0))
-        .expect("this disk has no faults");
-    let source = backup::open(&disk, path).expect("a finished export is a valid file");
-    source.verify_checksum().expect("the export has a valid checksum");
-    let Source::Snapshot(snapshot) = source else { panic!("an export is a snapshot") };
-    let mut whole =
-        snapshot.chunks(GroupId::ROOT, until, 0).expect("the requested revision is not compacted");
-    let mut small = Vec::new();
-    while let Some(piece) =
-        whole.next_chunk().expect("the export contains every acknowledged write")
-    {
-        let some =
-            |versions: &[_]| LoadChunk { versions: versions.to_vec(), ..LoadChunk::default() };
-        small.extend(piece.versions.chunks(versions).map(some));
-        small.extend(piece.versions.is_empty().then_some(piece));
-    }
-    let encode = |(piece, number)| {
-        let mut bytes = BytesMut::new();
-        encode_chunk(&LoadChunk { number, ..piece }, &mut bytes);
-        bytes.freeze()
-    };
-    small.into_iter().zip(0..).map(encode).collect()
 }

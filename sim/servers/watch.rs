@@ -12,7 +12,7 @@ pub(super) use self_test::self_check;
 
 use super::rpc::Channel;
 use super::select::{First, race};
-use super::world::World;
+use super::world::{Keyspace, World};
 use crate::checkers::invariants::is_corrupted;
 use crate::checkers::model::{Change, Model};
 use crate::checkers::raft::{Checked, Violation, ensure};
@@ -23,7 +23,8 @@ use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::watch_client::WatchClient;
 use quorate::api::proto::etcdserverpb::watch_create_request::FilterType;
 use quorate::api::proto::etcdserverpb::watch_request::RequestUnion;
-use quorate::kv::types::{GroupId, KeyRange};
+use quorate::kv::types::KeyRange;
+use quorate::kv::types::auth::ROOT;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 use tokio::sync::mpsc;
@@ -47,7 +48,8 @@ pub struct Watcher {
     /// The revision up to which all events have been received and checked; 0 before the first
     /// stream.
     done: AtomicI64,
-    host: Mutex<usize>,
+    /// The keyspace that `done` refers to.
+    keyspace: Mutex<Option<Keyspace>>,
 }
 
 impl Watcher {
@@ -66,12 +68,26 @@ impl Watcher {
             no_delete: rng.chance(1, 8),
             fragment: rng.chance(1, 2),
             done: AtomicI64::new(0),
-            host: Mutex::new(number),
+            keyspace: Mutex::default(),
         })
     }
 
     pub fn done(&self) -> i64 {
         self.done.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the watcher has received everything up to `revision` of `keyspace`.
+    pub fn has_reached(&self, keyspace: &Keyspace, revision: i64) -> bool {
+        lock(&self.keyspace).as_ref() == Some(keyspace) && self.done() >= revision
+    }
+
+    /// Switches to `keyspace`. In a clone, the watcher reads all history that was restored.
+    fn follow(&self, world: &World, keyspace: &Keyspace) {
+        let before = lock(&self.keyspace).replace(keyspace.clone());
+        if before.is_some_and(|before| before != *keyspace) {
+            let compacted = lock(&world.checker).history.model(keyspace.group).compacted();
+            self.done.store(compacted.max(1), Ordering::Relaxed);
+        }
     }
 
     /// Watches until the run ends, picking a random member for each new stream.
@@ -83,10 +99,13 @@ impl Watcher {
         // nothing, which the final checks must report.
         while !world.recorder.is_broken() && !is_corrupted("watch-silent") {
             let host = rng.below(world.plan.members as u64) as usize;
-            *lock(&self.host) = host;
-            let channel = Channel::new(world.clone(), host, delays.clone());
-            let checked = self.stream(&world, host, channel, number).await;
-            world.recorder.check(checked);
+            if let Some(keyspace) = world.keyspace() {
+                self.follow(&world, &keyspace);
+                let channel =
+                    Channel::new(world.clone(), host, delays.clone()).as_user(&keyspace, ROOT);
+                let checked = self.stream(&world, &keyspace, host, channel, number).await;
+                world.recorder.check(checked);
+            }
             world.sleep_us(RETRY_US).await;
         }
     }
@@ -95,6 +114,7 @@ impl Watcher {
     async fn stream(
         &self,
         world: &Arc<World>,
+        keyspace: &Keyspace,
         host: usize,
         channel: Channel,
         number: usize,
@@ -114,7 +134,7 @@ impl Watcher {
         };
         let request = |union| pb::WatchRequest { request_union: Some(union) };
         let _ = requests.send(request(RequestUnion::CreateRequest(create))).await;
-        let mut client = WatchClient::new(channel);
+        let mut client = WatchClient::new(channel.clone());
         let opened = client.watch(ReceiverStream::new(stream));
         let mut answers: Streaming<pb::WatchResponse> =
             match race(opened, world.sleep_us(world.plan.timeout_us)).await {
@@ -123,7 +143,7 @@ impl Watcher {
             };
         let mut silent = 0;
         let mut pending: Vec<pb::WatchResponse> = Vec::new();
-        loop {
+        while world.keyspace().as_ref() == Some(keyspace) {
             let response = match race(answers.message(), world.sleep_us(PROGRESS_REQUEST_US)).await
             {
                 First::A(Ok(Some(response))) => response,
@@ -151,22 +171,18 @@ impl Watcher {
                 events.append(&mut whole.events);
                 whole.events = events;
             }
-            if !self.check_message(world, host, &whole)? {
-                return Ok(());
+            if whole.canceled && whole.compact_revision == 0 {
+                channel.forget_token();
+            }
+            let checker = lock(&world.checker);
+            if !self.check_against_model(checker.history.model(keyspace.group), host, &whole)? {
+                break;
             }
         }
+        Ok(())
     }
 
     /// Checks one message against the model. Returns false if the watch was cancelled.
-    fn check_message(
-        &self,
-        world: &World,
-        host: usize,
-        response: &pb::WatchResponse,
-    ) -> Result<bool, Violation> {
-        self.check_against_model(lock(&world.checker).history.model(GroupId::ROOT), host, response)
-    }
-
     fn check_against_model(
         &self,
         model: &Model,

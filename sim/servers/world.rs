@@ -10,7 +10,8 @@ use crate::faults::Fault;
 use crate::isolation::lock;
 use crate::plan::Plan;
 use quorate::api::routing::dispatch::Front;
-use quorate::kv::types::NodeId;
+use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
+use quorate::kv::types::{GroupId, NodeId};
 use quorate::member::{NodeHandle, Running};
 use quorate_engine::io::MemDisk;
 use std::collections::BTreeMap;
@@ -52,7 +53,39 @@ pub struct Served {
     pub has_auth: bool,
 }
 
+/// A keyspace that the reference model follows.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Keyspace {
+    pub name: String,
+    pub group: GroupId,
+    /// Whether only some members have a replica, so that the others relay its requests.
+    pub is_placed: bool,
+}
+
+impl Default for Keyspace {
+    fn default() -> Keyspace {
+        Keyspace { name: DEFAULT_KEYSPACE.to_owned(), group: GroupId::ROOT, is_placed: false }
+    }
+}
+
+/// What explains a machine's failed start or exit, apart from the nemesis's other faults.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Condition {
+    Normal,
+    /// The member is being removed, and must then exit.
+    Leaving,
+    /// The member has been added. Its start fails while it reaches no peer that knows this.
+    Joining,
+    /// The disk is damaged, so the member may refuse to start.
+    Damaged,
+    /// The member has refused to start because of damage, and must be replaced.
+    Lost,
+}
+
 pub struct Machine {
+    pub condition: Condition,
+    /// The ID of the last member of this cluster that ran on the machine.
+    pub member: Option<NodeId>,
     pub disk: MemDisk,
     pub process: Option<Process>,
     /// An injected disk fault that is expected to stop the process.
@@ -81,11 +114,20 @@ pub struct World {
     pub process_count: AtomicU64,
     /// Whether clients should stop sending requests.
     pub quiet: AtomicBool,
+    /// Whether the membership is changing or a disk is damaged. No second fault that removes or
+    /// replaces a member's data may begin then, because a quorum could be lost for good.
+    pub is_degraded: AtomicBool,
+    /// The keyspace that the workload uses, once it exists.
+    keyspace: Mutex<Option<Keyspace>>,
+    /// The token that each user last received in each keyspace.
+    pub tokens: Mutex<BTreeMap<(GroupId, &'static str), String>>,
 }
 
 impl World {
     pub fn new(plan: Plan, recorder: Arc<Recorder>, log_counts: Arc<LogCounts>) -> Arc<World> {
         let machine = |host: usize| Machine {
+            condition: Condition::Normal,
+            member: None,
             disk: MemDisk::new(plan.seed ^ (host as u64 + 1) << 32),
             process: None,
             armed_disk_fault: None,
@@ -97,11 +139,14 @@ impl World {
         };
         Arc::new(World {
             fabric: Fabric::new(&plan, recorder.clone()),
-            checker: Mutex::new(Checker::new(plan.drift_ppm())),
+            checker: Mutex::new(Checker::new(&plan)),
             log_counts,
             machines: Mutex::new((0..plan.members).map(machine).collect()),
             process_count: AtomicU64::new(0),
             quiet: AtomicBool::new(false),
+            is_degraded: AtomicBool::new(false),
+            keyspace: Mutex::default(),
+            tokens: Mutex::default(),
             plan,
             recorder,
         })
@@ -109,6 +154,15 @@ impl World {
 
     pub fn hosts(&self) -> std::ops::Range<usize> {
         0..self.plan.members
+    }
+
+    pub fn keyspace(&self) -> Option<Keyspace> {
+        lock(&self.keyspace).clone()
+    }
+
+    /// Directs the workload to `keyspace`.
+    pub fn set_keyspace(&self, keyspace: Keyspace) {
+        *lock(&self.keyspace) = Some(keyspace);
     }
 
     pub fn with<T>(&self, host: usize, act: impl FnOnce(&mut Machine) -> T) -> T {
@@ -205,10 +259,8 @@ impl World {
     }
 }
 
-/// Returns the member IDs in machine order, or `None` if no member is running.
+/// Returns the member IDs, or `None` if no member is running.
 pub fn member_ids(world: &World) -> Option<Vec<NodeId>> {
     let node = world.hosts().find_map(|host| world.node(host))?;
-    let mut members = node.members();
-    members.sort_by(|a, b| a.name.cmp(&b.name));
-    Some(members.into_iter().map(|member| member.id).collect())
+    Some(node.members().into_iter().map(|member| member.id).collect())
 }

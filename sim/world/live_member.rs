@@ -37,6 +37,7 @@ use quorate_engine::multiraft::TrimPolicy;
 use quorate_engine::repair::ScrubConfig;
 use quorate_engine::transport::{LocalIdentity, PeerBook, Refusal};
 use quorate_engine::types::version::ClusterVersion;
+use quorate_raft::buggify;
 use quorate_raft::{PeerState, PeerStatus};
 use quorate_storage::btree::{Store, StoreOptions};
 use quorate_storage::wal::WalOptions;
@@ -672,6 +673,16 @@ pub fn with_small_limits(plan: &Plan, mut boot: BootConfig) -> BootConfig {
     core.bounds.log_cache_bytes_max = plan.log_cache_bytes;
     core.bounds.append_bytes_max = plan.append_bytes;
     core.bounds.inflight_appends_max = plan.inflight_appends;
+    let bounds = &mut core.bounds;
+    bounds.append_entries_max = buggify::limit("append-entries", bounds.append_entries_max, 4);
+    bounds.inflight_bytes_max =
+        buggify::limit("inflight-bytes", bounds.inflight_bytes_max, 2 << 10);
+    bounds.uncommitted_bytes_max =
+        buggify::limit("uncommitted-bytes", bounds.uncommitted_bytes_max, 4 << 10);
+    bounds.apply_bytes_max = buggify::limit("apply-bytes", bounds.apply_bytes_max, 512);
+    bounds.reads_pending_max = buggify::limit("pending-reads", bounds.reads_pending_max, 4);
+    core.pending_max = buggify::limit("pending-proposals", core.pending_max, 8);
+    core.waiting_bytes_max = buggify::limit("waiting-writes", core.waiting_bytes_max, 4 << 10);
     boot
 }
 

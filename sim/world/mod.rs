@@ -108,7 +108,10 @@ pub struct Report {
 
 /// Runs one seed to its end.
 pub fn run_seed(plan: Plan, job: &Job) -> Outcome {
-    run_world(World::new(plan, job))
+    plan.enable_buggify();
+    let mut outcome = run_world(World::new(plan.clone(), job));
+    plan.finish_buggify(&mut outcome.faults);
+    outcome
 }
 
 /// Runs a seed with one response deliberately corrupted, to test that the checkers notice.

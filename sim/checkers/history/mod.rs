@@ -237,6 +237,10 @@ impl History {
             entry.index
         );
         let AnyCommand::Keyspace(command) = command else { return Ok(()) };
+        // The result of loading a backup is known in advance, and was passed to `inherit`.
+        if matches!(command, Command::Load(_)) {
+            return Ok(());
+        }
         if let Some(value) = unique_value(&command) {
             ensure!(
                 !keyspace.refused.contains(value),
@@ -267,31 +271,36 @@ impl History {
         Ok(())
     }
 
-    /// Finds the log index of a write whose response does not include one.
+    /// Finds the log index of a write whose response does not include one, and records the entry's
+    /// caller as the call's.
     ///
     /// Returns the first entry that:
-    /// - has the call's command,
+    /// - has the call's command, and `user` as its caller,
     /// - follows everything acknowledged before the call began,
     /// - is not yet matched to another response, and
     /// - has an outcome for which `fits` is true.
     ///
     /// If there is none, the error lists the entries that fail only the last condition.
     pub fn find_index(
-        &self,
+        &mut self,
         call: CallId,
+        user: Option<&str>,
         fits: impl Fn(&Outcome) -> bool,
     ) -> Result<(LogIndex, Outcome), Vec<(LogIndex, Outcome)>> {
-        let Some(open) = self.open.get(&call) else { return Err(Vec::new()) };
+        let Some(open) = self.open.get_mut(&call) else { return Err(Vec::new()) };
         let (Call::Write(sent), Some(keyspace)) = (&open.call, self.groups.get(&open.group)) else {
             return Err(Vec::new());
         };
         let later = keyspace.positions.range(open.floor.index.next()..);
         let places = later.filter(|(index, logged)| {
-            same_command(sent, &logged.command) && !keyspace.claimed.contains(index)
+            same_command(sent, &logged.command)
+                && logged.caller.as_ref().map(|caller| caller.user.as_str()) == user
+                && !keyspace.claimed.contains(index)
         });
         let mut near = Vec::new();
-        for (index, Applied { outcome, .. }) in places {
+        for (index, Applied { caller, outcome, .. }) in places {
             if fits(outcome) {
+                open.caller = caller.clone();
                 return Ok((*index, outcome.clone()));
             }
             near.push((*index, outcome.clone()));

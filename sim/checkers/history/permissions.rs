@@ -10,7 +10,7 @@
 //! A separate check ensures that no response contains a key that its caller may not read.
 
 use super::{History, Keyspace};
-use crate::checkers::call::{Answer, CallId};
+use crate::checkers::call::{Answer, Call, CallId};
 use crate::checkers::invariants::control::control;
 use crate::checkers::model::{Access, Users, Verdict};
 use crate::checkers::raft::{Checked, ensure};
@@ -173,6 +173,34 @@ impl History {
         Ok(())
     }
 
+    /// Checks the permission decision on a read of `user`, when the member's applied index is not
+    /// known. Some auth state that the read may have seen must lead to the same decision.
+    pub fn check_read_decision(&self, call: CallId, user: &str, was_permitted: bool) -> Checked {
+        let Some(open) = self.open.get(&call) else { return Ok(()) };
+        let demand = match &open.call {
+            Call::Range(range) => RequiredPermission::Read(range.range.clone()),
+            Call::ReadTxn(txn) => RequiredPermission::ReadTxn(txn.clone()),
+            _ => return Ok(()),
+        };
+        let keyspace = &self.groups[&open.group];
+        let oldest = if open.call.is_serializable() { LogIndex::ZERO } else { open.floor.index };
+        let changes = keyspace.users.range(oldest..).map(|(index, _)| *index);
+        let is_explained = [oldest].into_iter().chain(changes).any(|index| {
+            let auth_revision = keyspace.users_at(index).revision();
+            let caller = Caller { user: user.to_owned(), auth_revision };
+            keyspace.verdict(index, Some(&caller), &demand).is_ok() == was_permitted
+        });
+        ensure!(
+            is_explained,
+            "wrong-permission",
+            "group {}: {:?} of {user} was {}, which no auth state since index {oldest} explains",
+            open.group,
+            open.call,
+            if was_permitted { "served" } else { "denied" }
+        );
+        Ok(())
+    }
+
     /// Checks the applied index from which a read is served or rejected. A linearizable read must
     /// reflect every earlier acknowledged change, including revoked permissions.
     pub fn read_from(&self, call: CallId, applied: LogIndex) -> Checked {
@@ -229,7 +257,6 @@ impl History {
 
 /// Checker self-tests for the auth invariants.
 pub(super) fn self_check() {
-    use super::Call;
     use super::self_test::{at, log, proposal};
     use crate::checkers::raft::Violation;
     use quorate::kv::types::Command;
@@ -304,6 +331,11 @@ pub(super) fn self_check() {
         let verdict = if corrupt { Err(ApiError::AuthOldRevision) } else { Ok(()) };
         let demand = RequiredPermission::Read(KeyRange::single("c"));
         scenario()?.permitted(G, at(9), Some(&by("bob", 8)), &demand, &verdict)
+    });
+    control("wrong-permission", |corrupt| {
+        let mut h = scenario()?;
+        let call = h.begin(20, G, Call::Range(read("c")));
+        h.check_read_decision(call, "bob", !corrupt)
     });
     control("read-without-right", |corrupt| {
         let h = scenario()?;

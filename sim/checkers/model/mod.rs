@@ -7,6 +7,7 @@
 
 mod apply;
 mod permissions;
+mod restore;
 mod self_test;
 mod users;
 

@@ -65,6 +65,10 @@ impl Users {
         self.tokens.get(token).map(String::as_str)
     }
 
+    pub(super) fn forget_tokens(&mut self) {
+        self.tokens.clear();
+    }
+
     pub fn rows(&self) -> UserRows {
         let user = |(name, user): (&String, &User)| {
             (name.clone(), user.password.clone(), user.roles.iter().cloned().collect())

@@ -1,13 +1,9 @@
-//! The operator's requests: each is sent to one member after another until one answers.
+//! The operator's requests.
 
 use super::model::{COUNT, Observed, keys_of};
-use crate::isolation::lock;
-use crate::plan::SECOND;
+use crate::servers::retry::{Client, done_or, is};
 use crate::servers::rpc::Channel;
-use crate::servers::select::{First, race};
-use crate::servers::world::World;
 use bytes::Bytes;
-use quorate::api::errors;
 use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -15,79 +11,11 @@ use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use quorate::api::proto::{etcdserverpb as pb, quorate as own};
 use quorate::kv::types::ApiError;
 use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
-use quorate_raft::types::prng::Prng;
-use std::sync::{Arc, Mutex};
 use tonic::Status;
 
 const ROOT: &str = "root";
-/// Timeout for one attempt at a request. It exceeds the member's own timeout for a keyspace that it
-/// cannot reach, so the member's error arrives first.
-const ATTEMPT_US: u64 = 20 * SECOND;
-
-#[derive(Clone)]
-pub struct Client {
-    pub world: Arc<World>,
-    rng: Arc<Mutex<Prng>>,
-}
 
 impl Client {
-    pub fn new(world: Arc<World>, purpose: &str) -> Client {
-        let rng = Arc::new(Mutex::new(world.plan.stream(purpose)));
-        Client { world, rng }
-    }
-
-    pub fn draw(&self, below: u64) -> u64 {
-        lock(&self.rng).below(below)
-    }
-
-    pub fn any_host(&self) -> usize {
-        self.draw(self.world.plan.members as u64) as usize
-    }
-
-    pub fn channel(&self, host: usize) -> Channel {
-        Channel::new(self.world.clone(), host, self.rng.clone())
-    }
-
-    pub async fn attempt<T>(
-        &self,
-        request: impl Future<Output = Result<T, Status>>,
-    ) -> Result<T, Status> {
-        match race(request, self.world.sleep_us(ATTEMPT_US)).await {
-            First::A(answer) => answer,
-            First::B(()) => Err(Status::deadline_exceeded("no answer")),
-        }
-    }
-
-    /// Retries a request at random `hosts` until it succeeds, and returns the response and the
-    /// machine that gave it. The caller must enforce a timeout.
-    pub async fn retry<T, F: Future<Output = Result<T, Status>>>(
-        &self,
-        what: &str,
-        hosts: &[usize],
-        request: impl Fn(Channel) -> F,
-    ) -> (T, usize) {
-        loop {
-            let host = hosts[self.draw(hosts.len() as u64) as usize];
-            let answer = self.attempt(request(self.channel(host))).await;
-            self.world.recorder.event(0xe0, u64::from(answer.is_ok()), what.as_bytes());
-            match answer {
-                Ok(answer) => return (answer, host),
-                Err(status) => {
-                    self.world.recorder.note(|| format!("{what} at {host}: {}", status.message()));
-                    self.world.sleep_us(self.world.plan.tick_us).await;
-                }
-            }
-        }
-    }
-
-    pub async fn retry_anywhere<T, F: Future<Output = Result<T, Status>>>(
-        &self,
-        what: &str,
-        request: impl Fn(Channel) -> F,
-    ) -> (T, usize) {
-        self.retry(what, &self.world.hosts().collect::<Vec<_>>(), request).await
-    }
-
     /// Reads every keyspace linearizably through `host`.
     pub async fn observe(&self, host: usize) -> Vec<Observed> {
         let list = |channel: Channel| async move {
@@ -111,15 +39,6 @@ impl Client {
         }
         observed
     }
-}
-
-fn is(status: &Status, error: &ApiError) -> bool {
-    status.message() == errors::row(error).1
-}
-
-/// Treats `error` as success. Use it for an error that means an earlier attempt already succeeded.
-pub fn done_or<T>(answer: Result<T, Status>, error: &ApiError) -> Result<(), Status> {
-    answer.map(drop).or_else(|status| if is(&status, error) { Ok(()) } else { Err(status) })
 }
 
 /// Sends the request without a token, and again as root if auth is enabled. Also returns whether a

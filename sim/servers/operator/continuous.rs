@@ -1,7 +1,6 @@
 //! The continuous backup process, its object store, and restores from it.
 
 use super::Operator;
-use super::client::Client;
 use super::model::{Restored, Window};
 use super::refusals::{Files, is_unchanged, is_usable};
 use crate::checkers::raft::{Checked, Violation, ensure};
@@ -9,6 +8,7 @@ use crate::faults::Fault;
 use crate::plan::{MS, SECOND};
 use crate::servers::process::{Costs, SimProcess};
 use crate::servers::process_io::io;
+use crate::servers::retry::Client;
 use crate::servers::run_state::Recorder;
 use madsim::runtime::Handle;
 use quorate::backup::restore_source;

@@ -1,12 +1,12 @@
 //! The operator's steps that create, change and delete keyspaces. Also the background client that
 //! keeps writing to each keyspace.
 
-use super::client::Client;
 use super::model::{History, Keyspace, Span};
 use super::{Operator, client};
 use crate::checkers::raft::{Checked, ensure};
 use crate::isolation::lock;
 use crate::plan::MS;
+use crate::servers::retry::Client;
 use crate::servers::rpc::Channel;
 use bytes::Bytes;
 use madsim::task::JoinHandle;

@@ -1,12 +1,12 @@
 //! Steps that crash, stop, start and replace members.
 
-use super::client::done_or;
 use super::refusals::{Files, is_unchanged, is_usable};
 use super::{Operator, WAL_DIR, client};
 use crate::checkers::raft::{Checked, Violation};
 use crate::faults::Fault;
 use crate::plan::{MS, SECOND};
 use crate::servers::net::address;
+use crate::servers::retry::done_or;
 use crate::servers::rpc::Channel;
 use crate::servers::world::Role;
 use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;

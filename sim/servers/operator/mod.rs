@@ -20,13 +20,13 @@ mod model;
 mod refusals;
 mod restore;
 
+use super::retry::Client;
 use super::select::{First, race};
 use super::world::World;
 use crate::checkers::raft::{Checked, broken};
 use crate::faults::Fault;
 use crate::isolation::lock;
 use crate::plan::{MS, Plan, SECOND};
-use client::Client;
 use model::{History, Window, check_state};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

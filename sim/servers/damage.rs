@@ -1,0 +1,85 @@
+//! Damages one member's store file or WAL.
+//!
+//! The member must repair what it finds while it runs. It may refuse to start, and must then name
+//! the file; the final checks replace such a member. The other checkers ensure that no client ever
+//! receives the damaged data.
+
+use super::world::{Condition, Role, World};
+use crate::checkers::invariants::control::control;
+use crate::checkers::raft::{Checked, ensure};
+use crate::faults::Fault;
+use crate::world::live_member::{STORE, WAL_DIR};
+use quorate_engine::io::MemDisk;
+use quorate_raft::types::prng::Prng;
+use std::path::Path;
+use std::sync::Arc;
+
+const PAGE_BYTES: usize = 4096;
+const SECTOR_BYTES: usize = 512;
+/// Maximum number of damaged pages or sectors.
+const PLACES_MAX: u64 = 8;
+
+pub async fn inject(world: &Arc<World>, host: usize, fault: Fault, seed: u64) {
+    let mut rng = Prng::new(seed);
+    // A running member has most data cached, and would usually overwrite the damage unread.
+    let restarts = rng.chance(2, 3);
+    if restarts {
+        world.kill(host, true);
+    }
+    let disk = world.with(host, |machine| {
+        machine.condition = Condition::Damaged;
+        machine.disk.clone()
+    });
+    if rng.chance(1, 2) {
+        damage_file(&disk, Path::new(STORE), PAGE_BYTES, fault, &mut rng);
+    } else {
+        let mut segments = disk.files();
+        segments.retain(|path| path.starts_with(WAL_DIR));
+        let path = &segments[rng.below(segments.len() as u64) as usize];
+        damage_file(&disk, path, SECTOR_BYTES, fault, &mut rng);
+    }
+    if restarts {
+        world.recorder.mattered(fault);
+        world.sleep_us(world.plan.tick_us).await;
+        world.start(host, Role::Member);
+    }
+}
+
+fn damage_file(disk: &MemDisk, path: &Path, unit_bytes: usize, fault: Fault, rng: &mut Prng) {
+    let Some(synced) = disk.fork().contents(path) else { return };
+    // Unsynced writes would hide the damage, or overwrite it.
+    if disk.contents(path).as_ref() != Some(&synced) {
+        return;
+    }
+    let units = synced.chunks_exact(unit_bytes).enumerate();
+    let written: Vec<u64> = units
+        .filter(|(_, bytes)| bytes.iter().any(|byte| *byte != 0))
+        .map(|(number, _)| (number * unit_bytes) as u64)
+        .collect();
+    // Several damaged sectors at the end of a WAL can look like a torn write, which is a known
+    // limit (docs/failures.md).
+    let places = if unit_bytes == PAGE_BYTES { rng.between(1, PLACES_MAX) } else { 1 };
+    for _ in 0..places.min(written.len() as u64) {
+        let offset = written[rng.below(written.len() as u64) as usize];
+        match fault {
+            Fault::BitRot => disk.flip_bit(path, offset * 8 + rng.below(unit_bytes as u64 * 8)),
+            Fault::LatentSector => disk.make_unreadable(path, offset, 1),
+            _ => disk.overwrite(path, offset, &vec![0; unit_bytes]),
+        }
+    }
+}
+
+/// Checks the error with which a damaged member has refused to start.
+pub fn check_refusal(host: usize, error: &str) -> Checked {
+    ensure!(
+        error.contains("/data/member/"),
+        "damage-unnamed",
+        "member {host} refused to start with an error that names none of its files: {error}"
+    );
+    Ok(())
+}
+
+/// Checker self-test.
+pub fn self_check() {
+    control("damage-unnamed", |corrupt| check_refusal(0, if corrupt { "failed" } else { STORE }));
+}

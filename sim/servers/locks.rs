@@ -1,0 +1,214 @@
+//! Clients of the Lock and Election services.
+//!
+//! Each contender puts a key under the lock's or the election's prefix, and the oldest key owns it.
+//! The model has those keys, because the services write them through the Raft log. So each response
+//! is checked against the model's owner at the response's revision, which fails as soon as one
+//! client is let in early, whether or not the previous owner is still active.
+//!
+//! The random workload sometimes deletes the keys and compacts the history under the waiters.
+
+use super::auth::user_of;
+use super::retry::Client;
+use super::select::race;
+use super::session::Session;
+use super::world::{Keyspace, World};
+use crate::checkers::call::{Answer, Call};
+use crate::checkers::invariants::control::control;
+use crate::checkers::model::Model;
+use crate::checkers::raft::{Checked, ensure};
+use crate::faults::Fault;
+use crate::isolation::lock;
+use crate::plan::{MS, SECOND};
+use bytes::Bytes;
+use quorate::api::convert::key_value_from_proto;
+use quorate::api::proto::etcdserverpb::ResponseHeader;
+use quorate::api::proto::v3electionpb::election_client::ElectionClient;
+use quorate::api::proto::v3lockpb::lock_client::LockClient;
+use quorate::api::proto::{v3electionpb as election, v3lockpb};
+use quorate::kv::types::auth::ROOT;
+use quorate::kv::types::command::{PutRequest, RangeRequest, SortOrder, SortTarget};
+use quorate::kv::types::reply::KeyValue;
+use quorate::kv::types::{Command, KeyRange, LeaseId, Term};
+use std::sync::Arc;
+use tonic::Status;
+
+const CONTENDERS: u64 = 4;
+const LOCK: &str = "lock";
+const ELECTION: &str = "poll";
+/// First lease ID of the contenders, above those of the random workload.
+const FIRST_LEASE: i64 = 1 << 40;
+
+/// Starts the contenders and one observer. They stop when `World::is_quiet` is true.
+pub fn spawn(world: &Arc<World>) {
+    for number in 0..=CONTENDERS {
+        let session = Session::new(world.clone(), user_of(number), &format!("contender-{number}"));
+        let contender = Contender { world: world.clone(), session };
+        madsim::task::spawn(async move {
+            let world = &contender.world;
+            let mut lease = LeaseId(FIRST_LEASE * (number as i64 + 1));
+            while !world.is_quiet() {
+                world.sleep_us(contender.session.draw(200 * MS)).await;
+                let Some(keyspace) = world.keyspace() else { continue };
+                lease.0 += 1;
+                let round = async {
+                    match number {
+                        0 => contender.observe(&keyspace).await,
+                        _ => contender.contend(&keyspace, lease).await,
+                    }
+                };
+                // Giving up cancels the request, and the service then withdraws the key.
+                let patience_us = (4 * SECOND) >> contender.session.draw(4);
+                race(round, world.sleep_us(patience_us)).await;
+            }
+        });
+    }
+}
+
+struct Contender {
+    world: Arc<World>,
+    session: Session,
+}
+
+impl Contender {
+    fn check(&self, keyspace: &Keyspace, check: impl FnOnce(&Model) -> Checked) {
+        let checked = check(lock(&self.world.checker).history.model(keyspace.group));
+        self.world.recorder.check(checked);
+    }
+
+    /// Acquires the lock or wins the election once. An RPC error ends the round.
+    async fn contend(&self, keyspace: &Keyspace, lease: LeaseId) -> Result<(), Status> {
+        let (session, recorder) = (&self.session, &self.world.recorder);
+        let grant = Command::LeaseGrant { id: lease, ttl_seconds: 2 + session.draw(2) as i64 };
+        let granted = session.call(keyspace, session.any_host(), Call::Write(grant)).await;
+        if matches!(granted, Answer::Failed { .. }) {
+            return Ok(());
+        }
+        recorder.fired(Fault::Locks);
+        let channel = || session.channel(keyspace, session.any_host());
+        let hold = || self.world.sleep_us(session.draw(100 * MS));
+        if session.draw(2) == 0 {
+            let request = v3lockpb::LockRequest { name: LOCK.into(), lease: lease.0 };
+            let locked = LockClient::new(channel()).lock(request).await?.into_inner();
+            recorder.mattered(Fault::Locks);
+            self.check(keyspace, |model| check_lock(model, LOCK, &locked));
+            hold().await;
+            LockClient::new(channel()).unlock(v3lockpb::UnlockRequest { key: locked.key }).await?;
+            return Ok(());
+        }
+        let (name, value) = (Bytes::from(ELECTION), Bytes::from(lease.to_string()));
+        let request = election::CampaignRequest { name: name.clone(), lease: lease.0, value };
+        let leader = ElectionClient::new(channel()).campaign(request).await?.into_inner().leader;
+        recorder.mattered(Fault::Locks);
+        let created = leader.as_ref().map_or(0, |leader| leader.rev);
+        self.check(keyspace, |model| check_elected(model, created));
+        hold().await;
+        let request = election::ProclaimRequest { leader: leader.clone(), value: "news".into() };
+        ElectionClient::new(channel()).proclaim(request).await?;
+        let reported =
+            ElectionClient::new(channel()).leader(election::LeaderRequest { name }).await?;
+        self.check(keyspace, |model| check_reported(model, reported.into_inner()));
+        ElectionClient::new(channel()).resign(election::ResignRequest { leader }).await?;
+        Ok(())
+    }
+
+    async fn observe(&self, keyspace: &Keyspace) -> Result<(), Status> {
+        let mut client =
+            ElectionClient::new(self.session.channel(keyspace, self.session.any_host()));
+        let request = election::LeaderRequest { name: ELECTION.into() };
+        let mut reports = client.observe(request).await?.into_inner();
+        while let Some(report) = reports.message().await? {
+            self.check(keyspace, |model| check_reported(model, report));
+        }
+        Ok(())
+    }
+}
+
+/// Passes a lock from its holder to a waiter at another member. The contenders' timeouts would hide
+/// a waiter that is never woken, so this has none for the waiter. Runs in the fault-free phase, and
+/// the caller must enforce a timeout.
+pub async fn hand_over(world: &Arc<World>, keyspace: &Keyspace) -> Checked {
+    let client = &Client::new(world.clone(), "lock-handover");
+    let channel = || client.channel(client.any_host()).as_user(keyspace, ROOT);
+    let mut attempt = 0;
+    loop {
+        attempt += 1;
+        let name = format!("{LOCK}-{attempt}");
+        // Lease 0 makes the service grant one, which lasts for a minute.
+        let request = v3lockpb::LockRequest { name: name.clone().into(), lease: 0 };
+        let pass = async {
+            let held = LockClient::new(channel()).lock(request.clone()).await?.into_inner();
+            let mut waiter = LockClient::new(channel());
+            let waiting = madsim::task::spawn(async move { waiter.lock(request).await });
+            world.sleep_us(client.draw(SECOND)).await;
+            LockClient::new(channel()).unlock(v3lockpb::UnlockRequest { key: held.key }).await?;
+            waiting.await.expect("the task is never aborted")
+        };
+        if let Ok(locked) = pass.await {
+            let checker = lock(&world.checker);
+            return check_lock(checker.history.model(keyspace.group), &name, locked.get_ref());
+        }
+        world.sleep_us(world.plan.tick_us).await;
+    }
+}
+
+/// Returns the oldest key of the lock or election `name` at `revision`.
+fn owner(model: &Model, name: &str, revision: i64) -> Option<KeyValue> {
+    let oldest = RangeRequest {
+        range: KeyRange::new(format!("{name}/"), format!("{name}0")),
+        sort_order: SortOrder::Ascend,
+        sort_target: SortTarget::Create,
+        ..RangeRequest::default()
+    };
+    model.range_at(&oldest, revision).kvs.into_iter().next()
+}
+
+fn check_lock(model: &Model, name: &str, locked: &v3lockpb::LockResponse) -> Checked {
+    let owner = owner(model, name, locked.header.map_or(0, |header| header.revision));
+    ensure!(
+        owner.as_ref().is_some_and(|owner| owner.key == locked.key),
+        "lock-owner",
+        "the lock was granted with {locked:?}, but its owner at that revision is {owner:?}"
+    );
+    Ok(())
+}
+
+/// Checks a won campaign whose key was `created` at that revision. As in etcd, the winner's own key
+/// may be gone already.
+fn check_elected(model: &Model, created: i64) -> Checked {
+    let owner = owner(model, ELECTION, model.revision());
+    ensure!(
+        owner.as_ref().is_none_or(|owner| owner.create_revision >= created),
+        "election-leader",
+        "the candidate of revision {created} was elected, but {owner:?} is older"
+    );
+    Ok(())
+}
+
+fn check_reported(model: &Model, report: election::LeaderResponse) -> Checked {
+    let revision = report.header.map_or(0, |header| header.revision);
+    let (reported, owner) = (report.kv.map(key_value_from_proto), owner(model, ELECTION, revision));
+    ensure!(
+        reported == owner,
+        "election-leader",
+        "{reported:?} was reported as the leader at revision {revision}, expected {owner:?}"
+    );
+    Ok(())
+}
+
+/// Checker self-tests.
+pub fn self_check() {
+    let mut model = Model::default();
+    for key in ["lock/b", "lock/a", "poll/b", "poll/a"] {
+        model.apply(&Command::Put(PutRequest { key: key.into(), ..Default::default() }), Term(1));
+    }
+    let header = |revision| Some(ResponseHeader { revision, ..Default::default() });
+    control("lock-owner", |corrupt| {
+        let key = if corrupt { "lock/a" } else { "lock/b" }.into();
+        check_lock(&model, LOCK, &v3lockpb::LockResponse { header: header(3), key })
+    });
+    control("election-leader", |corrupt| check_elected(&model, if corrupt { 5 } else { 4 }));
+    control("election-leader", |corrupt| {
+        let header = header(if corrupt { 4 } else { 3 });
+        check_reported(&model, election::LeaderResponse { header, kv: None })
+    });
+}
