@@ -3,6 +3,7 @@
 pub mod auto_compaction;
 pub mod call;
 pub mod check_counts;
+pub mod early;
 pub mod final_checks;
 pub mod handshake;
 pub mod history;

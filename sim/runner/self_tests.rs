@@ -27,6 +27,7 @@ const SELF_TESTS: &[(&str, fn())] = &[
     ("votes", votes::self_check),
     ("Raft safety", raft::self_check),
     ("committed", committed_log::self_check),
+    ("early checks", crate::checkers::early::self_check),
     ("automatic compaction", auto_compaction::self_check),
     ("picture", html::self_check),
     ("ledger", ledger::self_check),

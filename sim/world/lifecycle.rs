@@ -6,7 +6,7 @@ use super::slot::{Condition, Gone};
 use super::{World, clock};
 use crate::checkers::auto_compaction;
 use crate::checkers::invariants::is_corrupted;
-use crate::checkers::raft::{Checked, broken, ensure};
+use crate::checkers::raft::{Checked, RaftState, broken, ensure};
 use crate::coverage::CoverageSample;
 use crate::describe::DESCRIBER;
 use crate::faults::Fault;
@@ -182,6 +182,7 @@ impl World {
     /// core's loop iteration ends. The iteration ends at once if `Plan::turn_us` is 0. Otherwise it
     /// first collects further actions for that many microseconds.
     pub fn act(&mut self, m: usize, action: Action) -> Checked {
+        self.record_read(m, &action);
         let turn_us = self.plan.turn_us;
         let now_ms = self.slots[m].now_ms(self.now_us);
         let live = self.live(m);
@@ -229,8 +230,11 @@ impl World {
         let mut filled = true;
         for group in live.member.core.group_ids() {
             if stepped.is_none_or(|stepped| stepped.contains_key(&group))
-                && let Some((raft_state, sample)) = live.raft_state_and_sample(group)
+                && let Some(status) = live.status(group)
             {
+                self.checkers.check_replica(self.now_us, slot, live, group, &status)?;
+                let sample = live.coverage_sample(group, &status);
+                let raft_state = RaftState::from(status);
                 filled &= !raft_state.conf.voters.is_empty();
                 self.checkers.safety.on_status(slot.process, slot.node, group, &raft_state)?;
                 if self.report.coverage.has_changed(group, m, sample) {
@@ -283,7 +287,7 @@ impl World {
                 for record in &batch.batch.records {
                     if let Record::Append { group, entries } = record {
                         self.checkers.safety.on_append(node, *group, entries)?;
-                        self.changes_proposed(m, *group, entries);
+                        self.changes_proposed(m, *group, entries)?;
                     }
                 }
             }
@@ -323,6 +327,7 @@ impl World {
             }
             Some(Effect::Answer { token, answer }) => {
                 self.check_not_too_early(m, token, &answer)?;
+                self.check_read_barrier(m, token, &answer)?;
                 self.answered(m, token, answer)?;
             }
             Some(Effect::Extension(KvEffect::Tokens { group, applied, changes })) => {
@@ -489,15 +494,17 @@ impl World {
 
     /// Calls `on_change_proposed` for each configuration change in `entries` that member `m` has
     /// just proposed as leader. That hook may crash or isolate the leader.
-    fn changes_proposed(&mut self, m: usize, group: GroupId, entries: &[Entry]) {
+    fn changes_proposed(&mut self, m: usize, group: GroupId, entries: &[Entry]) -> Checked {
         for entry in entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange) {
             let raft_state = self.slots[m].live.as_ref().and_then(|live| live.raft_state(group));
             if raft_state
                 .is_some_and(|raft_state| raft_state.is_leader && raft_state.term == entry.term)
             {
+                self.check_proposed_change(m, group, entry)?;
                 self.on_change_proposed(m, group, (entry.index, entry.term));
             }
         }
+        Ok(())
     }
 
     /// Handles a member that stops by itself, and checks that it had a reason.

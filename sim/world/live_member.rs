@@ -40,7 +40,7 @@ use quorate_engine::types::version::ClusterVersion;
 use quorate_raft::{PeerState, PeerStatus};
 use quorate_storage::btree::{Store, StoreOptions};
 use quorate_storage::wal::WalOptions;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -149,6 +149,8 @@ pub struct Live {
     /// Whether this process began to upgrade its store to the new format at startup, without a
     /// request from an operator.
     pub has_prepared_at_boot: bool,
+    /// The Raft log entries that the replicas knew to be damaged when this process started.
+    pub damaged_at_start: BTreeSet<(GroupId, LogIndex, Term)>,
 }
 
 /// The state that would survive a power failure right after a member starts.
@@ -241,6 +243,7 @@ impl Live {
         };
         let mut live = Live {
             has_prepared_at_boot: member.state.applier.store().is_raising_format(),
+            damaged_at_start: damaged_entries(&member),
             member,
             endpoint: Endpoint::new(identity, setup.binary.supported),
             terms: BTreeMap::new(),
@@ -470,7 +473,7 @@ impl Live {
     }
 
     pub fn raft_state(&self, group: GroupId) -> Option<RaftState> {
-        self.raft_state_and_sample(group).map(|both| both.0)
+        self.status(group).map(RaftState::from)
     }
 
     /// Returns whether the member is fetching a Raft snapshot of the group, or has a follower that
@@ -481,17 +484,15 @@ impl Live {
             || self.status(group).is_some_and(|status| status.progress.iter().any(behind))
     }
 
-    /// Returns the status of this member's replica of `group` in two forms: one for the Raft safety
-    /// checker, and one for state coverage.
-    pub fn raft_state_and_sample(&self, group: GroupId) -> Option<(RaftState, CoverageSample)> {
-        let status = self.status(group)?;
+    /// Summarizes this member's replica of `group`, which has this `status`, for state coverage.
+    pub fn coverage_sample(&self, group: GroupId, status: &quorate_raft::Status) -> CoverageSample {
         let is_fetching = self.member.core.is_fetching(group);
         let mut phases = u16::from(is_fetching || self.member.store.is_installing())
             | u16::from(!status.transferee.is_none()) << 1;
         for peer in &status.progress {
             phases |= peer_phase(peer.state);
         }
-        let sample = CoverageSample {
+        CoverageSample {
             up: true,
             role: role(status.role),
             term: status.term,
@@ -499,8 +500,7 @@ impl Live {
             commit: status.commit,
             phases,
             conf: conf_kind(&status.conf),
-        };
-        Some((status.into(), sample))
+        }
     }
 
     pub fn status(&self, group: GroupId) -> Option<quorate_raft::Status> {
@@ -683,6 +683,17 @@ pub fn shake_hands(a: &mut Live, b: &mut Live) -> (Option<Refusal>, Option<Refus
 /// Returns whether a proposal that failed with `error` is guaranteed never to be applied.
 pub fn is_never(error: &ApiError) -> bool {
     matches!(error, ApiError::TooManyRequests)
+}
+
+fn damaged_entries(member: &Engine) -> BTreeSet<(GroupId, LogIndex, Term)> {
+    let mut damaged = BTreeSet::new();
+    for group in member.core.group_ids() {
+        if let Some(replica) = member.core.replica(group) {
+            damaged
+                .extend(replica.damaged_from(LogIndex::ZERO).map(|it| (group, it.index, it.term)));
+        }
+    }
+    damaged
 }
 
 fn durable_checkpoint(disk: &Arc<dyn Disk>, options: StoreOptions) -> Result<u64, String> {

@@ -46,6 +46,7 @@ impl World {
                 );
                 if !self.slots[from].wiped {
                     self.checkers.safety.on_send(node, message)?;
+                    self.check_raft_message(from, message)?;
                 }
             }
         }

@@ -10,6 +10,7 @@ mod calls;
 pub mod clock;
 mod crash_points;
 mod decisions;
+mod early_checks;
 mod event;
 mod idle_checks;
 pub mod inject;
@@ -33,6 +34,7 @@ pub use slot::{Condition, Gone, Slot};
 
 use crate::checkers::auto_compaction::RevisionTimes;
 use crate::checkers::check_counts::CheckCounts;
+use crate::checkers::early::EarlyCheckers;
 use crate::checkers::history::History;
 use crate::checkers::invariants::is_corrupted;
 use crate::checkers::raft::{Checked, Safety, Violation, broken};
@@ -89,6 +91,7 @@ pub struct World {
 pub struct Checkers {
     pub history: History,
     pub safety: Safety,
+    pub early: EarlyCheckers,
     pub promises: ProgramChecker,
     pub revision_times: RevisionTimes,
     hash_kvs: HashKvs,
@@ -193,6 +196,7 @@ impl World {
             checkers: Checkers {
                 history,
                 safety: Safety::new(plan.groups, &initial_members),
+                early: EarlyCheckers::default(),
                 promises: ProgramChecker::new(plan.drift_ppm()),
                 revision_times: RevisionTimes::default(),
                 hash_kvs: HashKvs::default(),

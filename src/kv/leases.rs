@@ -56,6 +56,14 @@ impl GroupLeases {
     }
 }
 
+#[cfg(any(test, feature = "inside"))]
+impl super::KvGroup {
+    /// Returns the keyspace's lease timers, for the simulator to check.
+    pub fn lessor(&self) -> &Lessor {
+        &self.leases.lessor
+    }
+}
+
 /// A client's pending keepalive or TTL request.
 #[derive(Debug)]
 pub struct LeaseQuery {

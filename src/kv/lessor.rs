@@ -102,6 +102,19 @@ impl Lessor {
         self.leases.is_empty()
     }
 
+    /// Returns whether the lease timers are running.
+    #[cfg(any(test, feature = "inside"))]
+    pub fn is_running(&self) -> bool {
+        self.leading
+    }
+
+    /// Returns when the lease expires, or `None` if no timer is running for it.
+    #[cfg(any(test, feature = "inside"))]
+    pub fn deadline_ms(&self, id: LeaseId) -> Option<u64> {
+        let deadline_ms = self.leases.get(&id)?.deadline_ms;
+        self.deadlines.contains(&(deadline_ms, id)).then_some(deadline_ms)
+    }
+
     /// Starts the lease timers when this member becomes leader. Each lease gets its full or
     /// checkpointed TTL, plus `grace_ms`.
     pub fn promote(&mut self, now_ms: u64, grace_ms: u64) {

@@ -59,7 +59,7 @@ impl Leases {
     }
 
     /// Returns the time until which a client may rely on the lease, or `None` if it has no renewal.
-    fn trusted_until(&self, id: LeaseId) -> Option<u64> {
+    pub fn trusted_until(&self, id: LeaseId) -> Option<u64> {
         self.latest_renewal.get(&id).map(|(since, ttl)| since + self.shortest_us(*ttl))
     }
 

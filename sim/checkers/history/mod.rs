@@ -165,6 +165,14 @@ impl History {
     pub fn model(&self, group: GroupId) -> &Model {
         &self.groups[&group].model
     }
+    /// Returns the time until which a client may rely on the lease, if any was promised.
+    pub fn lease_promised_until(
+        &self,
+        group: GroupId,
+        id: quorate::kv::types::LeaseId,
+    ) -> Option<u64> {
+        self.groups.get(&group)?.leases.trusted_until(id)
+    }
     pub fn acked(&self) -> u64 {
         self.acked_writes + self.acked_reads
     }

@@ -5,6 +5,7 @@
 //! The power may fail while the data directory is being converted. The operator then repeats the
 //! conversion.
 
+use crate::checkers::early::EarlyCheckers;
 use crate::checkers::invariants::is_corrupted;
 use crate::checkers::raft::{Checked, broken, ensure};
 use crate::faults::Fault;
@@ -82,6 +83,8 @@ impl World {
             let at = self.checkers.safety.committed_index(group);
             self.checkers.safety.confs.begin(group, at, vec![self.slots[survivor].node]);
         }
+        // The lost members may have committed entries that the new cluster does not have.
+        self.checkers.early = EarlyCheckers::default();
         self.boot(survivor)?;
         // An injected power failure may have interrupted the start, so wait until the survivor
         // runs.
