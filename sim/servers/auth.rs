@@ -111,6 +111,6 @@ async fn send<F: Future<Output = Result<(), Status>>>(
     what: &str,
     request: impl Fn(AuthClient<Channel>) -> F,
 ) -> usize {
-    let request = |channel: Channel| request(AuthClient::new(channel.as_user(keyspace, ROOT)));
+    let request = |channel: Channel| request(AuthClient::new(channel.for_user(keyspace, ROOT)));
     client.retry_anywhere(what, request).await.1
 }

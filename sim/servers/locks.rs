@@ -128,7 +128,7 @@ impl Contender {
 /// the caller must enforce a timeout.
 pub async fn hand_over(world: &Arc<World>, keyspace: &Keyspace) -> Checked {
     let client = &Client::new(world.clone(), "lock-handover");
-    let channel = || client.channel(client.any_host()).as_user(keyspace, ROOT);
+    let channel = || client.channel(client.any_host()).for_user(keyspace, ROOT);
     let mut attempt = 0;
     loop {
         attempt += 1;

@@ -77,7 +77,7 @@ impl Channel {
         self
     }
 
-    pub fn as_user(self, keyspace: &Keyspace, user: &'static str) -> Channel {
+    pub fn for_user(self, keyspace: &Keyspace, user: &'static str) -> Channel {
         Channel { login: Some((keyspace.group, user)), ..self.within(&keyspace.name) }
     }
 

@@ -42,7 +42,7 @@ impl Session {
     }
 
     pub fn channel(&self, keyspace: &Keyspace, host: usize) -> Channel {
-        Channel::new(self.world.clone(), host, self.rng.clone()).as_user(keyspace, self.user)
+        Channel::new(self.world.clone(), host, self.rng.clone()).for_user(keyspace, self.user)
     }
 
     /// Sends `call` to `host`, and returns the checked response. A call that times out, or whose

@@ -102,7 +102,7 @@ impl Watcher {
             if let Some(keyspace) = world.keyspace() {
                 self.follow(&world, &keyspace);
                 let channel =
-                    Channel::new(world.clone(), host, delays.clone()).as_user(&keyspace, ROOT);
+                    Channel::new(world.clone(), host, delays.clone()).for_user(&keyspace, ROOT);
                 let checked = self.stream(&world, &keyspace, host, channel, number).await;
                 world.recorder.check(checked);
             }

@@ -118,7 +118,7 @@ pub const ALL: &[Scenario] = &[
             > new 3 quorum=off
             > campaign 1
             > deliver",
-        limited: &[("propose * v#", 1, 1), ("read * #", 2, 2)],
+        limited: &[("propose * v#", 1, 1), ("read * #", 2, 3)],
         unlimited: &[],
         reaches: &[],
     },
