@@ -45,7 +45,23 @@ impl Checkers {
         for peer in &status.progress {
             acknowledgements.check_match(peer.id, group, term, peer.matched)?;
         }
+        self.early.lease_restarts.on_leader(group, term, live.member.core.now_ms());
+        self.check_suspended_leases(slot, live, group)?;
         self.check_lease_timers(now_us, slot, live, group, status)
+    }
+
+    fn check_suspended_leases(&mut self, slot: &Slot, live: &Live, group: GroupId) -> Checked {
+        let core = &live.member.core;
+        let Some(listed) = core.root().catalogue.groups.get(&group) else { return Ok(()) };
+        if listed.keyspace.phase == Phase::Serving || core.is_quiesced(group) {
+            return Ok(());
+        }
+        let Some(entry) = core.group(group) else { return Ok(()) };
+        let lessor = entry.extension.lessor();
+        let leases = self.history.model(group).lease_ttls().map(|(id, _)| id);
+        self.early
+            .suspended_leases
+            .check((slot.node, group), listed, leases, |id| lessor.is_ending(id))
     }
 
     fn check_lease_timers(
@@ -80,7 +96,8 @@ impl Checkers {
             return Ok(());
         }
         let now_ms = slot.now_ms(now_us);
-        for (id, _) in self.history.model(group).lease_ttls() {
+        let has_checkpoints = core.extension.config.lease_checkpoint_ms.is_some();
+        for (id, ttl_seconds) in self.history.model(group).lease_ttls() {
             let left_us = lessor.deadline_ms(id).map(|deadline_ms| {
                 // Add 1 ms for the rounding in the conversions between the clocks.
                 let left_ms = deadline_ms.saturating_sub(now_ms).min(2 * LEASE_HORIZON_MS) + 1;
@@ -89,6 +106,14 @@ impl Checkers {
             let until_us = self.history.lease_promised_until(group, id).unwrap_or(0);
             let promised_us = until_us.saturating_sub(now_us).min(LEASE_HORIZON_MS * MS);
             lease_timers::check_timer(slot.node, group, id, left_us, promised_us)?;
+            if let Some(deadline_ms) = lessor.deadline_ms(id).filter(|_| !has_checkpoints) {
+                self.early.lease_restarts.check(
+                    group,
+                    status.term,
+                    (id, ttl_seconds),
+                    deadline_ms,
+                )?;
+            }
         }
         Ok(())
     }

@@ -445,6 +445,9 @@ impl World {
             {
                 self.record_probe(job.group, &put.value, (true, false));
             }
+            if let Some(AnyCommand::Root(command)) = proposal.as_ref().map(|p| &p.command) {
+                self.on_cluster_command(entry.index, command)?;
+            }
             let done = self.checkers.history.commit(self.now_us, job.group, entry, proposal);
             let at = (entry.index, entry.term);
             self.report.trace.commit(self.now_us, m, job.group, at, || {

@@ -3,6 +3,7 @@
 
 use crate::checkers::call::{Answer, LeaseRow};
 use crate::checkers::model::UserRows;
+use crate::checkers::monotonic_reads::MonotonicReads;
 use crate::checkers::older_checkpoint::without_newest_meta;
 use crate::checkers::raft::{LogShape, RaftState};
 use crate::coverage::{CoverageSample, conf_kind, peer_phase, role};
@@ -152,6 +153,7 @@ pub struct Live {
     pub has_prepared_at_boot: bool,
     /// The Raft log entries that the replicas knew to be damaged when this process started.
     pub damaged_at_start: BTreeSet<(GroupId, LogIndex, Term)>,
+    pub monotonic_reads: MonotonicReads,
 }
 
 /// The state that would survive a power failure right after a member starts.
@@ -260,6 +262,7 @@ impl Live {
             watch: plan.watch.clone(),
             tokens: BTreeMap::new(),
             token_ttl_ms: plan.auth.token_ttl_ms,
+            monotonic_reads: MonotonicReads::default(),
         };
         for group in live.applier().groups().collect::<Vec<_>>() {
             let revision = live.view(group).map_or(1, |view| view.revision());
@@ -424,10 +427,11 @@ impl Live {
         watch_hub.set_bounds(plan.buffer_bytes, plan.records);
         self.watch_hubs.insert(group, watch_hub);
     }
-    /// Drops the watch hub and tokens of a group that has moved to other members.
+    /// Drops the watch hub, tokens and record of reads of a group that has moved to other members.
     pub fn forget(&mut self, group: GroupId) {
         self.watch_hubs.remove(&group);
         self.tokens.remove(&group);
+        self.monotonic_reads.forget(group);
     }
     /// Updates the group's simple auth tokens with `changes`, which come from the log entries up to
     /// index `applied`.

@@ -35,6 +35,7 @@ pub use slot::{Condition, Gone, Slot};
 use crate::checkers::auto_compaction::RevisionTimes;
 use crate::checkers::check_counts::CheckCounts;
 use crate::checkers::early::EarlyCheckers;
+use crate::checkers::grace_periods::GracePeriods;
 use crate::checkers::history::History;
 use crate::checkers::invariants::is_corrupted;
 use crate::checkers::raft::{Checked, Safety, Violation, broken};
@@ -92,6 +93,7 @@ pub struct Checkers {
     pub history: History,
     pub safety: Safety,
     pub early: EarlyCheckers,
+    grace_periods: GracePeriods,
     pub promises: ProgramChecker,
     pub revision_times: RevisionTimes,
     hash_kvs: HashKvs,
@@ -200,6 +202,7 @@ impl World {
                 history,
                 safety: Safety::new(plan.groups, &initial_members),
                 early: EarlyCheckers::default(),
+                grace_periods: GracePeriods::new(plan.deleted_grace_us(), plan.drift_ppm()),
                 promises: ProgramChecker::new(plan.drift_ppm()),
                 revision_times: RevisionTimes::default(),
                 hash_kvs: HashKvs::default(),

@@ -135,6 +135,7 @@ impl World {
             return self.refuse(call, ApiError::KeyspaceNotFound, false);
         };
         let (revision, applied) = (view.revision(), live.applied(group));
+        live.monotonic_reads.on_read(m, group, revision)?;
         let mut reading = match what {
             Call::Range(request) => match view.read(request.clone()) {
                 Ok(read) => {

@@ -6,27 +6,36 @@
 
 pub mod acknowledgements;
 pub mod commit_indexes;
+pub mod drained_members;
 pub mod kept_votes;
 pub mod leaderships;
+pub mod lease_restarts;
 pub mod lease_timers;
 pub mod read_indexes;
+pub mod suspended_leases;
 
 /// The state of these checkers. It describes one Raft history, so a forced new cluster resets it.
 #[derive(Default)]
 pub struct EarlyCheckers {
     pub acknowledgements: acknowledgements::Acknowledgements,
     pub commit_indexes: commit_indexes::CommitIndexes,
+    pub drained_members: drained_members::DrainedMembers,
     pub leaderships: leaderships::Leaderships,
+    pub lease_restarts: lease_restarts::LeaseRestarts,
     pub lease_samples: lease_timers::LeaseSamples,
     pub read_indexes: read_indexes::ReadIndexes,
+    pub suspended_leases: suspended_leases::SuspendedLeases,
 }
 
 /// Runs the self-tests of these checkers.
 pub fn self_check() {
     acknowledgements::self_check();
     commit_indexes::self_check();
+    drained_members::self_check();
     kept_votes::self_check();
     leaderships::self_check();
+    lease_restarts::self_check();
     lease_timers::self_check();
     read_indexes::self_check();
+    suspended_leases::self_check();
 }

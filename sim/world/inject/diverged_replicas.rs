@@ -3,21 +3,26 @@
 //! If a member's data directory is replaced by a copy that lacks entries it had acknowledged, the
 //! member must stop with that reason within three election timeouts, and the others continue without
 //! it. If a member's state machine applies an entry differently, an alarm must name that member
-//! within one election timeout.
+//! within one election timeout, and must return if it is disarmed.
 
+use crate::checkers::invariants::control::control;
 use crate::checkers::invariants::is_corrupted;
 use crate::checkers::raft::{Checked, broken, ensure};
 use crate::faults::side_cluster::{AGREED_VALUE, SideCluster};
+use crate::plan::SECOND;
 use crate::world::World;
 use crate::world::live_member::MemberSetup;
-use quorate::kv::types::command::AlarmKind;
-use quorate::kv::types::{GroupId, Incarnation};
+use quorate::kv::types::command::{AlarmAction, AlarmKind, AlarmRequest};
+use quorate::kv::types::{Command, GroupId, Incarnation, StorageError};
 use quorate_engine::core::SCAN_MS;
 use quorate_engine::core::action::StopReason;
 use quorate_engine::io::MemDisk;
 use std::error::Error;
 
 const ROOT: GroupId = GroupId::ROOT;
+/// Time for a disarmed alarm to return, apart from Raft's delays. A follower resends its hashes
+/// within one second, and a leader repeats an alarm at most once a second.
+const ALARM_RETURN_US: u64 = 2 * SECOND;
 
 impl World {
     pub(super) fn check_diverged_replicas(
@@ -52,13 +57,17 @@ impl World {
             let (_, _, alarms) = side_cluster.live(leader).revisions_and_alarms(ROOT);
             alarms.contains(&(node, AlarmKind::Corrupt))
         };
-        let is_named = side_cluster.run(1, named);
+        check_named(m, "has diverged", &side_cluster.run(1, named))?;
+        let (action, kind) = (AlarmAction::Deactivate, Some(AlarmKind::Corrupt));
+        let disarm = Command::Alarm(AlarmRequest { action, member: node, kind });
+        let disarmed = side_cluster.write(leader, ROOT, disarm);
         ensure!(
-            matches!(is_named, Ok(true)),
-            "differs-unnoticed",
-            "member {m} has diverged, but no member reports it: {is_named:?}"
+            matches!(disarmed, Ok(Ok(_))),
+            "restore-no-service",
+            "the CORRUPT alarm of member {m} cannot be disarmed: {disarmed:?}"
         );
-        Ok(())
+        let elections = 3 + ALARM_RETURN_US.div_ceil(self.plan.election_us());
+        check_named(m, "still differs after a disarm", &side_cluster.run(elections, named))
     }
 
     /// Starts member `m` on an old copy of its disk, and checks that it stops. Then restarts it on
@@ -124,4 +133,17 @@ impl World {
         }
         Ok(())
     }
+}
+
+fn check_named(m: usize, state: &str, is_named: &Result<bool, StorageError>) -> Checked {
+    ensure!(
+        matches!(is_named, Ok(true)),
+        "differs-unnoticed",
+        "member {m} {state}, but no member reports it: {is_named:?}"
+    );
+    Ok(())
+}
+
+pub fn self_check() {
+    control("differs-unnoticed", |corrupt| check_named(0, "still differs", &Ok(!corrupt)));
 }

@@ -8,7 +8,7 @@ mod connections;
 mod crashes;
 mod disk;
 mod disk_corruption;
-mod diverged_replicas;
+pub mod diverged_replicas;
 mod force_new_cluster;
 mod foreign_cluster;
 mod idle_damage;

@@ -8,11 +8,13 @@ use crate::plan::{MS, Plan};
 use crate::world::live_member::{CLUSTER, MemberSetup, Origin};
 use crate::world::{SLOTS_MAX, Slot, World};
 use quorate::kv::types::{
-    ConfChange, ConfChangeKind, ConfState, GroupId, Incarnation, LogIndex, NodeId, Phase,
+    ClusterCommand, ConfChange, ConfChangeKind, ConfState, GroupId, Incarnation, LogIndex, NodeId,
+    Phase,
 };
 use quorate_engine::cluster::catalogue::CatalogueEntry;
 use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::core::action::Token;
+use quorate_engine::types::placement::PlaceCommand;
 use quorate_raft::types::prng::Prng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -139,6 +141,30 @@ impl World {
         Ok(())
     }
 
+    /// Checks and records a command of the root group, before the first member applies it.
+    pub fn on_cluster_command(&mut self, index: LogIndex, command: &ClusterCommand) -> Checked {
+        match *command {
+            ClusterCommand::ChangeGroup { group, phase: Some(Phase::Deleted), .. } => {
+                // If the keyspace is already deleted, its grace period began at some earlier time.
+                let is_repeated = self.chaos.roster.root.catalogue.phase(group) == Phase::Deleted;
+                let at_us = if is_repeated { 0 } else { self.now_us };
+                self.checkers.grace_periods.on_deleted(at_us, group);
+            }
+            ClusterCommand::DestroyGroup { group, only_in: Some(Phase::Deleted) } => {
+                self.checkers.grace_periods.on_ended(self.now_us, group)?;
+            }
+            ClusterCommand::Place(PlaceCommand::Mark {
+                member,
+                is_drained: Some(is_drained),
+                ..
+            }) => {
+                self.checkers.early.drained_members.on_drain(index, member, is_drained);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
     /// Checks that `root`, the root group's state on member `m` after log index `index`, is the
     /// same on all members. Also registers new groups and members with the simulator.
     pub fn on_root(&mut self, m: usize, index: LogIndex, root: &Arc<ClusterState>) -> Checked {
@@ -154,8 +180,12 @@ impl World {
         if index <= self.chaos.roster.index {
             return Ok(());
         }
-        self.chaos.roster.index = index;
+        let before_index = std::mem::replace(&mut self.chaos.roster.index, index);
         let before = std::mem::replace(&mut self.chaos.roster.root, root.clone());
+        for (group, now) in root.catalogue.placements() {
+            let was = before.catalogue.placement(group);
+            self.checkers.early.drained_members.on_placement(group, before_index, was, now)?;
+        }
         for group in before.catalogue.groups.keys() {
             if !root.catalogue.groups.contains_key(group) {
                 self.checkers.safety.on_destroyed(*group);
