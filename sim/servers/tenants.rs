@@ -5,6 +5,10 @@
 //! The checks use only the public API. A tenant is the only writer of its keyspace, and each write
 //! is conditional on the previous one. Writes are therefore idempotent, and the content of every
 //! revision is known in advance. All tenants use the same keys, user and password.
+//!
+//! `limits` tests the keyspace limits once the faults have ended.
+
+mod limits;
 
 use super::export::{Export, encode};
 use super::keyspaces::pin_to_random_members;
@@ -16,12 +20,11 @@ use crate::checkers::invariants::control::control;
 use crate::checkers::raft::{Checked, Violation, ensure};
 use crate::faults::Fault;
 use crate::isolation::lock;
-use crate::plan::{MS, SECOND};
+use crate::plan::SECOND;
 use bytes::Bytes;
 use quorate::api::errors;
 use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
-use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate::api::proto::etcdserverpb::watch_client::WatchClient;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use quorate::api::proto::{etcdserverpb as pb, mvccpb, quorate as own};
@@ -38,12 +41,6 @@ pub const TENANTS: u64 = 2;
 const COUNT: &str = "count";
 const KEYS: usize = 4;
 const ROOT: &str = "root";
-/// The keyspace rate limit that `flood` tests. It is set either as a limit on requests, or as a
-/// limit on bytes per second that admits this many requests.
-const REQUESTS_PER_SECOND: u64 = 20;
-/// A long key that is never written. A request to delete it changes nothing, but uses up part of
-/// the keyspace's limit on bytes per second.
-const LONG_KEY: &[u8] = &[b'k'; 1_000];
 
 /// A key, its value and its mod revision.
 type Row = (Bytes, Bytes, i64);
@@ -53,6 +50,7 @@ pub struct Tenant {
     rng: Arc<Mutex<Prng>>,
     /// Name of the tenant's current keyspace. Names are never reused.
     name: String,
+    cluster_id: u64,
     /// The value of each write. The first write created revision 2.
     writes: Vec<Bytes>,
     has_auth: bool,
@@ -67,8 +65,10 @@ impl Tenant {
         let rng = Arc::new(Mutex::new(world.plan.stream(&format!("tenant-{number}"))));
         let name = format!("tenant-{number}");
         let copies = replicas(&world.plan, [0, 0, 1, 2, 3][lock(&rng).below(5) as usize]);
-        let mut tenant = Tenant { copies, world, rng, name, writes: Vec::new(), has_auth: false };
-        tenant.create(false).await;
+        let mut tenant =
+            Tenant { copies, world, rng, name, cluster_id: 0, writes: Vec::new(), has_auth: false };
+        tenant.cluster_id = tenant.create(false).await.cluster_id;
+        tenant.check_listed(own::KeyspacePhase::Serving).await?;
         for generation in 0..3 {
             for _ in 0..2 + tenant.draw(6) {
                 tenant.write().await?;
@@ -146,6 +146,16 @@ impl Tenant {
             Box::pin(async { KeyspacesClient::new(channel).create(create).await })
         };
         self.retry("is created", send).await.into_inner()
+    }
+
+    /// Checks that a random member lists the keyspace in `phase`, if it answers at all.
+    async fn check_listed(&self, phase: own::KeyspacePhase) -> Checked {
+        let mut client = KeyspacesClient::new(self.any_channel());
+        let list = async move { client.list(own::KeyspaceListRequest::default()).await };
+        match self.once(Box::pin(list)).await {
+            Ok(list) => check_phase(&self.name, &list.get_ref().keyspaces, phase),
+            Err(_) => Ok(()),
+        }
     }
 
     /// Deletes a keyspace, and returns whether it existed.
@@ -291,6 +301,8 @@ impl Tenant {
         self.writes.truncate(until.unwrap_or(self.revision()) as usize - 1);
         self.name.push('c');
         let own::Keyspace { name, cluster_id, .. } = self.create(true).await;
+        check_new_id(&name, std::mem::replace(&mut self.cluster_id, cluster_id), cluster_id)?;
+        self.check_listed(own::KeyspacePhase::Loading).await?;
         for piece in encode(export.chunks(until, 0, 1 + self.draw(8) as usize)) {
             self.check_read_refused("a read while it was partly loaded", None).await?;
             let load = own::KeyspaceLoadRequest { name: name.clone(), cluster_id, piece };
@@ -316,6 +328,7 @@ impl Tenant {
             }
         }
         self.world.recorder.mattered(Fault::GroupCreate);
+        self.check_listed(own::KeyspacePhase::Serving).await?;
         // Repeated or late requests must change nothing.
         check_equal(&name, &self.create(true).await.cluster_id, &cluster_id)?;
         for (cluster_id, only_loading) in [(!cluster_id, false), (cluster_id, true)] {
@@ -338,132 +351,6 @@ impl Tenant {
         let channel = self.any_channel().within(&self.name).with_token(token);
         check_refused(&self.name, what, self.once(read(channel, everything(0, true))).await.ok())
     }
-
-    async fn grant(&self, id: i64) {
-        self.retry_in_keyspace("is granted a lease", id, |channel, id| {
-            Box::pin(async move { done_or(grant(channel, id).await, &ApiError::LeaseExists) })
-        })
-        .await;
-    }
-
-    /// Fills the keyspace to each of its limits, and checks that requests beyond a limit are
-    /// rejected while `neighbour` is unaffected. Runs in the fault-free phase.
-    pub async fn fill(&mut self, neighbour: &mut Tenant) -> Checked {
-        while self.writes.len() < KEYS {
-            self.write().await?;
-        }
-        self.grant(1).await;
-        let (keys, leases, watchers) = (Some(KEYS as u64 + 1), Some(1), Some(1));
-        let limits = Some(own::KeyspaceLimits { keys, leases, watchers, ..Default::default() });
-        self.change_everywhere(own::KeyspaceChangeRequest { limits, ..Default::default() }).await;
-        let key = self.retry_in_keyspace("adds a key", "more", |channel, key| {
-            is_taken(put(channel, key), ApiError::TooManyKeys)
-        });
-        check_limited(&self.name, "a key", key.await)?;
-        let lease = self.retry_in_keyspace("adds a lease", 2, |channel, id| {
-            is_taken(grant(channel, id), ApiError::TooManyLeases)
-        });
-        check_limited(&self.name, "a lease", lease.await)?;
-        check_limited(
-            &self.name,
-            "a watcher",
-            self.retry_in_keyspace("watches twice", (), watch_twice).await,
-        )?;
-        self.write().await?;
-        // Lift the limit on watchers before the next tests. The watchers that were just closed may
-        // still count against it for a while.
-        let limits = Some(own::KeyspaceLimits { watchers: Some(0), ..Default::default() });
-        let change =
-            own::KeyspaceChangeRequest { limits, quota_bytes: Some(1), ..Default::default() };
-        self.change_everywhere(change).await;
-        let bytes = self.retry_in_keyspace("adds bytes", COUNT, |channel, key| {
-            is_taken(put(channel, key), ApiError::NoSpace)
-        });
-        check_limited(&self.name, "a write", bytes.await)?;
-        neighbour.grant(1).await;
-        neighbour.grant(2).await;
-        neighbour.write().await
-    }
-
-    /// Applies a change, and waits until every member has seen both the change and all of the
-    /// keyspace's writes.
-    async fn change_everywhere(&self, change: own::KeyspaceChangeRequest) {
-        self.change(change).await;
-        for host in 0..self.world.plan.members {
-            self.retry("waits for a member", |_| {
-                let channel = Channel::new(self.world.clone(), host, self.rng.clone());
-                let (own, has_auth) = (channel.clone().within(&self.name), self.has_auth);
-                Box::pin(async move {
-                    read(channel, everything(0, false)).await?;
-                    let token =
-                        if has_auth { Some(authenticate(own.clone()).await?) } else { None };
-                    read(own.with_token(token), everything(0, false)).await
-                })
-            })
-            .await;
-        }
-    }
-
-    /// Tests the keyspace's rate limit, which is set on requests, bytes read or bytes written.
-    /// Sends one member far more requests than the limit allows, and checks that the member
-    /// throttles them. The keyspace of the tenant `neighbour` must not be throttled. Runs in the
-    /// fault-free phase.
-    pub async fn flood(&self, neighbour: &Tenant) -> Checked {
-        let held = self.content(self.revision());
-        let held_bytes = held.iter().map(|(key, value, _)| key.len() + value.len()).sum();
-        let (bytes_each, request): (Option<usize>, fn(Channel) -> _) = match self.draw(3) {
-            0 => (None, read_all),
-            1 => (Some(held_bytes), read_all),
-            _ => (Some(LONG_KEY.len()), delete_long_key),
-        };
-        let limits = own::KeyspaceLimits {
-            requests_per_second: bytes_each.is_none().then_some(REQUESTS_PER_SECOND),
-            bytes_per_second: bytes_each.map(|bytes| bytes as u64 * REQUESTS_PER_SECOND),
-            ..Default::default()
-        };
-        self.change(own::KeyspaceChangeRequest { limits: Some(limits), ..Default::default() })
-            .await;
-        // Give all members time to apply the new rate limit, because the member that receives a
-        // request may relay it to another member.
-        self.world.sleep_us(SECOND).await;
-        let (own, other) = self
-            .retry("finds a member that serves both", |channel| {
-                let channels =
-                    [self, neighbour].map(|it| (channel.clone().within(&it.name), it.has_auth));
-                Box::pin(async move {
-                    // After this linearizable read, the member has applied the limit.
-                    read(channel, everything(0, false)).await?;
-                    let mut served = Vec::new();
-                    for (channel, has_auth) in channels {
-                        let token = if has_auth {
-                            Some(authenticate(channel.clone()).await?)
-                        } else {
-                            None
-                        };
-                        served.push(channel.with_token(token));
-                    }
-                    read(served[1].clone(), everything(0, false)).await?;
-                    Ok((served.remove(0), served.remove(0)))
-                })
-            })
-            .await;
-        let began_us = self.world.recorder.now_us();
-        let send = |_| madsim::task::spawn(request(own.clone()));
-        let flood: Vec<_> = (0..4 * REQUESTS_PER_SECOND).map(send).collect();
-        self.world.sleep_us(5 * MS).await;
-        let neighbour_read = read_all(other).await;
-        let neighbour_us = neighbour_read.ok().map(|_| self.world.recorder.now_us() - began_us);
-        let mut served = 0;
-        for handle in flood {
-            served += u64::from(matches!(handle.await, Ok(Ok(_))));
-        }
-        check_rate_limit(served, self.world.recorder.now_us() - began_us, neighbour_us)?;
-        // Lift the limit on bytes per second. Otherwise `check_content` would later time out while
-        // it watches the whole history.
-        let limits = Some(own::KeyspaceLimits { bytes_per_second: Some(0), ..Default::default() });
-        self.change(own::KeyspaceChangeRequest { limits, ..Default::default() }).await;
-        Ok(())
-    }
 }
 
 fn check_equal<T: PartialEq + std::fmt::Debug>(name: &str, response: &T, expected: &T) -> Checked {
@@ -480,23 +367,22 @@ fn check_refused(name: &str, what: &str, response: Option<Vec<Row>>) -> Checked 
     Ok(())
 }
 
-fn check_limited(name: &str, what: &str, was_taken: bool) -> Checked {
-    ensure!(!was_taken, "tenant-limit", "keyspace {name} accepted {what} beyond its limit");
+fn check_new_id(name: &str, source_id: u64, cluster_id: u64) -> Checked {
+    ensure!(
+        cluster_id != source_id,
+        "clone-content",
+        "the clone {name} has its source's cluster ID, {source_id:x}"
+    );
     Ok(())
 }
 
-/// Checks the result of flooding a rate-limited keyspace, in which `served` requests succeeded
-/// within `took_us`. `neighbour_us` is the time until a concurrent request to another keyspace
-/// succeeded, which must be well before the flood ended.
-fn check_rate_limit(served: u64, took_us: u64, neighbour_us: Option<u64>) -> Checked {
-    // The most requests that the rate limit may admit. Add 25 % to the elapsed time in case the
-    // member's clock runs fast, and 0.1 s for the burst that the limiter allows.
-    let most = (took_us + took_us / 4 + SECOND / 10) * REQUESTS_PER_SECOND / SECOND + 1;
+/// Checks a list that was requested after keyspace `name` was known to be in the phase `expected`.
+fn check_phase(name: &str, list: &[own::Keyspace], expected: own::KeyspacePhase) -> Checked {
+    let listed = list.iter().find(|keyspace| keyspace.name == name).map(own::Keyspace::phase);
     ensure!(
-        (1..=most).contains(&served) && neighbour_us.is_some_and(|us| us < took_us * 3 / 4),
-        "tenant-share",
-        "the rate-limited keyspace served {served} requests in {took_us} us, and another \
-         keyspace's request took {neighbour_us:?} us"
+        listed == Some(expected),
+        "linearizable-read",
+        "the list of keyspaces shows {name} as {listed:?}, but it had become {expected:?}"
     );
     Ok(())
 }
@@ -504,14 +390,18 @@ fn check_rate_limit(served: u64, took_us: u64, neighbour_us: Option<u64>) -> Che
 /// Checker self-tests for the tenant invariants.
 pub fn self_check() {
     control("tenant-content", |corrupt| check_equal("a", &corrupt, &false));
-    control("tenant-limit", |corrupt| check_limited("a", "a key", corrupt));
     control("tenant-admitted", |corrupt| check_refused("a", "all", corrupt.then(Vec::new)));
-    control("tenant-share", |corrupt| {
-        check_rate_limit(if corrupt { 80 } else { 22 }, SECOND, Some(MS))
+    control("clone-content", |corrupt| check_new_id("a", 1, if corrupt { 1 } else { 2 }));
+    control("linearizable-read", |corrupt| {
+        let listed = own::Keyspace { name: "a".into(), ..Default::default() };
+        check_phase(if corrupt { "b" } else { "a" }, &[listed], own::KeyspacePhase::Serving)
     });
-    control("tenant-share", |corrupt| {
-        check_rate_limit(22, SECOND, Some(if corrupt { SECOND } else { MS }))
+    control("linearizable-read", |corrupt| {
+        let listed = own::Keyspace { name: "a".into(), ..Default::default() };
+        let phase = if corrupt { own::KeyspacePhase::Loading } else { listed.phase() };
+        check_phase("a", &[listed], phase)
     });
+    limits::self_check();
 }
 
 /// Treats `error` as success. Use it for an error that means an earlier attempt already succeeded.
@@ -519,27 +409,6 @@ fn done_or<T>(response: Result<T, Status>, error: &ApiError) -> Result<(), Statu
     // Match a prefix, because the message of a limit error ends with the limit.
     let is_it = |status: &Status| status.message().starts_with(errors::row(error).1);
     response.map(drop).or_else(|status| is_it(&status).then_some(()).ok_or(status))
-}
-
-/// Returns true if the request succeeds and false if it fails with `refusal`. Other errors are
-/// returned, so that the caller retries.
-fn is_taken(request: BoxFuture<(), Status>, refusal: ApiError) -> BoxFuture<bool, Status> {
-    Box::pin(async move {
-        let response = request.await;
-        let is_taken = response.is_ok();
-        done_or(response, &refusal).map(|()| is_taken)
-    })
-}
-
-fn put(channel: Channel, key: &'static str) -> BoxFuture<(), Status> {
-    let put = pb::PutRequest { key: key.into(), ..Default::default() };
-    Box::pin(async { KvClient::new(channel).put(put).await.map(drop) })
-}
-
-/// Grants a lease that outlasts any run.
-fn grant(channel: Channel, id: i64) -> BoxFuture<(), Status> {
-    let grant = pb::LeaseGrantRequest { id, ttl: 1_000_000 };
-    Box::pin(async move { LeaseClient::new(channel).lease_grant(grant).await.map(drop) })
 }
 
 fn everything(revision: i64, serializable: bool) -> pb::RangeRequest {
@@ -569,15 +438,6 @@ fn read(channel: Channel, range: pb::RangeRequest) -> BoxFuture<Vec<Row>, Status
     })
 }
 
-fn read_all(channel: Channel) -> BoxFuture<(), Status> {
-    Box::pin(async { read(channel, everything(0, true)).await.map(drop) })
-}
-
-fn delete_long_key(channel: Channel) -> BoxFuture<(), Status> {
-    let delete = pb::DeleteRangeRequest { key: LONG_KEY.into(), ..Default::default() };
-    Box::pin(async { KvClient::new(channel).delete_range(delete).await.map(drop) })
-}
-
 /// Opens a stream with `count` watchers of all keys.
 async fn watchers(
     channel: Channel,
@@ -593,19 +453,6 @@ async fn watchers(
     let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
     let requests = tokio_stream::iter(vec![pb::WatchRequest { request_union }; count]);
     Ok(WatchClient::new(channel).watch(requests.chain(tokio_stream::pending())).await?.into_inner())
-}
-
-/// Creates two watchers on one stream, and returns whether both were accepted.
-fn watch_twice(channel: Channel, (): ()) -> BoxFuture<bool, Status> {
-    Box::pin(async {
-        let (mut answers, mut taken) = (watchers(channel, 2, 0).await?, Vec::new());
-        while taken.len() < 2 {
-            let response =
-                answers.message().await?.ok_or_else(|| Status::unknown("the stream ended"))?;
-            taken.extend(response.created.then_some(!response.canceled));
-        }
-        Ok(taken == [true; 2])
-    })
 }
 
 /// Returns all events from revision 1 to `until`.
