@@ -7,8 +7,8 @@
 //! seed's main cluster has ended.
 //!
 //! `model` records what was written when, and `client` sends the requests. The steps are in
-//! `members`, `keyspaces`, `files`, `continuous` and `restore`. `refusals` checks the steps that
-//! fail.
+//! `members`, `keyspaces`, `files`, `continuous`, `restore` and `survivor`. `refusals` checks the
+//! steps that fail.
 
 mod client;
 mod continuous;
@@ -19,6 +19,7 @@ mod members;
 mod model;
 mod refusals;
 mod restore;
+mod survivor;
 
 use super::retry::Client;
 use super::select::{First, race};
@@ -55,6 +56,8 @@ enum Step {
     InterruptBackup,
     LoseAllAndRestore,
     LoseAllAndRecreate,
+    /// Always the last step but one.
+    SaveSnapshotWithoutQuorum,
     /// Restores every backup into a scratch directory. Always the last step.
     TestBackups,
 }
@@ -121,7 +124,8 @@ pub async fn run(world: Arc<World>) -> Checked {
         WEIGHTS.iter().flat_map(|&(step, weight)| std::iter::repeat_n(step, weight)).collect();
     let drawn = (0..STEPS).map(|_| deck[operator.client.draw(deck.len() as u64) as usize]);
     let first = [Step::LoseAllAndRecreate, Step::CreateGroup];
-    let steps: Vec<Step> = first.into_iter().chain(drawn).chain([Step::TestBackups]).collect();
+    let last = [Step::SaveSnapshotWithoutQuorum, Step::TestBackups];
+    let steps: Vec<Step> = first.into_iter().chain(drawn).chain(last).collect();
     let mut checked = Ok(());
     for step in steps {
         world.recorder.event(0xe1, step as u64, &[]);
@@ -163,6 +167,7 @@ impl Operator {
             Step::InterruptBackup => self.interrupt_backup().await,
             Step::LoseAllAndRestore => self.lose_all_and_restore().await?,
             Step::LoseAllAndRecreate => self.lose_all_and_recreate().await?,
+            Step::SaveSnapshotWithoutQuorum => self.save_snapshot_without_quorum().await?,
             Step::TestBackups => self.test_backups().await?,
         }
         Ok(())

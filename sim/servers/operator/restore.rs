@@ -33,7 +33,7 @@ enum Source {
 }
 
 /// Reads the keyspaces of a restored store, without starting a member on it.
-fn observe_store(disk: &MemDisk) -> Vec<Observed> {
+pub(super) fn observe_store(disk: &MemDisk) -> Vec<Observed> {
     let path = Path::new("/data/member/snap/db");
     let store = Store::open_to_read(Arc::new(disk.clone()), path, StoreOptions::default());
     let store = store.expect("a restored store opens");
@@ -74,7 +74,7 @@ impl Operator {
     }
 
     /// Restores a saved file onto `disk`. Returns `None` if the file is refused for a valid reason.
-    fn restore_file(
+    pub(super) fn restore_file(
         &self,
         file: &SavedFile,
         disk: &MemDisk,
