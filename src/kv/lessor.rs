@@ -396,4 +396,14 @@ mod tests {
         assert!(lessor.expired(12_000).is_empty());
         assert_eq!(lessor.expired(12_001), [ID]);
     }
+
+    #[test]
+    fn a_new_leader_counts_down_from_the_checkpointed_ttl() {
+        let mut lessor = Lessor::default();
+        granted(&mut lessor, 0);
+        lessor.changed(LeaseChange::Checkpoint { id: ID, remaining_seconds: 3 }, 7_000);
+        lessor.promote(20_000, 1_000);
+        assert!(lessor.expired(24_000).is_empty());
+        assert_eq!(lessor.expired(24_001), [ID]);
+    }
 }

@@ -294,4 +294,17 @@ mod tests {
         assert_eq!(rates.request(ms(7_000)), Some(ms(8_000)));
         assert_eq!(rates.bytes(ms(7_000), u64::MAX), ms(8_000));
     }
+
+    #[test]
+    fn a_keyspace_gets_a_quarter_of_the_writes_and_long_reads() {
+        let limiter = KeyspaceLimiter::new(0);
+        for (permits, of_member) in [
+            (&limiter.request_permits, PENDING_PROPOSALS_MAX),
+            (&limiter.write_permits, UNCOMMITTED_BYTES_MAX),
+            (&*limiter.read_permits, LONG_READS_MAX),
+            (&*limiter.read_queue_permits, LONG_READS_WAITING_MAX),
+        ] {
+            assert_eq!(permits.available_permits(), of_member / 4);
+        }
+    }
 }

@@ -2,10 +2,13 @@
 //! them.
 
 use crate::certificates::{CertificateAuthority, Subject, connect_as, request};
-use crate::harness::{Cluster, CommandOutput, Member, free_port, http_get, tools, wait_serving};
+use crate::harness::{
+    Cluster, CommandOutput, Member, WAIT_TIMEOUT, free_port, http_get, tools, wait_serving,
+};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::kv::mvcc::incompressible_text;
 use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -182,7 +185,7 @@ fn a_keyspace_is_a_cluster_of_its_own_from_its_creation_to_its_end() {
 
 /// Sends a JSON POST with `host` as the Host header. Returns the status and the raw response.
 pub fn post_with_host(address: &str, host: &str, path: &str, json: &str) -> (u16, String) {
-    let mut socket = std::net::TcpStream::connect(address).expect("it listens");
+    let mut socket = TcpStream::connect(address).expect("it listens");
     let length = json.len();
     let head =
         format!("Host: {host}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{json}");
@@ -241,6 +244,8 @@ fn clients_that_know_nothing_of_keyspaces_find_theirs_by_its_host_name_or_port()
     let port = member.client_port;
     assert!(text.contains(&format!("\"clientURLs\":[\"http://a.kv.test:{port}\"]")), "{text}");
     assert!(!text.contains("peerURLs"), "{text}");
+    let created = ok(&member, &["keyspace", "create", "d", "--enable-auth"]);
+    assert!(created.contains(&format!("ETCDCTL_ENDPOINTS=http://d.kv.test:{port}\n")), "{created}");
 
     // With TLS, the server name (SNI) selects the keyspace, regardless of the Host header.
     let by_tls = |name: &str| {
@@ -422,6 +427,17 @@ fn every_member_serves_every_keyspace_and_a_backup_has_them_all() {
     let one = restored(&dir, "t2");
     assert_eq!(ok(&one, &["get", "", "--prefix", "--print-value-only"]), "t2\nt2\n");
     assert_eq!(ok(&one, &["keyspace", "list"]), "");
+
+    // A keyspace with three replicas gets only one in the single-member cluster.
+    ok(&cluster.members[1], &["keyspace", "create", "wide", "--replicas=3"]);
+    ok(&cluster.members[1], &["--keyspace=wide", "put", "k", "v"]);
+    ok(&cluster.members[1], &["keyspace", "export", "wide", &file("wide.db")]);
+    // A member gets replicas only after it has published its directory ID, which a write waits for.
+    ok(&one, &["put", "k", "v"]);
+    let ran = ctl(&one, &["keyspace", "restore", "wide", &file("wide.db")]);
+    let warning = "has 3 replicas, but this cluster has only 1 voting members";
+    assert!(ran.code == 0 && ran.stderr.contains(warning), "{ran:?}");
+    assert!(ok(&one, &["keyspace", "placement", "wide"]).starts_with("wide, 1, "));
 }
 
 /// Restores the snapshot `NAME.db` into a new single-member cluster, and starts that member.
@@ -506,6 +522,51 @@ async fn limits_hold_for_one_keyspace_and_over_a_restart() {
     assert!(began.elapsed() > Duration::from_millis(1_300), "they wait, and none is refused");
     let (_, metrics) = http_get(&member.client(), "/metrics").expect("a page");
     assert!(metrics.contains("quorate_keyspace_refused_total{keyspace=\"a\"} 4\n"), "{metrics}");
+}
+
+/// Opens a JSON stream that watches the key `k` from revision 1, and returns its connection.
+fn watch_history(member: &Member, keyspace: &str) -> TcpStream {
+    let mut socket = TcpStream::connect(member.client()).expect("it listens");
+    let json = r#"{"create_request":{"key":"aw==","start_revision":1}}"#;
+    let head = format!("Host: x\r\nquorate-keyspace: {keyspace}\r\nContent-Length: {}", json.len());
+    write!(socket, "POST /v3/watch HTTP/1.1\r\n{head}\r\n\r\n{json}").expect("sent");
+    socket
+}
+
+/// Returns whether a watch stream delivers events before it has been silent for `timeout`.
+fn has_events(socket: &mut TcpStream, timeout: Duration) -> bool {
+    socket.set_read_timeout(Some(timeout)).expect("the timeout is not zero");
+    let (mut text, mut bytes) = (String::new(), [0; 4096]);
+    while let Ok(length @ 1..) = socket.read(&mut bytes) {
+        text.push_str(&String::from_utf8_lossy(&bytes[..length]));
+        if text.contains(r#""events":"#) {
+            return true;
+        }
+    }
+    false
+}
+
+#[test]
+fn lock_waiters_count_as_watchers_and_watch_events_are_paced() {
+    let cluster = Cluster::start("keyspace-watch-limits", 1, &[]);
+    let member = &cluster.members[0];
+    ok(member, &["keyspace", "create", "a"]);
+    ok(member, &["--keyspace=a", "put", "k", &incompressible_text(100_000)]);
+    ok(member, &["keyspace", "limit", "a", "--watchers=1"]);
+    let mut only_watcher = watch_history(member, "a");
+    assert!(has_events(&mut only_watcher, WAIT_TIMEOUT));
+    let lock = || {
+        let host = "x\r\nquorate-keyspace: a";
+        post_with_host(&member.client(), host, "/v3/lock/lock", r#"{"name":"bA=="}"#)
+    };
+    assert_eq!(lock().0, 200, "a free lock needs no watcher");
+    let (_, refusal) = lock();
+    assert!(refusal.contains("watcher limit"), "{refusal}");
+
+    // At this rate limit, the first stream's event uses up the allowance for 100 seconds.
+    ok(member, &["keyspace", "limit", "a", "--watchers=0", "--bytes-per-second=1kB"]);
+    assert!(has_events(&mut watch_history(member, "a"), WAIT_TIMEOUT));
+    assert!(!has_events(&mut watch_history(member, "a"), Duration::from_secs(1)));
 }
 
 #[test]
@@ -613,12 +674,16 @@ fn a_killed_restore_resumes_only_with_the_same_file() {
     // Interrupt a restore: stall it with a rate limit, then kill the tool. If the restore finishes
     // before the limit is set, try again under another name.
     let mut names = (0..20).map(|n| format!("copy-{n}"));
-    let name = names.find(|name| {
+    let stalled_restore = |name: &str| {
         let mut tool = Command::new(tools().join("quoratectl"));
         tool.args(["--endpoints", &member.client(), "keyspace", "restore", name, &file]);
         let mut tool = tool.stdout(Stdio::null()).spawn().expect("the tool starts");
         let limit = ["keyspace", "limit", name, "--bytes-per-second=1kB"];
         while ctl(member, &limit).code != 0 && tool.try_wait().expect("it is ours").is_none() {}
+        tool
+    };
+    let name = names.find(|name| {
+        let mut tool = stalled_restore(name);
         tool.kill().and_then(|()| tool.wait()).expect("it is ours");
         row(member, name)[1] == "loading"
     });
@@ -631,6 +696,19 @@ fn a_killed_restore_resumes_only_with_the_same_file() {
     assert!(ok(member, &["--keyspace", name, "get", "k", "--prefix"]) == whole);
     restore(&[&file]).fails("was already restored from this source");
     assert_eq!(row(member, name)[1], "serving");
+
+    // After SIGTERM, the tool deletes the partly loaded keyspace.
+    let is_one_deleted = (0..20).map(|n| format!("interrupted-{n}")).any(|name| {
+        let mut tool = stalled_restore(&name);
+        if tool.try_wait().expect("it is ours").is_none() {
+            Command::new("kill").args(["-TERM", &tool.id().to_string()]).status().expect("it runs");
+        }
+        let code = tool.wait().expect("it is ours").code();
+        let listed = ctl(member, &["keyspace", "list", &name]);
+        assert!(!listed.stdout.contains("loading"), "{listed:?}");
+        code == Some(5) && listed.stderr.contains("keyspace not found")
+    });
+    assert!(is_one_deleted, "no restore was interrupted before its end");
 }
 
 #[test]
@@ -638,20 +716,25 @@ fn an_evicted_keyspace_is_loaded_unchanged() {
     let cluster = Cluster::start("folded", 1, &[]);
     let member = &cluster.members[0];
     let within = |name: &str, args: &[&str]| ctl(member, &[&["--keyspace", name], args].concat());
-    for name in ["plain", "guarded", "suspended", "limited", "deleted", "saved"] {
+    for name in ["plain", "guarded", "suspended", "limited", "deleted", "saved", "watched", "used"]
+    {
         ok(member, &["keyspace", "create", name]);
         ok(member, &["--keyspace", name, "put", "k", name]);
     }
     for args in [&["user", "add", "root:secret"][..], &["auth", "enable"]] {
-        assert_eq!(within("guarded", args).code, 0);
+        assert_eq!([within("guarded", args).code, within("used", args).code], [0; 2]);
     }
+    // A watcher and an unexpired token each keep a keyspace in memory, beside the default keyspace.
+    let mut watcher = watch_history(member, "watched");
+    assert!(has_events(&mut watcher, WAIT_TIMEOUT));
+    assert_eq!(within("used", &["--user=root:secret", "get", "k"]).code, 0);
     let (listed, limit) =
         (row(member, "plain")[..4].to_vec(), Instant::now() + Duration::from_secs(90));
     let is_evicted = || {
         http_get(&member.client(), "/metrics")
             .expect("a page")
             .1
-            .contains("\nquorate_keyspaces_unfolded 1\n")
+            .contains("\nquorate_keyspaces_unfolded 3\n")
     };
     while !is_evicted() {
         assert!(Instant::now() < limit, "they stay in memory");
@@ -663,6 +746,8 @@ fn an_evicted_keyspace_is_loaded_unchanged() {
     assert_eq!(row(member, "plain")[..4], listed);
     let log = std::fs::read_to_string(&member.log).expect("a log");
     assert!(log.contains(r#""keyspace":"plain""#), "its election is logged with its name");
+    // Wait for another eviction round, in which the two keyspaces that are in use must stay.
+    std::thread::sleep(Duration::from_secs(6));
     assert!(is_evicted(), "none of that needs their data");
 
     let get = ["get", "k", "--consistency=s", "--print-value-only"];

@@ -142,6 +142,8 @@ fn replicas_of_a_lost_member_are_replaced_and_later_rebalanced() {
         ok(first, &["keyspace", "where"]).matches(&leader_cells).count() == 1
     });
     assert!(ok(first, &["keyspace", "drain", &last.name]).contains(", 0, drained"));
+    let placements = ok(first, &["keyspace", "where"]);
+    assert!(placements.contains(", a member was drained\n"), "{placements}");
     eventually("it leads nothing", || !ok(first, &["keyspace", "where"]).contains(&leader_cells));
     for n in 0..4 {
         assert_eq!(ok(last, &[&format!("--keyspace=t{n}"), "get", "k"]), format!("k\nof {n}\n"));

@@ -114,5 +114,16 @@ fn moving_in_and_out() {
     // A restore onto etcd's data directory is refused, and leaves etcd's files in place.
     let onto = "if quorateutl snapshot restore out.db --data-dir old >refusal 2>&1; then exit 1; fi
         grep 'not empty' refusal; test -e old/member/snap/db; test ! -e old/member-etcd";
-    run_script("migration", &(commands("migration.md") + onto), "127.3.6", &[beside]);
+    // etcd restores a named keyspace's snapshot as a cluster of its own.
+    let named = "
+        quorate ctl --endpoints $new:2379 --keyspace team put here 'in a keyspace'
+        quorate ctl --endpoints $new:2379 --keyspace team snapshot save named.db
+        peer=http://$old:12380 client=http://$old:12379
+        identity=(--name named --data-dir named --initial-cluster named=$peer)
+        etcdctl snapshot restore named.db ${identity[@]} --initial-advertise-peer-urls $peer
+        etcd ${identity[@]} --initial-advertise-peer-urls $peer --listen-peer-urls $peer \
+            --listen-client-urls $client --advertise-client-urls $client 2>>named.log &
+        until etcdctl --endpoints $client endpoint health; do sleep 0.2; done
+        etcdctl --endpoints $client get here | grep 'in a keyspace'";
+    run_script("migration", &(commands("migration.md") + onto + named), "127.3.6", &[beside]);
 }

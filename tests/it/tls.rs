@@ -8,6 +8,7 @@ mod pki;
 use crate::certificates::{CertificateAuthority, Pair, Subject, connect, get, put, request};
 use crate::harness::{Cluster, Member, TempDir, free_port, http_get};
 use crate::http_client::HttpClient;
+use crate::keyspaces::ok;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
@@ -202,6 +203,12 @@ fn a_cluster_goes_on_while_its_certificates_are_renewed() {
     for member in &cluster.members {
         member.wait_until_serving();
         write(member, "YQ==");
+    }
+    // Two members have no replica of this keyspace. They forward the put to a peer port that
+    // accepts only TLS with a member's certificate.
+    ok(&cluster.members[0], &["keyspace", "create", "single", "--replicas=1"]);
+    for member in &cluster.members {
+        ok(member, &["--keyspace=single", "put", "k", "v"]);
     }
     for (at, pair) in pairs.iter().enumerate() {
         authority.renew(pair, &Subject::new(&format!("m{}", at + 1), 10 + at as u64));

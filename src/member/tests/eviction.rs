@@ -4,7 +4,8 @@ use super::applier::{
     GROUP, applier_of, apply, checkpoint, compaction, idle_member, next_entry, put, value,
 };
 use crate::kv::Applier;
-use crate::kv::types::{Entry, EntryKind, GroupId};
+use crate::kv::types::auth::AuthCommand;
+use crate::kv::types::{Command, Entry, EntryKind, GroupId};
 use bytes::Bytes;
 
 /// Runs one eviction round, without readers. Returns whether `GROUP` is evicted afterwards.
@@ -65,4 +66,17 @@ fn a_group_stays_loaded_until_its_compaction_is_finished_and_saved() {
     assert!(!(0..3).any(|_| round(applier)));
     checkpoint(applier);
     assert!(round(applier));
+}
+
+#[test]
+fn a_group_with_many_users_stays_loaded() {
+    let (mut cluster, id) = idle_member(|_| {});
+    let applier = applier_of(&mut cluster, id);
+    for n in 0..500 {
+        // A bcrypt hash has 60 bytes.
+        let (user, password_hash) = (format!("user-{n}"), Some(format!("{n:060}").into()));
+        apply(applier, Command::Auth(AuthCommand::UserAdd { user, password_hash }));
+    }
+    checkpoint(applier);
+    assert!(!(0..3).any(|_| round(applier)));
 }

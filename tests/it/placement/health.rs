@@ -79,6 +79,8 @@ fn a_member_without_a_replica_names_what_is_lost() {
     let list = lists(first, &[], &lost);
     assert!(list.code == 0 && list.stdout.contains("fine, serving, 1, "), "{list:?}");
     assert!(ok(first, &["keyspace", "list", "single"]).starts_with("single, no-replicas, -, "));
+    let json = ok(first, &["keyspace", "list", "pair", "-w", "json"]);
+    assert!(json.contains(r#""health":{"#), "{json}");
     assert!(ok(first, &["keyspace", "quota", "single", "9MB"]).starts_with("single, no-replicas"));
     let findings = [
         "keyspace single has no reachable replica (0 of 1 replicas reachable; unreachable: m3)",

@@ -279,4 +279,25 @@ mod tests {
             ["keyspaces a and 149 more have no quorum", "700 more keyspaces are under-replicated"]
         );
     }
+
+    #[test]
+    fn suspended_and_loading_keyspaces_are_reported_and_deleted_ones_are_not() {
+        let keyspace = |(name, phase): (&str, Phase)| pb::Keyspace {
+            name: name.to_string(),
+            phase: phase as i32,
+            health: Some(pb::KeyspaceHealth {
+                state: State::NoQuorum as i32,
+                replicas: 3,
+                reachable: 1,
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let phases = [("a", Phase::Suspended), ("b", Phase::Loading), ("c", Phase::Deleted)];
+        let keyspaces = phases.map(keyspace).into();
+        let status = pb::KeyspaceStatusResponse { keyspaces, ..Default::default() };
+        let problems: Vec<_> =
+            Unhealthy::from_status(&status).findings().into_iter().map(|it| it.0).collect();
+        assert_eq!(problems, ["keyspaces a, b have no quorum (1 of 3 replicas reachable)"]);
+    }
 }

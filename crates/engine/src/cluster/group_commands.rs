@@ -197,4 +197,17 @@ mod tests {
         catalogue.load_row(GROUP, 8, &unlimited).expect("a row from before there were limits");
         assert_eq!(catalogue.listed()[&GroupId(8)].limits, Limits::default());
     }
+
+    #[test]
+    fn the_catalogue_holds_16384_groups_and_no_more() {
+        let (mut root, mut tree) = root();
+        let all_but_one = (2..=16_384).map(|id| (GroupId(id), unnamed(GroupId(id))));
+        root.catalogue = Catalogue::founded(all_but_one, &[NodeId(1)]);
+        let mut create = |name: &str| {
+            root.create_group(&mut tree, name.to_string(), 0, None, None).expect("no disk")
+        };
+        assert_eq!(create("last"), Ok(GroupId(16_385)));
+        assert_eq!(create("more"), Err(Error::TooManyGroups));
+        assert_eq!(root.catalogue.groups.len(), 16_384);
+    }
 }

@@ -202,3 +202,19 @@ fn a_member_that_regains_a_replica_starts_it_empty() {
     // vote in the initial configuration without the entries that it has acknowledged.
     assert_eq!(starts_empty(&root), [true, false, true]);
 }
+
+#[test]
+fn at_most_sixteen_groups_move_at_a_time() {
+    let mut root = Root::new(3, 60, 1);
+    root.mark(1, "", true, false);
+    let plan = |root: &Root| Planner::new(&root.state, &ids(&[]), &ids(&[])).moves();
+    let started = plan(&root);
+    assert_eq!(started.len(), 16);
+    let PlaceCommand::Move { group, moves, .. } = started[0] else { panic!("{started:?}") };
+    for command in started {
+        root.run(command).expect("placed");
+    }
+    assert_eq!(plan(&root), []);
+    root.report(group, moves + 1, 0, Stage::Cleared);
+    assert_eq!(plan(&root).len(), 1);
+}
