@@ -1,5 +1,7 @@
 //! Runs the checker self-tests, in which the expected invariant must detect a deliberate error.
 
+mod promises;
+
 use super::run_seed::on_fresh_thread;
 use super::{ledger, scheduler, world};
 use crate::checkers::invariants::Control;
@@ -37,6 +39,7 @@ const SELF_TESTS: &[(&str, fn())] = &[
     ("determinism", scheduler::self_check),
     ("servers tier", servers::self_check),
     ("manual", manual),
+    ("promises", promises::self_check),
     ("canary", canary),
 ];
 
