@@ -1,5 +1,7 @@
 //! Runs the checker self-tests, in which the expected invariant must detect a deliberate error.
 
+mod promises;
+
 use super::run_seed::on_fresh_thread;
 use super::{ledger, scheduler, world};
 use crate::checkers::invariants::Control;
@@ -29,11 +31,15 @@ const SELF_TESTS: &[(&str, fn())] = &[
     ("committed", committed_log::self_check),
     ("early checks", crate::checkers::early::self_check),
     ("automatic compaction", auto_compaction::self_check),
+    ("grace periods", crate::checkers::grace_periods::self_check),
+    ("monotonic reads", crate::checkers::monotonic_reads::self_check),
+    ("diverged replicas", world::inject::diverged_replicas::self_check),
     ("picture", html::self_check),
     ("ledger", ledger::self_check),
     ("determinism", scheduler::self_check),
     ("servers tier", servers::self_check),
     ("manual", manual),
+    ("promises", promises::self_check),
     ("canary", canary),
 ];
 
