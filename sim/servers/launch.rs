@@ -154,6 +154,8 @@ async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) 
     };
     let mut options = server::startup_options(&config);
     options.boot = with_small_limits(&plan, options.boot);
+    // A write that exceeds this limit is never accepted, and restores send large chunks.
+    options.boot.core.waiting_bytes_max = options.boot.core.waiting_bytes_max.max(1 << 20);
     if role != Role::Operated {
         options.start.observer = Some(Arc::new(ApplyObserver { world: world.clone(), host, role }));
     }

@@ -82,6 +82,8 @@ enum Step {
         value: bool,
     },
     Present,
+    /// The key existed when the call began to execute. A txn may have deleted it since.
+    WasPresent,
     Absent,
     /// The call evaluated a txn compare. `holds` says whether the compare was true.
     Compare {

@@ -149,7 +149,7 @@ fn put_steps(
         });
     }
     if put.ignore_value || put.ignore_lease {
-        steps.push(Step::Present);
+        steps.push(Step::WasPresent);
     }
     let value = (!put.ignore_value).then(|| put.value.clone());
     steps.push(Step::Put { value, revision });

@@ -26,19 +26,20 @@ impl Operation for Op {
 
 /// Returns the state after the steps in `execution`, or `None` if they are impossible in `state`.
 fn run(execution: &[Step], state: &State) -> Option<State> {
+    let was_present = state.version != 0;
     let mut state = state.clone();
     for step in execution {
         match step {
             Step::Absent if state.version != 0 => return None,
             Step::Present if state.version == 0 => return None,
-            Step::Absent | Step::Present => {}
+            Step::WasPresent if !was_present => return None,
+            Step::Absent | Step::Present | Step::WasPresent => {}
             Step::Pair { kv, value } => learn(&mut state, kv, *value)?,
             Step::Compare { compare, holds } => {
                 if compares(compare, &state).is_some_and(|found| found != *holds) {
                     return None;
                 }
             }
-            Step::Put { value: None, .. } if state.version == 0 => return None,
             Step::Put { value, revision } => {
                 if state.version == 0 {
                     state.create = *revision;

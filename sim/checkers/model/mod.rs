@@ -227,7 +227,8 @@ impl Model {
                 // Take `prev` from an earlier revision, even if this revision changed the key more
                 // than once. An event that creates the key has none.
                 let before = versions[..at].iter().rev().find(|v| v.main < version.main);
-                let creates = version.kv.as_ref().is_some_and(|kv| kv.create_revision == version.main);
+                let creates =
+                    version.kv.as_ref().is_some_and(|kv| kv.create_revision == version.main);
                 let prev = before.filter(|_| !creates).and_then(|v| v.kv.clone());
                 let (key, kv) = (key.clone(), version.kv.clone());
                 found.push(Change { revision: version.main, key, kv, prev });
