@@ -51,6 +51,23 @@ fn findings_stay_fixed() {
     }
 }
 
+/// Replays what the fuzzers have collected, for sim/line-coverage.
+#[test]
+#[ignore = "a corpus can take minutes"]
+fn corpora_are_replayed() {
+    for dir in files_in(&fuzz_dir().join("corpus")) {
+        for data in files_in(&dir).map(|file| std::fs::read(file).unwrap()) {
+            match dir.file_name().unwrap().to_str().unwrap() {
+                "wal_recover" => _ = quorate_storage::wal::fuzz_recover(&data),
+                "store_open" => _ = quorate_storage::btree::fuzz_open(&data),
+                "record_decode" => _ = quorate::kv::mvcc::fuzz_record(&data),
+                "backup_read" => _ = quorate::bbolt::fuzz_read(&data),
+                name => _ = Target::named(name).run(&data),
+            }
+        }
+    }
+}
+
 #[test]
 fn every_target_has_a_binary_and_is_documented() {
     let read = |name: &str| std::fs::read_to_string(fuzz_dir().join(name)).unwrap();
