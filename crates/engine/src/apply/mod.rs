@@ -334,7 +334,8 @@ impl<M: StateMachine> Applier<M> {
             self.follow_catalogue()?;
         }
         self.store.enforce_cache_limit();
-        if self.applied_bytes - self.free_checked_at_bytes >= FREE_SPACE_CHECK_BYTES {
+        let check_bytes = buggify::limit("free-space-check", FREE_SPACE_CHECK_BYTES, 4 << 10);
+        if self.applied_bytes - self.free_checked_at_bytes >= check_bytes {
             self.measure_disk();
         }
         let applied = self.batch(group, batch, before);

@@ -39,6 +39,7 @@ use crate::extension::ApplyHooks;
 use crate::multiraft::wire::{NodeMessage, SnapshotChunk, SnapshotFetch, SnapshotItem};
 use crate::types::{GroupId, StorageError};
 use bytes::{Bytes, BytesMut};
+use quorate_raft::buggify;
 use quorate_raft::types::message::SnapshotMeta;
 use quorate_storage::btree::{BulkLoader, Store, Tree, TreeKind};
 use std::collections::BTreeMap;
@@ -277,6 +278,8 @@ impl Installer {
             || has_local_tree
             || checksum(&chunk.items) != chunk.crc
             || !is_ascending(&chunk)
+            // Only the first chunk, so that a snapshot of many chunks is as likely to be installed.
+            || (chunk.after.is_none() && buggify::sometimes("refuse-chunk", 8))
         {
             return Ok(refused);
         }

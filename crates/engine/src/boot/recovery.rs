@@ -30,6 +30,7 @@ use crate::types::{ClusterId, GroupId, HardState, LogIndex, NodeId, StorageError
 use crate::workers::apply::ApplyWorker;
 use crate::workers::store::StoreWorker;
 use crate::workers::wal::WalWorker;
+use quorate_raft::buggify;
 use quorate_storage::btree::{ESSENTIAL_PAGE, Store, TreeKind};
 use quorate_storage::wal::{Batch, GroupLog, Record, Scan, Wal};
 use std::collections::BTreeMap;
@@ -136,7 +137,7 @@ impl Recovery {
         // undid the rename, this member's data would be mistaken for an unfinished bootstrap or
         // restore.
         disk.sync_dir(path.parent().expect("the store is in a directory"))?;
-        if !wal.has_space() {
+        if !wal.has_space() || buggify::sometimes("release-space-at-start", 4) {
             Store::release_unused_space(&*disk, &path)?;
         }
         let store = Store::open_or_older(disk.clone(), &path, config.store, OpenMode::ReadWrite)?;

@@ -9,6 +9,7 @@ use crate::codec::frame::{begin_frame, end_frame};
 use crate::codec::raft::encode_message;
 use crate::types::{Message, limits};
 use bytes::{Bytes, BytesMut};
+use quorate_raft::buggify;
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
@@ -162,6 +163,7 @@ pub fn encode_items(items: &mut Vec<Item>, out: &mut BytesMut) -> u64 {
     let mut too_large = 0;
     // The offset in `out` of the frame that is still being filled with Raft messages, if any.
     let mut open: Option<usize> = None;
+    let frame_bytes = buggify::limit("stream-frame", limits::PEER_WRITE_BYTES, 64);
     for item in items.drain(..) {
         match item {
             Item::Message(message) => {
@@ -176,7 +178,7 @@ pub fn encode_items(items: &mut Vec<Item>, out: &mut BytesMut) -> u64 {
                 if payload > limits::FRAME_BYTES_MAX / 2 {
                     out.truncate(before);
                     too_large += 1;
-                } else if out.len() - start > limits::PEER_WRITE_BYTES {
+                } else if out.len() - start > frame_bytes {
                     end_frame(out, start);
                     open = None;
                 }
