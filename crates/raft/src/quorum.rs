@@ -5,6 +5,7 @@
 //! is empty, and an empty set agrees to everything. Callers must therefore not pass a configuration
 //! without any voters, which would agree to everything too.
 
+use crate::buggify;
 use crate::types::{ConfState, NodeId};
 
 /// The state of an election.
@@ -28,7 +29,7 @@ pub fn majority_reached(voters: &[NodeId], value: impl Fn(NodeId) -> u64) -> u64
     }
     let mut few = [0; ON_STACK];
     let mut many = Vec::new();
-    let values = if voters.len() <= ON_STACK {
+    let values = if voters.len() <= buggify::limit("quorum-on-stack", ON_STACK, 2) {
         &mut few[..voters.len()]
     } else {
         many.resize(voters.len(), 0);

@@ -6,6 +6,7 @@
 //! counters cannot overflow, a term is present where required, and lists are sorted. Each handler
 //! checks the message's content against the replica's state.
 
+use crate::buggify;
 use crate::conf_change;
 use crate::types::{Message, MessageBody, Term};
 
@@ -99,8 +100,8 @@ pub enum Ahead {
 pub fn ahead(own: Term, term: Term) -> Ahead {
     match term.0.saturating_sub(own.0) {
         _ if own == Term::ZERO => Ahead::Step,
-        0..TERM_LEAP => Ahead::Step,
-        TERM_LEAP..=TERM_AHEAD_MAX => Ahead::Leap,
+        distance if distance < buggify::limit("term-leap", TERM_LEAP, 3) => Ahead::Step,
+        0..=TERM_AHEAD_MAX => Ahead::Leap,
         _ => Ahead::Never,
     }
 }

@@ -27,7 +27,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;
 
 /// Number of pages that one chunk of the free-space map covers, about 127 MiB.
-pub(super) const CHUNK_PAGES: u64 = ((PAGE_BYTES - HEADER_BYTES) * 8) as u64;
+const CHUNK_PAGES: u64 = ((PAGE_BYTES - HEADER_BYTES) * 8) as u64;
 const CHUNK_MAGIC: u8 = 0xc5;
 const INDEX_MAGIC: u8 = 0xd1;
 /// Minimum length in pages of a hole (a run of free pages) for it to be reused. Skipping shorter
@@ -42,6 +42,12 @@ const FREE_PAGES_MAX: u64 = 1 << 16;
 /// Minimum number of free pages at the end of the file before it is truncated, so that its length
 /// does not oscillate.
 const TAIL_PAGES_MIN: u64 = if cfg!(any(test, fuzzing)) { 4 } else { 256 };
+
+/// Returns the number of pages that one chunk covers, which is a multiple of 64. It is part of the
+/// file format, so a simulated run must not open a store that another run wrote.
+pub(super) fn chunk_pages() -> u64 {
+    buggify::limit("free-map-chunk", CHUNK_PAGES, 64)
+}
 
 fn tail_pages_min() -> u64 {
     buggify::limit("store-tail", TAIL_PAGES_MIN, 4)
@@ -153,7 +159,7 @@ impl Allocator {
         self.has_leaks |= stored.is_none();
         let index = newest.space.filter(|_| stored.is_some());
         let mut map = stored.unwrap_or_else(|| {
-            self.dirty.extend(0..newest.high.div_ceil(CHUNK_PAGES) as usize);
+            self.dirty.extend(0..newest.high.div_ceil(chunk_pages()) as usize);
             StoredMap::full(newest)
         });
         for page in 0..META_PAGES {
@@ -333,7 +339,7 @@ impl Allocator {
 
     fn set_used(&mut self, page: u64, used: bool) {
         if self.used.set(page, used) {
-            self.dirty.insert((page / CHUNK_PAGES) as usize);
+            self.dirty.insert((page / chunk_pages()) as usize);
         }
     }
 
@@ -357,7 +363,7 @@ impl Allocator {
             // The `loose` bit marks bulk-loaded pages that no checkpoint owns. It is already clear
             // if the page was freed because the tree changed after the load. Skip such pages.
             if self.loose.set(page, false) {
-                self.dirty.insert((page / CHUNK_PAGES) as usize);
+                self.dirty.insert((page / chunk_pages()) as usize);
             }
         }
     }
@@ -461,7 +467,7 @@ impl Allocator {
         // Allocating and freeing the map's own pages changes the map, so repeat until no more
         // chunks become dirty.
         loop {
-            let count = (self.stored_top().div_ceil(CHUNK_PAGES) as usize).max(1);
+            let count = (self.stored_top().div_ceil(chunk_pages()) as usize).max(1);
             while self.chunks.len() > count {
                 let gone = self.chunks.len() - 1;
                 if let Some(old) = self.chunks.pop().flatten() {
@@ -563,10 +569,10 @@ impl Allocator {
     fn encode_chunk(&self, chunk: usize, page: u64, checkpoint: u64) -> Vec<u8> {
         let mut image = vec![0; PAGE_BYTES];
         header(&mut image, CHUNK_MAGIC, chunk as u32, page, checkpoint);
-        // The index of the bitmap's first `u64` in this chunk. A chunk holds 4064 bytes of the
-        // bitmap, which is a whole number of `u64`s.
-        let first = chunk * (PAGE_BYTES - HEADER_BYTES) / 8;
-        for (i, out) in image[HEADER_BYTES..].chunks_exact_mut(8).enumerate() {
+        // A chunk holds a whole number of the bitmap's `u64`s, starting with the one at `first`.
+        let words = chunk_pages() as usize / 64;
+        let first = chunk * words;
+        for (i, out) in image[HEADER_BYTES..].chunks_exact_mut(8).take(words).enumerate() {
             let word = self.used.word(first + i) & !self.loose.word(first + i);
             out.copy_from_slice(&word.to_le_bytes());
         }
@@ -637,7 +643,7 @@ impl StoredMap {
             }
             let bits = pager.read_extent(&at)?;
             check(&bits, CHUNK_MAGIC, chunk as u32, &at, "free-space map chunk")?;
-            let first = chunk as u64 * CHUNK_PAGES;
+            let first = chunk as u64 * chunk_pages();
             for (i, word) in bits[HEADER_BYTES..PAGE_BYTES].as_chunks().0.iter().enumerate() {
                 let mut word = u64::from_le_bytes(*word);
                 while word != 0 {

@@ -11,6 +11,7 @@ use super::page::PageRef;
 use super::pager::{Pager, unless_damaged};
 use super::store::Store;
 use crate::types::StorageError;
+use quorate_raft::buggify;
 
 /// Returns the pages that the trees with these `roots` use, or `None` if an inner node is damaged.
 /// Reads only inner nodes.
@@ -46,7 +47,9 @@ impl Store {
         // No page has leaked if the page counts that the trees record add up to `in_trees`. A
         // mismatch does not prove a leak, because old releases did not store those counts. In that
         // case, walk the trees to count their pages.
-        if trees.iter().map(|root| root.pages).sum::<i64>() == in_trees as i64 {
+        if trees.iter().map(|root| root.pages).sum::<i64>() == in_trees as i64
+            && !buggify::sometimes("leak-walk", 2)
+        {
             return Ok(false);
         }
         let referenced = referenced(self.pager(), trees.iter())?;

@@ -10,7 +10,7 @@
 //! space so that other programs cannot take it. It is shrunk when a checkpoint finds no other
 //! space.
 
-use super::allocator::CHUNK_PAGES;
+use super::allocator::chunk_pages;
 use super::catalogue::TreeKind;
 use super::node::{Child, Node};
 use super::page::PAGE_BYTES;
@@ -70,7 +70,7 @@ impl Store {
         // that lists them.
         let pages =
             self.sizes().file_bytes / PAGE + extents.iter().map(|it| u64::from(*it)).sum::<u64>();
-        let chunks = pages / CHUNK_PAGES + 2;
+        let chunks = pages / chunk_pages() + 2;
         extents.extend((0..chunks).map(|_| 1));
         extents.push(1 + (chunks / 128) as u32);
         self.0.space().set_tight(is_short);

@@ -164,7 +164,8 @@ impl Spares {
         }
         // Check the free space first. A fallocate that fails keeps the blocks that it got, so the
         // disk would be full until the file is removed.
-        let free = disk.free_bytes(&self.dir).unwrap_or(u64::MAX);
+        let free = disk.free_bytes(&self.dir).ok();
+        let free = free.filter(|_| !buggify::sometimes("wal-free-unknown", 4)).unwrap_or(u64::MAX);
         if free.saturating_add(self.bytes()) < length {
             return Ok(false);
         }

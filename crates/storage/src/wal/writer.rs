@@ -13,6 +13,7 @@ use super::segment::{
 use super::{Batch, Record, Wal, WalIdentity, WalOptions};
 use crate::io::{Disk, OpenMode, SECTOR_BYTES};
 use crate::types::{Entry, GroupId, LogIndex, StorageError};
+use quorate_raft::buggify;
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
@@ -217,7 +218,9 @@ impl Wal {
     pub(super) fn write_if_space(&mut self, records: &[Record]) -> Result<bool, StorageError> {
         self.try_sync()?;
         let mut copies = self.next_copies()?;
-        while !self.ensure_space(Need::of(Write { copies: &copies, truncation: None, records }))? {
+        while (!copies.is_empty() && !records.is_empty() && buggify::sometimes("wal-copy-full", 4))
+            || !self.ensure_space(Need::of(Write { copies: &copies, truncation: None, records }))?
+        {
             if std::mem::take(&mut copies).is_empty() {
                 return Ok(false);
             }
