@@ -105,6 +105,7 @@ quorate_dst::faults! {
     Buggify "buggify": "a random quarter of the product's BUGGIFY points use a small limit or take a rare branch",
     // Only in the `servers` tier.
     GroupClone "group-clone": "the workload's keyspace is exported under load and restored under a new name, and the workload continues there",
+    ManyGroups "many-groups": "dozens of keyspaces are created during other faults, and then stay idle",
     Auth "auth": "auth is enabled under load, and permissions and passwords change",
     Locks "locks": "clients compete through the Lock and Election services, and some give up or let their leases expire",
     Stop "stop": "a server is asked to stop, as by SIGTERM, and must exit in time",
@@ -124,7 +125,7 @@ impl Fault {
     /// faults separately.
     pub fn is_servers_only(self) -> bool {
         use Fault::*;
-        matches!(self, GroupClone | Auth | Locks)
+        matches!(self, GroupClone | ManyGroups | Auth | Locks)
             || matches!(self, Stop | LostAnswer | Garbled | Stranger | WallJump)
             || matches!(self, Operator | WrongFlags | MixedRestore | Takeover | BackupOutage)
     }

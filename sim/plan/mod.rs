@@ -241,6 +241,11 @@ impl Plan {
             faults: swarm.faults,
             fault_gap_us: tick_us * swarm.gap_ticks,
         };
+        // A few runs have values of several pages, which are stored and sent differently.
+        if seed.stream("plan-values").chance(1, 24) {
+            plan.value_bytes_max = 20 << 10;
+            plan.think_us = 50 * MS;
+        }
         swarm.scenario.shape(seed, &mut plan);
         // Disable the quota and alarm requests in runs that test a restore. The restored cluster
         // would inherit the old cluster's alarms, and would then fail the check that it accepts

@@ -8,7 +8,7 @@ use super::session::Session;
 use super::tenants::Tenant;
 use super::watch::Watcher;
 use super::world::{Condition, Keyspace, Role, World};
-use super::{locks, membership, unknown_peer};
+use super::{idle_keyspaces, locks, membership, unknown_peer};
 use crate::checkers::call::{Answer, Call};
 use crate::checkers::invariants::is_corrupted;
 use crate::checkers::raft::{Checked, Violation, broken, ensure};
@@ -59,7 +59,7 @@ impl FinalChecks {
 
     pub async fn run(
         mut self,
-        administrator: JoinHandle<()>,
+        administrators: Vec<JoinHandle<()>>,
         tenant_tasks: Vec<JoinHandle<Result<Tenant, Violation>>>,
     ) -> Checked {
         let world = self.world.clone();
@@ -84,11 +84,13 @@ impl FinalChecks {
         for client in self.clients.drain(..) {
             let _ = client.await;
         }
-        let administered = async {
-            administrator.await.expect("the task is never aborted");
+        self.await_task("the administration of keyspaces", async {
+            for administrator in administrators {
+                administrator.await.expect("the task is never aborted");
+            }
             Ok(())
-        };
-        self.await_task("the administration of the workload's keyspace", administered).await?;
+        })
+        .await?;
         self.serve_everywhere().await?;
         if let Some(keyspace) = world.keyspace().filter(|_| world.plan.on(Fault::Locks)) {
             // The waiter must get the lock well before the holder's lease would expire.
@@ -127,6 +129,7 @@ impl FinalChecks {
             world.start(host, Role::Member);
         }
         self.serve_everywhere().await?;
+        self.await_task("a read of idle keyspaces", idle_keyspaces::check(&world)).await?;
         for tenant in &tenants {
             self.await_task("a tenant's read", tenant.check_content()).await?;
         }

@@ -22,6 +22,7 @@ mod disk;
 mod early_clients;
 mod export;
 mod final_checks;
+mod idle_keyspaces;
 mod keyspaces;
 mod launch;
 mod locks;
@@ -124,7 +125,10 @@ pub async fn run_seed(job: Job) -> Outcome {
 async fn run_phases(world: &Arc<World>) {
     membership::start_cluster(world);
     let (administration, recorder) = (keyspaces::run(world.clone()), world.recorder.clone());
-    let administrator = madsim::task::spawn(async move { recorder.check(administration.await) });
+    let administrators = vec![
+        madsim::task::spawn(async move { recorder.check(administration.await) }),
+        madsim::task::spawn(idle_keyspaces::create(world.clone())),
+    ];
     if world.plan.on(Fault::Locks) {
         locks::spawn(world);
     }
@@ -145,6 +149,6 @@ async fn run_phases(world: &Arc<World>) {
         return;
     }
     let checks = final_checks::FinalChecks::new(world.clone(), watchers, clients);
-    let checked = checks.run(administrator, tenants).await;
+    let checked = checks.run(administrators, tenants).await;
     world.recorder.check(checked);
 }

@@ -41,6 +41,7 @@ pub const FAULTS: &[Fault] = &[
     Fault::AddLearner,
     Fault::GroupMove,
     Fault::GroupClone,
+    Fault::ManyGroups,
     Fault::Auth,
     Fault::Locks,
     Fault::Buggify,
@@ -77,6 +78,7 @@ pub const PERMANENT: &[Fault] = &[
     Fault::AddLearner,
     Fault::GroupMove,
     Fault::GroupClone,
+    Fault::ManyGroups,
     Fault::Auth,
     Fault::Locks,
     Fault::Buggify,
@@ -107,8 +109,9 @@ pub fn plan(seed: &Seed) -> Plan {
     for fault in FAULTS {
         let draw = seed.stream(&format!("servers-{}", fault.name())).next_u64();
         let is_damage = DAMAGES.contains(fault);
-        // Damage ends the other faults that replace a member's data, so keep it rare.
-        let on = draw.is_multiple_of(if few || is_damage { 6 } else { 2 });
+        // Damage ends the other faults that replace a member's data, and many groups are slow.
+        let is_rare = is_damage || *fault == Fault::ManyGroups;
+        let on = draw.is_multiple_of(if few || is_rare { 6 } else { 2 });
         let members_min = if is_damage { 3 } else { 1 + usize::from(NEEDS_PEER.contains(fault)) };
         plan.faults.insert(*fault, on && !is_fault_free && plan.members >= members_min);
     }

@@ -66,6 +66,7 @@ impl World {
         self.report.faults.fired(Fault::ScatteredDamage);
         let sampled = members[rng.below(members.len() as u64) as usize];
         let intact = self.slots[sampled].disk.fork();
+        let mut lacks_keeper = false;
         for group in self.groups() {
             let may_move =
                 changes_members || self.plan.on(Fault::GroupMove) && group != GroupId::ROOT;
@@ -73,6 +74,7 @@ impl World {
                 true => (false, true),
                 false => (true, may_move),
             };
+            lacks_keeper |= !has_keeper;
             let undos = match has_mirrors && rng.chance(1, 2) {
                 true => self.damage_entries(group, &members, has_keeper, is_undone, &mut rng),
                 false => {
@@ -107,7 +109,8 @@ impl World {
         for m in members {
             (self.slots[m].damaged, self.slots[m].must_restart) =
                 (Some(Fault::ScatteredDamage), true);
-            if rng.chance(2, 3) {
+            // A member that keeps running still has the entries in memory, so none would be lost.
+            if rng.chance(2, 3) || lacks_keeper {
                 self.power_off(m);
                 self.schedule_restart(m, self.now_us + rng.between(1, 20) * self.plan.tick_us);
             }
