@@ -207,6 +207,11 @@ fn inject_on_machine(world: &Arc<World>, fault: Fault, draw: Draw) {
         return;
     }
     let impostor = matches!(fault, Fault::Wipe | Fault::ForeignPeer | Fault::OtherClusterDir);
+    // On an empty disk, the founder of a cluster of one would found it again, and need no peer.
+    let is_sole_founder = host == 0 && world.plan.members == 2 && world.plan.on(Fault::AddVoter);
+    if fault == Fault::Wipe && is_sole_founder {
+        return;
+    }
     let degrades = fault == Fault::Remove || DAMAGES.contains(&fault);
     if impostor || degrades {
         if world.is_degraded.load(Ordering::Relaxed) || !is_known_to_all_peers(world, host) {

@@ -70,7 +70,7 @@ impl World {
         for group in self.groups() {
             let may_move =
                 changes_members || self.plan.on(Fault::GroupMove) && group != GroupId::ROOT;
-            let (has_keeper, is_undone) = match rng.chance(1, 5) {
+            let (has_keeper, is_undone) = match rng.chance(1, 3) {
                 true => (false, true),
                 false => (true, may_move),
             };
@@ -146,6 +146,11 @@ impl World {
             let term =
                 |m: usize| logs[m].terms.get(&index).filter(|_| !logs[m].torn.contains(&index));
             let keeper = Some(rng.below(self.slots.len() as u64) as usize).filter(|_| has_keeper);
+            // An entry that only one voter has was never committed, so it needs no good copy. The
+            // member must discard it, unless a new leader overwrites it first.
+            let holders = (0..self.slots.len()).filter(|m| logs[*m].terms.contains_key(&index));
+            let is_uncommitted = index > self.checkers.safety.committed_index(group);
+            let keeper = keeper.filter(|_| is_undone || !is_uncommitted || holders.count() > 1);
             for &m in members.iter().filter(|m| Some(**m) != keeper) {
                 let Some(&own) = term(m).filter(|_| keeper.is_none_or(|it| term(it) == term(m)))
                 else {
