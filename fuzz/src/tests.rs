@@ -60,7 +60,7 @@ fn corpora_are_replayed() {
             match dir.file_name().unwrap().to_str().unwrap() {
                 "wal_recover" => _ = quorate_storage::wal::fuzz_recover(&data),
                 "store_open" => _ = quorate_storage::btree::fuzz_open(&data),
-                "record_decode" => _ = quorate::kv::mvcc::fuzz_record(&data),
+                "record_decode" => quorate::kv::mvcc::fuzz_record(&data),
                 "backup_read" => _ = quorate::bbolt::fuzz_read(&data),
                 name => _ = Target::named(name).run(&data),
             }
