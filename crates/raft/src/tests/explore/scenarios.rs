@@ -108,7 +108,7 @@ pub const ALL: &[Scenario] = &[
             > campaign 1
             > deliver
             > propose 1 a",
-        limited: &[("campaign 2", 1, 1), ("read * #", 1, 2)],
+        limited: &[("campaign 2", 1, 1), ("read * #", 1, 3)],
         unlimited: &[],
         reaches: &["Elected", "NewerTerm"],
     },
