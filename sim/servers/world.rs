@@ -115,7 +115,7 @@ pub struct World {
     /// Whether clients should stop sending requests.
     pub quiet: AtomicBool,
     /// Whether the membership is changing or a disk is damaged. No second fault that removes or
-    /// replaces a member's data may begin then, because a quorum could be lost for good.
+    /// replaces a member's data may begin then, because a quorum could be lost permanently.
     pub is_degraded: AtomicBool,
     /// The keyspace that the workload uses, once it exists.
     keyspace: Mutex<Option<Keyspace>>,

@@ -49,7 +49,7 @@ fn every_history_within_the_small_bounds_is_safe() {
 }
 
 #[test]
-#[ignore = "takes minutes; see SIMULATION.md"]
+#[ignore = "takes minutes; see README.md in this directory"]
 fn every_history_within_the_large_bounds_is_safe() {
     explore_all(Size::Large);
 }
