@@ -23,6 +23,7 @@ mod runtime;
 mod salvage;
 mod scenarios;
 mod scrub;
+mod slow_snapshots;
 mod space;
 mod store_damage;
 mod torn_writes;

@@ -47,8 +47,8 @@ pub struct Group<M: StateMachine> {
     pub(super) outgoing: Vec<bytes::Bytes>,
     pub(super) fetch: Option<Fetch>,
     pub(super) mover: Option<Box<Mover>>,
-    /// Followers that are fetching a snapshot, each with the snapshot's index and a deadline. Until
-    /// the deadline, the Raft log after that index is retained for the follower.
+    /// Followers that are fetching a snapshot or catching up after one, each with the snapshot's
+    /// index and a deadline. Until the deadline, the entries that the follower needs are retained.
     pub(super) sending: BTreeMap<NodeId, (LogIndex, u64)>,
     pub(super) transfers: Vec<(Token, NodeId, u64)>,
     /// Bytes that the group's trees use in the store. `pending_bytes` estimates how many more the

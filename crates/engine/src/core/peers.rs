@@ -7,7 +7,6 @@ use crate::StateMachine;
 use crate::extension::CoreHooks;
 use crate::multiraft::wire::{EXTENSION_TAGS, NodeMessage};
 use crate::types::{Incarnation, MessageBody, NodeId};
-use crate::workers::jobs::StoreJob;
 use bytes::Bytes;
 use quorate_raft::Input;
 use std::collections::BTreeMap;
@@ -94,9 +93,7 @@ impl<M: StateMachine> Core<M> {
                     }
                 }
             }
-            NodeMessage::SnapshotFetch(fetch) => {
-                self.out.push(Effect::Store(StoreJob::Serve { to: from, fetch }));
-            }
+            NodeMessage::SnapshotFetch(fetch) => self.chunk_requested(from, fetch),
             NodeMessage::SnapshotChunk(chunk) => self.chunk_arrived(from, chunk),
             NodeMessage::SnapshotGone { group, id, meta_index } => {
                 self.snapshot_gone(from, group, id, meta_index);

@@ -21,8 +21,8 @@ const CHUNK_RETRY_MS: u64 = 2_000;
 const FETCH_IDLE_MS: u64 = 20_000;
 /// Maximum number of concurrent snapshot fetches. Others are queued.
 const FETCHES_MAX: usize = 4;
-/// Maximum time for which the leader retains log entries for a follower that is fetching a
-/// snapshot.
+/// Maximum time for which the leader retains log entries for the recipient of a snapshot, after
+/// that follower's last request for a chunk.
 const SENDING_MS: u64 = 600_000;
 
 #[derive(Debug)]
@@ -253,5 +253,16 @@ impl<M: StateMachine> Core<M> {
             entry.sending.insert(to, (meta.index, until));
         }
         self.host.step(group, Input::SnapshotReady { to, meta });
+    }
+
+    /// Passes a peer's request for a chunk to the store worker, and extends the time for which log
+    /// entries are retained for that peer.
+    pub(super) fn chunk_requested(&mut self, from: NodeId, fetch: SnapshotFetch) {
+        if let Some(entry) = self.groups.get_mut(&fetch.group)
+            && let Some((_, until)) = entry.sending.get_mut(&from)
+        {
+            *until = self.now_ms + SENDING_MS;
+        }
+        self.out.push(Effect::Store(StoreJob::Serve { to: from, fetch }));
     }
 }

@@ -19,26 +19,12 @@ impl Untrimmed {
 impl<M: StateMachine> Core<M> {
     /// Trims each group's Raft log up to its index in `held`, the highest index that both of the
     /// store's checkpoints cover.
-    ///
-    /// While a follower is fetching a snapshot, the entries after the snapshot's index are kept.
-    /// Without them, the follower would need another snapshot as soon as it had installed this one.
     pub(super) fn trim(&mut self, held: Vec<(GroupId, LogIndex)>) {
         for (group, held) in held {
-            let mut index = held;
-            let (Some(entry), Some(replica)) =
-                (self.groups.get_mut(&group), self.host.replica(group))
-            else {
+            if self.groups.get_mut(&group).is_none() || self.host.replica(group).is_none() {
                 continue;
-            };
-            let now = self.now_ms;
-            entry.sending.retain(|peer, (from, until)| {
-                let progress =
-                    replica.status().progress.into_iter().find(|progress| progress.id == *peer);
-                now < *until && progress.is_some_and(|p| p.matched < *from)
-            });
-            for (from, _) in entry.sending.values() {
-                index = index.min(*from);
             }
+            let index = self.limit_for_snapshot_recipients(group, held);
             // When disk space is short, keep no extra entries: slow followers can be sent a
             // snapshot instead.
             let is_short = !self.has_spare_disk();
@@ -50,6 +36,33 @@ impl<M: StateMachine> Core<M> {
                 self.untrimmed.0.insert(group, held);
             }
         }
+    }
+
+    /// Lowers the trim index `held` to keep the entries that recipients of a snapshot still need,
+    /// and forgets the recipients that need none.
+    ///
+    /// Installing the snapshot does not end that need, because the follower then lacks all entries
+    /// written during the transfer. If they were trimmed, it would need another snapshot, and under
+    /// steady writes it would never catch up.
+    fn limit_for_snapshot_recipients(&mut self, group: GroupId, held: LogIndex) -> LogIndex {
+        let mut limit = held;
+        let mut recipients = std::mem::take(&mut self.group_mut(group).sending);
+        recipients.retain(|peer, (snapshot, until)| {
+            let status = self.host.replica(group).expect("every group has a replica").status();
+            let Some(progress) = status.progress.iter().find(|it| it.id == *peer) else {
+                return false;
+            };
+            let is_fetching = progress.matched < *snapshot;
+            let is_catching_up =
+                progress.matched < held && self.is_present(*peer) && self.has_spare_disk();
+            let is_needed = self.now_ms < *until && (is_fetching || is_catching_up);
+            if is_needed {
+                limit = limit.min(progress.matched.max(*snapshot));
+            }
+            is_needed
+        });
+        self.group_mut(group).sending = recipients;
+        limit
     }
 
     /// Retries trimming the Raft logs in `untrimmed`, which kept entries for slow followers.
