@@ -26,8 +26,6 @@ const STOP_US: u64 = 20 * SECOND;
 /// Time allowed for the faults in progress to finish. A membership change takes longest, because it
 /// waits for the members to be healthy, and for Raft snapshots.
 const FINISH_US: u64 = 120 * SECOND;
-/// Time for which clients go on sending requests while the faults in progress finish.
-const LOAD_US: u64 = 20 * SECOND;
 /// Interval at which a condition is polled.
 const POLL_US: u64 = 20 * MS;
 
@@ -71,11 +69,6 @@ pub async fn run(world: Arc<World>) {
     }
     let until = world.recorder.now_us() + FINISH_US;
     while world.hosts().any(|host| world.with(host, |m| m.busy)) && !world.recorder.is_broken() {
-        // With tiny snapshot chunks and a short Raft log, a new replica may not catch up until the
-        // load ends.
-        if world.recorder.now_us() > end + LOAD_US {
-            world.quiet.store(true, Ordering::Relaxed);
-        }
         if world.recorder.now_us() > until {
             let what = "a membership change did not finish after all links were healed";
             world.violated(rule!("no-service"), format!("{what}\n  {}", world.states()));
