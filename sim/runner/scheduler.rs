@@ -24,7 +24,8 @@ use std::time::{Duration, Instant};
 /// no CPU time, so `SEED_WALL_MAX` catches that case.
 const SEED_CPU_S_MAX: f64 = 400.0;
 const SEED_WALL_MAX: Duration = Duration::from_secs(900);
-/// One in this many seeds is rerun to check determinism, in addition to the first `TWICE_FIRST`.
+/// One in this many seeds is rerun to check determinism, in addition to the first `TWICE_FIRST` and
+/// those with a crash point.
 const TWICE_ONE_IN: u64 = 20;
 const TWICE_FIRST: u64 = 5;
 
@@ -165,7 +166,7 @@ impl Scheduler {
             let tape = self.tape.clone();
             let first = nth <= TWICE_FIRST;
             let twice = first || self.verbose || seed.number.is_multiple_of(TWICE_ONE_IN);
-            let twice = twice && !self.child;
+            let twice = (twice || seed.point.is_some()) && !self.child;
             let record = twice && tape.is_none();
             let job = Job { verbose: self.verbose, record, tape, ..Job::new(seed.clone()) };
             let mut outcome = run_isolated(self.tier, &job);

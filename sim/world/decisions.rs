@@ -81,7 +81,8 @@ impl World {
                 let next = script.calls.get(&c).and_then(|calls| calls.front());
                 match next {
                     Some(call) => call.at_us.max(self.now_us),
-                    None if drawn > self.plan.chaos_us => drawn,
+                    // A requested crash may end fault injection before the planned time.
+                    None if drawn > self.plan.chaos_us || self.plan.name.point.is_some() => drawn,
                     None => self.plan.chaos_us + 1 + c as u64,
                 }
             }

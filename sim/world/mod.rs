@@ -291,12 +291,14 @@ impl World {
         self.chaos.is_on = true;
         self.start_upgrades();
         let mut end_us = self.plan.chaos_us;
-        while self.now_us < end_us {
-            if self.run_to(end_us, |w| w.now_us >= w.chaos.ends_us)? {
-                break;
+        while self.now_us < end_us.min(self.chaos.ends_us) {
+            // A requested crash shortens the fault phase. End it at exactly that time, because the
+            // time of the next event can differ in a replay.
+            let early_end_us = self.chaos.ends_us;
+            if !self.run_to(end_us.min(early_end_us), |w| w.chaos.ends_us < early_end_us)? {
+                // Time during which all members were frozen does not count toward the fault phase.
+                end_us += std::mem::take(&mut self.chaos.frozen_us);
             }
-            // Time during which all members were frozen does not count toward the fault phase.
-            end_us += std::mem::take(&mut self.chaos.frozen_us);
         }
         if self.service.phase.is_none() && self.now_us < self.chaos.ends_us {
             self.crash_rarely_at_the_end();
