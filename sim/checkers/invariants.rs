@@ -59,6 +59,7 @@ rules! {
     "commit-diverged": "all commit indexes cover the same entries, whether or not any member has applied them",
     "match-unacknowledged": "a leader's match index for a follower is at most what that follower has acknowledged in the leader's term",
     "read-index-behind": "a read index is at least the highest commit index that any member had when the read was requested",
+    "local-read-behind": "a member that serves linearizable reads without a read index has applied every entry that another member knows to be committed",
     "read-unconfirmed": "a leader grants a read index only if a quorum has confirmed its term since the read was requested",
     "commit-gap": "entries are applied in order, without gaps",
     "monotone-term": "a member's term never decreases while its process runs",

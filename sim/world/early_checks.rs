@@ -40,12 +40,19 @@ impl Checkers {
             leaderships.on_follower(node, group);
             return Ok(());
         }
+        let core = &live.member.core;
+        if !core.is_quiesced(group)
+            && core.reads_alone(group)
+            && let Some(applied) = core.applied_index(group)
+        {
+            commit_indexes.check_local_reads(node, group, applied)?;
+        }
         let root_commit = commit_indexes.highest(GroupId::ROOT);
         leaderships.on_leader(now_us, node, group, term, &status.conf, root_commit);
         for peer in &status.progress {
             acknowledgements.check_match(peer.id, group, term, peer.matched)?;
         }
-        self.early.lease_restarts.on_leader(group, term, live.member.core.now_ms());
+        self.early.lease_restarts.on_leader(group, term, core.now_ms());
         self.check_suspended_leases(slot, live, group)?;
         self.check_lease_timers(now_us, slot, live, group, status)
     }

@@ -7,12 +7,15 @@ use crate::checkers::invariants::control::control;
 use crate::checkers::raft::{Checked, ensure};
 use quorate_engine::types::{GroupId, LogIndex, NodeId, Term};
 use quorate_storage::types::map::Map;
+use std::collections::BTreeMap;
 
 #[derive(Default)]
 pub struct CommitIndexes {
     /// The term of each entry that some replica's commit index has covered, from index 1 on. It is
     /// `None` if that replica had already trimmed the entry.
     terms: Map<GroupId, Vec<Option<Term>>>,
+    /// The latest commit index of each replica, including those that have left the group.
+    latest: Map<GroupId, BTreeMap<NodeId, LogIndex>>,
 }
 
 impl CommitIndexes {
@@ -45,6 +48,21 @@ impl CommitIndexes {
             );
         }
         terms.extend((known + 1..=commit.0).map(LogIndex).map(term_at));
+        self.latest.entry(group).or_default().insert(node, commit);
+        Ok(())
+    }
+
+    /// Checks a member that serves linearizable reads from its `applied` state without a read
+    /// index. Any other member may answer a client as soon as it knows that an entry is committed.
+    pub fn check_local_reads(&self, node: NodeId, group: GroupId, applied: LogIndex) -> Checked {
+        for (other, commit) in self.latest.get(&group).into_iter().flatten() {
+            ensure!(
+                *other == node || *commit <= applied,
+                "local-read-behind",
+                "group {group}: member {node} serves reads at index {applied} without a read \
+                 index, but member {other} has the commit index {commit}"
+            );
+        }
         Ok(())
     }
 }
@@ -63,4 +81,10 @@ pub(super) fn self_check() {
             indexes.on_commit(NodeId(2), group, commit, log([1, 2, 3, 3]))
         });
     }
+    control("local-read-behind", |corrupt| {
+        let mut indexes = CommitIndexes::default();
+        indexes.on_commit(NodeId(1), group, LogIndex(4), log([1; 4]))?;
+        indexes.on_commit(NodeId(2), group, LogIndex(3), log([1; 4]))?;
+        indexes.check_local_reads(NodeId(1), group, LogIndex(if corrupt { 2 } else { 3 }))
+    });
 }

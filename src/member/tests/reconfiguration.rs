@@ -4,6 +4,7 @@ use super::cluster::{Cluster, carries, url};
 use crate::kv::Action;
 use crate::kv::types::{ClusterCommand, GroupId, LogIndex, Message, MessageBody, NodeId, Phase};
 use quorate_engine::cluster::membership::MembershipChange;
+use quorate_engine::multiraft::output::ApplyJob;
 use quorate_engine::multiraft::wire::NodeMessage;
 use quorate_engine::types::placement::{Members, PlaceCommand, Placement};
 use quorate_raft::Status;
@@ -70,6 +71,49 @@ fn with_empty_learner() -> (Cluster, NodeId, NodeId, LogIndex) {
     cluster.run_until("a learner", 5_000, |it| status(it, leader).conf.learners == [new]);
     assert_eq!(status(&cluster, new).last, LogIndex::ZERO);
     (cluster, leader, new, last)
+}
+
+#[test]
+fn the_only_voter_needs_a_read_index_while_it_has_a_learner() {
+    let (mut cluster, leader, new, _) = with_empty_learner();
+    assert!(!cluster.member(leader).core.reads_alone(GROUP));
+    finish_move(&mut cluster, new);
+    assert!(cluster.member(new).core.reads_alone(GROUP));
+}
+
+#[test]
+fn the_last_member_needs_a_read_index_until_it_has_applied_what_a_removed_member_could() {
+    let mut cluster = Cluster::settled(2, 1, |config| config.core.healthy_ms = 100);
+    cluster.run(1_000);
+    let leader = cluster.leader(ROOT).unwrap();
+    let change = MembershipChange::Remove { id: cluster.others(leader)[0] };
+    let status = |cluster: &Cluster| cluster.member(leader).core.status(ROOT).unwrap();
+    let removal = status(&cluster).last.next();
+    cluster.nodes.get_mut(&leader).unwrap().held_applies = Some(Vec::new());
+    cluster.ask(leader, |token| Action::Membership { token, change });
+    cluster.turn_until("the proposal", |it| status(it).last >= removal);
+    cluster.put(leader, ROOT, "k", "v");
+    cluster.run(200);
+    assert!(status(&cluster).commit > removal);
+
+    // Apply the removal, but not the put that follows it.
+    let held = cluster.nodes.get_mut(&leader).unwrap().held_applies.as_mut().unwrap();
+    let entries = held.drain(..).flat_map(|job| job.entries);
+    let (first, later) = entries.partition(|entry| entry.index <= removal);
+    held.push(ApplyJob { group: ROOT, entries: first });
+    cluster.apply_held(leader);
+    let later = ApplyJob { group: ROOT, entries: later };
+    cluster.nodes.get_mut(&leader).unwrap().held_applies = Some(vec![later]);
+    cluster.run(200);
+    assert_eq!(
+        (status(&cluster).conf.members(), status(&cluster).applied),
+        (vec![leader], removal)
+    );
+    assert!(!cluster.member(leader).core.reads_alone(ROOT));
+
+    cluster.apply_held(leader);
+    cluster.run(200);
+    assert!(cluster.member(leader).core.reads_alone(ROOT));
 }
 
 #[test]

@@ -29,6 +29,8 @@ pub struct Group<M: StateMachine> {
     pub(super) deposed_ticks: u32,
     pub(super) leaderless: Option<Leaderless>,
     pub(super) conf: ConfState,
+    /// The commit index at the time when `conf` took effect.
+    pub(super) commit_at_reconfiguration: LogIndex,
     /// The index that is applied on this member and visible to readers.
     pub(super) applied: LogIndex,
     pub(super) state_hash: (LogIndex, u64),
@@ -110,6 +112,7 @@ impl<M: StateMachine> Group<M> {
             deposed_ticks: 0,
             leaderless: None,
             conf: boot.conf.clone(),
+            commit_at_reconfiguration: LogIndex::ZERO,
             applied: boot.applied,
             state_hash: (boot.applied, 0),
             hash_history: HashHistory::default(),

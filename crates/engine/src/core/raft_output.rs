@@ -45,7 +45,9 @@ impl<M: StateMachine> Core<M> {
             self.out.push(Effect::Report(Event::Raft(group, note)));
         }
         for (group, conf) in output.confs {
-            self.group_mut(group).conf = conf;
+            let commit = self.host.replica(group).expect("every group has a replica").commit();
+            let entry = self.group_mut(group);
+            (entry.conf, entry.commit_at_reconfiguration) = (conf, commit);
         }
         for (group, context, index) in output.reads_ready {
             self.group_mut(group).reads.ready(context, index);

@@ -84,15 +84,19 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Returns whether linearizable reads can skip the read-index round. They can if this member is
-    /// the group's leader and only voter, because every acknowledged write is then visible here. No
-    /// other member can become a voter without this member's involvement, so the result cannot go
-    /// stale unnoticed.
+    /// the group's leader and only replica, because every acknowledged write is then visible here.
+    /// No other member can join without this member's involvement, so the result cannot go stale
+    /// unnoticed.
     pub fn reads_alone(&self, group: GroupId) -> bool {
         let (Some(entry), Some(replica)) = (self.groups.get(&group), self.host.replica(group))
         else {
             return false;
         };
         replica.leads_alone()
+            // A learner can apply an entry and answer its client before the leader has applied it.
+            // So can a replica that was removed, for the entries committed until then.
+            && entry.conf.learners.is_empty()
+            && entry.applied >= entry.commit_at_reconfiguration
             && replica.log_term(replica.commit()) == Some(replica.term())
             // The leader must also have applied an entry of its own term. Until then, it may not
             // have applied all entries that earlier leaders committed.

@@ -95,7 +95,7 @@ where
     pub(super) async fn barrier(&self) -> Result<(), RequestError> {
         self.check_hosted()?;
         let shared = &self.member.shared;
-        // A sole voter has applied every command that it acknowledged, so it can skip the
+        // A sole replica has applied every command that it acknowledged, so it can skip the
         // read-index request. The root group never skips it, because callers also read that group's
         // membership and catalogue. The core may update those later than the state machine's view.
         if self.id != GroupId::ROOT

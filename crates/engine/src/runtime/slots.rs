@@ -27,7 +27,7 @@ pub struct RaftStatus {
     pub commit: AtomicU64,
     /// Number of leader changes that this member has seen.
     pub leader_changes: AtomicU64,
-    /// Whether this member is the group's leader and only voter. If so, the member's published
+    /// Whether this member is the group's leader and only replica. If so, the member's published
     /// state includes every acknowledged write, and linearizable reads need no read index.
     pub alone: AtomicBool,
 }

@@ -355,9 +355,9 @@ impl<F: Frontend> CoreTask<F> {
         });
         shared.update_statuses(stepped.iter().map(|it| (*it.0, it)), |shown, (group, stepped)| {
             shown.commit.store(stepped.commit.0, Ordering::Relaxed);
-            // The `alone` flag says that this member is the group's only voter, and lets reads skip
-            // the read index. The flag must be cleared before a second voter appears. So update it
-            // here, before the apply task can make a configuration change visible.
+            // The `alone` flag says that this member is the group's only replica, and lets reads
+            // skip the read index. The flag must be cleared before a second replica appears. So
+            // update it here, before the apply task can make a configuration change visible.
             let is_alone = stepped.leads_alone && self.core.reads_alone(*group);
             shown.alone.store(is_alone, Ordering::Release);
         });
