@@ -16,6 +16,9 @@ pub const FORMAT: u32 = 2;
 /// Keyspace ID of the default keyspace. A named keyspace's ID is the cluster ID that its clients
 /// see.
 pub const DEFAULT: u64 = 0;
+/// The time of the horizon marker in a history that is being deleted. It is the largest time that
+/// an object name can hold.
+pub const ALL_EXPIRED: u64 = (1 << 62) - 1;
 const COMPRESSION_STEP_BYTES: usize = 128 << 10;
 
 /// The records that one backup process made during a span of time.

@@ -1,7 +1,9 @@
 //! Groups a backup's objects into histories (one per cluster lifetime) and runs (one per backup
 //! process), and replays their records.
 
-use super::format::{Base, FORMAT, Heartbeat, Name, Record, Segment, SegmentName, State};
+use super::format::{
+    ALL_EXPIRED, Base, FORMAT, Heartbeat, Name, Record, Segment, SegmentName, State,
+};
 use super::store::Location;
 use super::{Error, format1};
 use prost::Message as _;
@@ -128,9 +130,14 @@ impl History {
     }
 
     /// Returns whether the history has anything to restore: a base snapshot and a segment, or a
-    /// base snapshot in format 1.
+    /// base snapshot in format 1. A history that is being deleted has nothing to restore.
     pub fn has_base(&self) -> bool {
-        !self.bases.is_empty() && !self.runs.is_empty() || self.format1.iter().any(|it| it.is_base)
+        let has_format2 = !self.bases.is_empty() && !self.runs.is_empty();
+        !self.is_being_deleted() && (has_format2 || self.format1.iter().any(|it| it.is_base))
+    }
+
+    pub fn is_being_deleted(&self) -> bool {
+        self.horizons.contains(&ALL_EXPIRED)
     }
 
     pub fn segments(&self) -> Vec<(SegmentName, u64)> {

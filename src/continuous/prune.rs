@@ -4,13 +4,13 @@
 //! Before anything is deleted, a marker object records the horizon, so that readers can distinguish
 //! expired objects from lost objects.
 
-use super::format::{Base, Name, State};
+use super::format::{ALL_EXPIRED, Base, Name, State};
 use super::history::{History, histories};
 use super::store::Location;
 use super::{Error, format1};
 use bytes::Bytes;
 
-/// Number of failed deletes after which a pruning pass gives up.
+/// Number of failed deletes after which the rest of a list of objects is left for the next pass.
 const FAILURES_MAX: usize = 8;
 
 /// Deletes the expired objects of the history named `current`. Also deletes earlier histories that
@@ -41,12 +41,17 @@ pub async fn prune(
         location.put(&name(horizon_ms), Bytes::new()).await?;
         expired.extend(stored_horizons.into_iter().map(name));
     }
+    let mut result = delete(location, expired).await;
     // Delete earlier histories (backups of previous clusters) only once the current history is up
     // to date for all keyspaces. Until then, an earlier one may hold the only complete backup.
     if latest.is_covered(None) {
         let first_segment = history.runs.iter().map(|run| run.segment(0).from_ms).min();
         let began_ms = first_segment.unwrap_or(0).min(history.start_secs() * 1000 + 999);
         for mut other in all.into_iter().filter(|other| !other.name.contains('/')) {
+            if other.is_being_deleted() {
+                result = result.and(delete_history(location, &other).await);
+                continue;
+            }
             if other.until_ms() >= horizon_ms {
                 continue;
             }
@@ -58,12 +63,31 @@ pub async fn prune(
                 false => other.start_secs() <= history.start_secs() && other.until_ms() <= began_ms,
             };
             if is_predecessor && other.until_ms() < horizon_ms {
-                expired.extend(all_objects(&other));
+                result = result.and(delete_history(location, &other).await);
             }
         }
     }
+    result
+}
+
+/// Deletes a whole history. A marker hides it from readers meanwhile, so that an interrupted
+/// deletion does not leave a history that is listed but cannot be restored.
+async fn delete_history(location: &Location, history: &History) -> Result<(), Error> {
+    let marker = Name::Horizon { time_ms: ALL_EXPIRED }.object_name(&history.name);
+    if !history.is_being_deleted() {
+        // Try a delete first. If the store forbids deletes, the history must stay restorable.
+        delete(location, vec![marker.clone()]).await?;
+        location.put(&marker, Bytes::new()).await?;
+    }
+    let mut objects = all_objects(history);
+    objects.retain(|name| *name != marker);
+    delete(location, objects).await?;
+    delete(location, vec![marker]).await
+}
+
+async fn delete(location: &Location, names: Vec<String>) -> Result<(), Error> {
     let mut failures = Vec::new();
-    for name in expired {
+    for name in names {
         if let Err(why) = location.store.delete(&name).await {
             failures.push(format!("cannot delete {name}: {why}"));
             if failures.len() == FAILURES_MAX {
@@ -74,8 +98,8 @@ pub async fn prune(
     failures.into_iter().next().map_or(Ok(()), |first| Err(Error::Store(first)))
 }
 
-/// Returns the names of all objects in `history`, base snapshots first. Readers ignore a history
-/// without base snapshots, so an interrupted deletion does not leave a damaged history.
+/// Returns the names of all objects in `history`, base snapshots first. Readers of format 1 do
+/// not know the marker of `delete_history`, but ignore a history without base snapshots.
 fn all_objects(history: &History) -> Vec<String> {
     let old = |is_base| history.format1.iter().filter(move |it| it.is_base == is_base);
     let bases = history.bases.keys().map(|&(keyspace, base)| Name::Base { keyspace, base });

@@ -282,7 +282,7 @@ impl Shared {
         all.retain(|history| history.cluster_id() == cluster_id && !history.name.contains('/'));
         let start_secs = all.last().map_or(0, History::start_secs);
         let mut stored = None;
-        if let Some(mut history) = all.pop().filter(|_| !has_diverged) {
+        if let Some(mut history) = all.pop().filter(|it| !has_diverged && !it.is_being_deleted()) {
             match self.stored_state(&mut history).await {
                 Ok(state) => stored = Some((history, state)),
                 Err(Error::Damaged(why)) => self.log(&format!(

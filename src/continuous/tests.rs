@@ -16,8 +16,8 @@ use quorate_engine::core::config::CoreConfig;
 use quorate_engine::io::{BoxFuture, BoxFutureRef, Disk, Io, MemDisk, TaskKind, tokio_backend};
 use std::convert::Infallible;
 use std::future::pending;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use tonic::body::Body;
 use tonic::codegen::Service;
@@ -106,12 +106,14 @@ impl Connector for Member {
     }
 }
 
-/// An object store that can make the upload of base snapshots hang.
+/// An object store that can make the upload of base snapshots hang, and deletes fail.
 #[derive(Default)]
 struct Bucket {
     objects: MemoryStore,
     stalls_bases: AtomicBool,
     has_stalled_a_base: AtomicBool,
+    /// How many more deletes succeed, if that number is limited.
+    deletes_left: Mutex<Option<usize>>,
 }
 
 impl ObjectStore for Bucket {
@@ -129,6 +131,11 @@ impl ObjectStore for Bucket {
         self.objects.put(name, data)
     }
     fn delete<'a>(&'a self, name: &'a str) -> BoxFutureRef<'a, Result<(), String>> {
+        match &mut *lock(&self.deletes_left) {
+            Some(0) => return Box::pin(async { Err("access denied".to_string()) }),
+            Some(left) => *left -= 1,
+            None => {}
+        }
         self.objects.delete(name)
     }
 }
@@ -194,4 +201,41 @@ async fn changes_are_saved_while_a_base_snapshot_is_being_uploaded() {
         let restored = &verify(&bucket.location(), &selection).await.unwrap().report.keyspaces[0];
         assert_eq!((restored.base_revision, restored.revision), (1, revision));
     }
+}
+
+#[tokio::test]
+async fn an_expired_history_is_either_restorable_or_not_listed_while_it_is_deleted() {
+    let bucket = Arc::new(Bucket::default());
+    let once = Options { once: true, snapshot_every: Duration::ZERO, ..Options::default() };
+    for incarnation in [1, 2] {
+        let member = Member::start(incarnation).await;
+        for key in ["a", "b"] {
+            member.put(key).await;
+            bucket.back_up(&member, once.clone(), pending()).await;
+        }
+        member.stop().await;
+    }
+    let location = bucket.location();
+    let listed = list(&location).await.unwrap();
+    let [expired, current] = &listed[..] else { panic!("{listed:?}") };
+    assert!(expired.bases.len() > 1);
+    let horizon_ms = io().clock.wall_ms() + 3_600_000;
+    let prune_with = async |deletes| {
+        *lock(&bucket.deletes_left) = Some(deletes);
+        let result = prune::prune(&location, &current.name, horizon_ms, u64::MAX).await;
+        for history in list(&location).await.unwrap() {
+            let selection = Selection { history: Some(history.name), ..Selection::default() };
+            verify(&location, &selection).await.unwrap();
+        }
+        result
+    };
+    assert!(prune_with(0).await.is_err());
+    assert_eq!(list(&location).await.unwrap().len(), 2);
+    let mut passes = 0;
+    while prune_with(1).await.is_err() {
+        passes += 1;
+        assert!(passes < 100);
+    }
+    let left = bucket.objects.list().await.unwrap();
+    assert!(left.iter().all(|object| object.name.starts_with(&current.name)), "{left:?}");
 }
