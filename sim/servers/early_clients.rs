@@ -5,6 +5,7 @@
 //! enabled before.
 
 use super::rpc::Channel;
+use super::tasks;
 use super::world::{Served, World};
 use crate::checkers::invariants::control::control;
 use crate::checkers::raft::{Checked, ensure};
@@ -34,7 +35,7 @@ pub fn connect(world: &Arc<World>, host: usize) {
         for request in [SerializableRange, Status, Leases, WatchFromNow] {
             let channel = Channel::without_delay(world.clone(), host).within(&keyspace);
             let (world, keyspace) = (world.clone(), keyspace.clone());
-            madsim::task::spawn(async move {
+            tasks::spawn(async move {
                 let Ok(Some(header)) = send(channel, request).await else { return };
                 // Check only if the keyspace is still on record. It may have been deleted in the
                 // meantime, and the response may come from a new keyspace of the same name.

@@ -11,6 +11,7 @@ use super::auth::user_of;
 use super::retry::Client;
 use super::select::race;
 use super::session::Session;
+use super::tasks;
 use super::world::{Keyspace, World};
 use crate::checkers::call::{Answer, Call};
 use crate::checkers::invariants::control::control;
@@ -43,7 +44,7 @@ pub fn spawn(world: &Arc<World>) {
     for number in 0..=CONTENDERS {
         let session = Session::new(world.clone(), user_of(number), &format!("contender-{number}"));
         let contender = Contender { world: world.clone(), session };
-        madsim::task::spawn(async move {
+        tasks::spawn(async move {
             let world = &contender.world;
             let mut lease = LeaseId(FIRST_LEASE * (number as i64 + 1));
             while !world.is_quiet() {
@@ -138,7 +139,7 @@ pub async fn hand_over(world: &Arc<World>, keyspace: &Keyspace) -> Checked {
         let pass = async {
             let held = LockClient::new(channel()).lock(request.clone()).await?.into_inner();
             let mut waiter = LockClient::new(channel());
-            let waiting = madsim::task::spawn(async move { waiter.lock(request).await });
+            let waiting = tasks::spawn(async move { waiter.lock(request).await });
             world.sleep_us(client.draw(SECOND)).await;
             LockClient::new(channel()).unlock(v3lockpb::UnlockRequest { key: held.key }).await?;
             waiting.await.expect("the task is never aborted")

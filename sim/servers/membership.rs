@@ -6,6 +6,7 @@
 use super::launch::{initial_cluster, peer_url};
 use super::retry::{Client, done_or};
 use super::rpc::Channel;
+use super::tasks;
 use super::world::{Condition, Role, World};
 use crate::faults::Fault;
 use crate::plan::MS;
@@ -31,7 +32,7 @@ pub fn start_cluster(world: &Arc<World>) {
         world.is_degraded.store(true, Ordering::Relaxed);
         world.with(initial, |machine| machine.busy = true);
         let change = Change::new(world, initial);
-        madsim::task::spawn(async move {
+        tasks::spawn(async move {
             let world = &change.client.world;
             world.sleep_us(change.client.draw(world.plan.chaos_us / 2)).await;
             change.add(None).await;

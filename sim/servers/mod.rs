@@ -39,6 +39,7 @@ mod rpc;
 mod run_state;
 mod select;
 mod session;
+mod tasks;
 mod tenants;
 mod timer_wheel;
 mod unknown_peer;
@@ -97,9 +98,11 @@ pub async fn run_seed(job: Job) -> Outcome {
     for host in world.hosts() {
         world.kill(host, false);
     }
+    let mut worlds = vec![Arc::downgrade(&world)];
     if world.plan.on(Fault::Operator) && !recorder.is_broken() {
         let world =
             World::new(operator::plan(&world.plan), recorder.clone(), world.log_counts.clone());
+        worlds.push(Arc::downgrade(&world));
         recorder.check(operator::run(world.clone()).await);
         world.hosts().for_each(|host| world.kill(host, false));
     }
@@ -107,7 +110,7 @@ pub async fn run_seed(job: Job) -> Outcome {
     let acked = lock(&world.checker).history.acked();
     let mut faults = recorder.counters();
     world.plan.finish_buggify(&mut faults);
-    Outcome {
+    let outcome = Outcome {
         trace,
         events,
         virtual_us: recorder.now_us(),
@@ -119,31 +122,37 @@ pub async fn run_seed(job: Job) -> Outcome {
         violation: recorder.take_violation(),
         lines: recorder.take_lines(),
         ..Outcome::default()
-    }
+    };
+    drop(world);
+    tasks::abort_all().await;
+    assert!(
+        outcome.violation.is_some() || worlds.iter().all(|world| world.strong_count() == 0),
+        "the simulator leaks the memory of this run"
+    );
+    outcome
 }
 
 async fn run_phases(world: &Arc<World>) {
     membership::start_cluster(world);
     let (administration, recorder) = (keyspaces::run(world.clone()), world.recorder.clone());
     let administrators = vec![
-        madsim::task::spawn(async move { recorder.check(administration.await) }),
-        madsim::task::spawn(idle_keyspaces::create(world.clone())),
+        tasks::spawn(async move { recorder.check(administration.await) }),
+        tasks::spawn(idle_keyspaces::create(world.clone())),
     ];
     if world.plan.on(Fault::Locks) {
         locks::spawn(world);
     }
     let clients = (1..=world.plan.clients as u64)
-        .map(|id| madsim::task::spawn(clients::run(world.clone(), id)))
+        .map(|id| tasks::spawn(clients::run(world.clone(), id)))
         .collect();
     let watchers: Vec<Arc<Watcher>> =
         (0..WATCHERS).map(|number| Watcher::new(&world.plan, number)).collect();
     for (number, watcher) in watchers.iter().enumerate() {
-        madsim::task::spawn(watcher.clone().run(world.clone(), number));
+        tasks::spawn(watcher.clone().run(world.clone(), number));
     }
     let tenants = (0..tenants::TENANTS).filter(|_| world.plan.on(Fault::GroupCreate));
-    let tenants = tenants
-        .map(|number| madsim::task::spawn(tenants::Tenant::run(world.clone(), number)))
-        .collect();
+    let tenants =
+        tenants.map(|number| tasks::spawn(tenants::Tenant::run(world.clone(), number))).collect();
     nemesis::run(world.clone()).await;
     if world.recorder.is_broken() {
         return;

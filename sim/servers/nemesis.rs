@@ -7,6 +7,7 @@
 use super::plan::{DAMAGES, FAULTS, PERMANENT};
 use super::retry::Client;
 use super::rpc::Channel;
+use super::tasks;
 use super::world::{Role, World};
 use super::{damage, membership, unknown_peer};
 use crate::checkers::invariants::control::control;
@@ -127,7 +128,7 @@ fn inject_fault(world: &Arc<World>, fault: Fault, draw: Draw) {
             world.recorder.fired(fault);
             world.fabric.set_deaf(host, true);
             let world = world.clone();
-            madsim::task::spawn(async move {
+            tasks::spawn(async move {
                 world.sleep_us(draw.for_us * 2).await;
                 world.fabric.set_deaf(host, false);
             });
@@ -139,7 +140,7 @@ fn inject_fault(world: &Arc<World>, fault: Fault, draw: Draw) {
         }
         Fault::Stranger => {
             let world = world.clone();
-            madsim::task::spawn(async move {
+            tasks::spawn(async move {
                 // Do not check that the member closes the connection in time. Other faults may cut
                 // the link or pause the member meanwhile.
                 unknown_peer::call(
@@ -174,7 +175,7 @@ fn transfer(world: &Arc<World>, to: usize) {
     let (Some(leader), Some(target)) = (world.leader(), target) else { return };
     world.recorder.fired(Fault::Transfer);
     let world = world.clone();
-    madsim::task::spawn(async move {
+    tasks::spawn(async move {
         let delays = world.plan.stream("transfer-line");
         let channel = Channel::new(world.clone(), leader, Arc::new(Mutex::new(delays)));
         let request = pb::MoveLeaderRequest { target_id: target.0 };
@@ -191,7 +192,7 @@ fn transfer(world: &Arc<World>, to: usize) {
 fn defragment(world: &Arc<World>, host: usize) {
     world.recorder.fired(Fault::Defragment);
     let client = Client::new(world.clone(), "defragment");
-    madsim::task::spawn(async move {
+    tasks::spawn(async move {
         let mut maintenance = MaintenanceClient::new(client.channel(host));
         if client.attempt(maintenance.defragment(pb::DefragmentRequest {})).await.is_ok() {
             client.world.recorder.mattered(Fault::Defragment);
@@ -222,7 +223,7 @@ fn inject_on_machine(world: &Arc<World>, fault: Fault, draw: Draw) {
     world.recorder.fired(fault);
     world.with(host, |machine| machine.busy = true);
     let world = world.clone();
-    madsim::task::spawn(async move {
+    tasks::spawn(async move {
         match fault {
             Fault::Crash => crash(&world, draw).await,
             Fault::CrashInWrite => crash_in_write(&world, draw).await,

@@ -7,6 +7,7 @@
 //! long.
 
 use super::select::race;
+use super::tasks;
 use crate::isolation::lock;
 use madsim::time::TimeHandle;
 use std::collections::BTreeMap;
@@ -38,7 +39,7 @@ impl Wheel {
             timers: Mutex::default(),
             earlier: Notify::new(),
         });
-        madsim::task::spawn(wheel.clone().drive());
+        tasks::spawn(wheel.clone().drive());
         wheel
     }
 

@@ -8,6 +8,7 @@ use crate::isolation::lock;
 use crate::plan::MS;
 use crate::servers::retry::Client;
 use crate::servers::rpc::Channel;
+use crate::servers::tasks;
 use bytes::Bytes;
 use madsim::task::JoinHandle;
 use quorate::api::proto::quorate as own;
@@ -72,7 +73,7 @@ impl Operator {
         let writes =
             write_steadily(client, self.histories.clone(), index, Arc::clone(&is_stopping));
         let recorder = self.world.recorder.clone();
-        let task = madsim::task::spawn(async move { recorder.check(writes.await) });
+        let task = tasks::spawn(async move { recorder.check(writes.await) });
         self.writers.insert(index, Writer { is_stopping, task });
     }
 

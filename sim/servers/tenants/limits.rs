@@ -7,6 +7,7 @@ use crate::checkers::raft::{Checked, ensure};
 use crate::plan::{MS, SECOND};
 use crate::servers::retry::is;
 use crate::servers::rpc::Channel;
+use crate::servers::tasks;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate::api::proto::{etcdserverpb as pb, quorate as own};
@@ -135,7 +136,7 @@ impl Tenant {
             })
             .await;
         let began_us = self.world.recorder.now_us();
-        let send = |_| madsim::task::spawn(request(own.clone()));
+        let send = |_| tasks::spawn(request(own.clone()));
         let flood: Vec<_> = (0..4 * REQUESTS_PER_SECOND).map(send).collect();
         self.world.sleep_us(5 * MS).await;
         let neighbour_read = read_all(other).await;
