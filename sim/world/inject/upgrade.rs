@@ -51,8 +51,8 @@ impl Upgrades {
     }
 }
 
-/// Returns the cluster version that each of the store's two meta pages requires, or nothing if
-/// there is no store.
+/// Returns the cluster version that each of the store's intact meta pages requires, or nothing
+/// if there is no store.
 fn required_versions(disk: &MemDisk) -> Vec<ClusterVersion> {
     let bytes = disk.contents(STORE).unwrap_or_default();
     let formats = bytes.chunks(META_PAGE_BYTES).take(2).filter_map(format_of);
@@ -265,8 +265,10 @@ impl World {
                 continue;
             };
             let required = required_versions(&slot.disk.fork());
+            // A power failure may have torn one meta page, which no release can then use.
+            let is_locked = !required.is_empty() && required.iter().all(|it| *it == root.version);
             ensure!(
-                required == [root.version; 2] || slot.wiped || slot.damaged.is_some(),
+                is_locked || slot.wiped || slot.damaged.is_some(),
                 "version-unprepared",
                 "the cluster version is {}, but the data directory of {id} requires only \
                  {required:?}",
