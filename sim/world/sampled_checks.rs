@@ -9,6 +9,7 @@ use crate::checkers::raft::{Checked, Violation, broken, ensure};
 use crate::plan::{MS, SECOND};
 use quorate::kv::types::command::AlarmKind;
 use quorate::kv::types::{GroupId, LogIndex};
+use quorate_raft::buggify;
 use std::collections::BTreeMap;
 
 /// A replica is compared with the reference model once per this many applied log entries.
@@ -114,7 +115,10 @@ impl World {
         let had = left(self);
         let ttl_us = LEASE_EXPIRY_TTL_MAX as u64 * SECOND;
         let drift_us = ttl_us / 1_000_000 * self.plan.drift_ppm();
-        let wait_us = ttl_us + drift_us + self.bound_us();
+        // At this BUGGIFY point, a leader revokes only two leases every half second.
+        let leases = groups.iter().flat_map(|it| self.checkers.history.model(*it).lease_ttls());
+        let backlog_us = buggify::limit("lease-revocations", 0, leases.count() as u64 * SECOND / 3);
+        let wait_us = ttl_us + drift_us + backlog_us + self.bound_us();
         let (mut end, mut restarts) = (self.now_us + wait_us, self.report.restarts);
         while left(self) > 0 {
             // Start the wait over if a member has restarted, because a new leader resets the
