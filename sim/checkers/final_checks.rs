@@ -6,7 +6,7 @@ use super::invariants::is_corrupted;
 use super::raft::{Checked, Violation, broken, ensure};
 use crate::faults::Fault;
 use crate::plan::{MS, SECOND, everything};
-use crate::world::live_member::STORE;
+use crate::world::live_member::{Live, STORE};
 use crate::world::{Condition, World};
 use bytes::Bytes;
 use quorate::kv::Action;
@@ -19,6 +19,8 @@ const CHUNK_READ_US: u64 = 2 * MS;
 /// Estimated size of a Raft log entry, excluding its value and the padding in its key
 /// (`Plan::key_stem_bytes`).
 const ENTRY_BYTES: usize = 200;
+/// Estimated duration of a small checkpoint, as a number of syncs.
+const SYNCS_PER_CHECKPOINT: u64 = 6;
 
 impl World {
     /// Returns the time within which a healthy cluster must serve again. It allows for elections, a
@@ -27,15 +29,15 @@ impl World {
         self.plan.election_us() * 10 + self.plan.timeout_us * 2 + 10 * SECOND
     }
 
-    /// Returns the usual time limit for recovery (`bound_us`), plus the time needed to commit the
-    /// entries that are still uncommitted in the Raft logs. That extra time can be long. After all
+    /// Returns the usual time limit for recovery (`bound_us`), plus the time needed to commit and
+    /// apply the entries that are waiting in the Raft logs. That extra time can be long. After all
     /// members have been paused for hours, there can be tens of thousands of such entries. If the
     /// run allows only one small append in flight, each of them takes a round trip.
     pub fn bound_with_backlog_us(&self) -> u64 {
         let delay = self.plan.delay;
         let round_us = 2 * (delay.min_us + 2 * delay.mean_us + self.plan.sync_us);
-        let entry_bytes = self.plan.value_bytes_max + self.plan.key_stem_bytes + ENTRY_BYTES;
-        let at_once = 1.max(self.plan.append_bytes / entry_bytes) * self.plan.inflight_appends;
+        let at_once =
+            1.max(self.plan.append_bytes / self.entry_bytes()) * self.plan.inflight_appends;
         let behind = |group: GroupId| {
             let lives = self.slots.iter().filter_map(|slot| slot.live.as_ref());
             let last = lives
@@ -47,7 +49,25 @@ impl World {
             })
         };
         let backlog = self.groups().into_iter().map(behind).max().unwrap_or(0);
-        self.bound_us() + backlog.div_ceil(at_once as u64) * round_us
+        self.bound_us() + backlog.div_ceil(at_once as u64) * round_us + self.apply_backlog_us()
+    }
+
+    /// Estimates the time that the slowest member needs to apply the entries in its Raft logs. If
+    /// the run allows few unsaved entries, applying waits for one checkpoint after another.
+    fn apply_backlog_us(&self) -> u64 {
+        let unapplied = |live: &Live| -> u64 {
+            let states = self.groups().into_iter().filter_map(|group| live.raft_state(group));
+            states.map(|state| state.last.0.saturating_sub(state.applied.0)).sum()
+        };
+        let lives = self.slots.iter().filter_map(|slot| slot.live.as_ref());
+        let backlog = lives.map(unapplied).max().unwrap_or(0);
+        let by_bytes = self.plan.wal_tail_bytes / self.entry_bytes() as u64;
+        let checkpoints = backlog / by_bytes.clamp(1, self.plan.tail_entries);
+        checkpoints * SYNCS_PER_CHECKPOINT * self.plan.sync_us
+    }
+
+    fn entry_bytes(&self) -> usize {
+        self.plan.value_bytes_max + self.plan.key_stem_bytes + ENTRY_BYTES
     }
 
     /// Estimates the time to fetch a Raft snapshot chunk by chunk. With 512-byte chunks, this is
