@@ -1,9 +1,11 @@
 //! The repair of a damaged store from the other members.
 
-use super::cluster::{Cluster, Intercepted};
+use super::cluster::{Cluster, Intercepted, url};
 use super::upgrade::introduce;
-use crate::kv::Action;
 use crate::kv::types::{GroupId, NodeId};
+use crate::kv::{Action, Answer};
+use quorate_engine::boot::Bootstrap;
+use quorate_engine::cluster::membership::MembershipChange;
 use quorate_engine::core::events::Event;
 use quorate_engine::multiraft::wire::NodeMessage;
 use quorate_engine::repair::{RepairAction, RepairEvent, RepairMessage, RepairStatus};
@@ -106,4 +108,32 @@ fn a_failed_snapshot_fetch_is_retried_after_two_election_timeouts() {
     let failed_ms = cluster.now_ms;
     cluster.run_until("another request", 3_000, |cluster| !cluster.intercepted.is_empty());
     assert_eq!(cluster.intercepted[0].at_ms - failed_ms, 2_000);
+}
+
+#[test]
+fn the_only_voter_is_repaired_from_a_learner_under_writes() {
+    let mut cluster = Cluster::settled(1, 1, |_| {});
+    let voter = cluster.ids()[0];
+    let change = MembershipChange::Add { peer_urls: url(2), learner: true, unix_seconds: 1 };
+    let added = cluster.call(voter, |token| Action::Membership { token, change });
+    let Ok(Answer::Members { member: Some(learner), .. }) = added else { panic!("{added:?}") };
+    let cluster_id = cluster.member(voter).core.config().cluster;
+    cluster.add(learner.id, cluster_id, Bootstrap::Join, 2);
+    introduce(&mut cluster);
+    cluster.converge(1);
+
+    quarantine(&mut cluster, voter);
+    let mut writes = Vec::new();
+    while status(&cluster, voter).snapshots_installed == 0 {
+        assert!(writes.len() < 500, "no snapshot was installed");
+        let key = format!("k{}", writes.len());
+        writes.push((cluster.put(voter, ROOT, &key, "v"), key));
+        cluster.run(10);
+    }
+    cluster.write(voter, ROOT, "after", "v").unwrap();
+    cluster.converge(1);
+    for (token, key) in writes {
+        let is_acknowledged = cluster.wait(token).is_ok();
+        assert!(!is_acknowledged || cluster.value(voter, ROOT, &key).is_some(), "{key} is lost");
+    }
 }

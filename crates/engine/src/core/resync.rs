@@ -91,18 +91,20 @@ impl<M: StateMachine> Core<M> {
             (self.now_ms, self.config.election_ms(), self.repair_retry_ms());
         let sources = self.resync_sources(group);
         let quarantined_ms = self.repair.store.quarantined_since_ms(group);
-        let (leads, has_fetch) = (self.groups[&group].leads(), self.groups[&group].fetch.is_some());
+        let leads_alone = self.host.replica(group).is_some_and(|replica| replica.leads_alone());
+        let leads_voters = self.groups[&group].leads() && !leads_alone;
+        let has_fetch = self.groups[&group].fetch.is_some();
         let resync = self.repair.resyncs.own.entry(group).or_default();
         if resync.source.take_if(|(_, until)| now >= *until || sources.is_empty()).is_some() {
             // No usable snapshot was offered in time, or the group no longer needs a snapshot. Let
             // the replica apply entries for a while before it asks for a snapshot again.
             resync.ask_at_ms = now + 2 * election_ms;
         }
-        // A leader cannot install a snapshot, so it transfers leadership first. Rate-limit the
-        // transfers, because writes wait during each one, and the other replicas may be damaged
-        // too.
-        let should_suspend = resync.source.is_some() && !leads;
-        let should_transfer = leads
+        // A leader cannot install a snapshot, so it transfers leadership first, if there is another
+        // voter. Rate-limit the transfers, because writes wait during each one, and the other
+        // replicas may be damaged too.
+        let should_suspend = resync.source.is_some() && !leads_voters;
+        let should_transfer = leads_voters
             && (resync.source.is_some() || quarantined_ms.is_some())
             && now >= resync.transfer_at_ms;
         let voters = &self.groups[&group].conf.voters;

@@ -96,8 +96,11 @@ impl Replica {
 
     /// Starts replacing the state machine's state with a snapshot that the peer `from` has offered,
     /// by emitting `Effect::InstallSnapshot`. Returns false if the offer is invalid, or if this
-    /// replica leads, is installing another snapshot, or has already emitted entries past the
-    /// snapshot's index for applying.
+    /// replica leads other voters, is installing another snapshot, or has already emitted entries
+    /// past the snapshot's index for applying.
+    ///
+    /// A group's only voter cannot transfer its leadership, so it steps down for the installation,
+    /// and elects itself again afterwards.
     pub fn restore_from(&mut self, from: NodeId, meta: SnapshotMeta, fx: &mut Effects) -> bool {
         let common = &self.common;
         let (to, term) = (common.id(), common.term().max(meta.term));
@@ -107,7 +110,8 @@ impl Replica {
                 && validate::ahead(common.term(), term) != Ahead::Never
                 && meta.conf.members().contains(&to)
                 && (meta.index > common.commit() || common.log.matches(meta.index, meta.term));
-        let is_free = common.installing.is_none() && !matches!(self.state, State::Leader(_));
+        let leads_voters = matches!(self.state, State::Leader(_)) && !self.leads_alone();
+        let is_free = common.installing.is_none() && !leads_voters;
         if !is_valid || !is_free || meta.index < self.handed_out() {
             return false;
         }
