@@ -275,7 +275,11 @@ impl Plan {
     /// Builds the plan stored in a tape (a run's recorded decisions). Fields that were added after
     /// the tape was recorded are drawn from the seed.
     pub fn of_tape(tape: &Tape) -> Result<Plan, String> {
-        Plan::of(&tape.seed()?).with_fields_of(tape)
+        let plan = Plan::of(&tape.seed()?).with_fields_of(tape)?;
+        if plan.members == 0 {
+            return Err("a plan needs at least one member".to_owned());
+        }
+        Ok(plan)
     }
 
     /// Returns the key with this `number` from one of the workload's two sets: the few hot keys

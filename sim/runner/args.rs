@@ -123,20 +123,46 @@ impl Args {
             args.budget = Some(Duration::MAX);
             args.tiers.truncate(1);
         }
-        if var("QUORATE_SHRINK").is_some() {
-            args.mode = Mode::Shrink;
+        match var("QUORATE_SHRINK").as_deref() {
+            None | Some("0") => {}
+            Some("1") => args.mode = Mode::Shrink,
+            Some(other) => return Err(format!("QUORATE_SHRINK={other}: expected 0 or 1")),
         }
-        if let Some(which) = var("QUORATE_CRASH_POINTS") {
-            args.mode = Mode::Points { all: which == "all" };
+        match var("QUORATE_CRASH_POINTS").as_deref() {
+            None | Some("0") => {}
+            Some(which @ ("1" | "all")) => args.mode = Mode::Points { all: which == "all" },
+            Some(other) => {
+                return Err(format!("QUORATE_CRASH_POINTS={other}: expected 0, 1 or all"));
+            }
         }
-        if let Some(times) = var("QUORATE_SAME") {
-            args.mode = Mode::Same(number("QUORATE_SAME", &times)?);
+        if let Some(text) = var("QUORATE_SAME") {
+            match number("QUORATE_SAME", &text)? {
+                0 | 1 => return Err(format!("QUORATE_SAME={text}: expected at least 2")),
+                times => args.mode = Mode::Same(times),
+            }
         }
+        args.check_combination()?;
         Ok(Some(args))
     }
-}
 
-impl Args {
+    /// Refuses options that would have no effect together.
+    fn check_combination(&self) -> Result<(), String> {
+        let records = var("QUORATE_RECORD").is_some();
+        if records && (var("QUORATE_SEED").is_none() || self.tape.is_some()) {
+            return Err("QUORATE_RECORD needs QUORATE_SEED, and no QUORATE_TAPE".to_owned());
+        }
+        let has_point =
+            matches!(&self.seeds, Seeds::List(list) if list.iter().any(|it| it.point.is_some()));
+        let needs_members = records
+            || has_point
+            || self.tape.is_some()
+            || matches!(self.mode, Mode::Shrink | Mode::Points { .. });
+        if needs_members && self.tiers.iter().any(|tier| tier.name != TIERS[0].name) {
+            return Err("tapes, shrinking and crash points need QUORATE_TIER=members".to_owned());
+        }
+        Ok(())
+    }
+
     /// Returns the time after which no more seeds of `tier` are started. An overall budget is split
     /// equally among the tiers.
     pub fn budget_of(&self, tier: &Tier) -> Duration {
@@ -165,11 +191,14 @@ fn range(text: &str) -> Result<Seeds, String> {
         let list: Result<Vec<Seed>, String> = text.split(',').map(|s| s.trim().parse()).collect();
         return Ok(Seeds::List(list?));
     };
-    let from = number("QUORATE_SEEDS", from)?;
-    if to.is_empty() {
-        return Ok(Seeds::Endless(from));
+    match (from.trim().parse(), to.trim().parse()) {
+        (Ok(from), _) if to.is_empty() => Ok(Seeds::Endless(from)),
+        (Ok(from), Ok(to)) if from < to => Ok(Seeds::Range(from..to)),
+        _ => Err(format!(
+            "QUORATE_SEEDS={text}: expected FROM.. or FROM..TO, where TO is excluded and greater \
+             than FROM"
+        )),
     }
-    Ok(Seeds::Range(from..number("QUORATE_SEEDS", to)?))
 }
 
 /// Returns the regression seeds of `tier`. Each line of `regressions.txt` is `[tier] seed #

@@ -209,10 +209,11 @@ impl Scheduler {
             outcome.faults.total(),
             if failed { " FAILED" } else { "" }
         );
-        if let (Some(tape), Ok(path)) = (&outcome.tape, std::env::var("QUORATE_RECORD"))
-            && let Err(error) = std::fs::write(&path, tape.to_string())
-        {
-            println!("{path}: {error}");
+        if job.verbose && job.seed.point.is_some() && !outcome.point_reached && !failed {
+            println!("warning: the run did not reach its crash point");
+        }
+        if let (Some(tape), Ok(path)) = (&outcome.tape, std::env::var("QUORATE_RECORD")) {
+            self.check_written(&path, std::fs::write(&path, tape.to_string()));
         }
         if failed && outcome.lines.is_empty() && !job.verbose && failures_before < 3 {
             // Rerun the seed to record its event log. The run is deterministic, so it fails in the
@@ -224,10 +225,19 @@ impl Scheduler {
         if let Some(path) = &self.trace
             && (job.verbose || failed && failures_before == 0)
         {
-            trace_output::write(path, self.tier, job, &outcome, violation.as_ref());
+            let written = trace_output::write(path, self.tier, job, &outcome, violation.as_ref());
+            self.check_written(path, written);
         }
         let Some(violation) = violation else { return };
         failure::print(self.tier, job, &outcome, &violation);
+    }
+
+    /// Counts a requested file that could not be written as a failure.
+    fn check_written(&self, path: &str, result: std::io::Result<()>) {
+        if let Err(error) = result {
+            println!("cannot write {path}: {error}");
+            lock(&self.totals).unwritten_files += 1;
+        }
     }
 
     /// Returns whether this is a bulk run: at least 200 seeds, not verbose, and not in a child
@@ -239,7 +249,8 @@ impl Scheduler {
         self.tape.is_some()
     }
     pub fn failed(&self) -> usize {
-        lock(&self.totals).failures.len()
+        let totals = lock(&self.totals);
+        totals.failures.len() + totals.unwritten_files
     }
     pub fn passed(&self) -> usize {
         let totals = lock(&self.totals);
@@ -266,8 +277,6 @@ impl Scheduler {
             totals.snapshots,
             totals.twice.len()
         );
-        println!("watches: {}", totals.watched);
-        println!("sampled checks: {}", totals.checked);
         println!(
             "{:.0} virtual seconds per CPU second, {:.0} events per CPU second",
             totals.run_us as f64 / 1e6 / totals.cpu_s.max(1e-3),
@@ -283,8 +292,10 @@ impl Scheduler {
             .map(|(f, c)| format!("{} {}/{}", f.name(), c.mattered, c.fired))
             .collect();
         println!("faults (mattered/fired): {}", faults.join(", "));
-        // The `servers` tier does not track abstract states or pairs of effects.
+        // Only the `members` tier collects these figures.
         if !totals.states.is_empty() {
+            println!("watches: {}", totals.watched);
+            println!("sampled checks: {}", totals.checked);
             println!("{}", crash_points::report(&totals.pairs));
             println!(
                 "abstract states: {} reached, {} of them by only one seed; {} seeds reached new \

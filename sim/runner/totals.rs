@@ -47,6 +47,8 @@ pub struct Totals {
     pub states: Map<u64, u32>,
     pub probes: BTreeMap<&'static str, u64>,
     pub failures: Vec<(Seed, Class)>,
+    /// Number of requested traces and tapes that could not be written.
+    pub unwritten_files: usize,
     /// Number of seeds that reached a protocol state that no earlier seed had reached. Such seeds
     /// are rerun with small random changes, and `derived` counts those reruns.
     pub novel: u64,

@@ -7,7 +7,13 @@ use crate::job::{Job, Outcome};
 use quorate_dst::kit::trace::{html, text};
 
 /// Writes the event log to `path`, as a timeline if the name ends in `.html` and as text otherwise.
-pub fn write(path: &str, tier: &Tier, job: &Job, outcome: &Outcome, violation: Option<&Violation>) {
+pub fn write(
+    path: &str,
+    tier: &Tier,
+    job: &Job,
+    outcome: &Outcome,
+    violation: Option<&Violation>,
+) -> std::io::Result<()> {
     let content = if path.ends_with(".html") && !outcome.renderings.timeline.is_empty() {
         let plan = (tier.plan)(&job.seed);
         let replay = replay_command(tier, &job.seed);
@@ -17,8 +23,7 @@ pub fn write(path: &str, tier: &Tier, job: &Job, outcome: &Outcome, violation: O
     } else {
         format!("{}\n{}\n", text::HEAD, outcome.lines.join("\n"))
     };
-    match std::fs::write(path, content) {
-        Ok(()) => println!("wrote the event log of seed {} to {path}", job.seed),
-        Err(error) => println!("{path}: {error}"),
-    }
+    std::fs::write(path, content)?;
+    println!("wrote the event log of seed {} to {path}", job.seed);
+    Ok(())
 }
