@@ -40,23 +40,12 @@ fn seeds_are_accepted_and_survive_random_changes() {
     }
 }
 
-#[test]
-fn findings_stay_fixed() {
-    for dir in files_in(&fuzz_dir().join("findings")) {
-        let target = Target::named(dir.file_name().unwrap().to_str().unwrap());
+/// Runs the inputs in `root`, which has one directory for each target.
+fn replay(root: &Path) {
+    for dir in files_in(root) {
         for file in files_in(&dir) {
             println!("{}", file.display());
-            target.run(&std::fs::read(file).unwrap());
-        }
-    }
-}
-
-/// Replays what the fuzzers have collected, for sim/line-coverage.
-#[test]
-#[ignore = "a corpus can take minutes"]
-fn corpora_are_replayed() {
-    for dir in files_in(&fuzz_dir().join("corpus")) {
-        for data in files_in(&dir).map(|file| std::fs::read(file).unwrap()) {
+            let data = std::fs::read(file).unwrap();
             match dir.file_name().unwrap().to_str().unwrap() {
                 "wal_recover" => _ = quorate_storage::wal::fuzz_recover(&data),
                 "store_open" => _ = quorate_storage::btree::fuzz_open(&data),
@@ -66,6 +55,18 @@ fn corpora_are_replayed() {
             }
         }
     }
+}
+
+#[test]
+fn findings_stay_fixed() {
+    replay(&fuzz_dir().join("findings"));
+}
+
+/// Replays what the fuzzers have collected, for sim/line-coverage.
+#[test]
+#[ignore = "a corpus can take minutes"]
+fn corpora_are_replayed() {
+    replay(&fuzz_dir().join("corpus"));
 }
 
 #[test]
