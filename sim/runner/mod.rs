@@ -73,7 +73,7 @@ const MEMBERS: Tier = Tier {
     },
     plan: |seed| Plan::of(seed).summary(),
     seeds: 1..1_001,
-    budget: Duration::from_secs(60),
+    budget: Duration::from_secs(40),
 };
 
 const SERVERS: Tier = Tier {
@@ -81,7 +81,7 @@ const SERVERS: Tier = Tier {
     run: |job| simulated(job.seed.number, servers::run_seed(job.clone())),
     plan: |seed| servers::plan(seed).summary(),
     seeds: 1..101,
-    budget: Duration::from_secs(30),
+    budget: Duration::from_secs(20),
 };
 
 /// Time limit for the extra runs that close gaps in crash coverage. Each crashes a member at a kind
