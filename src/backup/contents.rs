@@ -141,13 +141,7 @@ impl Contents {
     pub fn of_node(node: &NodeHandle) -> Result<Contents, ApiError> {
         let (applied, term, root) =
             (node.status().applied_index, node.raft_term(), node.cluster_state());
-        let view = |of: &NodeHandle| {
-            // A replica that was removed from this member gives an empty view. Check `has_state`
-            // after taking the view, so that a removal just before the view is detected.
-            Some(of.view())
-                .filter(|_| of.is_default() || of.has_state())
-                .ok_or(ApiError::KeyspaceElsewhere)
-        };
+        let view = NodeHandle::hosted_view;
         let mut groups = vec![(GroupId::ROOT, view(node)?)];
         let (mut listed, mut members, mut removed) = (BTreeMap::new(), Vec::new(), Vec::new());
         if node.is_default() {

@@ -371,6 +371,15 @@ impl NodeHandle {
         self.slot.view()
     }
 
+    /// Like `view`, but fails if the keyspace's replica has been removed from this member. `view`
+    /// then looks like an empty keyspace, and must not be used to answer a client.
+    pub fn hosted_view(&self) -> Result<KeyspaceView, ApiError> {
+        // Take the view first, so that a removal just before it is detected.
+        let view = self.view();
+        let is_hosted = self.is_default() || self.has_state();
+        is_hosted.then_some(view).ok_or(ApiError::KeyspaceElsewhere)
+    }
+
     /// Returns whether auth is enabled. The answer may be stale. A stale `false` cannot let a
     /// request bypass auth, because permissions are checked again when a write is applied or a read
     /// is served.

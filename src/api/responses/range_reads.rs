@@ -53,7 +53,7 @@ impl Paused {
     pub fn resume(self, node: &NodeHandle) -> Result<Box<RangeRead>, ApiError> {
         match self {
             Paused::Pinned(read) => Ok(read),
-            Paused::Suspended(suspended) => suspended.resume(node.view()).map(Box::new),
+            Paused::Suspended(suspended) => suspended.resume(node.hosted_view()?).map(Box::new),
         }
     }
 }

@@ -111,7 +111,7 @@ impl Lease for LeaseService {
         request: Request<pb::LeaseLeasesRequest>,
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
         // As in etcd, this reads the member's applied state without a read barrier.
-        let view = self.node.view();
+        let view = self.node.hosted_view()?;
         let leases = if view.lease_count() <= slice_steps() as u64 {
             view.leases()
         } else {

@@ -9,7 +9,7 @@
 //! match that, convert an `ApiError` with the function `unknown`. A plain `?` keeps the error's
 //! code.
 
-use super::common::{header, unexpected};
+use super::common::{any_view, header, unexpected};
 use crate::api::errors::row;
 use crate::api::proto::etcdserverpb::ResponseHeader;
 use crate::api::responses::range_reads;
@@ -100,8 +100,7 @@ impl Recipe {
     }
 
     async fn linearizable_view(&self) -> Result<KeyspaceView, Status> {
-        self.node.read_barrier().await.map_err(unknown)?;
-        Ok(self.node.view())
+        any_view(&self.node, false).await.map_err(unknown)
     }
 
     /// Runs a linearizable read, and returns the reply and its revision.

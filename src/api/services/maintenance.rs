@@ -26,7 +26,7 @@ pub struct MaintenanceService {
 impl MaintenanceService {
     /// Returns this member's current revision, and the hash of the history up to `revision`.
     async fn hash_at(&self, revision: i64) -> Result<(i64, HashKv), Status> {
-        let view = self.node.view();
+        let view = self.node.hosted_view()?;
         let mut read = view.read_hash(revision)?;
         let _place = self.node.acquire_read_permit().await?;
         let hash = self.node.run_in_slices(move || read.advance(slice_steps()).transpose()).await?;

@@ -1,12 +1,13 @@
 //! Tests of the async runtime, on tokio with an in-memory disk.
 
 use super::cluster::{group_ids, initial_members};
+use crate::api::responses::range_reads::Paused;
 use crate::kv::BootConfig;
-use crate::kv::types::command::PutRequest;
-use crate::kv::types::{ApiError, Command, Incarnation};
+use crate::kv::types::command::{PutRequest, RangeRequest};
+use crate::kv::types::{ApiError, ClusterCommand, Command, GroupId, Incarnation, KeyRange};
 use crate::member::handle::RequestLimits;
 use crate::member::start;
-use crate::member::start::StartConfig;
+use crate::member::start::{Running, StartConfig};
 use crate::telemetry::logger::SlowThresholds;
 use bytes::Bytes;
 use quorate_engine::boot::Bootstrap;
@@ -17,19 +18,15 @@ use quorate_storage::io::mem_disk::{Fault, FaultKind, FaultOp};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// If the store task fails during a checkpoint, the apply task must stop waiting for that
-/// checkpoint. Otherwise the shutdown would time out, and the member would report a requested stop
-/// instead of the storage error.
-#[tokio::test]
-async fn a_store_that_fails_under_a_checkpoint_ends_the_member_and_says_so() {
-    let disk = MemDisk::new(1);
+/// Starts the only member of a cluster that has `groups` groups.
+async fn started(disk: &MemDisk, groups: u64) -> (Io, Running) {
     let io =
         Io { disk: Arc::new(disk.clone()), ..tokio_backend::io(tokio::runtime::Handle::current()) };
     let (cluster, rows) = initial_members(1);
     let mut core = CoreConfig::new(cluster, rows[0].id, Incarnation(1), 1);
     core.tick_ms = 10;
     let mut boot =
-        BootConfig::new("/data", core, Bootstrap::New { members: rows, groups: group_ids(1) });
+        BootConfig::new("/data", core, Bootstrap::New { members: rows, groups: group_ids(groups) });
     boot.wal.segment_bytes = 256 << 10;
     let config = StartConfig {
         listen_peers: vec!["127.0.0.1:0".to_owned()],
@@ -46,6 +43,16 @@ async fn a_store_that_fails_under_a_checkpoint_ends_the_member_and_says_so() {
         observer: None,
     };
     let running = start::open(&io, boot, config).await.expect("an empty disk is founded");
+    (io, running)
+}
+
+/// If the store task fails during a checkpoint, the apply task must stop waiting for that
+/// checkpoint. Otherwise the shutdown would time out, and the member would report a requested stop
+/// instead of the storage error.
+#[tokio::test]
+async fn a_store_that_fails_under_a_checkpoint_ends_the_member_and_says_so() {
+    let disk = MemDisk::new(1);
+    let (io, running) = started(&disk, 1).await;
     disk.inject(Fault::next(FaultOp::Write, FaultKind::Io).on("snap/db"));
     for n in 0_u32.. {
         let put =
@@ -59,4 +66,31 @@ async fn a_store_that_fails_under_a_checkpoint_ends_the_member_and_says_so() {
     let soon = io.clock.now() + Duration::from_secs(1);
     let ended = until(&*io.clock, soon, running.ended()).await;
     assert!(matches!(ended, Some(ExitReason::Storage(_))), "{ended:?}");
+}
+
+#[tokio::test]
+async fn a_suspended_range_fails_instead_of_ending_early_once_its_keyspace_is_gone() {
+    let (io, running) = started(&MemDisk::new(1), 2).await;
+    let pause = || io.clock.sleep_until(io.clock.now() + Duration::from_millis(5));
+    let group = GroupId(2);
+    let keyspace = running.handle.load(group).await.unwrap();
+    let put = PutRequest { key: "k".into(), ..PutRequest::default() };
+    // A put can fail until the first election.
+    while keyspace.propose(Command::Put(put.clone())).await.is_err() {
+        pause().await;
+    }
+    let suspended = || {
+        let request = RangeRequest { range: KeyRange::single("k"), ..RangeRequest::default() };
+        Paused::Pinned(Box::new(keyspace.view().read(request).unwrap())).suspend().unwrap()
+    };
+    assert!(suspended().resume(&keyspace).is_ok());
+
+    let read = suspended();
+    let destroy = ClusterCommand::DestroyGroup { group, only_in: None };
+    running.handle.propose_cluster(destroy).await.unwrap();
+    while keyspace.has_state() {
+        pause().await;
+    }
+    assert_eq!(read.resume(&keyspace).err(), Some(ApiError::KeyspaceElsewhere));
+    start::close(&running, &*io.clock).await;
 }

@@ -70,13 +70,9 @@ impl KeyspacesService {
         }
         let local_replica = self.local_replica(group).await?;
         local_replica.read_barrier_in_any_phase().await?;
-        // Read the applied index first, so that `view` includes at least that index. Check
-        // `has_state` last, because `view` is empty if the replica has just been removed from this
-        // member.
-        let (applied_index, view) = (local_replica.status().applied_index, local_replica.view());
-        if !local_replica.has_state() {
-            return Err(ApiError::KeyspaceElsewhere.into());
-        }
+        // Read the applied index first, so that `view` includes at least that index.
+        let applied_index = local_replica.status().applied_index;
+        let view = local_replica.hosted_view()?;
         let mut response = pb::KeyspaceProbeResponse {
             cluster_id,
             revision: view.revision(),
@@ -245,10 +241,7 @@ impl Feed {
     }
 
     async fn read_history(&mut self) -> Result<WatchResponse, Status> {
-        let (view, mut message) = (self.node.view(), WatchResponse::default());
-        if !self.node.has_state() {
-            return Err(ApiError::KeyspaceElsewhere.into());
-        }
+        let (view, mut message) = (self.node.hosted_view()?, WatchResponse::default());
         if view.revision() < self.next {
             drop(view);
             return biased_select! {

@@ -264,10 +264,7 @@ impl Gathering<'_> {
 }
 
 fn complete_view(replica: &NodeHandle, listed: &CatalogueEntry) -> Option<KeyspaceView> {
-    // A replica that was removed from this member gives an empty view. Check `has_state` after
-    // taking the view, so that a removal just before the view is detected.
-    let view = replica.view();
-    (replica.has_state() && view.is_fully_restored(listed.load.is_some())).then_some(view)
+    replica.hosted_view().ok().filter(|view| view.is_fully_restored(listed.load.is_some()))
 }
 
 /// Runs the futures concurrently, polling them in order.
