@@ -4,7 +4,7 @@
 //! the file; the final checks replace such a member. The other checkers ensure that no client ever
 //! receives the damaged data.
 
-use super::world::{Condition, Role, World};
+use super::world::{Condition, Machine, Role, World};
 use crate::checkers::invariants::control::control;
 use crate::checkers::raft::{Checked, ensure};
 use crate::faults::Fault;
@@ -67,6 +67,23 @@ fn damage_file(disk: &MemDisk, path: &Path, unit_bytes: usize, fault: Fault, rng
             _ => disk.overwrite(path, offset, &vec![0; unit_bytes]),
         }
     }
+}
+
+/// Returns whether a member that refuses to start holds one of only two replicas of a keyspace. That
+/// keyspace has no quorum until an operator restores it. A keyspace starts with two replicas if the
+/// third member is unreachable when it is created.
+pub fn has_lost_a_quorum(world: &World) -> bool {
+    let Some(node) = world.hosts().find_map(|host| world.node(host)) else { return false };
+    let refuses = |machine: &Machine| {
+        matches!(machine.condition, Condition::Lost | Condition::Leaving)
+            && machine.process.is_none()
+            && machine.end.as_ref().is_some_and(|(_, reason)| reason.starts_with("Refused"))
+    };
+    let lost =
+        world.hosts().filter_map(|host| world.with(host, |it| it.member.filter(|_| refuses(it))));
+    let (lost, state) = (lost.collect::<Vec<_>>(), node.cluster_state());
+    let mut placements = state.catalogue.groups.values().filter_map(|it| it.placement.as_ref());
+    placements.any(|it| it.homes.len() == 2 && lost.iter().any(|id| it.homes.contains(id)))
 }
 
 /// Checks the error with which a damaged member has refused to start.

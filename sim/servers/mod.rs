@@ -95,6 +95,7 @@ pub async fn run_seed(job: Job) -> Outcome {
             "the seed did not finish within its virtual time limit".to_owned()
         ));
     }
+    let has_lost_a_quorum = recorder.is_broken() && damage::has_lost_a_quorum(&world);
     for host in world.hosts() {
         world.kill(host, false);
     }
@@ -119,7 +120,9 @@ pub async fn run_seed(job: Job) -> Outcome {
         restarts: world.restarts(),
         snapshots: world.log_counts.installs(),
         faults,
-        violation: recorder.take_violation(),
+        violation: recorder
+            .take_violation()
+            .filter(|it| !has_lost_a_quorum || it.rule != "no-service"),
         lines: recorder.take_lines(),
         ..Outcome::default()
     };
