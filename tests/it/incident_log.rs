@@ -19,6 +19,7 @@ fn lines(log: &Path) -> Vec<Value> {
 }
 
 /// Reads one member's log output in order. `at` is the number of lines already consumed.
+#[derive(Clone)]
 struct LogReader<'a> {
     log: &'a Path,
     at: usize,
@@ -101,6 +102,7 @@ fn the_log_output_explains_an_incident() {
 
     // One member dies. A warning names the peer, and a second one gives its address and the
     // connection error.
+    let mut since_first_death = reader.clone();
     cluster.members[1].kill();
     reader.expect_line("warn", &["peer became inactive", "remote-peer-id"]);
     let unreached = reader.expect_line("warn", &["prober detected unhealthy status", "refused"]);
@@ -108,10 +110,16 @@ fn the_log_output_explains_an_incident() {
 
     // A second member dies, so the quorum is lost.
     cluster.members[2].kill();
-    reader.expect_line("info", &["lost leader"]);
-    let leaderless = reader.expect_line("warn", &["no leader", "leaderless-for"]);
-    let unreachable = leaderless["unreachable-voters"].as_str().expect("a list");
-    assert_eq!(unreachable.split(',').count(), 2, "{leaderless}");
+    // If the first member was the leader, this line may precede the warnings about that member, and
+    // a "no leader" warning may name only that member.
+    since_first_death.expect_line("info", &["lost leader"]);
+    let leaderless = loop {
+        let line = reader.expect_line("warn", &["no leader", "leaderless-for"]);
+        if line["unreachable-voters"].as_str().expect("a list").split(',').count() == 2 {
+            break line;
+        }
+        assert!(reader.at < 200, "no warning names both members; the last is {line}");
+    };
     // The warning repeats, with an updated duration.
     let again = reader.expect_line("warn", &["no leader", "leaderless-for"]);
     assert_ne!(again["leaderless-for"], leaderless["leaderless-for"]);
