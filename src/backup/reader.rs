@@ -256,22 +256,18 @@ impl Snapshot {
         let Some(((main, sub, is_tombstone), row)) = found else {
             return Err(self.invalid_data(bucket, "a key-value record"));
         };
-        // A restore with `--bump-revision` writes a version with an empty key and no other fields,
-        // to record the raised revision. Such a version is valid.
-        let is_valid = is_tombstone
-            || row.key.is_empty()
-            || row.version >= 1 && (1..=main).contains(&row.create_revision);
-        if !is_valid {
-            return Err(self.invalid_data(bucket, "a valid version and create revision"));
-        }
-        Ok(Version {
+        let version = Version {
             revision: Revision::new(main, sub),
             create: row.create_revision,
             version: row.version,
             lease: LeaseId(row.lease),
             key: row.key,
             value: (!is_tombstone).then_some(row.value),
-        })
+        };
+        if !version.is_consistent() {
+            return Err(self.invalid_data(bucket, "a valid version, create revision and lease"));
+        }
+        Ok(version)
     }
 }
 

@@ -119,11 +119,7 @@ impl Change {
     pub fn versions(&self) -> Option<Vec<Version>> {
         let version = |(sub, event): (usize, &Event)| {
             let kv = event.kv.as_ref().filter(|kv| !kv.key.is_empty())?;
-            let is_valid = match is_delete(event) {
-                true => kv.lease == 0,
-                false => kv.version >= 1 && (1..=self.revision).contains(&kv.create_revision),
-            };
-            is_valid.then(|| Version {
+            Some(Version {
                 revision: Revision::new(self.revision, sub as i64),
                 create: kv.create_revision,
                 version: kv.version,
@@ -131,6 +127,7 @@ impl Change {
                 key: kv.key.clone(),
                 value: (!is_delete(event)).then(|| kv.value.clone()),
             })
+            .filter(Version::is_consistent)
         };
         let versions: Option<Vec<_>> = self.events.iter().enumerate().map(version).collect();
         versions.filter(|versions| !versions.is_empty() && (1..1 << 62).contains(&self.revision))

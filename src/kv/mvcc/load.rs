@@ -14,14 +14,11 @@ use super::write::Write;
 use super::{ApplyContext, Keyspace};
 use crate::kv::auth::AuthState;
 use crate::kv::types::limits::LEASE_TTL_SECONDS_MAX;
-use crate::kv::types::load::{End, LoadChunk, Version};
+use crate::kv::types::load::{End, LoadChunk, NUMBER_MAX, Version};
 use crate::kv::types::{ApiError, LeaseId, Revision, StorageError};
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// Upper limit on the revisions and key versions that a backup may contain. No real keyspace
-/// reaches it. It is far below `i64::MAX`, so later writes cannot overflow a restored counter.
-const NUMBER_MAX: i64 = 1 << 61;
 /// The value of `Keyspace::next_chunk` once the last chunk of a backup has been applied.
 pub(super) const ALL_LOADED: u64 = u64::MAX;
 
@@ -125,9 +122,5 @@ impl Keyspace {
 
 fn is_valid(it: &Version) -> bool {
     let numbers = [it.revision.main, it.revision.sub, it.create, it.version];
-    numbers.iter().all(|number| (0..NUMBER_MAX).contains(number))
-        && match NewRecord::from(it).is_live() {
-            true => it.version >= 1 && (1..=it.revision.main).contains(&it.create),
-            false => it.lease.is_none(),
-        }
+    numbers.iter().all(|number| (0..NUMBER_MAX).contains(number)) && it.is_consistent()
 }

@@ -4,6 +4,10 @@
 use super::{LeaseId, Revision};
 use bytes::Bytes;
 
+/// Upper limit on the revisions and key versions that a chunk may contain. No real keyspace
+/// reaches it. It is far below `i64::MAX`, so later writes cannot overflow a restored counter.
+pub(crate) const NUMBER_MAX: i64 = 1 << 61;
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LoadChunk {
     /// The chunk's sequence number, from 0 without gaps. A repeated chunk is ignored.
@@ -41,6 +45,17 @@ pub struct End {
 }
 
 impl Version {
+    /// Whether the fields agree with each other. A backup file is untrusted, so every restore
+    /// checks this before it stores a version.
+    pub(crate) fn is_consistent(&self) -> bool {
+        // A version with an empty key marks the revision that `--bump-revision` raised to. Like a
+        // tombstone, it is invisible to clients, so no lease can hold it.
+        if self.value.is_none() || self.key.is_empty() {
+            return self.lease.is_none();
+        }
+        (1..NUMBER_MAX).contains(&self.version) && (1..=self.revision.main).contains(&self.create)
+    }
+
     /// Returns the approximate size of this version in a log entry or in the store.
     pub fn cost_bytes(&self) -> usize {
         64 + self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
