@@ -39,6 +39,24 @@ impl WalPositions {
     pub fn is_outdated(&self) -> bool {
         self.is_outdated
     }
+
+    /// Forgets the counts of removed members. The count of `own` is kept even after its removal,
+    /// because peers that have not learned of the removal still report it.
+    fn forget_removed(&mut self, own: NodeId, is_member: impl Fn(&NodeId) -> bool) {
+        self.highest.retain(|id, _| *id == own || is_member(id));
+    }
+
+    /// Returns the highest count that a peer's report about this member may have, if the data
+    /// directory is current.
+    fn own_count(&self, reported: WalPosition) -> Option<u64> {
+        // If the report dates from before this member's restart, compare it with the number of
+        // batches at startup, because batches written since then do not make up for lost ones. If
+        // the report came from this process, compare it with this process's latest count. Such a
+        // report can be higher only if the machine's memory was reverted along with its disk.
+        let recovered = self.recovered?;
+        let own = self.highest.get(&reported.member).filter(|it| it.origin == reported.origin);
+        Some(own.map_or(recovered, |it| it.batches))
+    }
 }
 
 impl<M: StateMachine> Core<M> {
@@ -71,7 +89,7 @@ impl<M: StateMachine> Core<M> {
 
     fn broadcast_wal_positions(&mut self) {
         let root = self.root.clone();
-        self.positions.highest.retain(|id, _| root.members.contains_key(id));
+        self.positions.forget_removed(self.config.node, |id| root.members.contains_key(id));
         for &peer in root.members.keys() {
             if peer != self.config.node && !self.peers.is_down(peer) {
                 self.send_wal_positions(peer);
@@ -107,13 +125,7 @@ impl<M: StateMachine> Core<M> {
     }
 
     fn check_own_position(&mut self, reported: WalPosition) {
-        let Some(recovered) = self.positions.recovered else { return };
-        // If the report dates from before this member's restart, compare it with the number of
-        // batches at startup, because batches written since then do not make up for lost ones. If
-        // the report came from this process, compare it with this process's latest count. Such a
-        // report can be higher only if the machine's memory was reverted along with its disk.
-        let own = self.positions.highest.get(&reported.member);
-        let own = own.filter(|it| it.origin == reported.origin).map_or(recovered, |it| it.batches);
+        let Some(own) = self.positions.own_count(reported) else { return };
         if reported.batches > own && !self.positions.is_outdated {
             self.positions.is_outdated = true;
             let (acked, last) = (LogIndex(reported.batches), LogIndex(own));
@@ -121,5 +133,23 @@ impl<M: StateMachine> Core<M> {
             self.shutdown.stop_outdated_copy(StopReason::OlderCopy { acked, last }, at_ms);
             self.broadcast_wal_positions();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_removed_member_still_knows_its_own_count() {
+        let own = WalPosition { member: NodeId(1), origin: 7, batches: 350 };
+        let removed_peer = WalPosition { member: NodeId(2), ..own };
+        let mut positions = WalPositions::default();
+        positions.set_recovered(108);
+        positions.highest.extend([own, removed_peer].map(|it| (it.member, it)));
+        positions.forget_removed(own.member, |_| false);
+        assert_eq!(Vec::from_iter(positions.highest.values()), [&own]);
+        assert_eq!(positions.own_count(own), Some(350));
+        assert_eq!(positions.own_count(WalPosition { origin: 6, ..own }), Some(108));
     }
 }
