@@ -8,9 +8,16 @@ use super::world::{Condition, Machine, Role, World};
 use crate::checkers::invariants::control::control;
 use crate::checkers::raft::{Checked, ensure};
 use crate::faults::Fault;
+use crate::plan::SECOND;
 use crate::world::live_member::{STORE, WAL_DIR};
-use quorate_engine::io::MemDisk;
+use quorate::kv::BootConfig;
+use quorate::kv::types::NodeId;
+use quorate_engine::boot::damage::{Discarded, discard_damaged_entries};
+use quorate_engine::boot::{self, BootError, Bootstrap};
+use quorate_engine::core::config::CoreConfig;
+use quorate_engine::io::{Disk, MemDisk};
 use quorate_raft::types::prng::Prng;
+use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -69,19 +76,54 @@ fn damage_file(disk: &MemDisk, path: &Path, unit_bytes: usize, fault: Fault, rng
     }
 }
 
-/// Returns whether a member that refuses to start holds one of only two replicas of a keyspace. That
-/// keyspace has no quorum until an operator restores it. A keyspace starts with two replicas if the
-/// third member is unreachable when it is created.
-pub fn has_lost_a_quorum(world: &World) -> bool {
-    let Some(node) = world.hosts().find_map(|host| world.node(host)) else { return false };
+/// Returns the members that refuse to start because of damage.
+fn lost_members(world: &World) -> Vec<NodeId> {
     let refuses = |machine: &Machine| {
         matches!(machine.condition, Condition::Lost | Condition::Leaving)
             && machine.process.is_none()
             && machine.end.as_ref().is_some_and(|(_, reason)| reason.starts_with("Refused"))
     };
-    let lost =
-        world.hosts().filter_map(|host| world.with(host, |it| it.member.filter(|_| refuses(it))));
-    let (lost, state) = (lost.collect::<Vec<_>>(), node.cluster_state());
+    world
+        .hosts()
+        .filter_map(|host| world.with(host, |it| it.member.filter(|_| refuses(it))))
+        .collect()
+}
+
+/// Follows docs/recovery/damage.md whenever a member logs that its damaged entry needs an answer
+/// from a lost member, and from no other.
+///
+/// Only the lost member's disk was damaged, so the entry is a torn write that was never
+/// acknowledged. The checkers therefore still require that no write is lost.
+pub async fn discard_torn_entries(world: &Arc<World>) -> Infallible {
+    world.log_counts.take_missing_entries();
+    loop {
+        world.sleep_us(SECOND).await;
+        for (host, report) in world.log_counts.take_missing_entries() {
+            let awaits = |id: &NodeId| report.contains(&format!("to answer: {id}."));
+            if world.node(host).is_some() && lost_members(world).iter().any(awaits) {
+                world.kill(host, false);
+                let disk: Arc<dyn Disk> = Arc::new(world.with(host, |it| it.disk.clone()));
+                let discarded = discard(&disk);
+                world.recorder.note(|| format!("{host} discards damaged entries: {discarded:?}"));
+                world.start(host, Role::Member);
+            }
+        }
+    }
+}
+
+fn discard(disk: &Arc<dyn Disk>) -> Result<Vec<Discarded>, BootError> {
+    let data_dir = Path::new("/data");
+    let (member, _) = boot::whose(disk, data_dir, None)?.expect("the member has run");
+    let core = CoreConfig::new(member.cluster, member.node, member.incarnation, 1);
+    discard_damaged_entries(disk, &BootConfig::new(data_dir, core, Bootstrap::Never), false)
+}
+
+/// Returns whether a member that refuses to start holds one of only two replicas of a keyspace. That
+/// keyspace has no quorum until an operator restores it. A keyspace starts with two replicas if the
+/// third member is unreachable when it is created.
+pub fn has_lost_a_quorum(world: &World) -> bool {
+    let Some(node) = world.hosts().find_map(|host| world.node(host)) else { return false };
+    let (lost, state) = (lost_members(world), node.cluster_state());
     let mut placements = state.catalogue.groups.values().filter_map(|it| it.placement.as_ref());
     placements.any(|it| it.homes.len() == 2 && lost.iter().any(|id| it.homes.contains(id)))
 }

@@ -19,6 +19,8 @@ pub struct LogCounts {
     /// Number of "cluster ID mismatch" messages, by the machine that logged them.
     refusals: Mutex<BTreeMap<usize, u64>>,
     installs: AtomicU64,
+    /// For each machine, its latest report of a damaged log entry that it cannot repair yet.
+    missing_entries: Mutex<BTreeMap<usize, String>>,
 }
 
 impl LogCounts {
@@ -32,6 +34,11 @@ impl LogCounts {
     /// Returns the number of Raft snapshots that members have installed.
     pub fn installs(&self) -> u64 {
         self.installs.load(Ordering::Relaxed)
+    }
+    /// Returns and forgets each machine's latest report of a damaged log entry that it cannot
+    /// repair until certain members answer.
+    pub fn take_missing_entries(&self) -> BTreeMap<usize, String> {
+        std::mem::take(&mut lock(&self.missing_entries))
     }
     /// Returns the number of cluster ID mismatches that `host` has logged.
     pub fn refused_by(&self, host: usize) -> u64 {
@@ -69,6 +76,11 @@ impl Subscriber for Log {
             && let Some(host) = host
         {
             *lock(&self.log_counts.refusals).entry(host).or_default() += 1;
+        }
+        if line.message.contains("is waiting for these members to answer")
+            && let Some(host) = host
+        {
+            lock(&self.log_counts.missing_entries).insert(host, line.message.clone());
         }
         if line.message == "applied snapshot" {
             self.log_counts.installs.fetch_add(1, Ordering::Relaxed);

@@ -161,6 +161,12 @@ async fn run_phases(world: &Arc<World>) {
         return;
     }
     let checks = final_checks::FinalChecks::new(world.clone(), watchers, clients);
-    let checked = checks.run(administrators, tenants).await;
+    let checks = checks.run(administrators, tenants);
+    let checked = if plan::DAMAGES.iter().any(|fault| world.plan.on(*fault)) {
+        let First::A(checked) = race(checks, damage::discard_torn_entries(world)).await;
+        checked
+    } else {
+        checks.await
+    };
     world.recorder.check(checked);
 }

@@ -15,6 +15,7 @@ use crate::checkers::raft::{Checked, ensure, rule};
 use crate::faults::Fault;
 use crate::isolation::lock;
 use crate::plan::{MS, SECOND};
+use crate::world::live_member::is_replication_throttled;
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_engine::io::MemDisk;
@@ -27,6 +28,8 @@ const STOP_US: u64 = 20 * SECOND;
 /// Time allowed for the faults in progress to finish. A membership change takes longest, because it
 /// waits for the members to be healthy, and for Raft snapshots.
 const FINISH_US: u64 = 120 * SECOND;
+/// Time after the fault phase at which the clients stop, if they may be outrunning replication.
+const THROTTLED_US: u64 = 20 * SECOND;
 /// Interval at which a condition is polled.
 const POLL_US: u64 = 20 * MS;
 
@@ -70,6 +73,10 @@ pub async fn run(world: Arc<World>) {
     }
     let until = world.recorder.now_us() + FINISH_US;
     while world.hosts().any(|host| world.with(host, |m| m.busy)) && !world.recorder.is_broken() {
+        // A new replica must catch up, which a throttled one may do only once the load has ended.
+        if world.recorder.now_us() > end + THROTTLED_US && is_replication_throttled(&plan) {
+            world.quiet.store(true, Ordering::Relaxed);
+        }
         if world.recorder.now_us() > until {
             let what = "a membership change did not finish after all links were healed";
             world.violated(rule!("no-service"), format!("{what}\n  {}", world.states()));

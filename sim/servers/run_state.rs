@@ -9,8 +9,8 @@ use quorate_dst::kit::trace::{EMPTY_HASH, fold, hash_bytes};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
-/// Maximum number of lines kept for a failure report.
-const LINES_MAX: usize = 8_000;
+/// Maximum number of lines kept for a failure report or an event log.
+const LINES_MAX: usize = 200_000;
 
 /// The trace hash and, in verbose runs, the lines of the event log. This tier cannot reuse the
 /// `members` tier's `Trace`, which is not `Send` and needs the members' internal state for its

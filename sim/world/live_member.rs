@@ -690,6 +690,14 @@ pub fn with_small_limits(plan: &Plan, mut boot: BootConfig) -> BootConfig {
     boot
 }
 
+/// Returns whether `with_small_limits` lets so few entries be in flight that clients can write
+/// faster than a replica outside the quorum receives their entries.
+pub fn is_replication_throttled(plan: &Plan) -> bool {
+    plan.append_bytes * plan.inflight_appends <= 256
+        || buggify::limit("inflight-bytes", false, true)
+        || buggify::limit("append-entries", false, true) && plan.inflight_appends == 1
+}
+
 /// Performs the handshake in both directions. Returns the refusals by `a` and by `b`, if any.
 pub fn shake_hands(a: &mut Live, b: &mut Live) -> (Option<Refusal>, Option<Refusal>) {
     handshake::shake_hands(&mut a.endpoint, &mut b.endpoint)
