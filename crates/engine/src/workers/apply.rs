@@ -241,9 +241,10 @@ impl<M: StateMachine> ApplyWorker<M> {
     /// When `step` must be called even if no job arrives.
     pub fn wake_at_ms(&self) -> u64 {
         let base_ms = self.bounds.idle_ms;
-        let begin_at_ms = match self.applier.is_checkpoint_postponed() {
+        // This must agree with `should_checkpoint`, or the worker would wake up and find no work.
+        let begin_at_ms = match self.applier.is_checkpoint_due() {
             true => Some(self.retry_ms),
-            false => self.age.begin_at_ms(base_ms),
+            false => self.age.begin_at_ms(base_ms).map(|at| at.max(self.retry_ms)),
         };
         let begin_at_ms = begin_at_ms
             .filter(|_| !self.applier.is_checkpoint_running() && !self.applier.is_frozen());
@@ -319,7 +320,10 @@ impl<M: StateMachine> ApplyWorker<M> {
         self.newest = None;
         self.update_pacing(now_ms);
         match self.next(now_ms) {
-            None => return Ok(effects),
+            None => {
+                debug_assert!(self.is_stopping || self.wake_at_ms() > now_ms, "a busy loop");
+                return Ok(effects);
+            }
             Some(ApplyWorkerStep::Job(job)) if job.changes().is_some() => {
                 // Jobs alternate with defragmentation steps. Assert that this job is not taking the
                 // turn of a defragmentation step that is due. There is no such assertion for
