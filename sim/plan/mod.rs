@@ -354,7 +354,7 @@ impl Plan {
         let faults: Vec<&str> = self.faults.iter().filter(|f| *f.1).map(|f| f.0.name()).collect();
         format!(
             "members {} groups {} tick {}ms segment {} cache {} tail {} keep {} chunk {} \
-             sync {}us clients {} chaos {}s {}faults [{}]",
+             append {}x{} log-cache {} sync {}us clients {} chaos {}s {}faults [{}]",
             self.members,
             self.groups,
             self.tick_us / MS,
@@ -363,6 +363,9 @@ impl Plan {
             self.wal_tail_bytes,
             self.trim_keep_entries,
             self.snapshot_chunk_bytes,
+            self.append_bytes,
+            self.inflight_appends,
+            self.log_cache_bytes,
             self.sync_us,
             self.clients,
             self.chaos_us / SECOND,
