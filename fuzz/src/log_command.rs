@@ -21,9 +21,11 @@ pub fn run(data: &[u8]) -> bool {
     for entry in parts(data).into_iter().map(Bytes::copy_from_slice) {
         is_accepted |= check_membership_codecs(&entry);
         if let Ok(proposal) = decode_proposal(&entry) {
-            // The bytes may differ in their order, because a set of members is encoded sorted.
+            // The bytes may differ, because a set of members is encoded sorted and without repeats.
             let encoded = encode_proposal(&proposal);
-            assert_eq!(encoded.len(), entry.len(), "no bytes are ignored");
+            assert!(encoded.len() <= entry.len());
+            let truncated = decode_proposal(&entry.slice(..entry.len() - 1));
+            assert_ne!(truncated.ok().as_ref(), Some(&proposal), "no trailing byte is ignored");
             assert_eq!(decode_proposal(&encoded).ok().as_ref(), Some(&proposal));
             proposals.push(proposal);
         }
