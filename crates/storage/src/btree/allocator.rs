@@ -14,16 +14,17 @@
 //!
 //! A page can be allocated if it is neither used nor held. A page freed by checkpoint `f` stays
 //! held until checkpoint `f + 1` is durable, so that neither of the two meta pages references it,
-//! and until every view created before checkpoint `f` began has been dropped.
+//! and until every view that can reach it has been dropped (see `deferred`).
 //!
 //! The map takes 32 KiB per GiB of file, and is read at the first allocation.
 
+use super::deferred::{Deferred, Extent};
 use super::meta::{META_PAGES, Meta};
 use super::page::{HEADER_BYTES, PAGE_BYTES, PageRef, u32_at};
 use super::pager::{Pager, unless_damaged};
 use crate::types::StorageError;
 use quorate_raft::buggify;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
 /// Number of pages that one chunk of the free-space map covers, about 127 MiB.
@@ -108,9 +109,8 @@ pub(super) struct Allocator {
     /// Set while the disk is short of space, so that even short runs of free pages are reused
     /// before the file grows.
     tight: bool,
-    /// Pages that are freed but not yet reusable: each checkpoint's number with the extents (first
-    /// page, length) that it freed, oldest first.
-    deferred: VecDeque<(u64, Vec<(u64, u32)>)>,
+    /// The pages in `held`.
+    deferred: Deferred,
     chunks: Vec<Option<PageRef>>,
     index: Option<PageRef>,
     /// The chunks of the free-space map whose stored bits differ from those in memory.
@@ -143,7 +143,7 @@ impl Allocator {
             next: META_PAGES,
             shrink_target: None,
             tight: false,
-            deferred: VecDeque::new(),
+            deferred: Deferred::default(),
             chunks: Vec::new(),
             index: None,
             dirty: BTreeSet::new(),
@@ -187,8 +187,8 @@ impl Allocator {
         (self.used, self.chunks, self.index) = (map.used, map.chunks, index);
         self.pages = self.pages.max(self.used.top()).max(self.held.top());
         self.free = self.pages - self.used.count() - self.held.count();
-        if !freed.is_empty() {
-            self.deferred.push_back((checkpoint, freed));
+        for (page, pages) in freed {
+            self.deferred.push(checkpoint, Extent { page, pages, written_by: 0 });
         }
         self.source = None;
         Ok(())
@@ -213,7 +213,7 @@ impl Allocator {
         }
         for page in META_PAGES..self.used.top() {
             if self.used.get(page) && !self.loose.get(page) && !referenced.get(page) {
-                self.defer(checkpoint, page, 1);
+                self.defer(checkpoint, Extent { page, pages: 1, written_by: 0 });
             }
         }
     }
@@ -273,7 +273,7 @@ impl Allocator {
             used: self.used.clone(),
             held: self.held.clone(),
             loose: Bits::default(),
-            deferred: VecDeque::new(),
+            deferred: Deferred::default(),
             chunks: Vec::new(),
             dirty: BTreeSet::new(),
             ..*self
@@ -288,9 +288,7 @@ impl Allocator {
     /// `oldest` is the number of the oldest checkpoint that a read snapshot (`View`) may still
     /// read. Pages freed by later checkpoints are not counted, because that snapshot may need them.
     pub fn reusable(&self, oldest: u64) -> Option<(u64, u64)> {
-        let unpinned = self.deferred.iter().take_while(|(freed_by, _)| *freed_by <= oldest);
-        let releasable = unpinned.flat_map(|(_, extents)| extents).map(|it| u64::from(it.1));
-        self.source.is_none().then(|| (self.free, releasable.sum()))
+        self.source.is_none().then(|| (self.free, self.deferred.pages_freed_up_to(oldest)))
     }
 
     fn find(&self, want: u64) -> u64 {
@@ -390,36 +388,24 @@ impl Allocator {
 
     /// Frees pages that checkpoint number `checkpoint` no longer uses. The previous checkpoint or a
     /// reader may still need them, so they cannot be reused until `Allocator::release` allows it.
-    pub fn defer(&mut self, checkpoint: u64, page: u64, pages: u32) {
-        for page in page..page + u64::from(pages) {
+    pub fn defer(&mut self, checkpoint: u64, extent: Extent) {
+        for page in extent.page..extent.page + u64::from(extent.pages) {
             assert!(self.used.get(page), "page {page} is freed twice");
             self.set_used(page, false);
             self.loose.set(page, false);
             self.held.set(page, true);
         }
-        match self.deferred.back_mut() {
-            Some((newest, extents)) if *newest == checkpoint => extents.push((page, pages)),
-            _ => self.deferred.push_back((checkpoint, vec![(page, pages)])),
-        }
+        self.deferred.push(checkpoint, extent);
     }
 
-    /// Makes the pages that were freed by checkpoints up to number `checkpoint` reusable.
-    ///
-    /// `oldest` is the number of the oldest checkpoint that a read snapshot (`View`) may still
-    /// read. Pages freed by later checkpoints do not become reusable, because that snapshot may
-    /// need them.
-    pub fn release(&mut self, checkpoint: u64, oldest: u64) {
-        while let Some((freed_by, _)) = self.deferred.front() {
-            if *freed_by > checkpoint || *freed_by > oldest {
-                break;
-            }
-            let (_, extents) = self.deferred.pop_front().expect("the front was just there");
-            for (page, pages) in extents {
-                for page in page..page + u64::from(pages) {
-                    let was_held = self.held.set(page, false);
-                    assert!(was_held, "page {page} is released twice");
-                    self.free += 1;
-                }
+    /// Makes the pages that were freed by checkpoints up to number `checkpoint` reusable, except
+    /// those that a view from one of the ascending `epochs` may need.
+    pub fn release(&mut self, checkpoint: u64, epochs: &[u64]) {
+        for Extent { page, pages, .. } in self.deferred.release(checkpoint, epochs) {
+            for page in page..page + u64::from(pages) {
+                let was_held = self.held.set(page, false);
+                assert!(was_held, "page {page} is released twice");
+                self.free += 1;
             }
         }
     }
@@ -471,7 +457,7 @@ impl Allocator {
             while self.chunks.len() > count {
                 let gone = self.chunks.len() - 1;
                 if let Some(old) = self.chunks.pop().flatten() {
-                    self.defer(checkpoint, old.page, old.pages);
+                    self.defer(checkpoint, old.into());
                 }
                 // The free-space map no longer needs chunk `gone`. If an earlier pass of this loop
                 // allocated a page for that chunk, free the page.
@@ -497,7 +483,7 @@ impl Allocator {
             self.chunks.resize(self.chunks.len().max(count), None);
             for chunk in pending {
                 if let Some(old) = self.chunks[chunk].take() {
-                    self.defer(checkpoint, old.page, old.pages);
+                    self.defer(checkpoint, old.into());
                 }
                 placed.insert(chunk, self.allocate(1));
             }
@@ -509,7 +495,7 @@ impl Allocator {
                 }
                 None => {
                     if let Some(old) = self.index.take() {
-                        self.defer(checkpoint, old.page, old.pages);
+                        self.defer(checkpoint, old.into());
                     }
                     index_at = Some((self.allocate(need), need));
                 }
@@ -540,13 +526,11 @@ impl Allocator {
         // Every page is used, held (freed but not yet reusable) or free, and every held page is
         // listed in `deferred`, so it will be released.
         assert_eq!(used + held + self.free, self.pages, "pages used, held and free");
-        let deferred = self.deferred.iter().flat_map(|(_, extents)| extents);
-        // Summing the pages in `deferred` can be slow, because a long-lived read snapshot keeps the
-        // pages of many checkpoints there. The sum is therefore checked only in debug builds.
-        let deferred = deferred.map(|(_, pages)| u64::from(*pages));
+        // Summing the pages in `deferred` can be slow, because a long-lived read snapshot keeps
+        // many pages there. The sum is therefore checked only in debug builds.
         debug_assert_eq!(
             held,
-            deferred.sum::<u64>(),
+            self.deferred.pages_freed_up_to(u64::MAX),
             "pages held, and those that a checkpoint did without"
         );
         EncodedFreeMap {
@@ -708,7 +692,7 @@ mod tests {
         // index. They end at page 7 because the old map's pages are not reusable yet; the previous
         // checkpoint needs them.
         assert_eq!((encoded_map.used, encoded_map.high), (4, 7));
-        space.release(2, u64::MAX);
+        space.release(2, &[]);
         assert_eq!(space.free, CHUNK_PAGES + 10 - 4);
     }
 
@@ -722,7 +706,7 @@ mod tests {
         space.dirty.clear();
         space.set_shrink_target(Some(10));
         assert_eq!(space.encode_free_map(2).high, 5);
-        space.release(2, u64::MAX);
+        space.release(2, &[]);
         assert_eq!(space.trim(), Some(5));
     }
 

@@ -142,7 +142,7 @@ impl Store {
     ///
     /// Create the views immediately before this call; they must not be older than the start of the
     /// previous checkpoint. The pages that this checkpoint frees are not reused until every view
-    /// created before this call has been dropped.
+    /// that can reach them has been dropped.
     pub fn begin_checkpoint(
         &self,
         trees: Vec<(GroupId, TreeKind, View)>,
@@ -571,13 +571,13 @@ impl CheckpointJob {
         state.meta = meta;
         store.epochs.done();
         drop(state);
-        let oldest = store.epochs.oldest();
+        let epochs = store.epochs.pinned();
         let mut space = store.space();
         // Allow reuse only of the pages that earlier checkpoints freed. The pages that this
         // checkpoint freed still belong to the previous checkpoint, to which the store falls back
         // if the new meta page is lost. (This job's snapshots of the trees also protect those pages
         // until the job is dropped.)
-        space.release(self.checkpoint - 1, oldest);
+        space.release(self.checkpoint - 1, &epochs);
         space.rewind();
     }
 }
@@ -716,7 +716,7 @@ impl Diff {
         // The children of a damaged node are unknown, so they cannot be freed here.
         space.has_leaks |= matches!(inner, Some(None));
         for page in freed {
-            space.defer(checkpoint, page.page, page.pages);
+            space.defer(checkpoint, page.into());
         }
         Ok(Some(level > 0))
     }

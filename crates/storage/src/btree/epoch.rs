@@ -3,13 +3,16 @@
 //! Epoch `e` lasts from when checkpoint `e` begins until the next checkpoint begins. A view created
 //! in epoch `e` references only pages that are in use in checkpoint `e` or a later one. A page that
 //! checkpoint `f` frees can therefore be read only by views from epochs before `f`.
+//!
+//! The view also references no page that a checkpoint after `e + 1` wrote. It keeps its dirty nodes
+//! in memory, and pages that are written outside a checkpoint carry the number of the next one.
 
 use std::sync::{Arc, Mutex, Weak};
 
 /// Keeps the pages that a read snapshot (`View`) may need from being reused. An epoch is the time
 /// from the start of one checkpoint to the start of the next, and every view holds the pin of the
-/// epoch in which it was created. While that pin exists, pages freed by later checkpoints are not
-/// reused.
+/// epoch in which it was created. While that pin exists, the pages that such a view can reach are
+/// not reused.
 #[derive(Debug)]
 pub(super) struct Pin {
     pub epoch: u64,
@@ -71,6 +74,13 @@ impl Epochs {
     pub fn done(&self) {
         let mut inner = self.inner();
         inner.durable = Arc::clone(&inner.current);
+    }
+
+    /// Returns the epochs whose pins are held, in ascending order.
+    pub fn pinned(&self) -> Vec<u64> {
+        let mut inner = self.inner();
+        inner.all.retain(|pin| pin.strong_count() > 0);
+        inner.all.iter().filter_map(Weak::upgrade).map(|pin| pin.epoch).collect()
     }
 
     /// Returns the number of the oldest checkpoint whose pages a reader, such as a `View`, may

@@ -125,6 +125,7 @@ mod cold;
 mod copies;
 mod cursor;
 mod damage;
+mod deferred;
 mod delete;
 mod epoch;
 mod finder;

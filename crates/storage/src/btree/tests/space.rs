@@ -42,6 +42,26 @@ fn views_keep_their_pages_while_the_file_turns_over() {
     (9..11).for_each(turn_over);
 }
 
+#[test]
+fn a_view_keeps_only_the_pages_that_it_can_reach() {
+    let disk = MemDisk::new(1);
+    let store = create(&disk, Shape::TINY);
+    let mut tree = store.tree(GROUP, KIND);
+    let rewrite = |tree: &mut Tree, round: u8| {
+        (0..200).for_each(|n| _ = tree.put(&number(n), vec![round; 20].into(), true).unwrap());
+        checkpoint(&store, &mut [tree]);
+        store.sizes().file_bytes
+    };
+    let one_version = rewrite(&mut tree, 0);
+    let view = tree.view();
+    let before = contents(&view);
+    let longest = (1..40).map(|round| rewrite(&mut tree, round)).max().unwrap();
+    // The view, the checkpoint after it, the two newest ones and the one being written.
+    assert!(longest <= 6 * one_version, "{longest} bytes for versions of {one_version}");
+    assert_eq!(contents(&view), before);
+    assert_clean(&store);
+}
+
 fn turn_over(seed: u64) {
     let disk = MemDisk::new(seed);
     let store = create(&disk, Shape::TINY);
