@@ -198,7 +198,10 @@ impl World {
     /// Describes the damage that is left in the member's files, by reading them directly.
     fn remaining_damage(&self, m: usize) -> Option<String> {
         let slot = &self.slots[m];
-        if slot.damaged.is_none() || slot.is_gone() || self.is_removed(m) {
+        // A departing member has left the named keyspaces, so no snapshot can repair its replicas.
+        // `settle` checks that its removal finishes.
+        let is_departing = self.chaos.roster.root.departing().contains(&slot.node);
+        if slot.damaged.is_none() || slot.is_gone() || self.is_removed(m) || is_departing {
             return None;
         }
         // The member may be down because a rolling restart has just stopped it. Report that instead

@@ -33,6 +33,8 @@ const EXTRA_HANDLES: usize = 4;
 /// Bytes by which the B-tree nodes in memory may exceed the cache limit. An apply job adds nodes
 /// before the limit is checked, and old read snapshots keep some nodes alive.
 const DIRTY_SLACK_BYTES: usize = 1 << 20;
+/// No workload needs a larger store file. The limit ends a run before it exhausts the memory.
+const STORE_BYTES_MAX: u64 = 256 << 20;
 /// While a new checkpoint is being written, one in this many steps verifies the older checkpoint.
 const OLDER_ONE_IN: u64 = 8;
 
@@ -52,8 +54,11 @@ impl World {
             return Ok(());
         }
         let sizes = live.member.log.wal.sizes();
+        // Freeing an old segment may first need space for a copy of its entries.
+        let is_disk_full = slot.full_until_us > 0;
         ensure!(
-            sizes.segments <= SEGMENTS_ALWAYS_ALLOWED
+            is_disk_full
+                || sizes.segments <= SEGMENTS_ALWAYS_ALLOWED
                 || sizes.taken_bytes <= sizes.needed_bytes.saturating_mul(SLACK),
             "unbounded",
             "member {m}: the WAL occupies {} segments and {} bytes, but only {} bytes are needed",
@@ -95,6 +100,12 @@ impl World {
     /// checks that the member shrinks the file without waiting to become idle.
     pub fn check_shrinks(&mut self, m: usize) -> Checked {
         let applier = self.live(m).applier();
+        ensure!(
+            applier.store().sizes().file_bytes <= STORE_BYTES_MAX,
+            "unbounded",
+            "member {m}'s store file keeps growing: {:?}",
+            applier.store().sizes()
+        );
         ensure!(
             !applier.is_too_long()
                 || applier.is_defragmenting()

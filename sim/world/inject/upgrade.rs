@@ -289,7 +289,11 @@ impl World {
         let is_first = m < self.plan.members;
         let is_new =
             is_first && self.slots[m].live.as_ref().is_some_and(|it| it.has_prepared_at_boot);
-        if !self.plan.on(Fault::Upgrade) || upgrades.is_asked || is_final || is_new {
+        // A restore compresses the values, so a member that joins later needs the new store format
+        // for its first Raft snapshot.
+        let joins_restored = !is_first && self.plan.on(Fault::Inherited);
+        let is_allowed = upgrades.is_asked || is_final || is_new || joins_restored;
+        if !self.plan.on(Fault::Upgrade) || is_allowed {
             return Ok(());
         }
         // The member must wait `finalize_after_ms` before it prepares for the new version. Require
