@@ -70,6 +70,9 @@ impl Catalogue {
 }
 
 const ROOT_BYTES: usize = PageRef::BYTES + 24;
+/// Upper limit on a tree's stored page count (4 PiB), so that sums of tree sizes in bytes cannot
+/// overflow. The count is only an estimate, so a larger one is lowered instead of refused.
+const TREE_PAGES_MAX: u64 = 1 << 40;
 
 pub(super) fn tree_key(group: GroupId, kind: TreeKind) -> Vec<u8> {
     [&b"T"[..], &group.0.to_be_bytes(), &[kind.0]].concat()
@@ -86,7 +89,7 @@ pub(super) fn encode_root(page: PageRef, root: &Root) -> Vec<u8> {
     out[32..40].copy_from_slice(&root.live.to_le_bytes());
     // Pack two fields into one `u64`: the root's level in the low byte, and the tree's page count
     // in the other seven bytes.
-    let pages = u64::try_from(root.pages).unwrap_or(0).min(u64::MAX >> 8);
+    let pages = u64::try_from(root.pages).unwrap_or(0).min(TREE_PAGES_MAX);
     out[40..48].copy_from_slice(&(pages << 8 | u64::from(root.level)).to_le_bytes());
     out
 }
@@ -96,7 +99,7 @@ fn decode_root(bytes: &[u8]) -> Option<Root> {
         return None;
     }
     let level = Some(bytes[40]).filter(|level| *level <= LEVEL_MAX)?;
-    let pages = (u64_at(bytes, 40) >> 8) as i64;
+    let pages = (u64_at(bytes, 40) >> 8).min(TREE_PAGES_MAX) as i64;
     Some(stored_root(PageRef::decode(bytes), level, (u64_at(bytes, 24), u64_at(bytes, 32)), pages))
 }
 
@@ -192,6 +195,8 @@ mod tests {
                 .map(|root| (root.page(), root.level, root.entries, root.live, root.pages))
         };
         assert_eq!(decoded(&bytes), Some((Some(page), 2, 40, 30, 70_000)));
+        bytes[41..].fill(0xff);
+        assert_eq!(decoded(&bytes), Some((Some(page), 2, 40, 30, 1 << 40)));
         bytes[41..].fill(0);
         assert_eq!(decoded(&bytes), Some((Some(page), 2, 40, 30, 0)));
         bytes[40] = LEVEL_MAX + 1;
