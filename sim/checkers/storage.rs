@@ -96,8 +96,8 @@ impl World {
         Ok(())
     }
 
-    /// Called when member `m` has just finished a checkpoint. If its store file is oversized,
-    /// checks that the member shrinks the file without waiting to become idle.
+    /// Called when member `m` has just finished a checkpoint. Checks that its store file is within
+    /// `STORE_BYTES_MAX`, and that the member shrinks an oversized one without waiting to be idle.
     pub fn check_shrinks(&mut self, m: usize) -> Checked {
         let applier = self.live(m).applier();
         ensure!(

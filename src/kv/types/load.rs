@@ -4,7 +4,7 @@
 use super::{LeaseId, Revision};
 use bytes::Bytes;
 
-/// Upper limit on the revisions and key versions that a chunk may contain. No real keyspace
+/// Upper limit on the key versions in any backup, and on the revisions in a chunk. No real keyspace
 /// reaches it. It is far below `i64::MAX`, so later writes cannot overflow a restored counter.
 pub(crate) const NUMBER_MAX: i64 = 1 << 61;
 
