@@ -23,7 +23,7 @@ use tokio::sync::oneshot;
 /// responds. The whole WAL is applied, even entries after the local commit index. The lost members
 /// may have committed and acknowledged those entries, and can no longer be asked.
 pub async fn force_new_cluster(io: &Io, config: &BootConfig) -> Result<(), StartError> {
-    let failed = |error: BootError| StartError::boot(error, &config.data_dir);
+    let failed = |error: BootError| StartError::recovery(error, config);
     let found = boot::whose(&io.disk, &config.data_dir, config.wal_dir.as_deref());
     // If the data directory holds no member, `--force-new-cluster` has no effect: the member
     // bootstraps or joins as usual.

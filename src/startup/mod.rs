@@ -63,9 +63,12 @@ pub enum StartError {
     /// etcd's files could not be converted.
     #[error("cannot take over the etcd data directory {data_dir}: {error}")]
     Takeover { error: RestoreError, data_dir: PathBuf },
-    /// The store or the WAL is damaged, they do not match, or the disk has failed.
+    /// The store or the WAL is damaged, or the disk has failed.
     #[error("{error} (data directory {data_dir}){}", remedy_for_damage(error))]
     Boot { error: BootError, data_dir: PathBuf },
+    /// The store and the WAL do not match. Either may be at fault, and they may be on different disks.
+    #[error("{error} (data directory {data_dir}, WAL directory {wal_dir})")]
+    Mismatch { error: BootError, data_dir: PathBuf, wal_dir: PathBuf },
     #[error("{0}; choose another --listen-peer-urls")]
     Peers(quorate_engine::transport::StartError),
 }
@@ -86,6 +89,21 @@ fn remedy_for_damage(error: &BootError) -> &'static str {
 impl StartError {
     fn boot(error: impl Into<BootError>, data_dir: &Path) -> StartError {
         StartError::Boot { error: error.into(), data_dir: data_dir.to_path_buf() }
+    }
+
+    /// Wraps an error from reading both the store and the WAL of `config`.
+    fn recovery(error: BootError, config: &BootConfig) -> StartError {
+        match error {
+            BootError::Mixed { .. }
+            | BootError::Gap { .. }
+            | BootError::LogLost { .. }
+            | BootError::GroupMissing { .. } => StartError::Mismatch {
+                error,
+                data_dir: config.data_dir.clone(),
+                wal_dir: config.wal_path(),
+            },
+            _ => StartError::boot(error, &config.data_dir),
+        }
     }
 }
 
@@ -160,7 +178,7 @@ async fn starting(io: &Io, mut options: Options) -> Result<Running, StartError> 
         force_new_cluster(io, &boot).await?;
     }
     let running = start::open(io, boot, options.start).await.map_err(|error| match error {
-        OpenError::Boot(error) => StartError::boot(error, &data_dir),
+        OpenError::Boot(error) => StartError::recovery(error, &options.boot),
         OpenError::Peers(error) => StartError::Peers(error),
     })?;
     if action == Action::Serve {
@@ -185,7 +203,7 @@ async fn identify(
 ) -> Result<(BootConfig, Option<Fingerprint>), StartError> {
     let (mut boot, cluster) = (options.boot.clone(), &options.cluster);
     let found = boot::whose(&io.disk, &boot.data_dir, boot.wal_dir.as_deref())
-        .map_err(|error| StartError::boot(error, &boot.data_dir))?;
+        .map_err(|error| StartError::recovery(error, &boot))?;
     let mut inherited = None;
     (boot.core.cluster, boot.core.node, boot.bootstrap) = match found {
         Some((found, root)) => {

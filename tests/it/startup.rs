@@ -116,6 +116,7 @@ fn verify_and_the_server_agree_on_a_lost_old_or_torn_wal() {
     let mut current = std::fs::read(&segment).expect("a segment");
     std::fs::write(&segment, old).expect("written");
     refused(member, "the WAL has lost entries");
+    assert!(member.log_text().contains(&format!("WAL directory {}", text(&wal))));
 
     // Simulate a torn WAL write after a power failure: its first sector is missing, but its second
     // reached the disk.
