@@ -40,6 +40,7 @@ fn fetching() -> Cluster {
         config.checkpoint.tail_entries = 20;
         config.core.trim.keep_entries = 10;
         config.core.trim.step_entries = 5;
+        config.core.bounds.log_cache_bytes_max = 256;
         config.chunk_bytes = 1;
     });
     cluster.crash(follower());
@@ -102,6 +103,19 @@ fn entries_are_not_kept_for_a_follower_that_stops_after_the_installation() {
     cluster.run(5_000);
     write_and_trim(&mut cluster);
     assert!(leaders_log_length(&cluster) < 100);
+}
+
+#[test]
+fn a_follower_gets_another_snapshot_if_an_entry_that_was_kept_for_it_is_damaged() {
+    let mut cluster = fetching();
+    install_without_appends(&mut cluster);
+    write_and_trim(&mut cluster);
+    let leader = cluster.leader(ROOT).unwrap();
+    let next = cluster.member(follower()).core.status(ROOT).unwrap().last.next();
+    let (path, data) = cluster.member(leader).log.wal.location_of(ROOT, next).unwrap();
+    cluster.nodes[&leader].disk.flip_bit(&path, data.start * 8);
+    catch_up(&mut cluster);
+    assert_eq!(snapshots_fetched(&cluster), 2);
 }
 
 #[test]

@@ -48,13 +48,19 @@ impl<M: StateMachine> Core<M> {
         let mut limit = held;
         let mut recipients = std::mem::take(&mut self.group_mut(group).sending);
         recipients.retain(|peer, (snapshot, until)| {
-            let status = self.host.replica(group).expect("every group has a replica").status();
+            let replica = self.host.replica(group).expect("every group has a replica");
+            let status = replica.status();
             let Some(progress) = status.progress.iter().find(|it| it.id == *peer) else {
                 return false;
             };
             let is_fetching = progress.matched < *snapshot;
-            let is_catching_up =
-                progress.matched < held && self.is_present(*peer) && self.has_spare_disk();
+            // A damaged entry cannot be sent, so only another snapshot gets the follower past it.
+            let is_blocked =
+                replica.damaged_from(progress.matched.next()).any(|it| it.index <= held);
+            let is_catching_up = progress.matched < held
+                && !is_blocked
+                && self.is_present(*peer)
+                && self.has_spare_disk();
             let is_needed = self.now_ms < *until && (is_fetching || is_catching_up);
             if is_needed {
                 limit = limit.min(progress.matched.max(*snapshot));
