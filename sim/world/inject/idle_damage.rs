@@ -111,15 +111,31 @@ impl World {
         Some(DamagedByte { path, offset: offset as usize, value })
     }
 
+    /// Returns whether member `m` is the group's only voter, and has not yet sent the entry to a
+    /// learner. Damage to that entry would be the loss that docs/failures.md lists as a known limit.
+    fn has_only_committed_copy(&self, m: usize, group: GroupId, index: LogIndex) -> bool {
+        let has_entry = |other: usize| {
+            let state = self.slots[other].live.as_ref().and_then(|it| it.raft_state(group));
+            state.is_some_and(|it| it.last >= index)
+        };
+        self.checkers.safety.confs.newest(group).voters == [self.slots[m].node]
+            && !(0..self.slots.len()).any(|other| other != m && has_entry(other))
+    }
+
     /// Damages the last entry with a payload in the group's Raft log on member `m`. Either one bit
     /// of the entry is flipped, or the whole disk sector in which the entry starts is lost. That
     /// sector usually also holds metadata of the WAL batch that contains the entry.
     fn damage_last_entry(&mut self, m: usize, group: GroupId, rng: &mut Prng) {
         let live = self.live(m);
         let last = live.raft_state(group).map_or(0, |it| it.last.0);
-        let mut places =
-            (1..=last).rev().map_while(|i| live.member.log.wal.location_of(group, LogIndex(i)));
-        let Some((path, data)) = places.find(|(_, data)| !data.is_empty()) else { return };
+        let locate = |index| Some((index, live.member.log.wal.location_of(group, index)?));
+        let mut places = (1..=last).rev().map(LogIndex).map_while(locate);
+        let Some((index, (path, data))) = places.find(|(_, (_, data))| !data.is_empty()) else {
+            return;
+        };
+        if self.has_only_committed_copy(m, group, index) {
+            return;
+        }
         // Skip a WAL segment that was written before an upgrade. It has no mirrors (second copies
         // of its metadata), so it cannot survive the loss of a sector.
         if !self.synced_contents(m, &path).is_some_and(|it| has_mirrors(&it)) {

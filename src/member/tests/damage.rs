@@ -2,6 +2,7 @@
 //! Recovery for Consensus-Based Storage" (Alagappan et al., FAST 2018).
 
 use super::cluster::Cluster;
+use super::store_damage::voter_and_learner;
 use super::upgrade::introduce;
 use crate::kv::BootConfig;
 use crate::kv::mvcc::incompressible_text;
@@ -162,6 +163,43 @@ fn an_entry_that_is_torn_on_two_members_is_discarded() {
     write(&mut cluster, "b");
     cluster.converge(1);
     assert!(ids.iter().all(|id| has(&cluster, *id, "b") && !has(&cluster, *id, "a")));
+}
+
+/// Returns a voter and a learner that both have the key `a`. The voter is stopped, and its copy
+/// looks like a torn write.
+fn only_voter_with_zeroed_tail() -> (Cluster, NodeId, NodeId) {
+    let (mut cluster, voter, learner) = voter_and_learner();
+    cluster.run_until("WAL format 2", 5_000, |it| it.member(voter).log.wal.has_mirrors());
+    cluster.run(1_000);
+    cluster.put(voter, G, "a", &incompressible_text(3 * SECTOR_BYTES));
+    cluster.turn_until("the learner's copy", |cluster| has(cluster, learner, "a"));
+    let (path, bit) = bit_of(&cluster, voter, applied(&cluster, learner));
+    cluster.crash(voter);
+    let sector = (bit / 8).next_multiple_of(SECTOR_BYTES as u64);
+    cluster.nodes[&voter].disk.overwrite(path, sector, &[0; SECTOR_BYTES]);
+    (cluster, voter, learner)
+}
+
+#[test]
+fn the_only_voter_repairs_its_last_entry_from_a_learner() {
+    let (mut cluster, voter, _) = only_voter_with_zeroed_tail();
+    cluster.start(voter).expect("a start");
+    cluster.run(200);
+    introduce(&mut cluster);
+    cluster.settle_at(voter, 1);
+    write(&mut cluster, "b");
+    assert!(has(&cluster, voter, "a"));
+    assert_eq!(cluster.member(voter).core.repair_status().entries_repaired, 1);
+}
+
+#[test]
+fn the_only_voter_stops_waiting_for_a_learner_that_is_down() {
+    let (mut cluster, voter, learner) = only_voter_with_zeroed_tail();
+    cluster.crash(learner);
+    cluster.start(voter).expect("a start");
+    cluster.settle_at(voter, 1);
+    write(&mut cluster, "b");
+    assert_eq!(cluster.member(voter).core.repair_status().entries_discarded, 1);
 }
 
 #[test]

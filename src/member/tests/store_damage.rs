@@ -110,8 +110,8 @@ fn a_failed_snapshot_fetch_is_retried_after_two_election_timeouts() {
     assert_eq!(cluster.intercepted[0].at_ms - failed_ms, 2_000);
 }
 
-#[test]
-fn the_only_voter_is_repaired_from_a_learner_under_writes() {
+/// Returns a cluster of one voter and one learner, and their IDs.
+pub fn voter_and_learner() -> (Cluster, NodeId, NodeId) {
     let mut cluster = Cluster::settled(1, 1, |_| {});
     let voter = cluster.ids()[0];
     let change = MembershipChange::Add { peer_urls: url(2), learner: true, unix_seconds: 1 };
@@ -121,7 +121,12 @@ fn the_only_voter_is_repaired_from_a_learner_under_writes() {
     cluster.add(learner.id, cluster_id, Bootstrap::Join, 2);
     introduce(&mut cluster);
     cluster.converge(1);
+    (cluster, voter, learner.id)
+}
 
+#[test]
+fn the_only_voter_is_repaired_from_a_learner_under_writes() {
+    let (mut cluster, voter, _) = voter_and_learner();
     quarantine(&mut cluster, voter);
     let mut writes = Vec::new();
     while status(&cluster, voter).snapshots_installed == 0 {

@@ -34,6 +34,9 @@
 //!
 //! Each answer also carries the peer's commit index. A committed entry is never discarded, and a
 //! committed change of the voters is applied before their answers are counted.
+//!
+//! In case 2, a learner may still have a good copy, so the member also waits for the learners'
+//! answers. That wait is limited, because a group must be able to recover without its learners.
 
 use super::Core;
 use super::repair::REMINDER_MS;
@@ -68,6 +71,8 @@ struct Search {
     is_second_round: bool,
     ask_at_ms: u64,
     remind_at_ms: u64,
+    /// Until this time, a learner that may have a good copy delays discarding the entry.
+    awaits_learners_until_ms: u64,
 }
 
 impl LogRepair {
@@ -167,6 +172,7 @@ impl<M: StateMachine> Core<M> {
             is_second_round: false,
             ask_at_ms: now,
             remind_at_ms: now + 2 * self.config.election_ms(),
+            awaits_learners_until_ms: now + 2 * self.config.election_ms(),
         });
         if now >= search.ask_at_ms {
             search.ask_at_ms = now + retry_ms;
@@ -197,6 +203,7 @@ impl<M: StateMachine> Core<M> {
         let (me, now, round) = (self.config.node, self.now_ms, self.repair.log.next_round());
         let status = self.status(group).expect("a group with damage is hosted");
         let is_busy = self.groups[&group].fetch.is_some() || self.host.has_unsealed_writes(group);
+        let replicas = self.other_replicas(group);
         let Some(Some(search)) = self.repair.log.searches.get_mut(&group) else { return };
         let mut voters = [&status.conf.voters[..], &status.conf.voters_outgoing].concat();
         let is_known = !voters.is_empty();
@@ -213,13 +220,19 @@ impl<M: StateMachine> Core<M> {
             && (status.leader.is_none() || status.leader == me)
             && status.applied == status.commit
             && status.commit < damage.index;
+        let may_have_copy = |id: &NodeId| {
+            matches!(search.answers.get(id), None | Some(Holding::Intact(_) | Holding::Trimmed))
+        };
+        let awaits_learner = !is_only_here
+            && now < search.awaits_learners_until_ms
+            && replicas.iter().any(may_have_copy);
         if is_undisputed && (is_only_here || is_torn) {
             if !search.is_second_round && !voters.is_empty() {
                 (search.request.round, search.is_second_round) = (round, true);
                 search.answers.clear();
                 let request = search.request;
                 self.ask_for_entries(request);
-            } else if !is_busy {
+            } else if !is_busy && !awaits_learner {
                 self.host.discard_damaged(group, damage.index);
                 self.on_wal_worker(WalRepairJob::Discard(group, damage.index));
                 self.repair.totals.entries_discarded += status.last.0 - damage.index.0 + 1;
