@@ -26,6 +26,9 @@ impl World {
         if self.net.busy_until_us() > self.now_us + self.plan.election_us() {
             self.run_until(self.net.busy_until_us())?;
         }
+        if self.net.last_replayed_transfer_us() > self.now_us {
+            self.run_until(self.net.last_replayed_transfer_us())?;
+        }
         // Allow time for an election, in case the leader has just been removed.
         self.run_until(self.now_us + 3 * self.plan.election_us())?;
         // Wait until every group has a leader. This can take several rounds of split votes, if

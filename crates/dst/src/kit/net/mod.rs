@@ -140,6 +140,8 @@ pub struct Net<F> {
     outbox: OutboxBounds,
     /// Whether a fault-free phase is in progress. Links are then open, ordered and lossless.
     is_fault_free: bool,
+    /// See `Net::last_replayed_transfer_us`.
+    last_replayed_transfer_us: u64,
 }
 
 /// A message in flight: the original, or a duplicate that a fault created.
@@ -200,6 +202,7 @@ impl<F: LinkFault> Net<F> {
             drop_class: is_on(F::DROP_CLASS).then_some((class, class_one_in)),
             outbox,
             is_fault_free: false,
+            last_replayed_transfer_us: 0,
         }
     }
 
@@ -271,6 +274,11 @@ impl<F: LinkFault> Net<F> {
     /// not speed up such a message, and later messages wait behind it.
     pub fn busy_until_us(&self) -> u64 {
         self.links.iter().map(|link| link.busy_until_us).max().unwrap_or(0)
+    }
+    /// Returns when the last late duplicate of a `TimeoutNow` message arrives. If the leader's term
+    /// has not changed by then, the duplicate starts an election, even in a fault-free phase.
+    pub fn last_replayed_transfer_us(&self) -> u64 {
+        self.last_replayed_transfer_us
     }
     /// Returns whether a directed link is not cut.
     pub fn open(&self, from: usize, to: usize) -> bool {
@@ -456,6 +464,10 @@ impl<F: LinkFault> Net<F> {
                 MessageFault::LeaderReplay(after_us) => (after_us, F::TURN_REPLAY),
                 MessageFault::Drop | MessageFault::Late(_) => continue,
             };
+            if copy == F::LATE_REPLAY && is_transfer(message) {
+                self.last_replayed_transfer_us =
+                    self.last_replayed_transfer_us.max(now_us + after_us);
+            }
             counters.fired(copy);
             out.push(Flight { arrives_us: now_us + after_us, copy: Some(copy), stream });
         }
@@ -509,6 +521,11 @@ fn is_for_leaders(message: &NodeMessage) -> bool {
                 | MessageBody::SnapshotRefused { .. }
         )
     })
+}
+
+fn is_transfer(message: &NodeMessage) -> bool {
+    let NodeMessage::Raft(messages) = message else { return false };
+    messages.iter().any(|message| matches!(message.body, MessageBody::TimeoutNow))
 }
 
 /// Returns the seed for the random decisions about one message.
