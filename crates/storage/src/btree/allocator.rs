@@ -106,8 +106,8 @@ pub(super) struct Allocator {
     /// The length in pages to which the file is being shrunk (`Store::pack`), or `None` if it is
     /// not. All data beyond that length must move to lower pages.
     shrink_target: Option<u64>,
-    /// Set while the disk is short of space, so that even short runs of free pages are reused
-    /// before the file grows.
+    /// Whether even short runs of free pages are reused before the file grows. Set while the disk
+    /// is short of space, and just after the file has been shrunk.
     tight: bool,
     /// The pages in `held`.
     deferred: Deferred,
@@ -232,6 +232,9 @@ impl Allocator {
     /// moved to lower pages, even short runs of free pages are reused, and any free pages at the
     /// end of the file are truncated.
     pub fn set_shrink_target(&mut self, page: Option<u64>) {
+        // Disk space may have been reserved on the assumption that short runs are reused. Keep
+        // reusing them until the next reservation, or the file could outgrow the reserved space.
+        self.tight |= self.shrink_target.is_some() && page.is_none();
         self.shrink_target = page;
     }
 
@@ -663,6 +666,17 @@ mod tests {
         (0..pages).filter(|page| !is_hole(*page)).for_each(|page| space.set_used(page, true));
         space.free = pages / 8;
         assert_eq!((space.allocate(2), space.allocate(2), space.pages()), (8, 24, pages));
+    }
+
+    #[test]
+    fn a_forecast_holds_if_shrinking_ends_before_the_pages_are_allocated() {
+        let mut space = Allocator::unread(Meta::empty(Default::default(), 1), None, 64);
+        (space.source, space.free) = (None, 4);
+        (0..64).filter(|page| page % 16 != 8).for_each(|page| space.set_used(page, true));
+        space.set_shrink_target(Some(60));
+        assert_eq!(space.forecast([1; 3].into_iter()), 64);
+        space.set_shrink_target(None);
+        assert_eq!([1; 3].map(|pages| space.allocate(pages)), [8, 24, 40]);
     }
 
     /// In this test, the only used page that the free-space map's last chunk covers is the page of
