@@ -351,7 +351,7 @@ impl World {
     }
 
     pub fn verify_stores(&mut self) -> Checked {
-        for m in 0..self.slots.len() {
+        for m in (0..self.slots.len()).filter(|m| !self.may_stay_damaged(*m)) {
             let Some(live) = &self.slots[m].live else { continue };
             if let Err(error) = live.verify_store() {
                 return broken!("store-structure", format!("member {m}: {error}"));

@@ -195,13 +195,19 @@ impl World {
         Ok(())
     }
 
+    /// Returns whether the member was damaged, and is being removed or has been removed. Such a
+    /// member has left the named keyspaces, so no snapshot can repair its replicas. `settle` checks
+    /// that its removal finishes.
+    pub fn may_stay_damaged(&self, m: usize) -> bool {
+        let slot = &self.slots[m];
+        let is_departing = self.chaos.roster.root.departing().contains(&slot.node);
+        slot.damaged.is_some() && (is_departing || self.is_removed(m))
+    }
+
     /// Describes the damage that is left in the member's files, by reading them directly.
     fn remaining_damage(&self, m: usize) -> Option<String> {
         let slot = &self.slots[m];
-        // A departing member has left the named keyspaces, so no snapshot can repair its replicas.
-        // `settle` checks that its removal finishes.
-        let is_departing = self.chaos.roster.root.departing().contains(&slot.node);
-        if slot.damaged.is_none() || slot.is_gone() || self.is_removed(m) || is_departing {
+        if slot.damaged.is_none() || slot.is_gone() || self.may_stay_damaged(m) {
             return None;
         }
         // The member may be down because a rolling restart has just stopped it. Report that instead
