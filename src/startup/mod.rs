@@ -68,7 +68,7 @@ pub enum StartError {
     Boot { error: BootError, data_dir: PathBuf },
     /// The store and the WAL do not match. Either may be at fault, and they may be on different disks.
     #[error("{error} (data directory {data_dir}, WAL directory {wal_dir})")]
-    Mismatch { error: BootError, data_dir: PathBuf, wal_dir: PathBuf },
+    Mismatch { error: Box<BootError>, data_dir: PathBuf, wal_dir: PathBuf },
     #[error("{0}; choose another --listen-peer-urls")]
     Peers(quorate_engine::transport::StartError),
 }
@@ -98,7 +98,7 @@ impl StartError {
             | BootError::Gap { .. }
             | BootError::LogLost { .. }
             | BootError::GroupMissing { .. } => StartError::Mismatch {
-                error,
+                error: Box::new(error),
                 data_dir: config.data_dir.clone(),
                 wal_dir: config.wal_path(),
             },
