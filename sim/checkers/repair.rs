@@ -5,7 +5,7 @@
 use super::call::CallId;
 use super::raft::{Checked, broken, ensure};
 use crate::world::World;
-use crate::world::live_member::{Live, WAL_DIR};
+use crate::world::live_member::{Live, SCRUB_BYTES_PER_TICK, STORE, WAL_DIR};
 use quorate::kv::Action;
 use quorate::kv::types::{ApiError, NodeId, StorageError};
 use quorate_engine::boot::damage::discard_damaged_entries;
@@ -132,11 +132,13 @@ impl World {
         Ok(())
     }
 
-    /// Estimates how long the scrubber needs to check member `m`'s whole WAL for damage. The WAL
-    /// may have hundreds of segments.
+    /// Estimates how long the scrubber needs to check member `m`'s store and WAL for damage. The
+    /// store may be large, and the WAL may have hundreds of segments.
     pub fn scrub_us(&self, m: usize) -> u64 {
         let (segments, _) = self.slots[m].disk.used_below(WAL_DIR);
-        segments as u64 * SCRUB_TICKS_PER_SEGMENT * self.plan.tick_us
+        let (_, store_bytes) = self.slots[m].disk.used_below(STORE);
+        let ticks = segments as u64 * SCRUB_TICKS_PER_SEGMENT + store_bytes / SCRUB_BYTES_PER_TICK;
+        ticks * self.plan.tick_us
     }
 
     /// Requests a checkpoint if the store file still has the B-trees of a deleted group. A member

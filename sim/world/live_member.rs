@@ -50,6 +50,7 @@ pub const CLUSTER: ClusterId = ClusterId(0xc1);
 pub const FOREIGN_CLUSTER: ClusterId = ClusterId(0xf0e);
 pub const WAL_DIR: &str = "/data/member/wal";
 pub const STORE: &str = "/data/member/snap/db";
+pub const SCRUB_BYTES_PER_TICK: u64 = 64 << 10;
 
 /// The identity of a member, and the settings with which its data directory is created and opened.
 #[derive(Clone, Debug)]
@@ -228,7 +229,7 @@ impl Live {
         if plan.seed.is_multiple_of(3) {
             scrub.interval_ms = 5 * plan.election_us() / 1000;
         }
-        scrub.bytes_per_second = (64 << 10) * 1_000_000 / plan.tick_us;
+        scrub.bytes_per_second = SCRUB_BYTES_PER_TICK * 1_000_000 / plan.tick_us;
         member.core.configure_scrub(scrub);
         // Read the state that would survive a power failure right now. The caller checks that the
         // member's in-memory state equals it, because a member must start only from durable state.
