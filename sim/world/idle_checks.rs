@@ -26,6 +26,7 @@ impl World {
         if self.net.busy_until_us() > self.now_us + self.plan.election_us() {
             self.run_until(self.net.busy_until_us())?;
         }
+        // A replayed leadership transfer from the fault phase can cause an election too.
         if self.net.last_replayed_transfer_us() > self.now_us {
             self.run_until(self.net.last_replayed_transfer_us())?;
         }
