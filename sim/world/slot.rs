@@ -113,8 +113,8 @@ pub struct Slot {
     /// selects where it crashes.
     pub rare_again: Option<u64>,
     pub restart_at_us: u64,
-    /// Whether a restart is scheduled.
-    pub restart_due: bool,
+    /// The time of the member's next `Event::Restart`, if one is scheduled.
+    pub restart_event_us: Option<u64>,
     /// Calls that wait for a read barrier.
     pub reads: BTreeMap<CallId, Held>,
     /// Reads in progress.
@@ -187,7 +187,7 @@ impl Slot {
             crash_at_pair: None,
             rare_again: None,
             restart_at_us: 0,
-            restart_due: false,
+            restart_event_us: None,
             reads: BTreeMap::new(),
             readings: BTreeMap::new(),
             setup,

@@ -27,11 +27,13 @@ impl World {
         self.deliver_after(1, leader, Action::Transfer { group, token: Token(0), to });
     }
 
+    /// Sets the time at which member `m` restarts, replacing any earlier or later time.
     pub fn schedule_restart(&mut self, m: usize, at_us: u64) {
         let slot = &mut self.slots[m];
         slot.restart_at_us = at_us;
-        if !slot.restart_due {
-            slot.restart_due = true;
+        // An event that comes too early needs no replacement, because `restart` postpones it.
+        if slot.restart_event_us.is_none_or(|event_us| at_us < event_us) {
+            slot.restart_event_us = Some(at_us);
             self.at(at_us, Event::Restart { m });
         }
     }
@@ -102,7 +104,7 @@ impl World {
     }
 
     pub fn restart(&mut self, m: usize) -> Checked {
-        self.slots[m].restart_due = false;
+        self.slots[m].restart_event_us = None;
         let slot = &self.slots[m];
         if slot.live.is_some() || slot.is_gone() {
             return Ok(());

@@ -132,9 +132,7 @@ impl World {
                 // The member stays down until the phase is over.
                 self.schedule_restart(m, self.now_us + for_us + 1);
             } else if self.slots[m].live.is_none() {
-                let at = self.now_us;
-                self.slots[m].restart_at_us = at;
-                self.at(at, Event::Restart { m });
+                self.schedule_restart(m, self.now_us);
             }
         }
         self.start_phase_clock(for_us);
@@ -218,7 +216,7 @@ impl World {
                 self.service.phase = Some(Phase::Resume);
                 for m in 0..self.slots.len() {
                     if self.slots[m].condition == Condition::Down {
-                        self.schedule_restart(m, self.now_us);
+                        self.schedule_restart(m, self.now_us + 1);
                     }
                 }
                 self.start_phase_clock(self.phase_us(Phase::Resume, 0));

@@ -1,6 +1,7 @@
 //! Tracks the membership that the members have applied, and checks that they agree on it.
 //! `membership` requests the changes.
 
+use super::Phase as QuorumPhase;
 use crate::checkers::raft::{Checked, ensure};
 use crate::faults::Fault;
 use crate::plan::releases::first_binary;
@@ -239,7 +240,13 @@ impl World {
                 1 => rng.between(MS, self.plan.election_us() * 8),
                 _ => rng.between(MS, 200 * MS),
             };
-            let at = self.now_us + delay;
+            let at = match self.service.phase {
+                // The new member must not restore a quorum that is meant to be lost, and a quorum
+                // that is meant to be back may need it.
+                Some(QuorumPhase::Loss) => self.service.ends_us + 1,
+                Some(QuorumPhase::Resume) => self.now_us + MS,
+                Some(QuorumPhase::Edge) | None => self.now_us + delay,
+            };
             self.note(|| format!("{m} will join as {id}"));
             self.schedule_restart(m, at);
         }
