@@ -21,12 +21,28 @@ const CHUNK_READ_US: u64 = 2 * MS;
 const ENTRY_BYTES: usize = 200;
 /// Estimated duration of a small checkpoint, as a number of syncs.
 const SYNCS_PER_CHECKPOINT: u64 = 6;
+/// Estimated size of the B-tree nodes that one entry makes dirty: a path through each of several
+/// trees.
+const DIRTY_BYTES_PER_ENTRY: usize = 48 << 10;
+/// The longest delay before a member retries a Raft snapshot that did not fit on its disk, as
+/// stated in docs/disk-full.md.
+const SNAPSHOT_RETRY_US: u64 = 30 * SECOND;
 
 impl World {
     /// Returns the time within which a healthy cluster must serve again. It allows for elections, a
     /// client timing out on a dead member, and a Raft snapshot.
     pub fn bound_us(&self) -> u64 {
-        self.plan.election_us() * 10 + self.plan.timeout_us * 2 + 10 * SECOND
+        self.plan.election_us() * 10
+            + self.plan.timeout_us * 2
+            + 10 * SECOND
+            + self.snapshot_retry_us()
+    }
+
+    /// Returns the time by which every member must have retried the Raft snapshots that did not fit
+    /// on its disk, counted from now.
+    pub fn snapshot_retry_us(&self) -> u64 {
+        let last = self.slots.iter().filter_map(|slot| slot.snapshot_too_large_us).max();
+        last.map_or(0, |at_us| (at_us + SNAPSHOT_RETRY_US).saturating_sub(self.now_us))
     }
 
     /// Returns the usual time limit for recovery (`bound_us`), plus the time needed to commit and
@@ -52,17 +68,26 @@ impl World {
         self.bound_us() + backlog.div_ceil(at_once as u64) * round_us + self.apply_backlog_us()
     }
 
-    /// Estimates the time that the slowest member needs to apply the entries in its Raft logs. If
-    /// the run allows few unsaved entries, applying waits for one checkpoint after another.
+    /// Estimates the time that the slowest member needs to apply the entries that it is behind. If
+    /// the run allows few unsaved entries or has a tiny cache, applying waits for one checkpoint
+    /// after another.
     fn apply_backlog_us(&self) -> u64 {
         let unapplied = |live: &Live| -> u64 {
-            let states = self.groups().into_iter().filter_map(|group| live.raft_state(group));
-            states.map(|state| state.last.0.saturating_sub(state.applied.0)).sum()
+            let in_group = |group| {
+                let state = live.raft_state(group)?;
+                // A follower that lacks more entries than the leader keeps gets a snapshot instead.
+                let committed = self.checkers.safety.committed_index(group);
+                let lacks = committed.0.saturating_sub(state.last.0);
+                let lacks = lacks.min(self.plan.trim_keep_entries);
+                Some(state.last.0.saturating_sub(state.applied.0) + lacks)
+            };
+            self.groups().into_iter().filter_map(in_group).sum()
         };
         let lives = self.slots.iter().filter_map(|slot| slot.live.as_ref());
         let backlog = lives.map(unapplied).max().unwrap_or(0);
         let by_bytes = self.plan.wal_tail_bytes / self.entry_bytes() as u64;
-        let checkpoints = backlog / by_bytes.clamp(1, self.plan.tail_entries);
+        let by_cache = (self.plan.cache_bytes / DIRTY_BYTES_PER_ENTRY) as u64;
+        let checkpoints = backlog / by_bytes.min(by_cache).clamp(1, self.plan.tail_entries);
         checkpoints * SYNCS_PER_CHECKPOINT * self.plan.sync_us
     }
 

@@ -88,6 +88,8 @@ pub struct Slot {
     pub slow_until_us: u64,
     /// The disk is full until this time.
     pub full_until_us: u64,
+    /// When the member last refused a Raft snapshot that did not fit on its disk.
+    pub snapshot_too_large_us: Option<u64>,
     /// The fault that corrupted data already on the member's disk, if any.
     pub damaged: Option<Fault>,
     /// Whether the injected damage is of a kind that must not keep the member from starting.
@@ -176,6 +178,7 @@ impl Slot {
             parked: Vec::new(),
             slow_until_us: 0,
             full_until_us: 0,
+            snapshot_too_large_us: None,
             damaged: None,
             must_restart: false,
             earlier: None,

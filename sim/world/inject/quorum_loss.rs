@@ -142,7 +142,7 @@ impl World {
         // Allow ten election timeouts to serve again, plus one call timeout for a client that is
         // still waiting for a dead member.
         let serve = self.plan.election_us() * 10 + self.plan.timeout_us + SECOND;
-        if phase == Phase::Loss { down_us } else { serve }
+        if phase == Phase::Loss { down_us } else { serve + self.snapshot_retry_us() }
     }
 
     fn start_phase_clock(&mut self, for_us: u64) {
