@@ -68,6 +68,11 @@ impl World {
         self.bound_us() + backlog.div_ceil(at_once as u64) * round_us + self.apply_backlog_us()
     }
 
+    /// Returns the time limit for a member to catch up, from the Raft log or from a snapshot.
+    pub fn catch_up_us(&self) -> u64 {
+        self.bound_with_backlog_us() + self.fetch_us()
+    }
+
     /// Estimates the time that the slowest member needs to apply the entries that it is behind. If
     /// the run allows few unsaved entries or has a tiny cache, applying waits for one checkpoint
     /// after another.
@@ -179,8 +184,8 @@ impl World {
 
     /// Checks that every group answers new calls in time, now that all faults are healed.
     fn serve_again(&mut self) -> Checked {
-        self.resume_keyspaces(self.bound_with_backlog_us())?;
-        if !self.all_groups_answer(self.bound_with_backlog_us())? {
+        self.resume_keyspaces(self.catch_up_us())?;
+        if !self.all_groups_answer(self.catch_up_us())? {
             return broken!(
                 "no-service",
                 format!(
@@ -190,7 +195,7 @@ impl World {
                 ),
             );
         }
-        self.check_accepts_writes(self.bound_with_backlog_us())
+        self.check_accepts_writes(self.catch_up_us())
     }
 
     /// Checks that every group accepts a write from the first client. This catches a leader that
@@ -255,7 +260,7 @@ impl World {
     /// Waits until every member has applied all committed entries and the wiped members have
     /// stopped.
     pub fn settle(&mut self) -> Checked {
-        let end = self.now_us + self.bound_with_backlog_us() + self.fetch_us();
+        let end = self.now_us + self.catch_up_us();
         let converged = |w: &World| {
             let groups = w.groups();
             let root = &w.chaos.roster.root;

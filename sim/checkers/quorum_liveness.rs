@@ -160,7 +160,7 @@ impl World {
 
     fn core_serves(&mut self) -> Checked {
         // A client may time out on each faulty member in turn before it reaches a healed one.
-        let bound_us = self.bound_with_backlog_us() + 4 * self.plan.timeout_us;
+        let bound_us = self.catch_up_us() + 4 * self.plan.timeout_us;
         self.resume_keyspaces(bound_us)?;
         if !self.all_groups_answer(bound_us)? {
             // A group may have answered too few calls only because all clients were waiting on
@@ -184,7 +184,7 @@ impl World {
 
     fn core_converges(&mut self, core: &[usize]) -> Checked {
         self.calls.are_stopped = true;
-        let end = self.now_us + self.bound_with_backlog_us();
+        let end = self.now_us + self.catch_up_us();
         let converged = |w: &World| {
             w.clients.iter().all(|c| c.open.is_empty())
                 && core.iter().filter(|m| !w.is_removed(**m)).all(|m| {

@@ -18,8 +18,8 @@ use std::sync::Arc;
 /// Number of passes of the scrubber after which no damage may remain. One is not always enough: a
 /// pass skips the meta pages while a checkpoint runs, and stops at a damaged inner node.
 const PASSES_MAX: u64 = 4;
-/// Number of ticks allowed for scrubbing one WAL segment. The scrubber, which checks a member's
-/// files for damage, takes one step per tick and needs several steps even for a small segment.
+/// Number of ticks allowed for scrubbing one WAL segment, in addition to those for its bytes. The
+/// scrubber takes one step per tick and needs several steps even for a small segment.
 const SCRUB_TICKS_PER_SEGMENT: u64 = 6;
 
 impl World {
@@ -135,9 +135,11 @@ impl World {
     /// Estimates how long the scrubber needs to check member `m`'s store and WAL for damage. The
     /// store may be large, and the WAL may have hundreds of segments.
     pub fn scrub_us(&self, m: usize) -> u64 {
-        let (segments, _) = self.slots[m].disk.used_below(WAL_DIR);
+        let (segments, wal_bytes) = self.slots[m].disk.used_below(WAL_DIR);
         let (_, store_bytes) = self.slots[m].disk.used_below(STORE);
-        let ticks = segments as u64 * SCRUB_TICKS_PER_SEGMENT + store_bytes / SCRUB_BYTES_PER_TICK;
+        // The scrubber goes through each segment twice: it reads the bytes, and then checks them.
+        let bytes = store_bytes + 2 * wal_bytes;
+        let ticks = segments as u64 * SCRUB_TICKS_PER_SEGMENT + bytes / SCRUB_BYTES_PER_TICK;
         ticks * self.plan.tick_us
     }
 
@@ -169,8 +171,7 @@ impl World {
             })
         };
         let pass_us = members.iter().map(|m| self.scrub_us(*m)).max().unwrap_or(0);
-        let repair_us = self.bound_with_backlog_us() + self.fetch_us();
-        self.run_to(self.now_us + pass_us + repair_us, is_done)?;
+        self.run_to(self.now_us + pass_us + self.catch_up_us(), is_done)?;
         // Allow time for the last steps of the repairs. The next checkpoint has to write the store
         // structures that the scrubber has rebuilt, and WAL segments are retired in the background.
         self.run_until(self.now_us + 3 * self.plan.election_us())
