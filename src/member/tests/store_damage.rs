@@ -108,6 +108,8 @@ fn a_failed_snapshot_fetch_is_retried_after_two_election_timeouts() {
     let failed_ms = cluster.now_ms;
     cluster.run_until("another request", 3_000, |cluster| !cluster.intercepted.is_empty());
     assert_eq!(cluster.intercepted[0].at_ms - failed_ms, 2_000);
+    cluster.intercepts = |_| false;
+    cluster.run_until("the repair", 3_000, |cluster| status(cluster, id).snapshots_installed == 1);
 }
 
 /// Returns a cluster of one voter and one learner, and their IDs.

@@ -121,3 +121,20 @@ fn an_entry_that_a_snapshot_covers_is_not_applied_after_it() {
     persist(&mut host);
     assert_eq!(handed_out(&mut host), []);
 }
+
+#[test]
+fn an_entry_that_replaces_one_being_written_is_applied_only_after_its_own_write() {
+    let mut host = follower();
+    append(&mut host, BOOT_INDEX);
+    let old_batch = host.seal().expect("an urgent batch");
+    // A new leader replaces the entry, and has already committed the replacement.
+    let term = BOOT_TERM.next();
+    let entries = vec![Entry { term, index: FIRST, kind: EntryKind::Empty, data: "".into() }];
+    let (prev_index, prev_term) = (BOOT_INDEX, BOOT_TERM);
+    let body = MessageBody::Append { prev_index, prev_term, commit: FIRST, entries };
+    host.receive(Message { group: GROUP, from: NodeId(3), to: ME, term, body });
+    host.persisted(old_batch.id);
+    assert_eq!(handed_out(&mut host), []);
+    persist(&mut host);
+    assert_eq!(handed_out(&mut host), [FIRST]);
+}
