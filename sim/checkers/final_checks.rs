@@ -30,7 +30,7 @@ const SNAPSHOT_RETRY_US: u64 = 30 * SECOND;
 
 impl World {
     /// Returns the time within which a healthy cluster must serve again. It allows for elections, a
-    /// client timing out on a dead member, and a Raft snapshot.
+    /// client timing out on a dead member, and a small Raft snapshot, which may have to be retried.
     pub fn bound_us(&self) -> u64 {
         self.plan.election_us() * 10
             + self.plan.timeout_us * 2
@@ -38,8 +38,8 @@ impl World {
             + self.snapshot_retry_us()
     }
 
-    /// Returns the time by which every member must have retried the Raft snapshots that did not fit
-    /// on its disk, counted from now.
+    /// Returns how much longer a member may wait before it retries a Raft snapshot that did not fit
+    /// on its disk. Returns 0 if no member can still be waiting.
     pub fn snapshot_retry_us(&self) -> u64 {
         let last = self.slots.iter().filter_map(|slot| slot.snapshot_too_large_us).max();
         last.map_or(0, |at_us| (at_us + SNAPSHOT_RETRY_US).saturating_sub(self.now_us))
@@ -73,9 +73,9 @@ impl World {
         self.bound_with_backlog_us() + self.fetch_us()
     }
 
-    /// Estimates the time that the slowest member needs to apply the entries that it is behind. If
-    /// the run allows few unsaved entries or has a tiny cache, applying waits for one checkpoint
-    /// after another.
+    /// Estimates the time that the slowest member needs to apply its backlog, including committed
+    /// entries that it has yet to receive. If the run allows few unsaved entries or has a tiny
+    /// cache, applying waits for one checkpoint after another.
     fn apply_backlog_us(&self) -> u64 {
         let unapplied = |live: &Live| -> u64 {
             let in_group = |group| {

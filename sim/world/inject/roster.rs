@@ -241,8 +241,8 @@ impl World {
                 _ => rng.between(MS, 200 * MS),
             };
             let at = match self.service.phase {
-                // The new member must not restore a quorum that is meant to be lost, and a quorum
-                // that is meant to be back may need it.
+                // A quorum fault overrides that choice. The new member must stay down while the
+                // quorum is lost, and must start once it returns, because the quorum may need it.
                 Some(QuorumPhase::Loss) => self.service.ends_us + 1,
                 Some(QuorumPhase::Resume) => self.now_us + MS,
                 Some(QuorumPhase::Edge) | None => self.now_us + delay,
