@@ -17,8 +17,10 @@ impl ClusterVersion {
     /// The cluster version of Quorate 0.2. It adds compression, version 5 of the store file format,
     /// and the cluster version mechanism itself.
     pub const V2: ClusterVersion = ClusterVersion(2);
+    /// The cluster version of Quorate 0.3. It adds version 6 of the store file format.
+    pub const V3: ClusterVersion = ClusterVersion(3);
     /// The newest version that this build supports.
-    pub const LATEST: ClusterVersion = ClusterVersion::V2;
+    pub const LATEST: ClusterVersion = ClusterVersion::V3;
 
     /// Returns the version at which a new cluster starts: `LATEST`, or `V1` if `is_held` is true.
     /// `is_held` means that the operator has asked to keep the cluster version from being raised.
@@ -32,6 +34,7 @@ impl ClusterVersion {
         match self {
             ClusterVersion::V1 => 4,
             ClusterVersion::V2 => 5,
+            ClusterVersion::V3 => 6,
             _ => panic!("cluster version {self} has no store format"),
         }
     }
