@@ -9,15 +9,20 @@ use quorate_engine::types::version::ClusterVersion;
 /// The cluster version of the current release.
 pub const NEW: ClusterVersion = ClusterVersion::LATEST;
 
-/// The cluster version of the previous release.
-pub const OLD: ClusterVersion = ClusterVersion(NEW.0 - 1);
+/// Returns the cluster version of the release from which the run upgrades. That is usually the
+/// previous release, whose cluster is still at version 1 if a member holds the version.
+pub fn old_release(plan: &Plan) -> ClusterVersion {
+    let mut rng = plan.stream("old-release");
+    if rng.chance(1, 3) { ClusterVersion::V1 } else { ClusterVersion(NEW.0 - 1) }
+}
 
 /// Returns the release (old or new) and the upgrade flags with which member `m` first starts.
 pub fn first_binary(plan: &Plan, m: usize) -> UpgradeConfig {
     let mut config = UpgradeConfig::default();
     if plan.on(Fault::Upgrade) {
         let mut rng = plan.stream(&format!("binary-{m}"));
-        config.supported = if m < plan.members || rng.chance(1, 2) { OLD } else { NEW };
+        config.supported =
+            if m < plan.members || rng.chance(1, 2) { old_release(plan) } else { NEW };
         config.hold = rng.chance(1, 6);
         config.finalize_after_ms = plan.election_us() / 1000 * (1 << (plan.seed / 2 % 6));
     }

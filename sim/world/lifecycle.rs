@@ -297,7 +297,9 @@ impl World {
                 "defragments-twice",
                 "member {m} was asked to defragment while a defragmentation was pending"
             ),
-            Effect::Core(Action::VersionPrepared { .. }) => self.check_prepared(m)?,
+            Effect::Core(Action::VersionPrepared { version }) => {
+                self.check_prepared(m, *version)?
+            }
             Effect::Core(Action::SnapshotFailed { .. }) => {
                 self.report.coverage.reached("pin-refused")
             }

@@ -168,7 +168,7 @@ fn releases() {
         let mut world = small_with(|plan| _ = plan.faults.insert(Fault::Upgrade, true));
         let binary = &mut world.slots[0].setup.binary;
         (binary.hold, binary.finalize_after_ms) = (corrupt, 0);
-        world.check_prepared(0)
+        world.check_prepared(0, ClusterVersion::LATEST)
     });
     with_corrupted_observation("not-finalized", World::finalize_upgrade);
 }

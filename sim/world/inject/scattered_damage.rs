@@ -11,12 +11,12 @@
 
 use crate::checkers::raft::Checked;
 use crate::faults::Fault;
-use crate::plan::releases::NEW;
 use crate::world::World;
 use crate::world::live_member::{STORE, WAL_DIR};
 use quorate::kv::types::{GroupId, LogIndex, Term};
 use quorate_engine::cluster::state::ROOT_TREE;
 use quorate_engine::io::MemDisk;
+use quorate_engine::types::version::ClusterVersion;
 use quorate_raft::types::prng::Prng;
 use quorate_storage::wal::{DamagedEntry, Wal, WalOptions};
 use std::path::Path;
@@ -50,9 +50,11 @@ impl World {
                 slot.damaged.is_none() && !slot.wiped && slot.armed_disk_fault.is_none();
             is_intact && slot.settled && slot.live.is_some()
         });
-        // The previous release cannot repair anything.
-        let can_repair =
-            |m: &usize| self.runs(*m) == Some(NEW) && self.slots[*m].setup.binary.supported == NEW;
+        // Release 0.1 cannot repair anything.
+        let can_repair = |m: &usize| {
+            self.runs(*m).min(Some(self.slots[*m].setup.binary.supported))
+                >= Some(ClusterVersion::V2)
+        };
         let members: Vec<usize> = (0..self.slots.len()).filter(can_repair).collect();
         if !is_sound || members.len() < 2 {
             return Ok(());

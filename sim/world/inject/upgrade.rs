@@ -10,7 +10,7 @@ use crate::checkers::invariants::is_corrupted;
 use crate::checkers::raft::{Checked, Violation, ensure};
 use crate::faults::Fault;
 use crate::plan::Plan;
-use crate::plan::releases::{NEW, OLD};
+use crate::plan::releases::{NEW, old_release};
 use crate::world::live_member::{CLUSTER, STORE};
 use crate::world::{Event, World};
 use bytes::Bytes;
@@ -35,8 +35,10 @@ const META_PAGE_BYTES: usize = 4096;
 
 pub struct Upgrades {
     rng: Prng,
-    /// Whether the operator has asked any member to finalize the upgrade.
-    is_asked: bool,
+    /// The cluster version of the old release.
+    old: ClusterVersion,
+    /// The newest cluster version that the operator has asked any member to finalize.
+    asked: ClusterVersion,
     /// When the new binary was first installed on each member.
     first_upgraded_us: BTreeMap<usize, u64>,
 }
@@ -45,7 +47,8 @@ impl Upgrades {
     pub fn new(plan: &Plan) -> Upgrades {
         Upgrades {
             rng: plan.stream("upgrades"),
-            is_asked: false,
+            old: old_release(plan),
+            asked: ClusterVersion::V1,
             first_upgraded_us: BTreeMap::new(),
         }
     }
@@ -75,8 +78,9 @@ impl World {
     /// Runs the operator's next upgrade step. If `refused` names a member that its peers refused as
     /// too old, the step upgrades that member.
     pub fn upgrade_step(&mut self, refused: Option<usize>) -> Checked {
+        let old = self.chaos.upgrades.old;
         if let Some(m) = refused {
-            if self.runs(m) == Some(OLD) {
+            if self.runs(m) == Some(old) {
                 self.install(m, NEW);
                 self.crash(m, 1, Fault::Upgrade);
             }
@@ -93,11 +97,14 @@ impl World {
         let (what, draw) = (rng.below(10), rng.next_u64() as usize);
         let down_us = rng.between(1, self.plan.election_us());
         let up = self.up();
-        let old: Vec<usize> = up.iter().copied().filter(|m| self.runs(*m) == Some(OLD)).collect();
+        let behind: Vec<usize> =
+            up.iter().copied().filter(|m| self.runs(*m) == Some(old)).collect();
         let Some(&any) = up.get(draw % up.len().max(1)) else { return Ok(()) };
         match what {
-            0..=4 if !old.is_empty() => self.swap_binary(old[draw % old.len()], NEW, down_us),
-            5 => self.swap_binary(any, OLD, down_us),
+            0..=4 if !behind.is_empty() => {
+                self.swap_binary(behind[draw % behind.len()], NEW, down_us)
+            }
+            5 => self.swap_binary(any, old, down_us),
             6 => self.forward_garbage(any, draw as u64),
             7 | 8 => {
                 self.ask_to_finalize(any)?;
@@ -105,7 +112,7 @@ impl World {
                 // finalized. Quorate guards against this race: the new cluster version takes effect
                 // only after every member has prepared its data directory for it.
                 if what == 8 {
-                    self.swap_binary(up[(draw >> 8) % up.len()], OLD, down_us);
+                    self.swap_binary(up[(draw >> 8) % up.len()], old, down_us);
                 }
             }
             _ => {}
@@ -141,12 +148,13 @@ impl World {
     }
 
     fn ask_to_finalize(&mut self, m: usize) -> Checked {
-        if self.runs(m) == Some(NEW) {
+        // The release of cluster version 1 has no such command.
+        if let Some(version) = self.runs(m).filter(|it| *it > ClusterVersion::V1) {
             // Connect to all peers first. The real transport stays connected, but the simulator
             // connects only when there is a message to send.
             self.dial_all(m)?;
             self.note(|| format!("{m} is asked to finalize the upgrade"));
-            self.chaos.upgrades.is_asked = true;
+            self.chaos.upgrades.asked = self.chaos.upgrades.asked.max(version);
             self.deliver_after(1, m, Action::FinalizeUpgrade { token: Token(0) });
         }
         Ok(())
@@ -175,7 +183,8 @@ impl World {
     /// This function then installs the new release again, as an operator would.
     pub fn check_binary(&mut self, m: usize) -> Checked {
         let slot = &self.slots[m];
-        if slot.setup.binary.supported == NEW {
+        let supported = slot.setup.binary.supported;
+        if supported == NEW {
             return Ok(());
         }
         // Inspect the files as the member's next process would see them. Keep all unsynced writes
@@ -183,7 +192,8 @@ impl World {
         // power failure.
         let disk = slot.disk.fork_crashed(CrashPlan { mode: CrashMode::All, torn: false });
         let required = required_versions(&disk);
-        if required.contains(&OLD) && required.contains(&NEW) && slot.damaged.is_none() {
+        let too_new = required.iter().filter(|it| **it > supported).count();
+        if too_new == 1 && required.len() == 2 && slot.damaged.is_none() {
             // Only one of the store's two meta pages has the new format. The real old binary would
             // treat that page as damaged and fall back to the other. That is safe only if both
             // pages describe the same state.
@@ -196,7 +206,7 @@ impl World {
                 );
             }
         }
-        if required.contains(&NEW) {
+        if too_new > 0 {
             self.install(m, NEW);
         }
         Ok(())
@@ -226,14 +236,12 @@ impl World {
     /// version. It would skip that command and diverge from its peers. `SetClusterVersion` is
     /// exempt here, because `check_version` checks the version that it sets.
     pub fn check_entries(&self, m: usize, job: &ApplyJob) -> Checked {
-        if self.runs(m) != Some(OLD) {
-            return Ok(());
-        }
+        let Some(old) = self.runs(m).filter(|it| *it < NEW) else { return Ok(()) };
         for entry in job.entries.iter().filter(|entry| entry.kind == EntryKind::Command) {
             let Ok(proposal) = decode_proposal(&entry.data) else { continue };
             let command = proposal.command;
             ensure!(
-                command.min_version() <= OLD
+                command.min_version() <= old
                     || matches!(
                         command,
                         AnyCommand::Root(ClusterCommand::SetClusterVersion { .. })
@@ -266,7 +274,7 @@ impl World {
             };
             let required = required_versions(&slot.disk.fork());
             // A power failure may have torn one meta page, which no release can then use.
-            let is_locked = !required.is_empty() && required.iter().all(|it| *it == root.version);
+            let is_locked = !required.is_empty() && required.iter().all(|it| *it >= root.version);
             ensure!(
                 is_locked || slot.wiped || slot.damaged.is_some(),
                 "version-unprepared",
@@ -278,11 +286,11 @@ impl World {
         Ok(())
     }
 
-    /// Called when member `m` has prepared its data directory for the new cluster version, which
-    /// makes a rollback to the old release impossible. Checks that the member was allowed to do so.
-    pub fn check_prepared(&mut self, m: usize) -> Checked {
+    /// Called when member `m` has prepared its data directory for `version`, which makes a
+    /// rollback to older releases impossible. Checks that the member was allowed to do so.
+    pub fn check_prepared(&mut self, m: usize, version: ClusterVersion) -> Checked {
         let (upgrades, binary) = (&self.chaos.upgrades, self.slots[m].setup.binary);
-        let is_final = self.chaos.roster.root.version == NEW;
+        let is_final = self.chaos.roster.root.version >= version;
         // One of the initial members may prepare its data directory for the new version at startup,
         // without the usual wait. It does so if it has not yet written to its Raft log, because it
         // then treats its cluster as new.
@@ -292,14 +300,15 @@ impl World {
         // A restore compresses the values, so a member that joins later needs the new store format
         // for its first Raft snapshot.
         let joins_restored = !is_first && self.plan.on(Fault::Inherited);
-        let is_allowed = upgrades.is_asked || is_final || is_new || joins_restored;
+        let is_allowed = upgrades.asked >= version || is_final || is_new || joins_restored;
         if !self.plan.on(Fault::Upgrade) || is_allowed {
             return Ok(());
         }
         // The member must wait `finalize_after_ms` before it prepares for the new version. Require
         // only 90 % of that time (900 us per ms), because its clock may run up to 5 % fast.
         let delay_us = if is_first { binary.finalize_after_ms * 900 } else { 0 };
-        let upgraded_us = upgrades.first_upgraded_us.get(&m).copied().unwrap_or(0);
+        let upgraded_us = upgrades.first_upgraded_us.get(&m).filter(|_| version == NEW);
+        let upgraded_us = upgraded_us.copied().unwrap_or(0);
         ensure!(
             !binary.hold && self.now_us >= upgraded_us + delay_us,
             "rollback-lost",
@@ -334,7 +343,8 @@ impl World {
         ensure!(
             (is_final(self) || !can_finalize(self)) && !is_corrupted("not-finalized"),
             "not-finalized",
-            "all members run the new release, but the cluster version is still {OLD}"
+            "all members run the new release, but the cluster version is still {}",
+            self.chaos.roster.root.version
         );
         Ok(())
     }

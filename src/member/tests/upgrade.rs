@@ -16,6 +16,7 @@ use quorate_storage::btree::format_of;
 
 const V1: ClusterVersion = ClusterVersion::V1;
 const V2: ClusterVersion = ClusterVersion::V2;
+const V3: ClusterVersion = ClusterVersion::V3;
 const ROOT: GroupId = GroupId::ROOT;
 const HOUR_MS: u64 = 60 * 60 * 1000;
 
@@ -82,8 +83,28 @@ fn finalize(cluster: &mut Cluster, id: NodeId) -> Result<Answer, ApiError> {
 fn a_new_cluster_gets_the_newest_version_by_itself() {
     let mut cluster = Cluster::settled(3, 1, |_| {});
     introduce(&mut cluster);
-    cluster.run_until("version 2", 500, |cluster| versions(cluster) == [V2; 3]);
-    assert_eq!(formats(&cluster), [5; 6]);
+    cluster.run_until("version 3", 500, |cluster| versions(cluster) == [V3; 3]);
+    assert_eq!(formats(&cluster), [6; 6]);
+}
+
+#[test]
+fn a_newer_leader_completes_the_finalization_that_an_older_member_began() {
+    let mut cluster = upgraded(|_, _| {});
+    cluster.ids().into_iter().for_each(|id| restart_with(&mut cluster, id, V3));
+    let leader = cluster.leader(ROOT).unwrap();
+    let older = cluster.ids().into_iter().find(|id| *id != leader).unwrap();
+    restart_with(&mut cluster, older, V2);
+    assert_eq!(cluster.leader(ROOT), Some(leader));
+    finalize(&mut cluster, older).unwrap();
+    cluster.run(3_000);
+    assert_eq!((versions(&cluster), formats(&cluster)), (vec![V2; 3], vec![5; 6]));
+
+    restart_with(&mut cluster, older, V3);
+    cluster.run(3_000);
+    assert_eq!(formats(&cluster), [5; 6], "a rollback is still possible");
+    finalize(&mut cluster, older).unwrap();
+    cluster.run(1_000);
+    assert_eq!((versions(&cluster), formats(&cluster)), (vec![V3; 3], vec![6; 6]));
 }
 
 #[test]

@@ -200,7 +200,10 @@ fn format_constants() -> BTreeSet<String> {
 fn every_disk_format_constant_is_recorded_under_a_cluster_version() {
     let recorded: BTreeSet<String> =
         lines_by_version("disk").into_iter().map(|(_, line)| line).collect();
-    let declared = format_constants();
+    let mut declared = format_constants();
+    // The store reads all formats up to its newest, so those in between need no constant.
+    let versions = (1..=ClusterVersion::LATEST.0).map(ClusterVersion);
+    declared.extend(versions.map(|version| format!("btree u32 = {}", version.store_format())));
     let new: Vec<String> = declared.difference(&recorded).cloned().collect();
     assert_none(
         &new,

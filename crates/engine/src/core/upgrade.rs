@@ -350,15 +350,18 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// On the root leader, proposes the new cluster version once every member has prepared for it.
+    /// On the root leader, proposes the newest cluster version for which every member has prepared.
+    /// That is lower than this member's target if a member of an older release is the coordinator,
+    /// or is among the first members of a new cluster.
     fn propose_version(&mut self) {
-        let Some(version) = self.upgrade_target() else { return };
+        let Some(target) = self.upgrade_target() else { return };
+        let newer = (self.root.version.0 + 1..=target.0).map(ClusterVersion);
+        let is_prepared = |version: &ClusterVersion| {
+            self.member_versions().all(|(_, it)| it.has_prepared(*version))
+        };
+        let Some(version) = newer.take_while(is_prepared).last() else { return };
         let is_pending = self.upgrade.proposal.is_some_and(|seq| self.is_pending(seq));
-        if is_pending
-            || self.is_leaving()
-            || !self.groups[&GroupId::ROOT].leads()
-            || !self.member_versions().all(|(_, it)| it.has_prepared(version))
-        {
+        if is_pending || self.is_leaving() || !self.groups[&GroupId::ROOT].leads() {
             return;
         }
         let members = self.root.members.keys().copied().collect();
