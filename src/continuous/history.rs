@@ -4,10 +4,13 @@
 use super::format::{
     ALL_EXPIRED, Base, FORMAT, Heartbeat, Name, Record, Segment, SegmentName, State,
 };
-use super::store::Location;
+use super::store::{Location, Object};
 use super::{Error, format1};
 use prost::Message as _;
 use std::collections::BTreeMap;
+
+/// More than the stored size of any heartbeat object.
+const HEARTBEAT_BYTES: u64 = 1024;
 
 /// The backup of one cluster. If the cluster is re-created or restored, its revisions no longer
 /// continue the backed-up ones, and a new history begins.
@@ -71,7 +74,7 @@ pub async fn histories(location: &Location) -> Result<Vec<History>, Error> {
     for object in objects {
         let Some((directory, file)) = object.name.rsplit_once('/') else { continue };
         let (name, old) = (Name::parse(file), format1::Object::parse(file, object.bytes));
-        if split_name(directory).is_none() || name.is_none() && old.is_none() {
+        if !is_history_name(directory) || name.is_none() && old.is_none() {
             continue;
         }
         let (history, runs) = found.entry(directory.to_string()).or_default();
@@ -104,6 +107,11 @@ pub async fn histories(location: &Location) -> Result<Vec<History>, Error> {
     }
     all.sort_by_key(History::start_secs);
     Ok(all)
+}
+
+/// Returns whether a directory of this name holds a history.
+pub fn is_history_name(name: &str) -> bool {
+    split_name(name).is_some()
 }
 
 /// Parses the cluster ID and the start time in seconds from a history's name, which may include
@@ -146,6 +154,23 @@ impl History {
         all
     }
 
+    /// Returns the objects that hold `segments`, for `Location::read_ahead`.
+    pub fn segment_objects<'a>(
+        &self,
+        segments: impl IntoIterator<Item = &'a (SegmentName, u64)>,
+    ) -> Vec<Object> {
+        segments.into_iter().map(|&(name, bytes)| self.object(Name::Segment(name), bytes)).collect()
+    }
+
+    /// Returns the object that holds a base snapshot, unless it is missing.
+    pub fn base_object(&self, keyspace: u64, base: Base) -> Option<Object> {
+        Some(self.object(Name::Base { keyspace, base }, *self.bases.get(&(keyspace, base))?))
+    }
+
+    fn object(&self, name: Name, bytes: u64) -> Object {
+        Object { name: name.object_name(&self.name), bytes }
+    }
+
     /// Sorts the runs (one per backup process), oldest first, and finds each run's first unexpired
     /// segment (`Run::start`). The retention period starts at the latest time in `self.horizons`.
     pub fn sort_and_mark_expired(&mut self) {
@@ -169,6 +194,9 @@ impl History {
 
     /// Reads the heartbeat objects, and extends each run's end time to that of its heartbeat.
     pub async fn read_heartbeats(&mut self, location: &Location) -> Result<(), Error> {
+        let runs = self.runs.iter().map(|run| run.id).filter(|run| self.heartbeats.contains(run));
+        let location = &location
+            .read_ahead(runs.map(|run| self.object(Name::Heartbeat { run }, HEARTBEAT_BYTES)));
         for index in 0..self.runs.len() {
             let run = &mut self.runs[index];
             if !self.heartbeats.contains(&run.id) {
@@ -247,7 +275,9 @@ impl History {
         includes: impl Fn(usize, &Record) -> bool,
     ) -> Result<State, Error> {
         let mut state = State::default();
-        for at in self.checkpoint_before(run, index)?..=index {
+        let first = self.checkpoint_before(run, index)?;
+        let location = &location.read_ahead(self.segment_objects(&run.segments[first..=index]));
+        for at in first..=index {
             let segment = self.read(location, run.segment(at)).await?;
             state = segment.checkpoint.unwrap_or(state);
             for (position, record) in segment.records.iter().enumerate() {

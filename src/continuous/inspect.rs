@@ -150,6 +150,10 @@ pub async fn verify(location: &Location, selection: &Selection) -> Result<Verifi
         objects += 1 + chain.after.len();
     }
     let (needs, segments) = check_segments(location, &history).await?;
+    let is_imported =
+        |name: &str| imported.contains(&location.scratch.join(base::scratch_name(name)));
+    let bases = needs.keys().filter_map(|&(keyspace, base)| history.base_object(keyspace, base));
+    let location = &location.read_ahead(bases.filter(|object| !is_imported(&object.name)));
     for (&(keyspace, base), need) in &needs {
         let object = Name::Base { keyspace, base }.object_name(&history.name);
         if !history.bases.contains_key(&(keyspace, base)) {
@@ -157,7 +161,7 @@ pub async fn verify(location: &Location, selection: &Selection) -> Result<Verifi
                 "the base snapshot of keyspace {need} is missing from the backup (file {object})"
             )));
         }
-        if !imported.contains(&location.scratch.join(base::scratch_name(&object))) {
+        if !is_imported(&object) {
             let file = location.download_base(&object, base.revision).await?;
             with_scratch_store(location, |store| {
                 let snapshot = base::open(&file)?;
@@ -210,6 +214,8 @@ async fn check_segments(
     // stretch of a keyspace's backup without gaps.
     let mut stored = BTreeMap::<(u64, u64), Vec<(i64, i64)>>::new();
     let mut count = 0;
+    let segments = history.segment_objects(history.runs.iter().flat_map(|run| &run.segments));
+    let location = &location.read_ahead(segments);
     for run in &history.runs {
         if let Some(problem) = run.problem.as_ref().filter(|_| run.start.is_some()) {
             return Err(Error::Damaged(problem.clone()));

@@ -42,6 +42,7 @@ mod journal;
 mod options;
 mod prepared;
 mod prune;
+mod read_ahead;
 mod restore;
 mod run;
 mod selection;
@@ -55,6 +56,8 @@ mod timeline;
 
 pub use connection::{Connection, Connector};
 pub use format::FORMAT;
+#[doc(hidden)]
+pub use history::is_history_name;
 pub use inspect::{BaseListing, HistoryListing, Verified, list, verify};
 pub use journal::{KeyspaceStatus, Status};
 pub use options::{Backup, Observer, Options};

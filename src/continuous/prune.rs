@@ -6,9 +6,10 @@
 
 use super::format::{ALL_EXPIRED, Base, Name, State};
 use super::history::{History, histories};
-use super::store::Location;
+use super::store::{Location, REQUESTS_MAX};
 use super::{Error, format1};
 use bytes::Bytes;
+use futures_util::future::join_all;
 
 /// Number of failed deletes after which the rest of a list of objects is left for the next pass.
 const FAILURES_MAX: usize = 8;
@@ -87,12 +88,17 @@ async fn delete_history(location: &Location, history: &History) -> Result<(), Er
 
 async fn delete(location: &Location, names: Vec<String>) -> Result<(), Error> {
     let mut failures = Vec::new();
-    for name in names {
-        if let Err(why) = location.store.delete(&name).await {
-            failures.push(format!("cannot delete {name}: {why}"));
-            if failures.len() == FAILURES_MAX {
-                break;
-            }
+    // Only objects of one kind are deleted together, which keeps the order between the kinds.
+    let kind = |name: &str| (name.ends_with(".base.gz"), name.ends_with(".changes.gz"));
+    let kinds = names.chunk_by(|a, b| kind(a) == kind(b));
+    let batches: Vec<&[String]> = kinds.flat_map(|names| names.chunks(REQUESTS_MAX)).collect();
+    for batch in batches {
+        let requests: Vec<_> = batch.iter().map(|name| location.store.delete(name)).collect();
+        for (result, name) in join_all(requests).await.into_iter().zip(batch) {
+            failures.extend(result.err().map(|why| format!("cannot delete {name}: {why}")));
+        }
+        if failures.len() >= FAILURES_MAX {
+            break;
         }
     }
     failures.into_iter().next().map_or(Ok(()), |first| Err(Error::Store(first)))

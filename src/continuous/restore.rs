@@ -4,7 +4,7 @@ use super::format::{Change, DEFAULT, Entry, KeyspaceState, Name};
 use super::history::{History, Run, histories};
 use super::prepared::{KeyspaceReport, Part, Prepared, Report, Spool, original_groups};
 use super::selection::{Selection, Target};
-use super::store::Location;
+use super::store::{Location, Object};
 use super::timeline::Point;
 use super::{Error, TOLERANCE, base, format_time, format1, millis};
 use crate::backup::KeyspaceMeta;
@@ -323,6 +323,11 @@ async fn download(
     let mut report = Report { history: history.name.clone(), warnings, ..Report::default() };
     let groups = original_groups(history.cluster_id(), chosen.iter().map(|(id, _)| *id));
     let (mut parts, mut wanted) = (Vec::new(), BTreeMap::new());
+    let needed: Vec<_> = chosen.iter().filter_map(|(_, it)| it.needed_segments()).collect();
+    let mut segments = history.segments();
+    segments.retain(|(name, _)| needed.iter().any(|range| range.contains(&name.sequence)));
+    let bases = chosen.iter().filter_map(|(id, it)| history.base_object(*id, it.base?));
+    let location = &location.read_ahead(bases.chain(history.segment_objects(&segments)));
     for &(id, keyspace) in &chosen {
         let (name, base) = (&keyspace.settings.name, keyspace.base.expect("filtered above"));
         let object = Name::Base { keyspace: id, base }.object_name(&history.name);
@@ -375,12 +380,8 @@ async fn download(
     report.time_ms = report.keyspaces.iter().map(|it| it.time_ms).max().unwrap_or(0);
 
     let mut spool = Spool::create(location)?;
-    let needed: Vec<_> = chosen.iter().filter_map(|(_, it)| it.needed_segments()).collect();
     let mut unreadable = None;
-    for (name, _) in history.segments() {
-        if !needed.iter().any(|range| range.contains(&name.sequence)) {
-            continue;
-        }
+    for (name, _) in segments {
         // A damaged segment is an error only if it held a revision that no other segment has.
         let segment = match history.read(location, name).await {
             Err(error @ Error::Damaged(_)) => {
@@ -449,6 +450,11 @@ pub(super) async fn download_format1(
             target,
         };
         if group == GroupId::ROOT {
+            let expected = chain
+                .after
+                .iter()
+                .map(|it| Object { name: it.object_name(&history.name), bytes: it.bytes });
+            let location = &location.read_ahead(expected);
             for object in &chain.after {
                 let changes = object.changes(location, &history.name).await?;
                 let is_wanted = |change: &&crate::backup::Change| match selection.target {

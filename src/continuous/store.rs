@@ -12,6 +12,9 @@ use std::sync::Arc;
 /// process buffers much less than this.
 const DECOMPRESSED_BYTES_MAX: usize = 512 << 20;
 
+/// Maximum number of downloads or deletes that are sent to the object store together.
+pub(super) const REQUESTS_MAX: usize = 64;
+
 /// Receives an object's bytes in order.
 pub type Sink<'a> = &'a mut (dyn FnMut(Bytes) -> Result<(), String> + Send);
 /// Yields an object's bytes in order.

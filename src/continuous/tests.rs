@@ -16,7 +16,7 @@ use quorate_engine::core::config::CoreConfig;
 use quorate_engine::io::{BoxFuture, BoxFutureRef, Disk, Io, MemDisk, TaskKind, tokio_backend};
 use std::convert::Infallible;
 use std::future::pending;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use tonic::body::Body;
@@ -114,6 +114,9 @@ struct Bucket {
     has_stalled_a_base: AtomicBool,
     /// How many more deletes succeed, if that number is limited.
     deletes_left: Mutex<Option<usize>>,
+    /// The length of the longest sequence of downloads in which each began after the previous one
+    /// had ended.
+    round_trips: AtomicUsize,
 }
 
 impl ObjectStore for Bucket {
@@ -121,7 +124,12 @@ impl ObjectStore for Bucket {
         self.objects.list()
     }
     fn get<'a>(&'a self, name: &'a str, sink: Sink<'a>) -> BoxFutureRef<'a, Result<(), String>> {
-        self.objects.get(name, sink)
+        Box::pin(async move {
+            let before = self.round_trips.load(Ordering::Relaxed);
+            tokio::task::yield_now().await;
+            self.round_trips.fetch_max(before + 1, Ordering::Relaxed);
+            self.objects.get(name, sink).await
+        })
     }
     fn put<'a>(&'a self, name: &'a str, data: Chunks<'a>) -> BoxFutureRef<'a, Result<(), String>> {
         if name.ends_with(".base.gz") && self.stalls_bases.load(Ordering::Relaxed) {
@@ -238,4 +246,52 @@ async fn an_expired_history_is_either_restorable_or_not_listed_while_it_is_delet
     }
     let left = bucket.objects.list().await.unwrap();
     assert!(left.iter().all(|object| object.name.starts_with(&current.name)), "{left:?}");
+}
+
+#[tokio::test]
+async fn reading_a_backup_takes_fewer_round_trips_than_it_has_segments() {
+    let (bucket, member) = (Arc::new(Bucket::default()), Member::start(1).await);
+    let segments = || lock(&bucket.objects.0).keys().filter(|it| it.contains(".changes")).count();
+    bucket.back_up(&member, Options { once: true, ..Options::default() }, pending()).await;
+    let writes = async {
+        for _ in 0..30 {
+            let before = segments();
+            member.put("a").await;
+            wait("a segment", || segments() > before).await;
+        }
+    };
+    let options = Options { lag: Duration::from_millis(1), ..Options::default() };
+    bucket.back_up(&member, options, writes).await;
+    member.stop().await;
+    for (target, revision) in [(Target::Latest, 31), (Target::Revision(25), 25)] {
+        bucket.round_trips.store(0, Ordering::Relaxed);
+        let selection = Selection { target, ..Selection::default() };
+        let verified = verify(&bucket.location(), &selection).await.unwrap();
+        assert_eq!(verified.report.keyspaces[0].revision, revision);
+        let round_trips = bucket.round_trips.load(Ordering::Relaxed);
+        assert!(round_trips < 10, "{round_trips} round trips");
+    }
+}
+
+#[tokio::test]
+async fn reading_ahead_is_limited_in_size_and_changes_no_result() {
+    let bucket = Arc::new(Bucket::default());
+    for name in ["small", "grown", "large", "next", "unexpected"] {
+        bucket.location().put(name, name.into()).await.unwrap();
+    }
+    let expected = [("small", 5), ("lost", 4), ("grown", 1), ("large", u64::MAX), ("next", 4)];
+    let expected = expected.map(|(name, bytes)| Object { name: name.into(), bytes });
+    let store = bucket.location().read_ahead(expected).store;
+    for (name, round_trips) in
+        [("small", 1), ("lost", 0), ("grown", 1), ("large", 1), ("unexpected", 1), ("next", 1)]
+    {
+        let mut read = Vec::new();
+        let mut append = |chunk| {
+            read.extend(chunk);
+            Ok(())
+        };
+        let result = store.get(name, &mut append).await;
+        assert_eq!(result.ok().map(|()| read), (name != "lost").then(|| name.as_bytes().to_vec()));
+        assert_eq!(bucket.round_trips.swap(0, Ordering::Relaxed), round_trips, "{name}");
+    }
 }

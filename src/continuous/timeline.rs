@@ -66,6 +66,12 @@ impl History {
         wanted: impl Fn(&Run) -> bool,
     ) -> Result<Timeline, Error> {
         let mut timeline = Timeline::default();
+        let mut expected = Vec::new();
+        for run in self.runs.iter().filter(|run| wanted(run)) {
+            let is_read = |at: &usize| run.start == Some(*at) || run.segment(*at).has_transitions;
+            expected.extend(run.retained().filter(is_read).map(|at| &run.segments[at]));
+        }
+        let location = &location.read_ahead(self.segment_objects(expected));
         for (index, run) in self.runs.iter().enumerate().filter(|(_, run)| wanted(run)) {
             let mut builder = TimelineBuilder {
                 timeline: &mut timeline,
@@ -148,6 +154,9 @@ impl History {
     ) -> Result<Option<Point>, Error> {
         let mut best: Option<Found> = None;
         let mut keyspace_id = None;
+        let retained = self.runs.iter().flat_map(|run| &run.segments[run.retained()]);
+        let checkpoints = self.segment_objects(retained.rev().filter(|it| it.0.has_checkpoint));
+        let location = &location.read_ahead(checkpoints);
         'runs: for (run_index, run) in self.runs.iter().enumerate().rev() {
             let mut end = run.segments.len();
             while end > run.retained().start {
@@ -207,6 +216,7 @@ impl History {
         mut state: State,
     ) -> Result<(Option<Found>, Option<u64>), Error> {
         let (run, mut best, mut last_id) = (&self.runs[search.run], None::<Found>, None);
+        let location = &location.read_ahead(self.segment_objects(&run.segments[range.clone()]));
         for at in range {
             let name = run.segment(at);
             let segment = self.read(location, name).await?;

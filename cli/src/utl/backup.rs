@@ -8,8 +8,8 @@ use crate::ctl::password::Input;
 use crate::{Exit, with_suffix};
 use clap::{Args, Subcommand};
 use quorate::continuous::{
-    self, Connector, HistoryListing, Observer, Options, Report, Selection, Status, Target,
-    format_time,
+    self, BaseListing, Connector, HistoryListing, Observer, Options, Report, Selection, Status,
+    Target, format_time,
 };
 use quorate::telemetry::metrics::{Page, Type};
 use quorate_engine::io::{BoxFutureRef, Clock, biased_select, tokio_backend};
@@ -205,20 +205,31 @@ pub fn describe(report: &Report) -> String {
     out
 }
 
+/// Describes the revisions and times that are restored from `bases`, and their size.
+fn extent(bases: &[BaseListing]) -> String {
+    let (Some(first), Some(last)) = (bases.first(), bases.last()) else {
+        return "no restorable revisions were found".to_string();
+    };
+    let has_gaps = bases.windows(2).any(|it| it[1].first_revision - 1 > it[0].last_revision);
+    format!(
+        "revisions {} to {}, {} to {}, {}{}",
+        bases.iter().map(|it| it.first_revision).fold(first.first_revision, i64::min),
+        bases.iter().map(|it| it.last_revision).fold(last.last_revision, i64::max),
+        to_the_second(bases.iter().map(|it| it.from_ms).fold(first.from_ms, u64::min)),
+        to_the_second(bases.iter().map(|it| it.until_ms).fold(last.until_ms, u64::max)),
+        human_bytes(bases.iter().map(|it| it.bytes).sum::<u64>()),
+        if has_gaps { ", with gaps" } else { "" },
+    )
+}
+
 fn list(histories: &[HistoryListing]) -> Exit {
     let mut out = String::new();
     for history in histories {
+        let _ = writeln!(out, "history {}: {}", history.name, extent(&history.bases));
         for base in &history.bases {
-            let _ = writeln!(
-                out,
-                "history {}: revisions {} to {}, {} to {}, {}",
-                history.name,
-                base.first_revision,
-                base.last_revision,
-                to_the_second(base.from_ms),
-                to_the_second(base.until_ms),
-                human_bytes(base.bytes),
-            );
+            if history.bases.len() > 1 {
+                let _ = writeln!(out, "  base snapshot: {}", extent(std::slice::from_ref(base)));
+            }
             if base.format == 1 {
                 out.push_str(
                     "  written by Quorate 0.1 (backup format 1): keyspaces other than the default \

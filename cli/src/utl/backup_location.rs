@@ -1,6 +1,8 @@
 //! Opens the location of a continuous backup, which is a directory or a bucket, as a
 //! `continuous::ObjectStore`. Also manages the scratch directory for temporary files.
 
+mod directory;
+
 use crate::ctl::connection::timeout;
 use bytes::Bytes;
 use clap::Args;
@@ -20,6 +22,7 @@ use tokio::task::JoinSet;
 use tokio_stream::StreamExt as _;
 
 /// Size of one part of a multipart upload. S3 accepts up to 10,000 parts of at least 5 MiB each.
+/// Cloudflare R2 also requires all parts but the last to have the same size.
 const PART_BYTES: usize = 8 << 20;
 /// The timeout of an upload request, as a multiple of `--store-timeout`. Uploads get more time than
 /// other requests, because their progress cannot be observed until they end.
@@ -81,6 +84,7 @@ impl LocationFlags {
         let store = Arc::new(Store {
             inner,
             prefix,
+            directory: directory.map(PathBuf::from),
             timeout: self.store_timeout,
             aborts: Mutex::default(),
         });
@@ -189,6 +193,8 @@ fn remove_partial_files(directory: &Path) {
 struct Store {
     inner: Box<dyn object_store::ObjectStore>,
     prefix: Key,
+    /// Set if the location is a directory.
+    directory: Option<PathBuf>,
     timeout: Duration,
     aborts: Mutex<JoinSet<()>>,
 }
@@ -227,13 +233,18 @@ impl Drop for Upload<'_> {
     }
 }
 
-/// Returns the next part of an upload, and whether it is the last part.
-async fn next_part(chunks: Chunks<'_>) -> Result<(PutPayload, bool), String> {
+/// Returns the next part of an upload, and whether it is the last part. `rest` carries the end of a
+/// chunk over to the following part.
+async fn next_part(chunks: Chunks<'_>, rest: &mut Bytes) -> Result<(PutPayload, bool), String> {
     let (mut part, mut bytes) = (Vec::<Bytes>::new(), 0);
     while bytes < PART_BYTES {
-        let Some(chunk) = chunks.next() else { break };
-        part.push(chunk?);
-        bytes += part[part.len() - 1].len();
+        if rest.is_empty() {
+            let Some(chunk) = chunks.next() else { break };
+            *rest = chunk?;
+        }
+        let taken = rest.len().min(PART_BYTES - bytes);
+        part.push(rest.split_to(taken));
+        bytes += taken;
         // Yield after each chunk, because `chunks.next()` compresses data on this thread, and the
         // backup's watch streams run on the same thread.
         tokio::task::yield_now().await;
@@ -248,7 +259,8 @@ impl Store {
 
     async fn upload(&self, key: Key, chunks: Chunks<'_>) -> Result<(), String> {
         let limit = self.timeout * UPLOAD_TIMEOUTS;
-        let (mut part, mut is_last) = next_part(chunks).await?;
+        let mut rest = Bytes::new();
+        let (mut part, mut is_last) = next_part(chunks, &mut rest).await?;
         if is_last {
             return with_timeout(limit, self.inner.put(&key, part)).await.map(drop).map_err(text);
         }
@@ -261,7 +273,7 @@ impl Store {
             if is_last {
                 break;
             }
-            (part, is_last) = next_part(chunks).await?;
+            (part, is_last) = next_part(chunks, &mut rest).await?;
         }
         with_timeout(limit, upload.complete()).await.map_err(text)?;
         guard.upload = None;
@@ -310,7 +322,19 @@ impl Store {
 impl ObjectStore for Store {
     fn list(&self) -> BoxFutureRef<'_, Result<Vec<Object>, String>> {
         Box::pin(async move {
-            let (mut objects, mut found) = (self.inner.list(Some(&self.prefix)), Vec::new());
+            let mut found = Vec::new();
+            if let Some(root) = &self.directory {
+                let mut objects = directory::list(root.clone());
+                while let Some(object) =
+                    with_timeout(self.timeout, async { Ok(objects.recv().await) })
+                        .await
+                        .map_err(text)?
+                {
+                    found.push(object?);
+                }
+                return Ok(found);
+            }
+            let mut objects = self.inner.list(Some(&self.prefix));
             while let Some(object) =
                 with_timeout(self.timeout, async { objects.next().await.transpose() })
                     .await
@@ -421,6 +445,20 @@ pub fn temporary(what: &str) -> PathBuf {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn all_parts_but_the_last_have_one_size() {
+        let data = Bytes::from((0..=250).collect::<Vec<u8>>().repeat(2 * PART_BYTES / 250));
+        for chunk_bytes in [100_003, PART_BYTES, data.len()] {
+            let mut chunks = data.chunks(chunk_bytes).map(|chunk| Ok(data.slice_ref(chunk)));
+            let mut rest = Bytes::new();
+            for expected in data.chunks(PART_BYTES) {
+                let (part, is_last) = next_part(&mut chunks, &mut rest).await.unwrap();
+                assert!(Bytes::from(part) == expected, "with chunks of {chunk_bytes} bytes");
+                assert_eq!(is_last, expected.len() < PART_BYTES);
+            }
+        }
+    }
 
     #[test]
     fn only_a_providers_variables_are_options() {

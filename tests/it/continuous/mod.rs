@@ -133,8 +133,9 @@ fn new_bases_and_compactions_under_writes_leave_no_hole() {
         eventually several; touch enough; wait $writer; unfollow; down
         test -z "$(grep "cannot compare" backup.log)"
         quorate utl backup verify kept; quorate utl backup list kept >listed
-        awk '/^history/ { if (NR > 1 && $4 > last + 0) exit 1; last = $6 }' listed
-        for base in $(awk '/^history/ && $4 > 2 { print $4 - 1 }' listed | sort -u); do
+        test $(grep -c ^history listed) = 1; test $(grep -c '^  base' listed) -ge 4
+        awk '/^  base/ { if (NR > 2 && $4 > last + 0) exit 1; last = $6 }' listed
+        for base in $(awk '/^  base/ && $4 > 2 { print $4 - 1 }' listed | sort -u); do
           has "revision $base\$" restore at-$base --to-revision $base
         done
         # After pruning, the oldest revision that is listed can still be restored.
@@ -143,6 +144,24 @@ fn new_bases_and_compactions_under_writes_leave_no_hole() {
         has "revision $oldest\$" restore oldest --to-revision $oldest
     "#;
     script("continuous-bases", "127.3.62", commands);
+}
+
+#[test]
+fn a_location_may_hold_foreign_entries_but_no_unreadable_history() {
+    let commands = r#"
+        # Without its capabilities, root obeys file permissions too.
+        confined=; test $(id -u) != 0 || confined="setpriv --bounding-set -all --inh-caps -all"
+        backup() { $confined quorate utl backup "$@"; }
+        mkdir -p kept/.snapshot/hourly; mkdir -m 0 kept/lost+found kept/private
+        ln -s . kept/parent; ln -s loop kept/loop; touch kept/$'\xff\n'; mkfifo kept/pipe
+        up one; ctl put k v; backup run kept --once --scratch-dir kept; down
+        cp -r kept/*-* kept/.snapshot/hourly
+        has "keyspace default: revision 2" backup verify kept
+        mkdir -m 0 kept/1-1
+        refused "kept/1-1: Permission denied" backup verify kept
+        rmdir kept/1-1 kept/lost+found kept/private
+    "#;
+    script("continuous-volume", "127.3.187", commands);
 }
 
 /// A script that backs up three clusters into one directory: an original, a rolled-back copy of it,
