@@ -16,7 +16,7 @@ COPY --chown=65532:65532 data /data
 ARG RUN_AS=65532:65532
 USER ${RUN_AS}
 # A pod's `command` replaces the entry point and is looked up in PATH. kubeadm uses `etcd`.
-ENV PATH=/usr/bin
+ENV PATH=/usr/local/bin:/usr/bin
 VOLUME /data
 WORKDIR /data
 EXPOSE 2379 2380

@@ -10,6 +10,7 @@ all=(--set tls.enabled=true --set tls.issuer.name=ca --set serviceMonitor.enable
 helm lint --strict kubernetes/chart
 helm lint --strict kubernetes/chart "${all[@]}"
 helm template store kubernetes/chart "${all[@]}" >/dev/null
+kubernetes/check-chart.sh
 
 for package in ../target/package/*.deb; do
   [ -e "$package" ] || continue

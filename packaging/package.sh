@@ -46,14 +46,13 @@ for arch in "$@"; do
   fi
 
   name=quorate-$version-linux-$debian
-  mkdir -p "$out/$name" "$out/image/$debian"/{usr/bin,etc/ssl/certs}
+  mkdir -p "$out/$name" "$out/image/$debian/etc/ssl/certs"
   cp -r "$built" LICENSE README.md CHANGELOG.md SECURITY.md docs packaging/monitoring target/manual "$out/$name/"
   ln -s quorate "$out/$name/quoratectl"; ln -s quorate "$out/$name/quorateutl"
   tar -C "$out" --owner=0 --group=0 --sort=name -czf "$out/$name.tar.gz" "$name"
   rm -r "${out:?}/$name"
 
-  cp "$built" "$out/image/$debian/usr/bin/"
-  for tool in quoratectl quorateutl etcd etcdctl etcdutl; do ln -s quorate "$out/image/$debian/usr/bin/$tool"; done
+  packaging/image-root.sh "$built" "$out/image/$debian"
   # For buckets.
   cp /etc/ssl/certs/ca-certificates.crt "$out/image/$debian/etc/ssl/certs/"
 

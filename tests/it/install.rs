@@ -141,3 +141,21 @@ fn cargo_config_holds_only_settings_for_tests() {
     ];
     assert_eq!(settings.collect::<Vec<_>>(), expected);
 }
+
+#[test]
+fn the_image_has_the_programs_where_etcds_image_has_them() {
+    let root = TempDir::new("image");
+    let mut script = Command::new(repository().join("packaging/image-root.sh"));
+    script.arg(env!("CARGO_BIN_EXE_quorate")).arg(root.path());
+    assert!(script.status().expect("the script starts").success());
+    for directory in ["usr/bin", "usr/local/bin"] {
+        for (name, word) in
+            [("etcd", "--listen-peer-urls"), ("etcdctl", "lease"), ("etcdutl", "hashkv")]
+        {
+            let program = root.path().join(directory).join(name);
+            let ran =
+                CommandOutput::from(Command::new(program).arg("--help").output().expect(name));
+            assert!(ran.stdout.contains(word), "{directory}/{name}: {ran:?}");
+        }
+    }
+}

@@ -20,7 +20,8 @@ quotaBytes: 8589934592
 # How much key history to keep (--auto-compaction-retention). "0" disables automatic compaction, which suits clients that
 # compact by themselves, such as the Kubernetes API server.
 autoCompactionRetention: 1h
-# Additional server flags, without the leading dashes.
+# Additional server flags, without the leading dashes. A list is joined with commas, and a map becomes KEY=VALUE pairs
+# (or JSON, for log-rotation-config-json).
 flags: {}
 #  cache-bytes: 1073741824
 

@@ -2,12 +2,12 @@
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
-  name: {{ include "name" . }}
+  name: {{ include "name" . | quote }}
   labels: {{- include "labels" . | nindent 4 }}
 spec:
-  secretName: {{ include "secret" . }}
-  issuerRef: {{- toYaml .Values.tls.issuer | nindent 4 }}
-  commonName: {{ include "name" . }}
+  secretName: {{ include "secret" . | quote }}
+  issuerRef: {{- include "strings" .Values.tls.issuer | nindent 4 }}
+  commonName: {{ include "name" . | quote }}
   usages: [server auth, client auth]
   dnsNames:
     - localhost

@@ -2,7 +2,7 @@
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ include "name" . }}
+  name: {{ include "name" . | quote }}
   labels: {{- include "labels" . | nindent 4 }}
 spec:
   maxUnavailable: 1

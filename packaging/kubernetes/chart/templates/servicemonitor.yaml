@@ -2,9 +2,9 @@
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
-  name: {{ include "name" . }}
+  name: {{ include "name" . | quote }}
   labels: {{- include "labels" . | nindent 4 }}
-    {{- with .Values.serviceMonitor.labels }}{{ toYaml . | nindent 4 }}{{ end }}
+    {{- with .Values.serviceMonitor.labels }}{{ include "strings" . | nindent 4 }}{{ end }}
 spec:
   selector:
     matchLabels: {{- include "labels" . | nindent 6 }}

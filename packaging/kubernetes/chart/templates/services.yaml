@@ -1,7 +1,7 @@
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ include "name" . }}
+  name: {{ include "name" . | quote }}
   labels: {{- include "labels" . | nindent 4 }}
 spec:
   selector: {{- include "labels" . | nindent 4 }}

@@ -1,4 +1,6 @@
 {{- if not (has (int .Values.replicas) (list 1 3 5)) }}{{ fail (printf "replicas must be 1, 3 or 5, but is %v" .Values.replicas) }}{{ end }}
+{{- $quota := .Values.quotaBytes | default 0 | include "text" }}
+{{- if not (regexMatch "^-?[0-9]+$" $quota) }}{{ fail (printf "quotaBytes must be a number of bytes without a unit, but is %s" $quota) }}{{ end }}
 {{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "name" .) }}
 {{- if and $running (not (has (printf "--initial-cluster=%s" (include "cluster" .)) (first $running.spec.template.spec.containers).args)) }}
 {{- fail "replicas and tls.enabled cannot be changed after installation, because they determine the members' peer URLs. Set them back to their installed values, or install a new release" }}
@@ -6,7 +8,7 @@
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ include "name" . }}
+  name: {{ include "name" . | quote }}
   labels: {{- include "labels" . | nindent 4 }}
 spec:
   serviceName: {{ include "name" . }}-peers
@@ -25,7 +27,7 @@ spec:
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 60
       {{- with .Values.priorityClassName }}
-      priorityClassName: {{ . }}
+      priorityClassName: {{ include "text" . | quote }}
       {{- end }}
       securityContext:
         runAsNonRoot: true
@@ -50,14 +52,14 @@ spec:
                   matchLabels: {{- include "labels" . | nindent 20 }}
           {{- end }}
       {{- with .Values.nodeSelector }}
-      nodeSelector: {{- toYaml . | nindent 8 }}
+      nodeSelector: {{- include "strings" . | nindent 8 }}
       {{- end }}
       {{- with .Values.tolerations }}
       tolerations: {{- toYaml . | nindent 8 }}
       {{- end }}
       containers:
         - name: quorate
-          image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+          image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion | include "text" }}"
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           securityContext:
             allowPrivilegeEscalation: false
@@ -76,8 +78,8 @@ spec:
             - --initial-cluster={{ include "cluster" . }}
             - --initial-cluster-token={{ .Release.Namespace }}/{{ .Release.Name }}
             - --listen-metrics-urls=http://0.0.0.0:2381
-            - --quota-backend-bytes={{ int64 .Values.quotaBytes }}
-            - --auto-compaction-retention={{ .Values.autoCompactionRetention }}
+            - --quota-backend-bytes={{ $quota }}
+            - "--auto-compaction-retention={{ .Values.autoCompactionRetention | default 0 | include "text" }}"
             {{- if .Values.tls.enabled }}
             - --cert-file=/tls/tls.crt
             - --key-file=/tls/tls.key
@@ -91,7 +93,10 @@ spec:
             - --peer-cert-allowed-hostname={{ include "name" . }}-0.{{ include "peers" . }}
             {{- end }}
             {{- range $name, $value := .Values.flags }}
-            - --{{ $name }}={{ if kindIs "float64" $value }}{{ int64 $value }}{{ else }}{{ $value }}{{ end }}
+            {{- if and (kindIs "map" $value) (hasSuffix "-json" $name) }}{{ $value = toJson $value }}{{ end }}
+            {{- if not (kindIs "invalid" $value) }}
+            - {{ printf "--%s=%s" $name (include "text" $value) | quote }}
+            {{- end }}
             {{- end }}
           ports:
             - { name: client, containerPort: 2379 }
@@ -115,7 +120,7 @@ spec:
       {{- if .Values.tls.enabled }}
       volumes:
         - name: tls
-          secret: { secretName: {{ include "secret" . }}, defaultMode: 0440 }
+          secret: { secretName: {{ include "secret" . | quote }}, defaultMode: 0440 }
       {{- end }}
   volumeClaimTemplates:
     - metadata:
@@ -123,6 +128,6 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         {{- with .Values.storage.className }}
-        storageClassName: {{ . }}
+        storageClassName: {{ include "text" . | quote }}
         {{- end }}
-        resources: { requests: { storage: {{ .Values.storage.size }} } }
+        resources: { requests: { storage: {{ include "text" .Values.storage.size | quote }} } }
