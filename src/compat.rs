@@ -1437,6 +1437,7 @@ mod wrappers {
             VersionReport = VersionReport(report: wire::VersionReport);
             PrepareVersion = PrepareVersion { version: ClusterVersion, is_automatic: bool };
             Repair = Repair(message: Box<quorate_engine::repair::RepairMessage>);
+            Needed = Needed { group: GroupId };
         }
         only {
             LeaseAsk { group: GroupId, id: RequestId, lease: LeaseId, renew: bool },

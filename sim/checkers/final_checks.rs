@@ -24,9 +24,9 @@ const SYNCS_PER_CHECKPOINT: u64 = 6;
 /// Estimated size of the B-tree nodes that one entry makes dirty: a path through each of several
 /// trees.
 const DIRTY_BYTES_PER_ENTRY: usize = 48 << 10;
-/// The longest delay before a member retries a Raft snapshot that did not fit on its disk, as
-/// stated in docs/disk-full.md.
-const SNAPSHOT_RETRY_US: u64 = 30 * SECOND;
+/// The longest delay before a member retries a Raft snapshot that did not fit on its disk, once
+/// space has been freed (docs/disk-full.md).
+const SNAPSHOT_RETRY_US: u64 = 2 * SECOND;
 
 impl World {
     /// Returns the time within which a healthy cluster must serve again. It allows for elections, a

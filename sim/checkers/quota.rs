@@ -26,6 +26,9 @@ use quorate_engine::core::action::Token;
 /// Allowance, in bytes, for the B-trees of an empty group and for the store's own overhead.
 const EMPTY_BYTES: u64 = 12 * 4096;
 
+/// The WAL space that a batch with one small entry can take, padding included.
+const SMALL_BATCH_BYTES: u64 = 1024;
+
 impl World {
     pub(crate) fn defragment(&mut self, m: usize) {
         let slot = &self.slots[m];
@@ -76,6 +79,7 @@ impl World {
         if !self.plan.on(Fault::NoSpace) || self.plan.auth.on || is_corrupt {
             return Ok(());
         }
+        self.commits_with_a_full_member()?;
         let (group, bound_us) = (GroupId::ROOT, self.bound_us());
         let for_us = 4 * self.plan.timeout_us + 6 * self.plan.election_us();
         let first = self.plan.seed as usize % self.slots.len();
@@ -98,6 +102,71 @@ impl World {
             self.check_accepts_put(group, bound_us)?;
         }
         self.settle()
+    }
+
+    /// Lets a follower with a full disk fall behind, and then stops voters until the quorum needs it.
+    /// The root group must commit again, provided that the follower's WAL can hold what it lacks.
+    fn commits_with_a_full_member(&mut self) -> Checked {
+        let group = GroupId::ROOT;
+        let voters = self.checkers.safety.confs.newest(group).voters.clone();
+        let mut up = self.up();
+        up.retain(|m| voters.contains(&self.slots[*m].node));
+        let quorum = voters.len() / 2 + 1;
+        let Some(leader) = self.leader_of(group).filter(|_| up.len() > quorum) else {
+            return Ok(());
+        };
+        let first = (self.plan.seed / 2) as usize % up.len();
+        up.rotate_left(first);
+        let full = up.remove(usize::from(up[0] == leader));
+        let (healthy, stopped) = up.split_at(quorum - 1);
+        let (for_us, bound_us) = (SECOND + self.plan.election_us(), self.bound_us());
+        let disk = self.slots[full].disk.clone();
+        disk.set_capacity(Some(disk.used_bytes()));
+        self.checkers.history.full_disk = true;
+        self.run_until(self.now_us + for_us)?;
+        for _ in 0..1 + self.plan.seed % 7 {
+            let (key, value) = ("room".into(), format!("missed-{}", self.now_us).into());
+            self.clients[0].member = leader;
+            self.write_and_wait(
+                group,
+                Command::Put(PutRequest { key, value, ..Default::default() }),
+            )?;
+        }
+        self.run_until(self.now_us + for_us)?;
+        stopped.iter().for_each(|m| self.power_off(*m));
+        let before = self.checkers.safety.committed_index(group);
+        let commits = |w: &World| w.checkers.safety.committed_index(group) > before;
+        let end_us = self.now_us + bound_us;
+        while !commits(self) && self.now_us < end_us {
+            let range = KeyRange::single(Bytes::from_static(b"room"));
+            self.clients[0].member = healthy[0];
+            self.write_and_wait(
+                group,
+                Command::DeleteRange(DeleteRangeRequest { range, prev_kv: false }),
+            )?;
+            self.run_to(self.now_us + for_us, commits)?;
+        }
+        ensure!(
+            commits(self) || !self.can_store_backlog(full, healthy[0]),
+            "no-service",
+            "the root group commits nothing, although a quorum is up, and member {full}, whose disk \
+             is full, has WAL space for the entries that it lacks"
+        );
+        disk.set_capacity(None);
+        stopped.iter().for_each(|m| self.schedule_restart(*m, self.now_us + 1));
+        self.settle()
+    }
+
+    /// Returns whether `from` still has the root group's entries that `m` lacks, and they fit into the
+    /// WAL of `m`.
+    fn can_store_backlog(&mut self, m: usize, from: usize) -> bool {
+        let logged = |w: &mut World, m| w.live(m).status(GroupId::ROOT).expect("it is a voter");
+        let (own, source) = (logged(self, m), logged(self, from));
+        let member = &self.live(m).member;
+        let kept_for_votes = member.core.config().disk_reserve_bytes / 256;
+        let backlog = source.last.0.saturating_sub(own.last.0) * SMALL_BATCH_BYTES;
+        source.start <= own.last
+            && member.log.wal.space().writable_bytes >= backlog + kept_for_votes
     }
 
     fn delete_everything(&mut self, group: GroupId) -> Checked {

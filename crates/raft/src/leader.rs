@@ -34,9 +34,7 @@ struct Transfer {
 pub struct Leader {
     /// The replication progress of every other member, learners included.
     pub(super) peers: BTreeMap<NodeId, Progress>,
-    /// Index of the empty entry that began this term. The leader serves reads only once this entry
-    /// is committed, because only then does its commit index cover every write that earlier leaders
-    /// acknowledged (paper 5.4.2).
+    /// Index of the empty entry that began this term.
     pub(super) first: LogIndex,
     /// Index of the newest entry that is, or may be, a configuration change. No further change is
     /// accepted until this entry is applied.
@@ -240,7 +238,7 @@ impl Leader {
         // Queued reads normally wait until a quorum has answered the previous round of heartbeats.
         // That round may have been lost, so start a round for the queued reads now. Replies to the
         // new round also confirm the reads of the previous one.
-        if self.reads.has_waiting() && self.has_committed_in_term(common) {
+        if self.reads.has_waiting() && self.knows_all_commits(common) {
             self.reads.begin_round(common.commit());
         }
         let context = self.reads.heartbeat_context();
@@ -289,10 +287,12 @@ impl Leader {
         }
     }
 
-    /// Returns true once an entry of this term is committed. The commit index then covers every
-    /// write that was ever acknowledged.
-    fn has_committed_in_term(&self, common: &Common) -> bool {
-        common.commit() >= self.first
+    /// Returns true once the commit index covers every write that was ever acknowledged, so that the
+    /// leader may serve reads. All of those writes precede `first` (paper 5.4.2). Usually `first` must
+    /// commit to show which of them are committed, but not if the leader knew that all of them were.
+    /// It can then serve reads even while its followers have no disk space for new entries.
+    fn knows_all_commits(&self, common: &Common) -> bool {
+        common.commit().next() >= self.first
     }
 
     pub fn read_index(&mut self, common: &mut Common, read: Read, fx: &mut Effects) {
@@ -318,7 +318,7 @@ impl Leader {
     ) -> bool {
         let follows = self.peers.get(&from).is_some_and(|peer| !peer.is_suspect);
         let is_known = |id| id == common.id() || id == from && follows;
-        let answers = self.has_committed_in_term(common) && quorum::holds(&common.conf, is_known);
+        let answers = self.knows_all_commits(common) && quorum::holds(&common.conf, is_known);
         if answers {
             let index = common.commit();
             common.send(from, MessageBody::ReadIndexReply { context, index }, fx);
@@ -332,7 +332,7 @@ impl Leader {
         let me = common.id();
         while !self.reads.is_empty() {
             if !self.reads.is_round_in_flight() {
-                if !self.has_committed_in_term(common) {
+                if !self.knows_all_commits(common) {
                     return;
                 }
                 self.reads.begin_round(common.commit());

@@ -1,6 +1,6 @@
 //! Linearizable reads without a log entry (thesis 6.4).
 //!
-//! A leader that has committed an entry in its own term knows every entry that was committed
+//! A leader whose entries of earlier terms are all committed knows every entry that was committed
 //! before. It cannot know by itself whether it is still the leader. So it records its commit index
 //! and sends heartbeats. Once a quorum has replied *in its term*, the recorded index is a safe read
 //! index.

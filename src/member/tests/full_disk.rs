@@ -21,6 +21,11 @@ fn small_reserve(config: &mut BootConfig) {
     config.checkpoint.slack_bytes = RESERVE / 2;
 }
 
+fn short_log(config: &mut BootConfig) {
+    small_reserve(config);
+    (config.core.trim.keep_entries, config.core.trim.step_entries) = (2, 1);
+}
+
 fn ask(cluster: &mut Cluster, id: NodeId, command: Command) -> Result<Answer, ApiError> {
     cluster.call(id, |token| Action::Propose {
         group: ROOT,
@@ -194,6 +199,54 @@ fn a_full_member_that_the_quorum_needs_raises_the_alarm_until_the_third_is_back(
     ask(&mut cluster, leader, Command::DeleteRange(deletion(0, 10))).expect("deletions go on");
     cluster.start(others[0]).unwrap();
     accepts_writes_again(&mut cluster, leader);
+}
+
+/// Returns a cluster in which a member with a full disk has missed `writes` puts, and another one has
+/// then crashed. Also returns the full member and the healthy one.
+fn behind_and_needed(
+    tune: fn(&mut BootConfig),
+    writes: u64,
+    value: &str,
+    loses_leader: bool,
+) -> (Cluster, NodeId, NodeId) {
+    let mut cluster = Cluster::settled(3, 1, tune);
+    let leader = cluster.leader(ROOT).unwrap();
+    let [full, follower] = cluster.others(leader)[..] else { unreachable!() };
+    put_keys(&mut cluster, leader, 100, LeaseId::NONE);
+    fill(&cluster, full, 0);
+    run_with_upkeep(&mut cluster, 2_000);
+    for n in 0..writes {
+        cluster.write(leader, ROOT, &format!("missed{n}"), value).unwrap();
+        run_with_upkeep(&mut cluster, 300);
+    }
+    assert_eq!(cluster.view(full, ROOT).live_keys(), 100);
+    cluster.crash(if loses_leader { leader } else { follower });
+    run_with_upkeep(&mut cluster, 15_000);
+    (cluster, full, if loses_leader { follower } else { leader })
+}
+
+#[test]
+fn a_full_member_that_is_behind_catches_up_when_the_quorum_needs_it() {
+    for (tune, writes) in [(small_reserve as fn(&mut BootConfig), 1), (short_log, 40)] {
+        for loses_leader in [false, true] {
+            let (mut cluster, full, healthy) = behind_and_needed(tune, writes, "v", loses_leader);
+            assert_eq!(alarmed(&cluster, healthy), [full], "{writes} writes");
+            ask(&mut cluster, full, Command::DeleteRange(deletion(0, 10))).unwrap();
+            assert_eq!(cluster.view(full, ROOT).live_keys(), 90 + writes);
+        }
+    }
+}
+
+#[test]
+fn a_full_member_that_cannot_catch_up_confirms_reads_and_resumes_once_space_is_freed() {
+    let value = incompressible_text(200_000);
+    let (mut cluster, full, healthy) = behind_and_needed(short_log, 20, &value, true);
+    cluster.call(healthy, |token| Action::Read { group: ROOT, token }).unwrap();
+    run_with_upkeep(&mut cluster, 30_000);
+    assert_eq!(cluster.view(full, ROOT).live_keys(), 100);
+    cluster.nodes[&full].disk.set_capacity(None);
+    run_with_upkeep(&mut cluster, 4_000);
+    assert_eq!(cluster.view(full, ROOT).live_keys(), 120);
 }
 
 #[test]

@@ -133,11 +133,15 @@ impl<M: StateMachine> Applier<M> {
     }
 
     /// Grows the reserve file back to its full size, provided that at least half of `reserve_bytes`
-    /// stays free on the disk.
+    /// stays free on the disk. Shrinks it if the core has lowered `reserve_bytes`.
     pub fn refill_reserve_file(&mut self) -> Result<(), StorageError> {
         let reserve = self.space.policy.reserve_bytes;
         let lacking = (reserve / 4).saturating_sub(self.space.reserve_file_bytes);
-        if lacking > 0 && self.store.free_bytes().is_ok_and(|free| free >= lacking + reserve / 2) {
+        let is_too_large = reserve > 0 && self.space.reserve_file_bytes > reserve / 4;
+        if is_too_large
+            || lacking > 0
+                && self.store.free_bytes().is_ok_and(|free| free >= lacking + reserve / 2)
+        {
             self.space.reserve_file_bytes = self.store.resize_reserve_file(reserve / 4)?;
         }
         Ok(())

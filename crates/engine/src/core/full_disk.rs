@@ -13,8 +13,10 @@
 //!
 //! - the other voters are not a quorum;
 //! - it leads, and no follower has accepted leadership;
-//! - it has refused an entry, and the leader still has not committed that entry an election timeout
-//!   later.
+//! - it refuses entries, and the leader has uncommitted ones but has committed none for an election
+//!   timeout;
+//! - the leader says so (`notify_needed_voters`). A member that is far behind sees only committed
+//!   entries, so it cannot observe the previous sign.
 //!
 //! Once one member has raised the alarm, other full members add their own. Each withdraws its alarm
 //! once the members without an alarm form a quorum. A member recovers automatically when space is
@@ -28,6 +30,7 @@ use super::tick::SCAN_MS;
 use crate::StateMachine;
 use crate::apply::space::{SpacePolicy, StoreSpace};
 use crate::extension::ApplyHooks;
+use crate::multiraft::wire::NodeMessage;
 use crate::types::{
     AlarmKind, Entry, EntryKind, GroupId, LogIndex, Message, MessageBody, NodeId, Payload,
 };
@@ -60,9 +63,9 @@ struct GroupDiskState {
     /// Whether this member still leads despite its full disk, because it has no follower left to
     /// offer leadership to.
     is_stuck_leading: bool,
-    /// Since when this member has been refusing uncommitted entries for lack of disk space. If that
-    /// lasts an election timeout, it concludes that the group cannot commit without it.
-    refuses_since_ms: Option<u64>,
+    /// The leader's commit index, and since when this member has been refusing entries beyond it. If
+    /// that lasts an election timeout, it concludes that the group cannot commit without it.
+    refuses_since: Option<(LogIndex, u64)>,
     needed_until_ms: u64,
     is_left_behind: bool,
 }
@@ -85,6 +88,12 @@ pub(super) struct DiskState {
     /// not paused.
     pub fetch_at_ms: u64,
     pub fetch_pause_ms: u64,
+    /// The least free space that the store had since the last snapshot fetch began, apart from the
+    /// time in which the fetched data occupied some.
+    pub fetch_free_bytes: u64,
+    /// For each group that this member leads and that has uncommitted entries: its commit index, and
+    /// since when that has not moved.
+    stalled: BTreeMap<GroupId, (LogIndex, u64)>,
     policy: SpacePolicy,
     reported: DiskReport,
 }
@@ -164,7 +173,13 @@ impl<M: StateMachine> Core<M> {
     /// 5/4 of `CoreConfig::disk_reserve_bytes` is free, so that the state does not flap.
     pub(super) fn review_disk(&mut self) {
         let is_full = self.lacking_bytes(if self.disk.is_full { 5 } else { 4 }) != (0, 0);
-        let reserve_bytes = self.config.disk_reserve_bytes;
+        // If a quorum is waiting for a snapshot that did not fit, give it most of the reserve file.
+        let needs_reserve = self.disk.fetch_pause_ms > 0
+            && self.disk.group_states.values().any(|it| self.now_ms < it.needed_until_ms);
+        let reserve_bytes = self.config.disk_reserve_bytes / if needs_reserve { 8 } else { 1 };
+        if reserve_bytes < self.disk.policy.reserve_bytes {
+            self.disk.fetch_free_bytes = 0;
+        }
         let policy = SpacePolicy { reserve_bytes, is_short: !self.has_spare_disk() };
         if std::mem::replace(&mut self.disk.policy, policy) != policy {
             self.out.push(Effect::State(ApplyWorkerJob::SpacePolicy(policy)));
@@ -183,9 +198,65 @@ impl<M: StateMachine> Core<M> {
         self.disk.group_states.retain(|group, _| self.groups.contains_key(group));
         self.disk.alarmed.retain(|group| self.groups.contains_key(group));
         self.report_disk();
-        if (1..=self.now_ms).contains(&self.disk.fetch_at_ms) {
-            self.disk.fetch_at_ms = 0;
+        self.resume_fetches_if_due();
+        self.notify_needed_voters();
+    }
+
+    /// Ends a pause of snapshot fetches when its time is up, or earlier if space has been freed.
+    fn resume_fetches_if_due(&mut self) {
+        let free = self.store_free_bytes();
+        let disk = &mut self.disk;
+        let paused_at_ms = disk.fetch_at_ms.saturating_sub(disk.fetch_pause_ms);
+        if disk.fetch_at_ms == 0 || self.now_ms < paused_at_ms + FETCH_PAUSE_MS.0 {
+            return;
+        }
+        disk.fetch_free_bytes = disk.fetch_free_bytes.min(free);
+        let is_freed = free - disk.fetch_free_bytes > self.config.disk_reserve_bytes / 16;
+        if is_freed || self.now_ms >= disk.fetch_at_ms {
+            disk.fetch_at_ms = 0;
             self.start_fetches();
+        }
+    }
+
+    /// Notifies the voters that are behind in each group that this member leads, if the group has been
+    /// unable to commit without them for an election timeout. They may be refusing entries.
+    fn notify_needed_voters(&mut self) {
+        let (now, timeout_ms) = (self.now_ms, self.config.election_ms());
+        let mut down = self.peers.down_since(now.saturating_sub(timeout_ms));
+        down.retain(|id| self.root.members.contains_key(id));
+        let stalled = std::mem::take(&mut self.disk.stalled);
+        for group in self.host.awake() {
+            let Some(replica) = self.host.replica(group).filter(|it| it.leads_from().is_some())
+            else {
+                continue;
+            };
+            let (commit, mut since_ms) = (replica.commit(), now);
+            if commit < replica.last() {
+                since_ms = stalled.get(&group).filter(|it| it.0 == commit).map_or(now, |it| it.1);
+                self.disk.stalled.insert(group, (commit, since_ms));
+            }
+            let is_stalled = now >= since_ms + timeout_ms;
+            if !is_stalled && down.is_empty() {
+                continue;
+            }
+            for peer in replica.status().progress {
+                let is_other = |id| id != peer.id && !down.contains(&id);
+                let is_needed = is_stalled || !quorum::holds(&self.groups[&group].conf, is_other);
+                let is_behind = !peer.learner && peer.matched < commit && !down.contains(&peer.id);
+                let message = NodeMessage::Needed { group };
+                if is_needed && is_behind && self.may_send(peer.id, &message) {
+                    self.send(peer.id, message);
+                }
+            }
+        }
+    }
+
+    pub(super) fn on_needed(&mut self, from: NodeId, group: GroupId) {
+        let lacks_space = self.is_disk_exhausted() || self.disk.fetch_pause_ms > 0;
+        let follows = self.groups.get(&group).is_some_and(|it| it.soft.leader == from);
+        if self.disk.is_full && lacks_space && follows && self.host.is_awake(group) {
+            self.disk.group_states.entry(group).or_default().needed_until_ms =
+                self.now_ms + NEEDED_MS;
         }
     }
 
@@ -216,7 +287,7 @@ impl<M: StateMachine> Core<M> {
             (group_state.offered, group_state.is_stuck_leading) = (Vec::new(), false);
             return;
         }
-        (group_state.refuses_since_ms, group_state.is_left_behind) = (None, false);
+        (group_state.refuses_since, group_state.is_left_behind) = (None, false);
         if self.now_ms < group_state.offer_ends_ms || !status.transferee.is_none() {
             return;
         }
@@ -318,7 +389,7 @@ impl<M: StateMachine> Core<M> {
         let bytes = entries.iter().map(|entry| entry.cost() as u64).sum();
         if !self.is_disk_exhausted() {
             if let Some(group_state) = self.disk.group_states.get_mut(&group) {
-                (group_state.refuses_since_ms, group_state.is_left_behind) = (None, false);
+                (group_state.refuses_since, group_state.is_left_behind) = (None, false);
             }
             return self.reserve_wal_space(bytes);
         }
@@ -337,19 +408,28 @@ impl<M: StateMachine> Core<M> {
             // Clear the record of refused entries only if Raft will append these ones. It rejects
             // entries that would leave a gap after the end of the log.
             if entries[0].index <= last.next() {
-                (group_state.refuses_since_ms, group_state.is_left_behind) = (None, false);
+                (group_state.refuses_since, group_state.is_left_behind) = (None, false);
             }
-        } else if commit > last {
-            (group_state.refuses_since_ms, group_state.is_left_behind) = (None, true);
-        } else if now >= *group_state.refuses_since_ms.get_or_insert(now) + timeout_ms {
+            return true;
+        }
+        group_state.is_left_behind |= commit > last;
+        group_state.refuses_since.take_if(|(at, _)| *at != commit);
+        if entries.last().is_some_and(|entry| entry.index > commit) {
+            group_state.refuses_since.get_or_insert((commit, now));
+        }
+        if group_state.refuses_since.is_some_and(|(_, since_ms)| now >= since_ms + timeout_ms) {
             group_state.needed_until_ms = now + NEEDED_MS;
             self.review_nospace(group);
         }
-        is_admitted
+        false
     }
 
     /// Doubles the backoff for snapshot fetches, after a snapshot did not fit on the disk.
     pub(super) fn pause_fetches(&mut self) {
+        // Concurrent fetches fail together, and count as one attempt.
+        if self.now_ms < self.disk.fetch_at_ms {
+            return;
+        }
         let pause_ms = (2 * self.disk.fetch_pause_ms).clamp(FETCH_PAUSE_MS.0, FETCH_PAUSE_MS.1);
         (self.disk.fetch_pause_ms, self.disk.fetch_at_ms) = (pause_ms, self.now_ms + pause_ms);
     }

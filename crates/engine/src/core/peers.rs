@@ -28,6 +28,12 @@ impl Peers {
         self.0.get(&peer).is_some_and(|peer| !peer.up)
     }
 
+    /// Returns the peers whose connection has been broken since `since_ms` or longer.
+    pub fn down_since(&self, since_ms: u64) -> Vec<NodeId> {
+        let down = self.0.iter().filter(|(_, peer)| !peer.up && peer.since_ms <= since_ms);
+        down.map(|(id, _)| *id).collect()
+    }
+
     /// Returns since when the connection has been up without interruption.
     pub fn connected_since(&self, peer: NodeId) -> Option<u64> {
         self.0.get(&peer).filter(|peer| peer.up).map(|peer| peer.since_ms)
@@ -105,6 +111,7 @@ impl<M: StateMachine> Core<M> {
                 }
             }
             NodeMessage::Repair(message) => self.on_repair_message(from, *message),
+            NodeMessage::Needed { group } => self.on_needed(from, group),
             NodeMessage::VersionReport(report) => self.version_reported(from, report),
             NodeMessage::PrepareVersion { version, is_automatic } => {
                 self.prepare_version(version, is_automatic);

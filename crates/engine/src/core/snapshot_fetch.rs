@@ -96,6 +96,7 @@ impl<M: StateMachine> Core<M> {
             .saturating_sub(busy.len())
             .max(usize::from(is_urgent));
         for (group, _) in queued.into_iter().take(free) {
+            self.disk.fetch_free_bytes = self.store_free_bytes();
             let now = self.now_ms;
             let fetch = self.group_mut(group).fetch.as_mut().expect("it was just looked up");
             fetch.state = State::Asking;
@@ -169,7 +170,7 @@ impl<M: StateMachine> Core<M> {
     /// index.
     pub(super) fn snapshot_durable(&mut self, group: GroupId, meta: SnapshotMeta) {
         self.counters.snapshots_fetched += 1;
-        self.disk.fetch_pause_ms = 0;
+        (self.disk.fetch_pause_ms, self.disk.fetch_at_ms) = (0, 0);
         if let Some(entry) = self.groups.get_mut(&group) {
             entry.fetch = None;
             entry.conf = meta.conf.clone();

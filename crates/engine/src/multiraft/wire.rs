@@ -75,6 +75,12 @@ pub enum NodeMessage {
     },
     /// Asks for or supplies a good copy of damaged data.
     Repair(Box<RepairMessage>),
+    /// From a leader to a voter that is behind: the group cannot commit until it catches up.
+    #[doc(hidden)]
+    Needed {
+        /// The group.
+        group: GroupId,
+    },
 }
 
 /// How far the sender has got in an upgrade of the cluster version. It is sent until the upgrade is
@@ -173,6 +179,7 @@ impl NodeMessage {
             NodeMessage::VersionReport(_)
             | NodeMessage::PrepareVersion { .. }
             | NodeMessage::Repair(_) => ClusterVersion::V2,
+            NodeMessage::Needed { .. } => ClusterVersion::V3,
         }
     }
 
@@ -248,6 +255,10 @@ impl NodeMessage {
                 out.put_u8(11);
                 out.put_u32_le(prepared.0);
                 put_bool(out, *hold);
+            }
+            NodeMessage::Needed { group } => {
+                out.put_u8(14);
+                put_varint(out, group.0);
             }
             NodeMessage::PrepareVersion { version, is_automatic } => {
                 out.put_u8(12);
@@ -328,6 +339,7 @@ impl NodeMessage {
                 is_automatic: r.bool("automatic flag")?,
             },
             13 => NodeMessage::Repair(Box::new(RepairMessage::read(r)?)),
+            14 => NodeMessage::Needed { group: GroupId(r.varint("group")?) },
             _ => return Err(r.error("kind of node message")),
         })
     }
