@@ -179,7 +179,8 @@ rules! {
     // Identity.
     "wiped-accepted": "no member completes a handshake with a member whose disk was wiped",
     "wiped-heard": "no member accepts messages from a member whose disk was wiped",
-    "wiped-applies": "a member whose disk was wiped applies no entries",
+    "wiped-applies": "a member whose disk was wiped applies no entries of its cluster",
+    "second-cluster": "a wiped member that starts a cluster by itself stops once its peers reach it, keeps its writes, and joins once it is replaced",
     "removed-accepted": "a member that has applied a peer's removal refuses that peer's handshakes",
     "handshake-refused": "handshakes between valid members of the same cluster succeed",
     "foreign-heard": "members of different clusters refuse each other, on both sides of the connection",

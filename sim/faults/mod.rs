@@ -111,6 +111,7 @@ quorate_dst::faults! {
     Stop "stop": "a server is asked to stop, as by SIGTERM, and must exit in time",
     LostAnswer "lost-answer": "a member's response is lost before it reaches the client",
     Garbled "garbled": "a bit is flipped on a peer connection; the connection must close, with no other effect",
+    Undialable "undialable": "a member can dial its peers, but they cannot dial it",
     Stranger "stranger": "a non-member connects to a peer address and sends garbage, nothing, or another protocol version",
     WallJump "wall-jump": "the wall clock jumps by hours; no guarantee may depend on it",
     Operator "operator": "an operator backs up, loses and restores a cluster during writes; each restore counts as an effect",
@@ -126,7 +127,7 @@ impl Fault {
     pub fn is_servers_only(self) -> bool {
         use Fault::*;
         matches!(self, GroupClone | ManyGroups | Auth | Locks)
-            || matches!(self, Stop | LostAnswer | Garbled | Stranger | WallJump)
+            || matches!(self, Stop | LostAnswer | Garbled | Stranger | Undialable | WallJump)
             || matches!(self, Operator | WrongFlags | MixedRestore | Takeover | BackupOutage)
     }
 

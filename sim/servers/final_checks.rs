@@ -49,12 +49,10 @@ impl FinalChecks {
     /// member, backoffs and a Raft snapshot.
     fn bound_us(&self) -> u64 {
         let plan = &self.world.plan;
-        // Allow 30 s more if a stream can go silent, because it is half-open or a frame's length is
-        // garbled. A member needs that long to detect a dead bulk stream (`transport::dial`), and
-        // only then restarts the Raft snapshot transfer that used it.
-        let is_on = |fault: Fault| plan.faults.get(&fault) == Some(&true);
-        let may_go_silent = is_on(Fault::HalfOpen) || is_on(Fault::Garbled);
-        let dead_bulk = if may_go_silent { 30 * SECOND } else { 0 };
+        // Allow 30 s more in runs with half-open connections. A member needs that long to detect a
+        // dead bulk stream (`transport::dial`), and only then restarts the Raft snapshot transfer
+        // that used it.
+        let dead_bulk = if plan.on(Fault::HalfOpen) { 30 * SECOND } else { 0 };
         plan.election_us() * 10 + plan.timeout_us * 2 + 15 * SECOND + dead_bulk
     }
 

@@ -102,7 +102,9 @@ impl World {
                 Role::Wiped,
             ) => true,
             // A member that once joined tries that again on an empty disk, and the peers refuse.
-            (End::Refused(_), Role::Wiped) => has_joined,
+            (End::Refused(text), Role::Wiped) => {
+                has_joined || text.contains("already been bootstrapped")
+            }
             (End::Member(ExitReason::Removed), Role::Member) => condition == Condition::Leaving,
             (End::Refused(_), Role::Member) if condition == Condition::Joining => true,
             (End::Refused(text), Role::Member)
@@ -156,7 +158,10 @@ async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) 
     options.boot = with_small_limits(&plan, options.boot);
     // A write that exceeds this limit is never accepted, and restores send large chunks.
     options.boot.core.waiting_bytes_max = options.boot.core.waiting_bytes_max.max(1 << 20);
-    if role != Role::Operated {
+    // Such a member is a cluster of its own until a peer reaches it (`lost_disk` checks that part). The
+    // workload's model does not describe it, but it must not affect the real cluster.
+    let is_second_cluster = role == Role::Wiped && config.initial_cluster.len() == 1;
+    if role != Role::Operated && !is_second_cluster {
         options.start.observer = Some(Arc::new(ApplyObserver { world: world.clone(), host, role }));
     }
     let running = match quorate::startup::start(&io, options).await {
@@ -179,7 +184,7 @@ async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) 
             if let Some(process) =
                 machine.process.as_mut().filter(|p| p.sim_process.number == number)
             {
-                process.front = Some(front);
+                process.front = (!is_second_cluster).then_some(front);
                 process.running = Some(running.clone());
                 if role.is_member() {
                     machine.member = Some(running.handle.member_id());

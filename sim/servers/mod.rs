@@ -27,6 +27,7 @@ mod keyspaces;
 mod launch;
 mod locks;
 mod log_capture;
+mod lost_disk;
 mod membership;
 mod nemesis;
 mod net;
@@ -77,6 +78,7 @@ pub fn self_check() {
     keyspaces::self_check();
     locks::self_check();
     damage::self_check();
+    lost_disk::self_check();
 }
 
 /// Runs one seed. Must be called inside a madsim runtime, on a dedicated thread.
@@ -105,6 +107,13 @@ pub async fn run_seed(job: Job) -> Outcome {
             World::new(operator::plan(&world.plan), recorder.clone(), world.log_counts.clone());
         worlds.push(Arc::downgrade(&world));
         recorder.check(operator::run(world.clone()).await);
+        world.hosts().for_each(|host| world.kill(host, false));
+    }
+    if world.plan.on(Fault::Wipe) && !recorder.is_broken() {
+        let world =
+            World::new(lost_disk::plan(&world.plan), recorder.clone(), world.log_counts.clone());
+        worlds.push(Arc::downgrade(&world));
+        recorder.check(lost_disk::run(&world).await);
         world.hosts().for_each(|host| world.kill(host, false));
     }
     let (trace, events) = recorder.trace_hash();

@@ -114,6 +114,7 @@ fn inject_fault(world: &Arc<World>, fault: Fault, draw: Draw) {
             world.recorder.fired(fault);
             world.fabric.cut(host, other, fault);
         }
+        Fault::Undialable => world.fabric.make_undialable(host),
         Fault::SlowLink => {
             world.recorder.fired(fault);
             world.fabric.set_slow(host, other, true);
@@ -215,11 +216,7 @@ fn inject_on_machine(world: &Arc<World>, fault: Fault, draw: Draw) {
         return;
     }
     let impostor = matches!(fault, Fault::Wipe | Fault::ForeignPeer | Fault::OtherClusterDir);
-    // On an empty disk, the founder of a cluster of one would found it again, and need no peer.
-    let is_sole_founder = host == 0 && world.plan.members == 2 && world.plan.on(Fault::AddVoter);
-    if fault == Fault::Wipe && is_sole_founder {
-        return;
-    }
+
     let degrades = fault == Fault::Remove || DAMAGES.contains(&fault);
     if impostor || degrades {
         if world.is_degraded.load(Ordering::Relaxed) || !is_known_to_all_peers(world, host) {
@@ -395,12 +392,13 @@ pub fn self_check() {
     });
 }
 
-/// Returns whether the process on `host` knows of a leader. For a wiped or foreign member, this
+/// Returns whether the process on `host` knows of a leader other than itself as the only member.
+/// For a wiped or foreign member, this
 /// means that a member of the real cluster has wrongly talked to it.
 fn has_leader(world: &World, host: usize) -> bool {
     let led = world.with(host, |machine| {
         let running = machine.process.as_ref()?.running.clone()?;
-        Some(running.handle.has_leader())
+        Some(running.handle.has_leader() && running.handle.members().len() != 1)
     });
     led == Some(true)
 }

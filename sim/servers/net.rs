@@ -44,6 +44,8 @@ struct Host {
     up: bool,
     /// Whether the machine's processes have stopped reading from their streams.
     deaf: bool,
+    /// Whether a firewall drops new connections to the machine.
+    is_undialable: bool,
     listeners: BTreeMap<String, ListenSocket>,
 }
 
@@ -183,11 +185,18 @@ impl Fabric {
         let hosts = self.plan.members;
         for from in 0..hosts {
             self.set_deaf(from, false);
+            self.state().hosts[from].is_undialable = false;
             for to in 0..hosts {
                 self.set_slow(from, to, false);
                 self.heal_link(from, to);
             }
         }
+    }
+
+    /// Drops new connections to `host` until `heal_all`.
+    pub fn make_undialable(&self, host: usize) {
+        self.recorder.fired(Fault::Undialable);
+        self.state().hosts[host].is_undialable = true;
     }
 
     pub fn set_slow(&self, from: usize, to: usize, slow: bool) {
@@ -538,6 +547,10 @@ async fn dial(
             let back = fabric.delay(&mut state, to, from);
             match (reached, state.hosts[to].listeners.contains_key(&addr)) {
                 (false, _) => None,
+                _ if state.hosts[to].is_undialable => {
+                    fabric.recorder.mattered(Fault::Undialable);
+                    None
+                }
                 (true, false) => Some((back, None)),
                 (true, true) => {
                     state.next_stream += 1;

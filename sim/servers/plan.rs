@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 pub const FAULTS: &[Fault] = &[
     Fault::Partition,
     Fault::OneWay,
+    Fault::Undialable,
     Fault::IsolateLeader,
     Fault::SlowLink,
     Fault::Reset,
@@ -51,6 +52,7 @@ pub const FAULTS: &[Fault] = &[
 const NEEDS_PEER: &[Fault] = &[
     Fault::Partition,
     Fault::OneWay,
+    Fault::Undialable,
     Fault::IsolateLeader,
     Fault::SlowLink,
     Fault::Transfer,

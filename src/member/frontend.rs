@@ -70,6 +70,10 @@ impl Frontend for KvFrontend {
     type Slot = KeyspaceSlot;
     type Summary = GroupStats;
 
+    fn authenticates_clients(shared: &Shared) -> Option<bool> {
+        Some(shared.slot(GroupId::ROOT).is_none_or(|root| root.view().auth().is_enabled()))
+    }
+
     fn open_slot(
         shared: &Shared,
         group: GroupId,

@@ -1,9 +1,10 @@
 //! Joins a member without data to a running cluster. The member requests the member list from the
 //! peers in `--initial-cluster`, and finds itself in that list by its peer URLs.
 //!
-//! The checks are etcd's: `--initial-cluster` must list exactly the cluster's members, with the
-//! same URLs. Each error is one line that gives the remedy, and contains the etcd text that
-//! operators search for. Nothing is written until all checks have passed.
+//! As in etcd, the member must have been added. Unlike in etcd, the rest of `--initial-cluster` may
+//! be outdated, as it is in the manifest of a member that is being replaced. Each error is one line
+//! that gives the remedy, and contains the etcd text that operators search for.
+//! Nothing is written until all checks have passed.
 
 use super::identity::urls_of;
 use super::options::{ClusterOptions, InitialMember, joined};
@@ -29,6 +30,13 @@ pub(super) struct Assignment {
     /// A hash that identifies the state from which the cluster's Raft logs start. `None` if the
     /// member that responded does not know it.
     pub fingerprint: Option<Fingerprint>,
+}
+
+impl Assignment {
+    pub fn new(roster: &Roster, node: NodeId) -> Assignment {
+        let fingerprint = Fingerprint::in_version(&roster.server_version);
+        Assignment { cluster: roster.cluster, node, fingerprint }
+    }
 }
 
 /// Asks the other members for the cluster's ID and for the ID of the member that the options
@@ -60,12 +68,12 @@ pub(super) async fn find_assignment(
                     let rows: Vec<Url> = roster.members.iter().flat_map(urls_of).collect();
                     let mut all = config.other_peer_urls();
                     all.extend(me.peer_urls.iter().chain(&rows));
-                    names.learn(all, io).await;
+                    // This member's own name may have no address until it is healthy.
+                    if !roster.members.iter().any(|it| urls_of(it) == me.peer_urls) {
+                        names.learn(all, io).await;
+                    }
                     match assign(config, learners_max, me, &roster, &names) {
-                        Ok(node) => {
-                            let fingerprint = Fingerprint::in_version(&roster.server_version);
-                            return Ok(Assignment { cluster: roster.cluster, node, fingerprint });
-                        }
+                        Ok(node) => return Ok(Assignment::new(&roster, node)),
                         Err(why) => {
                             refusal = Some(why);
                             answered.push(url);
@@ -94,14 +102,8 @@ pub(super) async fn find_assignment(
     }))
 }
 
-/// Checks the options against the cluster's member list, and returns this member's ID.
-fn assign(
-    config: &ClusterOptions,
-    learners_max: usize,
-    me: &InitialMember,
-    roster: &Roster,
-    names: &Names,
-) -> Result<NodeId, String> {
+/// Checks that this member's release and settings allow it to join the cluster.
+pub(super) fn check_cluster(roster: &Roster, learners_max: usize) -> Result<(), String> {
     if !(PROTOCOL_VERSION_MIN..=PROTOCOL_VERSION).contains(&roster.protocol_version) {
         return Err(format!(
             "incompatible with current running cluster: the cluster version is {} (release {}), \
@@ -112,6 +114,27 @@ fn assign(
             roster.server_version.escape_debug()
         ));
     }
+    let learners = roster.members.iter().filter(|member| member.is_learner).count();
+    if learners > learners_max {
+        return Err(format!(
+            "membership: too many learner members in cluster: the cluster has {learners}, but \
+             this member's --max-learners is {}. Start every member with the same --max-learners \
+             value",
+            learners_max
+        ));
+    }
+    Ok(())
+}
+
+/// Checks the options against the cluster's member list, and returns this member's ID.
+fn assign(
+    config: &ClusterOptions,
+    learners_max: usize,
+    me: &InitialMember,
+    roster: &Roster,
+    names: &Names,
+) -> Result<NodeId, String> {
+    check_cluster(roster, learners_max)?;
     let is =
         |member: &Member, entry: &InitialMember| names.same(&urls_of(member), &entry.peer_urls);
     let invalid = |why: String| {
@@ -123,11 +146,19 @@ fn assign(
         )
     };
     let own = roster.members.iter().find(|member| is(member, me));
-    if own.is_none()
-        && !config.initial_cluster.iter().any(|entry| {
-            entry.name != me.name && !roster.members.iter().any(|member| is(member, entry))
-        })
-    {
+    if let Some(own) = own {
+        if !own.name.is_empty() {
+            return Err(format!(
+                "member {} has already been bootstrapped with a different data directory; remove \
+                 the member, add it again, and start it with an empty data directory",
+                own.id
+            ));
+        }
+        return Ok(own.id);
+    }
+    if !config.initial_cluster.iter().any(|entry| {
+        entry.name != me.name && !roster.members.iter().any(|member| is(member, entry))
+    }) {
         // The member being started is the only entry of `--initial-cluster` that the cluster lacks.
         // The usual cause is that the operator did not run `member add`.
         let count = match roster.members.len() == config.initial_cluster.len() {
@@ -152,33 +183,11 @@ fn assign(
             config.initial_cluster.len()
         )));
     }
-    for member in &roster.members {
-        if !config.initial_cluster.iter().any(|entry| is(member, entry)) {
-            return Err(invalid(format!(
-                "unmatched member while checking PeerURLs: no match found for existing member {}. \
-                 In --initial-cluster, list every member that \"etcdctl member list\" shows",
-                describe_member(member)
-            )));
-        }
-    }
-    let learners = roster.members.iter().filter(|member| member.is_learner).count();
-    if learners > learners_max {
-        return Err(format!(
-            "membership: too many learner members in cluster: the cluster has {learners}, but \
-             this member's --max-learners is {}. Start every member with the same --max-learners \
-             value",
-            learners_max
-        ));
-    }
-    let own = own.expect("as many members as entries, and each has its own");
-    if !own.name.is_empty() {
-        return Err(format!(
-            "member {} has already been bootstrapped with a different data directory; remove the \
-             member, add it again, and start it with an empty data directory",
-            own.id
-        ));
-    }
-    Ok(own.id)
+    Err(invalid(format!(
+        "unmatched member while checking PeerURLs: the cluster has no member at {}. In \
+         --initial-cluster, list every member that \"etcdctl member list\" shows",
+        joined(&me.peer_urls)
+    )))
 }
 
 fn describe_member(member: &Member) -> String {
@@ -232,6 +241,8 @@ mod tests {
     #[test]
     fn a_member_is_known_by_its_urls() {
         assert_eq!(assigned(ALL, &roster()), Ok(NodeId(3)));
+        let outdated = "a=http://127.0.0.1:1,c=http://10.0.0.3:3";
+        assert_eq!(assigned(outdated, &roster()), Ok(NodeId(3)));
     }
 
     #[test]
@@ -245,8 +256,8 @@ mod tests {
         let mut learners = roster();
         learners.members[1].is_learner = true;
         learners.members[2].is_learner = true;
-        let short = "a=http://127.0.0.1:1,c=http://10.0.0.3:3";
-        let wrong = "a=http://127.0.0.1:1,b=http://10.0.0.2:9,c=http://10.0.0.3:3";
+        let short = "x=http://10.0.0.9:9,c=http://10.0.0.3:9";
+        let wrong = "a=http://127.0.0.1:1,b=http://10.0.0.2:9,c=http://10.0.0.3:9";
         let moved = "a=http://127.0.0.1:1,b=http://10.0.0.2:2,c=http://10.0.0.3:9";
         for (cluster, roster, parts) in [
             (

@@ -8,12 +8,13 @@
 //! - `decision_table` decides whether to serve, bootstrap, take over etcd's files, or refuse.
 //! - `takeover` converts etcd's files.
 //! - `identity` checks that the options describe the existing member.
+//! - `rejoin` looks for a running cluster before the member bootstraps one.
 //! - `join` gets a new member's IDs from a running cluster.
 //! - `force_new_cluster` implements `--force-new-cluster`.
 //!
-//! A start never removes data, and a refused start writes nothing. All I/O goes through `Io`, so
-//! the server and the simulator run the same code. The caller handles flags, signals, client ports
-//! and discovery.
+//! A start never removes data, and a refused start changes no store or WAL. All I/O goes through
+//! `Io`, so the server and the simulator run the same code. The caller handles flags, signals,
+//! client ports and discovery.
 
 mod decision_table;
 mod force_new_cluster;
@@ -21,7 +22,9 @@ mod identity;
 mod inspect;
 mod join;
 mod options;
+mod rejoin;
 mod resolver;
+mod set_aside;
 mod takeover;
 
 #[cfg(test)]
@@ -60,6 +63,10 @@ pub enum StartError {
     /// The cluster to join could not be reached, or does not expect this member.
     #[error("{0}")]
     Join(String),
+    /// A running cluster has seen this member with another data directory.
+    #[doc(hidden)]
+    #[error("{0}")]
+    AlreadyBootstrapped(String),
     /// etcd's files could not be converted.
     #[error("cannot take over the etcd data directory {data_dir}: {error}")]
     Takeover { error: RestoreError, data_dir: PathBuf },
@@ -135,6 +142,9 @@ pub fn plan(disk: &Arc<dyn Disk>, location: &Location) -> Result<Plan, StartErro
             chosen.to_path_buf()
         }
     };
+    if set_aside::is_interrupted(&**disk, &data_dir) {
+        return Ok(Plan { data_dir, action: Action::Bootstrap });
+    }
     // Refuse the data directory of another application that is built on `quorate-engine`. Its store
     // and WAL have the same formats as ours, so only this marker file distinguishes it.
     let marker = data_dir.join(quorate_engine::boot::CLUSTER_NAME_FILE);
@@ -164,12 +174,19 @@ async fn starting(io: &Io, mut options: Options) -> Result<Running, StartError> 
         Action::TakeOver | Action::ResumeTakeover => {
             takeover::run(io, &options, action == Action::ResumeTakeover).await?;
         }
+        Action::Bootstrap if set_aside::is_interrupted(&*io.disk, &data_dir) => {
+            set_aside::finish(&*io.disk, &options.boot)
+                .map_err(|error| StartError::boot(error, &data_dir))?;
+        }
         Action::Bootstrap => takeover::warn_of_kept_files(&*io.disk, &data_dir),
         Action::Serve => {}
     }
     // A takeover has already checked the options against etcd's files.
     let is_checked = matches!(action, Action::TakeOver | Action::ResumeTakeover);
-    let (boot, inherited) = identify(io, &options, is_checked).await?;
+    let mut io = io.clone();
+    let assigned = if is_checked { None } else { rejoin::run(&mut io, &mut options).await? };
+    let io = &io;
+    let (boot, inherited) = identify(io, &options, is_checked, assigned).await?;
     if let Some(fingerprint) = inherited {
         initial_state::record(&*io.disk, &data_dir, boot.core.incarnation, fingerprint)
             .map_err(|error| StartError::boot(error, &data_dir))?;
@@ -191,7 +208,7 @@ async fn starting(io: &Io, mut options: Options) -> Result<Running, StartError> 
 /// directory if that holds a member, and otherwise from the options. This function writes nothing.
 /// Unlike `plan`, it does not check whether the files allow a start.
 pub async fn boot_config(io: &Io, options: &Options) -> Result<BootConfig, StartError> {
-    Ok(identify(io, options, false).await?.0)
+    Ok(identify(io, options, false, None).await?.0)
 }
 
 /// Implements `boot_config`. If the member is joining a cluster, this also returns the cluster's
@@ -200,6 +217,7 @@ async fn identify(
     io: &Io,
     options: &Options,
     is_checked: bool,
+    assigned: Option<join::Assignment>,
 ) -> Result<(BootConfig, Option<Fingerprint>), StartError> {
     let (mut boot, cluster) = (options.boot.clone(), &options.cluster);
     let found = boot::whose(&io.disk, &boot.data_dir, boot.wal_dir.as_deref())
@@ -212,10 +230,13 @@ async fn identify(
             }
             (found.cluster, found.node, Bootstrap::Never)
         }
-        None if cluster.state == InitialClusterState::Existing => {
-            let assignment = join::find_assignment(io, cluster, boot.core.learners_max)
-                .await
-                .map_err(StartError::Join)?;
+        None if assigned.is_some() || cluster.state == InitialClusterState::Existing => {
+            let assignment = match assigned {
+                Some(assignment) => assignment,
+                None => join::find_assignment(io, cluster, boot.core.learners_max)
+                    .await
+                    .map_err(StartError::Join)?,
+            };
             inherited = assignment.fingerprint;
             (assignment.cluster, assignment.node, Bootstrap::Join)
         }

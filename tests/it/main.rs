@@ -36,6 +36,7 @@ mod inputs;
 mod install;
 mod keyspaces;
 mod lock_command;
+mod lost_disk;
 mod membership;
 mod operations;
 mod pages;

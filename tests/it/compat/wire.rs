@@ -74,6 +74,8 @@ pub fn min_version(value: &Value) -> ClusterVersion {
     match value {
         Value::Proposal(proposal) => proposal.command.min_version(),
         Value::Node(message) => message.min_version(),
+        Value::Peer(frame) => frame.min_version(),
+        Value::Greeting(greeting) => greeting.min_version(),
         _ => ClusterVersion::V1,
     }
 }

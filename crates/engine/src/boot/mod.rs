@@ -16,6 +16,8 @@ pub mod damage;
 pub mod engine;
 mod error;
 pub mod force_new_cluster;
+#[doc(hidden)]
+pub mod probation;
 mod recovery;
 pub mod rewrite;
 pub mod side_file;

@@ -20,6 +20,11 @@ pub trait Net: Send + Sync {
     fn resolve(&self, _host: String) -> BoxFuture<io::Result<Vec<IpAddr>>> {
         Box::pin(std::future::ready(Ok(Vec::new())))
     }
+    /// Returns whether every listener accepts only callers that have a trusted certificate.
+    #[doc(hidden)]
+    fn authenticates_callers(&self) -> bool {
+        false
+    }
 }
 
 /// A socket that accepts connections.

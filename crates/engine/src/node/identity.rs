@@ -16,6 +16,7 @@
 
 use super::config::Urls;
 use super::{Config, StartError};
+use crate::boot::probation::Probation;
 use crate::boot::{self, Bootstrap, CLUSTER_NAME_FILE, side_file};
 use crate::cluster::membership::{cluster_id, member_id};
 use crate::cluster::state::ClusterState;
@@ -57,6 +58,18 @@ pub(super) async fn identify(
             let (cluster, node) = (stored.cluster, stored.node);
             check_name(&*io.disk, config, cluster)?;
             check_url(config, urls, node, &state)?;
+            if let Some(Probation::Superseded(peers)) =
+                Probation::read(&*io.disk, &config.data_dir, stored.incarnation)?
+            {
+                return Err(StartError::OtherCluster(format!(
+                    "{} holds a second cluster with the ID of the cluster at {}, because this \
+                     member started on an empty directory with no other peer configured. Move \
+                     the directory aside, remove the member from that cluster, add it again, and \
+                     start it with all peers configured",
+                    config.data_dir.display(),
+                    peers.join(", ")
+                )));
+            }
             check_peers(io, config, urls, cluster).await?;
             Ok(Identity { cluster, node, bootstrap: Bootstrap::Never })
         }

@@ -97,6 +97,13 @@ pub trait Frontend: Sized + Send + Sync + 'static {
     /// from memory.
     fn summarize(slot: &GroupSlot<Self>) -> Self::Summary;
 
+    /// Returns whether clients at the peer port need credentials to change the membership, or `None`
+    /// if that port serves no clients.
+    #[doc(hidden)]
+    fn authenticates_clients(shared: &Shared<Self>) -> Option<bool> {
+        None
+    }
+
     /// Logs or counts something that the runtime has done.
     fn observe(shared: &Shared<Self>, observation: Observation<'_, Self::Machine>);
 

@@ -14,6 +14,7 @@ mod clean_shutdown;
 mod frontend;
 pub mod mailbox;
 pub mod peers;
+mod probation;
 pub mod readiness;
 mod repair;
 pub mod shared;

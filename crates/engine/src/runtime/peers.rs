@@ -282,7 +282,7 @@ impl<F: Frontend> Streams<F> {
                             return;
                         }
                     },
-                    PeerFrame::Ping(_) | PeerFrame::Pong { .. } => return,
+                    PeerFrame::Ping(_) | PeerFrame::Pong { .. } | PeerFrame::DialBack(_) => return,
                 };
                 let incarnation = self.incarnation(from);
                 let action = Action::Frame { from, incarnation, message };

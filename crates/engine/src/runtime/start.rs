@@ -2,13 +2,14 @@
 
 use super::clean_shutdown::CleanShutdownFile;
 use super::peers::Streams;
+use super::probation::{CallerCheck, was_always_alone};
 use super::shared::{ExitReason, Shared};
 use super::tasks::Running;
 use super::{Frontend, Observation, tasks};
 use crate::boot::BootError;
 use crate::boot::engine::Engine;
 use crate::core::config::CoreConfig;
-use crate::io::{Clock, Io, until};
+use crate::io::{Clock, Io, TaskKind, until};
 use crate::multiraft::output::BOOT_INDEX;
 use crate::transport::{LocalIdentity, StartError};
 use crate::types::GroupId;
@@ -66,6 +67,13 @@ pub async fn start<F: Frontend>(
     F::observe(&shared, Observation::ClusterChanged(&applier.root()));
     let shared = Arc::new(shared);
 
+    let is_first_start =
+        engine.core.logged(GroupId::ROOT).is_some_and(|(_, last)| last <= BOOT_INDEX);
+    let caller_check = was_always_alone(&applier.root())
+        .then(|| CallerCheck::new(shared.clone(), data_dir.into(), incarnation, is_first_start))
+        .transpose()
+        .map_err(|error| OpenError::Boot(error.into()))?;
+
     let streams = Streams::new(node);
     let local = LocalIdentity { cluster, node, incarnation, server_version, peer_urls };
     streams.start(io.clone(), local, listen, ask, &shared).await.map_err(OpenError::Peers)?;
@@ -81,8 +89,18 @@ pub async fn start<F: Frontend>(
     for position in positions.iter().filter(|position| position.matches(&engine.core)) {
         shared.readiness.remove(position.group);
     }
-    if engine.core.logged(GroupId::ROOT).is_some_and(|(_, last)| last <= BOOT_INDEX) {
+    if is_first_start {
         shared.readiness.mark_all_new();
+    }
+    let peers = streams.peers().expect("the transport has started");
+    let weak = Arc::downgrade(&shared);
+    peers.set_is_open(move || {
+        weak.upgrade().is_some_and(|it| {
+            it.is_current(GroupId::ROOT) && F::authenticates_clients(&it) == Some(false)
+        })
+    });
+    if let Some(check) = caller_check {
+        io.tasks.spawn("probation", TaskKind::Shared, Box::pin(check.run(peers.unknown_callers())));
     }
     let mut running = tasks::spawn(shared, engine, streams);
     running.marker = Some(marker);

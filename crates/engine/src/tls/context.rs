@@ -88,6 +88,11 @@ impl TlsContext {
         Ok(Arc::new(TlsContext { port, options, provider, versions, files, lines, reverse_dns }))
     }
 
+    /// Returns whether a caller needs a trusted certificate.
+    pub(super) fn requires_client_certificate(&self) -> bool {
+        self.files.current().rules.requires_client_certificate()
+    }
+
     /// Runs the server side of a handshake. On failure, logs the reason and returns `None`.
     pub async fn accept(
         &self,

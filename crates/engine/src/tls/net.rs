@@ -27,6 +27,7 @@ use crate::types::limits;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -57,13 +58,19 @@ pub struct PeerNet {
     http_channel: Option<HttpSender>,
     /// Sockets that `bind` has bound and `listen` has not yet taken over, by address.
     bound: Mutex<BTreeMap<String, Bound>>,
+    has_plaintext_listener: AtomicBool,
 }
 
 impl PeerNet {
     /// Creates the network. `secure` is required for `https://` and `unixs://` addresses. HTTP
     /// connections are sent to `http_channel`, or closed if it is `None`.
     pub fn new(secure: Option<Arc<TlsContext>>, http_channel: Option<HttpSender>) -> PeerNet {
-        PeerNet { secure, http_channel, bound: Mutex::default() }
+        PeerNet {
+            secure,
+            http_channel,
+            bound: Mutex::default(),
+            has_plaintext_listener: false.into(),
+        }
     }
 
     /// Binds `address` immediately, so that a port in use is detected early in startup. A later
@@ -98,6 +105,7 @@ fn place(address: &str) -> (SocketAddress, bool) {
 impl Net for PeerNet {
     fn listen(&self, addr: String) -> BoxFuture<io::Result<Box<dyn Listener>>> {
         let (place, is_secure) = place(&addr);
+        self.has_plaintext_listener.fetch_or(!is_secure, Relaxed);
         let bound = match self.bound().remove(&addr) {
             Some(bound) => Ok(bound),
             None => sockets::bind(&place, SocketOptions::default()),
@@ -123,6 +131,11 @@ impl Net for PeerNet {
             let stream = side.dial(socket, &host(&place)).await?;
             Ok(connection(stream, addr))
         })
+    }
+
+    fn authenticates_callers(&self) -> bool {
+        !self.has_plaintext_listener.load(Relaxed)
+            && self.secure.as_ref().is_some_and(|tls| tls.requires_client_certificate())
     }
 
     fn resolve(&self, host: String) -> BoxFuture<io::Result<Vec<std::net::IpAddr>>> {

@@ -10,8 +10,8 @@ use super::rate_limit;
 use super::state::{Context, Inner};
 use super::tunnel;
 use super::wire::{
-    FrameReader, HANDSHAKE_TIMEOUT, Stream, StreamError, greeting_bytes, put_peer_frame,
-    silence_max, write,
+    FrameReader, HANDSHAKE_TIMEOUT, Stream, StreamError, dial, framing_for, greeting_bytes,
+    put_peer_frame, silence_max, write,
 };
 use crate::codec::frame::FRAME_HEADER_BYTES;
 use crate::io::{Connection, Listener, TaskKind, WriteHalf, biased_select, until};
@@ -20,7 +20,7 @@ use bytes::BytesMut;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, mpsc};
 
 /// Pause after a failed accept. The usual cause is a lack of file descriptors, so this gives other
 /// connections time to close.
@@ -37,6 +37,25 @@ pub async fn run(inner: Arc<Inner>, mut listener: Box<dyn Listener>) {
                 clock.sleep_until(clock.now() + ACCEPT_PAUSE).await;
             }
         }
+    }
+}
+
+/// Opens the connections that peers ask for (`dial_back`), and serves them like accepted ones.
+pub async fn dial_back(inner: Arc<Inner>, mut requests: mpsc::Receiver<(String, u64)>) {
+    while let Some((addr, token)) = requests.recv().await {
+        let inner_of_task = inner.clone();
+        let task = async move {
+            let io = &inner_of_task.ctx.io;
+            let greeting = greeting_bytes(&Greeting::DialedBack(token));
+            if let Ok(mut connection) = dial(io, &addr).await
+                && write(&mut *connection.writer, greeting, &*io.clock, HANDSHAKE_TIMEOUT)
+                    .await
+                    .is_ok()
+            {
+                start(&inner_of_task, connection);
+            }
+        };
+        inner.ctx.io.tasks.spawn("peer-dial-back", TaskKind::Shared, Box::pin(task));
     }
 }
 
@@ -83,8 +102,11 @@ async fn serve(inner: &Inner, number: u64, connection: Connection) {
         Some(outcome) => outcome,
     };
     let hello = match outcome {
-        Ok(Some(hello)) => hello,
-        Ok(None) => return,
+        Ok(Opening::Accepted(hello)) => hello,
+        Ok(Opening::DialedBack(token)) => {
+            return ctx.dial_backs.deliver(token, Stream { reader, writer });
+        }
+        Ok(Opening::Finished) => return,
         // A connection closed without a handshake is just a port probe.
         Err(StreamError::Closed) => return,
         Err(error) => {
@@ -137,24 +159,40 @@ async fn serve(inner: &Inner, number: u64, connection: Connection) {
     }
 }
 
-/// Runs the acceptor's side of the handshake. Returns `None` if the connection is finished, because
-/// it only asked for the member list or because a refusal was sent.
+/// What an inbound connection has turned out to be.
+enum Opening {
+    Accepted(Hello),
+    DialedBack(u64),
+    /// It only asked for the member list, or a refusal was sent.
+    Finished,
+}
+
+/// Returns whether to accept the new member `id` although it has not answered at its peer URL, and
+/// cannot prove its identity yet.
+fn trusts_undialed(inner: &Inner, id: NodeId) -> bool {
+    inner.ctx.io.net.authenticates_callers()
+        || inner.peer(id).is_some_and(|peer| peer.is_undialable.load(Relaxed))
+            && inner.is_open.get().is_some_and(|is_open| is_open())
+}
+
+/// Runs the acceptor's side of the handshake.
 async fn run_handshake(
     inner: &Inner,
     addr: &str,
     reader: &mut FrameReader,
     writer: &mut dyn WriteHalf,
-) -> Result<Option<Hello>, StreamError> {
+) -> Result<Opening, StreamError> {
     let ctx = &*inner.ctx;
     let clock = &*ctx.io.clock;
     let nonce = ctx.io.entropy.u64();
     let mut hello = match reader.greeting(clock).await? {
         Greeting::Hello(hello) => hello,
+        Greeting::DialedBack(token) => return Ok(Opening::DialedBack(token)),
         Greeting::Question { .. } => {
             if ctx.roster_limit.take(clock.now(), rate_limit::host(addr)).is_some() {
                 send_roster(ctx, writer).await?;
             }
-            return Ok(None);
+            return Ok(Opening::Finished);
         }
         _ => {
             return Err(StreamError::Ended(
@@ -169,9 +207,14 @@ async fn run_handshake(
             _ => return Err(StreamError::Ended("the peer did not complete the handshake")),
         };
     }
+    let is_trusted = trusts_undialed(inner, hello.from);
     let (verdict, reply) = {
-        let book = ctx.book();
-        let verdict = check_hello(&ctx.local, &book, &hello, nonce);
+        let mut book = ctx.book();
+        let mut verdict = check_hello(&ctx.local, &book, &hello, nonce);
+        if is_trusted && matches!(verdict, Verdict::Refuse(Refusal::NotMet { .. })) {
+            book.pin(hello.from, hello.directory);
+            verdict = Verdict::Accept;
+        }
         let answer = ctx.local.hello(hello.from, hello.kind, nonce);
         let answer = ctx.local.with_proofs(&book, Side::Acceptor, hello.nonce, answer);
         (verdict.clone(), HelloReply { hello: answer, verdict })
@@ -185,7 +228,15 @@ async fn run_handshake(
             }
             write(writer, greeting_bytes(&Greeting::Reply(reply)), clock, HANDSHAKE_TIMEOUT)
                 .await?;
-            return Ok(None);
+            return Ok(Opening::Finished);
+        }
+        let expects_another = match refusal {
+            Refusal::WrongMember { .. } => true,
+            Refusal::UnknownMember { .. } => hello.proofs.yours != 0,
+            _ => false,
+        };
+        if expects_another && let Some(callers) = inner.unknown_callers.get() {
+            drop(callers.try_send(hello.clone()));
         }
         let message = match refusal {
             Refusal::ClusterIdMismatch { .. } => "request cluster ID mismatch",
@@ -215,10 +266,10 @@ async fn run_handshake(
         });
         writer.write_all(greeting_bytes(&Greeting::Reply(reply))).await?;
         writer.shutdown().await?;
-        return Ok(None);
+        return Ok(Opening::Finished);
     }
     write(writer, greeting_bytes(&Greeting::Reply(reply)), clock, HANDSHAKE_TIMEOUT).await?;
-    Ok(Some(hello))
+    Ok(Opening::Accepted(hello))
 }
 
 /// Sends the member list to an unauthenticated caller.
@@ -246,8 +297,23 @@ async fn read(
 ) -> StreamError {
     let ctx = &inner.ctx;
     let silence = silence_max(hello.kind);
+    let can_dial_back = hello.kind == StreamKind::Messages
+        && hello.protocol_version >= PeerFrame::DialBack(0).min_version().0;
+    let mut tokens = can_dial_back.then(|| ctx.dial_backs.tokens_for(hello.from));
     loop {
-        let payload = match reader.next(limits::FRAME_BYTES_MAX, &*ctx.io.clock, silence).await {
+        // Keep the same read while sending tokens, so that they do not postpone its timeout.
+        let mut next =
+            std::pin::pin!(reader.next(limits::FRAME_BYTES_MAX, &*ctx.io.clock, silence));
+        let next = loop {
+            let token = biased_select! {
+                token = next_token(&mut tokens) => token,
+                next = &mut next => break next,
+            };
+            if let Err(error) = reply(ctx, hello, &PeerFrame::DialBack(token), writer).await {
+                return error;
+            }
+        };
+        let payload = match next {
             Ok(payload) => payload,
             Err(error) => return error,
         };
@@ -260,12 +326,15 @@ async fn read(
         match decode_peer_frame(&payload) {
             Err(error) => return error.into(),
             Ok(PeerFrame::Ping(at)) => {
-                if let Err(error) = pong(ctx, hello.kind, at, writer).await {
+                let pong = PeerFrame::Pong { at, wall_ms: ctx.io.clock.wall_ms() };
+                if let Err(error) = reply(ctx, hello, &pong, writer).await {
                     return error;
                 }
             }
-            Ok(PeerFrame::Pong { .. }) => {
-                return StreamError::Ended("received an unexpected ping response");
+            Ok(PeerFrame::Pong { .. } | PeerFrame::DialBack(_)) => {
+                return StreamError::Ended(
+                    "received a frame that only the accepting side may send",
+                );
             }
             Ok(frame) => {
                 if !is_genuine(&frame, hello.from, ctx.local.node) {
@@ -282,19 +351,30 @@ async fn read(
 fn is_genuine(frame: &PeerFrame, from: NodeId, local: NodeId) -> bool {
     match frame {
         PeerFrame::Raft(messages) => messages.iter().all(|m| m.from == from && m.to == local),
-        PeerFrame::Node(_) | PeerFrame::Ping(_) | PeerFrame::Pong { .. } => true,
+        PeerFrame::Node(_)
+        | PeerFrame::Ping(_)
+        | PeerFrame::Pong { .. }
+        | PeerFrame::DialBack(_) => true,
     }
 }
 
-/// Replies to a ping on an inbound stream.
-async fn pong(
+async fn next_token(tokens: &mut Option<mpsc::Receiver<u64>>) -> u64 {
+    if let Some(tokens) = tokens
+        && let Some(token) = tokens.recv().await
+    {
+        return token;
+    }
+    std::future::pending().await
+}
+
+/// Sends a frame back on the inbound stream that began with `hello`.
+async fn reply(
     ctx: &Context,
-    kind: StreamKind,
-    at: u64,
+    hello: &Hello,
+    frame: &PeerFrame,
     writer: &mut dyn WriteHalf,
 ) -> Result<(), StreamError> {
     let mut out = BytesMut::new();
-    let wall_ms = ctx.io.clock.wall_ms();
-    put_peer_frame(&PeerFrame::Pong { at, wall_ms }, &mut out);
-    write(writer, out.freeze(), &*ctx.io.clock, silence_max(kind)).await
+    put_peer_frame(frame, framing_for(hello), &mut out);
+    write(writer, out.freeze(), &*ctx.io.clock, silence_max(hello.kind)).await
 }

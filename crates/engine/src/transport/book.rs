@@ -5,8 +5,9 @@
 //! It holds no addresses to dial. `handshake` consults it to decide whether to accept a peer.
 
 use super::hello::{DirectoryMark, Hello};
+use crate::cluster::membership::cluster_id;
 use crate::types::version::{ClusterVersion, QUORATE_VERSION};
-use crate::types::{Incarnation, Member, NodeId};
+use crate::types::{ClusterId, Incarnation, Member, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What this member knows about one peer's data directory.
@@ -133,6 +134,11 @@ impl PeerBook {
     /// Returns the member list for joining members, without incarnations.
     pub fn roster(&self) -> &[Member] {
         &self.roster
+    }
+
+    /// Returns whether `cluster` had one initial member. Its ID is a hash of those members' IDs.
+    pub(super) fn began_with_one_member(&self, cluster: ClusterId) -> bool {
+        self.known.keys().chain(&self.removed).any(|id| cluster_id([*id]) == cluster)
     }
 
     /// Returns whether `id` is a current member.

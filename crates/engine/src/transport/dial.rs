@@ -7,13 +7,15 @@ use super::handshake::{Refusal, Side, StreamKind, Verdict, check_reply};
 use super::outbox::{Outbox, encode_items};
 use super::state::{Context, Peer};
 use super::wire::{
-    DIAL_TIMEOUT, FrameReader, HANDSHAKE_TIMEOUT, Stream, StreamError, greeting_bytes,
+    FrameReader, HANDSHAKE_TIMEOUT, Stream, StreamError, dial, framing_for, greeting_bytes,
     put_peer_frame, silence_max,
 };
+use crate::codec::frame::Framing;
 use crate::io::{LogPermit, LogThrottle, Mono, WriteHalf, biased_select, until};
 use crate::types::limits;
 use bytes::BytesMut;
 use quorate_raft::types::prng::Prng;
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -23,6 +25,10 @@ const STABLE_AFTER: Duration = Duration::from_secs(1);
 const WARN_UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
+/// Maximum backoff while nothing listens at a peer's address, in a cluster that was grown from one
+/// member. If that member has lost its disk, only a call from a peer keeps it from bootstrapping
+/// again (`first_contact`).
+pub(super) const ABSENT_BACKOFF_MAX: Duration = BACKOFF_MIN;
 /// Minimum delay between two dial attempts. An inbound connection from the peer shortens the
 /// backoff, but only down to this delay. Otherwise anyone who claims to be the peer could make this
 /// member dial without pause.
@@ -113,9 +119,9 @@ pub async fn run(ctx: Arc<Context>, peer: Arc<Peer>, kind: StreamKind) {
             },
         };
         match connected {
-            Ok(stream) => {
+            Ok((stream, framing)) => {
                 let since = ctx.io.clock.now();
-                let why = run_stream(&ctx, &peer, kind, stream).await;
+                let why = run_stream(&ctx, &peer, kind, addr, framing, stream).await;
                 tracing::info!(
                     "remote-peer-id" = %peer.id,
                     ?kind,
@@ -134,6 +140,9 @@ pub async fn run(ctx: Arc<Context>, peer: Arc<Peer>, kind: StreamKind) {
             // Log only for the message stream, because the bulk stream would report the same error.
             Err(DialError::Stream(error)) if kind == StreamKind::Messages => {
                 warning.log(&peer, addr, &error, ctx.io.clock.now());
+                if is_absent(&error) && ctx.book().began_with_one_member(ctx.local.cluster) {
+                    backoff.next = ABSENT_BACKOFF_MAX;
+                }
             }
             Err(DialError::Stream(_)) => {}
         }
@@ -182,27 +191,45 @@ fn report_lost(ctx: &Context, peer: &Peer, kind: StreamKind) -> bool {
     lost
 }
 
+fn is_refused(error: &StreamError) -> bool {
+    let kinds = [ErrorKind::ConnectionRefused, ErrorKind::NotFound];
+    matches!(error, StreamError::Io(error) if kinds.contains(&error.kind()))
+}
+
+/// Returns whether `error` shows that no process answers at the dialed address.
+fn is_absent(error: &StreamError) -> bool {
+    is_refused(error)
+        || matches!(error, StreamError::Silent)
+        || matches!(error, StreamError::Io(error) if error.kind() == ErrorKind::HostUnreachable)
+}
+
+/// Dials the peer at `addr`, or else asks the peer to dial this member.
+async fn open(ctx: &Context, peer: &Peer, addr: &str) -> Result<Stream, StreamError> {
+    // Do not wait for another timeout if the last attempt has failed.
+    if peer.is_undialable.load(Relaxed)
+        && let Some(stream) = ctx.dial_backs.request(&ctx.io, peer.id).await
+    {
+        return Ok(stream);
+    }
+    let dialed = dial(&ctx.io, addr).await;
+    peer.is_undialable.store(dialed.as_ref().is_err_and(|error| !is_refused(error)), Relaxed);
+    match dialed {
+        Ok(connection) => Ok(connection.into()),
+        Err(error) => ctx.dial_backs.request(&ctx.io, peer.id).await.ok_or(error),
+    }
+}
+
 pub(super) async fn connect(
     ctx: &Context,
     peer: &Peer,
     kind: StreamKind,
     addr: &str,
-) -> Result<Stream, DialError> {
+) -> Result<(Stream, Framing), DialError> {
     let clock = &*ctx.io.clock;
-    let dialed = until(clock, clock.now() + DIAL_TIMEOUT, ctx.io.net.dial(addr.to_owned())).await;
-    let connection = match dialed {
-        None => return Err(DialError::Stream(StreamError::Silent)),
-        Some(Err(error)) => return Err(DialError::Stream(error.into())),
-        Some(Ok(connection)) => connection,
-    };
-    let mut stream =
-        Stream { reader: FrameReader::new(connection.reader), writer: connection.writer };
+    let mut stream = open(ctx, peer, addr).await.map_err(DialError::Stream)?;
     let deadline = clock.now() + HANDSHAKE_TIMEOUT;
-    match until(clock, deadline, run_handshake(ctx, peer, kind, &mut stream)).await {
-        None => Err(DialError::Stream(StreamError::Silent)),
-        Some(Err(error)) => Err(error),
-        Some(Ok(())) => Ok(stream),
-    }
+    let framing = until(clock, deadline, run_handshake(ctx, peer, kind, &mut stream)).await;
+    Ok((stream, framing.ok_or(DialError::Stream(StreamError::Silent))??))
 }
 
 /// Runs the dialer's side of the handshake.
@@ -211,7 +238,7 @@ async fn run_handshake(
     peer: &Peer,
     kind: StreamKind,
     stream: &mut Stream,
-) -> Result<(), DialError> {
+) -> Result<Framing, DialError> {
     let nonce = ctx.io.entropy.u64();
     let hello = ctx.local.hello(peer.id, kind, nonce);
     let mut answer = exchange(ctx, stream, Greeting::Hello(hello.clone())).await?;
@@ -252,7 +279,7 @@ async fn run_handshake(
             return Err(DialError::Refused);
         }
         (Verdict::Accept, Verdict::Refuse(refusal)) => (RefusedBy::Peer, refusal),
-        (Verdict::Accept, Verdict::Accept) => return Ok(()),
+        (Verdict::Accept, Verdict::Accept) => return Ok(framing_for(&reply.hello)),
     };
     let message = match refusal {
         Refusal::ClusterIdMismatch { .. } => {
@@ -297,6 +324,8 @@ async fn run_stream(
     ctx: &Context,
     peer: &Peer,
     kind: StreamKind,
+    addr: &str,
+    framing: Framing,
     mut stream: Stream,
 ) -> StreamError {
     let stream_queue = peer.stream_queue(kind);
@@ -310,8 +339,8 @@ async fn run_stream(
         (ctx.sink)(PeerEvent::Up { peer: peer.id });
     }
     let why = biased_select! {
-        why = read_pongs(ctx, peer, kind, &mut stream.reader) => why,
-        why = write_messages(ctx, peer, kind, &mut *stream.writer) => why,
+        why = read_pongs(ctx, peer, kind, addr, &mut stream.reader) => why,
+        why = write_messages(ctx, peer, kind, framing, &mut *stream.writer) => why,
         () = stream_queue.changed.notified() => StreamError::Ended("the peer's address has changed"),
     };
     if kind == StreamKind::Messages {
@@ -325,11 +354,12 @@ async fn read_pongs(
     ctx: &Context,
     peer: &Peer,
     kind: StreamKind,
+    addr: &str,
     reader: &mut FrameReader,
 ) -> StreamError {
     let clock = &*ctx.io.clock;
     loop {
-        // Only pongs come back on a stream that was dialed.
+        // Only pongs and requests to be dialed come back on a stream that was dialed.
         let payload = reader.next(limits::PEER_HELLO_BYTES_MAX, clock, silence_max(kind)).await;
         match payload.and_then(|payload| Ok(decode_peer_frame(&payload)?)) {
             Ok(PeerFrame::Pong { at, wall_ms }) if kind == StreamKind::Messages => {
@@ -340,6 +370,10 @@ async fn read_pongs(
                 (ctx.sink)(PeerEvent::RoundTrip { peer: peer.id, took: rtt, clock_apart });
             }
             Ok(PeerFrame::Pong { .. }) => {}
+            // If the queue is full, the peer asks again.
+            Ok(PeerFrame::DialBack(token)) => {
+                drop(ctx.dial_back_requests.try_send((addr.to_owned(), token)))
+            }
             Ok(_) => {
                 return StreamError::Ended(
                     "a peer sent an unexpected message: on a connection that this member opened, \
@@ -355,6 +389,7 @@ async fn write_messages(
     ctx: &Context,
     peer: &Peer,
     kind: StreamKind,
+    framing: Framing,
     writer: &mut dyn WriteHalf,
 ) -> StreamError {
     let clock = &*ctx.io.clock;
@@ -380,7 +415,7 @@ async fn write_messages(
         let now = clock.now();
         if !items.is_empty() {
             last_used = now;
-            let too_large = encode_items(&mut items, &mut buf);
+            let too_large = encode_items(&mut items, framing, &mut buf);
             if too_large > 0 {
                 tracing::error!(
                     "remote-peer-id" = %peer.id,
@@ -394,7 +429,7 @@ async fn write_messages(
         if now >= next_ping {
             // Free the capacity that a burst added to the buffer.
             buf = BytesMut::from(&buf[..]);
-            put_peer_frame(&PeerFrame::Ping(now.0), &mut buf);
+            put_peer_frame(&PeerFrame::Ping(now.0), framing, &mut buf);
             next_ping = now + PING_EVERY;
         }
         if buf.is_empty() {

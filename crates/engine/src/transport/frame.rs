@@ -11,6 +11,7 @@ use crate::codec::member::{decode_member, encode_member};
 use crate::codec::raft::{MESSAGE_BYTES_MIN, decode_message, encode_message};
 use crate::codec::varint::{put_bytes, put_varint};
 use crate::codec::{DecodeError, Reader};
+use crate::types::version::ClusterVersion;
 use crate::types::{ClusterId, Member, Message, MessageBody};
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -18,6 +19,7 @@ const RAFT: u8 = 1;
 const NODE: u8 = 2;
 const PING: u8 = 3;
 const PONG: u8 = 4;
+const DIAL_BACK: u8 = 5;
 /// Tags of the handshake frames, which appear only at the start of a stream. Checking the tag is
 /// the first step in distinguishing a peer from other clients, such as a browser.
 const HELLO: u8 = 0x51;
@@ -27,6 +29,7 @@ const QUESTION: u8 = 0x53;
 const ROSTER: u8 = 0x54;
 /// Tag of the acceptor's challenge, sent between the dialer's two hellos.
 const AGAIN: u8 = 0x55;
+const DIALED_BACK: u8 = 0x56;
 
 /// A frame on a stream that has completed the handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,6 +49,23 @@ pub enum PeerFrame {
         /// The replying member's wall clock (`Clock::wall_ms`).
         wall_ms: u64,
     },
+    /// Asks the stream's dialer to open another connection, and to present this random token on it.
+    #[doc(hidden)]
+    DialBack(u64),
+}
+
+impl PeerFrame {
+    /// Returns the cluster version that the receiver's release must support.
+    #[doc(hidden)]
+    pub fn min_version(&self) -> ClusterVersion {
+        match self {
+            PeerFrame::Raft(_)
+            | PeerFrame::Node(_)
+            | PeerFrame::Ping(_)
+            | PeerFrame::Pong { .. } => ClusterVersion::V1,
+            PeerFrame::DialBack(_) => ClusterVersion::V3,
+        }
+    }
 }
 
 /// A frame of the handshake or of a member list request.
@@ -68,6 +88,24 @@ pub enum Greeting {
     },
     /// The member list, in reply to a `Question`.
     Roster(Roster),
+    /// The token of a `PeerFrame::DialBack`. The receiver then acts as the connection's dialer.
+    #[doc(hidden)]
+    DialedBack(u64),
+}
+
+impl Greeting {
+    /// Returns the cluster version that the receiver's release must support.
+    #[doc(hidden)]
+    pub fn min_version(&self) -> ClusterVersion {
+        match self {
+            Greeting::Hello(_)
+            | Greeting::Again { .. }
+            | Greeting::Reply(_)
+            | Greeting::Question { .. }
+            | Greeting::Roster(_) => ClusterVersion::V1,
+            Greeting::DialedBack(_) => ClusterVersion::V3,
+        }
+    }
 }
 
 /// Appends the payload of a frame.
@@ -92,6 +130,10 @@ pub fn encode_peer_frame(frame: &PeerFrame, out: &mut BytesMut) {
             put_varint(out, *at);
             put_varint(out, *wall_ms);
         }
+        PeerFrame::DialBack(token) => {
+            out.put_u8(DIAL_BACK);
+            out.put_u64_le(*token);
+        }
     }
 }
 
@@ -110,6 +152,7 @@ pub fn decode_peer_frame(payload: &Bytes) -> Result<PeerFrame, DecodeError> {
         NODE => PeerFrame::Node(r.raw(r.remaining(), "node message")?),
         PING => PeerFrame::Ping(r.varint("timestamp")?),
         PONG => PeerFrame::Pong { at: r.varint("timestamp")?, wall_ms: r.varint("wall clock")? },
+        DIAL_BACK => PeerFrame::DialBack(r.u64_le("token")?),
         _ => return Err(unknown),
     };
     r.finish()?;
@@ -139,6 +182,10 @@ pub fn encode_greeting(greeting: &Greeting, out: &mut BytesMut) {
             out.put_u8(ROSTER);
             encode_roster(roster, out);
         }
+        Greeting::DialedBack(token) => {
+            out.put_u8(DIALED_BACK);
+            out.put_u64_le(*token);
+        }
     }
 }
 
@@ -152,6 +199,7 @@ pub fn decode_greeting(payload: &Bytes) -> Result<Greeting, DecodeError> {
         HELLO_REPLY => Greeting::Reply(decode_hello_reply(r)?),
         QUESTION => Greeting::Question { protocol_version: r.u32_le("protocol version")? },
         ROSTER => Greeting::Roster(decode_roster(r)?),
+        DIALED_BACK => Greeting::DialedBack(r.u64_le("token")?),
         _ => return Err(unknown),
     };
     r.finish()?;

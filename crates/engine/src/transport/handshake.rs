@@ -26,7 +26,7 @@
 //! | the peer claims to be | it is accepted if |
 //! |---|---|
 //! | a member that has published its incarnation | it proves that it knows that incarnation |
-//! | a member that has not published one | it has the directory that was seen when it was dialed at its peer URL |
+//! | a member that has not published one | it has the directory that was seen when it was dialed at its peer URL (`accept::trusts_undialed` has the exceptions) |
 //! | an unknown member | it proves that it knows *this* member's incarnation, so it has read the cluster's log and this member is lagging |
 //!
 //! Any other peer is refused and leaves no state behind. In turn, this member concludes that it was

@@ -10,14 +10,15 @@
 //! Each node dials each peer and sends on the stream that it dialed, so two nodes share two
 //! streams, one per direction. Two more are dialed on demand for bulk data (snapshots), so that a
 //! one-megabyte chunk never delays a heartbeat. A process that is not yet a member may only request
-//! the member list (`roster`).
+//! the member list (`roster`). A peer that cannot be dialed opens the connections of both
+//! directions (`dial_back`).
 //!
 //! Guarantees:
 //! - Frames of one stream and one priority arrive in order, or not at all.
 //! - Nothing is delivered from another cluster, an unexpected data directory, a removed member or
 //!   an unknown peer.
-//! - A refused peer leaves no state behind, and addresses supplied by unknown peers are never
-//!   dialed.
+//! - A refused peer leaves no state behind, and the transport never dials an address that an
+//!   unknown peer supplied.
 //! - `send` never blocks and its queues are bounded. A full queue drops messages and reports it.
 //!
 //! Delivery is not guaranteed. The transport knows nothing of Raft except which messages must not
@@ -29,7 +30,10 @@
 mod accept;
 pub mod book;
 mod dial;
+mod dial_back;
 mod event;
+#[doc(hidden)]
+pub mod first_contact;
 pub mod frame;
 pub mod handshake;
 mod hello;

@@ -5,7 +5,7 @@
 //! They would be stale by the time that it reconnects, and Raft sends newer ones.
 
 use super::frame::{PeerFrame, encode_peer_frame, is_urgent, message_cost};
-use crate::codec::frame::{begin_frame, end_frame};
+use crate::codec::frame::Framing;
 use crate::codec::raft::encode_message;
 use crate::types::{Message, limits};
 use bytes::{Bytes, BytesMut};
@@ -76,9 +76,9 @@ impl Outbox {
             PeerFrame::Node(bytes) => {
                 dropped += queue.push(Item::Node(bytes), false, self.bytes_max);
             }
-            // Pings and pongs are never queued here, because the tasks that own the stream write
+            // These frames are never queued here, because the tasks that own the stream write
             // them directly.
-            PeerFrame::Ping(_) | PeerFrame::Pong { .. } => return 0,
+            PeerFrame::Ping(_) | PeerFrame::Pong { .. } | PeerFrame::DialBack(_) => return 0,
         }
         queue.lost |= dropped > 0;
         drop(queue);
@@ -159,7 +159,7 @@ impl Queue {
 
 /// Encodes items as frames, combining consecutive Raft messages in one frame. Returns the number of
 /// items dropped because they are too large for a frame.
-pub fn encode_items(items: &mut Vec<Item>, out: &mut BytesMut) -> u64 {
+pub fn encode_items(items: &mut Vec<Item>, framing: Framing, out: &mut BytesMut) -> u64 {
     let mut too_large = 0;
     // The offset in `out` of the frame that is still being filled with Raft messages, if any.
     let mut open: Option<usize> = None;
@@ -168,7 +168,7 @@ pub fn encode_items(items: &mut Vec<Item>, out: &mut BytesMut) -> u64 {
         match item {
             Item::Message(message) => {
                 let start = *open.get_or_insert_with(|| {
-                    let start = begin_frame(out);
+                    let start = framing.begin(out);
                     encode_peer_frame(&PeerFrame::Raft(Vec::new()), out);
                     start
                 });
@@ -179,26 +179,26 @@ pub fn encode_items(items: &mut Vec<Item>, out: &mut BytesMut) -> u64 {
                     out.truncate(before);
                     too_large += 1;
                 } else if out.len() - start > frame_bytes {
-                    end_frame(out, start);
+                    framing.end(out, start);
                     open = None;
                 }
             }
             Item::Node(bytes) => {
                 if let Some(start) = open.take() {
-                    end_frame(out, start);
+                    framing.end(out, start);
                 }
                 if bytes.len() > limits::FRAME_BYTES_MAX / 2 {
                     too_large += 1;
                     continue;
                 }
-                let start = begin_frame(out);
+                let start = framing.begin(out);
                 encode_peer_frame(&PeerFrame::Node(bytes), out);
-                end_frame(out, start);
+                framing.end(out, start);
             }
         }
     }
     if let Some(start) = open {
-        end_frame(out, start);
+        framing.end(out, start);
     }
     items.shrink_to(limits::QUEUE_CAPACITY_KEPT);
     too_large

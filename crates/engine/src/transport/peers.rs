@@ -3,9 +3,10 @@
 use super::accept;
 use super::book::PeerBook;
 use super::dial;
+use super::dial_back::DialBacks;
 pub use super::event::{PeerEvent, RefusedBy, Sink};
 use super::frame::PeerFrame;
-use super::handshake::{LocalIdentity, StreamKind};
+use super::handshake::{Hello, LocalIdentity, StreamKind};
 use super::rate_limit::RateLimiter;
 use super::state::{Context, Counters, Inner, Peer, StreamQueue, Tunnel, lock};
 use super::tunnel;
@@ -15,7 +16,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
@@ -25,6 +26,8 @@ const SECOND: Duration = Duration::from_secs(1);
 /// requests.
 const ROSTER_REQUESTS_MAX: u32 = 100;
 const ROSTER_REQUESTS_PER_HOST_MAX: u32 = 20;
+/// Maximum number of queued hellos of unknown callers. A real peer soon calls again.
+const UNKNOWN_CALLERS_MAX: usize = 4;
 
 /// Why the transport did not start.
 #[derive(Debug, thiserror::Error)]
@@ -76,6 +79,7 @@ impl Peers {
         sink: Sink,
     ) -> Result<Peers, StartError> {
         let (opened, tunnels) = mpsc::channel(limits::PEER_INBOUND_MAX);
+        let (dial_back_requests, requests) = mpsc::channel(limits::PEER_INBOUND_MAX);
         let peers = Peers {
             inner: Arc::new(Inner {
                 ctx: Arc::new(Context {
@@ -89,6 +93,8 @@ impl Peers {
                         ROSTER_REQUESTS_PER_HOST_MAX,
                     ),
                     rejection_log_limit: RateLimiter::new(10 * SECOND, 20, 5),
+                    dial_backs: DialBacks::default(),
+                    dial_back_requests,
                 }),
                 peers: Mutex::default(),
                 inbound: Mutex::default(),
@@ -97,8 +103,13 @@ impl Peers {
                 listeners: Mutex::default(),
                 local_addrs: Mutex::default(),
                 stopped: AtomicBool::new(false),
+                unknown_callers: OnceLock::new(),
+                is_open: OnceLock::new(),
             }),
         };
+        let task = Box::pin(accept::dial_back(peers.inner.clone(), requests));
+        let task = peers.inner.ctx.io.tasks.spawn("peer-dial-back", TaskKind::Shared, task);
+        lock(&peers.inner.listeners).push(task);
         for addr in listen_addrs {
             if let Err(source) = peers.listen(addr.clone()).await {
                 peers.stop();
@@ -134,6 +145,20 @@ impl Peers {
         Ok(())
     }
 
+    /// Returns the hellos of refused callers that have this cluster's ID, but expect another member
+    /// or data directory at this address. They prove nothing. Only the first call receives any.
+    pub(crate) fn unknown_callers(&self) -> mpsc::Receiver<Hello> {
+        let (sender, hellos) = mpsc::channel(UNKNOWN_CALLERS_MAX);
+        let _ = self.inner.unknown_callers.set(sender);
+        hellos
+    }
+
+    /// Sets the function that says whether any caller at the peer port may change the membership.
+    /// Such a caller gains nothing by posing as a new member.
+    pub(crate) fn set_is_open(&self, is_open: impl Fn() -> bool + Send + Sync + 'static) {
+        let _ = self.inner.is_open.set(Box::new(is_open));
+    }
+
     /// Returns the bound addresses, with their actual ports.
     pub fn local_addrs(&self) -> Vec<String> {
         lock(&self.inner.local_addrs).clone()
@@ -167,6 +192,7 @@ impl Peers {
             bulk: StreamQueue::new(limits::PEER_BULK_BYTES_MAX),
             counters: Counters::default(),
             up: AtomicBool::new(false),
+            is_undialable: AtomicBool::new(false),
             tasks: Mutex::default(),
         });
         // Open the send queues before spawning the dial tasks. A closed queue would drop the

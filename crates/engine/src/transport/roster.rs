@@ -14,17 +14,14 @@
 use super::frame::{Greeting, decode_greeting};
 pub use super::frame::{Roster, decode_roster, encode_roster};
 use super::handshake::PROTOCOL_VERSION;
-use super::wire::{
-    DIAL_TIMEOUT, FrameReader, HANDSHAKE_TIMEOUT, StreamError, greeting_bytes, write,
-};
+use super::wire::{FrameReader, HANDSHAKE_TIMEOUT, StreamError, dial, greeting_bytes, write};
 use crate::io::{Io, until};
 use crate::types::limits;
 
 /// Requests the member list from the member at `addr` (`host:port`).
 pub async fn ask(io: &Io, addr: &str) -> Result<Roster, StreamError> {
     let clock = &*io.clock;
-    let dialed = until(clock, clock.now() + DIAL_TIMEOUT, io.net.dial(addr.to_string())).await;
-    let mut connection = dialed.ok_or(StreamError::Silent)??;
+    let mut connection = dial(io, addr).await?;
     let question = greeting_bytes(&Greeting::Question { protocol_version: PROTOCOL_VERSION });
     write(&mut *connection.writer, question, clock, HANDSHAKE_TIMEOUT).await?;
     let mut reader = FrameReader::new(connection.reader);

@@ -2,6 +2,7 @@
 //! inbound streams.
 
 use super::book::PeerBook;
+use super::dial_back::DialBacks;
 use super::event::Sink;
 use super::handshake::{DirectoryMark, Hello, LocalIdentity, StreamKind};
 use super::outbox::Outbox;
@@ -10,7 +11,7 @@ use crate::io::{Io, TaskHandle};
 use crate::types::{NodeId, limits};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use tokio::io::DuplexStream;
 use tokio::sync::{Notify, mpsc};
 
@@ -35,6 +36,9 @@ pub(super) struct Context {
     pub roster_limit: RateLimiter,
     /// Rate limit for log lines about rejected connections.
     pub rejection_log_limit: RateLimiter,
+    pub dial_backs: DialBacks,
+    /// The requests of peers to be dialed: the peer's address, and the token to present.
+    pub dial_back_requests: mpsc::Sender<(String, u64)>,
 }
 
 impl Context {
@@ -71,6 +75,9 @@ pub(super) struct Peer {
     pub bulk: StreamQueue,
     pub counters: Counters,
     pub up: AtomicBool,
+    /// Whether the last attempt to dial the peer did not reach its host. A refused connection does
+    /// not count, because it usually means that the peer is not running.
+    pub is_undialable: AtomicBool,
     pub tasks: Mutex<Vec<TaskHandle>>,
 }
 
@@ -185,6 +192,8 @@ pub(super) struct Inner {
     pub listeners: Mutex<Vec<TaskHandle>>,
     pub local_addrs: Mutex<Vec<String>>,
     pub stopped: AtomicBool,
+    pub unknown_callers: OnceLock<mpsc::Sender<Hello>>,
+    pub is_open: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
 }
 
 impl Inner {

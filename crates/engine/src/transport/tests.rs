@@ -4,7 +4,7 @@ use super::frame::{decode_greeting, decode_peer_frame, encode_peer_frame, messag
 use super::outbox::{Item, Outbox, encode_items};
 use super::*;
 use crate::codec::arbitrary;
-use crate::codec::frame::{put_frame, split_frame};
+use crate::codec::frame::{Framing, put_frame, split_frame};
 use crate::io::{Connection, Io, tokio_backend, until};
 use crate::types::{
     ClusterId, Entry, EntryKind, GroupId, Incarnation, LogIndex, Message, MessageBody, NodeId,
@@ -183,6 +183,37 @@ async fn frames_pass_in_both_directions_and_in_order() {
     assert!(!a.peers.send(NodeId(5), PeerFrame::Node(Bytes::new())), "nobody");
     a.peers.stop();
     b.peers.stop();
+}
+
+#[tokio::test]
+async fn a_peer_that_cannot_be_dialed_opens_the_streams_of_both_directions() {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    let (mut a, mut b) = (Member::of(CLUSTER, A).await, Member::of(CLUSTER, B).await);
+    a.peers.set_peer(B, vec!["an address without a port".into()]);
+    b.peers.set_peer(A, vec![a.addr()]);
+    a.up().await;
+    assert!(a.peers.send(B, PeerFrame::Raft(vec![heartbeat(1)])));
+    assert_eq!(messages(&mut b, 1).await, [heartbeat(1)]);
+    let chunk = PeerFrame::Node(Bytes::from_static(b"chunk"));
+    assert!(a.peers.send_bulk(B, chunk.clone()));
+    assert_eq!(b.frame().await, (A, chunk));
+    let mut near = a.peers.tunnel_to(B).unwrap();
+    near.write_u8(7).await.unwrap();
+    let mut far = b.peers.tunnels().unwrap().recv().await.unwrap();
+    assert_eq!(far.read_u8().await.unwrap(), 7);
+}
+
+#[tokio::test]
+async fn a_new_member_that_cannot_be_dialed_is_accepted_only_by_an_open_member() {
+    let (mut a, mut b) = (Member::of(CLUSTER, A).await, Member::of(CLUSTER, B).await);
+    a.book.lock().unwrap().add(B, None);
+    a.peers.set_peer(B, vec!["an address without a port".into()]);
+    b.peers.set_peer(A, vec![a.addr()]);
+    for _ in 0..3 {
+        assert_eq!(b.expect(Some).await, PeerEvent::Unreachable { peer: A });
+    }
+    a.peers.set_is_open(|| true);
+    a.up().await;
 }
 
 #[tokio::test]
@@ -437,7 +468,7 @@ async fn a_joining_member_gets_the_member_list() {
 fn taken(outbox: &Outbox, bytes_max: usize) -> Vec<PeerFrame> {
     let (mut items, mut out) = (Vec::new(), BytesMut::new());
     outbox.take(bytes_max, &mut items);
-    assert_eq!(encode_items(&mut items, &mut out), 0);
+    assert_eq!(encode_items(&mut items, Framing::Guarded, &mut out), 0);
     let mut frames = Vec::new();
     while let Some(payload) = split_frame(&mut out, limits::FRAME_BYTES_MAX).unwrap() {
         frames.push(decode_peer_frame(&payload).unwrap());
@@ -518,7 +549,7 @@ fn an_oversized_message_is_dropped_and_its_neighbours_are_sent() {
     let mut items = Vec::from([heartbeat(1), append(1, bytes), heartbeat(2)].map(Item::Message));
     items.push(Item::Node(Bytes::from(vec![0; bytes])));
     let mut out = BytesMut::new();
-    assert_eq!(encode_items(&mut items, &mut out), 2);
+    assert_eq!(encode_items(&mut items, Framing::Guarded, &mut out), 2);
     let payload = split_frame(&mut out, limits::FRAME_BYTES_MAX).unwrap().unwrap();
     assert_eq!(decode_peer_frame(&payload), Ok(PeerFrame::Raft(vec![heartbeat(1), heartbeat(2)])));
     assert!(out.is_empty());

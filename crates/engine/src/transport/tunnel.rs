@@ -22,7 +22,7 @@ pub(super) fn open(ctx: Arc<Context>, peer: Arc<Peer>) -> Tunnel {
     let tasks = ctx.io.tasks.clone();
     let task = async move {
         for addr in peer.addrs() {
-            if let Ok(stream) = dial::connect(&ctx, &peer, StreamKind::Tunnel, &addr).await {
+            if let Ok((stream, _)) = dial::connect(&ctx, &peer, StreamKind::Tunnel, &addr).await {
                 return carry(stream, far).await;
             }
         }

@@ -1,11 +1,12 @@
 //! Reading and writing frames on a connection, with idle timeouts.
 
 use super::frame::{Greeting, PeerFrame, decode_greeting, encode_greeting, encode_peer_frame};
-use super::hello::StreamKind;
+use super::hello::{Hello, StreamKind};
 use crate::codec::DecodeError;
-use crate::codec::frame::{begin_frame, end_frame, frame_bytes_missing, split_frame};
-use crate::io::{Clock, ReadHalf, WriteHalf, until};
+use crate::codec::frame::{Framing, begin_frame, end_frame, frame_bytes_missing, split_frame};
+use crate::io::{Clock, Connection, Io, ReadHalf, WriteHalf, until};
 use crate::types::limits;
+use crate::types::version::ClusterVersion;
 use bytes::{Bytes, BytesMut};
 use quorate_raft::buggify;
 use std::io;
@@ -135,10 +136,15 @@ pub fn greeting_bytes(greeting: &Greeting) -> Bytes {
 }
 
 /// Appends a complete frame, including its header.
-pub fn put_peer_frame(frame: &PeerFrame, out: &mut BytesMut) {
-    let start = begin_frame(out);
+pub fn put_peer_frame(frame: &PeerFrame, framing: Framing, out: &mut BytesMut) {
+    let start = framing.begin(out);
     encode_peer_frame(frame, out);
-    end_frame(out, start);
+    framing.end(out, start);
+}
+
+/// Returns the form of frames to write to the peer that sent `hello`.
+pub fn framing_for(hello: &Hello) -> Framing {
+    if hello.protocol_version >= ClusterVersion::V3.0 { Framing::Guarded } else { Framing::Plain }
 }
 
 /// Returns how long a stream may be silent before it counts as dead. Bulk streams and tunnels get
@@ -154,4 +160,16 @@ pub fn silence_max(kind: StreamKind) -> Duration {
 pub(super) struct Stream {
     pub reader: FrameReader,
     pub writer: Box<dyn WriteHalf>,
+}
+
+impl From<Connection> for Stream {
+    fn from(connection: Connection) -> Stream {
+        Stream { reader: FrameReader::new(connection.reader), writer: connection.writer }
+    }
+}
+
+/// Connects to `addr` within `DIAL_TIMEOUT`.
+pub(super) async fn dial(io: &Io, addr: &str) -> Result<Connection, StreamError> {
+    let dialed = until(&*io.clock, io.clock.now() + DIAL_TIMEOUT, io.net.dial(addr.to_owned()));
+    Ok(dialed.await.ok_or(StreamError::Silent)??)
 }

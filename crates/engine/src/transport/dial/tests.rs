@@ -59,6 +59,8 @@ fn context(clock: ManualClock) -> Context {
         sink: Arc::new(|_| {}),
         roster_limit: RateLimiter::new(PING_EVERY, 1, 1),
         rejection_log_limit: RateLimiter::new(PING_EVERY, 1, 1),
+        dial_backs: Default::default(),
+        dial_back_requests: tokio::sync::mpsc::channel(1).0,
     }
 }
 
@@ -72,11 +74,13 @@ async fn the_memory_of_a_burst_is_released_at_the_next_ping() {
         bulk: StreamQueue::new(1 << 20),
         counters: Counters::default(),
         up: true.into(),
+        is_undialable: false.into(),
         tasks: Mutex::default(),
     };
     peer.messages.outbox.open();
     let (ctx, mut writer) = (context(clock.clone()), writes.clone());
-    let mut writing = pin!(write_messages(&ctx, &peer, StreamKind::Messages, &mut writer));
+    let mut writing =
+        pin!(write_messages(&ctx, &peer, StreamKind::Messages, Framing::Guarded, &mut writer));
     let mut next_write = || {
         assert!(writing.as_mut().now_or_never().is_none(), "the stream stays open");
         lock(&writes.0).pop()

@@ -1,0 +1,75 @@
+//! The file `member/probation` of a member that starts a cluster by itself.
+//!
+//! Member and cluster IDs are derived from the configuration. So a cluster's first member that has
+//! lost its disk would start a second cluster with the same IDs, and only its old peers can reveal
+//! that (`runtime::probation`). The file keeps what is known of this across restarts.
+
+use super::side_file;
+use crate::io::Disk;
+use crate::transport::DirectoryMark;
+use crate::types::{Incarnation, StorageError};
+use std::path::Path;
+
+/// The file's path, relative to the data directory.
+pub const FILE: &str = "member/probation";
+const SUPERSEDED: &str = "superseded-by";
+/// Limits on the recorded addresses, so that they fit into the file.
+const PEERS_MAX: usize = 16;
+const ADDRESS_BYTES_MAX: usize = 300;
+
+/// What is known of other clusters with this member's IDs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Probation {
+    /// None has called since the first start, at this wall-clock time in milliseconds.
+    Since(u64),
+    /// One has members at these addresses. This data directory must not be served.
+    Superseded(Vec<String>),
+}
+
+impl Probation {
+    /// Reads the record of the member whose directory ID is `of`. The default ID stands for a
+    /// directory without a member. A record that an earlier member has left is ignored.
+    pub fn read(
+        disk: &dyn Disk,
+        data_dir: &Path,
+        of: Incarnation,
+    ) -> Result<Option<Probation>, StorageError> {
+        let parse = |line: String| {
+            let mut words = line.strip_prefix(&format!("{} ", DirectoryMark::of(of)))?.split(' ');
+            match words.next()? {
+                "since" => words.next()?.parse().ok().map(Probation::Since),
+                SUPERSEDED => Some(Probation::Superseded(words.map(String::from).collect())),
+                _ => None,
+            }
+        };
+        Ok(side_file::read(disk, &data_dir.join(FILE))?.and_then(parse))
+    }
+
+    /// Durably replaces the record.
+    pub fn write(
+        &self,
+        disk: &dyn Disk,
+        data_dir: &Path,
+        of: Incarnation,
+    ) -> Result<(), StorageError> {
+        let mut words = vec![DirectoryMark::of(of).to_string()];
+        match self {
+            Probation::Since(wall_ms) => words.push(format!("since {wall_ms}")),
+            Probation::Superseded(peers) => {
+                let fits = |it: &&String| {
+                    it.len() <= ADDRESS_BYTES_MAX && it.bytes().all(|byte| byte.is_ascii_graphic())
+                };
+                words.push(SUPERSEDED.into());
+                words.extend(peers.iter().filter(fits).take(PEERS_MAX).cloned());
+            }
+        }
+        disk.create_dir_all(&data_dir.join("member"))?;
+        side_file::set(disk, &data_dir.join(FILE), Some(&words.join(" ")))
+    }
+}
+
+/// Returns whether the file says that another cluster has this member's IDs.
+pub fn is_superseded(disk: &dyn Disk, data_dir: &Path) -> bool {
+    let line = side_file::read(disk, &data_dir.join(FILE)).ok().flatten();
+    line.is_some_and(|line| line.split(' ').nth(1) == Some(SUPERSEDED))
+}

@@ -1,0 +1,151 @@
+//! Stops a member that has started a cluster by itself, once it is called by another cluster that
+//! has the same ID and a member at this address.
+//!
+//! The member shares no secret with such callers, because it has lost its disk. So that an outsider
+//! cannot stop an established member, a caller is believed only if this cluster has never had a
+//! second member, and in addition:
+//!
+//! - the caller has a peer certificate; or
+//! - the member first started less than `PROBATION_MS` ago and does not authenticate its clients,
+//!   and the caller serves a member list that contains this member's URL.
+//!
+//! Either way the member only stops. Its data stays in place.
+
+use super::Frontend;
+use super::shared::{ExitReason, Shared, lock};
+use crate::boot::probation::Probation;
+use crate::cluster::state::ClusterState;
+use crate::io::{LogThrottle, Mono, biased_select};
+use crate::transport::{Hello, roster};
+use crate::types::url::address_of;
+use crate::types::{GroupId, Incarnation, Member, StorageError};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+
+/// Long enough for the peers to return after an outage of the whole site.
+const PROBATION_MS: u64 = 3_600_000;
+/// These limit the connections that a caller can make this member open.
+const URLS_MAX: usize = 4;
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// Returns whether the cluster has only ever had one member.
+pub(super) fn was_always_alone(root: &ClusterState) -> bool {
+    root.members.len() == 1 && root.removed.is_empty()
+}
+
+/// The task that examines unknown callers.
+pub(super) struct CallerCheck<F: Frontend> {
+    shared: Arc<Shared<F>>,
+    data_dir: PathBuf,
+    incarnation: Incarnation,
+    since_ms: Option<u64>,
+}
+
+impl<F: Frontend> CallerCheck<F> {
+    /// Reads the time of the member's first start, or records it if this is the first.
+    pub fn new(
+        shared: Arc<Shared<F>>,
+        data_dir: PathBuf,
+        incarnation: Incarnation,
+        is_first_start: bool,
+    ) -> Result<CallerCheck<F>, StorageError> {
+        let (disk, now_ms) = (&*shared.io.disk, shared.io.clock.wall_ms());
+        let since_ms = match Probation::read(disk, &data_dir, incarnation)? {
+            Some(Probation::Since(since_ms)) => Some(since_ms),
+            None if is_first_start => {
+                Probation::Since(now_ms).write(disk, &data_dir, incarnation)?;
+                Some(now_ms)
+            }
+            _ => None,
+        };
+        Ok(CallerCheck { shared, data_dir, incarnation, since_ms })
+    }
+
+    /// Returns when the probation ends on the monotonic clock, which a new machine's first time
+    /// synchronization does not move.
+    fn ends_at(&self) -> Mono {
+        let clock = &self.shared.io.clock;
+        let age_ms = self.since_ms.map_or(u64::MAX, |since_ms| clock.wall_ms().abs_diff(since_ms));
+        clock.now() + Duration::from_millis(PROBATION_MS.saturating_sub(age_ms))
+    }
+
+    pub async fn run(self, callers: mpsc::Receiver<Hello>) {
+        let shared = &self.shared;
+        let peers = biased_select! {
+            () = shared.stopping() => return,
+            peers = self.other_cluster(callers) => peers,
+        };
+        let Some(peers) = peers else { return };
+        shared.end(ExitReason::IncarnationRefused);
+        tracing::error!(
+            peers = ?peers,
+            "data-dir" = %self.data_dir.display(),
+            "stopping: this member has started a second cluster with the ID of a running one. The \
+             writes that it acknowledged remain in its data directory"
+        );
+        let record = Probation::Superseded(peers);
+        if let Err(error) = record.write(&*shared.io.disk, &self.data_dir, self.incarnation) {
+            tracing::error!(%error, "cannot record why this member stopped; do not restart it");
+        }
+    }
+
+    /// Waits for a caller that is believed, and returns the addresses of its cluster. Returns `None`
+    /// once no caller can be.
+    async fn other_cluster(&self, mut callers: mpsc::Receiver<Hello>) -> Option<Vec<String>> {
+        let (shared, io) = (&self.shared, &self.shared.io);
+        let (ends_at, throttle) = (self.ends_at(), LogThrottle::new());
+        loop {
+            let hello = callers.recv().await?;
+            // Until then, the WAL may hold further members, or enable authentication.
+            if shared.wait_current(GroupId::ROOT).await.is_err() {
+                continue;
+            }
+            let own = self.sole_member()?;
+            let addrs: Vec<String> =
+                hello.peer_urls.iter().take(URLS_MAX).map(|url| address_of(url)).collect();
+            if io.net.authenticates_callers() {
+                return Some(addrs);
+            }
+            if io.clock.now() < ends_at && F::authenticates_clients(shared) != Some(true) {
+                if let Some(peers) = self.confirm(&hello, &addrs, &own).await {
+                    return self.sole_member().map(|_| peers);
+                }
+            } else if throttle.record(io.clock.now()).is_some() {
+                tracing::error!(
+                    peers = ?addrs,
+                    "an unauthenticated caller claims to belong to another cluster with this \
+                     cluster's ID. If this member once had peers and has lost its disk, stop it \
+                     and replace it"
+                );
+            }
+            io.clock.sleep_until(io.clock.now() + PAUSE).await;
+        }
+    }
+
+    fn sole_member(&self) -> Option<Member> {
+        let root = lock(&self.shared.root);
+        root.members.get(&self.shared.node).filter(|_| was_always_alone(&root)).cloned()
+    }
+
+    /// Returns the addresses of the caller's cluster, if its member list confirms the hello.
+    async fn confirm(&self, hello: &Hello, addrs: &[String], own: &Member) -> Option<Vec<String>> {
+        let is_here = |it: &Member| {
+            it.id == own.id || it.peer_urls.iter().any(|url| own.peer_urls.contains(url))
+        };
+        for addr in addrs {
+            let Ok(list) = roster::ask(&self.shared.io, addr).await else { continue };
+            let (here, others): (Vec<_>, Vec<_>) = list.members.into_iter().partition(is_here);
+            if list.cluster == self.shared.cluster
+                && !here.is_empty()
+                && others.iter().any(|it| it.id == hello.from)
+            {
+                return Some(
+                    others.iter().flat_map(|it| &it.peer_urls).map(|url| address_of(url)).collect(),
+                );
+            }
+        }
+        None
+    }
+}

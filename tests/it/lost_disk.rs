@@ -1,0 +1,147 @@
+//! Members that lose their disks and restart with the flags of their first start.
+
+use crate::certificates::{CertificateAuthority, Subject};
+use crate::harness::{Cluster, CommandOutput, Member, WAIT_TIMEOUT, server_binary};
+use std::process::Command;
+
+fn quorate(args: &[&str]) -> String {
+    let ran = CommandOutput::from(Command::new(server_binary()).args(args).output().expect("ran"));
+    assert_eq!(ran.code, 0, "{args:?}: {ran:?}");
+    ran.stdout
+}
+
+fn ctl(member: &Member, args: &[&str]) -> String {
+    quorate(&[&["ctl", "--command-timeout=30s", "--endpoints", &member.client()], args].concat())
+}
+
+fn keys(member: &Member) -> String {
+    member.wait_until_serving();
+    ctl(member, &["get", "", "--prefix", "--keys-only"]).trim().to_string()
+}
+
+fn url(member: &Member, scheme: &str) -> String {
+    member.peer_url().replace("http", scheme)
+}
+
+/// Grows a cluster from one member, with the `--initial-cluster` values that kubeadm writes.
+fn grown(scheme: &str, count: usize) -> Cluster {
+    let mut cluster = Cluster::prepare("lost-disk", count, &["--strict-reconfig-check=false"]);
+    let authority = CertificateAuthority::new(cluster.dir.path(), "peers");
+    let pair = authority.issue(&Subject::new("peer", 1));
+    let mut initial = Vec::new();
+    for at in 0..count {
+        let (name, url) = (cluster.members[at].name.clone(), url(&cluster.members[at], scheme));
+        if at > 0 {
+            ctl(&cluster.members[0], &["member", "add", &name, "--peer-urls", &url]);
+            cluster.members[at].set_flag("--initial-cluster-state", "existing");
+        }
+        let member = &mut cluster.members[at];
+        initial.push(format!("{name}={url}"));
+        member.set_flag("--initial-cluster", &initial.join(","));
+        member.set_peer_url(&url);
+        let files =
+            [("cert", &pair.certificate), ("key", &pair.key), ("trusted-ca", &authority.file)];
+        for (flag, file) in files.iter().filter(|_| scheme == "https") {
+            member.add_flag(&format!("--peer-{flag}-file={}", file.display()));
+        }
+        member.start();
+        member.wait_for_log(&["ready to serve client requests"]);
+    }
+    ctl(&cluster.members[0], &["put", "first", "v"]);
+    cluster
+}
+
+fn wipe(member: &mut Member) {
+    member.kill();
+    let _ = std::fs::remove_dir_all(&member.data_dir);
+}
+
+fn signal(members: &[Member], signal: &str) {
+    let pids = members.iter().map(|member| member.pid().to_string());
+    assert!(Command::new("kill").arg(signal).args(pids).status().expect("ran").success());
+}
+
+fn replace(cluster: &mut Cluster, at: usize, scheme: &str) {
+    let (member, other) = (&cluster.members[at], &cluster.members[2]);
+    other.wait_until_serving();
+    ctl(other, &["member", "replace", &member.name, "--peer-urls", &url(member, scheme)]);
+    cluster.members[at].start();
+    let joined = || ctl(&cluster.members[2], &["member", "list"]).matches(" started").count() == 3;
+    let begun = std::time::Instant::now();
+    while !joined() {
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "{}", cluster.members[at].log_text());
+        std::thread::sleep(std::time::Duration::from_millis(100));
+    }
+    assert_eq!(keys(&cluster.members[at]), "first");
+}
+
+/// Wipes the first member while its peers are paused, and writes to the cluster that it starts.
+fn start_second_cluster(cluster: &mut Cluster) {
+    signal(&cluster.members[1..], "-STOP");
+    let first = &mut cluster.members[0];
+    wipe(first);
+    first.start();
+    first.wait_until_serving();
+    ctl(first, &["put", "second", "v"]);
+}
+
+#[test]
+fn a_second_cluster_stops_keeps_its_writes_and_joins_once_replaced() {
+    for scheme in ["http", "https"] {
+        let mut cluster = grown(scheme, 3);
+        start_second_cluster(&mut cluster);
+        signal(&cluster.members[1..], "-CONT");
+        let first = &mut cluster.members[0];
+        assert!(!first.wait_for_exit(WAIT_TIMEOUT).success());
+        first.wait_for_log(&["quorate ctl member replace m1", "second cluster"]);
+        first.start();
+        assert!(!first.wait_for_exit(WAIT_TIMEOUT).success());
+        assert!(!first.log_text().contains("fatal"), "some supervisors then delete the data");
+        replace(&mut cluster, 0, scheme);
+
+        let kept = cluster.members[0].data_dir.join("superseded/member/snap/db");
+        ctl(&cluster.members[1], &["keyspace", "restore", "kept", kept.to_str().expect("UTF-8")]);
+        assert_eq!(ctl(&cluster.members[1], &["--keyspace=kept", "get", "second"]), "second\nv\n");
+    }
+}
+
+#[test]
+fn a_replaced_member_joins_with_the_flags_of_its_first_start() {
+    let all_initial = Cluster::start("lost-disk", 3, &["--strict-reconfig-check=false"]);
+    all_initial.members.iter().for_each(|it| it.wait_for_log(&["ready to serve client requests"]));
+    ctl(&all_initial.members[0], &["put", "first", "v"]);
+    for mut cluster in [all_initial, grown("http", 3)] {
+        for at in [0, 1] {
+            let member = &mut cluster.members[at];
+            wipe(member);
+            member.start();
+            assert!(!member.wait_for_exit(WAIT_TIMEOUT).success());
+            wipe(member);
+            replace(&mut cluster, at, "http");
+        }
+    }
+}
+
+#[test]
+fn a_caller_without_a_certificate_cannot_stop_an_established_member() {
+    for has_auth in [false, true] {
+        let mut cluster = grown("http", 2);
+        start_second_cluster(&mut cluster);
+        let first = &mut cluster.members[0];
+        if has_auth {
+            ctl(first, &["user", "add", "root:secret"]);
+            ctl(first, &["auth", "enable"]);
+        } else {
+            // Date the first start back to 1970.
+            first.kill();
+            let file = first.data_dir.join("member/probation");
+            let line = std::fs::read_to_string(&file).expect("written at the first start");
+            let (head, _) = line.rsplit_once(' ').expect("it ends with the time");
+            std::fs::write(file, format!("{head} 0\n")).expect("written");
+            first.start();
+        }
+        signal(&cluster.members[1..], "-CONT");
+        cluster.members[0].wait_for_log(&["an unauthenticated caller claims"]);
+        cluster.members[0].wait_until_serving();
+    }
+}
