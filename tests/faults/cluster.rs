@@ -43,7 +43,7 @@ impl Fault {
     ];
 }
 
-fn shell(script: &str) {
+pub fn shell(script: &str) {
     let status = Command::new("sh").args(["-ec", script]).status().expect("there is a shell");
     assert!(status.success(), "this script failed:\n{script}");
 }

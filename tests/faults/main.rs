@@ -9,7 +9,10 @@
 //! Two further runs have a deliberate bug, which the checks must detect. `QUORATE_FAULT_ROUNDS`
 //! sets how often each fault is injected (default 2), and `QUORATE_SEED` their order.
 //!
-//! Needs root, loop devices, and the Debian packages iproute2, nftables, e2fsprogs and xfsprogs.
+//! The tests in `disks` damage a single member's device and files. An argument selects the runs
+//! whose names contain it, such as `disks`, `xfs` or `correct`.
+//!
+//! Needs root, loop devices, FUSE, and the Debian packages iproute2, nftables, e2fsprogs and xfsprogs.
 //! The program restarts itself in new network, mount and PID namespaces, so nothing outlives it.
 #![allow(
     clippy::disallowed_methods,
@@ -19,6 +22,7 @@
 
 mod clients;
 mod cluster;
+mod disks;
 #[allow(dead_code, reason = "shared with the benchmark")]
 #[path = "../../benches/versus/grpc.rs"]
 mod grpc;
@@ -65,10 +69,14 @@ fn main() -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.expect("a runtime");
     cluster::create_network();
-    let mut is_ok = true;
+    let filter = std::env::args().skip(1).find(|it| !it.starts_with('-')).unwrap_or_default();
+    let mut is_ok = disks::run(dir.as_ref(), &filter);
     for (name, bug) in
         [("correct", None), ("no-fsync", Some(Bug::SkippedFsync)), ("stale", Some(Bug::StaleRead))]
     {
+        if !name.contains(&filter) {
+            continue;
+        }
         let cluster = Cluster::start(&std::path::Path::new(&dir).join(name), bug);
         let result = LocalSet::new().block_on(&runtime, run(cluster, bug));
         is_ok &= result.is_ok() == bug.is_none();
@@ -89,6 +97,7 @@ fn run_in_namespaces() -> ExitCode {
     let status = Command::new("unshare")
         .args(["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"])
         .arg(std::env::current_exe().expect("a running program"))
+        .args(std::env::args_os().skip(1))
         .env(DIRECTORY_VARIABLE, &dir)
         .status();
     if status.expect("unshare is installed").success() {

@@ -215,14 +215,8 @@ pub fn hash(
         // The hash must skip compacted versions, which can be identified only by reading the keys
         // in order. So load the snapshot into a temporary store, which sorts the keys.
         Source::Snapshot(mut snapshot) => {
-            let scratch = with_suffix(file, "hashing");
-            let _ = disk.unlink(&scratch);
-            let identity = StoreIdentity::default();
-            let store = Store::create(disk.clone(), &scratch, identity, StoreOptions::default());
-            let hash = store.map_err(RestoreError::from).and_then(|store| snapshot.fill(&store));
-            let hash = hash.map_err(text).and_then(|keyspaces| hashed(keyspaces[0].view()));
-            let _ = disk.unlink(&scratch);
-            hash?
+            let store = scratch_store(disk, file)?;
+            hashed(snapshot.fill(&store).map_err(text)?[0].view())?
         }
     };
     drop(progress);
@@ -240,4 +234,19 @@ pub fn hash(
     });
     let names = ["HASH", "HASH REVISION", "COMPACT REVISION"];
     print_row(format, (&names, vec![cells.to_vec()]), &fields, &json)
+}
+
+/// Creates a store that vanishes when the process ends. It is beside `file` if possible, because
+/// the temporary directory is often small or in memory.
+fn scratch_store(disk: &Arc<dyn Disk>, file: &Path) -> Result<Store, String> {
+    let suffix = format!("hashing-{}", std::process::id());
+    let create = |beside: &Path| {
+        let path = with_suffix(beside, &suffix);
+        let store =
+            Store::create(disk.clone(), &path, StoreIdentity::default(), StoreOptions::default())?;
+        disk.unlink(&path).map(|()| store)
+    };
+    create(file).or_else(|_| create(&std::env::temp_dir().join("quorate"))).map_err(|error| {
+        format!("cannot create a temporary file: {error}. Set TMPDIR to a writable directory")
+    })
 }

@@ -9,7 +9,7 @@ use quorate::startup::{self, Action, Location};
 use quorate_engine::boot;
 use quorate_engine::boot::Bootstrap;
 use quorate_engine::core::config::CoreConfig;
-use quorate_engine::io::Disk;
+use quorate_engine::io::{Disk, OpenMode};
 use quorate_storage::btree::{Store, StoreOptions, VerifyReport};
 use quorate_storage::wal::{DamagedEntry, Wal};
 use std::error::Error;
@@ -54,12 +54,14 @@ fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<d
     // Lock the directory, because concurrent writes by another process would look like corruption.
     let _lock = boot::lock_existing(&**disk, &location.data_dir)?;
     let path = location.data_dir.join("member/snap/db");
+    evict(&**disk, &location.data_dir.join("member/snap"));
     let store = Store::open_to_read(disk.clone(), &path, StoreOptions::default())?;
     let mut exit = report_to_exit(&path, &store.verify()?);
     let member = store.identity();
     let core = CoreConfig::new(member.cluster, member.node, member.incarnation, 1);
     let mut config = BootConfig::new(location.data_dir, core, Bootstrap::Never);
     config.wal_dir = location.wal_dir;
+    evict(&**disk, &config.wal_path());
     if exit.code != 0 {
         // The store is damaged, so the server's startup checks cannot run. Scan the WAL directly
         // instead.
@@ -113,6 +115,16 @@ fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<d
     }
     exit.out.insert_str(0, &text);
     Ok(exit)
+}
+
+/// Drops the files in `dir` from the page cache, which would hide damage on the device. Errors are
+/// left to the checks that read the files.
+fn evict(disk: &dyn Disk, dir: &Path) {
+    for name in disk.list(dir).unwrap_or_default() {
+        if let Ok(file) = disk.open(&dir.join(name), OpenMode::Read) {
+            file.drop_cache(0, file.len().unwrap_or(0));
+        }
+    }
 }
 
 /// Returns one line for each damaged WAL entry that is known to have been synced. A write that a

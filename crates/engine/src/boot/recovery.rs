@@ -130,14 +130,14 @@ impl Recovery {
         lock: Box<dyn DiskLock>,
         has_peers: bool,
     ) -> Result<Engine<M>, BootError> {
-        let Recovery { wal, replicas, orphans, repair_records, .. } = self;
+        let Recovery { mut wal, replicas, orphans, repair_records, .. } = self;
         let path = config.store_path();
         // Sync the store's directory. A bootstrap or restore ends by renaming the store file to
         // `db`, and may have been killed before that rename was durable. If a later power failure
         // undid the rename, this member's data would be mistaken for an unfinished bootstrap or
         // restore.
         disk.sync_dir(path.parent().expect("the store is in a directory"))?;
-        if !wal.has_space() || buggify::sometimes("release-space-at-start", 4) {
+        if !wal.reserve_space()? || buggify::sometimes("release-space-at-start", 4) {
             Store::release_unused_space(&*disk, &path)?;
         }
         let store = Store::open_or_older(disk.clone(), &path, config.store, OpenMode::ReadWrite)?;

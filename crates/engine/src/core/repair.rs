@@ -82,6 +82,7 @@ impl<M: StateMachine> Core<M> {
             }
             RepairAction::Released(group) => self.released(group),
             RepairAction::ConfigureScrub(config) => self.configure_scrub(config),
+            RepairAction::FilesDeleted(files) => self.files_deleted(files),
             RepairAction::StartScrub(request) => self.start_scrub(request),
             RepairAction::Scrubbed { bytes, is_done, rebuilt, retired } => {
                 if !rebuilt.is_empty() {

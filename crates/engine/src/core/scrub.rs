@@ -1,9 +1,12 @@
 //! Paces the scrubber, which reads the whole store and then the whole WAL to find damage early.
-//! The workers do the reading, at most one step per tick.
+//! The workers do the reading, at most one step per tick. They also check every second that
+//! their files have not been deleted.
 
 use super::Core;
+use super::repair::REMINDER_MS;
 use crate::StateMachine;
 use crate::repair::{RepairEvent, ScrubConfig, ScrubStatus, StoreRepairJob, WalRepairJob};
+use quorate_storage::io::DeletedFile;
 
 /// Maximum time from a member's start until the scrubber's first pass over the store and the WAL.
 const FIRST_PASS_MS: u64 = 600_000;
@@ -13,6 +16,8 @@ const STORE_STEP_BYTES_MAX: u64 = 64 << 20;
 /// Maximum bytes of the WAL that the scrubber reads in one step. The limit exists because the next
 /// WAL write has to wait for the running step.
 const WAL_STEP_BYTES_MAX: u64 = 4 << 20;
+/// Interval between two checks that the store file and the WAL segments still exist.
+const CHECK_FILES_MS: u64 = 1_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Scrubber {
@@ -25,6 +30,9 @@ pub(super) struct Scrubber {
     pass: Option<Pass>,
     /// Whether the scrubber is waiting for a worker to finish reading a step.
     is_waiting: bool,
+    files_checked_ms: u64,
+    /// When a file that cannot be restored may be reported again.
+    remind_at_ms: u64,
 }
 
 #[derive(Debug)]
@@ -54,7 +62,28 @@ impl<M: StateMachine> Core<M> {
         self.repair.scrubber.requested = self.repair.scrubber.requested.max(request);
     }
 
+    pub(super) fn check_files(&mut self) {
+        self.repair.scrubber.files_checked_ms = self.now_ms;
+        self.on_wal_worker(WalRepairJob::CheckFiles);
+        self.on_store_worker(StoreRepairJob::CheckFile);
+    }
+
+    pub(super) fn files_deleted(&mut self, files: Vec<DeletedFile>) {
+        for DeletedFile { path, is_restored, .. } in files {
+            if is_restored {
+                self.repair.totals.structures_rebuilt += 1;
+                self.report_repair(RepairEvent::FileRestored(path));
+            } else if self.now_ms >= self.repair.scrubber.remind_at_ms {
+                self.repair.scrubber.remind_at_ms = self.now_ms + REMINDER_MS;
+                self.report_repair(RepairEvent::FileDeleted(path));
+            }
+        }
+    }
+
     pub(super) fn tick_scrub(&mut self) {
+        if self.now_ms >= self.repair.scrubber.files_checked_ms + CHECK_FILES_MS {
+            self.check_files();
+        }
         let (now, is_leaving) = (self.now_ms, self.is_leaving());
         let scrubber = &mut self.repair.scrubber;
         if scrubber.is_waiting || is_leaving {

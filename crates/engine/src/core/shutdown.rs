@@ -140,6 +140,8 @@ impl<M: StateMachine> Core<M> {
             return;
         }
         self.shutdown.stopping_since_ms = Some(self.now_ms);
+        // A deleted file can be restored only while it is open.
+        self.check_files();
         self.fail_requests(|_| true);
         for group in self.group_ids().collect::<Vec<_>>() {
             for waiting in self.group_mut(group).reads.take_all() {

@@ -107,6 +107,10 @@ pub enum RepairEvent {
     StructureRebuilt(&'static str),
     /// This WAL segment was damaged, and is being replaced.
     SegmentRetired(PathBuf),
+    /// This file was deleted while it was in use, and has been written again.
+    FileRestored(PathBuf),
+    /// This file was deleted while it was in use, and the disk has no space to write it again.
+    FileDeleted(PathBuf),
     /// The scrubber has completed a pass, in which it read this many bytes.
     Scrubbed(u64),
     /// This peer has found that its data directory is an old copy, and is stopping.
@@ -125,7 +129,7 @@ impl RepairEvent {
             TailDiscarded(group, _) | Resyncing(group, _) => Some(group),
             PageDamaged(group, _) | PageRepaired(group, _) => Some(group),
             Status(_) | StructureRebuilt(_) | SegmentRetired(_) | Scrubbed(_) => None,
-            PeerOutdated(_) => None,
+            FileRestored(_) | FileDeleted(_) | PeerOutdated(_) => None,
         }
     }
 
@@ -133,7 +137,9 @@ impl RepairEvent {
     pub fn level(&self) -> tracing::Level {
         use RepairEvent::*;
         match self {
-            EntryMissing { .. } | StillDamaged(_) | PeerOutdated(_) => tracing::Level::ERROR,
+            EntryMissing { .. } | StillDamaged(_) | FileDeleted(_) | PeerOutdated(_) => {
+                tracing::Level::ERROR
+            }
             LogRepaired(_) | PageRepaired(..) | Released(_) | Scrubbed(_) | Status(_) => {
                 tracing::Level::INFO
             }
@@ -160,6 +166,8 @@ impl RepairEvent {
             Resyncing(..) => "resyncing",
             StructureRebuilt(_) => "structure-rebuilt",
             SegmentRetired(_) => "segment-retired",
+            FileRestored(_) => "file-restored",
+            FileDeleted(_) => "file-deleted",
             Scrubbed(_) => "scrubbed",
             PeerOutdated(_) => "peer-outdated",
         }
@@ -242,6 +250,18 @@ impl fmt::Display for RepairEvent {
                     "the store file's {what} was damaged, and is being rebuilt. Check the disk"
                 )
             }
+            FileRestored(path) => write!(
+                f,
+                "{} was deleted while this member was using it, and has been restored. Nothing \
+                 was lost. Find the program that deleted it",
+                path.display()
+            ),
+            FileDeleted(path) => write!(
+                f,
+                "{} was deleted while this member was using it, and the disk has no space to \
+                 restore it. Free some space. Do not stop the member, because that loses the file",
+                path.display()
+            ),
             SegmentRetired(path) => write!(
                 f,
                 "the WAL file {} is damaged, and is being replaced from its intact parts. Check \

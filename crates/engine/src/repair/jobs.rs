@@ -4,6 +4,7 @@ use super::message::EntryRequest;
 use crate::types::{Entry, GroupId, LogIndex, NodeId, Term};
 use bytes::Bytes;
 use quorate_storage::btree::{Examination, LostLeaf};
+use quorate_storage::io::DeletedFile;
 use quorate_storage::wal::DamagedEntry;
 use std::path::PathBuf;
 
@@ -32,6 +33,9 @@ pub enum WalRepairJob {
     Replace(GroupId, Vec<Entry>),
     /// Removes a group's entries from this index on.
     Discard(GroupId, LogIndex),
+    /// Restores deleted segments, and reports them with `RepairAction::FilesDeleted`.
+    #[doc(hidden)]
+    CheckFiles,
     /// Runs one step of the scrubber.
     Scrub {
         /// Whether the scrubber starts at the beginning of the WAL, instead of continuing after its
@@ -52,6 +56,9 @@ pub enum StoreRepairJob {
     Rebuild(NodeId, LostLeaf),
     /// Writes a leaf that a peer has rebuilt.
     Replace(LostLeaf, Bytes),
+    /// Restores the store file if it was deleted, and reports that with `RepairAction::FilesDeleted`.
+    #[doc(hidden)]
+    CheckFile,
     /// Runs one step of the scrubber.
     Scrub {
         /// Whether the scrubber starts at the beginning of the store, instead of continuing after
@@ -120,6 +127,9 @@ pub enum RepairAction {
     StartScrub(u64),
     /// Sets how often and how fast the scrubber runs.
     ConfigureScrub(super::ScrubConfig),
+    /// Another program has deleted these files.
+    #[doc(hidden)]
+    FilesDeleted(Vec<DeletedFile>),
     /// A step of the scrubber has finished.
     Scrubbed {
         /// Bytes read.

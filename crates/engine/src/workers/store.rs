@@ -132,7 +132,7 @@ impl StoreWorker {
                     Some(Effect::SendChunk { to, message: self.server.serve(&fetch)? })
                 }
                 Some(StoreJob::Install(step)) => self.install(step)?,
-                Some(StoreJob::Repair(job)) => Some(self.repair(job)?),
+                Some(StoreJob::Repair(job)) => self.repair(job)?,
             }
         };
         if self.installer.store().has_new_damage() {
@@ -141,17 +141,27 @@ impl StoreWorker {
         Ok(effect.into_iter().collect())
     }
 
-    fn repair<M: StateMachine>(&mut self, job: StoreRepairJob) -> Result<Effect<M>, StorageError> {
+    fn repair<M: StateMachine>(
+        &mut self,
+        job: StoreRepairJob,
+    ) -> Result<Option<Effect<M>>, StorageError> {
         let store = self.installer.store();
         let action = match job {
             StoreRepairJob::Examine => RepairAction::Examined(store.examine_damage()?),
             StoreRepairJob::Rebuild(to, leaf) => {
                 let reply = RepairMessage::LeafReply { image: store.rebuild_leaf(&leaf)?, leaf };
-                return Ok(Effect::Send { to, message: NodeMessage::Repair(Box::new(reply)) });
+                return Ok(Some(Effect::Send {
+                    to,
+                    message: NodeMessage::Repair(Box::new(reply)),
+                }));
             }
             StoreRepairJob::Replace(leaf, image) => {
                 let is_written = store.repair_leaf(&leaf, &image)?;
                 RepairAction::LeafReplaced(leaf, is_written)
+            }
+            StoreRepairJob::CheckFile => {
+                let Some(file) = store.check_file()? else { return Ok(None) };
+                RepairAction::FilesDeleted(vec![file])
             }
             StoreRepairJob::Scrub { is_first, bytes } => {
                 if is_first {
@@ -162,7 +172,7 @@ impl StoreWorker {
                 RepairAction::Scrubbed { bytes, is_done, rebuilt, retired: None }
             }
         };
-        Ok(Effect::Core(Action::Repair(action)))
+        Ok(Some(Effect::Core(Action::Repair(action))))
     }
 
     fn install<M: StateMachine>(

@@ -32,6 +32,8 @@ pub struct WalWorker {
     needs_upkeep: bool,
     /// Whether the first job is a batch that did not fit on the disk.
     is_blocked: bool,
+    /// Like `is_blocked`, but stays set until that batch is tried again.
+    has_waiting_write: bool,
     /// Bytes of free disk space that the WAL had when it last failed to preallocate a segment. It
     /// tries again once it has more.
     free_at_failure: Option<u64>,
@@ -46,6 +48,7 @@ impl WalWorker {
             wal,
             jobs: VecDeque::new(),
             needs_upkeep: true,
+            has_waiting_write: false,
             is_blocked: false,
             free_at_failure: None,
             scrub: WalScrub::default(),
@@ -55,6 +58,11 @@ impl WalWorker {
     /// Queues a job. If the queue is blocked by a write that did not fit on the disk, adding a
     /// `Measure` job (a check of the free disk space) makes the worker retry that write.
     pub fn add(&mut self, job: WalJob) {
+        if matches!(job, WalJob::Repair(WalRepairJob::CheckFiles)) && self.has_waiting_write {
+            // The waiting write may need the check, so the check goes first.
+            self.is_blocked = false;
+            return self.jobs.push_front(job);
+        }
         self.is_blocked &= !matches!(job, WalJob::Measure { .. });
         self.jobs.push_back(job);
     }
@@ -76,6 +84,7 @@ impl WalWorker {
         if self.is_blocked {
             return Ok(None);
         }
+        self.has_waiting_write = false;
         Ok(match self.jobs.pop_front() {
             None => None,
             Some(WalJob::Write(batch)) => {
@@ -118,7 +127,7 @@ impl WalWorker {
     /// Puts a job that does not fit on the disk back at the front of the queue. The worker then
     /// runs no jobs until the next `WalJob::Measure` is added.
     fn block<M: StateMachine>(&mut self, job: WalJob) -> Action<M> {
-        self.is_blocked = true;
+        (self.is_blocked, self.has_waiting_write) = (true, true);
         self.jobs.retain(|job| !matches!(job, WalJob::Measure { .. }));
         self.jobs.push_front(job);
         Action::WalMeasured { space: self.wal.space(), is_blocked: true }
@@ -142,6 +151,14 @@ impl WalWorker {
             WalRepairJob::RaiseFormat => {
                 self.needs_upkeep = true;
                 return self.wal.raise_format().map(|()| None);
+            }
+            WalRepairJob::CheckFiles => {
+                let deleted = self.wal.check_files()?;
+                if deleted.is_empty() {
+                    return Ok(None);
+                }
+                self.needs_upkeep = true;
+                RepairAction::FilesDeleted(deleted)
             }
             WalRepairJob::CountBatches => RepairAction::BatchesCounted(self.wal.synced_batches()),
             WalRepairJob::Report(entries) => RepairAction::EntriesDamaged(entries),

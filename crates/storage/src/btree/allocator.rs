@@ -22,9 +22,11 @@ use super::deferred::{Deferred, Extent};
 use super::meta::{META_PAGES, Meta};
 use super::page::{HEADER_BYTES, PAGE_BYTES, PageRef, u32_at};
 use super::pager::{Pager, unless_damaged};
+use crate::io::reread::Source;
 use crate::types::StorageError;
 use quorate_raft::buggify;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 
 /// Number of pages that one chunk of the free-space map covers, about 127 MiB.
@@ -269,8 +271,8 @@ impl Allocator {
     }
 
     /// Returns the length in pages that the file would have after allocating extents of these sizes
-    /// in this order.
-    pub fn forecast(&self, extents: impl Iterator<Item = u32>) -> u64 {
+    /// in this order, and the range in which the allocations would lie.
+    pub fn forecast(&self, extents: impl Iterator<Item = u32>) -> (u64, Range<u64>) {
         let mut copy = Allocator {
             source: None,
             used: self.used.clone(),
@@ -281,8 +283,33 @@ impl Allocator {
             dirty: BTreeSet::new(),
             ..*self
         };
-        extents.for_each(|pages| _ = copy.allocate(pages));
-        copy.pages
+        let end = extents.map(|pages| copy.allocate(pages) + u64::from(pages)).max();
+        let end = end.unwrap_or(0);
+        (copy.pages, self.next.min(end)..end)
+    }
+
+    /// Returns the runs of free pages within `pages`, except those that are too short to be reused.
+    pub fn usable_runs(&self, pages: Range<u64>) -> Vec<Range<u64>> {
+        let (mut runs, mut page) = (Vec::new(), pages.start);
+        while page < pages.end {
+            let end = (page..pages.end).find(|page| !self.is_free(*page)).unwrap_or(pages.end);
+            // A run at either end may continue outside `pages`.
+            let is_usable =
+                page == pages.start || end == pages.end || end - page >= self.hole_min();
+            if end > page && is_usable {
+                runs.push(page..end);
+            }
+            page = end + 1;
+        }
+        runs
+    }
+
+    /// Returns the length in pages below which a run of free pages is not reused.
+    fn hole_min(&self) -> u64 {
+        let any = self.tight
+            || self.shrink_target.is_some()
+            || self.free > (self.pages / 4).min(FREE_PAGES_MAX);
+        if any { 1 } else { HOLE_PAGES_MIN }
     }
 
     /// Returns the number of pages that can be allocated now, and the number that the next
@@ -298,10 +325,7 @@ impl Allocator {
         if self.run_at(self.next, want) == want {
             return self.next;
         }
-        let any = self.tight
-            || self.shrink_target.is_some()
-            || self.free > (self.pages / 4).min(FREE_PAGES_MAX);
-        let hole = if any { want } else { want.max(HOLE_PAGES_MIN) };
+        let hole = want.max(self.hole_min());
         let mut page = self.next;
         while page < self.pages {
             if page.is_multiple_of(64) {
@@ -597,9 +621,17 @@ impl StoredMap {
     }
 
     pub fn read(pager: &Pager, meta: &Meta) -> Result<StoredMap, StorageError> {
+        StoredMap::read_from(Source::Cache, pager, meta)
+    }
+
+    pub fn read_from(
+        source: Source,
+        pager: &Pager,
+        meta: &Meta,
+    ) -> Result<StoredMap, StorageError> {
         let mut map = StoredMap { used: Bits::default(), chunks: Vec::new() };
         let Some(index) = meta.space else { return Ok(map) };
-        let image = pager.read_extent(&index)?;
+        let image = pager.read_extent_from(source, &index)?;
         let check = |image: &[u8], magic: u8, number: u32, at: &PageRef, what: &str| {
             if image[0] == magic && u32_at(image, 4) == number {
                 return Ok(());
@@ -628,7 +660,7 @@ impl StoredMap {
                 map.chunks.push(None);
                 continue;
             }
-            let bits = pager.read_extent(&at)?;
+            let bits = pager.read_extent_from(source, &at)?;
             check(&bits, CHUNK_MAGIC, chunk as u32, &at, "free-space map chunk")?;
             let first = chunk as u64 * chunk_pages();
             for (i, word) in bits[HEADER_BYTES..PAGE_BYTES].as_chunks().0.iter().enumerate() {
@@ -674,7 +706,7 @@ mod tests {
         (space.source, space.free) = (None, 4);
         (0..64).filter(|page| page % 16 != 8).for_each(|page| space.set_used(page, true));
         space.set_shrink_target(Some(60));
-        assert_eq!(space.forecast([1; 3].into_iter()), 64);
+        assert_eq!(space.forecast([1; 3].into_iter()), (64, 2..41));
         space.set_shrink_target(None);
         assert_eq!([1; 3].map(|pages| space.allocate(pages)), [8, 24, 40]);
     }

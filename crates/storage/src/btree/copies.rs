@@ -16,7 +16,7 @@ use super::page::{PAGE_BYTES, PageRef, u64_at};
 use super::pager::{Pager, unless_damaged};
 use super::reserve::extend;
 use super::store::{Store, StoreInner};
-use crate::io::reread::read_around_errors;
+use crate::io::reread::Source;
 use crate::io::{Disk, File, OpenMode};
 use crate::types::{GroupId, StorageError};
 use bytes::Bytes;
@@ -68,8 +68,7 @@ impl Images {
     fn read(file: &dyn File) -> Result<Images, StorageError> {
         let length = file.len()?.min(FILE_BYTES_MAX) / PAGE * PAGE;
         let mut bytes = vec![0; length as usize];
-        file.drop_cache(0, length);
-        read_around_errors(file, &mut bytes, 0)?;
+        Source::Device.read_around_errors(file, &mut bytes, 0)?;
         let mut offsets: BTreeMap<_, Vec<usize>> = BTreeMap::new();
         for (n, page) in bytes.chunks(PAGE_BYTES).enumerate() {
             offsets.entry((u64_at(page, 8), u64_at(page, 16))).or_default().push(n * PAGE_BYTES);
@@ -160,7 +159,7 @@ impl Copies {
             return Ok(());
         }
         let Some(file) = self.open(store)? else { return Ok(()) };
-        if extend(&*store.disk, &*file, end)? > 0 {
+        if extend(&*store.disk, &*file, end)? > 0 || !file.unshare(0..end) {
             return Ok(());
         }
         for (at, offset, image) in writes {
@@ -206,8 +205,7 @@ impl Store {
                 return Ok(());
             };
             copies.offsets.insert(at, offset);
-            pager.file.drop_cache(at.offset(), image.len() as u64);
-            if unless_damaged(pager.read_extent(&at))?.is_none() {
+            if pager.is_damaged(&at)? {
                 was_damaged |= self.rewrite(&at, &image)?;
             }
             Ok(())
@@ -222,7 +220,7 @@ impl Store {
         let place = copies.as_ref().and_then(|it| it.file.as_ref().zip(it.offsets.get(at)));
         let Some((file, &offset)) = place else { return Ok(false) };
         let mut image = vec![0; at.pages as usize * PAGE_BYTES];
-        read_around_errors(&**file, &mut image, offset)?;
+        Source::Cache.read_around_errors(&**file, &mut image, offset)?;
         self.rewrite(at, &image)
     }
 }

@@ -7,7 +7,7 @@ use super::damage::DamageList;
 use super::node::{Child, Counters, Node, Root, Shape, make_mut};
 use super::page::{LEVEL_MAX, PAGE_BYTES, PageRef, Slotted};
 use crate::io::File;
-use crate::io::reread::{is_medium_error, read_twice};
+use crate::io::reread::{Source, is_medium_error};
 use crate::types::StorageError;
 use bytes::Bytes;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -80,11 +80,15 @@ impl Pager {
     }
 
     pub fn read(&self, at: &PageRef, level: u8) -> Result<Node, StorageError> {
+        self.read_from(Source::Cache, at, level)
+    }
+
+    pub fn read_from(&self, source: Source, at: &PageRef, level: u8) -> Result<Node, StorageError> {
         if level > LEVEL_MAX {
             let found = format!("level {level}");
             return Err(self.corrupt(at.offset(), format!("at most {LEVEL_MAX}"), found));
         }
-        let buf = self.read_extent(at)?;
+        let buf = self.read_extent_from(source, at)?;
         let body = Slotted::from_page(buf, level, at.page, at.checkpoint)
             .map_err(|(expected, found)| self.corrupt(at.offset(), expected, found))?;
         Ok(Node::clean(level, body, *at, &self.counters))
@@ -92,6 +96,15 @@ impl Pager {
 
     /// Reads an extent, after checking its bounds, and verifies its CRC against the reference.
     pub fn read_extent(&self, at: &PageRef) -> Result<Bytes, StorageError> {
+        self.read_extent_from(Source::Cache, at)
+    }
+
+    /// Returns whether the extent is damaged on the device, whatever the page cache holds.
+    pub fn is_damaged(&self, at: &PageRef) -> Result<bool, StorageError> {
+        Ok(unless_damaged(self.read_extent_from(Source::Device, at))?.is_none())
+    }
+
+    pub fn read_extent_from(&self, source: Source, at: &PageRef) -> Result<Bytes, StorageError> {
         let pages = self.file_pages.load(Ordering::Acquire);
         let end = at.page.checked_add(u64::from(at.pages));
         if at.page < 2 || at.pages == 0 || end.is_none_or(|end| end > pages) {
@@ -99,9 +112,11 @@ impl Pager {
             return Err(self.corrupt(at.offset(), format!("an extent below page {pages}"), found));
         }
         let mut buf = vec![0; at.pages as usize * PAGE_BYTES];
-        let read = match cold::read_cached(&*self.file, &mut buf, at.offset())? {
+        let read = match source == Source::Cache
+            && cold::read_cached(&*self.file, &mut buf, at.offset())?
+        {
             true => Ok(()),
-            false => read_twice(&*self.file, &mut buf, at.offset()),
+            false => source.read_twice(&*self.file, &mut buf, at.offset()),
         };
         let found = match read.map(|()| crc32fast::hash(&buf)) {
             Ok(crc) if crc == at.crc => return Ok(Bytes::from(buf)),

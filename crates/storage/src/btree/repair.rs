@@ -15,6 +15,7 @@ use super::page::{HEADER_BYTES, PAGE_BYTES, PageRef, Slotted};
 use super::pager::unless_damaged;
 use super::store::Store;
 use super::view::View;
+use crate::io::reread::Source;
 use crate::types::{GroupId, StorageError};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -110,7 +111,9 @@ impl Store {
                     let leaf = Some(leaf).filter(|_| level == 0 && pages <= LEAF_PAGES_MAX);
                     DamagedPage { group, offset: at.offset(), leaf }
                 };
-                if is_among(&suspects, &at) && unless_damaged(pager.read_extent(&at))?.is_none() {
+                if is_among(&suspects, &at)
+                    && (pager.is_damaged(&at)? || unless_damaged(pager.read_extent(&at))?.is_none())
+                {
                     if !self.rewrite_from_cache(&at)? && !self.rewrite_from_copy(&at)? {
                         found.damaged.push(describe());
                         continue;
@@ -145,6 +148,12 @@ impl Store {
     }
 
     fn rewrite_from_cache(&self, at: &PageRef) -> Result<bool, StorageError> {
+        // The damage may be only on the device, or only in the page cache.
+        for source in [Source::Cache, Source::Device] {
+            if let Some(image) = unless_damaged(self.pager().read_extent_from(source, at))? {
+                return self.rewrite(at, &image);
+            }
+        }
         let Some(node) = self.pager().cache.get(at) else { return Ok(false) };
         // The rewritten page must have its original checksum. Try the cached node's buffer first:
         // if the node was read from the file, that buffer is the original page. Encoding the node
@@ -154,9 +163,10 @@ impl Store {
             || self.rewrite(at, &encode(&node.body, node.level, at))?)
     }
 
-    /// Writes `image` to the extent at `at` if it has the right checksum.
+    /// Writes `image` to the extent at `at` if it has the right checksum, and the disk has space.
     pub(super) fn rewrite(&self, at: &PageRef, image: &[u8]) -> Result<bool, StorageError> {
-        if !is_image_of(at, image) {
+        let range = at.offset()..at.offset() + image.len() as u64;
+        if !is_image_of(at, image) || !self.pager().file.unshare(range) {
             return Ok(false);
         }
         let pager = self.pager();

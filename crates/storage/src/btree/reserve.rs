@@ -6,18 +6,23 @@
 //! harmlessly. The file may therefore be a few pages longer than the length that the allocator has
 //! recorded.
 //!
+//! Free pages inside the file need space too if a copy of the file shares their blocks, as after
+//! `cp` on XFS. They are unshared before they are written, which can also fail harmlessly.
+//!
 //! The *reserve file* is a separate file next to the store. It has no contents, and only holds disk
 //! space so that other programs cannot take it. It is shrunk when a checkpoint finds no other
 //! space.
 
 use super::allocator::chunk_pages;
 use super::catalogue::TreeKind;
+use super::meta::META_PAGES;
 use super::node::{Child, Node};
 use super::page::PAGE_BYTES;
 use super::store::{Reserved, Store, read_metas, unsynced_marker_path};
 use super::view::View;
 use crate::io::{Disk, File, OpenMode};
 use crate::types::{GroupId, StorageError};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 const PAGE: u64 = PAGE_BYTES as u64;
@@ -32,6 +37,9 @@ const CATALOGUE_NODES_MOVED: u64 = 272;
 /// Number of extra B-tree nodes for which a bulk load reserves disk space. They cover the partly
 /// filled nodes, one per tree level, that each loader holds in memory and writes when it finishes.
 const LOADER_NODES: usize = 32;
+/// With this much free space beyond its needs, a checkpoint leaves unsharing to its writes.
+/// Unsharing in advance waits for the device, which delays the entries that are being applied.
+const AMPLE_BYTES: u64 = 4 << 30;
 
 /// Space inside the store file that can be reused for new pages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -74,7 +82,10 @@ impl Store {
         extents.extend((0..chunks).map(|_| 1));
         extents.push(1 + (chunks / 128) as u32);
         self.0.space().set_tight(is_short);
-        self.reserve_extents(extents)
+        match self.reserve_meta_pages() {
+            0 => self.reserve_extents(extents),
+            missing => Ok(missing),
+        }
     }
 
     /// Reserves disk space for the extents that a checkpoint or a spill will write, given by their
@@ -126,16 +137,47 @@ impl Store {
 
     fn extend_for(&self, reserved: &Reserved) -> Result<u64, StorageError> {
         let file = &*self.pager().file;
+        if reserved.is_file_deleted {
+            return file.len();
+        }
         loop {
             let mut space = self.0.space();
             space.ensure_read(self.pager())?;
-            let pages = space.forecast(reserved.checkpoint.iter().chain(&reserved.load).copied());
+            let (pages, reused) =
+                space.forecast(reserved.checkpoint.iter().chain(&reserved.load).copied());
             drop(space);
-            let missing = extend(&*self.0.disk, file, pages * PAGE)?;
+            let missing =
+                self.unshare_free_pages(reused) + extend(&*self.0.disk, file, pages * PAGE)?;
             if missing == 0 || self.0.space().set_tight(true) {
                 return Ok(missing);
             }
         }
+    }
+
+    /// Unshares those of `pages` that may be allocated next. Returns the bytes that did not fit.
+    fn unshare_free_pages(&self, pages: Range<u64>) -> u64 {
+        let (file, span) = (&self.pager().file, pages.start * PAGE..pages.end * PAGE);
+        if self.free_bytes().unwrap_or(u64::MAX) > AMPLE_BYTES + (span.end - span.start) {
+            return 0;
+        }
+        let mut missing = 0;
+        for shared in file.shared_ranges(span) {
+            let runs = self.0.space().usable_runs(shared.start / PAGE..shared.end.div_ceil(PAGE));
+            for run in runs {
+                if missing > 0 || !file.unshare(run.start * PAGE..run.end * PAGE) {
+                    missing += (run.end - run.start) * PAGE;
+                }
+            }
+        }
+        missing
+    }
+
+    /// Reserves the disk space to overwrite a meta page, as even an empty checkpoint does. Returns
+    /// the number of bytes that could not be reserved.
+    #[doc(hidden)]
+    pub fn reserve_meta_pages(&self) -> u64 {
+        let bytes = META_PAGES * PAGE;
+        if self.pager().file.unshare(0..bytes) { 0 } else { bytes }
     }
 
     /// Returns how much space inside the store file can be reused.

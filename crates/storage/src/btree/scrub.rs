@@ -1,4 +1,4 @@
-//! Reads every page of the newest checkpoint back from the disk in small steps, to find damage
+//! Reads every page of the newest checkpoint back from the device in small steps, to find damage
 //! while other copies of the data still exist.
 //!
 //! Between steps, the scrubber remembers only the tree and the key at which to continue, so it does
@@ -8,10 +8,12 @@
 use super::allocator::StoredMap;
 use super::catalogue::{self, TreeKind};
 use super::meta::Meta;
+use super::node::Node;
 use super::page::{PAGE_BYTES, PageRef};
 use super::pager::{Pager, unless_damaged};
 use super::store::Store;
-use crate::io::reread::{is_medium_error, read_twice};
+use crate::io::reread::{Source, is_medium_error};
+use crate::io::{DeletedFile, Link};
 use crate::types::{GroupId, StorageError};
 use std::sync::atomic::Ordering;
 
@@ -19,6 +21,9 @@ use std::sync::atomic::Ordering;
 /// (`Store::keep_copies`).
 pub const ESSENTIAL_PAGE: &str =
     "startup data (the list of B-trees and the cluster membership) or its backup copy";
+
+/// Maximum size of one read of adjacent leaves. A WAL sync may have to wait for it.
+const RUN_BYTES_MAX: u64 = 256 << 10;
 
 /// The progress of one pass over the store.
 #[derive(Debug, Default)]
@@ -37,7 +42,7 @@ pub struct StoreScrubStep {
     /// damaged. They are rebuilt from memory, and the caller must run a checkpoint to finish the
     /// repair.
     pub rebuilt: Vec<&'static str>,
-    /// Whether the pass is complete.
+    /// Whether the pass is complete. It is not while the file is deleted and waits to be restored.
     pub is_done: bool,
 }
 
@@ -57,18 +62,26 @@ impl Walk<'_> {
         level: u8,
         from: Option<&[u8]>,
     ) -> Result<Option<Vec<u8>>, StorageError> {
-        let length = u64::from(at.pages) * PAGE_BYTES as u64;
-        self.pager.file.drop_cache(at.offset(), length);
-        self.bytes += length;
-        let read = unless_damaged(self.pager.read(at, level))?;
+        self.bytes += bytes_of(at);
+        let read = unless_damaged(self.pager.read_from(Source::Device, at, level))?;
         self.has_damage |= read.is_none();
         let Some(node) = read.filter(|_| level > 0) else { return Ok(None) };
         let first = from.map_or(0, |from| node.body.child_for(from));
+        let mut intact_until = first;
         for i in first..node.body.len() {
+            if i < intact_until {
+                continue;
+            }
             // Read the first child even if the byte budget is used up, so that every step makes
             // progress.
             if i > first && self.bytes >= self.budget {
                 return Ok(Some(node.body.key(i).to_vec()));
+            }
+            if level == 1 && !self.has_damage {
+                intact_until = i + self.intact_leaves(&node, i);
+                if i < intact_until {
+                    continue;
+                }
             }
             let rest =
                 self.node(&node.body.record(i).page, level - 1, from.filter(|_| i == first))?;
@@ -78,9 +91,50 @@ impl Walk<'_> {
         }
         Ok(None)
     }
+
+    /// Checks the adjacent leaves of `parent` from child `first` on with a single read, because the
+    /// device does not read ahead. Returns how many of them precede the first doubtful one.
+    fn intact_leaves(&mut self, parent: &Node, first: usize) -> usize {
+        let leaves = || (first..parent.body.len()).map(|i| parent.body.record(i).page);
+        let (start, mut length, mut count) = (parent.body.record(first).page.offset(), 0, 0);
+        let limit = self.budget.saturating_sub(self.bytes).min(RUN_BYTES_MAX);
+        for at in leaves() {
+            if at.offset().checked_sub(start) != Some(length) || length + bytes_of(&at) > limit {
+                break;
+            }
+            (length, count) = (length + bytes_of(&at), count + 1);
+        }
+        if count < 2 {
+            return 0;
+        }
+        let mut run = vec![0; length as usize];
+        if Source::Device.read(&*self.pager.file, &mut run, start).is_err() {
+            return 0;
+        }
+        let image = |at: &PageRef| &run[(at.offset() - start) as usize..][..bytes_of(at) as usize];
+        let intact: Vec<PageRef> =
+            leaves().take(count).take_while(|at| crc32fast::hash(image(at)) == at.crc).collect();
+        self.bytes += intact.iter().map(bytes_of).sum::<u64>();
+        intact.len()
+    }
+}
+
+fn bytes_of(at: &PageRef) -> u64 {
+    u64::from(at.pages) * PAGE_BYTES as u64
 }
 
 impl Store {
+    /// Restores the store file if it was deleted. Call this about once a second and before closing
+    /// the store, on the thread that runs checkpoints.
+    ///
+    /// Fails if the file was replaced, or if its directory is gone.
+    #[doc(hidden)]
+    pub fn check_file(&self) -> Result<Option<DeletedFile>, StorageError> {
+        let deleted = self.0.file.restore_if_deleted(&*self.0.disk)?;
+        self.0.reserved().is_file_deleted = deleted.as_ref().is_some_and(|it| !it.is_restored);
+        Ok(deleted)
+    }
+
     /// Checks about `budget` more bytes of the store for damage, continuing from the position in
     /// `scrub`. Damaged pages of trees are recorded for `examine_damage`. This must run on the
     /// thread that runs checkpoints.
@@ -89,6 +143,9 @@ impl Store {
         scrub: &mut StoreScrub,
         budget: u64,
     ) -> Result<StoreScrubStep, StorageError> {
+        if self.pager().file.link() != Link::Intact {
+            return Ok(StoreScrubStep::default());
+        }
         let mut walk =
             Walk { pager: self.pager(), bytes: 0, budget: budget.max(1), has_damage: false };
         let (mut tree, mut from) =
@@ -130,19 +187,18 @@ impl Store {
         }
         let mut space = self.0.space();
         space.ensure_read(pager)?;
-        for at in space.map_pages() {
-            pager.file.drop_cache(at.offset(), u64::from(at.pages) * PAGE_BYTES as u64);
-        }
-        if unless_damaged(StoredMap::read(pager, &meta))?.is_none() {
-            space.rewrite_map();
-            rebuilt.push("free-space map");
-        }
         let map_pages: u64 = space.map_pages().map(|at| u64::from(at.pages)).sum();
         drop(space);
+        if unless_damaged(StoredMap::read_from(Source::Device, pager, &meta))?.is_none() {
+            self.0.space().rewrite_map();
+            rebuilt.push("free-space map");
+        }
         // Skip the meta pages while a checkpoint is running. It is about to replace one of them,
         // and the following checkpoint replaces the other.
         if !self.0.busy.load(Ordering::Acquire) {
-            if self.read_meta(meta.page())?.as_ref() != Some(&meta) {
+            if self.read_meta(meta.page())?.as_ref() != Some(&meta)
+                && self.reserve_meta_pages() == 0
+            {
                 // The newest meta page is damaged. Repair it now, because the next checkpoint
                 // overwrites the other one, and a crash then could leave neither valid.
                 pager.file.write_at(&[&meta.encode()], meta.page() * PAGE_BYTES as u64)?;
@@ -188,8 +244,7 @@ impl Store {
     fn read_meta(&self, page: u64) -> Result<Option<Meta>, StorageError> {
         let (file, offset, mut bytes) =
             (&*self.pager().file, page * PAGE_BYTES as u64, vec![0; PAGE_BYTES]);
-        file.drop_cache(offset, PAGE_BYTES as u64);
-        match read_twice(file, &mut bytes, offset) {
+        match Source::Device.read_twice(file, &mut bytes, offset) {
             Err(error) if is_medium_error(&error) => Ok(None),
             read => read.map(|()| Meta::decode(&bytes, page).ok()),
         }

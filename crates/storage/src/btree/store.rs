@@ -12,7 +12,8 @@ use super::meta::{BASE_FORMAT, FORMAT, META_PAGES, Meta, StoreIdentity};
 use super::node::{Counters, Shape};
 use super::page::PAGE_BYTES;
 use super::pager::Pager;
-use crate::io::reread::is_medium_error;
+use crate::io::reread::{Source, is_medium_error};
+use crate::io::undelete::RestorableFile;
 use crate::io::{Disk, File, OpenMode};
 use crate::types::StorageError;
 use crate::types::{GroupId, limits};
@@ -59,6 +60,8 @@ pub struct Store(pub(super) Arc<StoreInner>);
 pub(super) struct StoreInner {
     pub disk: Arc<dyn Disk>,
     pub pager: Pager,
+    /// The pager's file.
+    pub file: Arc<RestorableFile>,
     pub reserved: Mutex<Reserved>,
     pub space: Mutex<Allocator>,
     pub epochs: Epochs,
@@ -101,6 +104,9 @@ pub(super) struct State {
 pub(super) struct Reserved {
     pub checkpoint: Vec<u32>,
     pub load: Vec<u32>,
+    /// Whether the file was deleted, and the disk has no space to restore it. Nothing can be reserved
+    /// until it has.
+    pub is_file_deleted: bool,
 }
 
 impl StoreInner {
@@ -310,8 +316,9 @@ impl Store {
         copies: Option<Images>,
     ) -> Result<Store, StorageError> {
         let pages = file.len()? / PAGE_BYTES as u64;
+        let file = Arc::new(RestorableFile::new(file));
         let pager = Pager {
-            file,
+            file: file.clone(),
             cache: Cache::new(),
             counters: Arc::new(Counters::default()),
             shape,
@@ -343,6 +350,7 @@ impl Store {
         Ok(Store(Arc::new(StoreInner {
             disk,
             pager,
+            file,
             epochs: Epochs::new(newest.checkpoint),
             in_use: AtomicI64::new(newest.used as i64),
             reserved: Mutex::default(),
@@ -510,8 +518,11 @@ pub(super) fn read_metas(
     let mut wrong = Vec::new();
     for page in 0..META_PAGES {
         let mut bytes = vec![0; PAGE_BYTES];
-        let mut read = || file.read_at(&mut bytes, page * PAGE_BYTES as u64);
-        let read = match read().or_else(|_| read()) {
+        let offset = page * PAGE_BYTES as u64;
+        let read = match file
+            .read_at(&mut bytes, offset)
+            .or_else(|_| Source::Device.read(file, &mut bytes, offset).map(|()| PAGE_BYTES))
+        {
             Err(error) if is_medium_error(&error) => 0,
             read => read?,
         };

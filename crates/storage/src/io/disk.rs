@@ -16,6 +16,7 @@
 
 use crate::types::StorageError;
 use std::fmt::Debug;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -85,6 +86,18 @@ pub enum CachedRead {
     Unknown,
 }
 
+/// The result of `File::link`.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Link {
+    /// The path leads to the file, or the disk cannot tell.
+    Intact,
+    /// The file's directory no longer has that name.
+    Deleted,
+    /// The path leads to another file, or not to the file's directory.
+    Displaced,
+}
+
 /// An open file with positional reads and writes.
 pub trait File: Send + Sync + Debug {
     /// Returns the path that the file was opened with.
@@ -120,6 +133,18 @@ pub trait File: Send + Sync + Debug {
     fn read_cached(&self, _buf: &mut [u8], _offset: u64) -> CachedRead {
         CachedRead::Unknown
     }
+    /// Like `read_exact_at`, but reads the device even if the range is cached, and no more sectors
+    /// than necessary.
+    #[doc(hidden)]
+    fn read_direct(&self, buf: &mut [u8], offset: u64) -> Result<(), StorageError> {
+        self.drop_cache(offset, buf.len() as u64);
+        self.read_exact_at(buf, offset)
+    }
+    /// Checks whether `path` still leads to this file.
+    #[doc(hidden)]
+    fn link(&self) -> Link {
+        Link::Intact
+    }
     /// Hints that this range will be read soon, so the operating system may start reading it.
     fn prefetch(&self, _offset: u64, _len: u64) {}
     /// Writes all buffers consecutively, starting at `offset`. An error makes the handle
@@ -135,8 +160,8 @@ pub trait File: Send + Sync + Debug {
     /// Hints that this range will be synced and will not be read soon, so the operating system may
     /// start writing it back. It guarantees nothing.
     fn write_out(&self, _offset: u64, _len: u64) {}
-    /// Hints that the operating system should forget its cached copy of this range, so that the
-    /// next read comes from the device.
+    /// Hints that the operating system should forget its cached copy of this range. It may keep
+    /// parts that it caches together with data outside the range.
     fn drop_cache(&self, _offset: u64, _len: u64) {}
     /// Truncates the file or extends it with zeros. Running out of space does not poison the
     /// handle.
@@ -149,6 +174,18 @@ pub trait File: Send + Sync + Debug {
     /// already be allocated.
     fn allocate_range(&self, offset: u64, len: u64) -> Result<(), StorageError> {
         self.allocate(offset + len)
+    }
+    /// Returns the parts of `range` whose blocks are shared with a copy of the file, in ascending
+    /// order. Overwriting them needs new space.
+    #[doc(hidden)]
+    fn shared_ranges(&self, _range: Range<u64>) -> Vec<Range<u64>> {
+        Vec::new()
+    }
+    /// Gives the file its own blocks for the shared parts of `range`, so that overwriting them
+    /// cannot run out of space. Returns false if the disk is too full.
+    #[doc(hidden)]
+    fn unshare(&self, _range: Range<u64>) -> bool {
+        true
     }
     /// Waits until everything written through this handle, and the length, is durable
     /// (fdatasync). An error poisons the handle.

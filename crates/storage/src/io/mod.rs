@@ -9,6 +9,7 @@ pub mod mem_disk;
 pub mod os_disk;
 pub mod overlay;
 pub(crate) mod reread;
+pub(crate) mod undelete;
 pub mod unsynced;
 
 pub use disk::{CachedRead, Disk, DiskLock, File, OpenMode, SECTOR_BYTES};
@@ -17,3 +18,5 @@ pub use mem_disk::MemDisk;
 pub use os_disk::OsDisk;
 pub use overlay::OverlayDisk;
 pub use unsynced::UnsyncedDisk;
+#[doc(hidden)]
+pub use {disk::Link, undelete::DeletedFile};

@@ -6,6 +6,7 @@
 //! The overlay does not normalize paths, and cannot rename directories.
 
 use super::disk::{Disk, DiskLock, File, OpenMode};
+use super::reread::Source;
 use crate::types::StorageError;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -144,13 +145,20 @@ impl Data {
     fn read_base(&self, buf: &mut [u8], offset: u64) -> Result<(), StorageError> {
         let visible = self.base_len.saturating_sub(offset).min(buf.len() as u64) as usize;
         buf[visible..].fill(0);
-        self.base.as_ref().map_or(Ok(()), |base| base.read_exact_at(&mut buf[..visible], offset))
+        self.base
+            .as_ref()
+            .map_or(Ok(()), |base| Source::Cache.read_twice(&**base, &mut buf[..visible], offset))
     }
 
     fn block(&mut self, number: u64) -> Result<&mut Vec<u8>, StorageError> {
         if !self.blocks.contains_key(&number) {
             let mut block = vec![0; BLOCK_BYTES as usize];
-            self.read_base(&mut block, number * BLOCK_BYTES)?;
+            let offset = number * BLOCK_BYTES;
+            let visible = self.base_len.saturating_sub(offset).min(BLOCK_BYTES) as usize;
+            if let Some(base) = &self.base {
+                // A bad sector must not fail a write to the same block.
+                Source::Cache.read_around_errors(&**base, &mut block[..visible], offset)?;
+            }
             self.blocks.insert(number, block);
         }
         Ok(self.blocks.get_mut(&number).expect("it was just inserted"))

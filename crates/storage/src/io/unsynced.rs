@@ -1,9 +1,10 @@
 //! The real file system without fsync, for tests and disposable clusters. A power failure may lose
 //! or corrupt any data.
 
-use super::disk::{Disk, DiskLock, File, OpenMode};
+use super::disk::{Disk, DiskLock, File, Link, OpenMode};
 use super::os_disk::OsDisk;
 use crate::types::StorageError;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -59,6 +60,18 @@ impl File for UnsyncedFile {
     }
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<usize, StorageError> {
         self.0.read_at(buf, offset)
+    }
+    fn read_direct(&self, buf: &mut [u8], offset: u64) -> Result<(), StorageError> {
+        self.0.read_direct(buf, offset)
+    }
+    fn link(&self) -> Link {
+        self.0.link()
+    }
+    fn shared_ranges(&self, range: Range<u64>) -> Vec<Range<u64>> {
+        self.0.shared_ranges(range)
+    }
+    fn unshare(&self, range: Range<u64>) -> bool {
+        self.0.unshare(range)
     }
     fn write_at(&self, bufs: &[&[u8]], offset: u64) -> Result<(), StorageError> {
         self.0.write_at(bufs, offset)

@@ -109,9 +109,11 @@ impl StorageError {
     pub fn is_damaged_page(&self) -> bool {
         matches!(self, StorageError::Corrupt { expected, .. } if expected.starts_with(PAGE_CHECKSUM))
     }
-    /// Returns whether the disk was full. The caller may then free some space and continue.
+    /// Returns whether the disk was full, or a disk quota was reached. The caller may then free some
+    /// space and continue.
     pub fn is_no_space(&self) -> bool {
+        use std::io::ErrorKind::{QuotaExceeded, StorageFull};
         matches!(self, StorageError::Io { source, .. }
-            if source.kind() == std::io::ErrorKind::StorageFull)
+            if matches!(source.kind(), StorageFull | QuotaExceeded))
     }
 }

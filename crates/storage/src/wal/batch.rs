@@ -314,6 +314,12 @@ impl ValidBatch {
         entries.filter(|at| crc32fast::hash(data(at)) != at.crc).collect()
     }
 
+    /// Returns the size of the largest entry's data.
+    pub fn entry_bytes_max(self, bytes: &[u8], sequence: u64) -> usize {
+        let entries = self.runs(bytes).flat_map(|run| run.slots(sequence));
+        entries.map(|at| at.bytes()).max().unwrap_or(0)
+    }
+
     /// Returns the batch's bytes without the entries' data and the padding.
     pub fn metadata(self, bytes: &[u8]) -> Vec<u8> {
         let data = self.runs(bytes).map(|run| run.data_range());

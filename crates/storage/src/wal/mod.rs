@@ -108,7 +108,8 @@
 //! (`DamagedEntry`), so that the caller can replace them (`repair`).
 //!
 //! By invariant 1, a batch was synced if a batch with a higher number has been begun. Recovery
-//! searches the rest of the segment for a marker of such a batch.
+//! searches the rest of the segment for a marker of such a batch. After syncing a large entry, the
+//! WAL writes such a marker at once (`torn`).
 //!
 //! | the batch's metadata | a later batch | conclusion |
 //! |---|---|---|
@@ -319,6 +320,9 @@ pub struct Wal {
     has_new_damage: bool,
     /// Set after an I/O error. The state of the files is then unknown until recovery runs.
     poisoned: bool,
+    /// Whether the last written batch must be confirmed after its sync (see `torn`).
+    needs_confirmation: bool,
+    hazards: space::Hazards,
     appended_bytes: u64,
     /// The encoding buffer, reused across batches.
     buffer: Vec<u8>,

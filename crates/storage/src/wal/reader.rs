@@ -4,7 +4,7 @@ use super::index::GroupIndex;
 use super::location::EntryLocation;
 use super::segment::damage;
 use super::{GroupLog, Wal};
-use crate::io::reread::{is_medium_error, read_twice};
+use crate::io::reread::{Source, is_medium_error};
 use crate::types::limits::LOG_CACHE_BYTES_MAX;
 use crate::types::{Entry, GroupId, LogIndex, StorageError};
 use bytes::Bytes;
@@ -94,7 +94,7 @@ impl Wal {
         let segment = self.segment(self.live.sequence(first));
         let mut bytes = vec![0; (last.end() - first.offset()) as usize];
         if !bytes.is_empty() {
-            match read_twice(&*segment.file, &mut bytes, first.offset()) {
+            match Source::Cache.read_twice(&*segment.file, &mut bytes, first.offset()) {
                 // A sector is unreadable, but it may lie in a gap between the entries. Read the
                 // entries one by one to avoid the gaps.
                 Err(error) if is_medium_error(&error) && span.len() > 1 => {

@@ -10,7 +10,7 @@
 //! succeeds without writing them. Recovery therefore rewrites the data that it relies on: it copies
 //! the newest segment, syncs the copy and renames it over the original.
 
-use super::batch::{Invalid, SEAL_BATCH_BYTES, find_marker};
+use super::batch::{HEAD_BYTES, Invalid, SEAL_BATCH_BYTES, find_marker};
 use super::image::{Found, Image};
 use super::index::{GroupIndex, LiveCounts};
 use super::mirror::SEAL_MIRROR_BYTES;
@@ -24,10 +24,11 @@ use super::tail::{self, TornTail};
 use super::torn;
 use super::writer::{rename_to_segment, write_seal};
 use super::{GroupLog, Wal, WalIdentity, WalOptions};
-use crate::io::Disk;
-use crate::io::reread::{is_medium_error, read_around_errors, read_twice};
+use crate::io::reread::{BLOCK_BYTES, Source, is_medium_error};
+use crate::io::{Disk, OpenMode};
 use crate::types::{GroupId, LogIndex, StorageError};
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -95,10 +96,21 @@ impl Scan {
         self.wal.space().free_bytes >= self.wal.current().length
     }
 
+    /// Allocates the disk space that `open` needs, and returns false if it cannot. Unlike
+    /// `has_space`, this also notices a disk quota.
+    #[doc(hidden)]
+    pub fn reserve_space(&mut self) -> Result<bool, StorageError> {
+        let length = self.wal.current().length;
+        Ok(self.has_space() && self.wal.spares.reserve_spare_or_new(&*self.wal.disk, length)?)
+    }
+
     /// Opens the scanned WAL for appending. This makes all the scanned batches durable, and
     /// discards any torn data after the last one.
     pub fn open(self) -> Result<Wal, StorageError> {
         let Scan { mut wal, newest: (header, mut image), keeps_trace, reseal, .. } = self;
+        for segment in &mut wal.segments {
+            segment.file = wal.disk.open(&segment.path, OpenMode::ReadWrite)?;
+        }
         // A killed process may have left directory entries that exist only in the page cache.
         wal.disk.sync_dir(&wal.dir)?;
         let segment = wal.segments.pop_back().expect("a log has at least one segment");
@@ -139,6 +151,8 @@ pub(super) fn scan(
         damaged,
         has_new_damage: false,
         poisoned: false,
+        needs_confirmation: false,
+        hazards: Default::default(),
         appended_bytes: 0,
         buffer: Vec::new(),
     };
@@ -266,13 +280,7 @@ impl Loaded {
         // This allocation is safe although the length comes from the segment's header:
         // `Segment::open` has checked that it equals the file's length.
         let mut bytes = vec![0; segment.length as usize];
-        let unreadable = match header.is_mirrored() {
-            true => read_around_errors(&*segment.file, &mut bytes, 0)?,
-            // In a segment without second copies of its metadata (mirrors), an unreadable sector
-            // must be an error. If it were read as zeros, the batches in it would look as if they
-            // had never been written.
-            false => read_twice(&*segment.file, &mut bytes, 0).map(|()| Vec::new())?,
-        };
+        let unreadable = Source::Cache.read_around_errors(&*segment.file, &mut bytes, 0)?;
         let (mut image, mut batches) = (Image::new(&header, bytes), Vec::<Found>::new());
         let mut invalid = None;
         while invalid.is_none() && !batches.last().is_some_and(|it| it.batch.is_seal(&image.bytes))
@@ -282,8 +290,7 @@ impl Loaded {
                 Err(why) => invalid = Some(why),
             }
         }
-        let is_unreadable = |at: usize| unreadable.iter().any(|it| it.contains(&(at as u64)));
-        if invalid.is_some() && is_unreadable(image.end) && is_unreadable(image.back - 1) {
+        if may_hide_batch(&unreadable, &image, segment.seed, invalid.is_none()) {
             let expected =
                 "a readable batch of WAL records, or a readable backup of the batch's metadata";
             return Err(damage(&segment.path, image.end as u64, expected, "unreadable sectors"));
@@ -299,9 +306,9 @@ impl Loaded {
 
     /// Decides whether the newest segment ends with a torn write or with damage.
     ///
-    /// Returns true in one special case: the last valid batch has damaged entries, and the only
-    /// proof that it was synced is the remains of a later, torn batch. Recovery must then keep that
-    /// proof when it erases the torn batch (`Image::erase_tail`).
+    /// Returns whether recovery must leave proof that the last valid batch was synced
+    /// (`Image::erase_tail`). That is so if the batch has a large entry (see `torn`), or if it has
+    /// damaged entries and the only proof is the remains of a later, torn batch.
     fn classify_tail(&mut self) -> Result<bool, StorageError> {
         let Some(invalid) = self.invalid else {
             let dir = self.segment.path.parent().expect("a segment lies in a directory");
@@ -320,7 +327,13 @@ impl Loaded {
             return Err(self.damaged(invalid.offset, expected, invalid.what));
         }
         let is_open = |last: &&mut Found| !last.damaged.is_empty() && !last.batch.is_unconfirmed;
-        let Some(last) = self.batches.last_mut().filter(is_open) else { return Ok(false) };
+        let Some(last) = self.batches.last_mut().filter(is_open) else {
+            let largest =
+                |last: &Found| last.batch.entry_bytes_max(&image.bytes, self.header.sequence);
+            return Ok(
+                image.is_mirrored && self.batches.last().map(largest).is_some_and(torn::is_large)
+            );
+        };
         if image.find_begun(image.number).is_some() {
             return Ok(true);
         }
@@ -370,6 +383,27 @@ impl Loaded {
         }
         Ok(oldest)
     }
+}
+
+/// Returns whether the `unreadable` sectors, which `image` shows as zeros, could make a synced batch
+/// look as if it had never been written. All valid batches of `image` must have been walked.
+fn may_hide_batch(unreadable: &[Range<u64>], image: &Image, seed: u32, is_sealed: bool) -> bool {
+    let within = |start: usize, end: usize| {
+        unreadable.iter().filter(move |it| it.start < end as u64 && it.end > start as u64)
+    };
+    let hits = |start, end| within(start, end).next().is_some();
+    let &Image { end, back, .. } = image;
+    if is_sealed || unreadable.is_empty() {
+        return false;
+    }
+    let is_begun = tail::measure(&image.bytes[..back], seed, end) > 0;
+    if !image.is_mirrored {
+        return is_begun || hits(0, end + HEAD_BYTES);
+    }
+    // One block never holds both copies of a batch's metadata, but a larger error can reach both.
+    let mut blocks = within(end, back).map(|it| it.start / BLOCK_BYTES as u64);
+    let is_wide = blocks.next().is_some_and(|first| blocks.any(|block| block != first));
+    hits(end, end + HEAD_BYTES) && hits(back - HEAD_BYTES, back) || is_begun && is_wide
 }
 
 /// Replaces the newest segment with a newly written and synced copy of `bytes`. A crash leaves

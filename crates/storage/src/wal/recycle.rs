@@ -5,7 +5,7 @@
 use super::index::LiveCounts;
 use super::segment::Segment;
 use super::{Wal, WalOptions};
-use crate::io::{Disk, File, OpenMode};
+use crate::io::{Disk, File, Link, OpenMode, undelete};
 use crate::types::StorageError;
 use quorate_raft::buggify;
 use std::path::{Path, PathBuf};
@@ -35,7 +35,7 @@ fn number_of_spare(name: &str) -> Option<u64> {
 
 /// Returns true if `name` is the name of a spare segment, finished or not.
 pub(super) fn is_spare(name: &str) -> bool {
-    name == PREPARING || number_of_spare(name).is_some()
+    name == PREPARING || name == undelete::TEMPORARY || number_of_spare(name).is_some()
 }
 
 /// The files in the WAL directory other than the segments in use: spare files for future segments,
@@ -57,6 +57,9 @@ pub(super) struct Spares {
     /// A file that `Spares::reserve` has allocated for the next segment. The next call of
     /// `Spares::take` returns it.
     reserved: Option<(PathBuf, Arc<dyn File>)>,
+    /// Whether an allocation has failed although the file system reported enough free space. It does
+    /// not report user and group quotas.
+    pub is_over_quota: bool,
 }
 
 impl Spares {
@@ -78,6 +81,7 @@ impl Spares {
             next_number: 1,
             preparing: None,
             reserved: None,
+            is_over_quota: false,
         };
         for name in names {
             let path = dir.join(name);
@@ -111,6 +115,9 @@ impl Spares {
         self.discard(disk)?;
         let mut renamed = Vec::new();
         for (path, length) in std::mem::take(&mut self.released) {
+            if !disk.exists(&path)? {
+                continue;
+            }
             let has_capacity = self.ready.len() + renamed.len() < self.options.spare_segments;
             if has_capacity && length == self.options.segment_bytes {
                 let spare = self.dir.join(spare_name(self.next_number));
@@ -131,7 +138,57 @@ impl Spares {
     /// Deletes the files in `leftovers`. The deletions become durable with the next directory sync.
     fn discard(&mut self, disk: &dyn Disk) -> Result<(), StorageError> {
         for path in std::mem::take(&mut self.leftovers) {
-            disk.unlink(&path)?;
+            if disk.exists(&path)? {
+                disk.unlink(&path)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives up spare files until the next one to be used holds its own disk space. Another program
+    /// may have deleted a spare, or made a copy that shares its blocks.
+    fn drop_unusable(&mut self, disk: &dyn Disk) -> Result<(), StorageError> {
+        let length = self.options.segment_bytes;
+        let is_usable = |file: &dyn File| {
+            file.link() == Link::Intact && file.shared_ranges(0..length).is_empty()
+        };
+        if self.preparing.as_ref().is_some_and(|(file, _)| !is_usable(&**file)) {
+            self.abandon(disk)?;
+        }
+        while let Some(path) = self.ready.last()
+            && !(disk.exists(path)? && is_usable(&*disk.open(path, OpenMode::Read)?))
+        {
+            self.leftovers.extend(self.ready.pop());
+        }
+        self.discard(disk)
+    }
+
+    /// Allocates a new spare file, and records whether a quota prevents that.
+    fn allocate(
+        &mut self,
+        disk: &dyn Disk,
+        path: &Path,
+        length: u64,
+    ) -> Result<Arc<dyn File>, StorageError> {
+        let seems_to_fit = disk.free_bytes(&self.dir).is_ok_and(|free| free >= length);
+        let file = disk
+            .open(path, OpenMode::CreateNew)
+            .and_then(|file| file.allocate(length).map(|()| file));
+        let is_full = file.as_ref().is_err_and(StorageError::is_no_space);
+        self.is_over_quota = is_full && seems_to_fit;
+        if is_full && disk.exists(path)? {
+            disk.unlink(path)?;
+        }
+        file
+    }
+
+    /// If the WAL has run into a quota, finds out whether another segment fits by now.
+    pub fn probe_quota(&mut self, disk: &dyn Disk) -> Result<(), StorageError> {
+        if self.is_over_quota
+            && let Some((path, _)) = unless_full(self.create(disk, self.options.segment_bytes))?
+        {
+            self.leftovers.push(path);
+            self.discard(disk)?;
         }
         Ok(())
     }
@@ -159,6 +216,7 @@ impl Spares {
     /// cannot run out of space. Returns false if the disk is too full.
     pub fn reserve(&mut self, disk: &dyn Disk, length: u64) -> Result<bool, StorageError> {
         self.recycle(disk)?;
+        self.drop_unusable(disk)?;
         if length == self.options.segment_bytes && self.bytes() > 0 {
             return Ok(true);
         }
@@ -169,19 +227,23 @@ impl Spares {
         if free.saturating_add(self.bytes()) < length {
             return Ok(false);
         }
-        if free < length {
+        if free < length || self.is_over_quota {
             // The spare files do not have the length that this segment needs, and the disk has too
             // little space for a new file. Delete the spares to free space.
             self.abandon(disk)?;
             self.shed(disk, 0)?;
         }
-        let path = self.dir.join(spare_name(self.next_number));
-        match self.create(disk, length) {
-            Ok(created) => self.reserved = Some(created),
-            Err(error) if !error.is_no_space() => return Err(error),
-            Err(_) if disk.exists(&path)? => disk.unlink(&path)?,
-            Err(_) => {}
-        }
+        self.reserved = unless_full(self.create(disk, length))?;
+        Ok(self.reserved.is_some())
+    }
+
+    /// Like `reserve`, but for the next call of `spare_or_new`.
+    pub fn reserve_spare_or_new(
+        &mut self,
+        disk: &dyn Disk,
+        length: u64,
+    ) -> Result<bool, StorageError> {
+        self.reserved = unless_full(self.spare_or_new(disk, length))?;
         Ok(self.reserved.is_some())
     }
 
@@ -222,16 +284,19 @@ impl Spares {
         disk: &dyn Disk,
         length: u64,
     ) -> Result<(PathBuf, Arc<dyn File>), StorageError> {
+        if let Some(reserved) = self.reserved.take() {
+            return Ok(reserved);
+        }
         // Delete unusable spare files first. Otherwise each failed startup would leave another one
         // behind.
-        self.discard(disk)?;
+        self.drop_unusable(disk)?;
         if length == self.options.segment_bytes
             && let Some(path) = self.ready.pop()
         {
             let file = disk.open(&path, OpenMode::ReadWrite)?;
             return Ok((path, file));
         }
-        if disk.free_bytes(&self.dir).is_ok_and(|free| free < length) {
+        if self.is_over_quota || disk.free_bytes(&self.dir).is_ok_and(|free| free < length) {
             // No spare file has the required length, and the disk has too little space for a new
             // file. Delete the spares to free space.
             self.shed(disk, 0)?;
@@ -246,8 +311,7 @@ impl Spares {
     ) -> Result<(PathBuf, Arc<dyn File>), StorageError> {
         let path = self.dir.join(spare_name(self.next_number));
         self.next_number += 1;
-        let file = disk.open(&path, OpenMode::CreateNew)?;
-        file.allocate(length)?;
+        let file = self.allocate(disk, &path, length)?;
         Ok((path, file))
     }
 
@@ -256,10 +320,9 @@ impl Spares {
     fn prepare(&mut self, disk: &dyn Disk) -> Result<bool, StorageError> {
         let length = self.options.segment_bytes;
         let path = self.dir.join(PREPARING);
+        self.drop_unusable(disk)?;
         let Some((file, filled)) = self.preparing.take() else {
-            let file = disk.open(&path, OpenMode::CreateNew)?;
-            self.preparing = Some((file.clone(), 0));
-            file.allocate(length)?;
+            self.preparing = Some((self.allocate(disk, &path, length)?, 0));
             return Ok(true);
         };
         let filled = filled + fill(&*file, filled, length)?;
@@ -285,6 +348,14 @@ impl Spares {
 
     fn wants_more(&self) -> bool {
         self.ready.len() < self.options.spare_segments.min(PREPARED_AHEAD)
+    }
+}
+
+/// Returns `None` if an operation failed because the disk is full.
+fn unless_full<T>(result: Result<T, StorageError>) -> Result<Option<T>, StorageError> {
+    match result {
+        Err(error) if error.is_no_space() => Ok(None),
+        result => result.map(Some),
     }
 }
 

@@ -220,7 +220,7 @@ impl Wal {
         let options = super::WalOptions { segment_bytes, ..self.options };
         let length = segment_length(options, self.format, self.groups.len(), Need::default());
         self.try_sync()?;
-        if !self.spares.reserve(&*self.disk, length)? {
+        if !self.reserve_rotation(length)? {
             return Ok(false);
         }
         self.rotate(length).map(|()| true)

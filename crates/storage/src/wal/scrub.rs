@@ -1,11 +1,12 @@
-//! Reads the WAL back from the disk in small steps, to find damage before a restart needs the data.
+//! Reads the WAL back from the device in small steps, to find damage before a restart needs the
+//! data.
 
 use super::Wal;
 use super::image::{Found, Image};
 use super::record::DecodedRecord;
 use super::segment::Header;
-use crate::io::SECTOR_BYTES;
-use crate::io::reread::read_around_errors;
+use crate::io::reread::{Source, is_medium_error};
+use crate::io::{Link, SECTOR_BYTES};
 use crate::types::{LogIndex, StorageError};
 use std::path::PathBuf;
 
@@ -42,7 +43,7 @@ pub struct WalScrubStep {
     pub bytes: u64,
     /// A segment that this step found damaged. It will be emptied and deleted.
     pub retired: Option<PathBuf>,
-    /// Whether the pass is complete.
+    /// Whether the pass is complete. It is not while a deleted segment waits to be restored.
     pub is_done: bool,
 }
 
@@ -60,7 +61,7 @@ impl Wal {
         }
         let mut step = WalScrubStep::default();
         if scrub.sequence > *scrub.last.get_or_insert(self.live.newest()) {
-            step.is_done = true;
+            step.is_done = self.segments.iter().all(|it| it.file.link() == Link::Intact);
             return Ok(step);
         }
         let segment = self.segment(scrub.sequence);
@@ -74,12 +75,21 @@ impl Wal {
                 let at =
                     if at >= unused.0 { at.max(unused.1 - unused.1 % SECTOR_BYTES) } else { at };
                 let end = (at + budget.max(1).next_multiple_of(SECTOR_BYTES)).min(bytes.len());
-                segment.file.drop_cache(at as u64, (end - at) as u64);
-                let unreadable =
-                    read_around_errors(&*segment.file, &mut bytes[at..end], at as u64)?;
-                is_damaged = !unreadable.is_empty();
                 step.bytes = (end - at) as u64;
-                Some(Phase::Reading { bytes, at: end })
+                match Source::Device.read_around_errors(
+                    &*segment.file,
+                    &mut bytes[at..end],
+                    at as u64,
+                ) {
+                    Err(error) if is_medium_error(&error) => {
+                        is_damaged = true;
+                        None
+                    }
+                    unreadable => {
+                        is_damaged = !unreadable?.is_empty();
+                        Some(Phase::Reading { bytes, at: end })
+                    }
+                }
             }
             Phase::Reading { bytes, .. } => {
                 match Header::read(&*segment.file, &segment.path, segment.sequence) {
@@ -97,11 +107,13 @@ impl Wal {
                 let mut is_valid = true;
                 while is_valid && image.end < until {
                     match image.next_batch() {
-                        Ok(found) => self.record_damaged(&image, &found, scrub.sequence),
+                        Ok(found) => {
+                            is_damaged |= self.record_damaged(&image, &found, scrub.sequence)
+                        }
                         Err(_) => is_valid = false,
                     }
                 }
-                is_damaged = !is_valid || image.first_healed.is_some();
+                is_damaged |= !is_valid || image.first_healed.is_some();
                 (is_valid && image.end < unused.0).then_some(Phase::Checking(image))
             }
         };
@@ -117,10 +129,14 @@ impl Wal {
     }
 
     /// Records those damaged entries of the batch `found` that are still part of a Raft log.
-    fn record_damaged(&mut self, image: &Image, found: &Found, sequence: u64) {
+    ///
+    /// Returns true if the page cache still has a good copy of one. That entry needs no peer, because
+    /// retiring the segment copies it forward.
+    fn record_damaged(&mut self, image: &Image, found: &Found, sequence: u64) -> bool {
         if found.damaged.is_empty() {
-            return;
+            return false;
         }
+        let mut is_cached = false;
         for (_, record) in found.batch.records(&image.bytes) {
             let (DecodedRecord::Append { group, run } | DecodedRecord::Copied { group, run }) =
                 record
@@ -131,9 +147,13 @@ impl Wal {
                 let is_live =
                     self.groups.get(&group).is_some_and(|log| log.slot(index) == Some(at));
                 if is_live && found.is_damaged(at) {
-                    self.record_damage(group, index, at);
+                    match self.read(group, index, index, 0) {
+                        Ok(_) => is_cached = true,
+                        Err(_) => self.record_damage(group, index, at),
+                    }
                 }
             }
         }
+        is_cached
     }
 }

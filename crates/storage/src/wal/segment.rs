@@ -8,7 +8,7 @@
 
 use super::record::{INDEX_MAX, checksum, u32_at, u64_at};
 use super::{Wal, WalIdentity};
-use crate::io::reread::read_twice;
+use crate::io::reread::Source;
 use crate::io::{Disk, File, OpenMode};
 use crate::types::{
     ClusterId, GroupId, HardState, Incarnation, LogIndex, NodeId, StorageError, Term,
@@ -153,7 +153,7 @@ impl Header {
         let length = file.len()?;
         let mirror = || {
             let (mut bytes, end) = ([0; 8], (length - length % 8).checked_sub(8)?);
-            read_twice(file, &mut bytes, end).ok()?;
+            Source::Cache.read_twice(file, &mut bytes, end).ok()?;
             let at = end.checked_sub(u64::from_le_bytes(bytes))?;
             let header = Header::read_at(file, path, sequence, at, length).ok()?;
             (header.is_mirrored() && header.back() == at).then_some(header)
@@ -173,7 +173,7 @@ impl Header {
             return Err(damage(path, length, "a segment header", "the end of the file"));
         }
         let mut bytes = vec![0; HEADER_FIXED_BYTES];
-        read_twice(file, &mut bytes, at)?;
+        Source::Cache.read_twice(file, &mut bytes, at)?;
         if &bytes[..8] != MAGIC {
             return Err(damage(path, 0, "the magic number of a WAL segment", "invalid data"));
         }
@@ -189,7 +189,11 @@ impl Header {
         // The group count `rows` comes from the file and may be corrupt. The check above keeps this
         // allocation no larger than the file.
         bytes.resize(Header::bytes_for(rows as usize) as usize, 0);
-        read_twice(file, &mut bytes[HEADER_FIXED_BYTES..], at + HEADER_FIXED_BYTES as u64)?;
+        Source::Cache.read_twice(
+            file,
+            &mut bytes[HEADER_FIXED_BYTES..],
+            at + HEADER_FIXED_BYTES as u64,
+        )?;
         let crc = header_checksum(&bytes);
         if u32_at(&bytes, 12) != crc {
             return Err(damage(path, 0, format!("header checksum {crc:08x}"), "a different one"));
@@ -313,13 +317,14 @@ pub(super) struct Segment {
 }
 
 impl Segment {
+    /// Opens a segment for reading.
     pub fn open(
         disk: &dyn Disk,
         dir: &Path,
         sequence: u64,
     ) -> Result<(Segment, Header), StorageError> {
         let path = dir.join(segment_name(sequence));
-        let file = disk.open(&path, OpenMode::ReadWrite)?;
+        let file = disk.open(&path, OpenMode::Read)?;
         let header = Header::read(&*file, &path, sequence)?;
         Ok((Segment::new(path, file, &header), header))
     }

@@ -1,10 +1,27 @@
 //! Handling of a nearly full disk. Each segment's disk space is allocated before the segment is
 //! used, so a write needs more space only when it must start a new segment. If that space is not
 //! available, the batch is not written and the WAL stays usable.
+//!
+//! Other programs can undo that allocation, by deleting a segment or by making a copy that shares
+//! its blocks. `Wal::check_files` looks for both.
 
+use super::mirror::SEAL_MIRROR_BYTES;
 use super::writer::Need;
 use super::{Batch, Wal};
+use crate::io::{DeletedFile, undelete};
 use crate::types::StorageError;
+
+/// With less free space than this many segments, each write checks its own blocks for sharing.
+const TIGHT_SEGMENTS: u64 = 2;
+
+/// What the last `Wal::check_files` found.
+#[derive(Debug, Default)]
+pub(super) struct Hazards {
+    /// Whether a segment was deleted, and the disk has no space to restore it.
+    has_deleted_segment: bool,
+    /// Whether the disk may be too full to overwrite shared blocks.
+    is_tight: bool,
+}
 
 /// The disk space that is available to the WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,6 +46,7 @@ impl Wal {
     /// as unlimited.
     pub fn space(&self) -> WalSpace {
         let free = self.disk.free_bytes(&self.dir).unwrap_or(u64::MAX);
+        let free = if self.spares.is_over_quota { 0 } else { free };
         let free_bytes = free.saturating_add(self.spares.bytes());
         let rest = self.current().back.saturating_sub(self.current().end);
         let whole = free_bytes - free_bytes % self.options.segment_bytes.max(1);
@@ -58,6 +76,62 @@ impl Wal {
     /// Returns true if there is space for a batch of the size `need`. Allocates the next segment if
     /// the batch does not fit into the current one.
     pub(super) fn ensure_space(&mut self, need: Need) -> Result<bool, StorageError> {
-        self.next_length(need).map_or(Ok(true), |length| self.spares.reserve(&*self.disk, length))
+        // A restart would not find a batch in a deleted segment, so none may be acknowledged.
+        if self.hazards.has_deleted_segment {
+            return Ok(false);
+        }
+        match self.next_length(need) {
+            Some(length) => self.reserve_rotation(length),
+            None => Ok(self.can_overwrite(need.in_segment(self.options, self.current().format))),
+        }
+    }
+
+    /// Reserves the space to seal the current segment, and to start one of `length` bytes.
+    pub(super) fn reserve_rotation(&mut self, length: u64) -> Result<bool, StorageError> {
+        Ok(self.unshare_ends(SEAL_MIRROR_BYTES) && self.spares.reserve(&*self.disk, length)?)
+    }
+
+    /// Returns whether `bytes` can be written at each end of the current segment's unused part.
+    pub(super) fn can_overwrite(&self, bytes: u64) -> bool {
+        !self.hazards.is_tight || self.unshare_ends(bytes)
+    }
+
+    fn unshare_ends(&self, bytes: u64) -> bool {
+        let segment = self.current();
+        let bytes = bytes.min(segment.back - segment.end);
+        segment.file.unshare(segment.end..segment.end + bytes)
+            && segment.file.unshare(segment.back - bytes..segment.back)
+    }
+
+    /// Restores and returns the segments that were deleted, and renews the WAL's hold on disk space.
+    /// Call this about once a second, and before closing the WAL.
+    ///
+    /// Fails if a segment was replaced, or if the WAL's directory is gone.
+    #[doc(hidden)]
+    pub fn check_files(&mut self) -> Result<Vec<DeletedFile>, StorageError> {
+        self.guarded(|wal| {
+            let (disk, mut deleted) = (&*wal.disk, Vec::new());
+            for segment in &mut wal.segments {
+                if undelete::is_deleted(&*segment.file)? {
+                    wal.spares.shed(disk, 0)?;
+                    let copy = undelete::restore(disk, &*segment.file)?;
+                    deleted.push(DeletedFile {
+                        path: segment.path.clone(),
+                        is_restored: copy.is_some(),
+                    });
+                    if let Some(copy) = copy {
+                        segment.file = copy;
+                    }
+                }
+            }
+            wal.spares.probe_quota(disk)?;
+            let tight_bytes = TIGHT_SEGMENTS * wal.options.segment_bytes;
+            wal.hazards = Hazards {
+                has_deleted_segment: deleted.iter().any(|it| !it.is_restored),
+                is_tight: disk.free_bytes(&wal.dir).is_ok_and(|free| free < tight_bytes)
+                    || !wal.unshare_ends(u64::MAX),
+            };
+            Ok(deleted)
+        })
     }
 }

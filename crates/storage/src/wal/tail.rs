@@ -39,7 +39,8 @@ impl fmt::Display for TornTail {
 /// Returns the length of the torn tail that starts at `end` in `segment`, or 0 if there is none.
 pub(super) fn measure(segment: &[u8], segment_seed: u32, end: usize) -> usize {
     let rest = &segment[end..];
-    if let Some((_, _, length)) = marker_at(segment, segment_seed, end) {
+    // A head with a length of 0 only confirms the batch before it (see `torn`).
+    if let Some((_, _, length @ 1..)) = marker_at(segment, segment_seed, end) {
         return usize::try_from(length).map_or(rest.len(), |length| length.min(rest.len()));
     }
     let written = &rest[..without_trailing_zeros(rest)];

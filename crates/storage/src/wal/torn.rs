@@ -4,20 +4,59 @@
 //! bytes extend to the start or the end of the data written to that sector. So if wrong bytes have
 //! correct new bytes on both sides within one sector, the write completed and the damage came
 //! later.
+//!
+//! The entry's checksum can locate one flipped bit, but a torn entry of n bytes has the checksum of
+//! some flipped bit with a probability of 8n / 2^32. That is no proof for a large entry. The WAL
+//! therefore *confirms* the sync of such an entry, by writing an empty head for the next batch. The
+//! head needs no sync of its own: without it, a damaged entry only counts as unconfirmed.
 
+use super::Wal;
+use super::batch::{HEAD_BYTES, HEAD_MAGIC, batch_seed, marker};
 use super::image::Found;
 use crate::io::SECTOR_BYTES;
+use crate::types::StorageError;
 
 /// Number of correct, nonzero bytes that must lie on each side of a damaged spot to rule out a torn
 /// write. Zeros prove nothing, because the sector may have held zeros before the write.
 const WITNESS_BYTES: usize = 8;
 /// The CRC-32 polynomial, with its bits in the order that `crc32fast` uses.
 const POLYNOMIAL: u32 = 0xedb8_8320;
+/// Maximum size of an entry in which a flipped bit is located. At this size, one tear in 131,072
+/// looks like a flipped bit.
+const SMALL_ENTRY_BYTES_MAX: usize = 4096;
+
+/// Returns whether the sync of an entry of this size must be confirmed.
+pub(super) fn is_large(entry_bytes: usize) -> bool {
+    entry_bytes > SMALL_ENTRY_BYTES_MAX
+}
+
+/// Returns the head at offset `at` which proves that the batches before number `next` were synced.
+pub(super) fn confirmation(segment_seed: u32, at: usize, next: u64) -> [u8; HEAD_BYTES] {
+    marker(HEAD_MAGIC, batch_seed(segment_seed, at), next, 0)
+}
+
+impl Wal {
+    /// Confirms the batch that was just synced, if it has a large entry.
+    pub(super) fn confirm_sync(&mut self) -> Result<(), StorageError> {
+        if !std::mem::take(&mut self.needs_confirmation)
+            || !self.has_mirrors()
+            || !self.can_overwrite(HEAD_BYTES as u64)
+        {
+            return Ok(());
+        }
+        let segment = self.current();
+        let head = confirmation(segment.seed, segment.end as usize, self.next_batch);
+        segment.file.write_at(&[&head], segment.end)
+    }
+}
 
 /// Returns true if the damage in the batch `found` cannot come from a torn write, so that the batch
 /// was certainly written in full. `bytes` is the whole segment.
 pub(super) fn was_written_in_full(bytes: &[u8], found: &Found) -> bool {
     let ([entry], false) = (&found.damaged[..], found.was_restored) else { return false };
+    if is_large(entry.bytes()) {
+        return false;
+    }
     let (start, end) = (entry.offset() as usize, entry.end() as usize);
     let (from, to) = match flipped_byte(&bytes[start..end], entry.crc) {
         Some(at) => (start + at, start + at + 1),

@@ -10,6 +10,7 @@ use super::recycle::Spares;
 use super::segment::{
     BASE_FORMAT, Header, SEGMENT_BYTES_MAX, Segment, segment_name, sequence_of_name,
 };
+use super::torn;
 use super::{Batch, Record, Wal, WalIdentity, WalOptions};
 use crate::io::{Disk, OpenMode, SECTOR_BYTES};
 use crate::types::{Entry, GroupId, LogIndex, StorageError};
@@ -123,6 +124,8 @@ pub(super) fn create(
         damaged: BTreeMap::new(),
         has_new_damage: false,
         poisoned: false,
+        needs_confirmation: false,
+        hazards: Default::default(),
         appended_bytes: 0,
         buffer: Vec::new(),
     })
@@ -198,7 +201,7 @@ impl Wal {
         self.current().file.sync_data()?;
         self.unsynced = None;
         self.release_before(oldest);
-        Ok(())
+        self.confirm_sync()
     }
 
     /// Writes `records` in one batch. If maintenance is due, the batch also gets a record that
@@ -281,6 +284,12 @@ impl Wal {
         self.next_batch += 1;
         self.appended_bytes += batch.bytes;
         self.unsynced = Some(oldest);
+        self.needs_confirmation = write.records.iter().any(|record| match record {
+            Record::Append { entries, .. } => {
+                entries.iter().any(|it| torn::is_large(it.data.len()))
+            }
+            _ => false,
+        });
         if batch.buffer.capacity() <= BUFFER_KEPT_BYTES_MAX {
             self.buffer = batch.buffer;
         }

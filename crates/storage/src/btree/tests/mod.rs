@@ -5,6 +5,7 @@ mod cold;
 mod crash;
 mod layout;
 mod model;
+mod real_disks;
 mod repair;
 mod reserve;
 mod space;

@@ -1,9 +1,10 @@
 //! A handle to a file of a `MemDisk`.
 
-use super::{FaultKind, FaultOp, Inode, MemDisk, Pending, Permit, State, lock, sector_range};
-use crate::io::disk::{File, SECTOR_BYTES};
+use super::{FaultKind, FaultOp, Inode, MemDisk, Pending, Permit, State, lock, normal};
+use crate::io::disk::{File, Link, SECTOR_BYTES};
 use crate::types::StorageError;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, MutexGuard};
@@ -62,6 +63,28 @@ impl MemFile {
         self.error(op, kind.error())
     }
 
+    fn read(&self, buf: &mut [u8], offset: u64, is_direct: bool) -> Result<usize, StorageError> {
+        let mut state = self.state()?;
+        state.check_power("read", &self.path)?;
+        state.ops.reads += 1;
+        if let Some(kind) = state.fault(FaultOp::Read, &self.path) {
+            return Err(self.error("read", kind.error()));
+        }
+        let folio_bytes = state.folio_bytes.filter(|_| !is_direct && !state.is_on_device);
+        let (inode, len) = (inode(&mut state, self.inode), buf.len() as u64);
+        let is_readable = match folio_bytes {
+            Some(folio_bytes) => inode.load(folio_bytes, offset, len),
+            None => inode.is_readable(offset, len),
+        };
+        if !is_readable {
+            return Err(self.error("read", FaultKind::Io.error()));
+        }
+        let cached = folio_bytes.and(inode.cache.contents.as_ref());
+        let read = cached.unwrap_or(&inode.live).read(offset, buf);
+        state.ops.read_bytes += read as u64;
+        Ok(read)
+    }
+
     fn change_len(
         &self,
         op: &'static str,
@@ -79,12 +102,16 @@ impl MemFile {
         let old = inode(&mut state, self.inode).live.len();
         let len = new_len(old);
         if len > old && !state.has_space(len - old) {
-            return Err(self.error(op, FaultKind::NoSpace.error()));
+            return Err(self.error(op, state.full_error()));
         }
         if len != old {
+            state.truncate_shared(self.inode, len);
             let seq = state.seq();
             let inode = inode(&mut state, self.inode);
             inode.live.set_len(len);
+            if let Some(cached) = &mut inode.cache.contents {
+                cached.set_len(len);
+            }
             inode.pending.push(Pending::Length { seq, len });
         }
         permit.answer(op, &self.path)
@@ -100,7 +127,7 @@ fn write_pending(state: &mut State, id: u64, offset: u64, data: Arc<[u8]>) {
     if data.is_empty() {
         return;
     }
-    let (length_seq, seq) = (state.seq(), state.seq());
+    let (length_seq, seq, folio_bytes) = (state.seq(), state.seq(), state.folio_bytes);
     let inode = inode(state, id);
     let end = offset + data.len() as u64;
     if end > inode.live.len() {
@@ -113,6 +140,12 @@ fn write_pending(state: &mut State, id: u64, offset: u64, data: Arc<[u8]>) {
         for healed in offset.div_ceil(sector)..end / sector {
             inode.bad_sectors.remove(&healed);
         }
+    }
+    if let Some(cached) = &mut inode.cache.contents {
+        cached.write(offset, &data);
+    }
+    if let Some(folio_bytes) = folio_bytes {
+        inode.load(folio_bytes, offset, data.len() as u64);
     }
     inode.pending.push(Pending::Write { seq, offset, data });
 }
@@ -129,20 +162,43 @@ impl File for MemFile {
     }
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<usize, StorageError> {
-        let mut state = self.state()?;
-        state.check_power("read", &self.path)?;
-        state.ops.reads += 1;
-        if let Some(kind) = state.fault(FaultOp::Read, &self.path) {
-            return Err(self.error("read", kind.error()));
+        self.read(buf, offset, false)
+    }
+
+    fn read_direct(&self, buf: &mut [u8], offset: u64) -> Result<(), StorageError> {
+        if self.read(buf, offset, true)? == buf.len() {
+            return Ok(());
         }
-        let inode = inode(&mut state, self.inode);
-        let wanted = sector_range(offset, buf.len() as u64);
-        if inode.bad_sectors.range(wanted).next().is_some() {
-            return Err(self.error("read", FaultKind::Io.error()));
+        // This reports the end of the file.
+        self.read_exact_at(buf, offset)
+    }
+
+    fn drop_cache(&self, offset: u64, len: u64) {
+        if let Ok(mut state) = self.state()
+            && let Some(folio_bytes) = state.folio_bytes
+        {
+            inode(&mut state, self.inode).evict(folio_bytes, offset, len);
         }
-        let read = inode.live.read(offset, buf);
-        state.ops.read_bytes += read as u64;
-        Ok(read)
+    }
+
+    fn link(&self) -> Link {
+        let Ok(state) = self.state() else { return Link::Intact };
+        let name = normal(&self.path);
+        match state.names.get(&name) {
+            Some(id) if *id == self.inode => Link::Intact,
+            None if name.parent().is_some_and(|dir| state.dirs.contains(dir)) => Link::Deleted,
+            _ => Link::Displaced,
+        }
+    }
+
+    fn shared_ranges(&self, range: Range<u64>) -> Vec<Range<u64>> {
+        self.state()
+            .map(|state| state.inodes[&self.inode].shared_ranges(&range))
+            .unwrap_or_default()
+    }
+
+    fn unshare(&self, range: Range<u64>) -> bool {
+        self.state().ok().is_none_or(|mut state| state.unshare(self.inode, &range))
     }
 
     fn write_at(&self, bufs: &[&[u8]], offset: u64) -> Result<(), StorageError> {
@@ -154,6 +210,9 @@ impl File for MemFile {
         state.ops.writes += 1;
         state.ops.written_bytes += data.len() as u64;
         let end = offset + data.len() as u64;
+        if !state.unshare(self.inode, &(offset..end)) {
+            return Err(self.poison("write", FaultKind::NoSpace));
+        }
         let growth = end.saturating_sub(inode(&mut state, self.inode).live.len());
         let fault = match state.fault(FaultOp::Write, &self.path) {
             None if growth > 0 && !state.has_space(growth) => Some(FaultKind::NoSpace),

@@ -8,7 +8,9 @@
 //! The disk is deterministic: the same calls with the same seed leave the same bytes. It reproduces
 //! the hazards of real disks. A failed write may be partially applied. A failed sync drops the
 //! unwritten data, so a second sync would falsely succeed. A new file's name is not durable until
-//! its directory is synced. The disk has no notion of time; the simulator adds latency.
+//! its directory is synced. A deleted file stays usable through its handles. The page cache can
+//! hide damage or widen it (`cache.rs`), and an overwrite can need space (`space.rs`). The disk has
+//! no notion of time; the simulator adds latency.
 //!
 //! ```text
 //! let disk = MemDisk::new(7);              // cheap handle; clones share the disk
@@ -18,10 +20,12 @@
 //! let copy = disk.fork();                  // a copy with only the synced data
 //! ```
 
+mod cache;
 mod crash;
 mod file;
 mod image;
 mod names;
+mod space;
 #[cfg(test)]
 mod tests;
 
@@ -163,6 +167,9 @@ struct Inode {
     pending: Vec<Pending>,
     /// Sectors that cannot be read until they are written again.
     bad_sectors: BTreeSet<u64>,
+    cache: cache::Cache,
+    /// The blocks that are shared with a copy of the file.
+    shared: BTreeSet<u64>,
     open_handles: u64,
 }
 
@@ -214,6 +221,14 @@ struct State {
     /// labelled `first`. `watch` assigns the labels.
     power_at: Option<(Option<u8>, u8, u64)>,
     capacity: Option<u64>,
+    /// Whether `capacity` is a quota (`MemDisk::set_quota`).
+    is_quota: bool,
+    /// Size of the blocks that were shared, and now belong to a copy alone.
+    copy_bytes: u64,
+    /// The unit of the page cache, if there is one.
+    folio_bytes: Option<u64>,
+    /// Set during `MemDisk::on_device`.
+    is_on_device: bool,
     /// What the last power failure lost.
     lost: Lost,
     /// Assigns a label to each mutating operation. The labels accumulate in `watched`.
@@ -310,7 +325,7 @@ impl State {
     }
 
     fn used_bytes(&self) -> u64 {
-        self.inodes.values().map(|inode| inode.live.len()).sum()
+        self.inodes.values().map(|inode| inode.live.len()).sum::<u64>() + self.copy_bytes
     }
 
     /// Returns whether the disk's capacity allows the files to grow by `more` bytes.
@@ -332,11 +347,17 @@ impl State {
             DirChange::Link { inode, .. } | DirChange::Rename { inode, .. } => Some(inode),
             DirChange::Unlink { .. } => None,
         }));
-        self.inodes.retain(|id, inode| inode.open_handles > 0 || reachable.contains(id));
+        let is_unused = |id: &u64| self.inodes[id].open_handles == 0 && !reachable.contains(id);
+        let unused: Vec<u64> = self.inodes.keys().copied().filter(is_unused).collect();
+        for id in unused {
+            self.truncate_shared(id, 0);
+            self.inodes.remove(&id);
+        }
     }
 
     fn crash(&mut self, plan: CrashPlan) {
         crash::crash(self, plan);
+        self.inodes.values_mut().for_each(|inode| inode.cache = cache::Cache::default());
         self.end_process();
     }
 
@@ -350,6 +371,13 @@ impl State {
             inode.open_handles = 0;
         }
         self.collect();
+    }
+
+    fn file_to_damage(&mut self, path: &Path) -> &mut Inode {
+        let is_hidden = self.is_on_device;
+        let inode = self.file_at(path).expect("the file to damage exists");
+        inode.before_damage(is_hidden);
+        inode
     }
 
     fn file_at(&mut self, path: &Path) -> Option<&mut Inode> {
@@ -393,6 +421,10 @@ impl MemDisk {
             power_left: None,
             power_at: None,
             capacity: None,
+            is_quota: false,
+            copy_bytes: 0,
+            folio_bytes: None,
+            is_on_device: false,
             lost: Lost::default(),
             watch: None,
             watched: Vec::new(),
@@ -458,6 +490,7 @@ impl MemDisk {
         copy.faults.clear();
         copy.ops = Ops::default();
         copy.watch = None;
+        copy.is_on_device = false;
         MemDisk { state: Arc::new(Mutex::new(copy)) }
     }
 
@@ -546,7 +579,8 @@ impl MemDisk {
 
     /// Limits the total length of all files. `None` means unlimited.
     pub fn set_capacity(&self, bytes: Option<u64>) {
-        self.state().capacity = bytes;
+        let mut state = self.state();
+        (state.capacity, state.is_quota) = (bytes, false);
     }
 
     /// Returns the total length of all files.
@@ -609,7 +643,7 @@ impl MemDisk {
         len: usize,
     ) {
         let mut state = self.state();
-        let inode = state.file_at(path.as_ref()).expect("the file to damage exists");
+        let inode = state.file_to_damage(path.as_ref());
         assert!(offset + len as u64 <= inode.live.len(), "damage beyond the end of the file");
         let mut bytes = vec![0; len];
         inode.live.read(offset, &mut bytes);
@@ -637,13 +671,14 @@ impl MemDisk {
         inode.live.set_len(len);
         inode.durable.set_len(len);
         inode.pending.clear();
+        inode.cache = cache::Cache::default();
     }
 
     /// Simulates latent sector errors: reads of the sectors that cover this range fail with EIO
     /// until each sector is overwritten.
     pub fn make_unreadable(&self, path: impl AsRef<Path>, offset: u64, len: u64) {
         let mut state = self.state();
-        let inode = state.file_at(path.as_ref()).expect("the file to damage exists");
+        let inode = state.file_to_damage(path.as_ref());
         inode.bad_sectors.extend(sector_range(offset, len));
     }
 }

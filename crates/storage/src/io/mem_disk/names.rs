@@ -183,7 +183,7 @@ impl Disk for MemDisk {
 
     fn free_bytes(&self, _dir: &Path) -> Result<u64, StorageError> {
         let state = self.state();
-        Ok(match state.capacity {
+        Ok(match state.capacity.filter(|_| !state.is_quota) {
             None => FREE_BYTES_UNBOUNDED,
             Some(capacity) => capacity.saturating_sub(state.used_bytes()),
         })

@@ -4,8 +4,8 @@
 mod crash;
 mod damage;
 mod model;
+mod real_disks;
 mod repair;
-mod scrub;
 mod tail;
 mod work;
 

@@ -6,18 +6,26 @@
     reason = "this is the disk that the rest of the library reaches through io::Disk"
 )]
 
-use super::disk::{CachedRead, Disk, DiskLock, File, OpenMode};
+mod direct;
+mod reflink;
+
+use super::disk::{CachedRead, Disk, DiskLock, File, Link, OpenMode};
 use crate::types::StorageError;
+use rustix::fs::FallocateFlags;
+use rustix::io::Errno;
 use rustix::process::FlockType;
 use std::fs::{self, OpenOptions};
 use std::io::{self, ErrorKind, IoSlice};
+use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 /// Maximum number of buffers passed to one pwritev. The kernel accepts at most 1024.
 const WRITE_BUFFERS_MAX: usize = 64;
+/// Maximum size of a folio, the unit in which Linux caches a file, with pages of 4 KiB.
+const FOLIO_BYTES_MAX: u64 = 2 << 20;
 
 /// The operating system's file system.
 #[derive(Clone, Copy, Debug, Default)]
@@ -37,7 +45,13 @@ impl Disk for OsDisk {
             }
         }
         let file = options.open(path).map_err(|e| StorageError::io("open", path, e))?;
-        Ok(Arc::new(OsFile { file, path: path.to_path_buf(), poisoned: AtomicBool::new(false) }))
+        Ok(Arc::new(OsFile {
+            file,
+            path: path.to_path_buf(),
+            poisoned: AtomicBool::new(false),
+            directory: directory_of(path),
+            can_unshare: OnceLock::new(),
+        }))
     }
 
     fn exists(&self, path: &Path) -> Result<bool, StorageError> {
@@ -101,11 +115,22 @@ impl Disk for OsDisk {
             .truncate(false)
             .mode(0o600)
             .open(path)
+            // A read-only descriptor can take the lock too, which tools need on a read-only mount.
+            .or_else(|e| match e.kind() {
+                ErrorKind::ReadOnlyFilesystem | ErrorKind::PermissionDenied => {
+                    fs::File::open(path).map_err(|_| e)
+                }
+                _ => Err(e),
+            })
             .map_err(|e| StorageError::io("open", path, e))?;
         match file.try_lock() {
             Ok(()) => Ok(Box::new(OsLock { _file: file })),
             Err(fs::TryLockError::WouldBlock) => {
                 Err(StorageError::Locked { path: path.to_path_buf() })
+            }
+            // NFS grants exclusive locks only to writers.
+            Err(fs::TryLockError::Error(e)) if Errno::from_io_error(&e) == Some(Errno::BADF) => {
+                Err(StorageError::io("lock", path, ErrorKind::PermissionDenied.into()))
             }
             Err(fs::TryLockError::Error(e)) => Err(StorageError::io("lock", path, e)),
         }
@@ -150,6 +175,17 @@ struct OsFile {
     file: fs::File,
     path: PathBuf,
     poisoned: AtomicBool,
+    /// The identity of the directory in which the file was opened.
+    directory: Option<(u64, u64)>,
+    can_unshare: OnceLock<bool>,
+}
+
+fn identity(metadata: &fs::Metadata) -> (u64, u64) {
+    (metadata.dev(), metadata.ino())
+}
+
+fn directory_of(path: &Path) -> Option<(u64, u64)> {
+    fs::metadata(path.with_file_name(".")).ok().as_ref().map(identity)
 }
 
 impl OsFile {
@@ -169,10 +205,9 @@ impl OsFile {
     /// unusable), except when the cause is a full disk. Use it only for operations that leave the
     /// file unchanged when they fail on a full disk.
     fn poison_unless_full(&self, op: &'static str, source: io::Error) -> StorageError {
-        if source.kind() == ErrorKind::StorageFull {
-            return StorageError::io(op, &self.path, source);
-        }
-        self.poison(op, source)
+        let error = StorageError::io(op, &self.path, source);
+        self.poisoned.fetch_or(!error.is_no_space(), Ordering::AcqRel);
+        error
     }
 }
 
@@ -213,9 +248,53 @@ impl File for OsFile {
         let (len, flags) = (buf.len(), rustix::io::ReadWriteFlags::NOWAIT);
         match rustix::io::preadv2(&self.file, &mut [io::IoSliceMut::new(buf)], offset, flags) {
             Ok(read) if read == len => CachedRead::Hit,
-            Ok(_) | Err(rustix::io::Errno::AGAIN) => CachedRead::Miss,
+            Ok(_) | Err(Errno::AGAIN) => CachedRead::Miss,
             Err(_) => CachedRead::Unknown,
         }
+    }
+
+    fn read_direct(&self, buf: &mut [u8], offset: u64) -> Result<(), StorageError> {
+        self.check()?;
+        let read = direct::read(&self.file, &self.path, buf, offset);
+        if read.map_err(|e| StorageError::io("read", &self.path, e))? {
+            return Ok(());
+        }
+        self.drop_cache(offset, buf.len() as u64);
+        // Without read-ahead, the kernel reads only the requested pages. Both calls are hints.
+        let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::Random);
+        let read = self.read_exact_at(buf, offset);
+        let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::Normal);
+        read
+    }
+
+    fn link(&self) -> Link {
+        match (fs::metadata(&self.path), self.file.metadata()) {
+            (Ok(named), Ok(open)) if identity(&named) != identity(&open) => Link::Displaced,
+            (Err(e), _) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+                if directory_of(&self.path) == self.directory {
+                    Link::Deleted
+                } else {
+                    Link::Displaced
+                }
+            }
+            _ => Link::Intact,
+        }
+    }
+
+    fn shared_ranges(&self, range: Range<u64>) -> Vec<Range<u64>> {
+        match self.can_unshare.get_or_init(|| reflink::can_unshare(&self.file)) {
+            true => reflink::shared_ranges(&self.file, range),
+            false => Vec::new(),
+        }
+    }
+
+    fn unshare(&self, range: Range<u64>) -> bool {
+        let flags = FallocateFlags::UNSHARE_RANGE | FallocateFlags::KEEP_SIZE;
+        self.shared_ranges(range).into_iter().all(|it| {
+            let call = || rustix::fs::fallocate(&self.file, flags, it.start, it.end - it.start);
+            // Other errors are left to the write, which may even cure them: it replaces a bad sector.
+            !matches!(rustix::io::retry_on_intr(call), Err(Errno::NOSPC | Errno::DQUOT))
+        })
     }
 
     fn prefetch(&self, offset: u64, len: u64) {
@@ -240,7 +319,7 @@ impl File for OsFile {
                         at += written as u64;
                         IoSlice::advance_slices(&mut rest, written);
                     }
-                    Err(rustix::io::Errno::INTR) => {}
+                    Err(Errno::INTR) => {}
                     Err(e) => return Err(self.poison("write", e.into())),
                 }
             }
@@ -265,8 +344,10 @@ impl File for OsFile {
     }
 
     fn drop_cache(&self, offset: u64, len: u64) {
-        // `write_out` uses `POSIX_FADV_DONTNEED`, which also evicts the range's clean pages.
-        self.write_out(offset, len);
+        // `write_out` uses `POSIX_FADV_DONTNEED`, which also evicts the clean folios that lie
+        // wholly inside the range.
+        let start = offset - offset % FOLIO_BYTES_MAX;
+        self.write_out(start, (offset + len).next_multiple_of(FOLIO_BYTES_MAX) - start);
     }
 
     fn set_len(&self, len: u64) -> Result<(), StorageError> {
@@ -284,16 +365,11 @@ impl File for OsFile {
             return Ok(());
         }
         loop {
-            match rustix::fs::fallocate(
-                &self.file,
-                rustix::fs::FallocateFlags::empty(),
-                offset,
-                len,
-            ) {
+            match rustix::fs::fallocate(&self.file, FallocateFlags::empty(), offset, len) {
                 Ok(()) => return Ok(()),
-                Err(rustix::io::Errno::INTR) => {}
+                Err(Errno::INTR) => {}
                 // The file system does not support fallocate, so only extend the file.
-                Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => {
+                Err(Errno::OPNOTSUPP | Errno::NOSYS) => {
                     let end = offset + len;
                     return if self.len()? < end { self.set_len(end) } else { Ok(()) };
                 }
@@ -357,6 +433,39 @@ mod tests {
         OsDisk.unlink(&dir.join("two")).unwrap();
         assert!(OsDisk.list(&dir).unwrap().is_empty());
         assert!(OsDisk.free_bytes(&dir).unwrap() > 0);
+    }
+
+    #[test]
+    fn direct_reads_take_any_range_and_see_unsynced_writes() {
+        let scratch = Scratch::new("os-direct");
+        let file = OsDisk.open(&scratch.0.join("a"), OpenMode::CreateNew).unwrap();
+        let bytes: Vec<u8> = (0..1_100_003u32).map(|n| (n % 251) as u8).collect();
+        file.write_at(&[&bytes], 0).unwrap();
+        for range in [0..0, 0..512, 511..4097, 7..bytes.len(), 1_100_000..bytes.len()] {
+            let mut buf = vec![0; range.len()];
+            file.read_direct(&mut buf, range.start as u64).unwrap();
+            assert!(buf == bytes[range]);
+        }
+        assert!(matches!(
+            file.read_direct(&mut [0; 4], 1_100_000),
+            Err(StorageError::Corrupt { .. })
+        ));
+    }
+
+    #[test]
+    fn a_deleted_file_is_distinguished_from_one_whose_place_was_taken() {
+        let scratch = Scratch::new("os-link");
+        let (dir, path) = (scratch.0.join("d"), scratch.0.join("d/a"));
+        OsDisk.create_dir_all(&dir).unwrap();
+        let first = OsDisk.open(&path, OpenMode::CreateNew).unwrap();
+        OsDisk.unlink(&path).unwrap();
+        assert_eq!(first.link(), Link::Deleted);
+        let second = OsDisk.open(&path, OpenMode::CreateNew).unwrap();
+        assert_eq!((first.link(), second.link()), (Link::Displaced, Link::Intact));
+        OsDisk.rename(&dir, &scratch.0.join("moved")).unwrap();
+        assert_eq!(second.link(), Link::Displaced);
+        OsDisk.create_dir_all(&dir).unwrap();
+        assert_eq!(second.link(), Link::Displaced);
     }
 
     #[test]
