@@ -22,6 +22,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use quorate_engine::boot::probation::{self, Probation};
 use quorate_engine::boot::{self, side_file};
+use quorate_engine::cluster::membership::cluster_id;
 use quorate_engine::io::{Io, biased_select, until};
 use quorate_engine::transport::first_contact::{CALL_EXPECTED_WITHIN, FirstContact};
 use quorate_engine::transport::roster::{self, Roster};
@@ -82,7 +83,7 @@ pub(super) async fn run(
     peers.sort();
     peers.dedup();
 
-    if let Some((roster, added)) = replacement(config, &rosters) {
+    if let Some((roster, added)) = replacement(config, node, &rosters) {
         join::check_cluster(roster, options.boot.core.learners_max).map_err(StartError::Join)?;
         match found {
             Some(_) => set_aside::run(&*disk, &options.boot),
@@ -148,13 +149,20 @@ fn is_at_own_urls(config: &ClusterOptions, member: &Member) -> bool {
     same(&config.advertise_peer_urls) || config.own_entry().is_ok_and(|own| same(&own.peer_urls))
 }
 
-/// Finds a member that was added at this member's URLs, and that no list shows as started. Unlike an
-/// initial member, an added one has no name until it starts.
-fn replacement<'a>(config: &ClusterOptions, rosters: &'a [Roster]) -> Option<(&'a Roster, NodeId)> {
+/// Finds a member that was added at this member's URLs in place of `node`, and that no list shows as
+/// started. A member that was added or restored has no name until it starts.
+fn replacement<'a>(
+    config: &ClusterOptions,
+    node: NodeId,
+    rosters: &'a [Roster],
+) -> Option<(&'a Roster, NodeId)> {
+    let has_changed = |it: &Roster| cluster_id(it.members.iter().map(|it| it.id)) != it.cluster;
     let rows =
         || rosters.iter().flat_map(|roster| roster.members.iter().map(move |it| (roster, it)));
     let is_unstarted = |id| rows().all(|(_, it)| it.id != id || it.name.is_empty());
-    let found = rows().find(|(_, it)| is_at_own_urls(config, it) && is_unstarted(it.id));
+    let found = rows().find(|(roster, it)| {
+        it.id != node && has_changed(roster) && is_at_own_urls(config, it) && is_unstarted(it.id)
+    });
     found.map(|(roster, member)| (roster, member.id))
 }
 

@@ -371,10 +371,17 @@ fn a_member_restored_from_an_older_copy_is_told_so() {
 #[test]
 fn a_wiped_member_ends_when_most_of_the_others_refuse_it() {
     let mut cluster = Cluster::start("wiped", 3, &[]);
-    cluster.members[1].kill();
-    cluster.members[2].kill();
+    let third = format!("\"name\":\"{}\"", cluster.members[2].name);
+    cluster.members[..2].iter().for_each(|it| it.wait_for_log(&["member published", &third]));
+    // A running peer would make the member refuse to start.
+    for member in &mut cluster.members {
+        member.terminate();
+    }
     std::fs::remove_dir_all(&cluster.members[2].data_dir).expect("it goes");
+    std::fs::remove_file(&cluster.members[2].log).expect("it goes");
     cluster.members[2].start();
+    cluster.members[2].wait_for_log(&["opened the data directory"]);
+    cluster.members[0].start();
     cluster.members[2].wait_for_log(&["a peer rejected this member"]);
     // So far, only one of the two peers has rejected the member whose data directory was wiped.
     // That member must serve no requests, but it exits only when the second peer rejects it too.
