@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # The server as a release ships it: optimised across crates, and by a profile of what it does under load.
 # Takes about 25 minutes on two cores; `cargo build --release` does without and is meant for everybody else.
-# Beside that one, one member and 100 clients: 1.11x the puts and 1.12x the gets a second, 0.87x the processor time.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 

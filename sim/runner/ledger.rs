@@ -2,7 +2,7 @@
 //! from it.
 //!
 //! Each run has one line: `commit tier clean 1..5000,7000..9000 failed 17:rule`. The ranges exclude
-//! failed seeds. The file is checked in, so that the results of nightly runs can be looked up.
+//! failed seeds. The file belongs to one checkout, and git ignores it.
 
 use super::failure::commit;
 use super::totals::Totals;

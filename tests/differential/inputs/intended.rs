@@ -118,14 +118,6 @@ const INTENDED: &[Difference] = &[
         quorate: "refuses: TLS was probably intended",
     },
     Difference {
-        area: "configuration",
-        forms: &["flag auth-token=;"],
-        is_accepted: false,
-        input: "`--auth-token=`",
-        etcd: "issues no tokens",
-        quorate: "refuses: use `simple` or `jwt`",
-    },
-    Difference {
         area: "command lines",
         forms: &["--prefix=yes", "--command-timeout 5;"],
         is_accepted: true,
