@@ -183,6 +183,7 @@ const EXCEPTIONS: &[(&str, &[&str])] = &[
             "std::thread",
         ],
     ),
+    ("src/api/connection/half_close.rs", &["tokio::time"]),
     // This file reads process statistics from /proc, which a simulated disk cannot provide.
     ("src/api/monitoring/metrics.rs", &["std::fs"]),
 ];

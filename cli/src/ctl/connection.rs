@@ -436,6 +436,8 @@ impl Connection {
         // This URI only sets the request headers. The connector decides which address is dialed.
         let mut builder = Endpoint::from_shared(format!("http://{authority}"))
             .map_err(|error| format!("endpoint {endpoint:?}: {error}"))?
+            // h2 counts the late frames of cancelled requests over the connection's lifetime.
+            .http2_max_local_error_reset_streams(None)
             // A large HTTP/2 flow-control window keeps an unread stream from blocking the others.
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
         if !self.keepalive_time.is_zero() {

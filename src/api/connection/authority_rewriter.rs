@@ -72,8 +72,13 @@ enum ScanState {
 
 impl ScanState {
     /// Rewrites invalid authorities in `bytes`, and returns how many bytes can be passed on. The
-    /// remaining bytes must wait for more of their frame.
-    fn rewrite(&mut self, bytes: &mut [u8], originals: &OriginalAuthorities) -> usize {
+    /// remaining bytes must wait for more of their frame. Adds the frames passed on to `frames`.
+    fn rewrite(
+        &mut self,
+        bytes: &mut [u8],
+        originals: &OriginalAuthorities,
+        frames: &mut usize,
+    ) -> usize {
         let mut at = 0;
         loop {
             match self {
@@ -109,6 +114,7 @@ impl ScanState {
                         let _ = rewrite_headers(flags, payload, originals);
                     }
                     *left = end;
+                    *frames += 1;
                 }
             }
         }
@@ -266,6 +272,7 @@ pub struct AuthorityRewriter<S> {
     /// incomplete frame.
     pending: Vec<u8>,
     checked_bytes: usize,
+    frames: usize,
     originals: Arc<OriginalAuthorities>,
 }
 
@@ -276,8 +283,14 @@ impl<S> AuthorityRewriter<S> {
             scan: ScanState::default(),
             pending: Vec::new(),
             checked_bytes: 0,
+            frames: 0,
             originals,
         }
+    }
+
+    /// Returns the number of HTTP/2 frames that were read since the last call.
+    pub(super) fn take_frame_count(&mut self) -> usize {
+        std::mem::take(&mut self.frames)
     }
 }
 
@@ -302,7 +315,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for AuthorityRewriter<S> {
                 ready!(Pin::new(&mut this.inner).poll_read(cx, buf))?;
                 let new = &mut buf.filled_mut()[before..];
                 let count = new.len();
-                let passed = this.scan.rewrite(new, &this.originals);
+                let passed = this.scan.rewrite(new, &this.originals, &mut this.frames);
                 this.pending.extend_from_slice(&new[passed..]);
                 buf.set_filled(before + passed);
                 if passed > 0 || count == 0 {
@@ -317,7 +330,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for AuthorityRewriter<S> {
             this.checked_bytes = match more.filled().is_empty() {
                 // End of stream: the frame will never be completed, so pass it on as it is.
                 true => this.pending.len(),
-                false => this.scan.rewrite(&mut this.pending, &this.originals),
+                false => this.scan.rewrite(&mut this.pending, &this.originals, &mut this.frames),
             };
         }
     }
@@ -374,7 +387,7 @@ mod tests {
         let (mut scan, mut pending, mut out) = (ScanState::default(), Vec::new(), Vec::new());
         for chunk in bytes.chunks(size) {
             pending.extend_from_slice(chunk);
-            let passed = scan.rewrite(&mut pending, &OriginalAuthorities::default());
+            let passed = scan.rewrite(&mut pending, &OriginalAuthorities::default(), &mut 0);
             out.extend(pending.drain(..passed));
         }
         assert!(pending.is_empty());
@@ -424,7 +437,7 @@ mod tests {
         assert_eq!(found.len(), text.len());
         Authority::try_from(found.as_slice()).expect("an authority");
         let originals = OriginalAuthorities::default();
-        ScanState::default().rewrite(&mut connection(true, &bad), &originals);
+        ScanState::default().rewrite(&mut connection(true, &bad), &originals, &mut 0);
         assert_eq!(originals.of(&String::from_utf8_lossy(&found)), ["http://127.0.0.1:2379"]);
     }
 

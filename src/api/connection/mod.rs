@@ -2,7 +2,9 @@
 
 pub(crate) mod authority_rewriter;
 mod counted_stream;
+mod half_close;
 pub(crate) mod port_kinds;
+mod read_throttle;
 pub mod server;
 
 #[cfg(feature = "inside")]

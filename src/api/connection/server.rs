@@ -17,6 +17,8 @@
 
 use super::authority_rewriter::{AuthorityRewriter, OriginalAuthorities};
 use super::counted_stream::CountedStream;
+use super::half_close::{HalfClose, LatestRequest};
+use super::read_throttle::{ReadThrottle, UNANSWERED_FRAMES_MAX};
 use crate::api::admission::authentication::CertificateName;
 use crate::api::admission::in_flight_limits::ConnectionLoad;
 use crate::api::routing::relay;
@@ -166,8 +168,9 @@ const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 /// memory cost of a response that the client does not read.
 const STREAM_SEND_BYTES: usize = 256 << 10;
 /// Maximum number of cancelled streams that may be pending on a connection before h2 treats the
-/// client as an attacker. The default of 20 is too low for clients that cancel often.
-const PENDING_RESETS_MAX: usize = 1024;
+/// client as an attacker. After a pause of the member or the network, all requests that have timed
+/// out arrive at once. They cost no more than as many requests that are not cancelled.
+const PENDING_RESETS_MAX: usize = 64 << 10;
 /// Maximum size of a request's headers. Auth tokens are the largest part.
 const HEADER_BYTES_MAX: u32 = 64 << 10;
 /// Default idle time before the server pings a client, as in etcd. A client that does not reply is
@@ -453,9 +456,15 @@ impl<A: RequestHandler> ClientThread<A> {
                 is_relayed,
                 load,
             };
+            let latest = Arc::<LatestRequest>::default();
+            let io = HalfClose::new(CountedStream::new(stream, counters), latest.clone());
+            let io = AuthorityRewriter::new(io, via.originals.clone());
             let io =
-                AuthorityRewriter::new(CountedStream::new(stream, counters), via.originals.clone());
-            let service = TowerToHyperService::new(HyperService { answer, via: Arc::new(via) });
+                ReadThrottle::new(io, if is_relayed { usize::MAX } else { UNANSWERED_FRAMES_MAX });
+            let service = TowerToHyperService::new(HyperService {
+                answer,
+                connection: Arc::new((via, latest)),
+            });
             let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service));
             biased_select! {
                 // Connection errors are ignored, because the client sees them itself.
@@ -469,7 +478,7 @@ impl<A: RequestHandler> ClientThread<A> {
 
 fn builder(options: &ServerOptions) -> auto::Builder<TokioExecutor> {
     let mut builder = auto::Builder::new(TokioExecutor::new());
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(HTTP1_IDLE_MAX);
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(HTTP1_IDLE_MAX).half_close(true);
     builder
         .http2()
         .timer(TokioTimer::new())
@@ -478,6 +487,8 @@ fn builder(options: &ServerOptions) -> auto::Builder<TokioExecutor> {
         .max_send_buf_size(STREAM_SEND_BYTES)
         .max_concurrent_streams(options.streams_max)
         .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
+        // `ReadThrottle` replaces this limit.
+        .max_local_error_reset_streams(None)
         .max_header_list_size(HEADER_BYTES_MAX)
         .keep_alive_interval(options.keepalive_interval)
         .keep_alive_timeout(options.keepalive_timeout)
@@ -496,9 +507,7 @@ fn tunnel_builder() -> auto::Builder<TokioExecutor> {
         .http2()
         .initial_connection_window_size(relay::CONNECTION_WINDOW_BYTES)
         .initial_stream_window_size(relay::STREAM_WINDOW_BYTES)
-        .max_header_list_size(8 * HEADER_BYTES_MAX)
-        .max_local_error_reset_streams(None)
-        .max_pending_accept_reset_streams(64 * PENDING_RESETS_MAX);
+        .max_header_list_size(8 * HEADER_BYTES_MAX);
     builder
 }
 
@@ -581,7 +590,7 @@ impl Stop {
 #[derive(Clone)]
 struct HyperService<A> {
     answer: A,
-    via: Arc<ConnectionInfo>,
+    connection: Arc<(ConnectionInfo, Arc<LatestRequest>)>,
 }
 
 impl<A, B> Service<http::Request<B>> for HyperService<A>
@@ -597,7 +606,9 @@ where
         Poll::Ready(Ok(()))
     }
     fn call(&mut self, request: http::Request<B>) -> Self::Future {
-        Infallibly(self.answer.answer(request, &self.via))
+        let (via, latest) = &*self.connection;
+        latest.set(&request);
+        Infallibly(self.answer.answer(request, via))
     }
 }
 

@@ -241,3 +241,64 @@ async fn an_idle_http1_connection_stays_open_for_minutes_but_not_for_an_hour() {
         assert_eq!(responses, expected, "idle for {minutes} minutes");
     }
 }
+
+fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    let length = (payload.len() as u32).to_be_bytes();
+    [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+}
+
+/// The start of an HTTP/2 connection, with empty SETTINGS.
+fn preface() -> Vec<u8> {
+    [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(4, 0, 0, &[])].concat()
+}
+
+/// A HEADERS frame for `GET /`.
+fn get(stream: u32) -> Vec<u8> {
+    frame(1, 5, stream, b"\x82\x86\x84\x01\x01x")
+}
+
+/// A request, followed by a DATA frame for each of `count` earlier streams, which are closed.
+fn late_data(count: u32) -> Vec<u8> {
+    let late = (0..count).flat_map(|n| frame(0, 0, 2 * n + 1, b"x"));
+    get(2 * count + 1).into_iter().chain(late).collect()
+}
+
+#[test]
+fn late_frames_and_cancelled_requests_do_not_close_the_connection() {
+    const LAST: u32 = 99_999;
+    let cancelled = |n| [get(2 * n + 1), frame(3, 0, 2 * n + 1, &[0, 0, 0, 8])].concat();
+    let (server, _) = start(1);
+    for frames in [late_data(2_000), (0..2_000).flat_map(cancelled).collect()] {
+        let mut socket = Socket::connect(server.addresses()[0]).expect("it listens");
+        socket.write_all(&[preface(), frames, get(LAST)].concat()).expect("it reads");
+        let mut head = [0; 9];
+        while head[3] != 1 || head[5..] != LAST.to_be_bytes() {
+            socket.read_exact(&mut head).expect("the connection is open");
+            let mut payload = vec![0; usize::from(u16::from_be_bytes([head[1], head[2]]))];
+            socket.read_exact(&mut payload).expect("a whole frame");
+            assert_ne!(head[3], 7, "GOAWAY: {}", String::from_utf8_lossy(&payload));
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_client_that_reads_no_resets_is_not_read_until_it_does() {
+    use tokio::io::AsyncWriteExt as _;
+    let (client, server) = tokio::io::duplex(1024);
+    tokio::spawn(async move {
+        let io = ReadThrottle::new(AuthorityRewriter::new(server, Arc::default()), 100);
+        let service = HyperService { answer: Echo(0), connection: Arc::default() };
+        let builder = builder(&ServerOptions::default());
+        let _ = builder.serve_connection(TokioIo::new(io), TowerToHyperService::new(service)).await;
+    });
+    let (mut replies, mut requests) = tokio::io::split(client);
+    let frames = [preface(), late_data(5_000)].concat();
+    let sending = tokio::spawn(async move { requests.write_all(&frames).await });
+    for _ in 0..1_000 {
+        tokio::task::yield_now().await;
+    }
+    assert!(!sending.is_finished(), "the server has queued a reset for every frame");
+    tokio::spawn(async move { tokio::io::copy(&mut replies, &mut tokio::io::sink()).await });
+    let sent = tokio::time::timeout(Duration::from_secs(30), sending).await;
+    sent.expect("reading resumes").expect("no panic").expect("the connection is open");
+}

@@ -1,0 +1,130 @@
+//! Answers an HTTP/1 client that has closed its sending side, as `nc -N` does, but still cancels
+//! the request of a client that is gone.
+//!
+//! The two look the same until something is written. hyper either cancels the request at the end of
+//! the input, or stops reading until it has responded. It is configured to do the latter, and this
+//! stream reads one byte ahead to notice the end of the input itself.
+
+#![allow(clippy::disallowed_methods, reason = "real connections use the real clock")]
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Sleep;
+
+/// How long a connection stays open without output after its input has ended. It exceeds the
+/// default request timeout.
+const RESPONSE_WAIT: Duration = Duration::from_secs(10);
+/// The JSON routes that wait for other clients. As in etcd, the end of the input cancels them at
+/// once: a client that is gone must not acquire a lock.
+const WAITING_ROUTES: [&str; 4] = ["/watch", "/lock", "/campaign", "/observe"];
+
+/// What a connection's stream knows about its latest request.
+#[derive(Debug, Default)]
+pub(super) struct LatestRequest {
+    is_http1: AtomicBool,
+    is_waiting: AtomicBool,
+}
+
+impl LatestRequest {
+    pub(super) fn set<B>(&self, request: &http::Request<B>) {
+        if request.version() < http::Version::HTTP_2 {
+            let path = request.uri().path();
+            self.is_http1.store(true, Relaxed);
+            self.is_waiting.store(WAITING_ROUTES.iter().any(|it| path.ends_with(it)), Relaxed);
+        }
+    }
+}
+
+pub(super) struct HalfClose<S> {
+    inner: S,
+    request: Arc<LatestRequest>,
+    ahead: Ahead,
+    /// Runs from the end of the input or the last write, whichever is later.
+    timeout: Option<Pin<Box<Sleep>>>,
+}
+
+/// The result of reading ahead.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Ahead {
+    Nothing,
+    Byte(u8),
+    End,
+}
+
+impl<S: AsyncRead + Unpin> HalfClose<S> {
+    pub(super) fn new(inner: S, request: Arc<LatestRequest>) -> HalfClose<S> {
+        HalfClose { inner, request, ahead: Ahead::Nothing, timeout: None }
+    }
+
+    /// Completes with the error that closes the connection, once the client counts as gone.
+    fn poll_gone(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
+        if self.ahead == Ahead::Nothing {
+            let mut byte = [0];
+            let mut buf = ReadBuf::new(&mut byte);
+            self.ahead = match ready!(Pin::new(&mut self.inner).poll_read(cx, &mut buf)) {
+                Ok(()) => buf.filled().first().map_or(Ahead::End, |byte| Ahead::Byte(*byte)),
+                // A TLS client has closed its sending side without a close_notify alert.
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ahead::End,
+                Err(error) => return Poll::Ready(error),
+            };
+            // hyper may be waiting for this input.
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        if self.ahead != Ahead::End {
+            return Poll::Pending;
+        }
+        if !self.request.is_waiting.load(Relaxed) {
+            let start = || Box::pin(tokio::time::sleep(RESPONSE_WAIT));
+            ready!(self.timeout.get_or_insert_with(start).as_mut().poll(cx));
+        }
+        Poll::Ready(io::ErrorKind::ConnectionAborted.into())
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for HalfClose<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        match self.ahead {
+            Ahead::Nothing => return Pin::new(&mut self.inner).poll_read(cx, buf),
+            Ahead::Byte(byte) if buf.remaining() > 0 => {
+                buf.put_slice(&[byte]);
+                self.ahead = Ahead::Nothing;
+            }
+            Ahead::Byte(_) | Ahead::End => {}
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for HalfClose<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.timeout = None;
+        Pin::new(&mut self.inner).poll_write(cx, buf)
+    }
+    /// hyper flushes whenever the connection's task runs, even if it has written nothing.
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(Pin::new(&mut self.inner).poll_flush(cx))?;
+        if self.request.is_http1.load(Relaxed)
+            && let Poll::Ready(error) = self.poll_gone(cx)
+        {
+            return Poll::Ready(Err(error));
+        }
+        Poll::Ready(Ok(()))
+    }
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_shutdown(cx)
+    }
+}
