@@ -1,6 +1,8 @@
 //! Tests connection handling: limits under thousands of idle connections, dead clients, and what
 //! each port serves.
 
+mod networks;
+
 use crate::harness::{Cluster, free_port, http_get};
 use crate::http_client::{HttpClient, b64};
 use std::net::TcpStream;

@@ -38,7 +38,11 @@ impl Listeners {
         warn_if_plaintext(&config.client_tls, of_keyspaces);
         warn_if_plaintext(&config.peer_tls, config.listen_peer_urls.iter());
         let options = ServerOptions {
-            secure: tls_config(config, &config.client_tls, Port::Clients, &urls, false)?,
+            secure: urls
+                .iter()
+                .any(|url| url.scheme().is_secure())
+                .then(|| tls_config(config, &config.client_tls, Port::Clients, &urls))
+                .transpose()?,
             socket,
             streams_max: config.concurrent_streams_max,
             keepalive_interval: match config.keepalive.interval_ms {
@@ -55,14 +59,8 @@ impl Listeners {
         })?;
 
         let (http_channel, peer_http) = net::http_channel();
-        let urls: Vec<&Url> = config.listen_peer_urls.iter().collect();
-        // This member needs TLS settings to dial a peer that has a TLS URL, even if its own peer
-        // URLs are plaintext.
-        let mut known = config.initial_cluster.iter().flat_map(|member| &member.peer_urls);
-        let dials = known.any(|url| url.scheme().is_secure());
-        let secure = tls_config(config, &config.peer_tls, Port::Peers, &urls, dials)?;
-        let peers = PeerNet::new(secure, Some(http_channel));
-        for url in urls {
+        let peers = peer_net(config, http_channel)?;
+        for url in &config.listen_peer_urls {
             peers.bind(&url.address(), socket).map_err(|error| {
                 format!(
                     "cannot listen at {url}: {error}; change --listen-peer-urls, or stop the \
@@ -72,6 +70,21 @@ impl Listeners {
         }
         Ok(Listeners { peers, clients: ClientPorts { open, options, peer_http } })
     }
+}
+
+fn peer_net(config: &Config, http: net::HttpSender) -> Result<PeerNet, String> {
+    let known = config.initial_cluster.iter().flat_map(|member| &member.peer_urls);
+    let needs_tls = known.chain(&config.listen_peer_urls).any(|url| url.scheme().is_secure());
+    let config = config.clone();
+    let load = move || {
+        let urls: Vec<&Url> = config.listen_peer_urls.iter().collect();
+        tls_config(&config, &config.peer_tls, Port::Peers, &urls)
+    };
+    Ok(match needs_tls {
+        true => PeerNet::new(Some(load()?), Some(http)),
+        // A peer can move to a TLS URL at any time, whatever this member's flags say.
+        false => PeerNet::with_tls_on_demand(load, Some(http)),
+    })
 }
 
 fn endpoints(config: &Config) -> Vec<Endpoint> {
@@ -107,19 +120,15 @@ fn warn_if_plaintext<'a>(options: &TlsOptions, urls: impl Iterator<Item = &'a Ur
     }
 }
 
-/// Loads the TLS configuration for client or peer connections. Returns `None` if TLS is not needed:
-/// no URL in `urls` uses it, and `dials` (whether this member connects to any TLS URL) is false.
+/// Loads the TLS configuration for client or peer connections. A self-signed certificate is issued
+/// for the hosts of `urls`.
 fn tls_config(
     config: &Config,
     options: &TlsOptions,
     port: Port,
     urls: &[&Url],
-    dials: bool,
-) -> Result<Option<Arc<TlsContext>>, String> {
+) -> Result<Arc<TlsContext>, String> {
     let prefix = if port == Port::Peers { "peer-" } else { "" };
-    if !dials && !urls.iter().any(|url| url.scheme().is_secure()) {
-        return Ok(None);
-    }
     let folder = if port == Port::Peers { "peer" } else { "client" };
     let named = urls.iter().filter(|url| !url.scheme().is_unix() && !url.host().is_empty());
     let hosts: Vec<String> = named.map(|url| url.host().to_string()).collect();
@@ -134,5 +143,5 @@ fn tls_config(
         "crl-file" = %shown(&options.crl_file).display(),
         "starting with {folder} TLS"
     );
-    Ok(Some(side))
+    Ok(side)
 }

@@ -14,6 +14,7 @@
 pub mod clock;
 pub mod descriptors;
 pub mod entropy;
+mod happy_eyeballs;
 pub mod log_limiter;
 pub mod log_throttle;
 pub mod memory;

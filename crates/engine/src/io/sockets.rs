@@ -235,7 +235,8 @@ impl AcceptedSocket {
 pub async fn dial(place: &SocketAddress) -> io::Result<Socket> {
     let stream = match place {
         SocketAddress::Tcp(address) => {
-            let stream = TcpStream::connect(address.as_str()).await?;
+            let addresses = tokio::net::lookup_host(address.as_str()).await?.collect();
+            let stream = super::happy_eyeballs::connect(addresses).await?;
             prepare(&stream);
             Either::Tcp(stream)
         }

@@ -28,7 +28,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -52,9 +52,13 @@ pub fn http_channel() -> (HttpSender, mpsc::Receiver<AcceptedConnection>) {
     mpsc::channel(HTTP_QUEUE_MAX)
 }
 
+type LoadTls = dyn Fn() -> Result<Arc<TlsContext>, String> + Send + Sync;
+
 /// The network over which members listen for and dial each other.
 pub struct PeerNet {
-    secure: Option<Arc<TlsContext>>,
+    secure: OnceLock<Arc<TlsContext>>,
+    /// Provides `secure` when it is first needed.
+    load_tls: Box<LoadTls>,
     http_channel: Option<HttpSender>,
     /// Sockets that `bind` has bound and `listen` has not yet taken over, by address.
     bound: Mutex<BTreeMap<String, Bound>>,
@@ -65,8 +69,22 @@ impl PeerNet {
     /// Creates the network. `secure` is required for `https://` and `unixs://` addresses. HTTP
     /// connections are sent to `http_channel`, or closed if it is `None`.
     pub fn new(secure: Option<Arc<TlsContext>>, http_channel: Option<HttpSender>) -> PeerNet {
+        let missing = "https needs certificates, and this member has none";
+        PeerNet::with_tls_on_demand(
+            move || secure.clone().ok_or_else(|| missing.into()),
+            http_channel,
+        )
+    }
+
+    /// Like `new`, but calls `load_tls` whenever an address needs TLS, until a call succeeds.
+    #[doc(hidden)]
+    pub fn with_tls_on_demand(
+        load_tls: impl Fn() -> Result<Arc<TlsContext>, String> + Send + Sync + 'static,
+        http_channel: Option<HttpSender>,
+    ) -> PeerNet {
         PeerNet {
-            secure,
+            secure: OnceLock::new(),
+            load_tls: Box::new(load_tls),
             http_channel,
             bound: Mutex::default(),
             has_plaintext_listener: false.into(),
@@ -86,8 +104,11 @@ impl PeerNet {
     }
 
     fn side(&self) -> io::Result<Arc<TlsContext>> {
-        let missing = "https needs certificates: set --peer-cert-file and --peer-key-file";
-        self.secure.clone().ok_or_else(|| io::Error::other(missing))
+        if let Some(context) = self.secure.get() {
+            return Ok(context.clone());
+        }
+        let context = (self.load_tls)().map_err(io::Error::other)?;
+        Ok(self.secure.get_or_init(|| context).clone())
     }
 }
 
@@ -135,7 +156,7 @@ impl Net for PeerNet {
 
     fn authenticates_callers(&self) -> bool {
         !self.has_plaintext_listener.load(Relaxed)
-            && self.secure.as_ref().is_some_and(|tls| tls.requires_client_certificate())
+            && self.secure.get().is_some_and(|tls| tls.requires_client_certificate())
     }
 
     fn resolve(&self, host: String) -> BoxFuture<io::Result<Vec<std::net::IpAddr>>> {
