@@ -18,7 +18,10 @@ pub mod common;
 pub mod allocator;
 mod compat;
 pub mod ctl;
+mod output_file;
 pub mod server;
+#[doc(hidden)]
+pub mod signals;
 pub mod utl;
 
 #[doc(hidden)]

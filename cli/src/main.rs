@@ -19,6 +19,7 @@ fn main() -> ExitCode {
 }
 
 fn serve(args: Vec<OsString>) -> ExitCode {
+    cli::signals::emulate_defaults_as_process_1();
     let (config, warnings) = match cli::server_config(args.into_iter().skip(1), std::env::vars_os())
     {
         Ok(checked) => checked,
@@ -27,6 +28,7 @@ fn serve(args: Vec<OsString>) -> ExitCode {
     if let Err(error) = cli::server::logging::install(&config.log) {
         return Exit::fail(1, format!("quorate: {error}\n")).finish();
     }
+    cli::server::logging::install_panic_hook();
     for warning in warnings {
         tracing::warn!("{warning}");
     }
@@ -34,7 +36,8 @@ fn serve(args: Vec<OsString>) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             let code = if failure.is_final { cli::EXIT_NO_RESTART } else { 1 };
-            Exit::fail(code, format!("quorate: {}\n", failure.text)).finish()
+            cli::server::logging::write_error(&format!("quorate: {}\n", failure.text));
+            ExitCode::from(code)
         }
     }
 }

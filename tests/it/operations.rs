@@ -1,6 +1,8 @@
 //! Tests deployment scenarios: manifests, systemd units and configuration files written for etcd,
 //! renamed and moved machines, and notifications to systemd.
 
+mod hosts;
+
 use crate::certificates::{CertificateAuthority, Pair, Subject};
 use crate::harness::{Cluster, Etcdctl, Member, TempDir, free_port, http_get, is_quorate, runtime};
 use quorate_requires::requires;

@@ -4,6 +4,7 @@
 use super::connection::ClientChannel;
 use super::{CommandResult, Ctl, Failure, INTERRUPTED, text};
 use crate::common::progress::Progress;
+use crate::output_file::PartialFile;
 use crate::with_suffix;
 use clap::Subcommand;
 use quorate::api::proto::etcdserverpb as pb;
@@ -42,9 +43,8 @@ impl Snapshot {
 /// `.part` file, which is renamed once its checksum is verified.
 pub(super) async fn save(ctl: &Ctl, keyspace: Option<&str>, named: &Path) -> CommandResult {
     let file = std::path::absolute(named)?;
-    let partial = &with_suffix(&file, "part");
-    // Remove any partial file from an earlier attempt.
-    let _ = OsDisk.unlink(partial);
+    let reserved = PartialFile::beside(&file).map_err(|why| Failure::new(INTERRUPTED, why))?;
+    let partial = &reserved.path;
     let endpoints = ctl.connection.resolve_endpoints().await?;
     let endpoint = endpoints.first().ok_or_else(|| Failure::usage("no endpoint is given"))?;
     let member = ctl.connection.stream_channel(endpoint).await?;
@@ -78,9 +78,7 @@ pub(super) async fn save(ctl: &Ctl, keyspace: Option<&str>, named: &Path) -> Com
         name().map_err(|error| error.to_string())?;
         Ok((downloaded.version, incomplete))
     });
-    if done.is_err() {
-        let _ = OsDisk.unlink(partial);
-    }
+    drop(reserved);
     let (version, incomplete) = done.map_err(|why| Failure::new(INTERRUPTED, why))?;
     if let Some(why) = incomplete {
         return Err(format!("{} was saved, but it is incomplete: {why}", named.display()).into());

@@ -56,6 +56,11 @@ pub fn closing(config: &Config) {
     );
 }
 
+/// Logs the only message at the level `fatal`. See `failure` for when that is allowed.
+pub fn must_be_replaced(cause: &str) {
+    tracing::error!(target: super::logging::FATAL, cause, "this member must be replaced");
+}
+
 /// Logs the final message. `cause` is the error, or `None` after a graceful shutdown.
 pub fn closed(config: &Config, cause: Option<&str>) {
     let (name, dir) = (&config.name, config.data_dir.display());

@@ -4,14 +4,17 @@
 //! `{"level":"info","ts":"2026-01-02T03:04:05.678901Z","caller":"core/mod.rs:12","msg":"..."}`,
 //! with the event's fields following `msg` in their original order. Spans are not shown.
 
+use super::log_queue::{Item, LogQueue};
 use super::log_rotation::{RotatingFile, Rotation, append_to};
+use std::backtrace::{Backtrace, BacktraceStatus};
 use std::fmt::{Debug, Write as _};
 use std::fs::File;
 use std::io::{self, Write as _};
+use std::os::fd::AsFd;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Metadata, Subscriber};
@@ -19,6 +22,15 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 
 /// Path of journald's socket.
 const JOURNAL: &str = "/run/systemd/journal/socket";
+/// The `tracing` target of errors that are written with the level `fatal`.
+pub(super) const FATAL: &str = "quorate::fatal";
+/// How long an exiting process waits for each output.
+const FLUSH_WAIT: Duration = Duration::from_secs(1);
+/// Delay before another write to a full, non-blocking pipe.
+const FULL_PIPE_DELAY: Duration = Duration::from_millis(10);
+
+/// The queue of every open output. The last is that of standard error.
+static QUEUES: OnceLock<Vec<Arc<LogQueue>>> = OnceLock::new();
 
 /// The settings of the `--log-*` flags.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,8 +58,7 @@ pub enum Output {
     File(PathBuf),
 }
 
-/// Parses one of etcd's log level names. `dpanic`, `panic` and `fatal` map to `error`, which is
-/// Quorate's most severe level.
+/// Parses one of etcd's log level names. `dpanic`, `panic` and `fatal` map to `error`.
 pub fn level(name: &str) -> Option<LevelFilter> {
     Some(match name.to_lowercase().as_str() {
         "debug" => LevelFilter::DEBUG,
@@ -61,30 +72,101 @@ pub fn level(name: &str) -> Option<LevelFilter> {
 /// Installs the process-wide logger; a second call has no effect. Fails if a log output cannot be
 /// opened, with an error that names that output.
 pub fn install(options: &LogOptions) -> Result<(), String> {
-    let open = |output| Sink::open(output, options.rotation);
-    let sinks: Vec<Sink> = options.outputs.iter().map(open).collect::<Result<_, _>>()?;
+    if QUEUES.get().is_some() {
+        return Ok(());
+    }
+    let stderr = start_writer(Sink::Stderr, options.format, None)?;
+    let mut queues = Vec::new();
+    for output in options.outputs.iter().filter(|output| **output != Output::Stderr) {
+        let sink = Sink::open(output, options.rotation)?;
+        queues.push(start_writer(sink, options.format, Some(stderr.clone()))?);
+    }
+    let selected = queues.len() + usize::from(options.outputs.contains(&Output::Stderr));
+    queues.push(stderr);
+    let queues = QUEUES.get_or_init(|| queues);
     let layer = Lines {
         level: options.level,
         format: options.format,
-        wall: || SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_micros() as u64),
+        wall: wall_micros,
         write: move |level: Level, line: &[u8]| {
-            for sink in &sinks {
-                sink.write(level, line);
-            }
+            queues.iter().take(selected).for_each(|queue| queue.push(level, line))
         },
     };
     let _ = tracing::subscriber::set_global_default(tracing_subscriber::registry().with(layer));
     Ok(())
 }
 
+/// Starts the thread that writes to `sink`. Lines that it fails to write go to `fallback`.
+fn start_writer(
+    mut sink: Sink,
+    format: Format,
+    fallback: Option<Arc<LogQueue>>,
+) -> Result<Arc<LogQueue>, String> {
+    let write = move |item| {
+        let (level, line) = match item {
+            Item::Line(level, line) => (level, line),
+            Item::Dropped(count) => {
+                let fields = Fields {
+                    message: "dropped log lines because the log output was blocked".into(),
+                    rest: format!(",\"left-out\":{count}"),
+                };
+                (
+                    Level::WARN,
+                    fields.line(format, "warn", wall_micros(), (file!(), line!())).into_bytes(),
+                )
+            }
+        };
+        if let (Err(_), Some(fallback)) = (sink.write(level, &line), &fallback) {
+            fallback.push(level, &line);
+        }
+    };
+    LogQueue::start(write).map_err(|error| format!("cannot start the log's thread: {error}"))
+}
+
+fn wall_micros() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64)
+}
+
+/// Waits a limited time for the queued lines to be written.
+pub(super) fn flush() {
+    QUEUES.get().into_iter().flatten().for_each(|queue| queue.flush(FLUSH_WAIT));
+}
+
+/// Writes plain text to standard error after the queued lines, waiting a limited time for it.
+#[doc(hidden)]
+pub fn write_error(text: &str) {
+    let Some(stderr) = QUEUES.get().and_then(|queues| queues.last()) else {
+        return eprint!("{text}");
+    };
+    stderr.push(
+        Level::ERROR,
+        crate::common::go_quote::escape_controls(text, &['\n', '\t']).as_bytes(),
+    );
+    flush();
+}
+
+/// Replaces the default panic hook, which would hang on a blocked standard error and so keep a
+/// broken member from exiting.
+#[doc(hidden)]
+pub fn install_panic_hook() {
+    std::panic::set_hook(Box::new(|panic| {
+        let (thread, trace) = (std::thread::current(), Backtrace::capture());
+        let mut text = format!("thread '{}' {panic}\n", thread.name().unwrap_or("<unnamed>"));
+        if trace.status() == BacktraceStatus::Captured {
+            text += &trace.to_string();
+        }
+        write_error(&text);
+    }));
+}
+
 /// An open log destination. Each log line is written with a single write call, so that lines from
-/// different threads do not interleave.
+/// different processes do not interleave.
 enum Sink {
     Stderr,
     Stdout,
     Journal(UnixDatagram),
     File(File),
-    Rotating(Mutex<RotatingFile>),
+    Rotating(RotatingFile),
 }
 
 impl Sink {
@@ -103,7 +185,7 @@ impl Sink {
                 match rotation {
                     Some(rotation) => {
                         let file = RotatingFile::open(path, rotation).map_err(invalid)?;
-                        Sink::Rotating(Mutex::new(file))
+                        Sink::Rotating(file)
                     }
                     None => Sink::File(append_to(path).map_err(invalid)?),
                 }
@@ -111,22 +193,29 @@ impl Sink {
         })
     }
 
-    fn write(&self, level: Level, line: &[u8]) {
-        let written = match self {
-            Sink::Stderr => Ok(()),
-            Sink::Stdout => io::stdout().write_all(line),
-            Sink::Journal(socket) => socket.send(&journal_entry(level, line)).map(|_| ()),
-            Sink::File(file) => (&mut &*file).write_all(line),
-            Sink::Rotating(file) => {
-                file.lock().unwrap_or_else(std::sync::PoisonError::into_inner).write(line)
-            }
-        };
-        // Fall back to standard error if the write failed. If that fails too, there is nowhere to
-        // report it.
-        if written.is_err() || matches!(self, Sink::Stderr) {
-            let _ = io::stderr().write_all(line);
+    fn write(&mut self, level: Level, line: &[u8]) -> io::Result<()> {
+        match self {
+            Sink::Stderr => write_inherited(io::stderr(), line),
+            Sink::Stdout => write_inherited(io::stdout(), line),
+            Sink::Journal(socket) => socket.send(&journal_entry(level, line)).map(drop),
+            Sink::File(file) => file.write_all(line),
+            Sink::Rotating(file) => file.write(line),
         }
     }
+}
+
+/// Writes to a descriptor that the parent process may have made non-blocking.
+fn write_inherited(output: impl AsFd, mut bytes: &[u8]) -> io::Result<()> {
+    use rustix::io::Errno;
+    while !bytes.is_empty() {
+        match rustix::io::write(&output, bytes) {
+            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+            Ok(written) => bytes = &bytes[written..],
+            Err(Errno::AGAIN | Errno::INTR) => std::thread::sleep(FULL_PIPE_DELAY),
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(())
 }
 
 fn journal(path: &Path) -> io::Result<UnixDatagram> {
@@ -178,34 +267,16 @@ where
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let metadata = event.metadata();
         let level = match *metadata.level() {
+            Level::ERROR if metadata.target() == FATAL => "fatal",
             Level::ERROR => "error",
             Level::WARN => "warn",
             Level::INFO => "info",
             Level::DEBUG | Level::TRACE => "debug",
         };
-        let file = metadata.file().unwrap_or("?");
-        // Make the caller's path relative to `src/`, so that it does not depend on the build
-        // directory.
-        let file = file.rsplit_once("src/").map_or(file, |(_, inside)| inside);
         let mut fields = Fields::default();
         event.record(&mut fields);
-        let (time, at) = (timestamp((self.wall)()), metadata.line().unwrap_or(0));
-        let line = match self.format {
-            Format::Json => {
-                let mut line = format!(
-                    "{{\"level\":\"{level}\",\"ts\":\"{time}\",\"caller\":\"{file}:{at}\",\"msg\":"
-                );
-                put_string(&mut line, &fields.message);
-                line + &fields.rest + "}\n"
-            }
-            Format::Console => {
-                // Skip the leading comma of the field list.
-                let rest =
-                    fields.rest.get(1..).map_or(String::new(), |rest| format!("\t{{{rest}}}"));
-                let message = fields.message.replace('\n', "\\n");
-                format!("{time}\t{level}\t{file}:{at}\t{message}{rest}\n")
-            }
-        };
+        let caller = (metadata.file().unwrap_or("?"), metadata.line().unwrap_or(0));
+        let line = fields.line(self.format, level, (self.wall)(), caller);
         (self.write)(*metadata.level(), line.as_bytes());
     }
 }
@@ -218,6 +289,27 @@ struct Fields {
 }
 
 impl Fields {
+    fn line(&self, format: Format, level: &str, micros: u64, (file, at): (&str, u32)) -> String {
+        // Make the caller's path relative to `src/`, so that it does not depend on the build
+        // directory.
+        let file = file.rsplit_once("src/").map_or(file, |(_, inside)| inside);
+        let time = timestamp(micros);
+        match format {
+            Format::Json => {
+                let mut line = format!(
+                    "{{\"level\":\"{level}\",\"ts\":\"{time}\",\"caller\":\"{file}:{at}\",\"msg\":"
+                );
+                put_string(&mut line, &self.message);
+                line + &self.rest + "}\n"
+            }
+            Format::Console => {
+                // Skip the leading comma of the field list.
+                let rest = self.rest.get(1..).map_or(String::new(), |rest| format!("\t{{{rest}}}"));
+                let message = self.message.replace('\n', "\\n");
+                format!("{time}\t{level}\t{file}:{at}\t{message}{rest}\n")
+            }
+        }
+    }
     fn name(&mut self, field: &Field) {
         self.rest.push(',');
         put_string(&mut self.rest, field.name());
@@ -364,8 +456,8 @@ mod tests {
     fn the_journal_gets_lines_with_their_priority() {
         let path = std::env::temp_dir().join(format!("quorate-journal-{}", std::process::id()));
         let journald = UnixDatagram::bind(&path).expect("bound");
-        let sink = Sink::Journal(journal(&path).expect("connected"));
-        sink.write(Level::WARN, b"{}\n");
+        let mut sink = Sink::Journal(journal(&path).expect("connected"));
+        sink.write(Level::WARN, b"{}\n").expect("sent");
         let mut entry = [0; 100];
         let length = journald.recv(&mut entry).expect("an entry");
         let entry = std::str::from_utf8(&entry[..length]).expect("UTF-8");

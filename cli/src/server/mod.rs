@@ -6,17 +6,22 @@
 
 pub mod config;
 pub(crate) mod discovery;
+mod failure;
 pub mod force_new_cluster;
 pub(crate) mod lifecycle_log;
 pub(crate) mod listeners;
+mod log_queue;
 pub(crate) mod log_rotation;
 pub mod logging;
 pub(crate) mod memory_limit;
 pub(crate) mod reverse_dns;
 pub(crate) mod systemd;
 
+pub use failure::Failure;
+
 use super::common::progress::Progress;
 use config::Config;
+use failure::{Files, Stopped};
 use listeners::{ClientPorts, Listeners};
 use memory_limit::Memory;
 use quorate::api::admission::tokens::AuthOptions;
@@ -54,21 +59,6 @@ const REMOVED_WAIT: Duration = Duration::from_secs(1);
 /// in etcd.
 const LEASE_CHECKPOINT_MS: u64 = 300_000;
 
-/// The error that stopped the server. The text says what the operator should do.
-#[derive(Debug)]
-pub struct Failure {
-    pub text: String,
-    /// True if the server should not be restarted, because a restart would not help or would make
-    /// the problem worse.
-    pub is_final: bool,
-}
-
-impl From<String> for Failure {
-    fn from(text: String) -> Failure {
-        Failure { text, is_final: false }
-    }
-}
-
 /// Runs the member until it receives a stop signal or fails.
 pub fn serve(config: &Config) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -94,13 +84,23 @@ pub fn serve(config: &Config) -> Result<(), Failure> {
             },
         )?;
     }
-    let mut outcome = Ok(());
+    let (mut outcome, disk) = (Ok(()), io.disk.clone());
     tokio_backend::block_on(&runtime, std::pin::pin!(async { outcome = run(config, io).await }));
+    // Dropping the runtime would wait for DNS lookups, which can take a minute.
+    runtime.shutdown_background();
+    if let Err(stopped) = &outcome
+        && stopped.is_fatal(config, &disk)
+    {
+        lifecycle_log::must_be_replaced(&stopped.failure.text);
+    }
+    let outcome = outcome.map_err(|stopped| stopped.failure);
     lifecycle_log::closed(config, outcome.as_ref().err().map(|failure| failure.text.as_str()));
+    logging::flush();
     outcome
 }
 
-async fn run(config: &Config, mut io: Io) -> Result<(), Failure> {
+async fn run(config: &Config, mut io: Io) -> Result<(), Stopped> {
+    crate::signals::ignore_unused().map_err(|error| format!("cannot ignore a signal: {error}"))?;
     // Inspect the data directory first, because opening the listeners may write self-signed
     // certificates into it.
     let plan = startup::plan(&io.disk, &config.location());
@@ -108,7 +108,7 @@ async fn run(config: &Config, mut io: Io) -> Result<(), Failure> {
     let config = &Config { data_dir, fallback_data_dir: None, ..config.clone() };
     let store = config.data_dir.join("member/snap/db");
     lifecycle_log::starting(config, io.disk.exists(&store).unwrap_or(false));
-    let Plan { action, .. } = plan.map_err(|error| error.to_string())?;
+    let Plan { action, .. } = plan?;
     descriptors::raise_limit();
     let listeners = Listeners::open(config)?;
     io.net = Arc::new(listeners.peers);
@@ -123,7 +123,7 @@ async fn run(config: &Config, mut io: Io) -> Result<(), Failure> {
     let progress = is_takeover.then(|| Progress::of_reading("taking over", &store, 1));
     let started = startup::start(&io, startup_options(config)).await;
     drop(progress);
-    let running = started.map_err(|error| error.to_string())?;
+    let running = started?;
     // Install the signal handlers only after startup, so that a signal during startup simply kills
     // the process.
     let stop = stop_signal()?;
@@ -132,6 +132,10 @@ async fn run(config: &Config, mut io: Io) -> Result<(), Failure> {
     // Shut down gracefully, even if serving failed.
     let ended = start::close(&running, &*io.clock).await;
     outcome?;
+    let files = match ended {
+        ExitReason::IncarnationRefused | ExitReason::OlderCopy { .. } => Files::Unusable,
+        _ => Files::Needed,
+    };
     let text = match ended {
         ExitReason::Asked => return Ok(()),
         ExitReason::Removed => {
@@ -164,7 +168,7 @@ async fn run(config: &Config, mut io: Io) -> Result<(), Failure> {
         // member could read that data.
         ExitReason::Storage(error) => format!("stopped: {error}"),
     };
-    Err(Failure { text, is_final: true })
+    Err(Stopped { failure: Failure { text, is_final: true }, files })
 }
 
 /// Serves clients until a stop signal arrives or the member stops by itself.
@@ -222,7 +226,7 @@ async fn serve_clients(
         for url in config.listen_client_urls.iter().filter(|url| url.scheme().is_unix()) {
             tracing::info!(address = url.host(), "ready to serve client requests");
         }
-        systemd::ready();
+        systemd::ready().await;
         let defragmented = defragment_at_start(handle.clone(), config.defrag_threshold_bytes);
         io.tasks.spawn("defragment", TaskKind::Shared, Box::pin(defragmented));
         systemd::run_watchdog(&handle, io).await;
@@ -273,7 +277,7 @@ fn stop_signal() -> Result<impl Future<Output = ()>, String> {
 }
 
 fn signal(kind: tokio::signal::unix::SignalKind) -> Result<tokio::signal::unix::Signal, String> {
-    tokio::signal::unix::signal(kind)
+    crate::signals::signal(kind)
         .map_err(|error| format!("cannot install a signal handler: {error}"))
 }
 

@@ -8,8 +8,9 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
 /// Reports that the member is serving clients.
-pub fn ready() {
-    notify_or_warn(NotifyState::Ready);
+pub async fn ready() {
+    // This notification must not be lost, so it waits for a busy supervisor on another thread.
+    let _ = tokio::task::spawn_blocking(|| notify_or_warn(NotifyState::Ready)).await;
 }
 
 /// Reports that the member is shutting down gracefully.
@@ -38,18 +39,16 @@ fn notify_or_warn(state: NotifyState<'_>) {
     }
 }
 
-/// Sends a notification. `sd_notify` supports only socket paths, so an abstract socket (`@name`) is
-/// handled here.
+/// Sends a notification. `sd_notify` would block while the supervisor's socket is full, and does not
+/// support an abstract socket (`@name`).
 fn notify(state: NotifyState<'_>) -> std::io::Result<()> {
-    let socket = std::env::var_os("NOTIFY_SOCKET").unwrap_or_default();
-    match socket.as_encoded_bytes() {
-        [] => Ok(()),
-        [b'@', name @ ..] => {
-            let address = SocketAddr::from_abstract_name(name)?;
-            UnixDatagram::unbound()?
-                .send_to_addr(format!("{state}\n").as_bytes(), &address)
-                .map(drop)
-        }
-        _ => sd_notify::notify(&[state]),
-    }
+    let path = std::env::var_os("NOTIFY_SOCKET").unwrap_or_default();
+    let address = match path.as_encoded_bytes() {
+        [] => return Ok(()),
+        [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
+        _ => SocketAddr::from_pathname(&path)?,
+    };
+    let socket = UnixDatagram::unbound()?;
+    socket.set_nonblocking(!matches!(state, NotifyState::Ready))?;
+    socket.send_to_addr(format!("{state}\n").as_bytes(), &address).map(drop)
 }

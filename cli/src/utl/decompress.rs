@@ -10,7 +10,7 @@ use rawzip::{CompressionMethod, RECOMMENDED_BUFFER_SIZE, ZipArchive};
 use std::error::Error;
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{FileExt as _, FileTypeExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 const GZIP: [u8; 3] = [0x1f, 0x8b, 8];
@@ -28,6 +28,13 @@ impl UnpackedFile {
     /// Unpacks `file` if it is compressed: into `dir` if that exists, and otherwise into the
     /// temporary directory.
     pub fn of(file: &Path, dir: Option<&Path>) -> Result<UnpackedFile, String> {
+        // Opening a named pipe would wait for a writer.
+        if std::fs::metadata(file).is_ok_and(|it| it.file_type().is_fifo()) {
+            return Err(format!(
+                "{} is a pipe, but a snapshot is not read in order: copy it to a file first",
+                file.display()
+            ));
+        }
         let mut magic = [0; 4];
         let opened = File::open(file).ok().filter(|it| it.read_exact_at(&mut magic, 0).is_ok());
         let Some(packed) = opened.filter(|_| magic == ZIP || magic.starts_with(&GZIP)) else {

@@ -1,0 +1,83 @@
+//! A file that a tool writes under a temporary name, and renames once it is complete.
+//!
+//! Commands that write the same file at the same time use different temporary names: `FILE.part`,
+//! `FILE.2.part` and so on. Each name has a lock file, so the leftovers of a killed command are
+//! recognized and replaced.
+
+use crate::with_suffix;
+use std::fs::{self, File, TryLockError};
+use std::io;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+/// Maximum number of commands that can write one file at the same time.
+const WRITERS_MAX: usize = 64;
+/// Linux follows at most this many symbolic links.
+const LINKS_MAX: usize = 40;
+
+/// A reserved temporary name. Dropping it removes the file of that name, if there is one.
+pub struct PartialFile {
+    /// The name, under which no file exists at first.
+    pub path: PathBuf,
+    _lock: File,
+}
+
+impl PartialFile {
+    pub fn beside(target: &Path) -> Result<PartialFile, String> {
+        let name = target.display();
+        if !is_replaceable(target) {
+            return Err(format!(
+                "{name} is not a regular file. A snapshot is renamed into place once it is \
+                 complete, so it cannot be written to a pipe, device or directory: save it to a \
+                 file, and pass that file on"
+            ));
+        }
+        for number in 1..=WRITERS_MAX {
+            let suffix = if number == 1 { "part".into() } else { format!("{number}.part") };
+            let path = with_suffix(target, &suffix);
+            let lock = try_lock(&with_suffix(&path, "lock"));
+            if let Some(lock) = lock.map_err(|error| format!("cannot write {name}: {error}"))? {
+                let _ = fs::remove_file(&path);
+                return Ok(PartialFile { path, _lock: lock });
+            }
+        }
+        Err(format!("{WRITERS_MAX} other commands are writing {name}"))
+    }
+}
+
+impl Drop for PartialFile {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.path);
+        let _ = fs::remove_file(with_suffix(&self.path, "lock"));
+    }
+}
+
+/// Returns false for a pipe, device or directory, and for a name of an open descriptor, such as
+/// `/dev/stdout`. A rename would replace the name itself.
+fn is_replaceable(target: &Path) -> bool {
+    let follow = |path: &PathBuf| Some(path.parent()?.join(fs::read_link(path).ok()?));
+    let mut links = std::iter::successors(Some(target.to_path_buf()), follow).take(LINKS_MAX);
+    fs::metadata(target).ok().is_none_or(|it| it.is_file())
+        && !links.any(|path| path.starts_with("/proc/self/fd") || path.starts_with("/dev/fd"))
+}
+
+/// Creates and locks a file. Returns `None` if another command or user has it.
+fn try_lock(path: &Path) -> io::Result<Option<File>> {
+    let flags = rustix::fs::OFlags::NOFOLLOW | rustix::fs::OFlags::NONBLOCK;
+    let mut options = File::options();
+    options.write(true).create(true).truncate(false).mode(0o600);
+    let file = match options.custom_flags(flags.bits().cast_signed()).open(path) {
+        Err(_) if fs::symlink_metadata(path).is_ok() => return Ok(None),
+        opened => opened?,
+    };
+    match file.try_lock() {
+        Err(TryLockError::WouldBlock) => Ok(None),
+        // Some network file systems have no locks. That must not prevent a backup.
+        Err(TryLockError::Error(_)) => Ok(Some(file)),
+        Ok(()) => {
+            // The previous holder may have removed the file after it was opened here.
+            let locked = file.metadata()?.ino();
+            Ok(fs::metadata(path).is_ok_and(|it| it.ino() == locked).then_some(file))
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! Why the server stopped, and whether that is logged at the level `fatal`.
+//!
+//! Some start scripts, such as Bitnami's, delete the data directory and add the member again when
+//! they see that level. A failure is therefore fatal only if it is listed here, and other members
+//! have the data. Every other failure, including any new kind, is an ordinary error.
+
+use super::config::Config;
+use quorate::kv::types::{GroupId, NodeId, StorageError};
+use quorate::startup::{RefusalKind, StartError};
+use quorate_engine::boot::{self, BootError};
+use quorate_engine::cluster::state::{ClusterState, ROOT_TREE};
+use quorate_engine::io::{Disk, OpenMode};
+use quorate_storage::btree::{Store, StoreOptions, TreeKind};
+use std::sync::Arc;
+
+/// With fewer other voters, the cluster has no quorum with which to replace the member.
+const OTHER_VOTERS_MIN: usize = 2;
+
+/// The error that stopped the server. The text says what the operator should do.
+#[derive(Debug)]
+pub struct Failure {
+    pub text: String,
+    /// True if the server should not be restarted, because a restart would not help or would make
+    /// the problem worse.
+    pub is_final: bool,
+}
+
+impl From<String> for Failure {
+    fn from(text: String) -> Failure {
+        Failure { text, is_final: false }
+    }
+}
+
+/// A failure, with what it shows about the member's files.
+pub(super) struct Stopped {
+    pub failure: Failure,
+    pub files: Files,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Files {
+    /// They may be usable, or hold writes that no other member has.
+    Needed,
+    /// The store or the WAL is missing or too old. If the WAL has a directory of its own, the cause
+    /// may be a wrong flag or a volume that is not mounted.
+    Incomplete,
+    /// The member can never run on them again.
+    Unusable,
+}
+
+impl From<String> for Stopped {
+    fn from(text: String) -> Stopped {
+        Stopped { failure: text.into(), files: Files::Needed }
+    }
+}
+
+impl From<StartError> for Stopped {
+    fn from(error: StartError) -> Stopped {
+        let of_boot = |error: &BootError| match error {
+            BootError::Storage(StorageError::Corrupt { .. }) | BootError::StoreEmpty { .. } => {
+                Files::Unusable
+            }
+            BootError::LogMissing { .. }
+            | BootError::LogLost { .. }
+            | BootError::Gap { .. }
+            | BootError::GroupMissing { .. } => Files::Incomplete,
+            _ => Files::Needed,
+        };
+        let files = match &error {
+            StartError::Refused(refusal) => match refusal.kind {
+                RefusalKind::Damaged => Files::Unusable,
+                RefusalKind::WalMissing | RefusalKind::StoreMissing => Files::Incomplete,
+                _ => Files::Needed,
+            },
+            StartError::Boot { error, .. } => of_boot(error),
+            StartError::Mismatch { error, .. } => of_boot(error),
+            _ => Files::Needed,
+        };
+        Stopped { failure: error.to_string().into(), files }
+    }
+}
+
+impl Stopped {
+    /// Returns whether the remedy is to delete the member's files and replace it.
+    pub fn is_fatal(&self, config: &Config, disk: &Arc<dyn Disk>) -> bool {
+        // Without `--data-dir`, either of two directories may have been used.
+        if config.fallback_data_dir.is_some() {
+            return false;
+        }
+        let is_lost = match self.files {
+            Files::Needed => false,
+            Files::Incomplete => {
+                config.wal_dir.is_none()
+                    && matches!(boot::last_wal_dir(&**disk, &config.data_dir), Ok(None))
+            }
+            Files::Unusable => true,
+        };
+        // `--force-new-cluster` says that the other members are gone.
+        is_lost && !config.force_new_cluster && others_have_the_data(config, disk)
+    }
+}
+
+fn others_have_the_data(config: &Config, disk: &Arc<dyn Disk>) -> bool {
+    match stored_cluster(config, disk) {
+        Ok(Some((own, root))) if !root.members.is_empty() => {
+            let voters = root.members.values().filter(|it| it.id != own && !it.is_learner);
+            let mut placed = root.catalogue.groups.values().filter_map(|it| it.placement.as_ref());
+            voters.count() >= OTHER_VOTERS_MIN
+                && placed.all(|it| !it.holders.contains(&own) || it.homes.len() > OTHER_VOTERS_MIN)
+        }
+        // The store is missing, empty or damaged, so only the flags describe the cluster.
+        Ok(_) | Err(StorageError::Corrupt { .. }) => {
+            config.initial_cluster.len() > OTHER_VOTERS_MIN
+        }
+        Err(_) => false,
+    }
+}
+
+/// Reads the member's ID and its cluster from the store alone, because the WAL may be missing.
+fn stored_cluster(
+    config: &Config,
+    disk: &Arc<dyn Disk>,
+) -> Result<Option<(NodeId, ClusterState)>, StorageError> {
+    let path = config.data_dir.join("member/snap/db");
+    if !disk.exists(&path)? {
+        return Ok(None);
+    }
+    let store = Store::open_or_older(disk.clone(), &path, StoreOptions::default(), OpenMode::Read)?;
+    let root = ClusterState::load(&store.tree(GroupId::ROOT, TreeKind(ROOT_TREE)))?;
+    Ok(Some((store.identity().node, root)))
+}
