@@ -11,6 +11,7 @@ use quorate_engine::boot::{self, BootError};
 use quorate_engine::cluster::state::{ClusterState, ROOT_TREE};
 use quorate_engine::io::{Disk, OpenMode};
 use quorate_storage::btree::{Store, StoreOptions, TreeKind};
+use std::path::Path;
 use std::sync::Arc;
 
 /// With fewer other voters, the cluster has no quorum with which to replace the member.
@@ -96,8 +97,19 @@ impl Stopped {
             Files::Unusable => true,
         };
         // `--force-new-cluster` says that the other members are gone.
-        is_lost && !config.force_new_cluster && others_have_the_data(config, disk)
+        is_lost
+            && !config.force_new_cluster
+            && !holds_a_second_cluster(&config.data_dir, &**disk)
+            && others_have_the_data(config, disk)
     }
+}
+
+/// Returns whether the directory may hold the writes of a second cluster, which the member started
+/// after it had lost its disk. They are either still in place, or have been set aside.
+fn holds_a_second_cluster(data_dir: &Path, disk: &dyn Disk) -> bool {
+    let probation = boot::side_file::read(disk, &data_dir.join(boot::probation::FILE));
+    let (Ok(probation), Ok(names)) = (probation, disk.list(data_dir)) else { return true };
+    probation.iter().chain(&names).any(|text| text.contains("superseded"))
 }
 
 fn others_have_the_data(config: &Config, disk: &Arc<dyn Disk>) -> bool {

@@ -86,6 +86,8 @@ fn a_failed_start_is_fatal_only_if_deleting_the_data_is_the_remedy() {
     assert!(is_fatal(member, &[]), "a destroyed store");
     fs::remove_dir_all(&member.data_dir).expect("removed");
     assert!(is_fatal(member, &[]), "a wiped directory");
+    fs::create_dir(member.data_dir.join("superseded")).expect("made");
+    assert!(!is_fatal(member, &[]), "the writes of a second cluster");
 
     let mut alone = Cluster::start("fatal-alone", 1, &[]);
     for member in [&mut cluster.members[0], &mut alone.members[0]] {
