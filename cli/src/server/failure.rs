@@ -74,10 +74,12 @@ impl From<StartError> for Stopped {
                 _ => Files::Needed,
             },
             StartError::Boot { error, .. } => of_boot(error),
+            StartError::AlreadyBootstrapped(_) => Files::Incomplete,
             StartError::Mismatch { error, .. } => of_boot(error),
             _ => Files::Needed,
         };
-        Stopped { failure: error.to_string().into(), files }
+        let is_final = matches!(error, StartError::AlreadyBootstrapped(_));
+        Stopped { failure: Failure { text: error.to_string(), is_final }, files }
     }
 }
 

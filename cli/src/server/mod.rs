@@ -39,9 +39,11 @@ use quorate::member::{NodeHandle, Running, start};
 use quorate::startup;
 use quorate::startup::{Action, Options, Plan};
 use quorate::telemetry::logger::SlowThresholds;
-use quorate_engine::boot::Bootstrap;
+use quorate_engine::boot::{Bootstrap, probation};
 use quorate_engine::core::config::CoreConfig;
-use quorate_engine::io::{Io, TaskKind, UnsyncedDisk, biased_select, descriptors, tokio_backend};
+use quorate_engine::io::{
+    BoxFuture, Io, TaskKind, UnsyncedDisk, biased_select, descriptors, tokio_backend,
+};
 use quorate_engine::multiraft::host::TrimPolicy;
 use quorate_engine::runtime::shared::ExitReason;
 use quorate_engine::types::url::Url;
@@ -61,6 +63,22 @@ const LEASE_CHECKPOINT_MS: u64 = 300_000;
 
 /// Runs the member until it receives a stop signal or fails.
 pub fn serve(config: &Config) -> Result<(), Failure> {
+    let mut restart = None;
+    let mut outcome = serve_once(config, &mut restart);
+    // A member that has stopped a second cluster joins the first one if it has already been replaced.
+    // Otherwise this start is refused, with the remedy.
+    if restart.is_some() {
+        outcome = serve_once(config, &mut restart);
+    }
+    lifecycle_log::closed(config, outcome.as_ref().err().map(|failure| failure.text.as_str()));
+    logging::flush();
+    outcome
+}
+
+/// A request to start the member again. It holds a `stop_signal`, so that none is lost in between.
+type Restart = Option<BoxFuture<()>>;
+
+fn serve_once(config: &Config, restart: &mut Restart) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .on_thread_park(quorate_engine::io::memory::release_freed)
@@ -85,7 +103,10 @@ pub fn serve(config: &Config) -> Result<(), Failure> {
         )?;
     }
     let (mut outcome, disk) = (Ok(()), io.disk.clone());
-    tokio_backend::block_on(&runtime, std::pin::pin!(async { outcome = run(config, io).await }));
+    tokio_backend::block_on(
+        &runtime,
+        std::pin::pin!(async { outcome = run(config, io, restart).await }),
+    );
     // Dropping the runtime would wait for DNS lookups, which can take a minute.
     runtime.shutdown_background();
     if let Err(stopped) = &outcome
@@ -93,13 +114,10 @@ pub fn serve(config: &Config) -> Result<(), Failure> {
     {
         lifecycle_log::must_be_replaced(&stopped.failure.text);
     }
-    let outcome = outcome.map_err(|stopped| stopped.failure);
-    lifecycle_log::closed(config, outcome.as_ref().err().map(|failure| failure.text.as_str()));
-    logging::flush();
-    outcome
+    outcome.map_err(|stopped| stopped.failure)
 }
 
-async fn run(config: &Config, mut io: Io) -> Result<(), Stopped> {
+async fn run(config: &Config, mut io: Io, restart: &mut Restart) -> Result<(), Stopped> {
     crate::signals::ignore_unused().map_err(|error| format!("cannot ignore a signal: {error}"))?;
     // Inspect the data directory first, because opening the listeners may write self-signed
     // certificates into it.
@@ -126,12 +144,18 @@ async fn run(config: &Config, mut io: Io) -> Result<(), Stopped> {
     let running = started?;
     // Install the signal handlers only after startup, so that a signal during startup simply kills
     // the process.
-    let stop = stop_signal()?;
+    let stop = restart.take().map_or_else(stop_signal, Ok)?;
+    let next_stop = stop_signal()?;
     let mut terminate = signal(tokio::signal::unix::SignalKind::terminate())?;
     let outcome = serve_clients(config, options, listeners.clients, &running, &io, stop).await;
     // Shut down gracefully, even if serving failed.
     let ended = start::close(&running, &*io.clock).await;
     outcome?;
+    if probation::is_superseded(&*io.disk, &config.data_dir)
+        && matches!(ended, ExitReason::IncarnationRefused)
+    {
+        *restart = Some(next_stop);
+    }
     let files = match ended {
         ExitReason::IncarnationRefused | ExitReason::OlderCopy { .. } => Files::Unusable,
         _ => Files::Needed,
@@ -265,15 +289,15 @@ async fn defragment_at_start(handle: NodeHandle, threshold_bytes: u64) {
 
 /// Returns a future that completes on the first SIGTERM or SIGINT after this call, even if the
 /// signal arrives before the future is polled.
-fn stop_signal() -> Result<impl Future<Output = ()>, String> {
+fn stop_signal() -> Result<BoxFuture<()>, String> {
     let mut terminate = signal(tokio::signal::unix::SignalKind::terminate())?;
     let mut interrupt = signal(tokio::signal::unix::SignalKind::interrupt())?;
-    Ok(async move {
+    Ok(Box::pin(async move {
         biased_select! {
             _ = terminate.recv() => tracing::info!(signal = "terminated", "received signal; shutting down"),
             _ = interrupt.recv() => tracing::info!(signal = "interrupt", "received signal; shutting down"),
         }
-    })
+    }))
 }
 
 fn signal(kind: tokio::signal::unix::SignalKind) -> Result<tokio::signal::unix::Signal, String> {
