@@ -340,6 +340,7 @@ impl CheckpointJob {
                 self.put(store, &catalogue::tree_key(key.0, key.1), &value)?;
                 let root = stored_root(page, root.level, (root.entries, root.live), root.pages);
                 self.catalogue.trees.insert(key, root);
+                super::loose::keep_children(&self.loose, page.page, &mut walk.kept);
                 let diff = Diff { old, kept: walk.kept, new: Some(page) };
                 Ok((Phase::Freeing { then_catalogue: false, diff }, false))
             }

@@ -3,6 +3,7 @@
 
 use super::page::PageRef;
 use super::store::{Store, StoreInner};
+use crate::types::map::{Map, Set};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
@@ -15,6 +16,9 @@ pub(super) struct LoosePages {
     /// The root reference and level of each subtree that is stored in these pages. Set once all the
     /// pages are written.
     subtrees: OnceLock<Vec<(PageRef, u8)>>,
+    /// The page of each spilled inner node, and those of its children. Such a node is in `subtrees`
+    /// as if it were a leaf, because its children are tracked by themselves.
+    pub inner_nodes: OnceLock<Vec<(u64, Vec<u64>)>>,
     pub owned: AtomicBool,
 }
 
@@ -24,6 +28,7 @@ impl LoosePages {
             store: Arc::downgrade(&store.0),
             extents: Mutex::default(),
             subtrees: OnceLock::new(),
+            inner_nodes: OnceLock::new(),
             owned: AtomicBool::new(false),
         })
     }
@@ -46,6 +51,18 @@ impl LoosePages {
 
     pub fn is_owned(&self) -> bool {
         self.owned.load(Ordering::Acquire)
+    }
+}
+
+/// Adds to `kept` the pages that its members or `root` reference through spilled inner nodes.
+pub(super) fn keep_children(loose: &[Arc<LoosePages>], root: u64, kept: &mut Set<u64>) {
+    let nodes = loose.iter().filter_map(|pages| pages.inner_nodes.get()).flatten();
+    let children: Map<u64, &[u64]> = nodes.map(|(page, children)| (*page, &children[..])).collect();
+    let mut stack: Vec<u64> =
+        children.keys().copied().filter(|page| *page == root || kept.contains(page)).collect();
+    while let Some(page) = stack.pop() {
+        kept.insert(page);
+        stack.extend_from_slice(children.get(&page).copied().unwrap_or_default());
     }
 }
 

@@ -148,8 +148,13 @@ impl Tree {
     ///
     /// After an error, the caller must stop using the handle.
     pub fn spill(&mut self) -> Result<(), StorageError> {
-        self.loose.extend(spill::spill(&self.store, &mut self.root)?);
-        Ok(())
+        self.try_spill().map(drop)
+    }
+
+    /// Like `spill`, but returns false if the disk lacks the space.
+    #[doc(hidden)]
+    pub fn try_spill(&mut self) -> Result<bool, StorageError> {
+        spill::spill(&self.store, &mut self.root, &mut self.loose)
     }
 
     fn record_growth(&self, before: i64) {

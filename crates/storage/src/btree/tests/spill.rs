@@ -6,7 +6,10 @@ use quorate_raft::types::prng::Prng;
 
 fn change(tree: &mut Tree, model: &mut Model, prng: &mut Prng, removals_in_4: u64) {
     for _ in 0..prng.below(300) {
-        let key = prng.below(300).to_be_bytes().to_vec();
+        // Some keys share a long prefix, which makes their inner nodes oversized.
+        let number = prng.below(300);
+        let key =
+            [&vec![0; if number < 40 { 3_000 } else { 0 }][..], &number.to_be_bytes()].concat();
         if prng.chance(removals_in_4, 4) {
             tree.remove(&key).unwrap();
             model.remove(&key);
@@ -94,5 +97,19 @@ fn spilling_waits_until_the_disk_has_space() {
     tree.spill().unwrap();
     assert!(store.sizes().dirty_bytes < before.dirty_bytes);
     checkpoint(&store, &mut [&mut tree]);
+    assert_clean(&store);
+}
+
+#[test]
+fn spilling_frees_the_memory_of_oversized_inner_nodes() {
+    let store = create(&MemDisk::new(1), Shape::DEFAULT);
+    let mut tree = store.tree(GROUP, KIND);
+    for key in 0..200 {
+        tree.put(&[&[0; 20_000][..], &[key]].concat(), vec![1].into(), true).unwrap();
+    }
+    tree.spill().unwrap();
+    assert!(store.sizes().dirty_bytes < 200_000, "{:?}", store.sizes());
+    checkpoint(&store, &mut [&mut tree]);
+    assert_eq!(contents(&tree.view()).len(), 200);
     assert_clean(&store);
 }
