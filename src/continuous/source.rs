@@ -360,7 +360,12 @@ impl Source {
     /// Opens a stream of all revisions from `start_revision` on.
     pub async fn watch(&self, start_revision: i64) -> Result<Watch, Status> {
         if self.protocol == Protocol::Frozen {
-            return Ok(Watch { stream: None, partial: Vec::new(), compacted: false });
+            return Ok(Watch {
+                stream: None,
+                partial: Vec::new(),
+                partial_bytes: 0,
+                compacted: false,
+            });
         }
         let open = |connection: Connection| async move {
             let mut stream = if self.protocol == Protocol::Native {
@@ -385,7 +390,12 @@ impl Source {
                 return Err(Status::unavailable(created.cancel_reason));
             }
             let compacted = created.canceled;
-            Ok(Watch { stream: Some((stream, connection)), partial: Vec::new(), compacted })
+            Ok(Watch {
+                stream: Some((stream, connection)),
+                partial: Vec::new(),
+                partial_bytes: 0,
+                compacted,
+            })
         };
         self.client.call(self.timeout, open).await
     }
@@ -395,18 +405,23 @@ fn ended() -> Status {
     Status::unavailable("the server closed the watch stream")
 }
 
+/// Maximum memory for the events of one revision. A new base snapshot replaces a larger revision,
+/// which could exhaust this process's memory, or make a segment too large to restore.
+const REVISION_BYTES_MAX: usize = 128 << 20;
+
 pub struct Watch {
     /// The stream and its connection, which is kept open even if the client reconnects to renew its
     /// token.
     stream: Option<(Streaming<etcd::WatchResponse>, Connection)>,
     /// Events of a revision that may continue in the next fragment.
     partial: Vec<Event>,
+    partial_bytes: usize,
     compacted: bool,
 }
 
 impl Watch {
     /// Returns the next complete revisions with their events, or `None` if they have been
-    /// compacted. Cancel-safe.
+    /// compacted or exceed `REVISION_BYTES_MAX`. Cancel-safe.
     pub async fn next(&mut self) -> Result<Option<Vec<(i64, Vec<Event>)>>, Status> {
         let Some((stream, _)) = &mut self.stream else { return std::future::pending().await };
         let mut revisions: Vec<(i64, Vec<Event>)> = Vec::new();
@@ -425,12 +440,22 @@ impl Watch {
             }
             for event in message.events {
                 let (revision, event) = (revision_of(&event), canonical(event));
+                let bytes = size_of::<Event>() + prost::Message::encoded_len(&event);
                 match revisions.last_mut() {
                     Some((last, events)) if *last == revision => events.push(event),
-                    _ => revisions.push((revision, vec![event])),
+                    _ => {
+                        revisions.push((revision, vec![event]));
+                        self.partial_bytes = 0;
+                    }
+                }
+                self.partial_bytes += bytes;
+                if self.partial_bytes > REVISION_BYTES_MAX {
+                    revisions.pop();
+                    self.compacted = true;
+                    break;
                 }
             }
-            if message.fragment {
+            if message.fragment && !self.compacted {
                 self.partial = revisions.pop().map(|(_, events)| events).unwrap_or_default();
             }
         }

@@ -120,7 +120,7 @@ impl Follower<'_> {
         if stored.base.is_some() {
             self.shared.log(&format!(
                 "keyspace {}: cannot compare the cluster with the backup at revision {} (probably \
-                 compacted); taking a new base snapshot",
+                 compacted, or followed by a very large revision); taking a new base snapshot",
                 self.name, stored.revision
             ));
         }
