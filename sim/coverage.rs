@@ -31,6 +31,7 @@ pub const PROBES: &[&str] = &[
     "keyspace-folded",
     "large-command-paused",
     "large-command-with-checkpoint",
+    "large-revision-watched",
     "pin-refused",
     "pins-at-one-index",
     "room-again",

@@ -88,6 +88,8 @@ rules! {
     "salvage": "salvaging a damaged data directory never returns a wrong value, and lists every key that it leaves out",
     "damage-unnamed": "a member that stops because of corruption names one of its own files in the error",
     "unbounded": "memory, queues, open files and the WAL stay within their limits",
+    "command-memory": "the results that a member holds for applied commands stay within a fixed size, whatever the commands expand to",
+    "uncompressed-size": "a keyspace's count of the bytes that compression saves matches its stored history",
     // Responses, checked against the committed log.
     "wrong-reply": "the response to a write equals the model's response at the write's log index",
     "wrong-verdict": "a write that failed in the state machine is in the Raft log, and the model gives the same error",

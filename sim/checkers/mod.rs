@@ -4,6 +4,7 @@ pub mod auto_compaction;
 pub mod call;
 pub mod check_counts;
 pub mod early;
+mod expansion;
 pub mod final_checks;
 pub mod grace_periods;
 pub mod handshake;

@@ -48,6 +48,8 @@ const LATE_CALLS: u64 = 1_000_000;
 const LEASES_EACH: u64 = 10_000_000;
 /// Maximum number of leases that a client remembers per group.
 const LEASES_MAX: usize = 8;
+/// One txn in this many rewrites many stored values.
+const REWRITE_ONE_IN: u64 = 16;
 
 /// An outstanding call.
 #[derive(Clone, Debug)]
@@ -223,6 +225,11 @@ impl Client {
                 Call::Write(Command::DeleteRange(DeleteRangeRequest { range, prev_kv }))
             }
             OpKind::DeleteRange => Call::Write(Command::DeleteRange(self.delete_range(plan))),
+            // Only `member::growth` counts rewritten values against a quota, and the `members` tier does not
+            // run that async code.
+            OpKind::Txn if self.nth.is_multiple_of(REWRITE_ONE_IN) && plan.quota_bytes == 0 => {
+                Call::Write(Command::Txn(self.rewrite(plan)))
+            }
             OpKind::Txn => {
                 let txn = self.txn(plan, group);
                 if is_plain_read(&txn) {

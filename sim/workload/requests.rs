@@ -14,6 +14,8 @@ use quorate::kv::types::{ApiError, GroupId, KeyRange, LeaseId};
 
 /// Maximum nesting depth of txns.
 const DEPTH_MAX: u32 = 2;
+/// Approximate size of the keys in a txn that rewrites values.
+const REWRITE_KEY_BYTES: usize = 3 << 10;
 
 impl Client {
     pub(super) fn key(&mut self, plan: &Plan) -> Bytes {
@@ -260,6 +262,31 @@ impl Client {
                 }
             }
         }
+    }
+
+    /// Generates a small txn with a large effect: it writes the values of many keys again, if they exist.
+    pub(super) fn rewrite(&mut self, plan: &Plan) -> TxnRequest {
+        let hot = (0..plan.hot_keys).map(|n| plan.key(true, n));
+        let keys = hot.chain((0..plan.cold_keys).map(|n| plan.key(false, n)));
+        let (prev_kv, reads) = (self.rng.chance(1, 2), self.rng.chance(1, 2));
+        let rewrite = |key: Bytes| {
+            let (range, result) = (KeyRange::single(key.clone()), CompareResult::Greater);
+            let put = PutRequest {
+                key,
+                ignore_value: true,
+                ignore_lease: true,
+                prev_kv,
+                ..PutRequest::default()
+            };
+            let mut success = vec![RequestOp::Put(put)];
+            if reads && self.rng.chance(1, 8) {
+                success.push(RequestOp::Range(self.read(plan, 1)));
+            }
+            let compare = vec![Compare { range, result, target: CompareTarget::Version(0) }];
+            RequestOp::Txn(TxnRequest { compare, success, failure: Vec::new() })
+        };
+        let count = REWRITE_KEY_BYTES / (plan.key_stem_bytes + 32);
+        TxnRequest { success: keys.take(count).map(rewrite).collect(), ..TxnRequest::default() }
     }
 
     pub(super) fn read_txn(&mut self, plan: &Plan, group: GroupId) -> TxnRequest {

@@ -426,6 +426,7 @@ impl Live {
         let plan = &self.watch;
         let mut watch_hub = WatchRegistry::new(revision, plan.progress_ms);
         watch_hub.set_bounds(plan.buffer_bytes, plan.records);
+        watch_hub.defer_large_revisions();
         self.watch_hubs.insert(group, watch_hub);
     }
     /// Drops the watch hub, tokens and record of reads of a group that has moved to other members.

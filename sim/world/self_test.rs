@@ -252,6 +252,8 @@ fn bounds() {
         let _handles: Vec<_> = (0..if corrupt { 40 } else { 0 }).map(open).collect();
         world.check_log_length(0)
     });
+    with_corrupted_observation("command-memory", |world| later(world, 500 * MS));
+    with_corrupted_observation("uncompressed-size", |world| world.check_saved_bytes(0, G));
     with_corrupted_observation("codec", |world| later(world, 200 * MS));
     with_corrupted_world("bad-message", |world, corrupt| {
         let (to, from) = (leader(world), follower(world));

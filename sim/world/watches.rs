@@ -18,9 +18,9 @@ use crate::checkers::raft::{Checked, Violation, broken, ensure};
 use crate::checkers::watch::{Asked, Next, WatchCounts, WatchRequest, Watcher, check_committed};
 use crate::describe;
 use crate::plan::{MS, Plan};
-use quorate::kv::mvcc::ReadError;
 use quorate::kv::mvcc::watch::{CreateRequest, StreamId, WatchOut};
-use quorate::kv::types::{ApiError, GroupId};
+use quorate::kv::mvcc::{KeyspaceView, ReadError};
+use quorate::kv::types::{ApiError, GroupId, StorageError};
 use quorate_raft::types::prng::Prng;
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
@@ -378,7 +378,19 @@ impl World {
             else {
                 return Ok(());
             };
-            let outs = watch_hub.take(StreamId(id), take);
+            let mut outs = watch_hub.take(StreamId(id), take);
+            if outs.is_empty() && watch_hub.is_at_large(StreamId(id)) {
+                let Some(view) = self.live(m).view(group) else { return Ok(()) };
+                match self.read_large_revision(m, group, id, &view) {
+                    Ok(out) => outs.extend(out),
+                    Err(error) => {
+                        self.break_streams(m, Some(group));
+                        return self.read_failed(m, None, &error);
+                    }
+                }
+                self.catch_up(m, group)?;
+            }
+            let stream = self.watching.streams.get_mut(&id).expect("the stream is open");
             if outs.is_empty() {
                 stream.asleep = true;
                 continue;
@@ -390,6 +402,21 @@ impl World {
             let at = stream.last_response_us;
             self.at(at, Event::Watching(Watching::Response { stream: id, outs }));
         }
+    }
+
+    /// Reads the large revision that is next on a stream. The `servers` tier covers its chunks.
+    fn read_large_revision(
+        &mut self,
+        m: usize,
+        group: GroupId,
+        id: u64,
+        view: &KeyspaceView,
+    ) -> Result<Option<WatchOut>, StorageError> {
+        self.report.coverage.reached("large-revision-watched");
+        let live = self.live(m);
+
+        let large = live.watch_hub(group).and_then(|hub| hub.take_large(StreamId(id), view));
+        large.map_or(Ok(None), |large| large.read_all(view))
     }
 
     fn on_watch_response(&mut self, id: u64, outs: &[WatchOut]) -> Checked {

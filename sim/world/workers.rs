@@ -319,6 +319,7 @@ impl World {
             self.check_holders()?;
         }
         self.compare_replica(m, group, index)?;
+        self.check_expansion(m, batch)?;
         self.check_quota(m)
     }
 

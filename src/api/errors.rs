@@ -6,6 +6,7 @@
 use crate::kv::types::ApiError;
 use crate::kv::types::keyspace::Limit;
 use crate::member::NodeHandle;
+use crate::member::growth::Refusal;
 use quorate_engine::runtime::readiness::CatchingUp;
 #[cfg(any(test, feature = "inside"))]
 use quorate_engine::types::version::ClusterVersion;
@@ -148,6 +149,18 @@ impl From<ApiError> for Status {
                 )
             }
             _ => Status::new(code, text),
+        }
+    }
+}
+
+impl From<Refusal> for Status {
+    fn from(refusal: Refusal) -> Status {
+        match refusal {
+            Refusal::Other(error) => error.into(),
+            Refusal::Uncompressed { bytes, limit } => Status::resource_exhausted(format!(
+                "quorate: the keyspace's uncompressed size would exceed its limit: {bytes} of \
+                 {limit} bytes. Delete keys and compact, or raise the quota"
+            )),
         }
     }
 }

@@ -4,7 +4,7 @@
 use super::action::Counting;
 use super::codec::command::{decode_proposal, encode_request};
 use super::effect::{Changes, KvEffect};
-use super::mvcc::{ApplyContext, BY_KEY_BUFFER, Keyspace, LeaseChange, quota_cost};
+use super::mvcc::{ApplyContext, BY_KEY_BUFFER, Keyspace, LeaseChange, event_bytes, quota_cost};
 use super::request::Committed;
 use super::types::auth::TokenChange;
 use super::types::command::CompactRequest;
@@ -59,13 +59,21 @@ impl ApplyHooks<Keyspace> for KvExtension {
     }
 
     fn on_cluster_version(keyspace: &mut Keyspace, version: ClusterVersion) {
-        if version >= ClusterVersion::V2 {
+        if version >= ClusterVersion::V3 {
+            keyspace.count_saved_bytes();
+        } else if version >= ClusterVersion::V2 {
             keyspace.enable_compression();
         }
     }
 
     fn data_version(keyspace: &Keyspace) -> ClusterVersion {
-        if keyspace.is_compressed() { ClusterVersion::V2 } else { ClusterVersion::V1 }
+        if keyspace.counts_saved_bytes() {
+            ClusterVersion::V3
+        } else if keyspace.is_compressed() {
+            ClusterVersion::V2
+        } else {
+            ClusterVersion::V1
+        }
     }
 
     fn is_large(
@@ -73,7 +81,7 @@ impl ApplyHooks<Keyspace> for KvExtension {
         request: &Request,
         budget: usize,
     ) -> Result<bool, StorageError> {
-        keyspace.may_delete_more_than(&request.command, budget as u64)
+        keyspace.is_large(&request.command, budget)
     }
 
     fn apply_step(
@@ -97,6 +105,12 @@ impl ApplyHooks<Keyspace> for KvExtension {
         batch.count(command.name(), applied.reply.is_ok());
         batch.starts_compaction |=
             matches!(command, Command::Compact(_) | Command::Load(_)) && applied.reply.is_ok();
+        batch.hold(match unreported {
+            // This ends the batch, because watchers must not get later events before they have caught up.
+            Some(_) => usize::MAX,
+            None => applied.events.iter().map(event_bytes).sum(),
+        });
+        batch.hold(applied.reply.as_ref().map_or(0, |reply| reply.bytes()));
         let changes = &mut batch.changes;
         if let Command::LeaseRevoke { leader: Some(_), .. } = command {
             changes.leases_expired += applied.lease_changes.len() as u64;
@@ -111,10 +125,9 @@ impl ApplyHooks<Keyspace> for KvExtension {
         changes.lease_changes.extend(applied.lease_changes);
         changes.tokens.extend(applied.tokens);
         changes.alarms_changed |= applied.alarm_changed;
-        changes.events.has_leapt |= matches!(command, Command::Load(_)) || unreported.is_some();
-        // `unreported` is set only for a command with too many events to collect. Such a command is
-        // alone in its batch, so this assignment overwrites nothing.
-        changes.unreported = unreported;
+        let has_leapt = changes.events.has_leapt || matches!(command, Command::Load(_));
+        changes.events.has_leapt = has_leapt || unreported.is_some();
+        changes.unreported = unreported.filter(|_| !has_leapt);
 
         let committed =
             Committed { reply: applied.reply?, late: applied.late, revision: applied.revision };

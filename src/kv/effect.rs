@@ -26,8 +26,8 @@ pub struct Events {
 #[derive(Debug, Default)]
 pub struct Changes {
     pub events: Events,
-    /// A key range that includes every changed key. Set only if `events` is incomplete and such a
-    /// range is known.
+    /// A key range that includes every key that the batch's last command changed. Set only if that
+    /// command's events, and no others, are missing from `events`.
     pub unreported: Option<KeyRange>,
     pub lease_changes: Vec<LeaseChange>,
     /// How many of `lease_changes` are expiries.

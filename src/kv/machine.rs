@@ -3,6 +3,7 @@
 use super::KvExtension;
 use super::mvcc::{Keyspace, KeyspaceView, TREE_KINDS};
 use super::request::{Output, Request};
+use super::types::limits::WATCHER_BUFFER_BYTES_MAX;
 use super::types::{GroupId, StorageError};
 use quorate_engine::{ApplyContext, StateMachine};
 use quorate_storage::btree::{Tree, TreeKind};
@@ -24,8 +25,9 @@ impl StateMachine for Keyspace {
         Request { caller, command }: Request,
         at: ApplyContext,
     ) -> Result<Output, StorageError> {
-        let applied = self.apply_for(caller.as_ref(), &command, &at)?;
-        Ok(Output { command, applied, unreported: None })
+        let (applied, unreported) =
+            self.apply_at_once(caller.as_ref(), &command, &at, Some(WATCHER_BUFFER_BYTES_MAX))?;
+        Ok(Output { command, applied, unreported })
     }
 
     fn view(&self) -> KeyspaceView {

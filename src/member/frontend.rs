@@ -6,7 +6,8 @@ use super::keyspace_limits::KeyspaceLimiter;
 use super::long_reads::LongReadQueue;
 use super::tokens::Tokens;
 use super::{
-    GroupSlot, GroupStats, KeyspaceSlot, KvFrontend, Shared, WatchRegistry, long_reads, watches,
+    GroupSlot, GroupStats, KeyspaceSlot, KvFrontend, Shared, WatchRegistry, growth, long_reads,
+    watches,
 };
 use crate::kv::mvcc::{Keyspace, KeyspaceView};
 use crate::kv::types::keyspace::keyspace_id;
@@ -53,6 +54,7 @@ impl KvFrontend {
             quota_bytes,
             progress_interval_ms,
             watch_bytes_max: limits::WATCH_BUFFERS_BYTES_MAX,
+            growths: growth::Growths::default(),
             eviction_delay_ms: CheckpointPolicy::default().fold_ms,
             long_reads: LongReadQueue::default(),
             upkeep: Notify::new(),
@@ -81,8 +83,9 @@ impl Frontend for KvFrontend {
         evicted: Option<&GroupStats>,
     ) -> KeyspaceSlot {
         let KvFrontend { limits, progress_interval_ms, watch_bytes_max, .. } = shared.frontend;
-        let watches = WatchRegistry::new(view.revision(), progress_interval_ms)
+        let mut watches = WatchRegistry::new(view.revision(), progress_interval_ms)
             .with_total_bytes_max(watch_bytes_max);
+        watches.defer_large_revisions();
         let refused = evicted.map_or(0, |stats| stats.refused);
         KeyspaceSlot {
             cluster: keyspace_id(shared.cluster, group),
@@ -90,7 +93,8 @@ impl Frontend for KvFrontend {
             watches: Mutex::new(watches),
             tokens: Mutex::new(Tokens::new(limits.token_ttl_ms)),
             computing: Semaphore::new(COMPUTING_IN_KEYSPACE_MAX),
-            limiter: (group != GroupId::ROOT).then(|| KeyspaceLimiter::new(refused)),
+            limiter: (group != GroupId::ROOT)
+                .then(|| KeyspaceLimiter::new(refused, growth::open(shared, group, view))),
             auth_enabled: AtomicBool::new(view.auth().is_enabled()),
             is_catching_up: AtomicBool::new(false),
         }
@@ -123,11 +127,15 @@ impl Frontend for KvFrontend {
 
     fn on_view(slot: &KeyspaceSlot, view: &KeyspaceView) {
         slot.auth_enabled.store(view.auth().is_enabled(), Ordering::Release);
+        if let Some(limiter) = &slot.limiter {
+            limiter.growth.set_size(view);
+        }
     }
 
     fn on_settings(slot: &KeyspaceSlot, settings: &KeyspaceInfo) {
         if let Some(limiter) = &slot.limiter {
             limiter.set_limits(&settings.limits);
+            limiter.growth.set_quota(settings.quota_bytes);
         }
     }
 

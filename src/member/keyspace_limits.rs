@@ -11,6 +11,7 @@
 //! does not count, may take at most `META_BYTES_MAX`.
 
 use super::NodeHandle;
+use super::growth::Growth;
 use crate::kv::codec::command::encode_command;
 use crate::kv::mvcc::quota_cost;
 use crate::kv::types::auth::AuthCommand;
@@ -58,10 +59,11 @@ pub struct KeyspaceLimiter {
     pub(super) read_permits: Arc<Semaphore>,
     pub(super) read_queue_permits: Arc<Semaphore>,
     refused: AtomicU64,
+    pub(super) growth: Arc<Growth>,
 }
 
 impl KeyspaceLimiter {
-    pub(super) fn new(refused: u64) -> KeyspaceLimiter {
+    pub(super) fn new(refused: u64, growth: Arc<Growth>) -> KeyspaceLimiter {
         KeyspaceLimiter {
             rates: Mutex::default(),
             request_permits: Semaphore::new(PENDING_PROPOSALS_MAX / SHARE_DIVISOR),
@@ -69,6 +71,7 @@ impl KeyspaceLimiter {
             read_permits: Arc::new(Semaphore::new(LONG_READS_MAX / SHARE_DIVISOR)),
             read_queue_permits: Arc::new(Semaphore::new(WAITING_READS_MAX)),
             refused: AtomicU64::new(refused),
+            growth,
         }
     }
 
@@ -297,7 +300,7 @@ mod tests {
 
     #[test]
     fn a_keyspace_gets_a_quarter_of_the_writes_and_long_reads() {
-        let limiter = KeyspaceLimiter::new(0);
+        let limiter = KeyspaceLimiter::new(0, Arc::default());
         for (permits, of_member) in [
             (&limiter.request_permits, PENDING_PROPOSALS_MAX),
             (&limiter.write_permits, UNCOMMITTED_BYTES_MAX),

@@ -8,12 +8,14 @@
 //! a backup.
 
 mod frontend;
+pub(crate) mod growth;
 pub mod handle;
 pub mod initial_state;
 pub mod keyspace_limits;
 pub mod long_reads;
 pub mod restore;
 pub mod start;
+pub(crate) mod stored_events;
 pub mod tokens;
 pub mod watches;
 
@@ -63,6 +65,7 @@ pub struct KvFrontend {
     /// Interval between progress notifications for watchers that requested them.
     pub progress_interval_ms: u64,
     watch_bytes_max: usize,
+    growths: growth::Growths,
     /// Idle time after which a keyspace is evicted from memory; a copy of
     /// `CheckpointPolicy::fold_ms`.
     pub eviction_delay_ms: u64,

@@ -5,9 +5,10 @@
 //! to send, and cleans up when a client disconnects. A stream that is not read costs at most its
 //! bounded buffer.
 
+use super::stored_events::StoredEvents;
 use super::{GroupSlot, NodeHandle, Shared};
 use crate::kv::Events;
-use crate::kv::mvcc::watch::{CreateRequest, Hub, HubCounts, StreamId, WatchOut};
+use crate::kv::mvcc::watch::{CreateRequest, Hub, HubCounts, LargeRevision, StreamId, WatchOut};
 use crate::kv::mvcc::{Keyspace, KeyspaceView, ReadError};
 use crate::kv::types::KeyRange;
 use quorate_engine::io::biased_select;
@@ -59,6 +60,21 @@ impl WatchRegistry {
         self.hub.set_total_bytes_max(bytes);
         self
     }
+    /// Stops buffering large revisions. `take` then stops at each, until `take_large` is called.
+    #[doc(hidden)]
+    pub fn defer_large_revisions(&mut self) {
+        self.hub.defer_large_revisions();
+    }
+    /// Whether a large revision is next on the stream.
+    #[doc(hidden)]
+    pub fn is_at_large(&self, id: StreamId) -> bool {
+        self.hub.is_at_large(id)
+    }
+    /// Takes the large revision that is next on the stream, to be read from `view`.
+    #[doc(hidden)]
+    pub fn take_large(&mut self, id: StreamId, view: &KeyspaceView) -> Option<LargeRevision> {
+        self.hub.take_large(id, view)
+    }
     /// Sets the size of a stream's buffer and the number of records per catch-up pass. The
     /// simulator uses this to lower them.
     pub fn set_bounds(&mut self, buffer_bytes_max: usize, catch_up_records: usize) {
@@ -76,6 +92,9 @@ impl WatchRegistry {
     }
     pub(super) fn limited_watcher_count(&self) -> usize {
         self.watcher_count().saturating_sub(self.exempt.len())
+    }
+    pub(super) fn count_sent(&mut self, events: u64) {
+        self.hub.count_sent(events);
     }
     /// Returns the hub's statistics.
     pub fn counts(&self) -> HubCounts {
@@ -147,15 +166,17 @@ impl WatchRegistry {
         self.publish_within(new, None);
     }
 
-    /// Like `publish`, but with a hint for the case that `new` lacks some events. `unreported` is
+    /// Like `publish`, but with a hint for the case that `new` lacks its last events. `unreported` is
     /// the key range of the missing events, so only the watchers of that range have to catch up
     /// from the MVCC history. If it is `None`, all watchers have to.
     pub fn publish_within(&mut self, new: Events, unreported: Option<&KeyRange>) {
-        if new.has_leapt {
-            return self.hub.skip_changes(new.revision, unreported);
+        if !new.has_leapt || unreported.is_some() {
+            for (_, events) in new.events {
+                self.hub.publish(events, new.has_prev_kv);
+            }
         }
-        for (_, events) in new.events {
-            self.hub.publish(events, new.has_prev_kv);
+        if new.has_leapt {
+            self.hub.skip_changes(new.revision, unreported);
         }
     }
 
@@ -196,7 +217,13 @@ impl WatchRegistry {
 /// Lets a group's lagging watchers catch up. Runs one pass on this thread, and any further passes
 /// on the long-read worker.
 pub(super) fn catch_up(shared: &Arc<Shared>, slot: Arc<GroupSlot>) {
-    if pass(shared, &slot) && claim(&slot) {
+    if pass(shared, &slot) {
+        catch_up_later(shared, slot);
+    }
+}
+
+fn catch_up_later(shared: &Arc<Shared>, slot: Arc<GroupSlot>) {
+    if claim(&slot) {
         let shared = shared.clone();
         shared.clone().frontend.long_reads.add(
             slot.group,
@@ -295,27 +322,90 @@ impl WatchStream {
         self.with_hub(|hub| hub.progress(self.id));
     }
 
-    /// Takes the messages that are ready to send, in order, without waiting.
-    pub fn take_ready(&self) -> Vec<WatchOut> {
-        self.with_hub(|hub| hub.take(self.id, buggify::limit("watch-take", TAKE_BYTES, 256)))
+    /// Takes what is ready to send, without waiting.
+    pub(crate) fn take_output(&self) -> WatchOutput {
+        let node = || NodeHandle {
+            shared: self.shared.clone(),
+            slot: self.slot.clone(),
+            wake_queue: None,
+        };
+        loop {
+            let (messages, is_at_large) = self.with_hub(|hub| {
+                (
+                    hub.take(self.id, buggify::limit("watch-take", TAKE_BYTES, 256)),
+                    hub.is_at_large(self.id),
+                )
+            });
+            if !is_at_large || !messages.is_empty() {
+                return WatchOutput::Messages(messages);
+            }
+            let view = self.slot.view();
+            if let Some(large) = self.with_hub(|hub| hub.take_large(self.id, &view)) {
+                catch_up_later(&self.shared, self.slot.clone());
+                return WatchOutput::Large(StoredEvents::new(node(), large, view));
+            }
+        }
     }
 
-    /// Waits for the next messages to send, and returns at least one. Returns `None` once the
-    /// member stops or the keyspace is closed.
-    pub async fn next(&self) -> Option<Vec<WatchOut>> {
+    /// Waits for something to send. Returns `None` once the member stops or the keyspace is closed.
+    pub(crate) async fn next_output(&self) -> Option<WatchOutput> {
         loop {
             if self.shared.is_stopping() || self.slot.is_closed() {
                 return None;
             }
             // It is safe to wait first and check the queue afterwards. The waker is notified
-            // whenever messages arrive, and again if `take_ready` leaves some in the queue, so no
+            // whenever messages arrive, and again if `take_output` leaves some in the queue, so no
             // message is missed.
             self.waker.notified().await;
-            let out = self.take_ready();
+            let out = self.take_output();
             if !out.is_empty() {
                 return Some(out);
             }
         }
+    }
+
+    /// Takes the messages that are ready to send, in order, without waiting. A revision is read into
+    /// memory however large it is.
+    pub fn take_ready(&self) -> Vec<WatchOut> {
+        self.buffered(self.take_output())
+    }
+
+    /// Like `take_ready`, but waits for at least one message. Returns `None` once the member stops or the
+    /// keyspace is closed.
+    pub async fn next(&self) -> Option<Vec<WatchOut>> {
+        loop {
+            let out = self.buffered(self.next_output().await?);
+            if !out.is_empty() {
+                return Some(out);
+            }
+        }
+    }
+
+    /// Returns `out` as messages, however large they are.
+    pub(crate) fn buffered(&self, out: WatchOutput) -> Vec<WatchOut> {
+        match out {
+            WatchOutput::Messages(messages) => messages,
+            WatchOutput::Large(events) => {
+                events.read_all().map(Vec::from_iter).unwrap_or_else(|_| {
+                    // The watcher must not continue after events that it has missed.
+                    let (watch_id, revision) = (events.large.request.watch_id, events.large.header);
+                    self.cancel(watch_id);
+                    vec![WatchOut::Canceled { watch_id, compact_revision: None, revision }]
+                })
+            }
+        }
+    }
+}
+
+/// What a stream sends next.
+pub(crate) enum WatchOutput {
+    Messages(Vec<WatchOut>),
+    Large(StoredEvents),
+}
+
+impl WatchOutput {
+    pub fn is_empty(&self) -> bool {
+        matches!(self, WatchOutput::Messages(messages) if messages.is_empty())
     }
 }
 

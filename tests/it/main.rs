@@ -38,6 +38,7 @@ mod keyspaces;
 mod lock_command;
 mod lost_disk;
 mod membership;
+mod memory;
 mod operations;
 mod pages;
 mod peers;

@@ -1,4 +1,4 @@
-//! Converts a protobuf message to JSON incrementally, buffering no more than its longest value.
+//! Converts a protobuf message to JSON incrementally, buffering no more than its longest string.
 //!
 //! The writer emits exactly the fields that are on the wire. It relies on three properties of the
 //! server's protobuf encoder. The encoder omits fields that are zero, as grpc-gateway does. It
@@ -14,6 +14,8 @@ pub struct Writer {
     /// The stack of open messages, from the outermost to the one being written.
     open: Vec<Open>,
     text: Vec<u8>,
+    /// Bytes that are still to come of the `bytes` field that is being written.
+    value_left: Option<usize>,
 }
 
 struct Open {
@@ -37,7 +39,11 @@ impl Writer {
     pub fn new(kind: MessageDescriptor, length: usize, before: &str) -> Writer {
         let mut text = before.as_bytes().to_vec();
         text.push(b'{');
-        Writer { open: vec![Open { kind, left: length, list: None, is_empty: true }], text }
+        Writer {
+            open: vec![Open { kind, left: length, list: None, is_empty: true }],
+            text,
+            value_left: None,
+        }
     }
 
     pub fn is_finished(&self) -> bool {
@@ -51,6 +57,17 @@ impl Writer {
     /// Converts as much of `bytes` as possible, and removes the converted bytes from it.
     pub fn write(&mut self, bytes: &mut BytesMut) -> Result<(), Status> {
         while let Some(top) = self.open.last_mut() {
+            if let Some(left) = self.value_left {
+                // Base64 encodes three bytes at a time.
+                let len = if bytes.len() >= left { left } else { bytes.len() / 3 * 3 };
+                base64(&bytes[..len], &mut self.text);
+                bytes.advance(len);
+                self.value_left = (len < left).then_some(left - len);
+                if len < left {
+                    return Ok(());
+                }
+                self.text.push(b'"');
+            }
             if top.left == 0 {
                 self.text.extend_from_slice(if top.list.is_some() { b"]}" } else { b"}" });
                 self.open.pop();
@@ -62,14 +79,19 @@ impl Writer {
             let field = top.kind.get_field(number);
             let (value, len) = match (key & 7, field.as_ref().map(|field| field.kind())) {
                 (0, _) => (Value::Number(first), head),
-                (2, Some(Kind::Message(kind))) => {
+                (2, Some(kind @ (Kind::Message(_) | Kind::Bytes))) => {
                     let inner = usize::try_from(first).map_err(|_| malformed())?;
                     top.left =
                         top.left.checked_sub(head.saturating_add(inner)).ok_or_else(malformed)?;
                     let field = field.expect("it has a kind");
                     top.name(number, field.name(), field.is_list(), &mut self.text);
-                    self.text.push(b'{');
-                    self.open.push(Open { kind, left: inner, list: None, is_empty: true });
+                    if let Kind::Message(kind) = kind {
+                        self.text.push(b'{');
+                        self.open.push(Open { kind, left: inner, list: None, is_empty: true });
+                    } else {
+                        self.text.push(b'"');
+                        self.value_left = Some(inner);
+                    }
                     bytes.advance(head);
                     continue;
                 }
@@ -128,12 +150,6 @@ fn put(kind: &Kind, value: Value<'_>, text: &mut Vec<u8>) -> Result<(), Status> 
         (Kind::String, Value::Bytes(bytes)) => {
             let string = std::str::from_utf8(bytes).map_err(|_| malformed())?;
             write!(text, "{}", serde_json::Value::from(string))
-        }
-        (Kind::Bytes, Value::Bytes(bytes)) => {
-            text.push(b'"');
-            base64(bytes, text);
-            text.push(b'"');
-            Ok(())
         }
         // No response has a field of any other type, which a test checks.
         _ => return Err(malformed()),

@@ -16,6 +16,8 @@ use tonic::{Code, Status};
 /// Maximum size of a unary gRPC response that is received in full before it is converted to JSON. A
 /// larger response is converted and sent as its bytes arrive.
 const BUFFERED_BYTES_MAX: usize = 1 << 20;
+/// The same for one message of a stream. It is lower because many streams may get the same events.
+const LINE_BYTES_MAX: usize = 128 << 10;
 
 /// Converts the response of a unary RPC.
 pub async fn unary(
@@ -86,6 +88,8 @@ pub async fn stream(response: Response<TonicBody>, kind: MessageDescriptor) -> R
         };
         match next {
             Ok(line) => line.map(|line| (Ok(line), Some((None, messages, kind)))),
+            // Inside a line, an error can only close the connection.
+            Err(status) if messages.line.is_some() => Some((Err(status), None)),
             Err(status) => Some((Ok(error_line(&status)), None)),
         }
     });
@@ -94,9 +98,33 @@ pub async fn stream(response: Response<TonicBody>, kind: MessageDescriptor) -> R
     response
 }
 
+/// Returns the next line, or the next part of a long one.
 async fn line(messages: &mut Messages, kind: &MessageDescriptor) -> Result<Option<Bytes>, Status> {
+    let (before, after) = ("{\"result\":", "}\n");
+    if messages.line.is_none()
+        && let Some(length) = messages.length().await?
+        && length > LINE_BYTES_MAX
+    {
+        messages.buffer.advance(PREFIX_BYTES);
+        messages.line = Some(Writer::new(kind.clone(), length, before));
+    }
+    while let Some(writer) = &mut messages.line {
+        writer.write(&mut messages.buffer)?;
+        let mut text = writer.take();
+        if writer.is_finished() {
+            text.extend_from_slice(after.as_bytes());
+            messages.line = None;
+        }
+        if !text.is_empty() {
+            return Ok(Some(text.into()));
+        }
+        match messages.final_status.take() {
+            Some(status) => return Err(truncated(status)),
+            None => messages.read().await,
+        }
+    }
     let Some(message) = messages.next().await? else { return Ok(None) };
-    json::from_message(kind, message, "{\"result\":", "}\n").map(|line| Some(line.into()))
+    json::from_message(kind, message, before, after).map(|line| Some(line.into()))
 }
 
 fn error_line(status: &Status) -> Bytes {
@@ -149,12 +177,14 @@ struct Messages {
     buffer: BytesMut,
     /// The response's final status, once it has arrived in the headers or trailers.
     final_status: Option<Status>,
+    /// The conversion of a stream's long message, while it is in progress.
+    line: Option<Writer>,
 }
 
 impl Messages {
     fn new(response: Response<TonicBody>) -> Messages {
         let final_status = Status::from_header_map(response.headers());
-        Messages { body: response.into_body(), buffer: BytesMut::new(), final_status }
+        Messages { body: response.into_body(), buffer: BytesMut::new(), final_status, line: None }
     }
 
     /// Returns the next message, or `None` if the response ended successfully.

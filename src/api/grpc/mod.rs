@@ -9,6 +9,7 @@
 
 pub mod client;
 mod codec;
+pub(crate) mod raw_chunks;
 pub mod server;
 mod unary_fast_path;
 

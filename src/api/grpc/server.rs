@@ -2,6 +2,7 @@
 //! response.
 
 use super::codec::{self, AnyCodec, Outgoing};
+use super::raw_chunks::RawChunks;
 use super::unary_fast_path;
 use bytes::Bytes;
 use prost::Message;
@@ -56,11 +57,15 @@ impl Incoming {
     }
 
     pub fn bidi_stream<'a, In: Message + Default + 'static, Out: Message + 'static>(
-        self,
+        mut self,
         method: Method<'a, Streaming<In>, BoxStream<Out>>,
     ) -> ResponseFuture<'a> {
         let mut grpc = self.grpc(ProstCodec::<Out, In>::new());
-        Box::pin(async move { grpc.streaming(MethodService(method), self.request).await })
+        let chunks = RawChunks::default();
+        self.request.extensions_mut().insert(chunks.clone());
+        Box::pin(async move {
+            grpc.streaming(MethodService(method), self.request).await.map(|body| chunks.merge(body))
+        })
     }
 
     fn grpc<C: Codec>(&self, codec: C) -> Grpc<C> {

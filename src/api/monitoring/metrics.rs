@@ -36,6 +36,16 @@ pub fn node(page: &mut Page, node: &NodeHandle) {
         ),
         ("etcd_debugging_mvcc_keys_total", "Total number of keys.", signed(view.live_keys())),
         (
+            "quorate_uncompressed_bytes",
+            "Size that the default keyspace would have in the store without compression.",
+            signed(view.uncompressed_bytes()),
+        ),
+        (
+            "quorate_uncompressed_limit_bytes",
+            "Limit on the uncompressed size of the default keyspace; 0 if there is none.",
+            signed(node.uncompressed_limit(0)),
+        ),
+        (
             "etcd_debugging_auth_revision",
             "The current revision of auth store.",
             signed(view.auth().revision()),
@@ -140,9 +150,9 @@ pub fn keyspaces(page: &mut Page, node: &NodeHandle) {
         false => root.catalogue.groups.range(node.group()..=node.group()),
     };
     let mut rows: Vec<_> = visible
-        .filter_map(|(group, listed)| Some((&listed.keyspace, node.stats(*group)?)))
+        .filter_map(|(group, listed)| Some((&listed.keyspace, node.stats(*group)?, *group)))
         .collect();
-    rows.sort_by_key(|(_, stats)| Reverse(stats.bytes));
+    rows.sort_by_key(|(_, stats, _)| Reverse(stats.bytes));
     rows.truncate(REPORTED_KEYSPACES_MAX);
     type Getter = fn(&KeyspaceInfo, &GroupStats) -> u64;
     let families: [(&str, &str, Getter); 9] = [
@@ -181,9 +191,27 @@ pub fn keyspaces(page: &mut Page, node: &NodeHandle) {
             if name.ends_with("_total") { Type::Counter } else { Type::Gauge },
             help,
         );
-        for (info, stats) in &rows {
+        for (info, stats, _) in &rows {
             page.value(&name, &[("keyspace", &info.name)], value_of(info, stats));
         }
+    }
+    let name = "quorate_keyspace_uncompressed_bytes";
+    page.family(
+        name,
+        Type::Gauge,
+        "Size that the keyspace would have in the store without compression.",
+    );
+    for (info, _, group) in &rows {
+        page.value(name, &[("keyspace", &info.name)], node.uncompressed_bytes_of(*group));
+    }
+    let name = "quorate_keyspace_uncompressed_limit_bytes";
+    page.family(
+        name,
+        Type::Gauge,
+        "Limit on the keyspace's uncompressed size; 0 if there is none.",
+    );
+    for (info, ..) in &rows {
+        page.value(name, &[("keyspace", &info.name)], node.uncompressed_limit(info.quota_bytes));
     }
 }
 

@@ -16,7 +16,7 @@ use super::range_reads::{Measured, Paused};
 use crate::api::convert::reply_op_to_proto;
 use crate::api::proto::etcdserverpb as pb;
 use crate::kv::mvcc::RangeRead;
-use crate::kv::types::reply::{ReplyOp, TxnReply};
+use crate::kv::types::reply::{PutReply, ReplyOp, TxnReply};
 use crate::member::NodeHandle;
 use crate::member::long_reads::{ReadPermit, ResponseTimeouts, slice_steps};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -99,6 +99,17 @@ impl ResponsePlan {
                     let range = ranges.next().expect("an answer for each late range");
                     let header = pb::ResponseHeader { revision, ..Default::default() };
                     response.field(3, ResponsePlan::delete(Some(header), deleted, range));
+                }
+                ReplyOp::Put { revision, reply: PutReply { prev_kv: Some(kv) } }
+                    if kv.is_placeholder() =>
+                {
+                    let range = ranges.next().expect("an answer for each late range");
+                    let header = Some(pb::ResponseHeader { revision, ..Default::default() });
+                    let mut put = ResponsePlan::default();
+                    put.put(&pb::PutResponse { header, prev_kv: None });
+                    // `prev_kv` has the same field number as the entries of a range.
+                    put.entries(ENTRIES_TAG, range.read, range.bytes);
+                    response.field(2, put);
                 }
                 // A nested transaction's header is present but empty.
                 ReplyOp::Txn(nested) => {

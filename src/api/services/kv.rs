@@ -35,6 +35,7 @@ impl KvService {
         caller: Option<Caller>,
         command: Command,
     ) -> Result<(pb::ResponseHeader, Reply, Vec<RangeRead>), Status> {
+        let _permit = self.node.admit_growth(caller.is_some(), &command).await?;
         let done = self.node.propose_as(caller, command).await;
         let done = done.map_err(|error| in_keyspace(&self.node, error))?;
         let late = done.late.into_iter().map(DeferredRange::read).collect::<Result<_, _>>()?;

@@ -10,18 +10,21 @@ use crate::api::proto::etcdserverpb::lease_server::Lease;
 use crate::api::responses::step_stream::unfold;
 use crate::api::routing::rpc_table::{Counters, KEEP_ALIVE};
 use crate::kv::auth::Need;
-use crate::kv::mvcc::KeyspaceView;
+use crate::kv::mvcc::{KeyspaceView, ReadError};
 use crate::kv::types::auth::Caller;
 use crate::kv::types::command::Command;
 use crate::kv::types::reply::Reply;
-use crate::kv::types::{ApiError, LeaseId, StorageError};
+use crate::kv::types::{ApiError, LeaseId};
 use crate::member::NodeHandle;
-use crate::member::long_reads::slice_steps;
+use crate::member::long_reads::{ReadPermit, slice_steps};
 use bytes::Bytes;
 use quorate_engine::io::biased_select;
 use std::sync::Arc;
 use tonic::codegen::{BoxStream, async_trait};
 use tonic::{Request, Response, Status, Streaming};
+
+/// Bytes of a lease's keys that count as one step of a time slice.
+const STEP_BYTES: usize = 64;
 
 pub struct LeaseService {
     pub node: NodeHandle,
@@ -90,8 +93,7 @@ impl Lease for LeaseService {
             // Read the lease's keys once, for both the permission check and the response. The
             // response then cannot contain a key that was not checked.
             let view = fresh_view(&self.node, false).await?;
-            keys = keys_of(&self.node, &view, lease).await?;
-            permits(&view, caller.as_ref(), Need::Read, &keys)?;
+            keys = check_keys(&self.node, &view, caller, Need::Read, lease, true).await?;
         }
         let info = self.node.lease_time_to_live(lease).await?;
         if info.ttl < 0 {
@@ -125,8 +127,7 @@ impl Lease for LeaseService {
                 return Err(error.into());
             }
             for info in &leases {
-                let keys = keys_of(&self.node, &view, info.id).await?;
-                permits(&view, caller.as_ref(), Need::Read, &keys)?;
+                check_keys(&self.node, &view, caller.clone(), Need::Read, info.id, false).await?;
             }
         }
         Ok(Response::new(pb::LeaseLeasesResponse {
@@ -183,9 +184,9 @@ impl KeepAlive {
             // so that the check also sees a key that was just attached.
             let view = fresh_view(node, false).await?;
             // Administrators may renew any lease, so the lease's keys need not be looked up.
-            let is_admin = view.auth().check_admin(caller.as_ref()).is_ok();
-            let keys = if is_admin { Vec::new() } else { keys_of(node, &view, lease).await? };
-            permits(&view, caller.as_ref(), Need::Write, &keys)?;
+            if view.auth().check_admin(caller.as_ref()).is_err() {
+                check_keys(node, &view, caller, Need::Write, lease, false).await?;
+            }
         }
         let ttl = node.keep_alive(lease).await?;
         Ok(pb::LeaseKeepAliveResponse { header, id: lease.0, ttl })
@@ -193,29 +194,36 @@ impl KeepAlive {
 }
 
 /// Checks that the caller may inspect or renew a lease, which requires the permission `need` on
-/// every attached key.
-fn permits(
-    view: &KeyspaceView,
-    caller: Option<&Caller>,
-    need: Need,
-    keys: &[Bytes],
-) -> Result<(), ApiError> {
-    view.auth().check_authenticated(caller)?;
-    let permitted = view.auth().check_lease(caller, need, || Ok(keys.to_vec()));
-    permitted.expect("the keys are here")
-}
-
-/// Returns the keys attached to a lease. A lease with many keys is read on the long-read worker.
-async fn keys_of(
+/// every attached key. Returns the keys if `lists` is set. A lease with many keys is read on the
+/// long-read worker, and its list shares the memory limit of sorted ranges.
+async fn check_keys(
     node: &NodeHandle,
     view: &KeyspaceView,
+    caller: Option<Caller>,
+    need: Need,
     lease: LeaseId,
+    lists: bool,
 ) -> Result<Vec<Bytes>, ApiError> {
-    let failed = |error: StorageError| node.read_failed(error.into());
-    let mut read = view.read_lease_keys(lease).map_err(failed)?;
-    if let Some(keys) = read.advance(slice_steps()).map_err(failed)? {
+    let (auth, failed) = (view.auth().clone(), |error| node.read_failed(error));
+    auth.check_authenticated(caller.as_ref())?;
+    let mut read = view.read_lease_keys(lease).map_err(|error| failed(error.into()))?;
+    let (mut keys, mut bytes) = (Vec::new(), 0);
+    let mut slice = move |permit: Option<&mut ReadPermit>| -> Result<_, ReadError> {
+        if let Some(permit) = permit.filter(|_| lists) {
+            permit.set_order_bytes(bytes)?;
+        }
+        let until = bytes + slice_steps() * STEP_BYTES;
+        while bytes < until {
+            let Some(key) = read.next_key()? else { return Ok(Some(std::mem::take(&mut keys))) };
+            auth.check_lease(caller.as_ref(), need, || Ok(vec![key.clone()]))??;
+            bytes += size_of::<Bytes>() + key.len();
+            keys.extend(lists.then_some(key));
+        }
+        Ok(None)
+    };
+    if let Some(keys) = slice(None).map_err(failed)? {
         return Ok(keys);
     }
-    let _place = node.acquire_read_permit().await?;
-    node.run_in_slices(move || read.advance(slice_steps()).transpose()).await?.map_err(failed)
+    let mut permit = node.acquire_read_permit().await?;
+    node.run_in_slices(move || slice(Some(&mut permit)).transpose()).await?.map_err(failed)
 }

@@ -24,6 +24,8 @@ use crate::kv::types::command::{
 use crate::kv::types::reply::{Event, EventKind, KeyValue, RangeReply, Reply, TxnReply};
 use crate::kv::types::{ApiError, Command, KeyRange, LeaseId};
 use crate::kv::{Committed, mvcc};
+use crate::member::stored_events::StoredEvents;
+use crate::member::watches::WatchOutput;
 use crate::member::{NodeHandle, WatchStream};
 use bytes::Bytes;
 use tonic::Status;
@@ -53,6 +55,7 @@ impl Recipe {
     }
 
     async fn propose(&self, command: Command) -> Result<Committed, Status> {
+        let _permit = self.node.admit_growth(self.caller.is_some(), &command).await?;
         self.node.propose_as(self.caller.clone(), command).await.map_err(unknown)
     }
 
@@ -150,7 +153,7 @@ impl Recipe {
         self.node.check_watchers()?;
         let stream = self.node.open_watch().map_err(unknown)?;
         stream.create(CreateRequest { range, start_revision: start, ..CreateRequest::default() });
-        Ok(RangeWatch { stream })
+        Ok(RangeWatch { stream, large: None })
     }
 }
 
@@ -201,6 +204,8 @@ impl Drop for Undo {
 /// A watch on one key range.
 pub struct RangeWatch {
     stream: WatchStream,
+    /// The rest of a large revision.
+    large: Option<StoredEvents>,
 }
 
 impl RangeWatch {
@@ -208,8 +213,21 @@ impl RangeWatch {
     /// read again.
     pub async fn next(&mut self) -> Result<Option<Vec<Event>>, Status> {
         loop {
-            let Some(outputs) = self.stream.next().await else {
-                return Err(unknown(ApiError::Stopped));
+            if let Some(large) = &mut self.large {
+                let (events, is_last) = match large.next_part().await {
+                    Err(ApiError::Compacted) => return Ok(None),
+                    part => part.map_err(unknown)?,
+                };
+                self.large.take_if(|_| is_last);
+                return Ok(Some(events));
+            }
+            let outputs = match self.stream.next_output().await {
+                None => return Err(unknown(ApiError::Stopped)),
+                Some(WatchOutput::Messages(outputs)) => outputs,
+                Some(WatchOutput::Large(large)) => {
+                    self.large = Some(large);
+                    continue;
+                }
             };
             let mut events = Vec::new();
             for out in outputs {

@@ -4,11 +4,14 @@
 //! into calls to the hub, and the hub's output into etcd's exact responses. It also splits
 //! responses into fragments, and shares encoded events between the watchers of a thread.
 
+pub(super) mod large_events;
+
 use super::common::header;
 use crate::api::admission::authentication::Credentials;
 use crate::api::admission::require_leader::{LeaderLost, leader_lost};
 use crate::api::admission::tokens::AuthOptions;
 use crate::api::errors::in_keyspace;
+use crate::api::grpc::raw_chunks::RawChunks;
 use crate::api::proto::etcdserverpb as pb;
 use crate::api::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::api::proto::etcdserverpb::watch_server::Watch;
@@ -16,15 +19,23 @@ use crate::api::responses::encoding::{Encodings, WatchFrame, split};
 use crate::api::responses::step_stream::{flat, unfold};
 use crate::api::routing::rpc_table::{CODE_NAMES, Counters, WATCH};
 use crate::kv::auth::Need;
+use crate::kv::mvcc::event_bytes;
 use crate::kv::mvcc::watch::{CreateRequest, Filters, WatchOut, WatchRefusal};
 use crate::kv::types::{ApiError, KeyRange};
+use crate::member::watches::WatchOutput;
 use crate::member::{NodeHandle, WatchStream};
 use bytes::Bytes;
+use large_events::{LargeEvents, Source};
 use quorate_engine::io::biased_select;
+use quorate_raft::buggify;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use tonic::codegen::{BoxStream, async_trait};
 use tonic::{Request, Response, Status, Streaming};
+
+/// Maximum bytes of events that a stream encodes at once. A larger message is encoded in chunks.
+/// Otherwise each of many streams would hold its own copy of a large event.
+const ENCODED_BYTES_MAX: usize = 256 << 10;
 
 pub struct WatchService {
     node: NodeHandle,
@@ -60,6 +71,8 @@ impl Watch for WatchService {
             credentials: Credentials::of(request.metadata().as_ref(), request.extensions()),
             hub,
             leader_lost: leader_lost(&self.node, request.metadata().as_ref()),
+            chunks: request.extensions().get().cloned(),
+            waiting: VecDeque::new(),
             requests: Some(request.into_inner()),
             responses: VecDeque::new(),
             fragment_bytes_max: self.fragment_bytes_max,
@@ -84,10 +97,20 @@ struct Session {
     requests: Option<Streaming<pb::WatchRequest>>,
     /// Responses that are ready to be sent.
     responses: VecDeque<WatchFrame>,
+    /// What follows `responses`, and is not encoded yet.
+    waiting: VecDeque<Waiting>,
+    /// `None` if the service is called directly, without a gRPC connection.
+    chunks: Option<RawChunks>,
     fragment_bytes_max: usize,
     counters: Arc<Counters>,
     encodings: Arc<Mutex<Encodings>>,
     is_finished: bool,
+}
+
+enum Waiting {
+    Message(WatchOut),
+    Frame(WatchFrame),
+    Large(Box<LargeEvents>),
 }
 
 /// A batch of responses. They are batched because polling the stream once per response would cost
@@ -111,6 +134,15 @@ impl Session {
             if self.is_finished {
                 return None;
             }
+            if !self.waiting.is_empty() {
+                if let Some(events) = self.encode_waiting()
+                    && let Err(status) = Box::pin(self.send_in_chunks(events)).await
+                {
+                    self.is_finished = true;
+                    return Some((Err(status), self));
+                }
+                continue;
+            }
             let step = {
                 let (hub, requests) = (&self.hub, &mut self.requests);
                 // Requests have priority, unless the client has left too many responses unread.
@@ -122,7 +154,7 @@ impl Session {
                             _ => std::future::pending().await,
                         }
                     } => Step::ClientRequest(request),
-                    out = hub.next() => Step::HubOutput(out),
+                    out = hub.next_output() => Step::HubOutput(out),
                     () = &mut self.leader_lost => Step::LeaderLost,
                 }
             };
@@ -211,22 +243,107 @@ impl Session {
     /// by their order, so first queue the watch hub's pending responses to earlier requests.
     fn refuse(&mut self, refused: WatchFrame) {
         loop {
-            let said = self.hub.take_ready();
+            let said = self.hub.take_output();
             if said.is_empty() {
                 break;
             }
             self.queue_responses(said);
         }
-        self.responses.push_back(refused);
+        self.waiting.push_back(Waiting::Frame(refused));
     }
 
-    fn queue_responses(&mut self, out: Vec<WatchOut>) {
-        let fragment_bytes_max = self.fragment_bytes_max;
-        let mut encodings = self.encodings.lock().unwrap_or_else(PoisonError::into_inner);
-        let header = |revision| header(&self.node, revision);
-        for out in out {
-            messages(out, header, &mut encodings, fragment_bytes_max, &mut self.responses);
+    fn queue_responses(&mut self, out: WatchOutput) {
+        match out {
+            WatchOutput::Large(events) if self.chunks.is_some() => {
+                let CreateRequest { watch_id, prev_kv, fragment, .. } = events.large.request;
+                let events = self.large(
+                    watch_id,
+                    events.large.header,
+                    prev_kv,
+                    fragment,
+                    Source::Stored(events),
+                );
+                self.waiting.push_back(Waiting::Large(events));
+            }
+            out => self.waiting.extend(self.hub.buffered(out).into_iter().map(Waiting::Message)),
         }
+    }
+
+    fn large(
+        &self,
+        watch_id: i64,
+        revision: i64,
+        prev_kv: bool,
+        fragment: bool,
+        source: Source,
+    ) -> Box<LargeEvents> {
+        let head = WatchFrame {
+            header: Some(header(&self.node, revision)),
+            watch_id,
+            ..WatchFrame::default()
+        };
+        let bytes_max = if fragment { self.fragment_bytes_max } else { usize::MAX };
+        Box::new(LargeEvents::new(head, source, prev_kv, bytes_max))
+    }
+
+    /// Moves messages from `waiting` to `responses`. If the first is too large, returns it instead.
+    fn encode_waiting(&mut self) -> Option<Box<LargeEvents>> {
+        let mut encodings = self.encodings.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut bytes = 0;
+        while let Some(next) = self.waiting.front() {
+            if let Waiting::Message(WatchOut::Events { batches, .. }) = next {
+                bytes +=
+                    batches.iter().flat_map(|refs| refs.iter()).map(event_bytes).sum::<usize>();
+            }
+            let is_large = matches!(next, Waiting::Large(_))
+                || bytes > buggify::limit("large-revision", ENCODED_BYTES_MAX, 200)
+                    && self.chunks.is_some();
+            if is_large && !self.responses.is_empty() {
+                break;
+            }
+            match self.waiting.pop_front()? {
+                Waiting::Large(events) => return Some(events),
+                Waiting::Message(WatchOut::Events {
+                    watch_id,
+                    revision,
+                    batches,
+                    prev_kv,
+                    fragment,
+                }) if is_large => {
+                    return Some(self.large(
+                        watch_id,
+                        revision,
+                        prev_kv,
+                        fragment,
+                        Source::Buffered(batches, (0, 0)),
+                    ));
+                }
+                Waiting::Message(out) => {
+                    let header = |revision| header(&self.node, revision);
+                    messages(
+                        out,
+                        header,
+                        &mut encodings,
+                        self.fragment_bytes_max,
+                        &mut self.responses,
+                    );
+                }
+                Waiting::Frame(frame) => self.responses.push_back(frame),
+            }
+        }
+        None
+    }
+
+    async fn send_in_chunks(&mut self, mut events: Box<LargeEvents>) -> Result<(), Status> {
+        let chunks = self.chunks.clone().expect("events are buffered otherwise");
+        while let Some(chunk) = events.next_chunk().await? {
+            if let Some(at) = self.node.pace_bytes(chunk.len() as u64) {
+                self.node.sleep_until(at).await;
+            }
+            chunks.send(chunk).await;
+            self.counters.sent(WATCH, events.is_between_messages().into());
+        }
+        Ok(())
     }
 }
 
@@ -284,7 +401,7 @@ fn messages(
 
 enum Step {
     ClientRequest(Result<Option<pb::WatchRequest>, Status>),
-    HubOutput(Option<Vec<WatchOut>>),
+    HubOutput(Option<WatchOutput>),
     LeaderLost,
 }
 

@@ -53,13 +53,27 @@ impl Keyspace {
         command: &Command,
         at: &ApplyContext,
     ) -> Result<Applied, StorageError> {
-        assert!(self.suspended.is_none(), "a large command is finished before the next one");
-        let mut state = WriteState::new(self);
-        let applied = self.run(&mut state, caller, command, at, usize::MAX)?;
-        Ok(applied.expect("an unlimited step budget runs to completion"))
+        Ok(self.apply_at_once(caller, command, at, None)?.0)
     }
 
-    /// Like `apply_for`, but returns `None` after deleting `budget` keys. The caller then repeats
+    /// Like `apply_for`, but with a limit on the bytes of events. See `apply_step` for the result.
+    pub(crate) fn apply_at_once(
+        &mut self,
+        caller: Option<&Caller>,
+        command: &Command,
+        at: &ApplyContext,
+        event_bytes_left: Option<usize>,
+    ) -> Result<(Applied, Option<KeyRange>), StorageError> {
+        assert!(self.suspended.is_none(), "a large command is finished before the next one");
+        let mut state = WriteState { event_bytes_left, ..WriteState::new(self) };
+        let applied = self.run(&mut state, caller, command, at, usize::MAX)?;
+        Ok((
+            applied.expect("an unlimited step budget runs to completion"),
+            state.unreported_range(),
+        ))
+    }
+
+    /// Like `apply_for`, but returns `None` after `budget` units of `work`. The caller then repeats
     /// the call with the same command, and must not read or checkpoint the keyspace in between.
     ///
     /// If the command has too many events to hold in memory, no events are returned. The second
@@ -81,8 +95,7 @@ impl Keyspace {
             self.suspended = Some(state);
             return Ok(None);
         };
-        let range = |(low, high): (Vec<u8>, Vec<u8>)| KeyRange::new(low, [high, vec![0]].concat());
-        Ok(Some((applied, state.unreported.map(range))))
+        Ok(Some((applied, state.unreported_range())))
     }
 
     fn run(
@@ -178,8 +191,7 @@ impl Write<'_> {
             }
             Command::Alarm(request) => Reply::Alarm(self.alarm(request)?),
             Command::Load(chunk) => {
-                self.load(chunk, at)?;
-                Reply::Load
+                return Ok(self.load(chunk, at)?.map(|()| Reply::Load));
             }
             Command::Auth(command) => self.auth(command, at.index)?,
         }))
@@ -194,6 +206,7 @@ impl Write<'_> {
     }
 
     fn finish(mut self, reply: Result<Reply, ApiError>, at: &ApplyContext) -> Applied {
+        let late = self.deferred_ranges();
         self.end_revision();
         let state = &mut self.keyspace.state;
         state.revision = self.state.main - 1;
@@ -205,7 +218,7 @@ impl Write<'_> {
         state.hashes.record(at.index, self.state.digest.finish());
         Applied {
             reply,
-            late: std::mem::take(&mut self.state.late),
+            late,
             revision: state.revision,
             events: std::mem::take(&mut self.state.events),
             lease_changes: std::mem::take(&mut self.state.lease_changes),

@@ -3,14 +3,16 @@
 use super::Keyspace;
 use super::error::ReadError;
 use super::key::META_AUTH;
-use super::lease::attached;
+use super::lease::LeaseKeysRead;
 use super::view::KeyspaceView;
 use super::write::Write;
+use crate::kv::auth::{AuthState, Need};
 use crate::kv::types::auth::{AuthCommand, Caller};
 use crate::kv::types::command::{Command, TxnRequest};
 use crate::kv::types::reply::Reply;
-use crate::kv::types::{LeaseId, LogIndex};
+use crate::kv::types::{KeyRange, LeaseId, LogIndex, StorageError};
 use bytes::{BufMut, Bytes, BytesMut};
+use quorate_storage::btree::View;
 use std::sync::Arc;
 
 /// Returns the META tree key under which an auth row is stored.
@@ -21,13 +23,30 @@ pub(super) fn auth_row_key(row: &[u8]) -> Bytes {
     key.freeze()
 }
 
+/// Returns the first key of a lease that `caller` may not write, if any. That key alone decides a
+/// permission check, and a lease may have more keys than fit in memory.
+fn first_denied(
+    auth: &AuthState,
+    caller: Option<&Caller>,
+    lease_keys: &View,
+    id: LeaseId,
+) -> Result<Vec<Bytes>, StorageError> {
+    let mut keys = LeaseKeysRead::new(lease_keys, id)?;
+    while let Some(key) = keys.next_key()? {
+        if auth.check_range(caller, Need::Write, &KeyRange::single(key.clone())).is_err() {
+            return Ok(vec![key]);
+        }
+    }
+    Ok(Vec::new())
+}
+
 impl Keyspace {
     pub(super) fn permits(
         &self,
         caller: Option<&Caller>,
         command: &Command,
     ) -> Result<(), ReadError> {
-        let keys = |id: LeaseId| attached(&self.lease_keys.view(), id);
+        let keys = |id: LeaseId| first_denied(&self.auth, caller, &self.lease_keys.view(), id);
         Ok(self.auth.check_command(caller, command, &keys)??)
     }
 }
@@ -35,7 +54,7 @@ impl Keyspace {
 impl KeyspaceView {
     /// Checks that `caller` may run a read-only txn.
     pub fn permits_txn(&self, caller: Option<&Caller>, txn: &TxnRequest) -> Result<(), ReadError> {
-        let keys = |id: LeaseId| attached(self.lease_key_tree(), id);
+        let keys = |id: LeaseId| first_denied(self.auth(), caller, self.lease_key_tree(), id);
         Ok(self.auth().check_txn(caller, txn, &keys)??)
     }
 }

@@ -5,6 +5,7 @@ use crate::kv::types::KeyRange;
 use crate::kv::types::command::{
     Command, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
+use crate::kv::types::limits::TXN_OPS_DEFAULT;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,8 +31,14 @@ pub fn check_delete(request: &DeleteRangeRequest) -> Result<(), ApiError> {
 /// Validates the sizes and keys at every nesting level of a txn, then checks both branches for
 /// duplicate keys. Each of the compare, success and failure lists may have at most `ops_max` items.
 /// For a nested txn, the limit is reduced by the length of its parent's longest list.
+///
+/// Nesting alone would allow hundreds of thousands of tiny operations, each of which takes about a
+/// kilobyte of memory. So their total is limited too, to `TXN_OPS_DEFAULT` times `ops_max`.
 pub fn check_txn(txn: &TxnRequest, ops_max: usize) -> Result<(), ApiError> {
     check_txn_shape(txn, ops_max)?;
+    if total_ops(txn) > ops_max.max(TXN_OPS_DEFAULT).saturating_mul(TXN_OPS_DEFAULT) {
+        return Err(ApiError::TooManyOps);
+    }
     written_by(&txn.success)?;
     written_by(&txn.failure)?;
     Ok(())
@@ -77,6 +84,14 @@ fn txn_cost(txn: &TxnRequest) -> u64 {
 
 fn check_key(key: &[u8]) -> Result<(), ApiError> {
     if key.is_empty() { Err(ApiError::EmptyKey) } else { Ok(()) }
+}
+
+fn total_ops(txn: &TxnRequest) -> usize {
+    let count = |op: &RequestOp| match op {
+        RequestOp::Txn(nested) => 1 + total_ops(nested),
+        _ => 1,
+    };
+    txn.compare.len() + txn.success.iter().chain(&txn.failure).map(count).sum::<usize>()
 }
 
 fn check_txn_shape(txn: &TxnRequest, ops_max: usize) -> Result<(), ApiError> {
@@ -253,6 +268,8 @@ mod tests {
         // 128 to 127.
         assert_eq!(check(vec![nested(many(127), vec![])]), Ok(()));
         assert_eq!(check(vec![nested(many(128), vec![])]), Err(ApiError::TooManyOps));
+        let cube = |n| vec![nested(vec![nested(many(n), vec![]); n], vec![]); n];
+        assert_eq!([check(cube(25)), check(cube(26))], [Ok(()), Err(ApiError::TooManyOps)]);
         let compare = Compare {
             range: KeyRange::single(""),
             result: CompareResult::Equal,

@@ -28,6 +28,7 @@ use super::Keyspace;
 use super::error::ReadError;
 use super::key::revision_key;
 use super::record::Record;
+use super::work::units;
 use crate::kv::types::{ApiError, Revision, StorageError};
 use quorate_raft::buggify;
 use quorate_storage::btree::cold_reads;
@@ -117,7 +118,7 @@ impl Keyspace {
             && let Some(revision) = round.obsolete.pop()
         {
             let cold_before = cold_reads();
-            self.remove_version(revision)?;
+            let work = self.remove_version(revision)?;
             if cold_reads() != cold_before {
                 let (view, ahead) = (self.by_rev.view(), round.obsolete.iter().rev());
                 ahead
@@ -125,7 +126,7 @@ impl Keyspace {
                     .for_each(|next| view.prefetch(&revision_key(*next)));
             }
             last = Some(revision);
-            left -= 1;
+            left = left.saturating_sub(work);
         }
         if let (Some(first), Some(last)) = (first, last) {
             // Repack the leaves that lost records. The by-revision tree is append-only, so no
@@ -176,11 +177,16 @@ impl Keyspace {
         Ok(budget)
     }
 
-    fn remove_version(&mut self, revision: Revision) -> Result<(), StorageError> {
-        let Some(item) = self.by_rev.remove(&revision_key(revision))? else { return Ok(()) };
+    /// Removes a version, and returns the units of `work` that this took.
+    fn remove_version(&mut self, revision: Revision) -> Result<usize, StorageError> {
+        let Some(item) = self.by_rev.remove(&revision_key(revision))? else { return Ok(1) };
         self.changes += 1;
+        let record = Record::decode(item.value)?;
+        if let Some(saved) = self.saved_bytes_at(revision) {
+            *saved = saved.saturating_sub(record.saved_bytes());
+        }
         if !item.live {
-            let tombstone = Record::decode(item.value)?;
+            let tombstone = &record;
             if self
                 .latest_version(tombstone.key())?
                 .is_some_and(|latest| latest.revision == revision)
@@ -188,6 +194,6 @@ impl Keyspace {
                 self.by_key.remove(tombstone.key())?;
             }
         }
-        Ok(())
+        Ok(units(record.key().len()))
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! Each replica compresses at its own pace, which never affects the result of a request. How far it
 //! has got is saved in checkpoints, and sent in Raft snapshots, together with the data.
+//!
+//! The keyspace counts the bytes that compression saves, from which its uncompressed size follows.
+//! Release 0.2 did not, so the same background scan counts them in the data that it wrote.
 
 use super::Keyspace;
 use super::key::revision_key;
@@ -38,6 +41,45 @@ impl Keyspace {
         }
     }
 
+    /// Compresses values, and counts the bytes that this saves. Release 0.2 cannot read the keyspace
+    /// afterwards.
+    pub(crate) fn count_saved_bytes(&mut self) {
+        if self.state.saved_bytes.is_none() {
+            (self.state.saved_bytes, self.state.compression) = (Some(0), Compression::Off);
+            self.stored_progress = None;
+            self.enable_compression();
+        }
+    }
+
+    pub(crate) fn counts_saved_bytes(&self) -> bool {
+        self.state.saved_bytes.is_some()
+    }
+
+    /// Returns the count of saved bytes, if it covers the record at `revision`. It does not cover the
+    /// records that the conversion has yet to reach.
+    pub(super) fn saved_bytes_at(&mut self, revision: Revision) -> Option<&mut u64> {
+        let is_ahead =
+            matches!(self.state.compression, Compression::Converting(next) if revision >= next);
+        self.state.saved_bytes.as_mut().filter(|_| !is_ahead)
+    }
+
+    /// Returns the count of saved bytes, and what a scan of the history says that it should be.
+    #[cfg(any(test, feature = "inside"))]
+    pub fn recount_saved_bytes(&self) -> Result<(u64, u64), StorageError> {
+        let Some(counted) = self.state.saved_bytes else { return Ok((0, 0)) };
+        let (mut cursor, mut found) = (self.by_rev.view().cursor_once(), 0);
+        cursor.seek_first()?;
+        while let Some((_, stored, _)) = cursor.next()? {
+            let record = Record::decode(stored)?;
+            if matches!(self.state.compression, Compression::Converting(next) if record.revision >= next)
+            {
+                break;
+            }
+            found += record.saved_bytes();
+        }
+        Ok((counted, found))
+    }
+
     /// Returns whether the keyspace may contain compressed values.
     pub fn is_compressed(&self) -> bool {
         self.state.compression != Compression::Off
@@ -62,7 +104,12 @@ impl Keyspace {
                 break;
             }
             left = left.saturating_sub(1 + record.raw().len() / BUDGET_UNIT_BYTES);
-            converted.extend(record.compressed().map(|raw| (record.revision, raw, live)));
+            let compressed = record.compressed();
+            if let Some(saved) = &mut self.state.saved_bytes {
+                let newly = compressed.as_ref().map(|raw| (record.raw().len() - raw.len()) as u64);
+                *saved = saved.saturating_add(newly.unwrap_or_else(|| record.saved_bytes()));
+            }
+            converted.extend(compressed.map(|raw| (record.revision, raw, live)));
         }
         drop(cursor);
         let last = converted.last().map(|(revision, ..)| *revision);

@@ -1,7 +1,5 @@
 //! DeleteRange: writes a tombstone for each live key of a range, in key order.
 
-use super::deferred_range::DeferredRange;
-use super::range::Versions;
 use super::record::{NewRecord, Record};
 use super::write::Write;
 use crate::kv::types::command::{DeleteRangeRequest, RangeRequest};
@@ -9,8 +7,8 @@ use crate::kv::types::reply::DeleteRangeReply;
 use crate::kv::types::{KeyRange, LeaseId, Revision, StorageError};
 
 /// Returns whether the previous key-value pairs of a deletion are left to a `DeferredRange`.
-pub(super) fn defers_prev_kvs(request: &DeleteRangeRequest, deleted: i64) -> bool {
-    request.prev_kv && !request.range.is_single() && deleted > 0
+pub(super) fn defers_prev_kvs(request: &DeleteRangeRequest, reply: &DeleteRangeReply) -> bool {
+    request.prev_kv && reply.deleted > 0 && reply.prev_kvs.is_empty()
 }
 
 impl Write<'_> {
@@ -25,19 +23,14 @@ impl Write<'_> {
         let (mut rest, mut deleted) =
             self.state.position.range.take().unwrap_or_else(|| (request.range.clone(), 0));
         while let limit @ 1.. = self.chunk_keys() {
-            let reads = self.keyspace.reads(self.visible_revision());
-            let live_keys = reads.live(&rest, limit)?;
-            if deleted == 0 && defers_prev_kvs(request, live_keys.len() as i64) {
-                let request = RangeRequest { range: rest.clone(), ..RangeRequest::default() };
-                self.state.late.push(DeferredRange::new(reads, request));
-            } else {
-                // While a read view is held, writes must copy the B+tree nodes that it shares.
-                drop(reads);
+            let (live_keys, is_last) =
+                self.keyspace.reads(self.visible_revision()).live(&rest, limit)?;
+            if deleted == 0 && request.prev_kv && !live_keys.is_empty() {
+                self.defer(RangeRequest { range: rest.clone(), ..RangeRequest::default() });
             }
             live_keys.iter().try_for_each(|latest| self.delete(latest))?;
-            self.budget -= live_keys.len();
             deleted += live_keys.len() as i64;
-            let Some(last) = live_keys.get(limit - 1) else {
+            let Some(last) = live_keys.last().filter(|_| !is_last) else {
                 return Ok(Some(DeleteRangeReply { deleted, prev_kvs: Vec::new() }));
             };
             rest = KeyRange::new([last.key(), &[0][..]].concat(), rest.end);
@@ -55,7 +48,9 @@ impl Write<'_> {
             self.keyspace.latest_version(&request.range.key)?.filter(Record::is_live)
         {
             if request.prev_kv {
-                reply.prev_kvs.push(self.keyspace.key_value(&latest)?);
+                reply
+                    .prev_kvs
+                    .extend(Some(self.previous(&latest)?).filter(|kv| !kv.is_placeholder()));
             }
             self.delete(&latest)?;
             reply.deleted = 1;

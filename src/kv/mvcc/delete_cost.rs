@@ -8,7 +8,6 @@ use super::Keyspace;
 use super::key::lease_key;
 use crate::kv::types::command::{Command, RequestOp};
 use crate::kv::types::{KeyRange, LeaseId, StorageError};
-use std::ops::Bound;
 
 const LEAF_BYTES: u64 = 8 << 10;
 /// Fixed cost in bytes of deleting a range: the B+tree leaves at both of its ends, and their
@@ -146,26 +145,6 @@ impl Keyspace {
             }
         }
         Ok(counter.cost)
-    }
-
-    /// Returns whether `command` may delete more than `keys` keys. Takes logarithmic time.
-    pub(crate) fn may_delete_more_than(
-        &self,
-        command: &Command,
-        keys: u64,
-    ) -> Result<bool, StorageError> {
-        let Some(deletion) = Deletion::of(command) else { return Ok(false) };
-        let mut count = 0;
-        for range in deletion.ranges.iter().filter(|range| !range.is_single()) {
-            count += self.reads(self.state.revision).count(range)? as u64;
-        }
-        for lease in deletion.leases.iter().filter(|_| self.lease_keys.len() > keys) {
-            let (from, next) = (lease_key(*lease), (lease.0 as u64).checked_add(1));
-            let next = next.map(u64::to_be_bytes);
-            let end = next.as_ref().map_or(Bound::Unbounded, |next| Bound::Excluded(&next[..]));
-            count += self.lease_keys.view().count_live(Bound::Included(&from), end)?;
-        }
-        Ok(count > keys)
     }
 
     /// Estimates the disk space in bytes that the expiry of all leases would need. This space must

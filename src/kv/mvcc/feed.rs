@@ -8,7 +8,11 @@ use super::view::KeyspaceView;
 use super::write::event_of;
 use crate::kv::types::reply::{Event, KeyValue};
 use crate::kv::types::{ApiError, Revision, StorageError};
+use bytes::Bytes;
 use std::sync::Arc;
+
+/// A larger key-value pair fills a good part of its page.
+const DETACHED_BYTES_MAX: usize = 4 << 10;
 
 /// The events of one revision that passed the key filter.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,6 +27,25 @@ pub struct Feed {
     pub revisions: Vec<FeedRevision>,
     /// The first revision that has not been read.
     pub next: i64,
+}
+
+/// When a read of the feed stops.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FeedLimits {
+    /// It stops at the end of a revision once it has scanned this many records.
+    pub records: usize,
+    /// It stops at the end of a revision once it has collected this many bytes.
+    pub bytes: usize,
+    /// It stops before a revision whose events exceed this many bytes.
+    pub revision_bytes: usize,
+}
+
+/// Why a read of the feed stopped.
+#[derive(Debug)]
+pub(crate) enum FeedEnd {
+    BetweenRevisions,
+    /// The events of revision `Feed::next` exceeded their limit at this key.
+    LargeRevision(Bytes),
 }
 
 impl KeyspaceView {
@@ -41,6 +64,20 @@ impl KeyspaceView {
         prev_kv: bool,
         wanted: &mut dyn FnMut(&[u8]) -> bool,
     ) -> Result<Feed, ReadError> {
+        let limits =
+            FeedLimits { records: records_max, bytes: bytes_max, revision_bytes: usize::MAX };
+        Ok(self.feed_within(from, until, limits, prev_kv, &mut |key, _| wanted(key))?.0)
+    }
+
+    /// Like `feed`, but in bounded memory. `wanted` also gets the revision of the change.
+    pub(crate) fn feed_within(
+        &self,
+        from: i64,
+        until: i64,
+        limits: FeedLimits,
+        prev_kv: bool,
+        wanted: &mut dyn FnMut(&[u8], i64) -> bool,
+    ) -> Result<(Feed, FeedEnd), ReadError> {
         let reads = self.reads();
         let until = until.min(reads.revision);
         let from = from.max(0);
@@ -51,30 +88,34 @@ impl KeyspaceView {
         let mut cursor = reads.by_rev.cursor();
         cursor.seek(&revision_key(Revision::new(from, 0)))?;
         let (mut seen, mut bytes, mut main) = (0, 0, from);
-        let mut events = Vec::new();
+        let (mut events, mut earlier_bytes) = (Vec::new(), 0);
         while let Some((key, value, _)) = cursor.next()? {
             let record = Record::decode_at(&key, value)?;
             if record.revision.main != main {
                 flush(&mut feed, main, &mut events);
-                main = record.revision.main;
-                if main <= until && (seen >= records_max || bytes >= bytes_max) {
+                (main, earlier_bytes) = (record.revision.main, bytes);
+                if main <= until && (seen >= limits.records || bytes >= limits.bytes) {
                     feed.next = main;
-                    return Ok(feed);
+                    return Ok((feed, FeedEnd::BetweenRevisions));
                 }
             }
             if main > until {
                 break;
             }
             seen += 1;
-            if wanted(record.key()) && reads.in_feed(&record)? {
-                let prev_kv = if prev_kv { reads.prev_kv(&record)? } else { None };
-                let event = event_of(&record, prev_kv)?;
+            if wanted(record.key(), main)
+                && let Some(event) = reads.event(&record, prev_kv)?
+            {
                 bytes += event_bytes(&event);
+                if bytes - earlier_bytes > limits.revision_bytes {
+                    feed.next = main;
+                    return Ok((feed, FeedEnd::LargeRevision(event.kv.key)));
+                }
                 events.push(event);
             }
         }
         flush(&mut feed, main, &mut events);
-        Ok(feed)
+        Ok((feed, FeedEnd::BetweenRevisions))
     }
 }
 
@@ -86,12 +127,37 @@ fn flush(feed: &mut Feed, revision: i64, events: &mut Vec<Event>) {
 }
 
 /// Returns the approximate size of an event in bytes, for buffer accounting.
-pub(super) fn event_bytes(event: &Event) -> usize {
+pub(crate) fn event_bytes(event: &Event) -> usize {
     let kv = |kv: &KeyValue| kv.key.len() + kv.value.len() + 32;
     32 + kv(&event.kv) + event.prev_kv.as_ref().map_or(0, kv)
 }
 
+/// Copies a small key-value pair out of the page that it was read from. It would otherwise keep the
+/// whole page in memory, while buffers count only its own size.
+pub(super) fn detached(kv: KeyValue) -> KeyValue {
+    if kv.key.len() + kv.value.len() > DETACHED_BYTES_MAX {
+        return kv;
+    }
+    let mut key = Bytes::from([&kv.key[..], &kv.value[..]].concat());
+    let value = key.split_off(kv.key.len());
+    KeyValue { key, value, ..kv }
+}
+
 impl TreeReader {
+    /// Returns the event that watchers get for a record, if any.
+    pub(super) fn event(
+        &self,
+        record: &Record,
+        prev_kv: bool,
+    ) -> Result<Option<Event>, StorageError> {
+        if !self.in_feed(record)? {
+            return Ok(None);
+        }
+        let prev_kv = if prev_kv { self.prev_kv(record)?.map(detached) } else { None };
+        let event = event_of(record, prev_kv)?;
+        Ok(Some(Event { kv: detached(event.kv), ..event }))
+    }
+
     /// Whether a record is reported to watchers as an event. A record at the compact revision is
     /// reported only if the compaction keeps it, so that the result does not depend on the progress
     /// of physical removal.

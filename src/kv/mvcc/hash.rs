@@ -5,6 +5,7 @@ use super::history;
 use super::range::{TreeReader, Versions};
 use super::record::Record;
 use super::view::KeyspaceView;
+use super::work::read_units;
 use crate::kv::types::{ApiError, StorageError};
 use quorate_storage::btree::Cursor;
 
@@ -49,8 +50,9 @@ pub struct HashRead {
 }
 
 impl HashRead {
-    /// Hashes up to `steps` more records. Returns the hash once all records are done.
-    pub fn advance(&mut self, steps: usize) -> Result<Option<HashKv>, StorageError> {
+    /// Hashes up to `steps` more records, or fewer if they are large. Returns the hash once all
+    /// records are done.
+    pub fn advance(&mut self, mut steps: usize) -> Result<Option<HashKv>, StorageError> {
         let reads = self.view.reads();
         let (at, compact_revision) = (self.at, reads.compact_revision);
         let cursor = match &mut self.cursor {
@@ -62,7 +64,7 @@ impl HashRead {
             }
         };
         let mut scratch = Vec::new();
-        for _ in 0..steps {
+        while steps > 0 {
             let record = match cursor.next()? {
                 Some((_, value, _)) => Some(Record::decode(value)?),
                 None => None,
@@ -70,6 +72,7 @@ impl HashRead {
             let Some(record) = record.filter(|record| record.revision.main <= at) else {
                 return Ok(Some(HashKv { hash: self.crc, compact_revision, hash_revision: at }));
             };
+            steps = steps.saturating_sub(read_units(&record, true));
             if record.revision.main <= compact_revision {
                 let keep_at = match self.keep_at {
                     Some(keep_at) => keep_at,

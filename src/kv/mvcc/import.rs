@@ -67,6 +67,7 @@ pub struct Import {
     compact_revision: i64,
     newest: i64,
     compresses: bool,
+    saved_bytes: Option<u64>,
 }
 
 impl Import {
@@ -90,6 +91,7 @@ impl Import {
             compact_revision,
             newest: 1,
             compresses: store.format() >= ClusterVersion::V2.store_format(),
+            saved_bytes: (store.format() >= ClusterVersion::V3.store_format()).then_some(0),
         }
     }
 
@@ -123,6 +125,9 @@ impl Import {
         let parts = new.put(parent.as_ref(), self.compact_revision, &mut self.record);
         let compressed = self.compresses.then(|| parts.compress(&self.record)).flatten();
         let stored = compressed.as_ref().unwrap_or(&self.record);
+        if let Some(saved) = &mut self.saved_bytes {
+            *saved += (self.record.len() - stored.len()) as u64;
+        }
         self.by_rev.push(&revision_key(new.revision), stored, new.is_live())?;
         self.newest = new.revision.main;
         if is_tombstone && let Some(deleted) = &mut self.deleted {
@@ -191,6 +196,7 @@ impl Import {
             compacted,
             compact_scan: Revision::new(compacted.max(0), 0),
             compression: if self.compresses { Compression::On } else { Compression::Off },
+            saved_bytes: self.saved_bytes,
             ..State::new()
         };
         meta.put(META_STATE, counters.encode(), true)?;

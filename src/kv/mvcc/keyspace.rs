@@ -36,6 +36,8 @@ pub const TREE_KINDS: [TreeKind; 6] = [BY_REV, BY_KEY, META, LEASES, LEASE_KEYS,
 /// instead of misreading its values.
 const STATE_FORMAT: u64 = 1;
 const COMPRESSED_STATE_FORMAT: u64 = 2;
+/// The format that ends with `State::saved_bytes`.
+const COUNTED_STATE_FORMAT: u64 = 3;
 /// Maximum size of the META tree for a keyspace to count as fast to open (`opens_quickly`). This is
 /// enough for about a hundred users.
 const QUICK_META_BYTES: u64 = 24 << 10;
@@ -59,6 +61,8 @@ pub(super) struct State {
     pub applied_term: Term,
     pub hashes: StateHashHistory,
     pub compression: Compression,
+    /// Bytes that compression saves in the history, or `None` before cluster version 3.
+    pub saved_bytes: Option<u64>,
 }
 
 impl State {
@@ -72,13 +76,18 @@ impl State {
             applied_term: Term::ZERO,
             hashes: StateHashHistory::default(),
             compression: Compression::Off,
+            saved_bytes: None,
         }
     }
 
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
-        let is_compressed = self.compression != Compression::Off;
-        put_varint(&mut out, if is_compressed { COMPRESSED_STATE_FORMAT } else { STATE_FORMAT });
+        let format = match self.compression {
+            Compression::Off => STATE_FORMAT,
+            _ if self.saved_bytes.is_none() => COMPRESSED_STATE_FORMAT,
+            _ => COUNTED_STATE_FORMAT,
+        };
+        put_varint(&mut out, format);
         for number in [
             self.revision,
             self.compact_revision,
@@ -98,13 +107,14 @@ impl State {
                 [1, main, sub].into_iter().for_each(|number| put_varint(&mut out, number as u64));
             }
         }
+        self.saved_bytes.into_iter().for_each(|saved| put_varint(&mut out, saved));
         Bytes::from(out)
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Option<State> {
         let mut scan = VarintReader { bytes, at: 0 };
         let format =
-            scan.varint().filter(|it| (STATE_FORMAT..=COMPRESSED_STATE_FORMAT).contains(it))?;
+            scan.varint().filter(|it| (STATE_FORMAT..=COUNTED_STATE_FORMAT).contains(it))?;
         let state = State {
             revision: scan.signed()?,
             compact_revision: scan.signed()?,
@@ -113,7 +123,7 @@ impl State {
             applied: LogIndex(scan.varint()?),
             applied_term: Term(scan.varint()?),
             hashes: StateHashHistory::decode(&mut scan)?,
-            compression: match (format == COMPRESSED_STATE_FORMAT).then(|| scan.varint()) {
+            compression: match (format >= COMPRESSED_STATE_FORMAT).then(|| scan.varint()) {
                 None => Compression::Off,
                 Some(Some(0)) => Compression::On,
                 Some(Some(1)) => Compression::Converting(Revision::new(
@@ -122,6 +132,7 @@ impl State {
                 )),
                 Some(_) => return None,
             },
+            saved_bytes: if format == COUNTED_STATE_FORMAT { Some(scan.varint()?) } else { None },
         };
         state.is_valid().then_some(state)
     }
@@ -482,8 +493,9 @@ mod tests {
             state.hashes.record(LogIndex(index), index * 31);
         }
         let converting = Compression::Converting(Revision::new(300, 1));
-        for compression in [Compression::Off, converting, Compression::On] {
-            state.compression = compression;
+        let uncounted = [Compression::Off, converting, Compression::On].map(|it| (it, None));
+        for (compression, saved_bytes) in uncounted.into_iter().chain([(converting, Some(300))]) {
+            (state.compression, state.saved_bytes) = (compression, saved_bytes);
             let bytes = state.encode();
             assert_eq!(State::decode(&bytes), Some(state.clone()));
             assert_eq!(bytes[0] == 1, compression == Compression::Off, "what release 0.1 accepts");

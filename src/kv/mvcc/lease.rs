@@ -5,6 +5,7 @@ use super::error::ReadError;
 use super::key::{lease_key, lease_of};
 use super::record::{VarintReader, put_varint, zigzag};
 use super::view::KeyspaceView;
+use super::work::units;
 use super::write::Write;
 use super::{ApplyContext, Keyspace};
 use crate::kv::types::command::LeaseLeader;
@@ -60,7 +61,7 @@ impl LeaseInfo {
 }
 
 /// The keys attached to a lease, in key order.
-pub(super) fn attached(lease_keys: &View, id: LeaseId) -> Result<Vec<Bytes>, StorageError> {
+fn attached(lease_keys: &View, id: LeaseId) -> Result<Vec<Bytes>, StorageError> {
     let keys = LeaseKeysRead::new(lease_keys, id)?.advance(usize::MAX)?;
     Ok(keys.expect("an unlimited step budget runs to completion"))
 }
@@ -74,19 +75,27 @@ pub struct LeaseKeysRead {
 }
 
 impl LeaseKeysRead {
-    fn new(lease_keys: &View, id: LeaseId) -> Result<LeaseKeysRead, StorageError> {
+    pub(super) fn new(lease_keys: &View, id: LeaseId) -> Result<LeaseKeysRead, StorageError> {
         let prefix = Bytes::copy_from_slice(&lease_key(id));
         let mut cursor = lease_keys.cursor();
         cursor.seek(&prefix)?;
         Ok(LeaseKeysRead { prefix, cursor, keys: Vec::new() })
     }
 
-    /// Reads up to `steps` more keys. Returns all keys once the last one has been read.
-    pub fn advance(&mut self, steps: usize) -> Result<Option<Vec<Bytes>>, StorageError> {
-        for _ in 0..steps {
-            let next = self.cursor.next()?.filter(|(key, _, _)| key.starts_with(&self.prefix));
-            let Some((key, _, _)) = next else { return Ok(Some(std::mem::take(&mut self.keys))) };
-            self.keys.push(key.slice(self.prefix.len()..));
+    pub(crate) fn next_key(&mut self) -> Result<Option<Bytes>, StorageError> {
+        let next = self.cursor.next()?.filter(|(key, _, _)| key.starts_with(&self.prefix));
+        Ok(next.map(|(key, _, _)| key.slice(self.prefix.len()..)))
+    }
+
+    /// Reads up to `steps` more keys, or fewer if they are long. Returns all keys once the last one
+    /// has been read.
+    pub fn advance(&mut self, mut steps: usize) -> Result<Option<Vec<Bytes>>, StorageError> {
+        while steps > 0 {
+            let Some(key) = self.next_key()? else {
+                return Ok(Some(std::mem::take(&mut self.keys)));
+            };
+            steps = steps.saturating_sub(units(key.len()));
+            self.keys.push(key);
         }
         Ok(None)
     }
@@ -243,7 +252,6 @@ impl Write<'_> {
                     }
                 }
             }
-            self.budget -= keys.len();
             if is_last {
                 return Ok(true);
             }

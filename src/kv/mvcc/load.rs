@@ -30,18 +30,29 @@ impl<'a> From<&'a Version> for NewRecord<'a> {
 }
 
 impl Write<'_> {
-    pub(super) fn load(&mut self, chunk: &LoadChunk, at: &ApplyContext) -> Result<(), ReadError> {
+    /// Applies a chunk. Returns `None` if the step's budget has run out.
+    pub(super) fn load(
+        &mut self,
+        chunk: &LoadChunk,
+        at: &ApplyContext,
+    ) -> Result<Option<()>, ReadError> {
         let next = self.keyspace.next_chunk;
         // A duplicate chunk is acknowledged but not applied again. The exception is a chunk with an
         // old number that claims to be the last of an unfinished restore. It is refused below,
         // because acknowledging it would open the keyspace to clients too early.
         if next == ALL_LOADED || chunk.number < next && chunk.end.is_none() {
-            return Ok(());
+            return Ok(Some(()));
         }
-        if chunk.number != next || !self.keyspace.accepts_chunk(chunk)? {
+        if chunk.number != next
+            || !self.state.position.has_begun && !self.keyspace.accepts_chunk(chunk)?
+        {
             return Err(ApiError::BadPiece.into());
         }
-        for version in &chunk.versions {
+        for version in &chunk.versions[self.state.position.versions..] {
+            if self.budget == 0 {
+                return Ok(None);
+            }
+            self.state.position.versions += 1;
             let latest = self.keyspace.latest_version(&version.key)?;
             self.store_record(latest.as_ref(), &version.into())?;
             self.detach(latest.map_or(LeaseId::NONE, |latest| latest.lease), &version.key)?;
@@ -60,7 +71,7 @@ impl Write<'_> {
         let next = if chunk.end.is_some() { ALL_LOADED } else { next + 1 };
         self.keyspace.next_chunk = next;
         self.keyspace.meta.put(META_LOADED, Bytes::copy_from_slice(&next.to_le_bytes()), true)?;
-        Ok(())
+        Ok(Some(()))
     }
 
     fn end_load(&mut self, end: &End) -> Result<(), ReadError> {

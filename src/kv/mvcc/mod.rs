@@ -91,6 +91,7 @@ mod state_hash;
 mod txn;
 mod view;
 pub mod watch;
+mod work;
 mod write;
 
 #[cfg(test)]
@@ -105,6 +106,7 @@ pub use deferred_range::DeferredRange;
 pub use delete_cost::{DeleteCost, Deletion};
 pub use error::ReadError;
 pub use feed::{Feed, FeedRevision};
+pub(crate) use feed::{FeedEnd, FeedLimits, event_bytes};
 #[cfg(any(test, feature = "inside"))]
 pub use fuzz::fuzz_record;
 pub use hash::{HashKv, HashRead};
@@ -120,6 +122,7 @@ pub use txn::TxnRead;
 #[cfg(any(test, feature = "inside"))]
 pub use txn::complete;
 pub use view::KeyspaceView;
+pub(crate) use work::rewritten_keys;
 
 use super::auth::AuthState;
 use super::types::command::AlarmKind;

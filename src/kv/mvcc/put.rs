@@ -38,7 +38,7 @@ impl Write<'_> {
             _ => &request.value,
         };
         let prev_kv = match live {
-            Some(latest) if request.prev_kv => Some(self.keyspace.key_value(latest)?),
+            Some(latest) if request.prev_kv => Some(self.previous(latest)?),
             _ => None,
         };
         let new = NewRecord {

@@ -3,6 +3,7 @@
 use super::Keyspace;
 use super::key::{before_end, bounds, revision_key};
 use super::record::Record;
+use super::work::read_units;
 use crate::kv::types::reply::KeyValue;
 use crate::kv::types::{ApiError, KeyRange, Revision, StorageError};
 use bytes::Bytes;
@@ -79,6 +80,7 @@ impl Keyspace {
             by_rev: self.by_rev.view(),
             revision,
             compact_revision: self.state.compact_revision,
+            hidden_from: None,
         }
     }
 }
@@ -91,6 +93,8 @@ pub(super) struct TreeReader {
     /// The latest revision in `by_key`.
     pub revision: i64,
     pub compact_revision: i64,
+    /// For a range in the middle of a txn: the first change of that txn that the range must not see.
+    pub hidden_from: Option<Revision>,
 }
 
 impl Versions for TreeReader {
@@ -120,18 +124,33 @@ impl TreeReader {
         Ok(self.by_key.count_live(lower, upper)? as i64)
     }
 
-    /// Returns the latest versions of the first `limit` live keys in a range.
-    pub fn live(&self, range: &KeyRange, limit: usize) -> Result<Vec<Record>, StorageError> {
+    /// Returns the latest versions of a range's first live keys, for about `budget` units of `work`,
+    /// and whether the range is known to have no more.
+    pub fn live(
+        &self,
+        range: &KeyRange,
+        mut budget: usize,
+    ) -> Result<(Vec<Record>, bool), StorageError> {
         let mut walk = Walk::new(None, false);
         let mut records = Vec::new();
-        while records.len() < limit {
-            match walk.step(self, range)? {
-                WalkStep::Live(record) => records.push(record),
-                WalkStep::Absent => {}
-                WalkStep::End => break,
+        while budget > 0 && !walk.is_done() {
+            if let WalkStep::Live(record) = walk.step(self, range)? {
+                budget = budget.saturating_sub(read_units(&record, false));
+                records.push(record);
             }
         }
-        Ok(records)
+        Ok((records, walk.is_done()))
+    }
+
+    /// Like `find_at`, but also skips the changes from `hidden_from` on.
+    fn visible_at(&self, record: Record, main: i64) -> Result<Option<Record>, StorageError> {
+        let is_hidden = |it: &mut Record| self.hidden_from.is_some_and(|from| it.revision >= from);
+        let mut found = self.find_at(record, main)?;
+        while let Some(hidden) = found.take_if(is_hidden) {
+            // A parent that is gone was a tombstone, which compaction has removed.
+            found = hidden.parent().map(|parent| self.version(parent)).transpose()?.flatten();
+        }
+        Ok(found)
     }
 }
 
@@ -226,7 +245,7 @@ impl Walk {
             None if live => Some(Record::decode_index_entry(key, index_entry)?),
             None => None,
             Some(at) => reads
-                .find_at(Record::decode_index_entry(key, index_entry)?, at)?
+                .visible_at(Record::decode_index_entry(key, index_entry)?, at)?
                 .filter(|r| !r.tombstone()),
         };
         Ok(record.map_or(WalkStep::Absent, WalkStep::Live))

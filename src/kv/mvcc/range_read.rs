@@ -31,6 +31,8 @@ const PAST_STEPS: usize = 4;
 const LOOKUP_STEPS: usize = 4;
 /// Number of copied bytes that count as one step (about 0.5 µs of work).
 const STEP_BYTES: usize = 128;
+/// Number of key bytes that count as one step.
+const KEY_STEP_BYTES: usize = 512;
 /// A sorted read discards the entries beyond its limit whenever it has collected `2 * limit +
 /// SORT_SLACK` of them.
 const SORT_SLACK: usize = 64;
@@ -58,6 +60,11 @@ pub struct RangeEntry<'a> {
 impl RangeEntry<'_> {
     pub fn key_value(&mut self) -> Result<KeyValue, StorageError> {
         let value = match self.keys_only {
+            // An old version's key would otherwise keep its value in memory, which no limit counts.
+            true if self.record.raw().len() > KEY_STEP_BYTES => {
+                let key = Bytes::copy_from_slice(self.record.key());
+                return Ok(KeyValue { key, ..self.record.key_value(Bytes::new()) });
+            }
             true => Some(Bytes::new()),
             false if self.record.has_value() => self.record.value()?,
             false => match self.values.get(&revision_key(self.record.revision))? {
@@ -163,7 +170,7 @@ enum Stage {
 impl RangeRead {
     /// Starts a read at revision `at`, which is `request.revision` as resolved by `source`.
     pub(super) fn new(source: Source, request: RangeRequest, at: i64) -> RangeRead {
-        let is_past = at < source.reads().revision;
+        let is_past = at < source.reads().revision || source.reads().hidden_from.is_some();
         let by_key = request.sort_target == SortTarget::Key;
         let reverse = is_reverse(&request);
         let limit = match request.limit {
@@ -311,6 +318,7 @@ impl RangeRead {
                     }
                 }
             }
+            more_cost = more_cost.saturating_add(record.key().len() / KEY_STEP_BYTES);
             self.last = Some(record);
         }
         if self.walk.is_done() {
@@ -322,6 +330,9 @@ impl RangeRead {
     }
 
     fn end(&mut self, count: i64) {
+        // A txn may keep thousands of finished reads, so release the pages that this one holds.
+        self.last = None;
+        self.walk.restart();
         let totals = Totals { more: self.passed > self.limit, count };
         if totals.more
             && !self.is_past
@@ -354,7 +365,7 @@ impl RangeRead {
         self.stage = Stage::Ordered(at + 1, totals);
         let (keys_only, values) = (self.request.keys_only, &mut self.values);
         let cost = emit(&mut RangeEntry { reads, values, record: &record, keys_only })?;
-        Ok(cost.saturating_add(LOOKUP_STEPS))
+        Ok(cost.saturating_add(LOOKUP_STEPS + record.key().len() / KEY_STEP_BYTES))
     }
 }
 

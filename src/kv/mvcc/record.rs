@@ -331,6 +331,11 @@ impl Record {
         }
         usize::try_from(VarintReader { bytes: &self.raw, at: self.parts.value_at }.varint()?).ok()
     }
+    /// Returns the number of bytes by which compression has shortened this record.
+    pub fn saved_bytes(&self) -> u64 {
+        let len = self.value_len().filter(|_| self.flags & COMPRESSED != 0).unwrap_or(0);
+        len.saturating_sub(self.raw.len() - self.parts.value_at) as u64
+    }
     /// Returns the revision of the key's previous version. Returns `None` if there was none, or if
     /// it was a tombstone that was already compacted when this version was written.
     pub fn parent(&self) -> Option<Revision> {

@@ -5,6 +5,7 @@
 //! each range sees (`DeferredRange`), and the member that serves the client reads it afterwards. The
 //! other members read nothing.
 
+#[cfg(any(test, feature = "inside"))]
 use super::deferred_range::DeferredRange;
 use super::delete::defers_prev_kvs;
 use super::error::ReadError;
@@ -13,6 +14,7 @@ use super::range::{TreeReader, Versions, Walk, WalkStep};
 use super::range_read::{RangeRead, Source};
 use super::record::Record;
 use super::view::KeyspaceView;
+use super::work::{read_units, reads_values};
 use super::write::Write;
 use crate::kv::types::command::{
     Compare, CompareResult, CompareTarget, PutRequest, RangeRequest, RequestOp, TxnRequest,
@@ -27,10 +29,19 @@ use std::cmp::Ordering;
 /// The branches that a txn and its nested txns take. They are all decided against the state before
 /// the txn, so that none of its operations can affect its compares.
 #[derive(Debug)]
-pub(super) struct Plan {
+struct Plan {
     succeeded: bool,
     /// The plan of each nested txn in the selected branch, in order.
     nested: Vec<Plan>,
+}
+
+/// Where a paused txn continues.
+#[derive(Debug, Default)]
+pub(super) struct TxnPosition {
+    planner: Planner,
+    /// Once the compares are decided: the branches to take, and the replies of the finished
+    /// operations. Nested txns have no reply of their own in this list.
+    running: Option<(Plan, Vec<ReplyOp>)>,
 }
 
 fn taken<'a>(txn: &'a TxnRequest, plan: &Plan) -> &'a [RequestOp] {
@@ -55,26 +66,27 @@ struct CompareEvaluator {
 }
 
 impl CompareEvaluator {
-    /// Evaluates the compares on up to `steps` more keys. Returns whether they all hold, or `None`
-    /// if that is not known yet.
+    /// Evaluates the compares for up to `budget` units of `work`. Returns whether they all hold, or
+    /// `None` if that is not known yet.
     fn advance(
         &mut self,
         reads: &TreeReader,
         compares: &[Compare],
-        steps: usize,
+        budget: &mut usize,
     ) -> Result<Option<bool>, StorageError> {
-        for _ in 0..steps {
+        while *budget > 0 {
             let Some(compare) = compares.get(self.satisfied) else { return Ok(Some(true)) };
             let new = || (Walk::new(None, false), false);
             let (walk, any) = self.current.get_or_insert_with(new);
             match walk.step(reads, &compare.range)? {
                 WalkStep::Live(latest) => {
                     *any = true;
+                    *budget = budget.saturating_sub(read_units(&latest, reads_values(compare)));
                     if !reads.holds(compare, Some(&latest))? {
                         return Ok(Some(false));
                     }
                 }
-                WalkStep::Absent => {}
+                WalkStep::Absent => *budget -= 1,
                 WalkStep::End if *any || reads.holds(compare, None)? => {
                     self.satisfied += 1;
                     self.current = None;
@@ -86,17 +98,42 @@ impl CompareEvaluator {
     }
 }
 
-impl TreeReader {
-    fn plan(&self, txn: &TxnRequest) -> Result<Plan, StorageError> {
-        let verdict = CompareEvaluator::default().advance(self, &txn.compare, usize::MAX)?;
-        let succeeded = verdict.expect("an unlimited step budget runs to completion");
-        let mut plan = Plan { succeeded, nested: Vec::new() };
-        for nested in nested_of(taken(txn, &plan)) {
-            plan.nested.push(self.plan(nested)?);
-        }
-        Ok(plan)
-    }
+/// Decides the branches of a txn and its nested txns incrementally.
+#[derive(Debug, Default)]
+struct Planner {
+    /// The outcomes of the compares so far, for each txn before those that are nested in it.
+    verdicts: Vec<bool>,
+    evaluator: CompareEvaluator,
+}
 
+impl Planner {
+    /// Returns the plan of `txn`, or `None` if `budget` has run out. `next` is the txn's position in
+    /// `verdicts`.
+    fn advance(
+        &mut self,
+        reads: &TreeReader,
+        txn: &TxnRequest,
+        next: &mut usize,
+        budget: &mut usize,
+    ) -> Result<Option<Plan>, StorageError> {
+        if *next == self.verdicts.len() {
+            let Some(verdict) = self.evaluator.advance(reads, &txn.compare, budget)? else {
+                return Ok(None);
+            };
+            self.verdicts.push(verdict);
+            self.evaluator = CompareEvaluator::default();
+        }
+        let mut plan = Plan { succeeded: self.verdicts[*next], nested: Vec::new() };
+        *next += 1;
+        for nested in nested_of(taken(txn, &plan)) {
+            let Some(nested) = self.advance(reads, nested, next, budget)? else { return Ok(None) };
+            plan.nested.push(nested);
+        }
+        Ok(Some(plan))
+    }
+}
+
+impl TreeReader {
     /// Evaluates one compare against one key. For a missing key, all numeric fields are zero and
     /// every value compare fails.
     fn holds(&self, compare: &Compare, latest: Option<&Record>) -> Result<bool, StorageError> {
@@ -203,7 +240,7 @@ impl TxnRead {
         steps: usize,
     ) -> Result<Option<(TxnReply, Vec<RangeRead>)>, ReadError> {
         let reads = self.view.reads();
-        let verdict = self.evaluator.advance(reads, &self.txn.compare, steps)?;
+        let verdict = self.evaluator.advance(reads, &self.txn.compare, &mut { steps })?;
         let Some(succeeded) = verdict else { return Ok(None) };
         let plan = Plan { succeeded, nested: Vec::new() };
         reads.preflight(&self.txn, &plan, &|_| Ok(()))?;
@@ -233,25 +270,31 @@ impl TxnRead {
 impl Write<'_> {
     /// Runs a txn. Returns `None` if the step's budget has run out.
     pub(super) fn txn(&mut self, txn: &TxnRequest) -> Result<Option<TxnReply>, ReadError> {
-        let (plan, mut replies) = match self.state.position.txn.take() {
+        let (plan, mut replies) = match self.state.position.txn.running.take() {
             Some(paused) => paused,
-            None => (self.plan(txn)?, Vec::new()),
+            None => {
+                let Some(plan) = self.plan(txn)? else { return Ok(None) };
+                (plan, Vec::new())
+            }
         };
         if !self.run_ops(txn, &plan, &mut replies.len(), &mut replies)? {
-            self.state.position.txn = Some((plan, replies));
+            self.state.position.txn.running = Some((plan, replies));
             return Ok(None);
         }
         Ok(Some(nest(txn, &plan, &mut replies.into_iter())))
     }
 
-    fn plan(&self, txn: &TxnRequest) -> Result<Plan, ReadError> {
+    fn plan(&mut self, txn: &TxnRequest) -> Result<Option<Plan>, ReadError> {
         // These read views must be dropped before the first write. While a view exists, a write
         // must copy each B+tree node that the view refers to instead of changing it in place.
         let reads = self.keyspace.reads(self.visible_revision());
         let leases = self.keyspace.leases.view();
-        let plan = reads.plan(txn)?;
+        let planner = &mut self.state.position.txn.planner;
+        let Some(plan) = planner.advance(&reads, txn, &mut 0, &mut self.budget)? else {
+            return Ok(None);
+        };
         reads.preflight(txn, &plan, &|request| reads.put_may_run(&leases, request))?;
-        Ok(plan)
+        Ok(Some(plan))
     }
 
     /// Runs the operations of the selected branches, and appends their replies to `replies`. Skips
@@ -278,11 +321,10 @@ impl Write<'_> {
                     *skip -= 1;
                     continue;
                 }
+                _ if self.budget == 0 => return Ok(false),
                 RequestOp::Range(request) => {
-                    let reads = self.keyspace.reads(self.visible_revision());
-                    let revision = reads.revision;
-                    self.state.late.push(DeferredRange::new(reads, request.clone()));
-                    ReplyOp::Late { revision }
+                    self.defer(request.clone());
+                    ReplyOp::Late { revision: self.visible_revision() }
                 }
                 RequestOp::Put(request) => {
                     let reply = self.put(request)?;
@@ -291,7 +333,7 @@ impl Write<'_> {
                 RequestOp::DeleteRange(request) => {
                     let Some(reply) = self.delete_range(request)? else { return Ok(false) };
                     let revision = self.visible_revision();
-                    match defers_prev_kvs(request, reply.deleted) {
+                    match defers_prev_kvs(request, &reply) {
                         true => ReplyOp::LateDelete { revision, deleted: reply.deleted },
                         false => ReplyOp::DeleteRange { revision, reply },
                     }

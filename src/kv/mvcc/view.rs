@@ -102,6 +102,7 @@ struct Inner {
     loaded: Loaded,
     bytes: u64,
     meta_bytes: u64,
+    saved_bytes: u64,
 }
 
 impl KeyspaceView {
@@ -118,6 +119,7 @@ impl KeyspaceView {
             loaded: keyspace.loaded(),
             bytes: keyspace.bytes(),
             meta_bytes: keyspace.meta.bytes(),
+            saved_bytes: keyspace.state.saved_bytes.unwrap_or(0),
         }))
     }
 
@@ -142,6 +144,7 @@ impl KeyspaceView {
             compaction_pending: false,
             bytes: 0,
             meta_bytes: 0,
+            saved_bytes: 0,
         }))
     }
 
@@ -208,6 +211,12 @@ impl KeyspaceView {
     /// Returns the keyspace's size in the store in bytes, including data not yet checkpointed.
     pub fn bytes(&self) -> u64 {
         self.0.bytes
+    }
+    /// Returns the size that the keyspace would have in the store without compression. Before cluster
+    /// version 3 this equals `bytes`, and it is too low while the history is being converted.
+    #[doc(hidden)]
+    pub fn uncompressed_bytes(&self) -> u64 {
+        self.0.bytes.saturating_add(self.0.saved_bytes)
     }
     /// Returns the size in bytes of the META tree, which holds users, roles and alarms.
     pub fn meta_bytes(&self) -> u64 {

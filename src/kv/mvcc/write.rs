@@ -2,26 +2,27 @@
 //! version of a key.
 
 use super::Keyspace;
-use super::deferred_range::DeferredRange;
-use super::feed::event_bytes;
+use super::deferred_range::DeferredReads;
+use super::feed::{detached, event_bytes};
 use super::key::revision_key;
 use super::range::Versions;
 use super::record::{NewRecord, Record};
 use super::state_hash::Digest;
-use super::txn::Plan;
+use super::txn::TxnPosition;
+use super::work::units;
 use crate::kv::types::auth::TokenChange;
-use crate::kv::types::reply::{Event, EventKind, KeyValue, LeaseChange, ReplyOp};
+use crate::kv::types::reply::{Event, EventKind, KeyValue, LeaseChange};
 use crate::kv::types::{KeyRange, Revision, StorageError};
 use quorate_raft::buggify;
 
-/// Maximum number of keys that a deletion collects before it deletes them.
+/// Maximum units of `work` that a deletion collects before it deletes their keys.
 const CHUNK_KEYS: usize = 1024;
 
 /// One command while it is applied: the keyspace, and the command's own state.
 pub(super) struct Write<'a> {
     pub keyspace: &'a mut Keyspace,
     pub state: &'a mut WriteState,
-    /// Number of keys that range deletions and lease revocations may still delete in this step.
+    /// Units of `work` that are left for this step.
     pub budget: usize,
 }
 
@@ -37,7 +38,7 @@ pub(super) struct WriteState {
     pub alarm_changed: bool,
     pub auth_changed: bool,
     pub tokens: Vec<TokenChange>,
-    pub late: Vec<DeferredRange>,
+    pub late: DeferredReads,
     pub digest: Digest,
     /// Bytes of events that may still be collected, or `None` for no limit.
     pub event_bytes_left: Option<usize>,
@@ -52,9 +53,9 @@ pub(super) struct WriteState {
 pub(super) struct Position {
     /// Whether the command has passed its checks, which run only in the first step.
     pub has_begun: bool,
-    /// The branches that a paused txn takes, and the replies of the operations that it has
-    /// finished. Nested txns have no reply of their own in this list.
-    pub txn: Option<(Plan, Vec<ReplyOp>)>,
+    pub txn: TxnPosition,
+    /// Number of versions of a backup chunk that are stored.
+    pub versions: usize,
     /// The rest of the range that is being deleted, and the number of keys deleted from it.
     pub range: Option<(KeyRange, i64)>,
     /// For a command that revokes leases: how many of them are fully revoked, and whether revoking
@@ -72,12 +73,17 @@ impl WriteState {
             alarm_changed: false,
             auth_changed: false,
             tokens: Vec::new(),
-            late: Vec::new(),
+            late: DeferredReads::default(),
             digest: Digest::new(keyspace.state_hash()),
             event_bytes_left: None,
             unreported: None,
             position: Position::default(),
         }
+    }
+
+    /// Returns a range that includes every changed key, if the events were not collected.
+    pub fn unreported_range(&mut self) -> Option<KeyRange> {
+        self.unreported.take().map(|(low, high)| KeyRange::new(low, [high, vec![0]].concat()))
     }
 
     fn add_event(&mut self, event: Event) {
@@ -104,7 +110,7 @@ impl WriteState {
 }
 
 impl Write<'_> {
-    /// Returns the number of keys to delete next, which is 0 if the command has to pause.
+    /// Returns the units of work for the next keys to delete, which are 0 if the command has to pause.
     pub fn chunk_keys(&self) -> usize {
         self.budget.min(buggify::limit("deletion-chunk", CHUNK_KEYS, 2))
     }
@@ -143,6 +149,7 @@ impl Write<'_> {
             }
             _ => None,
         };
+        let prev_kv = if self.state.events.is_empty() { prev_kv } else { prev_kv.map(detached) };
         let record = self.store_record(old, new)?;
         self.state.sub += 1;
         self.state.add_event(event_of(&record, prev_kv)?);
@@ -165,6 +172,11 @@ impl Write<'_> {
         let live = record.is_live();
         let compressed = keyspace.is_compressed().then(|| record.compressed()).flatten();
         let stored = compressed.unwrap_or_else(|| record.raw().clone());
+        if let Some(saved) = keyspace.saved_bytes_at(record.revision) {
+            *saved = saved.saturating_add((record.raw().len() - stored.len()) as u64);
+        }
+        let bytes = record.raw().len().max(keyspace.index_entry_bytes());
+        self.budget = self.budget.saturating_sub(units(bytes));
         keyspace.by_rev.put(&revision_key(record.revision), stored, live)?;
         keyspace.by_key.put(
             new.key,

@@ -38,3 +38,6 @@ pub const WATCH_KEY_BYTES_FREE: usize = 4 << 10;
 pub const WATCH_KEYS_BYTES_MAX: usize = 64 << 20;
 /// Maximum watchers of one keyspace on one member. Each takes about half a kilobyte.
 pub const WATCHERS_MAX: usize = 262_144;
+/// A keyspace's uncompressed size may be this many times its quota. Kubernetes objects, JSON and
+/// text compress by far less.
+pub(crate) const UNCOMPRESSED_QUOTAS_MAX: u64 = 100;

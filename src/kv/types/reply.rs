@@ -49,7 +49,7 @@ pub enum ReplyOp {
     Late {
         revision: i64,
     },
-    /// A placeholder for a range delete whose previous key-value pairs are read after the txn.
+    /// A placeholder for a delete whose previous key-value pairs are read after the txn.
     LateDelete {
         revision: i64,
         deleted: i64,
@@ -71,6 +71,14 @@ pub struct TxnReply {
     pub replies: Vec<ReplyOp>,
 }
 
+impl KeyValue {
+    /// Whether this stands for the `prev_kv` of a put in a txn, which is read after the txn.
+    /// `TxnReply::fill` replaces it. No real key is empty.
+    pub(crate) fn is_placeholder(&self) -> bool {
+        self.key.is_empty()
+    }
+}
+
 impl DeleteRangeReply {
     /// Fills in the deleted key-value pairs (`prev_kvs`), which are read only after the delete has
     /// been applied. `late` yields the results of such deferred reads, and this takes the next one,
@@ -81,6 +89,18 @@ impl DeleteRangeReply {
 }
 
 impl TxnReply {
+    /// Returns the approximate memory that the reply takes.
+    pub(crate) fn bytes(&self) -> usize {
+        let bytes = |op: &ReplyOp| match op {
+            ReplyOp::Put { reply, .. } => data_bytes(reply.prev_kv.as_slice()),
+            ReplyOp::DeleteRange { reply, .. } => data_bytes(&reply.prev_kvs),
+            ReplyOp::Range { reply, .. } => data_bytes(&reply.kvs),
+            ReplyOp::Txn(nested) => nested.bytes(),
+            ReplyOp::Late { .. } | ReplyOp::LateDelete { .. } => 0,
+        };
+        size_of_val(&self.replies[..]) + self.replies.iter().map(bytes).sum::<usize>()
+    }
+
     /// Replaces the placeholders, in order, with the results of the deferred range reads.
     pub fn fill(&mut self, late: &mut impl Iterator<Item = RangeReply>) {
         for op in &mut self.replies {
@@ -93,6 +113,14 @@ impl TxnReply {
                     let mut reply = DeleteRangeReply { deleted: *deleted, prev_kvs: Vec::new() };
                     reply.fill(late);
                     *op = ReplyOp::DeleteRange { revision: *revision, reply };
+                }
+                ReplyOp::Put { reply: PutReply { prev_kv: Some(kv) }, .. }
+                    if kv.is_placeholder() =>
+                {
+                    *kv = late
+                        .next()
+                        .and_then(|mut range| range.kvs.pop())
+                        .expect("the previous version");
                 }
                 ReplyOp::Txn(nested) => nested.fill(late),
                 _ => {}
@@ -127,7 +155,22 @@ pub enum Reply {
     },
 }
 
+fn data_bytes(kvs: &[KeyValue]) -> usize {
+    kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum()
+}
+
 impl Reply {
+    /// Returns the approximate memory that the reply's contents take.
+    pub(crate) fn bytes(&self) -> usize {
+        match self {
+            Reply::Put(reply) => data_bytes(reply.prev_kv.as_slice()),
+            Reply::DeleteRange(reply) => data_bytes(&reply.prev_kvs),
+            Reply::Txn(reply) => reply.bytes(),
+            Reply::Alarm(alarms) => size_of_val(&alarms[..]),
+            _ => 0,
+        }
+    }
+
     /// Completes the reply with the results of its deferred range reads, in order.
     #[cfg(any(test, feature = "inside"))]
     pub fn fill(&mut self, late: &mut impl Iterator<Item = RangeReply>) {

@@ -1,6 +1,7 @@
-//! Deletions that are applied in steps.
+//! Commands that are applied in steps.
 
 use super::cluster::Cluster;
+use crate::kv::mvcc::incompressible_text;
 use crate::kv::types::command::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
 use crate::kv::types::{Command, GroupId, KeyRange, NodeId};
 use crate::kv::{Action, Effect, Request};
@@ -97,4 +98,37 @@ fn a_checkpoint_and_a_crash_during_a_large_deletion_leave_no_part_of_it() {
     assert_eq!(cluster.view(id, LARGE).revision(), revision + 1);
     let report = cluster.member(id).state.applier.store().verify().unwrap();
     assert!(report.is_clean(), "{report:?}");
+}
+
+#[test]
+fn a_rewrite_that_cannot_spill_waits_for_disk_space() {
+    let mut cluster = Cluster::settled(1, 3, |it| it.store.cache_bytes = CACHE_BYTES as usize);
+    let (id, value) = (cluster.ids()[0], bytes::Bytes::from(incompressible_text(1 << 20)));
+    let put = |n| PutRequest { key: format!("{n}").into(), ..PutRequest::default() };
+    for n in 0..40 {
+        let token =
+            ask(&mut cluster, id, Command::Put(PutRequest { value: value.clone(), ..put(n) }));
+        cluster.wait(token).unwrap();
+    }
+    cluster.run(3_000);
+    let revision = cluster.view(id, LARGE).revision();
+    cluster.nodes.get_mut(&id).unwrap().held_applies = Some(Vec::new());
+    let success =
+        (0..40).map(|n| RequestOp::Put(PutRequest { ignore_value: true, ..put(n) })).collect();
+    ask(&mut cluster, id, Command::Txn(TxnRequest { success, ..Default::default() }));
+    cluster.put(id, OTHER, "k", "v");
+    cluster.run(100);
+    let disk = cluster.nodes[&id].disk.clone();
+    disk.set_capacity(Some(disk.used_bytes()));
+    let jobs = cluster.nodes.get_mut(&id).unwrap().held_applies.take().unwrap();
+    jobs.into_iter().for_each(|job| worker(&mut cluster).add(ApplyWorkerJob::Apply(job)));
+    cluster.run(3_000);
+    assert_eq!(
+        (cluster.view(id, LARGE).revision(), cluster.view(id, OTHER).live_keys()),
+        (revision, 1)
+    );
+    let dirty_bytes = worker(&mut cluster).applier.pressure().dirty_bytes;
+    assert!(dirty_bytes < 24 << 20, "{dirty_bytes}");
+    disk.set_capacity(None);
+    cluster.run_until("the txn ends", 10_000, |it| it.view(id, LARGE).revision() == revision + 1);
 }

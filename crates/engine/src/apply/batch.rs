@@ -109,6 +109,7 @@ pub struct BatchBuilder<M: StateMachine> {
     pub(super) commands: Vec<(&'static str, bool, u32)>,
     pub(super) confs: Vec<(LogIndex, Option<ConfChange>)>,
     pub(super) root_changed: bool,
+    pub(super) held_bytes: usize,
 }
 
 impl<M: StateMachine> BatchBuilder<M> {
@@ -120,7 +121,15 @@ impl<M: StateMachine> BatchBuilder<M> {
             commands: Vec::new(),
             confs: Vec::new(),
             root_changed: false,
+            held_bytes: 0,
         }
+    }
+
+    /// Counts memory that a command's results take until the batch is published. The batch ends once
+    /// they take too much.
+    #[doc(hidden)]
+    pub fn hold(&mut self, bytes: usize) {
+        self.held_bytes = self.held_bytes.saturating_add(bytes);
     }
 
     /// Counts one applied command, for metrics.

@@ -3,10 +3,13 @@
 //! Other groups run between the steps, and the changed leaves are spilled to the store file, so the
 //! command needs no more memory than the cache. It is still atomic: until its last step, readers
 //! and checkpoints get the state from before it. After a crash it is applied again from its start.
+//!
+//! If the disk has no space for the changed leaves and they outgrow the cache, the command waits.
 
-use super::{Applier, GroupState, flushed_trees};
+use super::entries::Membership;
+use super::{Applier, BatchBuilder, GroupState, flushed_trees};
 use crate::extension::ApplyHooks;
-use crate::types::{GroupId, StorageError};
+use crate::types::{Entry, GroupId, StorageError};
 use crate::{ApplyContext, StateMachine};
 use quorate_storage::btree::{TreeKind, View};
 
@@ -14,6 +17,13 @@ use quorate_storage::btree::{TreeKind, View};
 /// 1/`SPILL_DIVISOR` of the cache, its changed B+tree leaves are written (spilled) to the store
 /// file.
 const SPILL_DIVISOR: u64 = 32;
+/// Bytes by which a large command that cannot spill may exceed the cache before it waits. A deletion
+/// that is meant to free a full disk can then finish even with a small cache.
+const UNSPILLED_BYTES_MAX: u64 = 16 << 20;
+/// Bytes of results that a batch may hold for each record of a step's budget.
+const HELD_BYTES_PER_RECORD: usize = 4 << 10;
+/// The budget of a step where the caller has given none.
+const STEP_RECORDS: usize = 512;
 
 /// A copy of a group's state from before a large command that is still being applied in steps.
 /// Readers and checkpoints use this copy until the command's last step.
@@ -24,6 +34,8 @@ pub(super) struct Unfinished<M: StateMachine> {
     /// Bytes of B+tree nodes that the command has dirtied since its changes were last written
     /// (spilled) to the store file.
     dirty_bytes: u64,
+    /// Whether the command must not continue until its changes have been spilled.
+    awaits_space: bool,
 }
 
 /// How an entry may be split into steps.
@@ -48,6 +60,13 @@ pub(super) enum Progress {
     NotYet,
 }
 
+impl<M: StateMachine> BatchBuilder<M> {
+    /// Returns whether the results so far take so much memory that they must be published first.
+    pub(super) fn is_full(&self, budget: Option<usize>) -> bool {
+        self.held_bytes >= budget.unwrap_or(STEP_RECORDS).saturating_mul(HELD_BYTES_PER_RECORD)
+    }
+}
+
 impl<M: StateMachine> GroupState<M> {
     /// Applies a command, or one step of a large command. Returns the progress and the command's
     /// reply. The reply is `None` if the progress is `NotYet`.
@@ -66,8 +85,12 @@ impl<M: StateMachine> GroupState<M> {
                     return Ok((Progress::NotYet, None));
                 }
                 let trees = flushed_trees(&mut self.machine)?;
-                self.unfinished =
-                    Some(Unfinished { view: self.machine.view(), trees, dirty_bytes: 0 });
+                self.unfinished = Some(Unfinished {
+                    view: self.machine.view(),
+                    trees,
+                    dirty_bytes: 0,
+                    awaits_space: false,
+                });
                 budget
             }
             _ => {
@@ -112,13 +135,66 @@ impl<M: StateMachine> Applier<M> {
     /// `dirty` is the store's count of dirty bytes before the step.
     pub(super) fn end_step(&mut self, group: GroupId, dirty: u64) -> Result<(), StorageError> {
         self.unfinished.insert(group);
-        let may_spill = self.running.is_none() && !self.is_short_of_space();
-        let state = self.groups.get_mut(&group).expect("the group is loaded");
+        let mut state = self.groups.remove(&group).expect("the group is loaded");
+        let spilled = self.spill(&mut state, dirty);
+        self.groups.insert(group, state);
+        spilled
+    }
+
+    /// Returns whether the group's large command is waiting for disk space.
+    pub(crate) fn awaits_space(&self, group: GroupId) -> bool {
+        self.unfinished.contains(&group)
+            && self
+                .groups
+                .get(&group)
+                .and_then(|state| state.unfinished.as_ref())
+                .is_some_and(|it| it.awaits_space)
+    }
+
+    /// Tries again to spill the commands that are waiting for disk space.
+    pub(crate) fn retry_spills(&mut self) -> Result<(), StorageError> {
+        let waiting: Vec<_> =
+            self.unfinished.iter().copied().filter(|it| self.awaits_space(*it)).collect();
+        waiting.into_iter().try_for_each(|group| self.end_step(group, u64::MAX))
+    }
+
+    /// Applies an entry whose results were published before, with all of its steps.
+    pub(super) fn apply_again(
+        &self,
+        state: &mut GroupState<M>,
+        entry: &Entry,
+        mut root: Option<&mut Membership>,
+    ) -> Result<(), StorageError> {
+        // An origin other than this process's produces no replies.
+        let (origin, mut ignored) = (!self.origin, BatchBuilder::new(Default::default()));
+        let steps = Some(Steps { budget: STEP_RECORDS, is_first: true });
+        loop {
+            let dirty = self.store.sizes().dirty_bytes;
+            if state.apply_entry(entry, origin, root.as_deref_mut(), &mut ignored, steps)?
+                != Progress::NotYet
+            {
+                return Ok(());
+            }
+            self.spill(state, dirty)?;
+        }
+    }
+
+    fn spill(&self, state: &mut GroupState<M>, dirty: u64) -> Result<(), StorageError> {
         let before = state.unfinished.as_mut().expect("the command is unfinished");
         before.dirty_bytes += self.store.sizes().dirty_bytes.saturating_sub(dirty);
-        if may_spill && before.dirty_bytes >= self.cache_bytes_max / SPILL_DIVISOR {
-            before.dirty_bytes = 0;
-            state.machine.trees().into_iter().try_for_each(|tree| tree.spill())?;
+        // On a nearly full disk, leave the space to checkpoints for as long as memory allows.
+        let bytes_max = self.cache_bytes_max.saturating_add(UNSPILLED_BYTES_MAX);
+        let due =
+            if self.is_short_of_space() { bytes_max } else { self.cache_bytes_max / SPILL_DIVISOR };
+        if self.running.is_none() && before.dirty_bytes >= due {
+            let mut has_space = true;
+            for tree in state.machine.trees() {
+                has_space &= tree.try_spill()?;
+            }
+            if has_space {
+                before.dirty_bytes = 0;
+            }
+            before.awaits_space = before.dirty_bytes >= bytes_max;
         }
         self.store.enforce_cache_limit();
         Ok(())

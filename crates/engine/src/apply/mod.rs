@@ -388,7 +388,7 @@ impl<M: StateMachine> Applier<M> {
             self.unsaved_bytes += entry.cost() as u64;
             self.applied_bytes += entry.cost() as u64;
             self.unsaved_entries += 1;
-            if progress == Progress::AppliedLarge {
+            if progress == Progress::AppliedLarge || batch.is_full(budget) {
                 break;
             }
             if cold_reads() != cold_before && i >= prefetched_until {

@@ -286,12 +286,9 @@ impl<M: StateMachine> Applier<M> {
         let Replay { state, root } = &mut replay;
         let mut root = root.as_mut().map(|(root, tree)| Membership { root, tree });
         M::Extension::begin_batch(&mut state.machine, &self.policy);
-        // The clients that proposed these entries already have their replies. Use an `origin` other
-        // than this process's, so that the replay produces no replies.
-        let (origin, mut ignored) = (!self.origin, BatchBuilder::new(Default::default()));
         for entry in entries {
             if entry.index == state.meta.applied.next() && entry.index <= until {
-                state.apply_entry(entry, origin, root.as_mut(), &mut ignored, None)?;
+                self.apply_again(state, entry, root.as_mut())?;
             }
         }
         Ok(replay)

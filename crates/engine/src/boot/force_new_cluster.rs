@@ -82,7 +82,8 @@ pub fn caught_up<M: StateMachine>(
             if entries.is_empty() {
                 break;
             }
-            member.state.applier.apply(group, &entries)?;
+            let budget = member.state.bounds.compact_entries;
+            member.state.applier.apply_within(group, &entries, Some(budget))?;
         }
         next = member.state.applier.groups().find(|other| *other > group);
     }

@@ -120,6 +120,8 @@ pub struct ApplyWorker<M: StateMachine> {
     copies: CopyWindow,
     /// No checkpoint is attempted before this time.
     retry_ms: u64,
+    /// When a large command that is waiting for disk space next tries to get it.
+    spill_retry_ms: Option<u64>,
     reported_space: StoreSpace,
     reported_version: ClusterVersion,
     defragment_began_ms: Option<u64>,
@@ -150,6 +152,7 @@ impl<M: StateMachine> ApplyWorker<M> {
             age: FileAge::default(),
             copies: CopyWindow::default(),
             retry_ms: 0,
+            spill_retry_ms: None,
             reported_space: StoreSpace::default(),
             defragment_began_ms: None,
             busy_ms: 0,
@@ -174,11 +177,13 @@ impl<M: StateMachine> ApplyWorker<M> {
         }
     }
 
-    /// Returns whether `job` has to wait until a quarantine ends.
+    /// Returns whether `job` has to wait until a quarantine ends, or until the disk has space for its
+    /// group's large command.
     fn must_wait(&self, job: &ApplyWorkerJob) -> bool {
         let is_install = matches!(job, ApplyWorkerJob::Install(_));
         job.changes().is_some_and(|group| {
             self.applier.is_quarantined(group) && !is_install
+                || self.applier.awaits_space(group)
                 || self.applier.is_frozen() && group != GroupId::ROOT
         })
     }
@@ -203,6 +208,24 @@ impl<M: StateMachine> ApplyWorker<M> {
                 }
             }))
         }));
+        self.requeue();
+    }
+
+    /// Resumes the large commands that were waiting for disk space and now have it.
+    fn retry_spills(&mut self, now_ms: u64) -> Result<(), StorageError> {
+        let Some(mut at_ms) = self.spill_retry_ms else { return Ok(()) };
+        if now_ms >= at_ms && !self.applier.is_checkpoint_running() {
+            self.applier.retry_spills()?;
+            at_ms = now_ms + RETRY_MS;
+        }
+        // Do this after every step, because the wait also ends if the group is removed.
+        self.requeue();
+        self.spill_retry_ms = (!self.parked.is_empty()).then_some(at_ms);
+        Ok(())
+    }
+
+    /// Parks the jobs that have to wait, and resumes the others.
+    fn requeue(&mut self) {
         let jobs: Vec<_> = self.parked.drain(..).chain(self.changes.drain(..)).collect();
         jobs.into_iter().for_each(|job| self.add(job));
     }
@@ -372,6 +395,7 @@ impl<M: StateMachine> ApplyWorker<M> {
             self.applier.request_checkpoint();
         }
         self.follow_quarantines(&mut effects);
+        self.retry_spills(now_ms)?;
         // If this step created or loaded groups, publish their read-only views before its other
         // effects. A client that created a group then finds it as soon as the response arrives, and
         // the group's watchers miss no events.
@@ -474,6 +498,10 @@ impl<M: StateMachine> ApplyWorker<M> {
                     let group = job.group;
                     self.changes.push_front(ApplyWorkerJob::Apply(job));
                     self.end_turn(group);
+                    if self.applier.awaits_space(group) {
+                        self.spill_retry_ms = Some(now_ms + RETRY_MS);
+                        self.requeue();
+                    }
                     return Ok(());
                 }
                 self.newest = Some(job);

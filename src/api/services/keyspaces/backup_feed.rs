@@ -8,11 +8,14 @@ use crate::api::convert::event_to_proto;
 use crate::api::proto::etcdserverpb::WatchResponse;
 use crate::api::proto::quorate as pb;
 use crate::api::responses::step_stream::unfold;
-use crate::kv::mvcc::watch::{CreateRequest, WatchOut};
-use crate::kv::mvcc::{KeyspaceView, ReadError};
+use crate::api::services::watch::large_events::interrupted;
+use crate::kv::mvcc::watch::{CreateRequest, LargeRevision, WatchOut};
+use crate::kv::mvcc::{FeedEnd, FeedLimits, KeyspaceView, ReadError};
 use crate::kv::types::keyspace::keyspace_id;
 use crate::kv::types::{ApiError, GroupId, KeyRange, LeaseId, Phase, StorageError};
 use crate::member::long_reads::slice_steps;
+use crate::member::stored_events::StoredEvents;
+use crate::member::watches::WatchOutput;
 use crate::member::{NodeHandle, WatchStream};
 use bytes::Bytes;
 use quorate_engine::io::biased_select;
@@ -114,7 +117,8 @@ impl KeyspacesService {
             return Ok(Box::pin(remote.follow(request).await?.into_inner()));
         }
         let node = self.local_replica(group).await?;
-        let feed = Feed { node, next: params.start_revision, watch: None, is_created: false };
+        let feed =
+            Feed { node, next: params.start_revision, watch: None, large: None, is_created: false };
         Ok(Box::pin(unfold(Some(feed), |feed: Option<Feed>| async move {
             let mut feed = feed?;
             let message = feed.next().await;
@@ -183,6 +187,8 @@ struct Feed {
     node: NodeHandle,
     next: i64,
     watch: Option<WatchStream>,
+    /// The rest of a large revision, which is sent in fragments.
+    large: Option<StoredEvents>,
     is_created: bool,
 }
 
@@ -192,11 +198,16 @@ impl Feed {
             if !self.node.has_state() || self.node.host_of(self.node.group()).is_some() {
                 return Err(ApiError::KeyspaceElsewhere.into());
             }
+            if let Some(large) = &mut self.large {
+                let (events, is_last) = large.next_part().await.map_err(interrupted)?;
+                self.next = large.large.revision + 1;
+                self.large.take_if(|_| is_last);
+                let events = events.iter().map(|event| event_to_proto(event, false)).collect();
+                return Ok(WatchResponse { events, fragment: !is_last, ..Default::default() });
+            }
             if self.watch.is_none() && !self.node.is_closed() {
                 let watch = self.node.open_watch()?;
-                let all = Bytes::from_static(b"\0");
-                let (range, start_revision) = (KeyRange::new(all.clone(), all), self.next);
-                watch.create(CreateRequest { range, start_revision, ..Default::default() });
+                watch.create(self.request());
                 watch.exempt_from_limit();
                 self.watch = Some(watch);
             }
@@ -204,8 +215,12 @@ impl Feed {
                 return Ok(WatchResponse { created: true, ..Default::default() });
             }
             let message = match &self.watch {
-                Some(watch) => match watch.next().await {
-                    Some(out) => self.convert(out)?,
+                Some(watch) => match watch.next_output().await {
+                    Some(WatchOutput::Messages(out)) => self.convert(out)?,
+                    Some(WatchOutput::Large(large)) => {
+                        self.large = Some(large);
+                        continue;
+                    }
                     None => {
                         self.watch = None;
                         continue;
@@ -216,6 +231,15 @@ impl Feed {
             if message.canceled || !message.events.is_empty() {
                 return Ok(message);
             }
+        }
+    }
+
+    fn request(&self) -> CreateRequest {
+        let all = Bytes::from_static(b"\0");
+        CreateRequest {
+            range: KeyRange::new(all.clone(), all),
+            start_revision: self.next,
+            ..Default::default()
         }
     }
 
@@ -249,12 +273,17 @@ impl Feed {
                 () = self.node.sleep_until(self.node.now() + CLOSED_POLL) => Ok(message),
             };
         }
-        let wanted = &mut |key: &[u8]| !key.is_empty();
-        match view.feed(self.next, i64::MAX, BATCH_RECORDS, BATCH_BYTES, false, wanted) {
-            Ok(feed) => {
+        let limits =
+            FeedLimits { records: BATCH_RECORDS, bytes: BATCH_BYTES, revision_bytes: BATCH_BYTES };
+        match view.feed_within(self.next, i64::MAX, limits, false, &mut |key, _| !key.is_empty()) {
+            Ok((feed, end)) => {
                 let events = feed.revisions.iter().flat_map(|revision| revision.events.iter());
                 message.events = events.map(|event| event_to_proto(event, false)).collect();
                 self.next = feed.next;
+                if let FeedEnd::LargeRevision(_) = end {
+                    let large = LargeRevision::new(self.request(), self.next, &view);
+                    self.large = Some(StoredEvents::new(self.node.clone(), large, view));
+                }
             }
             Err(ReadError::Api(ApiError::Compacted)) => {
                 (message.canceled, message.compact_revision) = (true, view.compact_revision());

@@ -94,3 +94,28 @@ fn a_conversion_step_is_bounded_by_bytes_as_well_as_by_records() {
     // A record costs one unit, and one more for each KiB.
     assert_eq!([100, 4 << 10, 19 << 10].map(steps), [Some(2), Some(10), Some(40)]);
 }
+
+#[test]
+fn saved_bytes_are_counted_in_old_data_under_writes_restarts_and_compactions() {
+    let mut fixture = Fixture::new();
+    write(&mut fixture, 0..1);
+    fixture.keyspace.enable_compression();
+    write(&mut fixture, 1..3);
+    assert_eq!(fixture.keyspace.view().uncompressed_bytes(), fixture.keyspace.bytes());
+    fixture.keyspace.count_saved_bytes();
+    fixture.keyspace.convert_step(70).unwrap();
+    write(&mut fixture, 3..4);
+    let revision = fixture.keyspace.revision() - 10;
+    fixture.ok(Command::Compact(CompactRequest { revision, physical: false }));
+    while fixture.keyspace.compact_step(40).unwrap() || fixture.keyspace.is_converting() {
+        fixture.keyspace.convert_step(9).unwrap();
+        fixture.checkpoint();
+        let (counted, found) = fixture.keyspace.recount_saved_bytes().unwrap();
+        assert_eq!(counted, found);
+    }
+    let before = fixture.keyspace.view().uncompressed_bytes();
+    fixture.put("large", &"v".repeat(1_000_000));
+    fixture.reopen();
+    assert!(!fixture.keyspace.is_converting());
+    assert!(fixture.keyspace.view().uncompressed_bytes().abs_diff(before + 1_000_000) < 20_000);
+}

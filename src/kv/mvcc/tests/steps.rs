@@ -1,7 +1,10 @@
 //! Tests of commands that are applied in steps.
 
 use super::*;
-use crate::kv::mvcc::watch::{CreateRequest, Hub, StreamId};
+use crate::kv::mvcc::watch::{CreateRequest, Hub, StreamId, WatchOut};
+use crate::kv::types::command::{Compare, CompareResult, CompareTarget};
+use crate::kv::types::load::{LoadChunk, Version};
+use crate::kv::types::reply::ReplyOp;
 
 fn filled() -> Fixture {
     let mut fixture = Fixture::new();
@@ -54,8 +57,8 @@ fn steps_give_the_same_outcome_as_a_single_call() {
     ]);
     for command in [delete("k", "l"), delete("k05", "\0"), revoke(&[2, 3, 1]), Command::Txn(txn)] {
         let mut whole = filled();
-        assert!(whole.keyspace.may_delete_more_than(&command, 20).unwrap());
-        assert!(!whole.keyspace.may_delete_more_than(&command, 60).unwrap());
+        assert!(whole.keyspace.is_large(&command, 20).unwrap());
+        assert!(!whole.keyspace.is_large(&command, 60).unwrap());
         let expected = whole.apply(&command);
         for budget in [1, 2, 5, 13] {
             let mut fixture = filled();
@@ -109,4 +112,102 @@ fn too_many_events_are_left_to_the_watchers_of_those_keys() {
     assert_eq!(hub.counts().unsynced, 4);
     while hub.catch_up(&fixture.keyspace.view(), 100).unwrap() {}
     assert_eq!(hub.counts().pending_events, 1 + 20 + 1 + 1);
+}
+
+fn with_large_values() -> Fixture {
+    let mut fixture = Fixture::new();
+    (0..10).for_each(|key| _ = fixture.put(&format!("k{key}"), &key.to_string().repeat(150_000)));
+    fixture
+}
+
+fn rewrite() -> TxnRequest {
+    let put = |key| PutRequest {
+        ignore_value: true,
+        prev_kv: true,
+        ..put_request(&format!("k{key}"), "")
+    };
+    then((0..10).flat_map(|key| [RequestOp::Put(put(key)), op_range("k", "l", 0)]).collect())
+}
+
+#[test]
+fn compares_and_rewrites_of_large_values_take_steps() {
+    let target = CompareTarget::Value(Bytes::new());
+    let compare = vec![Compare { range: range("k", "l"), result: CompareResult::Greater, target }];
+    let nested = RequestOp::Txn(TxnRequest { compare, ..then(vec![op_delete("k3", "")]) });
+    for command in [rewrite(), then(vec![nested.clone(), nested])].map(Command::Txn) {
+        let (mut whole, mut fixture) = (with_large_values(), with_large_values());
+        assert!(fixture.keyspace.is_large(&command, 100).unwrap());
+        let (applied, _, steps) = in_steps(&mut fixture, &command, 100);
+        assert!(steps >= 4 && applied.reply == whole.apply(&command).reply);
+        assert_eq!(fixture.keyspace.state_hash(), whole.keyspace.state_hash());
+    }
+}
+
+#[test]
+fn deferred_reads_see_the_state_at_their_place_in_the_txn() {
+    let mut fixture = with_large_values();
+    let before = fixture.range(all()).kvs;
+    for (at, replies) in fixture.txn(rewrite()).replies.chunks(2).enumerate() {
+        let [ReplyOp::Put { reply: put, .. }, ReplyOp::Range { reply, .. }] = replies else {
+            panic!("other replies")
+        };
+        assert!(put.prev_kv.as_ref() == Some(&before[at]));
+        assert!(
+            reply.kvs[..=at].iter().all(|kv| kv.version == 2)
+                && reply.kvs[at + 1..] == before[at + 1..]
+        );
+    }
+}
+
+#[test]
+fn a_backup_chunk_can_take_steps() {
+    let version = |main: i64| Version {
+        revision: Revision::new(main, 0),
+        create: main,
+        version: 1,
+        lease: LeaseId::NONE,
+        key: main.to_string().into(),
+        value: Some("v".into()),
+    };
+    let command = Command::Load(Box::new(LoadChunk {
+        versions: (2..30).map(version).collect(),
+        ..LoadChunk::default()
+    }));
+    let (mut whole, mut fixture) = (Fixture::new(), Fixture::new());
+    let (applied, _, steps) = in_steps(&mut fixture, &command, 5);
+    assert_eq!((applied, steps), (whole.apply(&command), 6));
+    assert_eq!(fixture.keyspace.state_hash(), whole.keyspace.state_hash());
+}
+
+#[test]
+fn a_large_revision_is_not_buffered_and_its_compaction_cancels_the_watcher() {
+    let mut fixture = with_large_values();
+    let start_revision = fixture.apply(&Command::Txn(rewrite())).revision;
+    let revision = fixture.put("other", "v").revision;
+    let mut hub = Hub::new(revision, 1000);
+    hub.defer_large_revisions();
+    let [fast, slow, narrow] = [(1, "l"), (2, "l"), (3, "k1")].map(|(id, end)| {
+        hub.open_stream(StreamId(id));
+        hub.create(
+            StreamId(id),
+            CreateRequest { range: range("k", end), start_revision, ..CreateRequest::default() },
+        );
+        hub.take(StreamId(id), 0);
+        StreamId(id)
+    });
+    let view = fixture.keyspace.view();
+    while hub.catch_up(&view, 100).unwrap() {}
+    assert!(hub.counts().pending_events == 1 && !hub.is_at_large(narrow));
+    let out = hub.take_large(fast, &view).unwrap().read_all(&view).unwrap();
+    assert!(
+        matches!(out, Some(WatchOut::Events { batches, .. }) if batches[0].iter().count() == 10)
+    );
+    fixture.ok(Command::Compact(CompactRequest { revision, physical: false }));
+    assert!(hub.take_large(slow, &fixture.keyspace.view()).is_none());
+    hub.catch_up(&fixture.keyspace.view(), 100).unwrap();
+    assert!(matches!(
+        hub.take(slow, 0)[..],
+        [WatchOut::Canceled { compact_revision: Some(_), .. }]
+    ));
+    assert_eq!(hub.watcher_count(), 2);
 }

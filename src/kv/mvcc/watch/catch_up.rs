@@ -1,10 +1,11 @@
 //! Catches up unsynced watchers from the stored history (the feed). Several watchers share each
 //! read.
 
-use super::hub::{Hub, refs_bytes, refs_for};
+use super::hub::{Hub, refs_bytes, refs_for, trimmed};
 use super::index::WatcherKey;
 use super::messages::{EventRefs, Picked, StreamId, WatchOut};
 use crate::kv::mvcc::error::ReadError;
+use crate::kv::mvcc::feed::{FeedEnd, FeedLimits, event_bytes};
 use crate::kv::mvcc::view::KeyspaceView;
 use crate::kv::types::{ApiError, StorageError};
 use quorate_raft::buggify;
@@ -15,6 +16,10 @@ const CATCH_UP_REVISIONS_MAX: usize = 1000;
 /// Maximum number of watchers in one catch-up pass. New events cannot be published during a pass,
 /// so this limits their delay.
 const CATCH_UP_WATCHERS_MAX: usize = 256;
+/// Bytes of events after which a pass ends, and beyond which a revision counts as `large`.
+const PASS_BYTES: usize = 1 << 20;
+/// Replaces `PASS_BYTES` while the streams together use over half of their buffer space.
+const SHORT_PASS_BYTES: usize = 64 << 10;
 
 impl Hub {
     /// Advances unsynced watchers towards the latest published revision, and cancels those whose
@@ -38,21 +43,30 @@ impl Hub {
         let Some(&(from, _)) = ready.first() else { return Ok(false) };
         let ready: BTreeSet<WatcherKey> = ready.into_iter().map(|(_, key)| key).collect();
         let prev_kv = ready.iter().any(|key| self.watchers[key].request.prev_kv);
-        let feed = view.feed(
+        let is_short = self.buffered_bytes >= self.total_bytes_max / 2;
+        let bytes = self.buffer_bytes_max.min(if is_short { SHORT_PASS_BYTES } else { PASS_BYTES });
+        let revision_bytes = if self.defers_large {
+            buggify::limit("large-revision", bytes, 200)
+        } else {
+            usize::MAX
+        };
+        let feed = view.feed_within(
             from,
             until.min(from.saturating_add(
                 buggify::limit("catch-up-revisions", CATCH_UP_REVISIONS_MAX, 16) as i64 - 1,
             )),
-            records_max,
-            self.buffer_bytes_max,
+            FeedLimits { records: records_max, bytes, revision_bytes },
             prev_kv,
-            &mut |key| {
+            &mut |key, revision| {
                 let mut wanted = false;
-                self.unsynced.each(key, &mut |watcher| wanted |= ready.contains(&watcher));
+                self.unsynced.each(key, &mut |watcher| {
+                    wanted = wanted
+                        || ready.contains(&watcher) && self.watchers[&watcher].next <= revision;
+                });
                 wanted
             },
         );
-        let feed = match feed {
+        let (feed, end) = match feed {
             Ok(feed) => feed,
             Err(ReadError::Storage(error)) => return Err(error),
             Err(ReadError::Api(ApiError::Compacted)) => {
@@ -67,6 +81,13 @@ impl Hub {
                 self.send_events(key, batches, bytes);
             }
             self.advance(key, stopped.unwrap_or(feed.next));
+            // The revision may be small for the watchers of other keys, so they try again.
+            if let (FeedEnd::LargeRevision(at), watcher) = (&end, &self.watchers[&key])
+                && watcher.next == feed.next
+                && watcher.request.range.contains(at)
+            {
+                self.mark_large(key);
+            }
         }
         self.check();
         Ok(self.lagging.range(..=(until, WatcherKey::MAX)).any(|(_, key)| self.has_capacity(*key)))
@@ -86,6 +107,7 @@ impl Hub {
         // Bytes that this pass adds to each stream's buffer.
         let mut added: BTreeMap<StreamId, usize> = BTreeMap::new();
         for stretch in revisions {
+            let all_bytes = stretch.events.iter().map(event_bytes).sum();
             let mut picked: BTreeMap<WatcherKey, Vec<u32>> = BTreeMap::new();
             for (at, event) in stretch.events.iter().enumerate() {
                 self.unsynced.each(&event.kv.key, &mut |key| {
@@ -120,7 +142,7 @@ impl Hub {
                 }
                 *added += bytes;
                 share.1 += bytes;
-                share.0.push(refs);
+                share.0.push(trimmed(refs, watcher.request.prev_kv, bytes, all_bytes));
             }
         }
         shares
@@ -130,7 +152,7 @@ impl Hub {
         let stream = &self.streams[&self.watchers[&key].stream];
         let is_half_empty = stream.bytes < self.buffer_bytes_max / 2
             && self.buffered_bytes < self.total_bytes_max / 2;
-        is_half_empty || stream.queue.is_empty()
+        (is_half_empty || stream.queue.is_empty()) && !self.watchers[&key].is_marked
     }
 
     fn cancel_compacted(&mut self, compact_revision: i64) {
@@ -162,7 +184,7 @@ impl Hub {
 
     /// Records that an unsynced watcher has been sent all revisions before `next`, and marks it as
     /// synced if it has caught up.
-    fn advance(&mut self, key: WatcherKey, next: i64) {
+    pub(super) fn advance(&mut self, key: WatcherKey, next: i64) {
         let watcher = self.watchers.get_mut(&key).expect("a caught-up watcher exists");
         let next = next.max(watcher.next);
         self.lagging.remove(&(watcher.next, key));

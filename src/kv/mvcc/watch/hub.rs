@@ -1,6 +1,7 @@
 //! The watch hub: streams, their watchers and their queues of outgoing messages.
 
 use super::index::{Index, WatcherKey};
+use super::large::Marker;
 use super::messages::{
     CreateRequest, EventRefs, Filters, Picked, StreamId, WatchOut, WatchRefusal,
 };
@@ -23,6 +24,10 @@ const MESSAGE_BYTES: usize = 96;
 /// Maximum bytes of a queued message to which a watcher's new events are appended. Appending is
 /// cheaper than sending another message. This limit is far below any client's message size limit.
 const COALESCED_BYTES_MAX: usize = 64 << 10;
+
+/// Maximum number of pairs of an event and its watcher when a revision is published. Beyond it, the
+/// watchers catch up from the feed, a few at a time.
+const MATCHES_MAX: usize = 1 << 20;
 
 /// Maximum number of watchers for which `Hub::check` runs in debug builds.
 const WATCHERS_CHECKED_MAX: usize = 1_000;
@@ -60,6 +65,8 @@ pub(super) struct Watcher {
     /// Sequence number of the last `WatchOut::Events` queued for this watcher. New events may be
     /// appended to that message while it is still in the stream's queue.
     pub(super) message: Option<u64>,
+    /// Whether the watcher waits for its stream to reach the marker of a large revision.
+    pub(super) is_marked: bool,
 }
 
 #[derive(Debug, Default)]
@@ -83,11 +90,16 @@ pub(super) struct Stream {
     /// Whether the stream has already been added to `Hub::ready`, the list of streams that have
     /// messages to send.
     pub(super) announced: bool,
+    pub(super) markers: VecDeque<Marker>,
 }
 
 impl Stream {
+    /// Whether a large revision must be sent before the next message.
+    pub(super) fn is_at_marker(&self) -> bool {
+        self.markers.front().is_some_and(|marker| marker.before == self.taken)
+    }
     /// Returns the sequence number that the next queued message gets.
-    fn next_number(&self) -> u64 {
+    pub(super) fn next_number(&self) -> u64 {
         self.taken + self.queue.len() as u64
     }
     /// Returns the queued message with sequence number `number`, together with its size in bytes.
@@ -128,6 +140,7 @@ pub struct Hub {
     /// Total bytes of the keys and range ends that are being watched. A watcher is left out if its
     /// key and range end total at most `WATCH_KEY_BYTES_FREE`.
     pub(super) key_bytes: usize,
+    pub(super) defers_large: bool,
 }
 
 /// Returns how many bytes a watched range counts towards `WATCH_KEYS_BYTES_MAX`: the length of its
@@ -158,6 +171,7 @@ impl Hub {
             prev_kv_watchers: 0,
             events_sent: 0,
             key_bytes: 0,
+            defers_large: false,
             buffered_bytes: 0,
         }
     }
@@ -260,6 +274,7 @@ impl Hub {
         let Some(stream) = self.streams.get_mut(&id) else { return false };
         self.buffered_bytes -= std::mem::take(&mut stream.bytes);
         stream.queue.clear();
+        stream.markers.clear();
         let mut gone = Vec::new();
         while gone.len() < watchers_max
             && let Some((_, key)) = stream.watchers.pop_first()
@@ -324,6 +339,7 @@ impl Hub {
             sent_ms: self.now_ms,
             due_ms: self.now_ms.saturating_add(self.progress_interval_ms),
             message: None,
+            is_marked: false,
         };
         if watcher.synced {
             self.synced.insert(&watcher.request.range, key);
@@ -418,8 +434,16 @@ impl Hub {
             "revision {revision} published after {}",
             self.revision
         );
+        let Some(picks) = self.pick(&events) else {
+            let keys = || events.iter().map(|event| &event.kv.key);
+            let range = |(low, high): (&Bytes, &Bytes)| {
+                KeyRange::new(low.clone(), [high, &[0][..]].concat())
+            };
+            return self.skip_changes(revision, keys().min().zip(keys().max()).map(range).as_ref());
+        };
         self.revision = revision;
-        for (key, picked) in self.pick(&events) {
+        let all_bytes = events.iter().map(event_bytes).sum();
+        for (key, picked) in picks {
             let watcher = &self.watchers[&key];
             if watcher.next > revision {
                 continue;
@@ -431,9 +455,11 @@ impl Hub {
             let is_full =
                 after > self.buffer_bytes_max || self.buffered_bytes + bytes > self.total_bytes_max;
             let lacks_values = watcher.request.prev_kv && !has_prev_kv;
-            if lacks_values || (!stream.queue.is_empty() && is_full) {
+            let is_large = self.defers_large && bytes > self.buffer_bytes_max;
+            if lacks_values || is_large || (!stream.queue.is_empty() && is_full) {
                 self.fall_behind(key, revision);
             } else {
+                let refs = trimmed(refs, watcher.request.prev_kv, bytes, all_bytes);
                 self.send_events(key, [refs], bytes);
             }
         }
@@ -472,21 +498,28 @@ impl Hub {
     }
 
     /// Returns the synced watchers that match `events`, in a fixed order, each with the events that
-    /// it matches.
-    fn pick(&self, events: &[Event]) -> Vec<(WatcherKey, Picked)> {
+    /// it matches. Returns `None` if there are more than `MATCHES_MAX` matches.
+    fn pick(&self, events: &[Event]) -> Option<Vec<(WatcherKey, Picked)>> {
         if let [event] = events {
             let mut picked = Vec::new();
             self.synced.each(&event.kv.key, &mut |key| picked.push((key, Picked::All)));
             picked.sort_unstable_by_key(|(key, _)| *key);
-            return picked;
+            return Some(picked);
         }
+        let mut matches = 0;
         let mut picked: BTreeMap<WatcherKey, Vec<u32>> = BTreeMap::new();
         for (at, event) in events.iter().enumerate() {
             let at = u32::try_from(at).expect("a command has less than 2^32 changes");
-            self.synced.each(&event.kv.key, &mut |key| picked.entry(key).or_default().push(at));
+            self.synced.each(&event.kv.key, &mut |key| {
+                matches += 1;
+                picked.entry(key).or_default().push(at);
+            });
+            if matches > buggify::limit("watch-matches", MATCHES_MAX, 8) {
+                return None;
+            }
         }
         let of = |(key, positions)| (key, Picked::of(positions, events.len()));
-        picked.into_iter().map(of).collect()
+        Some(picked.into_iter().map(of).collect())
     }
 
     /// Removes a watcher from all of the hub's structures except its stream's `watchers` map.
@@ -567,7 +600,7 @@ impl Hub {
         let mut out = Vec::new();
         let mut taken = 0;
         while let Some((_, bytes)) = stream.queue.front() {
-            if !out.is_empty() && taken + bytes > bytes_max {
+            if stream.is_at_marker() || !out.is_empty() && taken + bytes > bytes_max {
                 break;
             }
             let (mut message, bytes) = stream.queue.pop_front().expect("the front was just seen");
@@ -578,11 +611,11 @@ impl Hub {
             }
             self.events_sent += message.events() as u64;
             out.push(message);
+            stream.taken += 1;
         }
-        stream.taken += out.len() as u64;
         stream.bytes -= taken;
         self.buffered_bytes -= taken;
-        stream.announced = !stream.queue.is_empty();
+        stream.announced = !stream.queue.is_empty() || !stream.markers.is_empty();
         if stream.announced {
             self.ready.push(id);
         }
@@ -614,6 +647,24 @@ pub(super) fn refs_for(
         Picked::of(passing, events.len())
     };
     Some(EventRefs { revision, events: Arc::clone(events), picked })
+}
+
+/// Gives a watcher its own list of events if it receives only a small part (`bytes`) of the shared
+/// list (`all_bytes`). Its buffer would otherwise keep far more in memory than it counts.
+pub(super) fn trimmed(refs: EventRefs, prev_kv: bool, bytes: usize, all_bytes: usize) -> EventRefs {
+    if all_bytes <= 4 * (bytes + MESSAGE_BYTES) {
+        return refs;
+    }
+    let own = |event: &Event| Event {
+        kind: event.kind,
+        kv: event.kv.clone(),
+        prev_kv: event.prev_kv.clone().filter(|_| prev_kv),
+    };
+    EventRefs {
+        revision: refs.revision,
+        events: refs.iter().map(own).collect(),
+        picked: Picked::All,
+    }
 }
 
 pub(super) fn refs_bytes(refs: &EventRefs, prev_kv: bool) -> usize {

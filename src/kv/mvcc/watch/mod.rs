@@ -20,7 +20,8 @@
 //! ## Guarantees
 //!
 //! - A watcher gets every event from its start revision on, exactly once and in revision order.
-//! - All of a watcher's events for one revision arrive in one [`EventRefs`].
+//! - All of a watcher's events for one revision arrive in one [`EventRefs`], or are read from the
+//!   feed while they are sent (`large`).
 //! - A progress notification for a revision follows all of the watcher's events up to that revision
 //!   in the stream. For a requested notification, this holds for all watchers of the stream.
 //! - A watcher uses bounded memory. Once its stream's buffer is full, only its position in the feed
@@ -36,10 +37,13 @@
 mod catch_up;
 mod hub;
 mod index;
+mod large;
 mod messages;
 
 #[cfg(test)]
 mod tests;
 
 pub use hub::{Hub, HubCounts};
+#[doc(hidden)]
+pub use large::LargeRevision;
 pub use messages::{CreateRequest, EventRefs, Filters, Picked, StreamId, WatchOut, WatchRefusal};

@@ -1,0 +1,59 @@
+//! Checks what small commands expand to: the memory of their results, and the count from which a
+//! keyspace's uncompressed size follows.
+
+use super::invariants::is_corrupted;
+use super::raft::{Checked, ensure};
+use crate::world::World;
+use quorate::kv::AppliedBatch;
+use quorate::kv::types::GroupId;
+
+/// Bytes that a step may process for each record of its budget.
+const RECORD_BYTES: usize = 4 << 10;
+/// Number of stored values that a command may rewrite beyond the budget.
+const EXTRA_VALUES: usize = 2;
+/// The history is scanned after one batch in this many.
+const RECOUNT_ONE_IN: u64 = 64;
+
+impl World {
+    /// Checks the values in a batch's events. A command that is applied at once may hold a step's
+    /// worth, besides those in its own entry, and one in steps as much as the overwrite buffer. The
+    /// earlier commands of the batch may hold another step's worth.
+    pub fn check_expansion(&mut self, m: usize, batch: &AppliedBatch) -> Checked {
+        let worker = &self.live(m).member.state;
+        let Some(job) = worker.newest() else { return Ok(()) };
+        let step = worker.bounds.compact_entries * RECORD_BYTES;
+        let earlier = if job.entries.len() > 1 { step } else { 0 };
+        let own = job.entries.last().map_or(0, |entry| entry.data.len());
+        let at_once = earlier + step + own + EXTRA_VALUES * self.plan.value_bytes_max;
+        let bound = at_once.max(self.plan.buffer_bytes() as usize);
+        let events = batch.changes.events.events.iter().flat_map(|(_, events)| events);
+        let held: usize = events.map(|event| event.kv.value.len()).sum();
+        ensure!(
+            held <= bound && !is_corrupted("command-memory"),
+            "command-memory",
+            "member {m} group {} holds {held} bytes of values after entry {}, which has {own} \
+             bytes; the limit is {bound}",
+            batch.group,
+            batch.index
+        );
+        match batch.index.0.is_multiple_of(RECOUNT_ONE_IN) {
+            true => self.check_saved_bytes(m, batch.group),
+            false => Ok(()),
+        }
+    }
+
+    pub fn check_saved_bytes(&mut self, m: usize, group: GroupId) -> Checked {
+        // Make no extra reads from a disk that is damaged or about to fail.
+        if self.slots[m].damaged.is_some() || self.slots[m].armed_disk_fault.is_some() {
+            return Ok(());
+        }
+        let Some(keyspace) = self.live(m).applier().machine(group) else { return Ok(()) };
+        let (counted, found) = keyspace.recount_saved_bytes().expect("the disk is intact");
+        ensure!(
+            counted == found && !is_corrupted("uncompressed-size"),
+            "uncompressed-size",
+            "member {m} group {group} counts {counted} saved bytes, but its history has {found}"
+        );
+        Ok(())
+    }
+}

@@ -1,0 +1,177 @@
+//! Limits the growth that the size of a request does not show.
+//!
+//! The quota counts compressed data, but snapshots, backups, hashes and clients get it uncompressed.
+//! So a keyspace's uncompressed size is limited too, to a multiple of its quota.
+//!
+//! A put with `ignore_value` stores the key's value again. The core, which checks the quota, cannot
+//! read that value, so it is measured here. Only a few such rewrites are in flight at a time, because
+//! none of them sees the growth of the others.
+
+use super::{NodeHandle, Shared};
+use crate::kv::mvcc::{KeyspaceView, quota_cost, rewritten_keys};
+use crate::kv::types::limits::UNCOMPRESSED_QUOTAS_MAX;
+use crate::kv::types::{ApiError, Command, GroupId};
+use bytes::Bytes;
+use quorate_engine::core::quota::fits;
+use quorate_engine::io::until;
+use quorate_engine::runtime::shared::lock;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+/// Maximum number of a keyspace's values that are being rewritten through this member. A txn with
+/// more runs alone.
+const REWRITES_MAX: usize = 64;
+const REWRITE_WAIT_MAX: Duration = Duration::from_secs(5);
+/// A rewrite of at most this size is left to the core, which raises NOSPACE as etcd does.
+const UNCHECKED_BYTES: u64 = 64 << 10;
+
+/// What a member tracks of one keyspace's growth.
+#[derive(Debug)]
+pub(super) struct Growth {
+    /// A named keyspace's uncompressed size and its own quota.
+    uncompressed_bytes: AtomicU64,
+    quota_bytes: AtomicU64,
+    rewrites: Semaphore,
+}
+
+impl Default for Growth {
+    fn default() -> Growth {
+        Growth {
+            uncompressed_bytes: 0.into(),
+            quota_bytes: 0.into(),
+            rewrites: Semaphore::new(REWRITES_MAX),
+        }
+    }
+}
+
+impl Growth {
+    pub fn set_size(&self, view: &KeyspaceView) {
+        self.uncompressed_bytes.store(view.uncompressed_bytes(), Ordering::Relaxed);
+    }
+    pub fn set_quota(&self, bytes: u64) {
+        self.quota_bytes.store(bytes, Ordering::Relaxed);
+    }
+}
+
+/// The `Growth` of every keyspace on a member, including those that are evicted from memory.
+#[derive(Debug, Default)]
+pub(super) struct Growths {
+    default: Growth,
+    named: Mutex<BTreeMap<GroupId, Arc<Growth>>>,
+}
+
+/// Returns the `Growth` of a named keyspace that is being opened, and forgets destroyed keyspaces.
+pub(super) fn open(shared: &Shared, group: GroupId, view: &KeyspaceView) -> Arc<Growth> {
+    let mut named = lock(&shared.frontend.growths.named);
+    // The caller holds the lock on all slots, so do not wait for another lock.
+    if let Ok(root) = shared.root.try_lock()
+        && named.len() > 2 * root.catalogue.groups.len()
+    {
+        named.retain(|group, it| {
+            Arc::strong_count(it) > 1 || root.catalogue.groups.contains_key(group)
+        });
+    }
+    let growth = named.entry(group).or_default();
+    growth.set_size(view);
+    growth.clone()
+}
+
+/// Why a write may not be proposed.
+pub(crate) enum Refusal {
+    Other(ApiError),
+    /// The keyspace's uncompressed size would be `bytes`.
+    Uncompressed {
+        bytes: u64,
+        limit: u64,
+    },
+}
+
+impl From<ApiError> for Refusal {
+    fn from(error: ApiError) -> Refusal {
+        Refusal::Other(error)
+    }
+}
+
+impl NodeHandle {
+    fn growth(&self) -> &Growth {
+        self.limiter().map_or(&self.shared.frontend.growths.default, |limiter| &limiter.growth)
+    }
+
+    /// Returns the uncompressed size of a named keyspace, without loading it into memory.
+    pub(crate) fn uncompressed_bytes_of(&self, group: GroupId) -> u64 {
+        let named = lock(&self.shared.frontend.growths.named);
+        named.get(&group).map_or(0, |it| it.uncompressed_bytes.load(Ordering::Relaxed))
+    }
+
+    /// Returns the limit on the uncompressed size of a keyspace with the quota `own`; 0 means none.
+    pub(crate) fn uncompressed_limit(&self, own: u64) -> u64 {
+        let quotas = [own, self.shared.frontend.quota_bytes].into_iter().filter(|bytes| *bytes > 0);
+        quotas.min().unwrap_or(0).saturating_mul(UNCOMPRESSED_QUOTAS_MAX)
+    }
+
+    /// Checks that the keyspace may grow by what `command` expands to. Keep the returned permit until
+    /// the command is applied.
+    pub(crate) async fn admit_growth(
+        &self,
+        has_caller: bool,
+        command: &Command,
+    ) -> Result<Option<SemaphorePermit<'_>>, Refusal> {
+        let (mut cost, mut permit) = (quota_cost(command), None);
+        // Applying refuses an unauthenticated write, whose sender must not learn any size.
+        if cost == 0 || !has_caller && self.auth_enabled() {
+            return Ok(None);
+        }
+        let keys = rewritten_keys(command);
+        if !keys.is_empty() {
+            let (held, bytes) = Box::pin(self.admit_rewrites(keys)).await?;
+            (permit, cost) = (Some(held), cost.saturating_add(bytes));
+        }
+        let limit = self.uncompressed_limit(self.growth().quota_bytes.load(Ordering::Relaxed));
+        let (stored, bytes) = {
+            let view = lock(&self.slot.view);
+            (view.bytes(), view.uncompressed_bytes())
+        };
+        // If nothing is compressed, the quota has been reached long before, and gives etcd's error.
+        if bytes == stored || fits(cost, bytes, limit) {
+            return Ok(permit);
+        }
+        if let Some(limiter) = self.limiter() {
+            limiter.refuse(ApiError::NoSpace);
+        }
+        Err(Refusal::Uncompressed { bytes: bytes.saturating_add(cost), limit })
+    }
+
+    /// Checks that the quotas and the disk have space for another copy of the values of `keys`. Returns
+    /// their uncompressed size.
+    async fn admit_rewrites(
+        &self,
+        mut keys: Vec<Bytes>,
+    ) -> Result<(SemaphorePermit<'_>, u64), ApiError> {
+        let permit = self.growth().rewrites.acquire_many(keys.len().min(REWRITES_MAX) as u32);
+        let permit = until(&*self.shared.io.clock, self.now() + REWRITE_WAIT_MAX, permit).await;
+        let permit = permit.and_then(Result::ok).ok_or(ApiError::TooManyRequests)?;
+        if keys.len() > 1 {
+            // An earlier txn may still be running, although its request has ended.
+            self.read_barrier().await?;
+        }
+        let (view, mut sum) = (self.view(), (0_u64, 0_u64));
+        let measured = self.run_in_slices(move || {
+            let Some(key) = keys.pop() else { return Some(Ok(sum)) };
+            let add = |(stored, whole)| sum = (sum.0 + stored, sum.1.saturating_add(whole));
+            view.version_bytes(key).map(add).err().map(Err)
+        });
+        let (stored, uncompressed) =
+            measured.await?.map_err(|error| self.read_failed(error.into()))?;
+        let pressure = *lock(&self.shared.pressure);
+        let has_space = fits(stored, pressure.in_use_bytes, self.shared.frontend.quota_bytes)
+            && fits(stored, self.view().bytes(), self.growth().quota_bytes.load(Ordering::Relaxed))
+            && stored <= pressure.free_bytes / 2;
+        if stored > UNCHECKED_BYTES && !has_space {
+            return Err(ApiError::NoSpace);
+        }
+        Ok((permit, uncompressed))
+    }
+}
