@@ -35,12 +35,55 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: member {{ $labels.Remote }} is unreachable from all other members"
           description: "Restart the member, or replace it as described in docs/recovery/one-member.md."
+      - alert: QuorateSeveralLeaders
+        expr: sum by (job) (etcd_server_is_leader{job=~".*(etcd|quorate).*"}) > 1
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.job }}: {{ $value }} members are leaders at once"
+          description: "Clients may see different data on different members. Run 'quorate ctl diagnose' with all endpoints, and delete no data directory."
+      - alert: QuorateMemberListsDiffer
+        expr: |
+          count by (job) (
+            count_values by (job, Remote) ("learner", quorate_member_is_learner)
+              < on (job) group_left count by (job) (count by (job, instance) (quorate_member_is_learner))
+          )
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.job }}: the members have different member lists"
+          description: "A member has missed a membership change, or runs a cluster of its own. Run 'quorate ctl diagnose' with all endpoints."
+      - alert: QuorateMemberRefused
+        expr: max by (job, Remote, reason) (quorate_peer_refused{by="local"})
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.job }}: member {{ $labels.Remote }} was refused by a peer ({{ $labels.reason }})"
+          description: "The member has not connected to that peer since. Run 'quorate ctl diagnose' for the remedy."
+      - alert: QuorateOperationPending
+        expr: |
+          max by (job, operation, subject) (
+            quorate_operation_pending
+              unless on (job, instance) (etcd_server_has_leader == 0 and on (job) etcd_server_has_leader == 1)
+          )
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.job }}: {{ $labels.operation }} of {{ $labels.subject }} is not finished"
+          description: "Run 'quorate ctl diagnose' to see what the operation needs."
+      - alert: QuorateClockOffset
+        expr: max by (job) (quorate_peer_clock_offset_seconds) > 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.job }}: the members' clocks differ"
+          description: "Certificates and JWTs may appear expired or not yet valid. Run 'quorate ctl diagnose' to see which members differ."
       - alert: QuorateAlarm
         expr: max by (job, alarm_type, server_id) (etcd_debugging_server_alarms{job=~".*(etcd|quorate).*"}) > 0
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.job }}: member {{ $labels.server_id }} has a {{ $labels.alarm_type }} alarm"
-          description: "NOSPACE means that writes that add data are refused; see docs/disk-full.md. CORRUPT means that the member's data differs from that of the other members; replace the member."
+          description: "NOSPACE means that writes that add data are refused; see docs/disk-full.md. CORRUPT means that the member's data differs from that of the other members; keep a copy of its data directory, and run 'quorate ctl diagnose'."
       - alert: QuorateDiskFull
         expr: max by (job, instance, file) (quorate_disk_full) == 1
         for: 1m
@@ -54,9 +97,13 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "Member {{ $labels.instance }} has damaged data that it cannot repair"
-          description: "No other member has supplied a good copy. Start any stopped members. See docs/recovery/damage.md."
+          description: "No other member has supplied a good copy. Run 'quorate ctl diagnose' to see whether a member is unreachable. See docs/recovery/damage.md."
+      # A member repairs some damage as it starts, before its first scrape, and increase() does not see that.
       - alert: QuorateStorageRepaired
-        expr: sum by (job, instance) (increase(quorate_storage_repairs_total[1h])) > 0
+        expr: |
+          sum by (job, instance) (increase(quorate_storage_repairs_total[1h])) > 0
+            or sum by (job, instance) (quorate_storage_repairs_total unless last_over_time(quorate_storage_repairs_total[1d] offset 1h)) > 0
+            or (sum by (job, instance) (quorate_storage_repairs_total) > 0 and on (job, instance) time() - process_start_time_seconds < 3600)
         labels: { severity: warning }
         annotations:
           summary: "Member {{ $labels.instance }} has repaired damaged data"

@@ -57,7 +57,7 @@ tests:
           - exp_labels: { job: quorate, instance: a, severity: critical }
             exp_annotations:
               summary: "Member a has damaged data that it cannot repair"
-              description: "No other member has supplied a good copy. Start any stopped members. See docs/recovery/damage.md."
+              description: "No other member has supplied a good copy. Run 'quorate ctl diagnose' to see whether a member is unreachable. See docs/recovery/damage.md."
       - eval_time: 20m
         alertname: QuorateStorageRepaired
         exp_alerts:
@@ -95,7 +95,7 @@ tests:
           - exp_labels: { job: quorate, alarm_type: NOSPACE, server_id: 8e9e05c52164694d, severity: critical }
             exp_annotations:
               summary: "quorate: member 8e9e05c52164694d has a NOSPACE alarm"
-              description: "NOSPACE means that writes that add data are refused; see docs/disk-full.md. CORRUPT means that the member's data differs from that of the other members; replace the member."
+              description: "NOSPACE means that writes that add data are refused; see docs/disk-full.md. CORRUPT means that the member's data differs from that of the other members; keep a copy of its data directory, and run 'quorate ctl diagnose'."
       - eval_time: 15m
         alertname: QuorateSpaceLow
         exp_alerts:
@@ -192,3 +192,75 @@ tests:
             exp_annotations:
               summary: "quorate: 500 keyspaces are unavailable"
               description: "QuorateKeyspaceUnavailable names at most 100 keyspaces. Run 'quorate ctl keyspace list' to see all of them."
+  # Member a runs a second cluster from minute 11 on. It has repaired damage before its first scrape, and b has after a restart.
+  - interval: 1m
+    input_series:
+      - { series: 'etcd_server_is_leader{job="quorate",instance="a"}', values: '0x10 1x40' }
+      - { series: 'etcd_server_is_leader{job="quorate",instance="b"}', values: '1x50' }
+      - { series: 'quorate_member_is_learner{job="quorate",instance="a",Remote="a"}', values: '0x50' }
+      - { series: 'quorate_member_is_learner{job="quorate",instance="a",Remote="b"}', values: '0x10 stale' }
+      - { series: 'quorate_member_is_learner{job="quorate",instance="b",Remote="a"}', values: '0x50' }
+      - { series: 'quorate_member_is_learner{job="quorate",instance="b",Remote="b"}', values: '0x50' }
+      - { series: 'quorate_peer_refused{job="quorate",instance="b",Remote="a",by="local",reason="data_directory"}', values: '_x11 1x40' }
+      - { series: 'quorate_operation_pending{job="quorate",instance="b",operation="member_removal",subject="a"}', values: '1x50' }
+      - { series: 'quorate_peer_clock_offset_seconds{job="quorate",instance="b",Remote="a"}', values: '0x10 60x40' }
+      - { series: 'quorate_storage_repairs_total{job="quorate",instance="a",kind="entry"}', values: '1x200' }
+      - { series: 'quorate_storage_repairs_total{job="quorate",instance="b",kind="entry"}', values: '0x20 1x180' }
+      - { series: 'process_start_time_seconds{job="quorate",instance="b"}', values: '0x99 6000x100' }
+    alert_rule_test:
+      - { eval_time: 10m, alertname: QuorateSeveralLeaders }
+      - eval_time: 35m
+        alertname: QuorateSeveralLeaders
+        exp_alerts:
+          - exp_labels: { job: quorate, severity: critical }
+            exp_annotations:
+              summary: "quorate: 2 members are leaders at once"
+              description: "Clients may see different data on different members. Run 'quorate ctl diagnose' with all endpoints, and delete no data directory."
+      - { eval_time: 10m, alertname: QuorateMemberListsDiffer }
+      - eval_time: 35m
+        alertname: QuorateMemberListsDiffer
+        exp_alerts:
+          - exp_labels: { job: quorate, severity: critical }
+            exp_annotations:
+              summary: "quorate: the members have different member lists"
+              description: "A member has missed a membership change, or runs a cluster of its own. Run 'quorate ctl diagnose' with all endpoints."
+      - { eval_time: 10m, alertname: QuorateMemberRefused }
+      - eval_time: 35m
+        alertname: QuorateMemberRefused
+        exp_alerts:
+          - exp_labels: { job: quorate, Remote: a, reason: data_directory, severity: critical }
+            exp_annotations:
+              summary: "quorate: member a was refused by a peer (data_directory)"
+              description: "The member has not connected to that peer since. Run 'quorate ctl diagnose' for the remedy."
+      - { eval_time: 10m, alertname: QuorateOperationPending }
+      - eval_time: 35m
+        alertname: QuorateOperationPending
+        exp_alerts:
+          - exp_labels: { job: quorate, operation: member_removal, subject: a, severity: warning }
+            exp_annotations:
+              summary: "quorate: member_removal of a is not finished"
+              description: "Run 'quorate ctl diagnose' to see what the operation needs."
+      - { eval_time: 10m, alertname: QuorateClockOffset }
+      - eval_time: 35m
+        alertname: QuorateClockOffset
+        exp_alerts:
+          - exp_labels: { job: quorate, severity: warning }
+            exp_annotations:
+              summary: "quorate: the members' clocks differ"
+              description: "Certificates and JWTs may appear expired or not yet valid. Run 'quorate ctl diagnose' to see which members differ."
+      - eval_time: 10m
+        alertname: QuorateStorageRepaired
+        exp_alerts:
+          - exp_labels: { job: quorate, instance: a, severity: warning }
+            exp_annotations:
+              summary: "Member a has repaired damaged data"
+              description: "No data is lost, but the member's disk may be failing. Check the disk."
+      - { eval_time: 90m, alertname: QuorateStorageRepaired }
+      - eval_time: 110m
+        alertname: QuorateStorageRepaired
+        exp_alerts:
+          - exp_labels: { job: quorate, instance: b, severity: warning }
+            exp_annotations:
+              summary: "Member b has repaired damaged data"
+              description: "No data is lost, but the member's disk may be failing. Check the disk."
+      - { eval_time: 170m, alertname: QuorateStorageRepaired }
