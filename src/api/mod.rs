@@ -14,6 +14,8 @@ pub mod admission;
 pub mod connection;
 mod console;
 pub mod convert;
+#[doc(hidden)]
+pub mod diagnosis;
 pub mod errors;
 pub mod gateway;
 pub mod grpc;

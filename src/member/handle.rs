@@ -20,7 +20,7 @@ use crate::kv::types::{
 };
 use crate::kv::{Action, Answer, Committed, KvAction, KvAnswer, Request};
 use crate::telemetry::logger::EventLogger;
-use crate::telemetry::metrics::{Page, Type};
+use crate::telemetry::metrics::Page;
 use quorate_engine::cluster::membership::MembershipChange;
 use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::core::action::Token;
@@ -272,14 +272,14 @@ impl NodeHandle {
             &self.shared.frontend.long_reads,
         );
         self.shared.frontend.metrics.file_age(page, self.shared.io.clock.now());
-        let name = "quorate_peer_initial_state_mismatch";
-        let help = "1 for each peer that was bootstrapped from different data than this member, \
-                    for example because the two were restored from different snapshots. This \
-                    member refuses to connect to such peers.";
-        page.family(name, Type::Gauge, help);
-        for peer in self.shared.streams.get().iter().flat_map(|it| it.mismatched_peers()) {
-            page.value(name, &[("Remote", &peer.to_string())], 1);
-        }
+        lock(&self.shared.frontend.metrics.recent).write_to(page, self.now());
+        let refusals = self.shared.streams.get().map(|it| it.refusals()).unwrap_or_default();
+        let called = self.shared.streams.get().and_then(|it| it.last_unknown_call());
+        crate::telemetry::metrics::refusals::write(
+            page,
+            &refusals,
+            called.map(|at| self.now().since(at)),
+        );
     }
 
     /// Queues `action` and waits for the response. Fails immediately if the queue is full.

@@ -24,6 +24,7 @@ use quorate_engine::boot::probation::{self, Probation};
 use quorate_engine::boot::{self, side_file};
 use quorate_engine::cluster::membership::cluster_id;
 use quorate_engine::io::{Io, biased_select, until};
+use quorate_engine::transport::announce;
 use quorate_engine::transport::first_contact::{CALL_EXPECTED_WITHIN, FirstContact};
 use quorate_engine::transport::roster::{self, Roster};
 use quorate_engine::types::url::address_of;
@@ -109,6 +110,13 @@ pub(super) async fn run(
             .write(&*disk, data_dir, incarnation)
             .map_err(failed)?;
     }
+    let listed = rosters.iter().find(|it| it.cluster == cluster).map_or(&[][..], |it| &it.members);
+    let (io, calls) = (&*io, FuturesUnordered::new());
+    for peer in listed.iter().filter(|it| it.id != node) {
+        calls.push(announce::lost_directory(io, cluster, node, peer));
+    }
+    // The start is refused whether or not the peers learn why.
+    until(&*io.clock, io.clock.now() + FIRST_START_TIMEOUT, calls.count()).await;
     let peers = superseded_by.filter(|_| peers.is_empty()).unwrap_or(peers);
     Err(StartError::AlreadyBootstrapped(refusal(options, node, &peers, found.is_some())))
 }

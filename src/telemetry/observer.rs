@@ -7,6 +7,7 @@ use quorate_engine::apply::snapshots::InstallStep;
 use quorate_engine::core::events::Event;
 use quorate_engine::multiraft::wire::NodeMessage;
 use quorate_engine::runtime::Observation;
+use quorate_engine::runtime::shared::lock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 /// Logs and counts one observation.
@@ -27,6 +28,7 @@ pub(crate) fn observe(shared: &Shared, observation: Observation<'_, Keyspace>) {
         }
         Observation::WalSynced(took) => {
             metrics.wal_fsync.observe(took);
+            lock(&metrics.recent).synced(shared.io.clock.now(), took);
             logger.synced(took);
         }
         Observation::Applied(batch, took) => metrics.count_batch(batch, took),
@@ -55,6 +57,7 @@ pub(crate) fn observe(shared: &Shared, observation: Observation<'_, Keyspace>) {
         Observation::PeerRemoved(peer) => metrics.forget(peer),
         Observation::RoundTrip(peer, took, clock_apart) => {
             metrics.round_trip(peer, took);
+            lock(&metrics.recent).round_trip(peer, took, clock_apart);
             logger.round_trip(peer, took, clock_apart);
         }
         _ => {}

@@ -36,6 +36,8 @@ fn assert_current(path: &str, generated: &str) {
 const LABELS_WHEN_UNHEALTHY: &[(&str, &[&str])] = &[
     ("etcd_debugging_server_alarms", &["alarm_type", "server_id"]),
     ("quorate_keyspace_unhealthy", &["keyspace", "state"]),
+    ("quorate_operation_pending", &["operation", "subject"]),
+    ("quorate_peer_refused", &["Remote", "by", "reason"]),
     ("quorate_peer_initial_state_mismatch", &["Remote"]),
 ];
 

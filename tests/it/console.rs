@@ -1,5 +1,6 @@
 //! Tests the web console in a real browser: what it shows of a cluster, and the actions it offers.
 
+use crate::diagnostics::verdict::{IGNORED, Verdict, two_leaders};
 use crate::harness::{Cluster, WAIT_TIMEOUT, free_port, http_get, is_quorate};
 use crate::http_client::HttpClient;
 use crate::keyspaces::ok;
@@ -84,6 +85,29 @@ impl Browser {
                       if (one) { one.value = arguments[1]; for (const kind of ['input', 'change']) one.dispatchEvent(new Event(kind, { bubbles: true })); }
                       return !!one;";
         until(selector, || self.run(script, &[selector, value]) == true);
+    }
+    /// Waits until the page lists the same problems and remedies as `diagnose`.
+    fn agrees_with(&self, diagnose: impl Fn() -> Verdict) {
+        let script = "return [...document.querySelectorAll('.wrong li')]
+                      .filter((it) => it.dataset.kind !== arguments[0]).map((it) => it.innerText.trim())";
+        let begun = Instant::now();
+        loop {
+            let (shown, verdict) = (self.run(script, &[IGNORED]), diagnose());
+            let shown = shown.as_array().expect("a list");
+            let is_same = |(shown, [kind, problem, remedy]): (&Value, &[String; 3])| {
+                // A browser words connection errors in its own way.
+                let start = problem.split_once(": ").filter(|_| kind == "unreachable");
+                let shown = shown.as_str().expect("text");
+                shown.starts_with(start.map_or(problem.as_str(), |it| it.0))
+                    && shown.contains(remedy)
+            };
+            if shown.len() == verdict.problems.len()
+                && shown.iter().zip(&verdict.problems).all(is_same)
+            {
+                return;
+            }
+            assert!(begun.elapsed() < WAIT_TIMEOUT, "{shown:#?}\n{verdict:#?}");
+        }
     }
     fn log_in(&self, name: &str, password: &str) {
         self.click("Log in");
@@ -248,6 +272,7 @@ fn unhealthy_keyspaces_are_named() {
         "keyspace shop has no quorum",
         "m3 is unreachable",
     ]);
+    browser.agrees_with(|| Verdict::of(&first.client(), &[]));
     browser.screenshot("cluster");
     browser.click("backups");
     assert!(browser.download_snapshot().contains("-incomplete.db "));
@@ -262,13 +287,28 @@ fn unhealthy_keyspaces_are_named() {
     until("the page", || http_get(&first.client(), "/console").is_ok());
     browser.run("location.reload()", &[]);
     browser.shows(&[
-        "this member is catching up",
+        "is catching up with the cluster",
         "connected to 0 of 2",
         "keyspace billing has no quorum",
     ]);
+    browser.agrees_with(|| Verdict::of(&first.client(), &[]));
     browser.screenshot("catching-up");
     browser.click("keyspaces");
     browser.shows(&["Cannot list the keyspaces", "staging\tno-replicas"]);
+}
+
+#[requires(chromedriver)]
+#[test]
+fn two_leaders_are_not_shown_as_healthy() {
+    if !is_quorate() {
+        return;
+    }
+    let (browser, cluster) = (Browser::open(), two_leaders());
+    let second = cluster.members[1].client();
+    browser.go(&format!("http://{second}/console"));
+    browser.shows(&["there are 2 leaders", "the member lists differ"]);
+    browser.agrees_with(|| Verdict::of(&second, &[]));
+    assert!(!browser.text().contains("Healthy"));
 }
 
 #[requires(chromedriver)]

@@ -1,6 +1,10 @@
 //! Tests the diagnostic commands and metrics that etcd does not have.
 
-use crate::harness::{Cluster, Member, free_port, http_get};
+mod failures;
+mod operations;
+pub mod verdict;
+
+use crate::harness::{Cluster, Member, http_get};
 use crate::keyspaces::{ctl, ok, tool};
 use quorate::kv::mvcc::incompressible_text;
 
@@ -38,14 +42,11 @@ fn top_and_diagnose_write_nothing_and_report_unreachable_members() {
     assert!(index(first) < before + 6);
 
     cluster.members[2].kill();
-    let (down, name) = (cluster.members[2].client(), cluster.members[2].name.clone());
+    let name = cluster.members[2].name.clone();
     let top = ok(&cluster.members[0], &["top", "--once", "--interval=10ms"]);
     assert!(top.lines().any(|line| line.contains(&name) && line.contains("unreachable")), "{top}");
-    cluster.members[2].set_flag("--listen-peer-urls", &format!("http://127.0.0.1:{}", free_port()));
-    cluster.members[2].start();
-    let cut_off = format!("{down} responds, but cannot reach a leader");
-    let is_reported = |_| ctl(&cluster.members[0], &["diagnose"]).stdout.contains(&cut_off);
-    assert!((0..100).any(is_reported));
+    let diagnosis = ctl(&cluster.members[0], &["diagnose"]).stdout;
+    assert!(diagnosis.contains(&format!("{name} is unreachable")), "{diagnosis}");
 }
 
 #[test]

@@ -35,6 +35,10 @@ enum What {
 }
 
 impl Endpoint {
+    pub fn is_hash(&self) -> bool {
+        matches!(self.what, What::Hashkv { .. })
+    }
+
     pub async fn run(&self, ctl: &Ctl) -> CommandResult {
         let endpoints = ctl.endpoints(self.cluster).await?;
         match self.what {
@@ -284,7 +288,7 @@ impl Ctl {
     ) -> (Vec<(String, T)>, Option<Failure>) {
         let (mut results, mut failed) = (Vec::new(), None);
         for endpoint in endpoints {
-            let answer = match self.connection.channel(endpoint).await {
+            let answer = match self.channel(endpoint).await {
                 Ok(member) => call(MaintenanceClient::new(member)).await.map_err(Failure::from),
                 Err(failure) => Err(failure),
             };

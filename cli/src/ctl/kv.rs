@@ -121,7 +121,7 @@ pub struct Compaction {
     args: Vec<String>,
     /// Wait until the old revisions have been removed from the store
     #[arg(long)]
-    physical: bool,
+    pub physical: bool,
 }
 
 /// Returns the `key` and `range_end` of a request for the given arguments and flags.

@@ -89,7 +89,7 @@ impl Defrag {
         let mut code = 0;
         for endpoint in ctl.endpoints(self.cluster).await? {
             let (begun, progress) = (Instant::now(), Progress::of_steps("defrag", 0));
-            let done = match ctl.connection.channel(&endpoint).await {
+            let done = match ctl.channel(&endpoint).await {
                 Ok(member) => MaintenanceClient::new(member)
                     .defragment(pb::DefragmentRequest {})
                     .await

@@ -4,6 +4,7 @@
 //! interruption at any point. Removing comes first, because the lost member counts towards the
 //! quorum size until then.
 
+use super::long_operations::is_timeout;
 use super::members::{print_added, urls};
 use super::{CommandResult, Ctl, Failure};
 use clap::Args;
@@ -46,11 +47,14 @@ impl Replace {
         let (name, peer_urls) = (&self.name, urls(&self.peer_urls)?);
         let wanted = normalized(&peer_urls).map_err(Failure::usage)?;
         let mut cluster = ctl.cluster().await?;
-        let deadline = Instant::now() + PATIENCE;
+        let mut deadline = Instant::now() + PATIENCE;
         let mut may_add = self.resume;
         loop {
             let request = pb::MemberListRequest { linearizable: true };
-            let list = cluster.member_list(request).await?.into_inner();
+            let list = match cluster.member_list(request).await {
+                Err(status) if may_add => return Err(resumable(status.into())),
+                list => list?.into_inner(),
+            };
             let (lost, added) = self.find(&list.members, &wanted)?;
             let step = match (lost, added) {
                 (Some(lost), _) => {
@@ -58,7 +62,25 @@ impl Replace {
                     let removed =
                         cluster.member_remove(pb::MemberRemoveRequest { id: lost.id }).await;
                     may_add = true;
-                    removed.map(|_| eprintln!("Removed member {:x} ({name})", lost.id))
+                    let removed = match removed {
+                        // The leader refuses the request if an earlier run's removal is pending.
+                        Err(status)
+                            if is_timeout(&status)
+                                || (self.resume
+                                    && status.message() == TEMPORARY[0]
+                                    && ctl.is_moving_from(lost.id).await) =>
+                        {
+                            ctl.wait_for_removal(lost.id, status).await.map_err(resumable)?;
+                            // The auth token may have expired in the meantime.
+                            cluster = ctl.cluster().await.map_err(resumable)?;
+                            Ok(())
+                        }
+                        removed => removed.map(drop),
+                    };
+                    removed.inspect(|()| {
+                        deadline = Instant::now() + PATIENCE;
+                        eprintln!("Removed member {:x} ({name})", lost.id);
+                    })
                 }
                 (None, Some(added)) => {
                     let member = Some(added.clone());
@@ -93,17 +115,12 @@ impl Replace {
             match step {
                 Ok(()) => {}
                 Err(status)
-                    if TEMPORARY.contains(&status.message()) && Instant::now() < deadline =>
+                    if (TEMPORARY.contains(&status.message()) || is_timeout(&status))
+                        && Instant::now() < deadline =>
                 {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
-                Err(status) => {
-                    let text = Failure::from(status).text;
-                    return Err(format!(
-                        "{text}. To complete the replacement, run the command again with --resume"
-                    )
-                    .into());
-                }
+                Err(status) => return Err(resumable(status.into())),
             }
         }
     }
@@ -153,6 +170,10 @@ impl Replace {
         }
         Ok((lost, added))
     }
+}
+
+fn resumable(Failure { text, .. }: Failure) -> Failure {
+    format!("{text}. To complete the replacement, run the command again with --resume").into()
 }
 
 fn normalized(urls: &[String]) -> Result<BTreeSet<String>, String> {

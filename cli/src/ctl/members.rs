@@ -1,6 +1,7 @@
 //! The `member` and `move-leader` commands.
 
 use super::kv::is_serializable;
+use super::long_operations::is_timeout;
 use super::output::{Printable, Printer, Renderings, Table};
 use super::{ClientChannel, CommandResult, Ctl, Failure, member_id};
 use clap::{Args, Subcommand};
@@ -85,7 +86,10 @@ impl Member {
             Member::Remove { args } => {
                 let id = id(args)?;
                 let request = pb::MemberRemoveRequest { id };
-                let reply = ctl.cluster().await?.member_remove(request).await?.into_inner();
+                let reply = match ctl.cluster().await?.member_remove(request).await {
+                    Err(status) if is_timeout(&status) => ctl.wait_for_removal(id, status).await?,
+                    reply => reply?.into_inner(),
+                };
                 changed(ctl, id, "removed from", &reply)
             }
             Member::Replace(replace) => replace.run(ctl).await,

@@ -25,6 +25,7 @@ mod kv;
 mod leases;
 mod load_test;
 mod locks;
+mod long_operations;
 mod maintenance;
 mod member_replace;
 mod members;
@@ -101,6 +102,9 @@ struct Ctl {
     debug: bool,
     #[arg(skip)]
     format: Format,
+    /// Whether the command takes longer with more data, and the user has set no timeout for it.
+    #[arg(skip)]
+    is_long: bool,
 }
 
 #[derive(Subcommand)]
@@ -266,10 +270,18 @@ pub(super) fn text(status: Status) -> String {
 /// and any output that remains to be printed.
 pub fn run(args: Vec<OsString>) -> Exit {
     let version = super::tool_version(&args, "quoratectl");
-    let cli: Cli = match parse_command_line(command(), args) {
+    let has_timeout = long_operations::has_timeout(&args);
+    let mut cli: Cli = match parse_command_line(command(), args) {
         Ok(cli) => cli,
         Err(exit) => return exit,
     };
+    cli.ctl.is_long = !has_timeout
+        && match &cli.command {
+            Command::Defrag(_) => true,
+            Command::Compaction(compaction) => compaction.physical,
+            Command::Endpoint(endpoint) => endpoint.is_hash(),
+            _ => false,
+        };
     let variables = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     unknown_variables(variables).iter().for_each(|line| eprintln!("{line}"));
     match cli.run(&version) {
@@ -415,11 +427,6 @@ impl Ctl {
             fields: Some(&|out| out.header(&reply.header())),
             ..Renderings::of(reply, &|out| out.line(line))
         })
-    }
-
-    /// Connects to any member. Requests on the channel time out after `--command-timeout`.
-    async fn member(&self) -> Result<ClientChannel, Failure> {
-        self.connection.any().await
     }
 }
 

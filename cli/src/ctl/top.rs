@@ -2,7 +2,7 @@
 
 use super::connection::timeout;
 use super::output::Format;
-use super::survey::{EndpointReport, Survey};
+use super::survey::{Detail, EndpointReport, Survey};
 use super::{CommandResult, Ctl, Failure, interrupted};
 use crate::common::format::{human_limit, human_size, table};
 use crate::common::terminal;
@@ -40,13 +40,13 @@ pub struct Top {
 impl Top {
     pub async fn run(&self, ctl: &Ctl) -> CommandResult {
         let mut interrupted = std::pin::pin!(interrupted()?);
-        let mut before = ctl.survey().await;
+        let mut before = ctl.survey(Detail::Members).await?;
         loop {
             biased_select! {
                 () = interrupted.as_mut() => return Ok(()),
                 () = tokio::time::sleep(self.interval) => {},
             }
-            let now = ctl.survey().await;
+            let now = ctl.survey(Detail::Members).await?;
             let rows = now.endpoints.iter().map(|report| Row::new(report, &before, &now));
             if ctl.format == Format::Json {
                 say!("{}", json!({ "members": rows.map(|row| row.json()).collect::<Vec<_>>() }));

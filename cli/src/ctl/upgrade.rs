@@ -2,6 +2,7 @@
 //! raise the cluster version.
 
 use super::connection::ClientChannel;
+use super::long_operations::is_timeout;
 use super::output::{Format, Printer, Renderings};
 use super::{CommandResult, Ctl, Failure};
 use clap::Subcommand;
@@ -79,18 +80,14 @@ impl Upgrade {
             Upgrade::Status => client.status(UpgradeStatusRequest {}).await,
             Upgrade::Finalize => client.finalize(UpgradeFinalizeRequest {}).await,
         };
-        response.map(tonic::Response::into_inner).map_err(|status| {
-            let is_late = matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled)
-                || status.message().starts_with("etcdserver: request timed out");
-            match self {
-                Upgrade::Finalize if is_late => Status::aborted(
-                    "finalizing the upgrade timed out, because a member does not respond or there \
+        response.map(tonic::Response::into_inner).map_err(|status| match self {
+            Upgrade::Finalize if is_timeout(&status) => Status::aborted(
+                "finalizing the upgrade timed out, because a member does not respond or there \
                      is no quorum. The upgrade may already be permanent on some members. To see \
                      which members can still be rolled back, run \"quorate ctl upgrade status\". \
                      When all members are healthy, run \"quorate ctl upgrade finalize\" again",
-                ),
-                _ => status,
-            }
+            ),
+            _ => status,
         })
     }
 }
@@ -194,11 +191,6 @@ pub(super) fn releases(status: &UpgradeStatusResponse) -> String {
     releases.into_iter().map(with_members).collect::<Vec<_>>().join(", ")
 }
 
-pub(super) fn has_mixed_releases(status: &UpgradeStatusResponse) -> bool {
-    let known = status.members.iter().map(|it| &it.release).filter(|it| !it.is_empty());
-    known.collect::<BTreeSet<_>>().len() > 1
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -228,7 +220,6 @@ mod tests {
         assert!(summary(&mixed).ends_with("still run an older release: b."));
         assert_eq!(releases(&mixed), "0.1.0 (b), 0.2.0 (a)");
         let mut upgraded = status(1, [2, 2]);
-        assert!(has_mixed_releases(&mixed) && !has_mixed_releases(&upgraded));
         assert!(summary(&upgraded).contains("will not be finalized automatically"));
         for (seconds, text) in [(86_399, "24h 0m"), (330, "5m 30s"), (45, "45s"), (0, "1s")] {
             upgraded.finalizes_in_seconds = Some(seconds);

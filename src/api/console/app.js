@@ -2,9 +2,9 @@
 
 import { html, render, useEffect, useReducer, useState } from './vendor/preact.js';
 import { Refused, fromHash, keyspace, signIn, signOut, user } from './api.js';
-import { findings, follow, samples } from './survey.js';
+import { follow, samples } from './survey.js';
 import { Cluster } from './cluster.js';
-import { healthFindings, pollHealth } from './health.js';
+import { pollHealth } from './health.js';
 import { Keyspaces, Selector } from './keyspaces.js';
 import { Keys } from './keys.js';
 import { Watch } from './watch.js';
@@ -46,22 +46,23 @@ function App() {
   const [[room, rest], go] = useState(place());
   const [trouble, setTrouble] = useState(null);
   const [health, setHealth] = useState(null);
+  const [diagnosis, setDiagnosis] = useState({});
   const [signsIn, setSignsIn] = useState(false);
   const [, again] = useReducer((n) => n + 1, 0);
   useEffect(() => {
     addEventListener('hashchange', () => go(place()));
     addEventListener('popstate', () => go(place()));
     pollHealth(setHealth);
-    follow((error) => (setTrouble(error), again()));
+    follow((error, found) => (setTrouble(error), setDiagnosis(found)));
   }, []);
   const now = samples.at(-1);
-  const wrong = [...(health ? healthFindings(health) : []), ...(now ? findings(now) : [])];
+  const wrong = diagnosis.problems ?? [];
   const isClusterTab = CLUSTER_TABS.includes(room);
   const scope = isClusterTab ? '' : keyspace();
   const Room = ROOMS[room];
   // Whoever has to sign in, or whose time is over.
   const isStranger = trouble instanceof Refused;
-  const verdict = isStranger ? ['', 'Login required'] : trouble ? ['bad', trouble.isRunning ? 'Not serving' : 'Unreachable'] : !now || !health ? ['', 'Loading'] : wrong.length ? ['bad', `${wrong.length} ${wrong.length === 1 ? 'problem' : 'problems'}`] : ['good', 'Healthy'];
+  const verdict = isStranger ? ['', 'Login required'] : trouble ? ['bad', trouble.isRunning ? 'Not serving' : 'Unreachable'] : !now || !health ? ['', 'Loading'] : diagnosis.error ? ['bad', 'Not checked'] : wrong.length ? ['bad', `${wrong.length} ${wrong.length === 1 ? 'problem' : 'problems'}`] : ['good', 'Healthy'];
   return html`
     <header>
       <a class="name" href="#cluster">Quorate</a>
@@ -75,7 +76,7 @@ function App() {
     <main>
       ${trouble && !isStranger && html`<p class="card bad" role="alert">This member is ${trouble.isRunning ? 'running but not serving requests' : 'unreachable'}: ${trouble.message}</p>`}
       ${(signsIn || (isStranger && !scope)) && html`<${SignIn} key=${`sign-in ${scope}`} scope=${scope} why=${isStranger && !scope ? trouble.message : ''} done=${() => (setSignsIn(false), scope || setTrouble(null))} />`}
-      <${Room} key=${`${room} ${scope}`} now=${now} health=${health} wrong=${wrong} rest=${rest} who=${user(scope)} />
+      <${Room} key=${`${room} ${scope}`} now=${now} health=${health} diagnosis=${diagnosis} rest=${rest} who=${user(scope)} />
     </main>`;
 }
 

@@ -65,11 +65,15 @@ function Member({ member, newest, leader }) {
   </tr>`;
 }
 
-export function Cluster({ now, wrong }) {
-  const problems = wrong.length > 0 && html`<section class="card wrong"><h2>Problems</h2><ul>${wrong.map(([what, help, alarm]) => html`<li>
-      <strong>${what}</strong>: ${help}.
-      ${alarm && html` <${Act} label="Disarm alarm" run=${() => askCluster('maintenance/alarm', { action: 'DEACTIVATE', ...alarm })} />`}</li>`)}</ul></section>`;
-  if (!now) return problems || html`<p>Loading member status …</p>`;
+export function Cluster({ now, diagnosis: { problems: wrong = [], notes = [], error } }) {
+  const disarm = () => Promise.all(now.alarms.filter(({ alarm }) => alarm === 'NOSPACE').map((alarm) => askCluster('maintenance/alarm', { action: 'DEACTIVATE', ...alarm })));
+  const problems = html`
+    ${error && html`<p class="card bad" role="alert">Cannot check for problems: ${error.message}</p>`}
+    ${wrong.length > 0 && html`<section class="card wrong"><h2>Problems</h2><ul>${wrong.map(({ kind, problem, remedy }) => html`<li data-kind=${kind}>
+      <strong>${problem}</strong>: ${remedy}.
+      ${now && kind === 'alarm-nospace' && html` <${Act} label="Disarm alarm" run=${disarm} />`}</li>`)}</ul></section>`}
+    ${notes.length > 0 && html`<section class="card"><h2>Notes</h2><ul>${notes.map((note) => html`<li>${note}</li>`)}</ul></section>`}`;
+  if (!now) return error || wrong.length ? problems : html`<p>Loading member status …</p>`;
   const leader = now.members.find((member) => member.leads);
   return html`
     ${problems}

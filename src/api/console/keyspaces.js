@@ -2,14 +2,13 @@
 
 import { html, useState } from './vendor/preact.js';
 import { count, isKeyspaceName, keyspace, selectKeyspace, size } from './api.js';
-import { PROBLEMS } from './health.js';
+import { STATES } from './health.js';
 import { Command } from './parts.js';
 
 /** @typedef {import('./health.js').Health} Health */
 /** @typedef {import('./health.js').Keyspace} Keyspace */
 
 const PAGE_ROWS = 100;
-const STATES = [...Object.keys(PROBLEMS), 'healthy'];
 
 /**
  * A drop-down for a user who may list the keyspaces; a text field for a tenant, who may not.

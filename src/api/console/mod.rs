@@ -4,6 +4,8 @@
 //! data. The page reads and changes everything through the JSON gateway and `/metrics`, with the
 //! permissions of the logged-in user.
 
+pub mod findings;
+
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderValue, Response, header};
 
@@ -23,6 +25,7 @@ const FILES: &[(&str, &str, &str)] = &[
     file!("app.js", SCRIPT),
     file!("backups.js", SCRIPT),
     file!("cluster.js", SCRIPT),
+    file!("findings.js", SCRIPT),
     file!("health.js", SCRIPT),
     file!("keys.js", SCRIPT),
     file!("keyspaces.js", SCRIPT),

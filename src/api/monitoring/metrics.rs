@@ -118,15 +118,7 @@ pub fn keyspaces(page: &mut Page, node: &NodeHandle) {
         placements(page, node);
         crate::api::services::upgrade::metrics(page, node);
         crate::api::services::storage::metrics(page, node);
-        let name = "quorate_member_is_learner";
-        page.family(
-            name,
-            Type::Gauge,
-            "1 if the member whose ID is in the Remote label is a learner, 0 if it votes.",
-        );
-        for member in root.members.values() {
-            page.value(name, &[("Remote", &member.id.to_string())], u64::from(member.is_learner));
-        }
+        super::cluster_metrics::write(page, node);
         let (in_memory, evictions) = node.eviction_counts();
         page.renamed(
             "quorate_keyspaces_unfolded",

@@ -1,5 +1,6 @@
 //! Metrics, health checks and traces.
 
+mod cluster_metrics;
 pub mod health_checks;
 pub mod metrics;
 pub(crate) mod rpc_latency;

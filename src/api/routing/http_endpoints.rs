@@ -76,6 +76,12 @@ pub async fn answer(
         && let Some(file) = console::file(request.uri().path())
     {
         file
+    } else if options.gateway
+        && options.console
+        && request.method() == Method::POST
+        && request.uri().path() == console::findings::PATH
+    {
+        console::findings::answer(request.into_body()).await
     } else {
         let (head, _) = request.into_parts();
         page(&front, &head.method, &head.uri).await

@@ -7,10 +7,13 @@
 
 mod histogram;
 mod page;
+mod recent;
+pub(crate) mod refusals;
 mod text;
 
 pub use histogram::Histogram;
 pub use page::{Page, Type};
+pub(crate) use recent::SLOW_FSYNC;
 
 use crate::kv::AppliedBatch;
 use crate::kv::mvcc::LeaseChange;
@@ -58,6 +61,7 @@ pub struct Metrics {
     pub compacted_at: AtomicU64,
     /// 1 while this member is loading a Raft snapshot of any keyspace, otherwise 0.
     pub snapshot_applies: AtomicU64,
+    pub(crate) recent: Mutex<recent::Recent>,
     applied: Mutex<ApplyTotals>,
     peers: Mutex<BTreeMap<NodeId, PeerMetrics>>,
 }
@@ -172,6 +176,7 @@ impl Default for Metrics {
                 lease_ttls: Histogram::new(1.0, 24),
             }),
             peers: Mutex::default(),
+            recent: Mutex::default(),
         }
     }
 }
@@ -279,9 +284,11 @@ impl Metrics {
     /// Counts a lost connection to a peer.
     pub fn disconnected(&self, peer: NodeId) {
         self.peer(peer, |peer| peer.disconnected += 1);
+        lock(&self.recent).forget(peer);
     }
     /// Drops the metrics of a removed member, as etcd does.
     pub fn forget(&self, peer: NodeId) {
+        lock(&self.recent).forget(peer);
         let mut peers = lock(&self.peers);
         peers.remove(&peer);
         self.update_snapshot_applies(&peers);

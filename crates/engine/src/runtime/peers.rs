@@ -25,7 +25,7 @@ use crate::transport::{
 use crate::types::url::address_of;
 use crate::types::{ClusterId, Incarnation, Member, NodeId};
 use bytes::{Bytes, BytesMut};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
@@ -54,9 +54,11 @@ pub struct Streams<F: Frontend> {
     shared: OnceLock<Weak<Shared<F>>>,
     /// Rate limit for warnings about peers that reject this member.
     refusal_log_limit: RateLimiter,
-    /// Peers whose handshake failed because they were bootstrapped or restored from different data
-    /// than this member. A peer is removed from the set once a connection to it succeeds.
-    mismatched: Mutex<BTreeSet<NodeId>>,
+    /// The latest refusal by either side, for each known peer that has not connected since. It
+    /// outlasts the peer's process, because a refused member usually exits.
+    refusals: Mutex<BTreeMap<(NodeId, RefusedBy), Refusal>>,
+    /// When this member last refused a caller that is neither a peer nor a removed member.
+    unknown_call: Mutex<Option<Mono>>,
 }
 
 impl<F: Frontend> Streams<F> {
@@ -70,7 +72,8 @@ impl<F: Frontend> Streams<F> {
             advertised: Mutex::default(),
             shared: OnceLock::new(),
             refusal_log_limit: RateLimiter::new(10 * ASK_EVERY, 10, 1),
-            mismatched: Mutex::default(),
+            refusals: Mutex::default(),
+            unknown_call: Mutex::default(),
         })
     }
 
@@ -150,6 +153,7 @@ impl<F: Frontend> Streams<F> {
             peers.remove_peer(id);
             known.remove(&id);
             lock(&self.advertised).remove(&id);
+            lock(&self.refusals).retain(|(peer, _), _| *peer != id);
             if let Some(shared) = self.shared.get().and_then(Weak::upgrade) {
                 F::observe(&shared, Observation::PeerRemoved(id));
             }
@@ -246,9 +250,30 @@ impl<F: Frontend> Streams<F> {
     /// Returns the current members that were bootstrapped or restored from different data than this
     /// member.
     pub fn mismatched_peers(&self) -> Vec<NodeId> {
-        let mismatched = lock(&self.mismatched).clone();
+        let refusals = self.refusals().into_iter();
+        let mismatched =
+            refusals.filter(|(_, it)| matches!(it, Refusal::InitialStateMismatch { .. }));
+        mismatched.map(|((peer, _), _)| peer).collect()
+    }
+    /// Returns the latest refusal by either side, for each peer that has not connected since.
+    #[doc(hidden)]
+    pub fn refusals(&self) -> BTreeMap<(NodeId, RefusedBy), Refusal> {
+        lock(&self.refusals).clone()
+    }
+    /// Returns when this member last refused a caller that is neither a peer nor a removed member.
+    #[doc(hidden)]
+    pub fn last_unknown_call(&self) -> Option<Mono> {
+        *lock(&self.unknown_call)
+    }
+    /// Any caller can claim an ID, so a refusal counts only for a known peer that is not connected.
+    fn note_refusal(&self, peer: NodeId, by: RefusedBy, refusal: &Refusal, now: Mono) {
         let known = lock(&self.known);
-        mismatched.into_iter().filter(|id| known.contains_key(id)).collect()
+        let mut refusals = lock(&self.refusals);
+        if known.contains_key(&peer) && self.peers.get().is_some_and(|peers| !peers.is_up(peer)) {
+            refusals.insert((peer, by), refusal.clone());
+        } else if !known.contains_key(&peer) && !matches!(refusal, Refusal::RemovedMember { .. }) {
+            *lock(&self.unknown_call) = Some(now);
+        }
     }
     /// Stops the transport and closes all peer connections.
     pub fn stop(&self) {
@@ -267,6 +292,9 @@ impl<F: Frontend> Streams<F> {
     /// Handles a transport event. Called from the transport's tasks.
     fn event(&self, event: PeerEvent) {
         let Some(shared) = self.shared.get().and_then(Weak::upgrade) else { return };
+        if let PeerEvent::Refused { peer, by, refusal, .. } = &event {
+            self.note_refusal(*peer, *by, refusal, shared.io.clock.now());
+        }
         match event {
             PeerEvent::Frame { from, frame } => {
                 let message = match frame {
@@ -291,7 +319,7 @@ impl<F: Frontend> Streams<F> {
             PeerEvent::Up { peer } => {
                 tracing::info!("remote-peer-id" = %peer, "peer became active");
                 lock(&self.book).accepted_by(peer);
-                lock(&self.mismatched).remove(&peer);
+                lock(&self.refusals).retain(|(id, _), _| *id != peer);
                 if let Some(release) = self.release(peer) {
                     shared.core.send(Action::PeerSupports { peer, version: release.supported });
                 }
@@ -346,9 +374,6 @@ impl<F: Frontend> Streams<F> {
                 }
                 _ => {}
             },
-            PeerEvent::Refused { refusal: Refusal::InitialStateMismatch { id, .. }, .. } => {
-                lock(&self.mismatched).insert(id);
-            }
             PeerEvent::Refused { .. } => {}
         }
     }

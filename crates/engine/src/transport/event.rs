@@ -77,7 +77,7 @@ pub enum PeerEvent {
 }
 
 /// The side that refused a handshake.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RefusedBy {
     /// This member refused the peer.
     Us,

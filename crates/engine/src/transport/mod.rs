@@ -28,6 +28,8 @@
 //! and `peers` (the handle), and then read `state`, `outbox`, `dial` and `accept`.
 
 mod accept;
+#[doc(hidden)]
+pub mod announce;
 pub mod book;
 mod dial;
 mod dial_back;

@@ -1,0 +1,88 @@
+// Asks every member what `quorate ctl diagnose` asks, and has the page's member derive the findings from the answers.
+// The rules are in src/api/diagnosis/, and none belongs here.
+
+import { askCluster, metrics, page } from './api.js';
+
+// The bulk of /metrics, which no finding needs.
+const UNUSED = /^(#|grpc_|(?!etcd_disk_wal_fsync)\w+_bucket|quorate_keyspace_(?!alarms|unhealthy|refused)|quorate_keyspace_.* 0$)/;
+// With more unhealthy keyspaces in all reports together, the request would be too large. /metrics still counts them.
+const KEYSPACES_MAX = 3_000;
+
+/**
+ * @typedef {object} Report One endpoint's answers. A request that failed leaves null.
+ * @property {string} base Empty for the page's own member.
+ * @property {any} status
+ * @property {?Error} error Why there is no status.
+ * @property {string} text The content of /metrics, or empty.
+ * @property {ReturnType<typeof metrics>} lines
+ * @property {?number} readMs
+ * @property {any} list
+ * @property {any} upgrade
+ * @property {any} keyspaces
+ */
+
+/** @type {(report: Report) => boolean} */
+export const responds = ({ status, text }) => Boolean(status || text);
+
+/** @type {(base: string) => Promise<Report>} */
+async function probe(base) {
+  const [answer, text] = await Promise.all([
+    askCluster('maintenance/status', {}, base).catch((error) => error),
+    page('/metrics', base).then(String, () => ''),
+  ]);
+  const [status, error] = answer instanceof Error ? [null, answer] : [answer, null];
+  /** @type {(path: string, body?: object) => ?Promise<any>} */
+  const optional = (path, body) => status && askCluster(path, body, base).catch(() => null);
+  const hasLeader = status?.leader || text.includes('\netcd_server_has_leader 1');
+  const begun = performance.now();
+  const [readMs, list, upgrade, keyspaces] = await Promise.all([
+    hasLeader ? page('/readyz/linearizable_read', base).then(() => performance.now() - begun, () => null) : null,
+    optional('cluster/member/list'),
+    optional('upgrade/status'),
+    !text || text.includes('\nquorate_keyspace_unhealthy{') ? optional('keyspace/status', { serializable: true }) : null,
+  ]);
+  return { base, status, error, text, lines: metrics(text), readMs, list, upgrade, keyspaces };
+}
+
+/** @type {(report: Report) => string[][]} The client URLs of each member that the report lists. */
+const listedUrls = ({ list, lines }) =>
+  list?.members?.map(({ clientURLs = [] }) => clientURLs) ??
+  lines.flatMap(([name, labels]) => (name === 'quorate_member_info' ? [/client_urls="([^"]+)"/.exec(labels)?.[1].split(',') ?? []] : []));
+
+/** @returns {Promise<Report[]>} The reports of the page's own member, and then of every member that any report lists. */
+export async function probeAll() {
+  const own = await probe('');
+  const reports = [own];
+  const self = own.list?.members?.find(({ ID }) => ID === own.status.header.member_id);
+  const known = new Set([location.origin, ...(self?.clientURLs ?? [])]);
+  /** @type {(urls: string[]) => Promise<unknown>} */
+  const visit = async (urls) => {
+    if (urls.some((url) => known.has(url))) return;
+    urls.forEach((url) => known.add(url));
+    for (const url of urls) {
+      const report = await probe(url);
+      reports.push(report);
+      if (responds(report)) return Promise.all(listedUrls(report).map(visit));
+    }
+  };
+  await Promise.all(listedUrls(own).map(visit));
+  return reports;
+}
+
+/**
+ * @param {Report[]} reports
+ * @returns {Promise<{problems: {kind: string, problem: string, remedy: string}[], notes: string[]}>}
+ */
+export async function diagnose(reports) {
+  const body = reports.map(({ base, status, error, text, readMs, list, upgrade, keyspaces }) => {
+    const unhealthy = (keyspaces?.keyspaces ?? []).flatMap(({ name, phase, health }) => (health?.state ? [{ name, phase, health }] : []));
+    return {
+      endpoint: base || location.origin, status, error: error?.message, readMs, list, upgrade,
+      metrics: text.split('\n').filter((line) => !UNUSED.test(line)).join('\n'),
+      keyspaces: keyspaces && unhealthy.length * reports.length <= KEYSPACES_MAX ? { ...keyspaces, keyspaces: unhealthy } : null,
+    };
+  });
+  const response = await fetch('/console/findings', { method: 'POST', body: JSON.stringify(body), signal: AbortSignal.timeout(10_000) });
+  if (!response.ok) throw new Error(await response.text());
+  return response.json();
+}

@@ -1,0 +1,189 @@
+//! The facts that several checks need, parsed once from the reports.
+
+use super::report::EndpointReport;
+use super::{list, printable};
+use crate::api::proto::etcdserverpb as pb;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Prefix of the entry in `StatusResponse::errors` by which a member reports that its disk is full.
+/// A full disk raises no alarm while the other members still form a quorum.
+pub const DISK_FULL: &str = "quorate: NOSPACE on this member: ";
+
+/// A process that has responded.
+pub struct Member<'a> {
+    pub report: &'a EndpointReport,
+    /// 0 if the member has not said it.
+    pub id: u64,
+    /// The name and the endpoint, for messages.
+    pub label: String,
+    pub leads: bool,
+    /// `None` if the member has not said it.
+    pub has_leader: Option<bool>,
+    pub is_learner: bool,
+    pub is_catching_up: bool,
+    pub is_damaged: bool,
+    /// The remedy for the member's full disk, if it has one.
+    pub full_disk: Option<&'a str>,
+    /// The member's own member list, or empty if it is unknown.
+    pub members: BTreeMap<u64, pb::Member>,
+    /// Whether the member is connected to each of its peers.
+    pub peers: BTreeMap<u64, bool>,
+}
+
+impl<'a> Member<'a> {
+    fn new(report: &'a EndpointReport) -> Member<'a> {
+        let (id, status) = (report.id(), report.status.as_ref().ok());
+        let flag = |name| report.gauge(name).map(|value| value > 0.0);
+        let described =
+            status.and_then(|it| it.errors.iter().find_map(|it| it.strip_prefix(DISK_FULL)));
+        let exported = (report.sum("quorate_disk_full") > 0.0)
+            .then_some("free up space on the full disk. See docs/disk-full.md");
+        let peers = report.series("etcd_network_active_peers");
+        Member {
+            report,
+            id,
+            label: printable(&report.endpoint),
+            leads: flag("etcd_server_is_leader")
+                .unwrap_or(status.is_some_and(|it| it.leader == id)),
+            has_leader: flag("etcd_server_has_leader").or(status.map(|it| it.leader != 0)),
+            is_learner: flag("etcd_server_is_learner")
+                .unwrap_or(status.is_some_and(|it| it.is_learner)),
+            is_catching_up: status.is_none() && flag("quorate_server_is_current") == Some(false),
+            is_damaged: report.sum("quorate_storage_damaged") > 0.0,
+            full_disk: described.or(exported),
+            members: report.members().into_iter().map(|it| (it.id, it)).collect(),
+            peers: peers.map(|it| (it.id("Remote"), it.value > 0.0)).collect(),
+        }
+    }
+
+    /// Returns whether a linearizable read succeeded, which proves that the member has a quorum.
+    pub fn serves(&self) -> bool {
+        self.report.read.is_some()
+    }
+
+    pub fn is_led(&self) -> bool {
+        self.serves() || self.has_leader == Some(true)
+    }
+
+    pub fn connected(&self) -> impl Iterator<Item = u64> {
+        self.peers.iter().filter(|(_, is_up)| **is_up).map(|(id, _)| *id)
+    }
+
+    pub fn disconnected(&self) -> impl Iterator<Item = u64> {
+        self.peers.iter().filter(|(_, is_up)| !**is_up).map(|(id, _)| *id)
+    }
+
+    /// Returns whether the member's list is known and lacks `other`.
+    pub fn omits(&self, other: &Member<'_>) -> bool {
+        !self.members.is_empty() && !self.members.contains_key(&other.id)
+    }
+
+    /// Orders members by how well they know the cluster. One that is cut off sees everything else
+    /// as lost.
+    pub fn rank(&self) -> (bool, usize, bool) {
+        (self.is_led(), self.connected().count(), self.serves())
+    }
+}
+
+pub struct Cluster<'a> {
+    pub keyspace: Option<&'a str>,
+    pub responding: Vec<Member<'a>>,
+    pub failed: Vec<&'a EndpointReport>,
+    /// The member list of the best-connected member.
+    pub members: BTreeMap<u64, pb::Member>,
+    /// Members that have responded, or to which a responding member is connected.
+    pub running: BTreeSet<u64>,
+    /// Members that were added, and have never published their names.
+    pub unstarted: BTreeSet<u64>,
+    /// For each refused member and each reason, the members that refuse it.
+    pub refused: BTreeMap<u64, BTreeMap<&'a str, BTreeSet<u64>>>,
+    names: BTreeMap<u64, String>,
+}
+
+impl<'a> Cluster<'a> {
+    pub fn new(reports: &'a [EndpointReport], keyspace: Option<&'a str>) -> Cluster<'a> {
+        let (responding, failed): (Vec<_>, Vec<_>) = reports.iter().partition(|it| it.responds());
+        let mut responding: Vec<Member<'a>> = responding.into_iter().map(Member::new).collect();
+        let listed = responding.iter().flat_map(|it| it.members.values());
+        let names: BTreeMap<u64, String> = listed
+            .filter(|it| !it.name.is_empty())
+            .map(|it| (it.id, printable(&it.name)))
+            .collect();
+        for member in &mut responding {
+            if let Some(name) = names.get(&member.id) {
+                member.label = format!("{name} at {}", member.label);
+            }
+        }
+        let best = responding.iter().max_by_key(|it| {
+            (!it.members.is_empty(), it.rank(), !it.report.member_list.is_empty())
+        });
+        let mut unstarted = BTreeSet::new();
+        if let Some(best) = best.filter(|it| !it.is_catching_up) {
+            let pending = best.report.series("quorate_operation_pending");
+            let pending = pending.filter(|it| it.label("operation") == "member_start");
+            unstarted.extend(pending.map(|it| it.id("subject")));
+            unstarted.extend(best.members.keys().filter(|_| !best.report.member_list.is_empty()));
+            unstarted.retain(|id| !names.contains_key(id));
+        }
+        Cluster {
+            keyspace,
+            failed,
+            members: best.map(|it| it.members.clone()).unwrap_or_default(),
+            running: responding.iter().flat_map(|it| it.connected().chain([it.id])).collect(),
+            unstarted,
+            refused: refusals(&responding),
+            responding,
+            names,
+        }
+    }
+
+    pub fn best(&self) -> Option<&Member<'a>> {
+        self.responding.iter().max_by_key(|it| (it.rank(), it.report.status.is_ok()))
+    }
+
+    pub fn find(&self, id: u64) -> Option<&Member<'a>> {
+        self.responding.iter().find(|it| it.id == id)
+    }
+
+    pub fn has_leader(&self) -> bool {
+        self.responding.iter().any(Member::is_led)
+    }
+
+    pub fn voters(&self) -> impl Iterator<Item = u64> {
+        self.members.values().filter(|it| !it.is_learner).map(|it| it.id)
+    }
+
+    /// Returns the members that show no sign of running.
+    pub fn absent(&self) -> impl Iterator<Item = u64> {
+        self.members.keys().copied().filter(|id| !self.running.contains(id))
+    }
+
+    pub fn name(&self, id: u64) -> String {
+        self.names.get(&id).cloned().unwrap_or_else(|| format!("member {id:x}"))
+    }
+
+    pub fn names(&self, ids: impl IntoIterator<Item = u64>) -> String {
+        list(ids.into_iter().map(|id| self.name(id)))
+    }
+}
+
+fn refusals<'a>(responding: &[Member<'a>]) -> BTreeMap<u64, BTreeMap<&'a str, BTreeSet<u64>>> {
+    let mut refused: BTreeMap<u64, BTreeMap<&'a str, BTreeSet<u64>>> = BTreeMap::new();
+    for member in responding {
+        let current = member.report.series("quorate_peer_refused");
+        let current =
+            current.map(|it| (it.id("Remote"), it.label("by") == "remote", it.label("reason")));
+        // Release 0.2 exports only this reason.
+        let older = member.report.series("quorate_peer_initial_state_mismatch");
+        for (peer, by_peer, reason) in
+            current.chain(older.map(|it| (it.id("Remote"), false, "initial_state")))
+        {
+            // For these reasons each side refuses the other. The one without a leader is left out.
+            let is_mutual = ["initial_state", "cluster_id"].contains(&reason);
+            let is_left_out = if is_mutual { !member.is_led() } else { by_peer };
+            let (id, by) = if is_left_out { (member.id, peer) } else { (peer, member.id) };
+            refused.entry(id).or_default().entry(reason).or_default().insert(by);
+        }
+    }
+    refused
+}

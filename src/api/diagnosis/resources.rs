@@ -1,0 +1,252 @@
+//! Checks the alarms, and each member's disk, quota, clock and load.
+
+use super::facts::{Cluster, Member};
+use super::{Diagnosis, printable};
+use crate::telemetry::logger::bytes;
+use crate::telemetry::metrics::SLOW_FSYNC;
+use std::collections::BTreeSet;
+
+/// Number of Raft entries by which a member may lag before it is reported.
+const LAG_MAX: u64 = 5_000;
+/// Fewer slow fsyncs than this say nothing about the disk, even on a member that rarely writes.
+const SLOW_FSYNCS_MIN: f64 = 3.0;
+/// The largest acceptable difference between two wall clocks, as in etcd's warning.
+const CLOCK_OFFSET_SECONDS_MAX: f64 = 1.0;
+
+pub fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
+    alarms(cluster, found);
+    let indexes: Vec<_> =
+        cluster.responding.iter().filter_map(|it| Some((it, indexes(it)?))).collect();
+    for (member, (_, applied)) in &indexes {
+        // The indexes of separate clusters cannot be compared.
+        let peers = indexes.iter().filter(|(other, _)| !member.omits(other));
+        let behind = peers.map(|(_, it)| it.0).max().unwrap_or(0).saturating_sub(*applied);
+        if behind > LAG_MAX && member.is_led() && member.full_disk.is_none() && !member.is_damaged {
+            found.add(
+                "lagging",
+                format!("{} is {behind} Raft entries behind", member.label),
+                "if the lag does not shrink, check this member's disk, CPU and network",
+            );
+        }
+    }
+    for member in &cluster.responding {
+        damage(cluster, member, found);
+        space(member, found);
+        fsync(member, found);
+        notes(member, found);
+    }
+    clocks(cluster, found);
+}
+
+/// Returns the member's commit index and applied index.
+fn indexes(member: &Member<'_>) -> Option<(u64, u64)> {
+    let gauge = |name| member.report.gauge(name).map(|it| it as u64);
+    let exported = gauge("etcd_server_proposals_committed_total")
+        .zip(gauge("etcd_server_proposals_applied_total"));
+    exported.or(member.report.status.as_ref().ok().map(|it| (it.raft_index, it.raft_applied_index)))
+}
+
+/// Returns the bytes in use and the quota, if the member has a quota.
+fn usage(member: &Member<'_>) -> Option<[u64; 2]> {
+    let [used, quota] = match &member.report.status {
+        Ok(status) => [status.db_size_in_use, status.db_size_quota].map(i64::unsigned_abs),
+        Err(_) => ["etcd_mvcc_db_total_size_in_use_in_bytes", "etcd_server_quota_backend_bytes"]
+            .map(|name| member.report.sum(name) as u64),
+    };
+    (quota > 0).then_some([used, quota])
+}
+
+fn alarms(cluster: &Cluster<'_>, found: &mut Diagnosis) {
+    let (mut alarms, mut keyspaces) = (BTreeSet::new(), BTreeSet::new());
+    // A member without a leader may still have alarms that the cluster has cleared.
+    for member in cluster.responding.iter().filter(|it| it.is_led() || !cluster.has_leader()) {
+        let active = |name| member.report.series(name).filter(|it| it.value > 0.0);
+        alarms.extend(member.report.alarms());
+        if cluster.keyspace.is_none() && member.report.status.is_err() {
+            let exported = active("etcd_debugging_server_alarms");
+            alarms.extend(exported.map(|it| (it.id("server_id"), it.label("alarm_type"))));
+        }
+        keyspaces
+            .extend(active("quorate_keyspace_alarms").map(|it| printable(it.label("keyspace"))));
+    }
+    for (id, alarm) in alarms {
+        match (id, alarm) {
+            (_, "NOSPACE") => nospace(cluster, id, found),
+            (0, _) => found.add(
+                "alarm-corrupt",
+                format!("a {alarm} alarm is active, and names no member"),
+                "compare the members' data with `quorate ctl endpoint hashkv --cluster`. If no \
+                 majority agrees, stop the members, copy their data directories, and see \
+                 docs/recovery/README.md",
+            ),
+            _ => found.add(
+                "alarm-corrupt",
+                format!("{} has a {alarm} alarm", cluster.name(id)),
+                "compare the members' data with `quorate ctl endpoint hashkv --cluster`. If this \
+                 member's differs, keep a copy of its data directory, which may hold writes that \
+                 the others lack. Then replace the member. See docs/recovery/one-member.md",
+            ),
+        }
+    }
+    let for_nospace = match cluster.responding.iter().any(|it| it.full_disk.is_some()) {
+        true => "first free up space on the member whose disk is full",
+        false => {
+            "compare the keyspace's size with its quota and limits in `quorate ctl keyspace list`"
+        }
+    };
+    for name in keyspaces {
+        found.add(
+            "keyspace-alarm",
+            format!("keyspace {name} has an active alarm"),
+            format!("run `quorate ctl --keyspace={name} alarm list` to see the alarm. If it is NOSPACE, {for_nospace}"),
+        );
+    }
+}
+
+/// NOSPACE is raised both for a full disk and for a reached quota, and the remedies differ.
+fn nospace(cluster: &Cluster<'_>, id: u64, found: &mut Diagnosis) {
+    let member = cluster.find(id);
+    // The alarm stays until a quarter of the quota is free.
+    let is_at_quota = member.and_then(usage).is_some_and(|[used, quota]| used > quota / 4 * 3);
+    let (cause, remedy) = if member.is_some_and(|it| it.full_disk.is_some()) {
+        (
+            ", and its disk is full",
+            "free up space on the full disk; the alarm then clears by itself".to_string(),
+        )
+    } else if is_at_quota {
+        let raise = match cluster.keyspace {
+            Some(name) => format!("run `quorate ctl keyspace quota {name} SIZE`"),
+            None => "raise --quota-backend-bytes".to_string(),
+        };
+        let remedy = format!(
+            "{raise}, or delete keys that you do not need and compact the history. `quorate ctl \
+             du` shows which key prefixes use the most space"
+        );
+        (", and its quota is nearly used up", remedy)
+    } else {
+        let remedy = "the cause is unknown. Check the member's free disk space and its quota. If \
+                      both suffice, run `quorate ctl alarm disarm`";
+        ("", remedy.to_string())
+    };
+    found.add(
+        "alarm-nospace",
+        format!(
+            "{} raised the NOSPACE alarm{cause}: writes that add data are rejected",
+            cluster.name(id)
+        ),
+        format!("{remedy}. See docs/disk-full.md"),
+    );
+}
+
+fn damage(cluster: &Cluster<'_>, member: &Member<'_>, found: &mut Diagnosis) {
+    if !member.is_damaged {
+        return;
+    }
+    let missing = cluster.names(member.disconnected());
+    let remedy = if member.members.len() == 1 && member.peers.is_empty() {
+        "the cluster has no other member to supply an intact copy. If `quorate ctl scrub` leaves \
+         the damage, keep a copy of the data directory, and then restore a backup or run `quorate \
+         utl salvage`"
+            .to_string()
+    } else if missing.is_empty() {
+        "the member is connected to all its peers, and asks them for an intact copy, so keep them \
+         running. If the damage remains, the member's log output says what it is waiting for"
+            .to_string()
+    } else {
+        format!(
+            "the member is not connected to {missing}, which may have an intact copy. Resolve that first"
+        )
+    };
+    found.add(
+        "storage-damaged",
+        format!("{} has damaged data that is not repaired yet", member.label),
+        format!("{remedy}. See docs/recovery/damage.md"),
+    );
+}
+
+fn space(member: &Member<'_>, found: &mut Diagnosis) {
+    if let Some(remedy) = member.full_disk {
+        found.add("disk-full", format!("{} has a full disk", member.label), remedy);
+    }
+    if let Some([used, quota]) = usage(member).filter(|[used, quota]| *used > quota / 5 * 4) {
+        let percent = used as f64 / quota as f64 * 100.0;
+        found.add(
+            "near-quota",
+            format!("{} uses {}, which is {percent:.0}% of its quota", member.label, bytes(used)),
+            "raise the quota, or run `quorate ctl compaction REVISION` to discard old revisions. \
+             To compact automatically, set --auto-compaction-retention",
+        );
+    }
+}
+
+fn fsync(member: &Member<'_>, found: &mut Diagnosis) {
+    let report = member.report;
+    let evidence = match report.gauge("quorate_disk_recent_slow_fsyncs") {
+        Some(slow) => {
+            let all = report.sum("quorate_disk_recent_fsyncs");
+            (slow >= SLOW_FSYNCS_MIN && slow * 100.0 > all)
+                .then(|| format!("{slow} of its last {all} WAL fsyncs took over {SLOW_FSYNC:?}"))
+        }
+        // etcd and older releases export only the histogram.
+        None => report
+            .p99("etcd_disk_wal_fsync_duration_seconds", None)
+            .filter(|p99| *p99 > SLOW_FSYNC.as_secs_f64())
+            .map(|p99| format!("WAL fsync p99 since it started is up to {:.0} ms", p99 * 1e3)),
+    };
+    if let Some(evidence) = evidence {
+        let first = match member.leads && !member.peers.is_empty() {
+            true => {
+                "this member leads, so all writes are slow: run `quorate ctl move-leader`, and "
+            }
+            false => "",
+        };
+        found.add(
+            "slow-fsync",
+            format!("{} has a slow disk: {evidence}", member.label),
+            format!("{first}put the member's data directory or --wal-dir on a dedicated SSD"),
+        );
+    }
+}
+
+fn clocks(cluster: &Cluster<'_>, found: &mut Diagnosis) {
+    let Some(member) = cluster.best() else { return };
+    for offset in member.report.series("quorate_peer_clock_offset_seconds") {
+        if offset.value > CLOCK_OFFSET_SECONDS_MAX {
+            let (own, peer) = (cluster.name(member.id), cluster.name(offset.id("Remote")));
+            found.add(
+                "clock-offset",
+                format!("the clocks of {own} and {peer} differ by {:.0} s", offset.value),
+                "correct the wrong clock. Keys and leases are unaffected, but certificates and \
+                 JWTs may appear expired or not yet valid",
+            );
+        }
+    }
+}
+
+fn notes(member: &Member<'_>, found: &mut Diagnosis) {
+    let (label, report) = (&member.label, member.report);
+    if report.gauge("etcd_server_has_leader").is_none() {
+        found.notes.push(format!(
+            "{label} does not serve the member's /metrics, so its disk, its peer connections and \
+             pending operations were not checked."
+        ));
+    }
+    let repairs = report.sum("quorate_storage_repairs_total");
+    if repairs > 0.0 {
+        found.notes.push(format!(
+            "{label} has repaired damaged data since it started (repairs: {repairs}). Check its disk."
+        ));
+    }
+    let refused = [
+        "quorate_keyspace_refused_total",
+        "quorate_long_reads_refused_total",
+        "quorate_connections_refused_total",
+    ];
+    let refused: f64 = refused.iter().map(|name| report.sum(name)).sum();
+    if refused > 0.0 {
+        found.notes.push(format!(
+            "{label} has refused requests or connections at its limits since it started (refusals: \
+             {refused}). See docs/reference/limits.md."
+        ));
+    }
+}

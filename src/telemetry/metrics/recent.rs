@@ -1,0 +1,89 @@
+//! Gauges of recent measurements, for clients that scrape only once. A histogram since the start
+//! hides a disk that has just become slow, and keeps blaming one that has recovered.
+
+use super::{Page, Type};
+use crate::kv::types::NodeId;
+use quorate_engine::io::Mono;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The highest acceptable p99 of WAL fsync.
+pub const SLOW_FSYNC: Duration = Duration::from_millis(50);
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Fsyncs {
+    all: u64,
+    slow: u64,
+}
+
+#[derive(Debug, Default)]
+pub struct Recent {
+    minute: u64,
+    current: Fsyncs,
+    previous: Fsyncs,
+    clock_offsets: BTreeMap<NodeId, Duration>,
+}
+
+impl Recent {
+    fn advance(&mut self, now: Mono) {
+        let minute = Duration::from_nanos(now.0).as_secs() / 60;
+        for _ in (self.minute..minute).take(2) {
+            self.previous = std::mem::take(&mut self.current);
+        }
+        self.minute = self.minute.max(minute);
+    }
+
+    pub fn synced(&mut self, now: Mono, took: Duration) {
+        self.advance(now);
+        self.current.all += 1;
+        self.current.slow += u64::from(took > SLOW_FSYNC);
+    }
+
+    /// Records the part of `clock_apart` that the round trip cannot explain.
+    pub fn round_trip(&mut self, peer: NodeId, took: Duration, clock_apart: Duration) {
+        self.clock_offsets.insert(peer, clock_apart.saturating_sub(took / 2));
+    }
+
+    pub fn forget(&mut self, peer: NodeId) {
+        self.clock_offsets.remove(&peer);
+    }
+
+    pub fn write_to(&mut self, page: &mut Page, now: Mono) {
+        self.advance(now);
+        let help = "Number of WAL fsyncs in the last one to two minutes.";
+        page.one(
+            "quorate_disk_recent_fsyncs",
+            Type::Gauge,
+            help,
+            self.current.all + self.previous.all,
+        );
+        let help = "Number of WAL fsyncs in the last one to two minutes that took over 50 ms.";
+        let slow = self.current.slow + self.previous.slow;
+        page.one("quorate_disk_recent_slow_fsyncs", Type::Gauge, help, slow);
+        let name = "quorate_peer_clock_offset_seconds";
+        let help = "Lower bound of the difference between the wall clocks of this member and a connected peer.";
+        page.family(name, Type::Gauge, help);
+        for (peer, offset) in &self.clock_offsets {
+            page.value(name, &[("Remote", &peer.to_string())], offset.as_secs_f64());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_fsync_counts_for_one_to_two_minutes() {
+        let at = |seconds| Mono::default() + Duration::from_secs(seconds);
+        for (seconds, count) in [(59, 1), (119, 1), (120, 0), (9_000, 0)] {
+            let (mut recent, mut page) = (Recent::default(), Page::new());
+            recent.synced(at(59), SLOW_FSYNC);
+            recent.synced(at(59), SLOW_FSYNC * 2);
+            recent.write_to(&mut page, at(seconds));
+            assert!(
+                page.finish().contains(&format!("\nquorate_disk_recent_slow_fsyncs {count}\n"))
+            );
+        }
+    }
+}

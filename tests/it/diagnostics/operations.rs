@@ -1,0 +1,66 @@
+//! Operations that outlast the command timeout: commands wait for them, and `diagnose` reports them.
+
+use super::verdict::{FLAGS, Verdict, eventually, signal};
+use crate::harness::Cluster;
+use crate::keyspaces::{ctl, ok};
+use crate::placement::health::create_on;
+use std::time::Duration;
+
+#[test]
+fn member_replace_waits_for_a_removal_that_diagnose_reports() {
+    let mut cluster = Cluster::start("pending-removal", 5, &FLAGS);
+    cluster.members.iter().for_each(|it| eventually(it, &["put", "k", "v"]));
+    let [first, _, _, fourth, fifth] = &mut cluster.members[..] else { unreachable!("five") };
+    create_on(first, "shop", "m3,m4,m5");
+    // Without a quorum, the keyspace cannot give up its replica on m5.
+    fourth.kill();
+    fifth.kill();
+    first.wait_until_serving();
+    Verdict::expect(&first.client(), &[], "unreachable keyspace-unhealthy");
+    let replace =
+        ["member", "replace", "m5", "--peer-urls", &fifth.peer_url(), "--command-timeout=1s"];
+    std::thread::scope(|scope| {
+        let replacing = scope.spawn(|| ctl(first, &replace));
+        Verdict::expect(&first.client(), &[], "unreachable keyspace-unhealthy operation-pending")
+            .says("the removal of m5 is not finished");
+        std::thread::sleep(Duration::from_secs(1));
+        fourth.start();
+        let ran = replacing.join().expect("no panic");
+        assert!(ran.code == 0 && ran.stderr.contains("Waiting for the keyspaces"), "{ran:?}");
+    });
+    Verdict::expect(&first.client(), &[], "member-not-started");
+}
+
+#[test]
+fn maintenance_outlasts_the_default_timeout_but_not_a_chosen_one() {
+    let cluster = Cluster::start("long-maintenance", 1, &[]);
+    let member = &cluster.members[0];
+    ok(member, &["put", "k", "v"]);
+    signal(member, "-STOP");
+    std::thread::scope(|scope| {
+        for args in [&["defrag"][..], &["compaction", "--physical", "2"], &["endpoint", "hashkv"]] {
+            scope.spawn(move || ok(member, args));
+        }
+        let limited = ctl(member, &["endpoint", "hashkv", "--command-timeout=6s"]);
+        signal(member, "-CONT");
+        limited.fails("deadline exceeded");
+    });
+}
+
+#[test]
+fn an_unfinished_drain_and_downgrade_are_reported_until_they_are_cancelled() {
+    let cluster = Cluster::start("pending-drain", 1, &[]);
+    let member = &cluster.members[0];
+    create_on(member, "shop", "m1");
+    let list: serde_json::Value =
+        ok(member, &["member", "list", "-w", "json"]).parse().expect("JSON");
+    let drain = format!(r#"{{"member":"{}","drained":true}}"#, list["members"][0]["ID"]);
+    crate::http_client::HttpClient::new(&member.client()).ok("/v3/keyspace/sites", &drain);
+    ok(member, &["downgrade", "enable", "3.5"]);
+    let verdict = Verdict::expect(&member.client(), &[], "operation-pending");
+    verdict.says("the drain of m1 is not finished");
+    verdict.says("downgrade cancel");
+    ok(member, &["downgrade", "cancel"]);
+    ok(member, &["keyspace", "drain", "m1", "--undo"]);
+    Verdict::expect(&member.client(), &[], "");
+}
