@@ -12,7 +12,7 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// How many frames of a client may be unanswered. Their queued resets take a few megabytes.
-pub(super) const UNANSWERED_FRAMES_MAX: usize = 16 << 10;
+pub(super) const UNANSWERED_FRAMES_MAX: usize = 4 << 10;
 const RESET_FRAME_BYTES: usize = 13;
 
 /// h2 works in rounds: it reads until a read is pending, and then writes until its queue is empty
