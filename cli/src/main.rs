@@ -10,6 +10,7 @@ static ALLOCATOR: quorate_cli::allocator::Mimalloc = quorate_cli::allocator::Mim
 
 fn main() -> ExitCode {
     quorate_engine::io::memory::set_release_hook(cli::allocator::release_freed);
+    cli::signals::emulate_defaults_as_process_1();
     let (tool, args) = Tool::of(std::env::args_os().collect());
     match tool {
         Tool::Server => serve(args),
@@ -19,7 +20,6 @@ fn main() -> ExitCode {
 }
 
 fn serve(args: Vec<OsString>) -> ExitCode {
-    cli::signals::emulate_defaults_as_process_1();
     let (config, warnings) = match cli::server_config(args.into_iter().skip(1), std::env::vars_os())
     {
         Ok(checked) => checked,

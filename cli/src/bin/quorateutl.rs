@@ -5,5 +5,6 @@
 static ALLOCATOR: quorate_cli::allocator::Mimalloc = quorate_cli::allocator::Mimalloc;
 
 fn main() -> std::process::ExitCode {
+    quorate_cli::signals::emulate_defaults_as_process_1();
     quorate_cli::utl::run(std::env::args_os().collect::<Vec<_>>()).finish()
 }

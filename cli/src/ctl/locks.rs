@@ -4,6 +4,7 @@
 use super::connection::RETRY_DELAY;
 use super::output::Renderings;
 use super::{ClientChannel, CommandResult, Ctl, Failure, interrupted};
+use crate::signals::signal;
 use bytes::Bytes;
 use clap::Args;
 use quorate::api::proto::etcdserverpb as pb;
@@ -18,7 +19,7 @@ use std::cell::Cell;
 use std::future::Future;
 use std::process::{Command, ExitStatus};
 use std::time::{Duration, Instant};
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind};
 use tokio_stream::StreamExt as _;
 
 /// TTL of an election's lease, in seconds.

@@ -44,6 +44,7 @@ use super::Exit;
 use super::common::parse_args::{parse_as, parse_command_line, suggestion};
 use super::common::{help_examples, man_pages, terminal};
 use super::utl::SnapshotFile;
+use crate::signals::signal;
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use connection::{ClientChannel, Connection};
 use output::{Format, Printable, Renderings};
@@ -53,7 +54,7 @@ use std::ffi::OsString;
 use std::fmt::Arguments;
 use std::future::Future;
 use std::pin::Pin;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::SignalKind;
 use tonic::{Code, Status};
 
 // etcdctl's exit codes. Any other error exits with 1.
@@ -413,7 +414,11 @@ fn finish(exit: Exit) -> CommandResult {
 /// compile time: otherwise all commands would be part of one huge future type.
 fn wait_for(command: Pin<Box<dyn Future<Output = CommandResult> + '_>>) -> CommandResult {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| format!("cannot start the async runtime: {error}"))?.block_on(command)
+    let runtime = runtime.map_err(|error| format!("cannot start the async runtime: {error}"))?;
+    let result = runtime.block_on(command);
+    // Dropping the runtime would wait for DNS lookups, long after the command has timed out.
+    runtime.shutdown_background();
+    result
 }
 
 impl Ctl {

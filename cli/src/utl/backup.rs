@@ -5,6 +5,7 @@ use super::backup_location::{LocationFlags, Purpose};
 use crate::common::format::human_bytes;
 use crate::ctl::connection::Connection;
 use crate::ctl::password::Input;
+use crate::signals::signal;
 use crate::{Exit, with_suffix};
 use clap::{Args, Subcommand};
 use quorate::continuous::{
@@ -18,7 +19,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::SignalKind;
 
 #[derive(Subcommand)]
 pub enum Backup {

@@ -5,6 +5,7 @@ use super::backup_file::WalFlags;
 use crate::common::format::{human_bytes, human_limit};
 use crate::common::progress::Progress;
 use crate::ctl::output::{Format, Printer, Renderings, Table};
+use crate::output_file::PartialFile;
 use crate::{Exit, with_suffix};
 use quorate::backup::{Image, KeyspaceSummary, MissingKeyspace, SnapshotWriter, Source, WalSource};
 use quorate::kv::mvcc::{KeyspaceView, ReadError};
@@ -178,18 +179,13 @@ pub fn save(
 
 /// Writes a snapshot file, which appears under its name only when it is complete.
 pub(super) fn write_image(disk: &Arc<dyn Disk>, image: Image, file: &Path) -> Result<(), String> {
-    let partial = with_suffix(file, "part");
-    // Remove any partial file from an earlier attempt.
-    let _ = disk.unlink(&partial);
+    let partial = PartialFile::beside(file)?;
     let write = || {
-        SnapshotWriter::of_image(image).write_file(&**disk, &partial)?;
-        disk.rename(&partial, file)?;
+        SnapshotWriter::of_image(image).write_file(&**disk, &partial.path)?;
+        disk.rename(&partial.path, file)?;
         disk.sync_dir(file.parent().unwrap_or(Path::new("/")))
     };
-    write().map_err(|error| {
-        let _ = disk.unlink(&partial);
-        error.to_string()
-    })
+    write().map_err(|error| error.to_string())
 }
 
 pub fn hash(
