@@ -19,7 +19,7 @@ from pathlib import Path
 
 from servers import Json, Member, RequestError, b64, prefix, unb64, wait_for
 
-OLD_VERSION, NEW_VERSION = 1, 2
+OLD_VERSION, NEW_VERSION = 2, 3
 # A short log, so that a member that misses a few hundred writes needs a Raft snapshot.
 FLAGS = ["--snapshot-count=50", "--snapshot-catchup-entries=10"]
 WRITES_TO_TRIM = 300
@@ -46,7 +46,7 @@ class Writer(threading.Thread):
             time.sleep(0.01 if self.keyspace in ("", "everywhere") else 0.1)
             if member.process is None:
                 continue
-            key, value = f"key/{number:07}", f"{self.keyspace} {number} " * (number % 7)
+            key, value = f"key/{number:07}", f"{self.keyspace} {number} " * (number % 7) ** 3
             try:
                 response = member.call("kv/put", {"key": b64(key), "value": b64(value)}, self.keyspace)
                 self.acknowledged[key] = (value, response["header"]["revision"])
@@ -71,6 +71,7 @@ class Cluster:
         for member in self.members:
             member.wait_serving()
             self.ids[member.name] = member.call("maintenance/status", {})["header"]["member_id"]
+        self.expect_version(OLD_VERSION)
         first = self.members[0]
         first.call("lease/grant", {"ID": LEASE, "TTL": 3600})
         first.call("kv/put", {"key": b64("leased"), "lease": LEASE})
@@ -182,8 +183,7 @@ class Cluster:
             return int(json.loads(member.ctl("upgrade", "status", "-w", "json"))["cluster_version"]) == version
 
         for member in self.members:
-            if member.binary == self.new:
-                wait_for(f"cluster version {version} on {member.name}", partial(has_it, member))
+            wait_for(f"cluster version {version} on {member.name}", partial(has_it, member))
         say(f"cluster version {version}")
 
     def expect_finalize_refused(self, through: Member) -> None:
@@ -218,7 +218,7 @@ class Cluster:
         joiner.start(self.old, [*self.members, joiner], "--initial-cluster-state=existing")
         assert joiner.wait_exit() != 0, "the old member did not fail to join"
         refusal = joiner.log.read_text().splitlines()[-1]
-        assert re.search(rf"protocol {NEW_VERSION}\b.*this one {OLD_VERSION}\b", refusal), refusal
+        assert re.search(rf"version is {NEW_VERSION}\b.*versions 1 to {OLD_VERSION}\b", refusal), refusal
         say(f"an old member that joins is told both versions: {refusal}")
         wait_for("its removal", lambda: first.call("cluster/member/remove", {"ID": added["member"]["ID"]}))
 

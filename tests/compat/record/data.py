@@ -10,7 +10,7 @@ The archive holds:
     stopped/       a copy of killed/ after the same binary started on it and stopped gracefully
     content.json   requests that read everything, with the responses of that binary
     workload.json  a third round of the workload, with the responses of that binary
-    snapshot.db, backup/, restored.json (9d62c21 only)
+    snapshot.db, backup/, restored.json (since 9d62c21)
                    a snapshot and a continuous backup of one state, and the content of that state
 """
 
@@ -225,7 +225,8 @@ class Recorder:
         self.member = Member("m1", "127.3.90.1", directory)
         self.second = Member("m2", "127.3.90.2", directory)
         self.has_keyspaces = commit not in ("8451ed1", "4a84f7c")
-        self.is_newest = commit == "9d62c21"
+        self.has_backups = self.has_history_limits = self.has_keyspaces and commit != "74e0a4e"
+        self.backs_up_keyspaces = self.has_backups and commit != "9d62c21"
 
     def start(self) -> None:
         self.member.start(self.binary, [self.member], *FLAGS)
@@ -243,7 +244,7 @@ class Recorder:
     def round(self, ask: Session, n: int) -> None:
         expire_lease(ask, n)
         if self.has_keyspaces:
-            write_keyspaces(ask, n, self.is_newest)
+            write_keyspaces(ask, n, self.has_history_limits)
             if n < 3:
                 self.member.ctl("keyspace", "clone", f"team{n}", f"clone{n}")
         write_keys(ask, n)
@@ -315,6 +316,11 @@ class Recorder:
         ask.put("counter", "after the base")
         ask.put("2/leased/later", "after the base", lease=201)
         ask("kv/deleterange", False, **prefix("2/range/"))
+        if self.backs_up_keyspaces:
+            Session(self.member, [], "placed1").put("name", "after the base")
+            # A keyspace that is still loading would make the snapshot incomplete.
+            for n in (1, 2):
+                ask("keyspace/delete", name=f"loading{n}", now=True)
         subprocess.run(command, cwd=self.out, check=True)
         self.member.ctl(root, "snapshot", "save", str(self.out / "snapshot.db"))
         self.save("restored.json", self.content(is_restored=True))
@@ -346,7 +352,7 @@ class Recorder:
         self.save("workload.json", workload)
         member.stop()
 
-        if self.is_newest:
+        if self.has_backups:
             shutil.rmtree(member.data_dir)
             shutil.copytree(self.out / "stopped", member.data_dir)
             self.start()

@@ -16,10 +16,15 @@ from servers import Member, b64, wait_for
 def routes(member: Member, source: Path) -> set[str]:
     """Takes candidates from the source, and keeps those that the server knows."""
     api = source / "src/api"
-    tails = re.findall(r'\("([a-z/-]+)", "/', (api / "gateway/paths.rs").read_text())
+
+    def read(*names: str) -> str:
+        """Reads a file under whichever of its names the release uses."""
+        return next(api / it for it in names if (api / it).exists()).read_text()
+
+    tails = re.findall(r'\("([a-z/-]+)", "/', read("gateway/paths.rs", "gateway/routes.rs"))
     candidates = [("POST", f"/{version}/{tail}") for version in ("v3", "v3beta") for tail in tails]
     pages = ["version", "health", "metrics", "debug/vars", "console", "livez", "readyz"]
-    checks = set(re.findall(r'"([a-z_]+)"', (api / "checks.rs").read_text()))
+    checks = set(re.findall(r'"([a-z_]+)"', read("checks.rs", "monitoring/health_checks.rs")))
     pages += [f"{probe}/{check}" for probe in ("livez", "readyz") for check in checks]
     candidates += [("GET", f"/{page}") for page in pages]
     # A malformed body is refused before the RPC is called, so nothing changes or blocks.

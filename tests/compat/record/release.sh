@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Records the interfaces of a release with that release's own code: interfaces/COMMIT.txt, and for
-# 9d62c21 also wire/v1.txt. Writes the rustdoc JSON that rust_api.py reads to QUORATE_OLD_DIR/doc/COMMIT.
+# Records the interfaces of a release with that release's own code: interfaces/COMMIT.txt, and its
+# wire/vN.txt. Writes the rustdoc JSON that rust_api.py reads to QUORATE_OLD_DIR/doc/COMMIT.
 #
-#   release.sh 8451ed1|9d62c21
+#   release.sh 8451ed1|9d62c21|07511a45
 set -euo pipefail
 commit=${1:?usage: release.sh COMMIT}
 record=$(cd "$(dirname "$0")" && pwd)
@@ -15,13 +15,22 @@ find . -name lib.rs -exec touch {} +
 
 if [ "$commit" = 8451ed1 ]; then
   program=src/bin/record.rs flags=src/cli/flags.rs packages=(quorate)
-  imports='use quorate::cli;'
+  imports='use quorate::cli::{self, flags};'
   problems='false' descriptors='include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"))'
 else
-  program=cli/src/bin/record.rs flags=cli/src/table.rs packages=(quorate quorate-cli)
-  imports="use quorate_cli as cli; #[path = \"$record/codec.rs\"] mod codec; #[path = \"$record/wire.rs\"] mod wire;"
+  program=cli/src/bin/record.rs
+  imports="use quorate_cli as cli; #[path = \"$record/codec.rs\"] mod codec; #[path = \"$record/tags.rs\"] mod tags;"
   problems='!typed.problems.is_empty()' descriptors=quorate::api::proto::DESCRIPTORS
-  wire='if std::env::args().len() > 1 { return wire::print(); }'
+  wire='if std::env::args().any(|it| it == "tags") { return tags::print(); }'
+  if [ "$commit" = 9d62c21 ]; then
+    version=1 flags=cli/src/table.rs packages=(quorate quorate-cli)
+    imports+=" use cli::flags; #[path = \"$record/wire.rs\"] mod wire;"
+    wire+=' if std::env::args().any(|it| it == "samples") { return wire::print(); }'
+  else
+    version=$("$binary" --version | sed -n 's/^Cluster Version: //p')
+    flags=cli/src/server/config/flag_table.rs packages=(quorate{,-raft,-storage,-engine,-dst,-cli})
+    imports+=' use cli::server::config::flags;'
+  fi
 fi
 
 mkdir -p "$old/doc/$commit" "$(dirname "$program")"
@@ -48,7 +57,7 @@ fn main() {
     lines.extend(describe::protobuf($descriptors));
     for name in std::io::stdin().lines() {
         lines.extend(describe::flag(&name.unwrap(), |args, env| {
-            cli::flags::parse(args, env).is_ok_and(|typed| {
+            flags::parse(args, env).is_ok_and(|typed| {
                 !($problems) && !typed.warnings.iter().any(|it| it.contains("ETCD_"))
             })
         }));
@@ -62,9 +71,21 @@ cargo build --locked --bin record
 candidates=$(grep -oE '"[a-z][a-z0-9-]*"' "$flags" | tr -d '"' | sed 'p; s/^/experimental-/')
 lines=$("$CARGO_TARGET_DIR/debug/record" <<<"$candidates" && python3 "$record/endpoints.py" "$binary" .)
 {
-  echo "# The interfaces of $commit. Recorded by tests/compat/record/release.sh."
-  sort -u <<<"$lines"
+  if [ "${version:-1}" = 1 ]; then
+    echo "# The interfaces of $commit. Recorded by tests/compat/record/release.sh."
+    sort -u <<<"$lines"
+  else
+    echo "# The interfaces that $commit adds. Recorded by tests/compat/record/release.sh."
+    sort -u <<<"$lines" | grep -vxFf <(cat tests/compat/interfaces/*.txt)
+  fi
 } >"$record/../interfaces/$commit.txt"
 if [ -n "${wire:-}" ]; then
-  "$CARGO_TARGET_DIR/debug/record" wire >"$record/../wire/v1.txt"
+  if [ "$version" = 1 ]; then
+    "$CARGO_TARGET_DIR/debug/record" samples
+  else
+    echo "# What cluster version $version adds, as the codec of $commit encodes it. Recorded by tests/compat/record/release.sh."
+    grep -v '^#' "tests/compat/wire/v$version.txt"
+  fi >"$record/../wire/v$version.txt"
+  tags=$(for n in $(seq "$version"); do cat "$record/../wire/v$n.txt"; done | "$CARGO_TARGET_DIR/debug/record" tags)
+  echo "$tags" >>"$record/../wire/v$version.txt"
 fi

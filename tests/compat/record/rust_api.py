@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Prints Rust code that compiles only while the public API of a release is kept.
 
-    rust_api.py DOC_DIRECTORY > tests/compat/interfaces/9d62c21.rs
+    rust_api.py DOC_DIRECTORY > tests/compat/interfaces/COMMIT.rs
     rust_api.py DOC_DIRECTORY --since OLDER_DOC_DIRECTORY
 
 The directories hold the rustdoc JSON of release.sh (Rust 1.95). The code imports every public path,
@@ -19,6 +19,8 @@ from typing import Any
 
 Item = dict[str, Any]
 
+# Each crate follows those that it depends on.
+CRATES = ["quorate_raft", "quorate_storage", "quorate_engine", "quorate_dst", "quorate", "quorate_cli"]
 # Generated types may gain fields, and interfaces/COMMIT.txt lists their fields and RPCs.
 PATHS_ONLY = "quorate::api::proto::"
 # These have gained fields since 9d62c21, so only their released fields are checked.
@@ -44,6 +46,7 @@ REEXPORTS = [
     (r"tokio::sync::mpsc::\w+::(\w+)", r"tokio::sync::mpsc::\1"),
     (r"tokio::sync::(?:semaphore|notify|mutex)::(\w+)", r"tokio::sync::\1"),
     (r"tokio::(io|net|runtime)::(?:\w+::)+(\w+)", r"tokio::\1::\2"),
+    (r"serde_core::(.*)", r"serde::\1"),
     (r"clap_builder::(?:\w+::)+(\w+)", r"clap::\1"),
     (r"tracing_core::metadata::(\w+)", r"tracing::metadata::\1"),
     (r"tonic::client::\w+::(\w+)", r"tonic::client::\1"),
@@ -63,6 +66,8 @@ class Crate:
         self.declared = {int(key): "::".join(it["path"]) for key, it in doc["paths"].items()}
         self.foreign = foreign
         self.public: dict[int, list[str]] = {}
+        # Each module that re-exports all of another crate's module, with that module.
+        self.foreign_globs: list[tuple[str, str]] = []
         self.walk(self.item(doc["root"]), self.item(doc["root"])["name"])
         # What `Self` stands for in the signatures that are being written.
         self.this = "Self"
@@ -76,8 +81,10 @@ class Crate:
             name, number = (use["name"], use["id"]) if use else (item["name"], item["id"])
             target = self.index.get(str(number))
             if use and use["is_glob"]:
-                assert target, f"a foreign glob in {path}"
-                self.walk(target, path)
+                if target:
+                    self.walk(target, path)
+                else:
+                    self.foreign_globs.append((path, self.declared[number]))
                 continue
             self.public.setdefault(number, []).append(f"{path}::{name}")
             if target and "module" in target["inner"]:
@@ -152,7 +159,8 @@ class Crate:
             case "function_pointer":
                 return "fn" + self.signature([arg for _, arg in it["sig"]["inputs"]], it["sig"]["output"])
             case "qualified_path":
-                return f"{self.type(it['self_type'])}::{it['name']}"
+                owner, trait = self.type(it["self_type"]), it["trait"]
+                return (f"<{owner} as {self.path(trait)}>" if trait and trait["path"] else owner) + f"::{it['name']}"
         raise UnnameableError(kind)
 
     def generics(self, *lists: Item) -> tuple[str, str]:
@@ -207,6 +215,8 @@ class Crate:
     def implementation(self, path: str, trait: Item) -> str:
         """Implements the required methods, so that a further one is an error."""
         self.this = "Self"
+        if trait["generics"]["params"]:
+            raise UnnameableError("a type parameter")
         methods = []
         for member in map(self.item, trait["items"]):
             function = member["inner"].get("function")
@@ -246,12 +256,15 @@ class Crate:
         elif kind == "trait":
             yield self.attempt(f"impl {path}", self.implementation, path, inner)
             self.this = "It"
-            bound = {"trait_bound": {"trait": {"id": item["id"], "args": None}, "generic_params": [], "modifier": ""}}
+            params = inner["generics"]["params"]
+            args = {"angle_bracketed": {"args": [{"type": {"generic": it["name"]}} for it in params], "constraints": []}}
+            trait = {"id": item["id"], "args": args}
+            bound = {"trait_bound": {"trait": trait, "generic_params": [], "modifier": ""}}
             outer = {"params": [{"name": "It", "kind": {"type": {"is_synthetic": False, "bounds": [bound]}}}], "where_predicates": []}
             for member in map(self.item, inner["items"]):
                 if "function" in member["inner"]:
-                    callee = f"<It as {path}>::{member['name']}"
-                    yield self.attempt(f"{path}::{member['name']}", self.call, callee, member["inner"]["function"], outer)
+                    callee = f"<It as {self.path(trait)}>::{member['name']}"
+                    yield self.attempt(f"{path}::{member['name']}", self.call, callee, member["inner"]["function"], inner["generics"], outer)
         elif kind in ("struct", "enum"):
             yield from self.checks_of_type(path, item, inner)
 
@@ -304,10 +317,13 @@ def explicit_params(generics: Item) -> list[str]:
 def all_checks(directory: Path) -> dict[str, str]:
     checks: dict[str, str] = {}
     foreign: dict[str, str] = {}
-    for file in sorted(directory.glob("*.json"), key=lambda it: len(it.name)):
+    for file in sorted(directory.glob("*.json"), key=lambda it: CRATES.index(it.stem)):
         crate = Crate(file, foreign)
         checks.update(crate.checks())
-        foreign = crate.exports()
+        for module, source in crate.foreign_globs:
+            paths = [module + it.removeprefix(source) for it in checks if re.fullmatch(rf"{source}::\w+", it)]
+            checks.update((it, f"use {it} as _;") for it in paths)
+        foreign = crate.exports() | foreign
     return dict(sorted(checks.items()))
 
 
@@ -327,8 +343,17 @@ def main() -> None:
             imports.setdefault(found[1], []).append(f"{found[2]} as _")
     for module, names in imports.items():
         print(f"use {module}::{{{', '.join(names)}}};")
-    for number, line in enumerate(it for it in checks.values() if not it.startswith("use ")):
-        print(line.replace("fn _N", f"fn _{number}", 1))
+    # One line for each type or trait, and one for the other items of each module.
+    owners: dict[str, list[str]] = {}
+    for number, (name, line) in enumerate(checks.items()):
+        if line.startswith("//"):
+            print(line)
+        elif not line.startswith("use "):
+            found = re.search(r"quorate.*?::[A-Z][a-z]\w*", name)
+            owner = found[0] if found else name.rpartition("::")[0]
+            owners.setdefault(owner, []).append(line.replace("fn _N", f"fn _{number}", 1))
+    for lines in owners.values():
+        print(" ".join(lines))
 
 
 if __name__ == "__main__":

@@ -2,7 +2,7 @@
 //!
 //! Fields of one type get different values, so that swapping two of them changes the bytes.
 
-use crate::codec::{Value, complete, computed, decode, encode, hex};
+use crate::codec::{Value, computed, decode, encode, hex};
 use bytes::Bytes;
 use quorate::multiraft::change::RootChange;
 use quorate::multiraft::wire::*;
@@ -17,7 +17,6 @@ use quorate::types::load::*;
 use quorate::types::message::*;
 use quorate::types::placement::*;
 use quorate::types::*;
-use std::collections::BTreeSet;
 
 const ID: RequestId = RequestId { origin: 0x1122_3344_5566_7788, seq: 300 };
 const A: NodeId = NodeId(0xa1a2_a3a4_a5a6_a7a8);
@@ -25,8 +24,6 @@ const B: NodeId = NodeId(0xb1b2_b3b4_b5b6_b7b8);
 const GROUP: GroupId = GroupId(200);
 const INDEX: LogIndex = LogIndex(1000);
 const TERM: Term = Term(130);
-/// A byte that may have more values than this is taken for a number, not for a tag.
-const TAG_VALUES_MAX: usize = 32;
 
 #[derive(Default)]
 struct Samples(Vec<(String, Value)>);
@@ -245,7 +242,7 @@ fn root_commands(samples: &mut Samples) {
     ];
     samples.each(limits, |it| proposal(LimitKeyspace { group, limits: vec![(it, 500)] }));
 
-    let members = || BTreeSet::from([A, B]);
+    let members = || std::collections::BTreeSet::from([A, B]);
     let create =
         |load| PlaceCommand::Create { name: name(), quota_bytes, load, copies: 3, away: members() };
     let moved = |reason| PlaceCommand::Move { group, moves: 4, target: members(), reason };
@@ -489,27 +486,13 @@ pub fn print() {
     println!(
         "# Cluster version 1, as the codec of 9d62c21 encodes it. Recorded by tests/compat/record/release.sh."
     );
-    let mut prefixes = BTreeSet::new();
     for (label, value) in &samples.0 {
         let (bytes, text) = (encode(value), format!("{value:?}"));
         let decoder = text.split('(').next().unwrap().to_string();
         assert_eq!(format!("{:?}", decode(&decoder, &bytes).unwrap()), text);
         println!("sample {label} {} {text}", hex(&bytes));
-        if decoder != "Frame" {
-            prefixes.extend(
-                (0..=bytes.len())
-                    .map(|end| (decoder.clone(), bytes.slice(..end), end == bytes.len())),
-            );
-        }
     }
     for (name, result) in computed() {
         println!("computed {name} {result}");
-    }
-    for (decoder, prefix, is_whole) in prefixes {
-        let accepted = (0..=u8::MAX).filter(|next| complete(&decoder, &prefix, *next).is_some());
-        let accepted: Vec<u8> = accepted.take(TAG_VALUES_MAX + 1).collect();
-        if accepted.len() <= TAG_VALUES_MAX && (is_whole || !accepted.is_empty()) {
-            println!("next {decoder} [{}] [{}]", hex(&prefix), hex(&accepted));
-        }
     }
 }

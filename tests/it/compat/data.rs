@@ -76,8 +76,13 @@ fn store_format_4_opens_whole() {
     opens_whole("9d62c21", 4);
 }
 
-fn restores_whole(source: &str) {
-    let fixture = Fixture::unpack("9d62c21");
+#[test]
+fn store_format_5_and_wal_format_2_open_whole() {
+    opens_whole("07511a45", 5);
+}
+
+fn restores_whole(commit: &str, source: &str) {
+    let fixture = Fixture::unpack(commit);
     let mut member = fixture.member("restored", &[]);
     // Restore with the peer URL of the server that made the recording. The cluster and member IDs
     // are derived from that URL, and must match the recorded responses. Nothing connects to the
@@ -98,10 +103,16 @@ fn restores_whole(source: &str) {
 
 #[test]
 fn continuous_backup_format_1_restores_whole() {
-    restores_whole("backup");
+    restores_whole("9d62c21", "backup");
+}
+
+#[test]
+fn continuous_backup_format_2_restores_whole() {
+    restores_whole("07511a45", "backup");
 }
 
 #[test]
 fn a_released_snapshot_restores_whole() {
-    restores_whole("snapshot.db");
+    restores_whole("9d62c21", "snapshot.db");
+    restores_whole("07511a45", "snapshot.db");
 }

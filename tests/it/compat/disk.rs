@@ -1,9 +1,9 @@
-//! Tests that a member can be rolled back to the second release (commit 9d62c21) while the cluster
-//! version is 1. At that version, this build must write only data that the second release can read.
+//! Tests that a member can be rolled back until its upgrade is finalized. At each released cluster
+//! version, this build must write only data that the release of that version can read.
 
 use super::codec::{Value, decode};
 use super::fixture::{FLAGS, Fixture, Gateway, start, tool};
-use super::version1::{self, BY_KEY, BY_KEY_BUFFER, Directory, META, ROOT};
+use super::strict_reader::{self, BY_KEY, BY_KEY_BUFFER, Directory, META, ROOT};
 use super::wire::min_version;
 use super::{assert_none, lines_by_version, source};
 use crate::harness::{Member, free_port};
@@ -15,11 +15,11 @@ use std::path::Path;
 const HOLD: &str = "--hold-cluster-version";
 
 /// Reads a data directory, and panics if it contains anything that is not allowed at cluster
-/// version 1.
+/// version `version`.
 #[track_caller]
-fn read(data_dir: &Path) -> Directory {
-    let directory = version1::read(data_dir).unwrap_or_else(|what| {
-        panic!("9d62c21 cannot read what was written at cluster version 1: {what}")
+fn read(data_dir: &Path, version: u32) -> Directory {
+    let directory = strict_reader::read(data_dir, version).unwrap_or_else(|what| {
+        panic!("cluster version {version} does not allow what was written: {what}")
     });
     for ((group, index), (kind, data)) in &directory.entries {
         let value = match kind {
@@ -34,11 +34,7 @@ fn read(data_dir: &Path) -> Directory {
         };
         let value =
             value.unwrap_or_else(|_| panic!("entry {index} of group {group} does not decode"));
-        assert_eq!(
-            min_version(&value),
-            ClusterVersion::V1,
-            "entry {index} of group {group}: {value:?}"
-        );
+        assert!(min_version(&value).0 <= version, "entry {index} of group {group}: {value:?}");
     }
     directory
 }
@@ -59,18 +55,24 @@ fn replicated_rows(directory: &Directory) -> BTreeMap<(u64, u8, Vec<u8>), String
     rows
 }
 
-/// Replaying a Raft log from release 9d62c21 must give the store contents and state hashes that the
+/// Replaying a Raft log from an earlier release must give the store contents and state hashes that the
 /// release itself computed. This matters in a cluster of mixed releases, whose members install each
 /// other's Raft snapshots and raise the CORRUPT alarm if their hashes differ.
 #[test]
 fn a_released_log_gives_the_released_rows_and_state_hashes() {
-    let fixture = Fixture::unpack("9d62c21");
-    let (log, released) = (read(&fixture.path("killed")).entries, read(&fixture.path("stopped")));
+    replays_as_released("9d62c21", 1);
+    replays_as_released("07511a45", 2);
+}
+
+fn replays_as_released(commit: &str, version: u32) {
+    let fixture = Fixture::unpack(commit);
+    let (log, released) =
+        (read(&fixture.path("killed"), version).entries, read(&fixture.path("stopped"), version));
     let mut member = fixture.member("killed", &[HOLD]);
     start(&mut member);
     fixture.replay("content.json", &member);
     member.terminate();
-    let ours = read(&member.data_dir);
+    let ours = read(&member.data_dir, version);
 
     let (expected, actual) = (replicated_rows(&released), replicated_rows(&ours));
     for key @ (group, kind, row) in expected.keys().chain(actual.keys()) {
@@ -117,12 +119,21 @@ fn ctl(member: &Member, args: &[&str]) -> String {
 
 #[test]
 fn nothing_newer_than_version_1_is_written_until_the_upgrade_is_finalized() {
-    let fixture = Fixture::unpack("9d62c21");
+    writes_nothing_newer("9d62c21", 1);
+}
+
+#[test]
+fn nothing_newer_than_version_2_is_written_until_the_upgrade_is_finalized() {
+    writes_nothing_newer("07511a45", 2);
+}
+
+fn writes_nothing_newer(commit: &str, version: u32) {
+    let fixture = Fixture::unpack(commit);
     let mut first = fixture.member("stopped", &[HOLD]);
     start(&mut first);
     fixture.replay("workload.json", &first);
     first.kill();
-    read(&first.data_dir);
+    read(&first.data_dir, version);
 
     start(&mut first);
     ctl(&first, &["keyspace", "clone", "team3", "clone3"]);
@@ -131,18 +142,20 @@ fn nothing_newer_than_version_1_is_written_until_the_upgrade_is_finalized() {
     first.terminate();
     second.terminate();
     for member in [&first, &second] {
-        let directory = read(&member.data_dir);
+        let directory = read(&member.data_dir, version);
         let kinds: BTreeSet<u8> = directory.rows.keys().map(|(_, kind, _)| *kind).collect();
         assert!(kinds.is_superset(&[1, 2, 3, 4, 5, 10].into()), "{}: {kinds:?}", member.name);
     }
 
-    // Check that the version 1 reader does reject a newer format.
+    // Check that the reader does reject a newer format.
     second.start();
     start(&mut first);
     Gateway::new(&second).until_ok("cluster/member/list", &json!({"linearizable": true}));
     ctl(&first, &["upgrade", "finalize"]);
     first.terminate();
-    let refusal = version1::read(&first.data_dir).err().expect("a finalized directory is newer");
+    let refusal = strict_reader::read(&first.data_dir, version)
+        .err()
+        .expect("a finalized directory is newer");
     assert!(refusal.contains("store format"), "{refusal}");
 }
 
@@ -152,7 +165,7 @@ fn a_cluster_created_at_version_1_writes_nothing_newer() {
     let member = &mut cluster.members[0];
     tool(&["ctl", &format!("--endpoints={}", member.client()), "put", "key", "value"]);
     member.terminate();
-    assert!(read(&member.data_dir).rows.contains_key(&(1, BY_KEY, b"key".to_vec())));
+    assert!(read(&member.data_dir, 1).rows.contains_key(&(1, BY_KEY, b"key".to_vec())));
 }
 
 /// The source directories that define the disk format, as (module name in tests/compat/disk/,

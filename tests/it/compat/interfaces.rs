@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 use tonic::Code;
 
 /// Returns the lines of tests/compat/interfaces/ that start with one of `kinds`. They describe the
-/// first release (commit 8451ed1) and the second (9d62c21). The lines in superseded.txt, which the
+/// first release (commit 8451ed1) and all later ones. The lines in superseded.txt, which the
 /// second release replaced, are omitted.
 fn released(kinds: &[&str]) -> BTreeSet<String> {
     let superseded = lines("interfaces/superseded.txt");
     let first = lines("interfaces/8451ed1.txt").into_iter().filter(|it| !superseded.contains(it));
-    let all = first.chain(lines("interfaces/9d62c21.txt"));
+    let all = first.chain(lines("interfaces/9d62c21.txt")).chain(lines("interfaces/07511a45.txt"));
     let found: BTreeSet<_> =
         all.filter(|line| kinds.iter().any(|it| line.starts_with(it))).collect();
     assert!(!found.is_empty(), "nothing is recorded for {kinds:?}");

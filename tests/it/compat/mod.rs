@@ -15,10 +15,14 @@ mod interfaces;
 #[path = "../../compat/interfaces/9d62c21.rs"]
 mod rust_api;
 #[rustfmt::skip]
+#[allow(warnings, let_underscore_lock, clippy::all, reason = "generated, and only compiled")]
+#[path = "../../compat/interfaces/07511a45.rs"]
+mod rust_api_0_2;
+#[rustfmt::skip]
 #[allow(warnings, clippy::all, reason = "generated, and only compiled")]
 #[path = "../../compat/interfaces/8451ed1.rs"]
 mod rust_api_restored;
-mod version1;
+mod strict_reader;
 mod wire;
 
 use crate::harness::repository;
@@ -33,11 +37,15 @@ const RELEASED: &[(&str, &str)] = &[
     ("data/4a84f7c.tar.gz", "a7fc093dfe4ff3afb18390524dec321e"),
     ("data/74e0a4e.tar.gz", "39b9df5bcf538b1f9990466e3016f647"),
     ("data/9d62c21.tar.gz", "2e26806e5b7ad6874a06f68db8941375"),
+    ("data/07511a45.tar.gz", "a86cbe1c219cfc6b857032520e78bc7a"),
     ("disk/v1.txt", "49a2a9e7ac6b0df09f6ca985bb7cce25"),
+    ("disk/v2.txt", "33f2e937618d5eceec169ac21af86532"),
     ("interfaces/8451ed1.txt", "20f5f33a4fbefda21294a81f41ed80f7"),
     ("interfaces/9d62c21.txt", "383fa764c58a145e3d028fba65317f35"),
+    ("interfaces/07511a45.txt", "712a991b04b755940d56221c7c2c72ea"),
     ("interfaces/superseded.txt", "9f4623f2bc6f436daba8c64e5a2dd0c6"),
     ("wire/v1.txt", "7f13359a9b65375793ee2179565150a2"),
+    ("wire/v2.txt", "99a443e71ac096935065c12ff0b5d03f"),
 ];
 
 fn path(name: &str) -> PathBuf {

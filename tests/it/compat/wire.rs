@@ -205,10 +205,15 @@ fn every_variant_is_recorded_under_a_cluster_version() {
 #[test]
 fn bytes_that_a_release_rejects_need_a_newer_cluster_version() {
     let mut problems = Vec::new();
-    for (version, [decoder, prefix, accepted]) in records("next") {
-        let (prefix, accepted) = (unhex(&prefix), unhex(&accepted));
+    let records = records::<3>("next");
+    let (released, _) = records[records.len() - 1];
+    for (since, record @ [decoder, prefix, accepted]) in &records {
+        // A line holds for all released versions until one has another line for the same prefix.
+        let replaced = records.iter().find(|(it, other)| it > since && other[..2] == record[..2]);
+        let version = replaced.map_or(released, |(it, _)| ClusterVersion(it.0 - 1));
+        let (prefix, accepted) = (unhex(prefix), unhex(accepted));
         let rejected = (0..=u8::MAX).filter(|next| !accepted.contains(next));
-        let values = rejected.filter_map(|next| complete(&decoder, &prefix, next));
+        let values = rejected.filter_map(|next| complete(decoder, &prefix, next));
         let ungated = values.filter(|value| min_version(value) <= version);
         problems.extend(ungated.take(1).map(|value| format!("{} {value:?}", hex(&encode(&value)))));
     }

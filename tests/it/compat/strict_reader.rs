@@ -1,9 +1,10 @@
-//! A strict reader of data directories at cluster version 1: store format 4 and WAL format 1, as
-//! the second release (commit 9d62c21) reads and writes them.
+//! A strict reader of data directories at the released cluster versions: version 1 as commit
+//! 9d62c21 reads and writes it, and version 2 as commit 07511a45 does.
 //!
 //! The reader shares no code with the store and the WAL, so that it does not change when they do.
-//! Never add a tag or field to it, because it must accept only what that release accepts. It does
-//! not verify checksums; the tests that open the recorded data directories cover those.
+//! Never add a tag or field to a released version, because the reader must accept only what that
+//! release accepts. It does not verify checksums or the WAL's mirrors; the tests that open the
+//! recorded data directories cover those.
 
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -21,6 +22,7 @@ pub type RowKey = (u64, u8, Vec<u8>);
 /// What a data directory holds.
 #[derive(Default)]
 pub struct Directory {
+    version: u64,
     /// Every B+tree entry in the store, mapped to its value and its `live` flag (whether the tree
     /// includes the entry in its count of live entries).
     pub rows: BTreeMap<RowKey, (Vec<u8>, bool)>,
@@ -70,9 +72,9 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// Reads a data directory. The error names the first item in it that is not part of version 1.
-pub fn read(data_dir: &Path) -> Result<Directory, String> {
-    let mut directory = Directory::default();
+/// Reads a data directory. The error names the first item in it that is not part of `version`.
+pub fn read(data_dir: &Path, version: u32) -> Result<Directory, String> {
+    let mut directory = Directory { version: version.into(), ..Directory::default() };
     for file in super::files(data_dir) {
         let name = file.strip_prefix(data_dir).expect("below it").to_string_lossy();
         let content = || std::fs::read(&file).expect("a readable file");
@@ -86,9 +88,11 @@ pub fn read(data_dir: &Path) -> Result<Directory, String> {
             // These files are allowed: release 9d62c21 ignores them, and works correctly without
             // them.
             "clean-shutdown" | "initial-state" | "wal-dir" | "snap/reserve" => Ok(()),
+            // It names its member, so it is ignored if an earlier release has replaced that.
+            "probation" => Ok(()),
             // A stale copy of a page matches no checksum in the store, so it is never used.
             "snap/db.copies" => Ok(()),
-            _ => Err("a file that 9d62c21 neither reads nor keeps up to date".to_string()),
+            _ => Err("a file that the release neither reads nor keeps up to date".to_string()),
         };
         result.map_err(|what| format!("{name}: {what}"))?;
     }
@@ -147,8 +151,8 @@ fn group_meta(value: &mut Cursor) -> Option<()> {
 
 /// Parses the stored record of one version of an etcd key, and advances the cursor `value` past the
 /// key's value.
-fn record(value: &mut Cursor, is_head: bool) -> Option<()> {
-    let flags = value.byte_below(16)?;
+fn record(value: &mut Cursor, is_head: bool, version: u64) -> Option<()> {
+    let flags = value.byte_below(if version == 1 { 16 } else { 32 })?;
     let [tombstone, value_apart, leased, key_apart] = [1, 2, 4, 8].map(|bit| flags & bit != 0);
     require(key_apart == is_head && (is_head || !value_apart))?;
     value.varints(if tombstone { 3 } else { 5 + usize::from(leased) })?;
@@ -233,7 +237,10 @@ impl Directory {
         let metas = [&file[..PAGE], &file[PAGE..2 * PAGE]];
         for meta in metas {
             let (format, page_bytes) = (Cursor(&meta[8..]).fixed(4), Cursor(&meta[12..]).fixed(4));
-            if !meta.starts_with(b"quorate\x01") || format != Some(4) || page_bytes != Some(4096) {
+            if !meta.starts_with(b"quorate\x01")
+                || format != Some(3 + self.version)
+                || page_bytes != Some(4096)
+            {
                 return Err(format!("store format {} in a meta page", format.unwrap_or_default()));
             }
             if meta[88..96].iter().chain(&meta[144..508]).chain(&meta[512..]).any(|byte| *byte != 0)
@@ -271,14 +278,18 @@ impl Directory {
 
     fn read_row(&mut self, group: u64, kind: u8, key: &[u8], value: &mut Cursor) -> Option<()> {
         match (kind, key, key.len()) {
-            (1, _, 16) => record(value, false)?,
-            (BY_KEY | BY_KEY_BUFFER, _, _) => record(value, true)?,
+            (1, _, 16) => record(value, false, self.version)?,
+            (BY_KEY | BY_KEY_BUFFER, _, _) => record(value, true, self.version)?,
             (META, b"s", _) => {
-                require(value.varint()? == 1)?;
+                let format = value.varint().filter(|it| (1..=self.version).contains(it))?;
                 value.varints(7)?;
                 for _ in ["recent", "sampled"] {
                     self.hashes
                         .extend(value.list(|it| Some(((group, it.varint()?), it.varint()?)))?);
+                }
+                // How far the compression of existing values has come.
+                if format == 2 && value.flag()? {
+                    value.varints(2)?;
                 }
             }
             (META, b"l", _) => value.take(8).map(drop)?,
@@ -287,6 +298,9 @@ impl Directory {
             // Tree kind 4 holds the leases, and kind 5 the keys attached to each lease.
             (4, _, 8) => value.varints(3)?,
             (5, _, 9..) => {}
+            (ROOT, [b'V', ..], 9) if group == 1 && self.version > 1 => {
+                require(value.fixed(4)? == self.version)?
+            }
             (ROOT, [tag, ..], 9) if group == 1 => root_row(*tag, value)?,
             _ => return None,
         }
@@ -294,14 +308,16 @@ impl Directory {
     }
 
     fn read_segment(&mut self, file: &[u8]) -> Result<(), String> {
-        if !file.starts_with(b"QUORWAL\n\x01\0\0\0") {
+        let format = Cursor(&file[8..]).fixed(4).filter(|it| (1..=self.version).contains(it));
+        if !file.starts_with(b"QUORWAL\n") || format.is_none() {
             return Err(format!("the header {}", file[..12].escape_ascii()));
         }
         let word = |at: usize| Cursor(&file[at..]).fixed(8).expect("a whole word");
         let (mut number, mut at) = (word(72), 88 + 56 * word(80) as usize);
         // Stop at the first batch that is out of sequence: a recycled segment still has old batches
-        // after the current ones.
-        while file[at..].starts_with(b"BTCH") && word(at + 8) == number {
+        // after the current ones. In format 2, a batch header with a length of 0 marks the end too.
+        let is_end = |at| format == Some(2) && word(at + 16) == 0;
+        while file[at..].starts_with(b"BTCH") && word(at + 8) == number && !is_end(at) {
             let mut records = Cursor(&file[at + 24..]);
             loop {
                 let offset = file.len() - records.0.len();
