@@ -135,6 +135,9 @@ fn compile_allocator() -> Result<(), Box<dyn std::error::Error>> {
         // single live block can keep a whole 4 MiB page allocated, and each thread has its own
         // pages for each size class.
         .define("MI_ENABLE_LARGE_PAGES", "0")
+        // Reserve address space in steps of 64 MiB instead of 1 GiB. RLIMIT_DATA counts all of it, so
+        // under such a limit nothing would be left for zstd's memory and for new threads.
+        .define("MI_DEFAULT_ARENA_RESERVE", "65536L")
         .try_compile("quorate_mimalloc")?;
     Ok(())
 }

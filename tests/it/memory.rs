@@ -12,12 +12,15 @@ use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::quorate::KeyspaceFollowRequest;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use quorate::kv::mvcc::incompressible_text;
+use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use std::process::Command;
 use tonic::codec::CompressionEncoding::Gzip;
 use tonic::transport::Channel;
 use tonic::{Code, Streaming};
 
 const CAP_BYTES: u64 = (4 + 64) << 20;
+/// The kernel's limit on the whole process, including stacks and unused address space.
+const DATA_BYTES_MAX: u64 = 250_000_000;
 const FLAGS: [&str; 3] = ["--cache-bytes=4194304", "--unsafe-no-fsync", "--client-threads=1"];
 const KEYS: usize = 80;
 const VALUE_BYTES: usize = 1_000_000;
@@ -28,7 +31,7 @@ type Kv = pb::kv_client::KvClient<Channel>;
 struct Capped {
     cluster: Cluster,
     kv: Kv,
-    /// The resident memory after the last start.
+    /// The resident memory before the first request.
     idle_bytes: u64,
 }
 
@@ -49,6 +52,8 @@ impl Capped {
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         it.cluster.members[0].terminate();
         it.start();
+        std::fs::write(format!("/proc/{}/clear_refs", it.member().pid()), "5")
+            .expect("the peak is reset");
         it.idle_bytes = it.peak_bytes();
         it
     }
@@ -61,6 +66,8 @@ impl Capped {
     fn start(&mut self) {
         self.cluster.members[0].start();
         self.cluster.wait_ready();
+        let limit = Rlimit { current: Some(DATA_BYTES_MAX), maximum: Some(DATA_BYTES_MAX) };
+        prlimit(Pid::from_raw(self.member().pid() as i32), Resource::Data, limit).expect("a limit");
         self.kv = Kv::new(self.channel());
     }
 
@@ -291,11 +298,14 @@ async fn many_commands_and_many_watchers() {
 #[tokio::test]
 async fn long_keys() {
     let stem = "k".repeat(100_000);
-    let mut it =
-        Capped::with("memory-keys", (0..400).map(|n| put(&format!("{stem}{n:03}"), ""))).await;
+    let puts =
+        (0..400).map(|n| pb::PutRequest { lease: n / 200, ..put(&format!("{stem}{n:03}"), "") });
+    let mut it = Capped::with("memory-keys", puts).await;
+    it.leases().lease_revoke(pb::LeaseRevokeRequest { id: 1 }).await.expect("a revocation");
+    it.check("a revocation");
     let request = pb::DeleteRangeRequest { prev_kv: true, ..delete("k", "l") };
     let deleted = it.kv.delete_range(request).await.expect("a deletion").into_inner();
-    assert_eq!(deleted.prev_kvs.len(), 400);
+    assert_eq!(deleted.prev_kvs.len(), 200);
     it.check("a deletion");
     let revision = revision_of(&it.kv.put(put("a", "")).await.expect("a put").into_inner().header);
     it.kv.compact(pb::CompactionRequest { revision, physical: true }).await.expect("a compaction");
@@ -303,7 +313,7 @@ async fn long_keys() {
 }
 
 #[tokio::test]
-async fn hashes_snapshots_clones_and_gzip() {
+async fn hashes_snapshots_clones_gzip_and_sorts() {
     let mut it = Capped::with_values("memory-copies", "v".repeat(VALUE_BYTES)).await;
     it.ctl(&["endpoint", "hashkv"]);
     it.check("a hash");
@@ -317,6 +327,11 @@ async fn hashes_snapshots_clones_and_gzip() {
     let refused = it.kv.put(put("k", &"v".repeat(4 * VALUE_BYTES))).await.expect_err("too large");
     assert!(refused.message().contains("while decompressing"), "{refused}");
     it.check("gzip");
+
+    // Sorting has a limit of its own.
+    let by_value = pb::RangeRequest { sort_order: 1, sort_target: 4, ..range("k", "l") };
+    let sorted = it.kv.txn(txn([Op::RequestRange(by_value), Op::RequestPut(put("a", ""))])).await;
+    assert_eq!(sorted.expect_err("too much to sort").message(), "etcdserver: too many requests");
 }
 
 #[tokio::test]

@@ -112,6 +112,8 @@ pub async fn ranges(node: &NodeHandle, mut reads: Vec<RangeRead>) -> Result<Rang
     if let Some(replies) = short.map_err(|error| failed(error.into()))? {
         return Ok(Ranges::Buffered(replies));
     }
+    // Many reads may wait for a permit, so drop the values that this one has loaded.
+    let reads = reads.into_iter().map(|read| read.restarted()).collect();
     let permit = node.acquire_read_permit().await?;
     let mut measuring = Some(Measuring::new(reads, permit));
     let measured =
