@@ -1,8 +1,10 @@
 //! The `hasleader` header, with which a client asks to fail instead of waiting for a leader.
 
 use crate::member::NodeHandle;
+use quorate_engine::io::biased_select;
 use std::future::Future;
 use std::pin::Pin;
+use std::time::Duration;
 use tonic::codegen::http;
 
 /// Returns whether the client asked to fail with "no leader" instead of waiting for a leader.
@@ -22,4 +24,24 @@ pub fn leader_lost(node: &NodeHandle, headers: &http::HeaderMap) -> LeaderLost {
     }
     let node = node.clone();
     Box::pin(async move { node.leader_lost().await })
+}
+
+/// Like `leader_lost`, but also resolves once a full disk has stopped this member from replicating.
+/// A watch would otherwise stay open without events, and its client would never try another member.
+pub(crate) fn updates_lost(node: &NodeHandle, headers: &http::HeaderMap) -> LeaderLost {
+    if !needs_leader(headers) {
+        return Box::pin(std::future::pending());
+    }
+    let node = node.clone();
+    Box::pin(async move {
+        let left_behind = async {
+            while !node.disk_report().is_left_behind {
+                node.sleep_until(node.now() + Duration::from_secs(1)).await;
+            }
+        };
+        biased_select! {
+            () = node.leader_lost() => {},
+            () = left_behind => {},
+        }
+    })
 }

@@ -8,7 +8,7 @@ pub(super) mod large_events;
 
 use super::common::header;
 use crate::api::admission::authentication::Credentials;
-use crate::api::admission::require_leader::{LeaderLost, leader_lost};
+use crate::api::admission::require_leader::{LeaderLost, updates_lost};
 use crate::api::admission::tokens::AuthOptions;
 use crate::api::errors::in_keyspace;
 use crate::api::grpc::raw_chunks::RawChunks;
@@ -70,7 +70,7 @@ impl Watch for WatchService {
             options: self.options.clone(),
             credentials: Credentials::of(request.metadata().as_ref(), request.extensions()),
             hub,
-            leader_lost: leader_lost(&self.node, request.metadata().as_ref()),
+            leader_lost: updates_lost(&self.node, request.metadata().as_ref()),
             chunks: request.extensions().get().cloned(),
             waiting: VecDeque::new(),
             requests: Some(request.into_inner()),

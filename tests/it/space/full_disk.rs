@@ -157,6 +157,13 @@ async fn a_leader_whose_disk_is_filled_steps_aside_and_comes_back() {
         "{errors:?}"
     );
     assert!(has_metric(full, "quorate_disk_full{file=\"store\"} 1"));
+    let mut request =
+        tonic::Request::new(tonic::codegen::tokio_stream::pending::<pb::WatchRequest>());
+    request.metadata_mut().insert("hasleader", "true".parse().expect("a header value"));
+    let mut watches = pb::watch_client::WatchClient::new(crate::harness::channel(&full.client()));
+    let first = async { watches.watch(request).await?.into_inner().message().await };
+    let ended = tokio::time::timeout(super::LIMIT, first).await.expect("the watch does not stall");
+    assert_eq!(ended.expect_err("the member gets no events").message(), "etcdserver: no leader");
     let file = cluster.dir.path().join("behind.db").display().to_string();
     crate::keyspaces::ctl(full, &["snapshot", "save", &file]).fails("is behind the cluster");
     let diagnosis = std::process::Command::new(crate::harness::server_binary())
