@@ -266,7 +266,7 @@ fn late_data(count: u32) -> Vec<u8> {
 #[test]
 fn late_frames_and_cancelled_requests_do_not_close_the_connection() {
     const LAST: u32 = 99_999;
-    let cancelled = |n| [get(2 * n + 1), frame(3, 0, 2 * n + 1, &[0, 0, 0, 8])].concat();
+    let cancelled = |n: u32| [get(2 * n + 1), frame(3, 0, 2 * n + 1, &[0, 0, 0, 8])].concat();
     let (server, _) = start(1);
     for frames in [late_data(2_000), (0..2_000).flat_map(cancelled).collect()] {
         let mut socket = Socket::connect(server.addresses()[0]).expect("it listens");
