@@ -2,6 +2,7 @@
 
 use super::json_writer::Writer;
 use super::{METADATA_PREFIX, Once, StreamBody, json};
+use crate::api::responses::large_response::EarlyCheck;
 use crate::api::responses::step_stream::unfold;
 use crate::api::routing::keyspace_selection::{LEFT_OUT_HEADER, MISSING_HEADER};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -24,6 +25,10 @@ pub async fn unary(
     response: Response<TonicBody>,
     kind: &MessageDescriptor,
 ) -> Result<Response<TonicBody>, Status> {
+    // The HTTP status precedes the message, so damage has to be found first.
+    if let Some(check) = response.extensions().get::<EarlyCheck>() {
+        check.enable();
+    }
     let mut messages = Messages::new(response);
     if let Some(length) = messages.length().await?
         && length > BUFFERED_BYTES_MAX

@@ -9,13 +9,18 @@
 //! the real body in the response's extensions, and `routing::dispatch` substitutes that body. If a
 //! client stops reading, its response keeps the view open and fills the stream's HTTP/2
 //! flow-control window, until a timeout in `member::long_reads` expires.
+//!
+//! A damaged page may turn up after the message's length has been sent. Clients report a truncated
+//! message as `Internal`, whatever status follows. The message is therefore completed with padding,
+//! and the trailers carry the error, which makes the client discard the message.
 
 use super::chunk_stream::{NextChunk, suspendable_chunk_stream};
 use super::encoding::{DELETED_TAG, ENTRIES_TAG, put_entry};
-use super::range_reads::{Measured, Paused};
+use super::range_reads::{Measured, Paused, STEP_BYTES};
 use crate::api::convert::reply_op_to_proto;
 use crate::api::proto::etcdserverpb as pb;
 use crate::kv::mvcc::RangeRead;
+use crate::kv::types::ApiError;
 use crate::kv::types::reply::{PutReply, ReplyOp, TxnReply};
 use crate::member::NodeHandle;
 use crate::member::long_reads::{ReadPermit, ResponseTimeouts, slice_steps};
@@ -26,6 +31,7 @@ use prost::encoding::{WireType, encode_key, encode_varint};
 use quorate_raft::buggify;
 use std::collections::VecDeque;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use tonic::codegen::BoxStream;
@@ -35,6 +41,8 @@ use tonic::{Response, Status};
 /// Bytes encoded per chunk: enough to amortise the overhead, and few enough to afford many stalled
 /// clients.
 const CHUNK_BYTES: usize = 128 << 10;
+/// A field number that no response with entries uses, and whose key takes one byte.
+const PADDING_TAG: u32 = 15;
 
 /// A response message of known length whose ranges have not been read yet.
 #[derive(Debug, Default)]
@@ -46,8 +54,10 @@ pub struct ResponsePlan {
 #[derive(Debug)]
 enum Part {
     Bytes(Bytes),
-    /// A range whose entries are encoded with the given field number.
-    Entries(u32, Paused),
+    /// A range whose entries are encoded with the given field number, and their size in bytes.
+    Entries(u32, Paused, usize),
+    /// This many bytes that stand in for unreadable entries.
+    Padding(usize),
 }
 
 impl ResponsePlan {
@@ -72,7 +82,7 @@ impl ResponsePlan {
     }
 
     fn entries(&mut self, tag: u32, read: RangeRead, bytes: usize) {
-        self.parts.push_back(Part::Entries(tag, Paused::Pinned(Box::new(read))));
+        self.parts.push_back(Part::Entries(tag, Paused::Pinned(Box::new(read)), bytes));
         self.len += bytes;
     }
 
@@ -156,7 +166,14 @@ impl ResponsePlan {
         prefix.put_u8(0);
         prefix.put_u32(len);
         self.parts.push_front(Part::Bytes(prefix.freeze()));
-        let remaining = Remaining { parts: self.parts, permit: Some(permit) };
+        let check = EarlyCheck::default();
+        let remaining = Remaining {
+            parts: self.parts,
+            permit: Some(permit),
+            check: check.clone(),
+            has_begun: false,
+            is_damaged: false,
+        };
         let chunks = suspendable_chunk_stream(
             node,
             remaining,
@@ -164,9 +181,10 @@ impl ResponsePlan {
             Remaining::suspend,
             next_chunk,
         );
-        let body = LargeBody { chunks, is_finished: false };
+        let body = LargeBody { chunks, bytes_left: 5 + self.len, is_finished: false };
         let mut response = Response::new(T::default());
         response.extensions_mut().insert(LargeBodySlot(Arc::new(Mutex::new(Some(body)))));
+        response.extensions_mut().insert(check);
         Ok(response)
     }
 }
@@ -182,35 +200,101 @@ impl LargeBodySlot {
     }
 }
 
+/// A response extension for receivers that cannot pass on an error that follows the message.
+#[derive(Clone, Default)]
+pub(crate) struct EarlyCheck(Arc<AtomicBool>);
+
+impl EarlyCheck {
+    /// Makes the body read all of its values once before it yields its first byte, and never pad.
+    pub(crate) fn enable(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+    fn is_enabled(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
 /// The parts of a response that have not been sent yet.
 struct Remaining {
     parts: VecDeque<Part>,
     /// The permit that counts this response against the limit on concurrent long reads. It is
     /// `None` while the response is suspended.
     permit: Option<ReadPermit>,
+    check: EarlyCheck,
+    has_begun: bool,
+    is_damaged: bool,
 }
 
 impl Remaining {
     fn suspend(self) -> Option<Remaining> {
         let parts = self.parts.into_iter().map(|part| match part {
-            Part::Entries(tag, read) => Some(Part::Entries(tag, read.suspend()?)),
+            Part::Entries(tag, read, len) => Some(Part::Entries(tag, read.suspend()?, len)),
             bytes => Some(bytes),
         });
-        Some(Remaining { parts: parts.collect::<Option<_>>()?, permit: None })
+        Some(Remaining { parts: parts.collect::<Option<_>>()?, permit: None, ..self })
     }
+
+    /// Reads every value of the response, to find damaged pages.
+    async fn check(&mut self, node: &NodeHandle) -> Result<(), ApiError> {
+        for part in std::mem::take(&mut self.parts) {
+            let Part::Entries(tag, Paused::Pinned(read), len) = part else {
+                self.parts.push_back(part);
+                continue;
+            };
+            let mut read = Some(read);
+            let checked = node.run_in_slices(move || {
+                let totals = read.as_mut()?.advance(&mut slice_steps(), &mut |found| {
+                    Ok(1 + found.key_value()?.value.len() / STEP_BYTES)
+                });
+                totals.map(|totals| read.take_if(|_| totals.is_some())).transpose()
+            });
+            let mut read = checked.await?.map_err(|error| node.read_failed(error.into()))?;
+            read.rewind();
+            self.parts.push_back(Part::Entries(tag, Paused::Pinned(read), len));
+        }
+        Ok(())
+    }
+}
+
+/// Returns the first chunk of `len` bytes of fields that decoders skip. No field is shorter than two
+/// bytes, so no single byte is left over.
+fn padding(mut len: usize) -> Bytes {
+    let mut out = BytesMut::new();
+    while len >= 2 && out.len() < CHUNK_BYTES {
+        let field = if len > 128 { 126 } else { len };
+        encode_key(PADDING_TAG, WireType::LengthDelimited, &mut out);
+        out.put_u8(field as u8 - 2);
+        out.put_bytes(0, field - 2);
+        len -= field;
+    }
+    out.freeze()
 }
 
 pub struct LargeBody {
     chunks: BoxStream<Bytes>,
+    /// Bytes of the message and its prefix that have not been sent.
+    bytes_left: usize,
     is_finished: bool,
 }
 
 async fn next_chunk(node: NodeHandle, mut remaining: Remaining) -> NextChunk<Bytes, Remaining> {
+    if !std::mem::replace(&mut remaining.has_begun, true) && remaining.check.is_enabled() {
+        remaining.check(&node).await?;
+    }
     loop {
-        let (tag, read) = match remaining.parts.pop_front() {
+        let (tag, read, len) = match remaining.parts.pop_front() {
+            None if remaining.is_damaged => return Err(ApiError::Damaged.into()),
             None => return Ok(None),
             Some(Part::Bytes(bytes)) => return Ok(Some((bytes, remaining))),
-            Some(Part::Entries(tag, read)) => (tag, read),
+            Some(Part::Entries(tag, read, len)) if !remaining.is_damaged => (tag, read, len),
+            Some(Part::Entries(_, _, len) | Part::Padding(len)) => {
+                let bytes = padding(len);
+                if bytes.is_empty() {
+                    continue;
+                }
+                remaining.parts.push_front(Part::Padding(len - bytes.len()));
+                return Ok(Some((bytes, remaining)));
+            }
         };
         if remaining.permit.is_none() {
             remaining.permit = Some(node.acquire_read_permit().await?);
@@ -232,11 +316,18 @@ async fn next_chunk(node: NodeHandle, mut remaining: Remaining) -> NextChunk<Byt
                 }
             }
         });
-        let (bytes, read) = encoded.await?.map_err(|error| node.read_failed(error.into()))?;
+        let (bytes, read) = match encoded.await?.map_err(|error| node.read_failed(error.into())) {
+            Err(ApiError::Damaged) if !remaining.check.is_enabled() => {
+                remaining.is_damaged = true;
+                remaining.parts.push_front(Part::Padding(len));
+                continue;
+            }
+            encoded => encoded?,
+        };
         if let Some(read) = read {
             let suspended = buggify::sometimes("long-reads", 4).then(|| read.suspend()).flatten();
             let paused = suspended.map_or(Paused::Pinned(read), |it| Paused::Suspended(it.into()));
-            remaining.parts.push_front(Part::Entries(tag, paused));
+            remaining.parts.push_front(Part::Entries(tag, paused, len.saturating_sub(bytes.len())));
         }
         // The chunk is empty if the range ended exactly at the end of the previous chunk.
         if !bytes.is_empty() {
@@ -259,7 +350,15 @@ impl Body for LargeBody {
         let chunk = ready!(self.chunks.as_mut().poll_next(cx));
         self.is_finished = !matches!(chunk, Some(Ok(_)));
         Poll::Ready(Some(match chunk {
-            Some(chunk) => chunk.map(Frame::data),
+            Some(Ok(chunk)) => {
+                self.bytes_left = self.bytes_left.saturating_sub(chunk.len());
+                Ok(Frame::data(chunk))
+            }
+            Some(Err(status)) if self.bytes_left > 0 => Err(status),
+            Some(Err(status)) => {
+                let mut trailers = HeaderMap::new();
+                status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))
+            }
             None => {
                 let mut trailers = HeaderMap::new();
                 trailers.insert(Status::GRPC_STATUS, tonic::codegen::http::HeaderValue::from(0));

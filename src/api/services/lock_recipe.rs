@@ -38,8 +38,12 @@ const SESSION_TTL_SECONDS: i64 = 60;
 const OPS_MAX: usize = 2;
 
 /// Converts an error as etcd's internal client does: the code is `Unknown`, and the text is kept.
+/// Damage, for which etcd has no error, keeps its code, so that the client tries another member.
 pub fn unknown(error: ApiError) -> Status {
-    Status::unknown(row(&error).1)
+    match error {
+        ApiError::Damaged => error.into(),
+        _ => Status::unknown(row(&error).1),
+    }
 }
 
 /// An in-process client of the keyspace that acts with one caller's permissions.

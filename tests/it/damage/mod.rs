@@ -1,5 +1,6 @@
 //! Damaged files on real processes: repair from peers, `scrub`, `salvage` and `member replace`.
 
+mod responses;
 mod rounds;
 mod salvage;
 
