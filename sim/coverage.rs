@@ -108,6 +108,7 @@ const REPAIR_EVENTS: &[&str] = &[
     "read-refused-for-damage",
     "resyncing",
     "salvaged-all",
+    "salvaged-together",
     "salvaged-part",
     "scrubbed",
     "segment-retired",

@@ -148,7 +148,9 @@ impl World {
         self.watchers_catch_up(self.bound_us())?;
         self.check_lease_expiry()?;
         self.check_history_compacted()?;
+        self.roll_back_with_unknown_tree()?;
         self.damage_idle_member()?;
+        self.damage_every_replica()?;
         self.check_black_box()
     }
 

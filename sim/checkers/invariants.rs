@@ -84,6 +84,7 @@ rules! {
     "store-structure": "the store's B-trees pass verification",
     "storage-error": "a storage operation fails only because of an injected fault",
     "damage-unrepaired": "a running member never stops because of damage, and repairs all of it while a good copy exists",
+    "state-dropped": "a member keeps or refuses a tree that its state machine does not know, and never drops it",
     "false-damage": "a member reports no damage on an undamaged disk; in particular, it never takes a torn write for damage",
     "salvage": "salvaging a damaged data directory never returns a wrong value, and lists every key that it leaves out",
     "damage-unnamed": "a member that stops because of corruption names one of its own files in the error",

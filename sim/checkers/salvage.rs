@@ -8,12 +8,15 @@ use crate::plan::everything;
 use crate::world::World;
 use crate::world::live_member::{STORE, WAL_DIR};
 use bytes::Bytes;
-use quorate::kv::mvcc::Loss;
+use quorate::backup::Image;
+use quorate::kv::mvcc::{BY_REV, KeyspaceView, Loss};
 use quorate::kv::types::GroupId;
-use quorate::member::restore::{AtDamagedEntry, Missing, salvage};
-use quorate_engine::io::{Disk, MemDisk};
+use quorate::member::restore::{AtDamagedEntry, Missing, SalvagePaths, salvage, salvage_all};
+use quorate_engine::io::{Disk, MemDisk, OpenMode};
+use quorate_storage::btree::{Store, StoreOptions};
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::error::Error;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 const NO_WAL: &str = "/salvage/no-wal";
@@ -27,13 +30,36 @@ fn salvaged(disk: &MemDisk, wal_dir: &str) -> Result<(Contents, Vec<Missing>), S
     let (paths, scratch) = ((Path::new(STORE), Path::new(wal_dir)), Path::new("/salvage/db"));
     let (source, missing) =
         salvage(&disk, paths, scratch, AtDamagedEntry::Stop).map_err(|error| error.to_string())?;
+    Ok((contents(source.views())?, missing))
+}
+
+/// Salvages copies of `disks` together.
+fn salvaged_together(disks: &[MemDisk]) -> Result<(Contents, Vec<Missing>), Box<dyn Error>> {
+    let (all, mut paths): (Arc<dyn Disk>, _) = (Arc::new(MemDisk::new(0)), Vec::new());
+    for (at, disk) in disks.iter().enumerate() {
+        let moved = |path: &Path| PathBuf::from(format!("/{at}{}", path.display()));
+        for path in disk.files() {
+            all.create_dir_all(&moved(path.parent().expect("a file is in a directory")))?;
+            let bytes = disk.contents(&path).unwrap_or_default();
+            all.open(&moved(&path), OpenMode::CreateNew)?.write_at(&[&bytes], 0)?;
+        }
+        let [store, wal_dir, scratch] = [STORE, WAL_DIR, "/scratch"].map(|it| moved(it.as_ref()));
+        paths.push(SalvagePaths { store, wal_dir, scratch });
+    }
+    let salvaged = salvage_all(&all, &paths, AtDamagedEntry::Stop)?;
+    let (_, origins) = Image::newest_of(&salvaged.sources)?;
+    let view = |(&group, &at): (&GroupId, &usize)| Some((group, salvaged.sources[at].view(group)?));
+    Ok((contents(origins.iter().filter_map(view))?, salvaged.missing(&origins)))
+}
+
+fn contents(views: impl Iterator<Item = (GroupId, KeyspaceView)>) -> Result<Contents, String> {
     let mut contents = Contents::new();
-    for (group, view) in source.views() {
+    for (group, view) in views {
         let all = view.range(&everything()).map_err(|error| format!("{error:?}"))?;
         contents
             .extend(all.kvs.into_iter().map(|kv| ((group, kv.key), (kv.value, kv.mod_revision))));
     }
-    Ok((contents, missing))
+    Ok(contents)
 }
 
 /// Returns whether `missing`, the list of losses that `salvage` has reported, explains why `key`
@@ -50,6 +76,37 @@ fn is_listed(missing: &[Missing], key: &Bytes, is_absent: bool) -> bool {
 }
 
 impl World {
+    /// Damages different parts of the group's history in copies of the disks of `members`, and checks
+    /// that salvaging them together loses no key. `revisions` has one revision for each member, and
+    /// the first two must be several leaves apart.
+    pub fn check_combined_salvage(
+        &mut self,
+        group: GroupId,
+        members: &[usize],
+        revisions: &[i64],
+    ) -> Checked {
+        let disks: Vec<MemDisk> = members.iter().map(|m| self.slots[*m].disk.fork()).collect();
+        let compare = || {
+            let (whole, _) = salvaged_together(&disks)?;
+            for (disk, revision) in disks.iter().zip(revisions) {
+                let (path, options) = (Path::new(STORE), StoreOptions::default());
+                let store = Store::open_to_read(Arc::new(disk.clone()), path, options)?;
+                let leaf = store.path_to(group, BY_REV, &revision.to_be_bytes()).pop();
+                disk.overwrite(STORE, leaf.expect("the group has a history"), &[0; 512]);
+            }
+            let (found, missing) = salvaged_together(&disks)?;
+            Ok::<_, Box<dyn Error>>((found == whole, missing))
+        };
+        let result = compare();
+        ensure!(
+            matches!(result, Ok((true, _))),
+            "salvage",
+            "the members {members:?} together do not yield every key: {result:?}"
+        );
+        self.report.coverage.reached("salvaged-together");
+        Ok(())
+    }
+
     /// Checks that `salvage` recovers every key from member `m`'s damaged disk, or reports the key
     /// as lost. `intact` is a copy of that disk from just before it was damaged.
     pub fn check_salvage(&mut self, m: usize, intact: &MemDisk) -> Checked {

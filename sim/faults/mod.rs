@@ -69,6 +69,7 @@ quorate_dst::faults! {
     Misdirected "misdirected-write": "a page is written to the location of another page; the member must react as for bit-rot",
     ScatteredDamage "scattered-damage": "log entries or store pages are damaged on several members at once; they must recover if a good copy remains, and otherwise wait",
     IdleDamage "idle-damage": "one member of an idle cluster is damaged several times, also in data that it has just repaired; a scrub or a restart must find the damage, and no write helps to repair it",
+    RangeDamage "range-damage": "every replica of a group loses an inner page and a leaf below it; the members must combine their intact key ranges",
     DiskError "disk-error": "one write or sync fails; the member must stop, and must acknowledge nothing that depends on it",
     Wipe "wipe": "a member's disk is replaced by an empty one; its peers must refuse it, and it must stop",
     // Identity.
@@ -96,6 +97,7 @@ quorate_dst::faults! {
     RemovedReturns "removed-returns": "a removed member is restarted; its peers must refuse it, and it must stop",
     RollingRestart "rolling-restart": "the members are stopped gracefully and restarted, one at a time",
     Upgrade "upgrade": "the cluster starts on the previous release; members are upgraded and rolled back, and the upgrade is finalized",
+    UnknownTree "unknown-tree": "a member's store, or a snapshot that it installs, has a tree that only a newer release knows",
     GroupCreate "group-create": "a keyspace is created while clients use the other keyspaces",
     GroupDestroy "group-destroy": "a keyspace is deleted while clients use it, or while its Raft snapshot is being transferred",
     GroupHistory "group-history": "a keyspace's history retention is set to differ from that of the other keyspaces",
@@ -151,6 +153,7 @@ impl Fault {
     pub fn is_rare(self) -> bool {
         use Fault::*;
         matches!(self, TurnReplay | LogStall | ApplyStall | StandAlone | Inherited | IdleDamage)
+            || matches!(self, RangeDamage)
     }
 
     /// Returns whether the fault delivers a copy of a message even after its connection has closed.
@@ -184,6 +187,8 @@ impl Fault {
                 | Fault::StandAlone
                 | Fault::Inherited
                 | Fault::IdleDamage
+                | Fault::RangeDamage
+                | Fault::UnknownTree
                 | Fault::Upgrade
                 | Fault::Buggify
         ) && !self.is_servers_only()

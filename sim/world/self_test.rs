@@ -234,6 +234,7 @@ fn files() {
         world.storage_error(0, if corrupt { "apply" } else { "boot" }, &error(STORE))
     });
     with_corrupted_observation("rename-not-durable", |world| world.check_log_length(0));
+    with_corrupted_observation("state-dropped", |world| world.check_unknown_tree(0, 0, true));
     with_corrupted_observation("salvage", |world| {
         let intact = world.slots[0].disk.fork();
         world.check_salvage(0, &intact)

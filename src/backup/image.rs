@@ -12,6 +12,7 @@ use crate::kv::types::{GroupId, KeyspaceInfo};
 use crate::member::restore::{MissingKeyspace, RestoreError, RestoreSource, StoreSource};
 use quorate_engine::cluster::catalogue::CatalogueEntry;
 use quorate_engine::io::File;
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -138,7 +139,8 @@ impl Image {
             // `max_by_key` returns the last of equal elements. Reverse the order, so that the first
             // store wins a tie.
             let eligible = stores.iter().enumerate().rev().filter(|(_, store)| is_eligible(store));
-            eligible.max_by_key(|(_, store)| store.log_position(group))
+            eligible
+                .max_by_key(|(_, store)| (store.log_position(group), Reverse(store.loss(group))))
         };
         let Some((first, base)) = newest(GroupId::ROOT, &|_| true) else {
             return Err(RestoreError::NoSource("no data directory was specified".into()));

@@ -30,6 +30,7 @@ impl ApplyHooks<Keyspace> for KvExtension {
     /// The trees that Raft snapshots omit. `BY_KEY_BUFFER` holds recent overwrites of keys, which
     /// the sender merges into `BY_KEY`.
     const LOCAL_TREES: &'static [TreeKind] = &[BY_KEY_BUFFER];
+    const HAS_IDENTICAL_TREES: bool = true;
 
     fn encode(id: RequestId, request: &Request) -> Bytes {
         encode_request(id, request.caller.as_ref(), &request.command)

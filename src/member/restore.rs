@@ -38,9 +38,10 @@
 //! Other kinds of source, such as the snapshots in `backup`, implement `RestoreSource`.
 
 mod salvage;
+mod salvaged_wal;
 mod store;
 
-pub use salvage::{AtDamagedEntry, Missing, salvage};
+pub use salvage::{AtDamagedEntry, Missing, SalvagePaths, Salvaged, salvage, salvage_all};
 pub use store::{StoreSource, WalSource};
 
 use crate::kv::mvcc::Keyspace;

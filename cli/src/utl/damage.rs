@@ -6,7 +6,7 @@ use clap::Args;
 use quorate::backup::Image;
 use quorate::kv::BootConfig;
 use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
-use quorate::member::restore::{AtDamagedEntry, RestoreSource as _, salvage};
+use quorate::member::restore::{AtDamagedEntry, RestoreSource as _, SalvagePaths, salvage_all};
 use quorate_engine::boot::damage::discard_damaged_entries;
 use quorate_engine::boot::{self, Bootstrap};
 use quorate_engine::core::config::CoreConfig;
@@ -15,23 +15,18 @@ use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The files of a stopped member.
-#[derive(Args)]
-struct MemberFiles {
-    /// Data directory of the stopped member
-    #[arg(long)]
-    data_dir: PathBuf,
-    /// WAL directory, if the member runs with --wal-dir
-    #[arg(long)]
-    wal_dir: Option<PathBuf>,
-}
-
 #[derive(Args)]
 pub struct Salvage {
     /// The snapshot file to write; it must not exist
     file: PathBuf,
-    #[command(flatten)]
-    member: MemberFiles,
+    /// Data directory of a stopped member. Repeat the flag to combine the intact data of several
+    /// members of one cluster
+    #[arg(long, required = true)]
+    data_dir: Vec<PathBuf>,
+    /// WAL directory, if the member runs with --wal-dir. Give one for each --data-dir, in the same
+    /// order, or none
+    #[arg(long)]
+    wal_dir: Vec<PathBuf>,
     /// Skip damaged Raft log entries and apply the intact entries after them. The writes in those
     /// later entries get lower revisions than they originally had. As a result, a transaction that
     /// compares revisions may have a different outcome
@@ -41,8 +36,12 @@ pub struct Salvage {
 
 #[derive(Args)]
 pub struct Discard {
-    #[command(flatten)]
-    member: MemberFiles,
+    /// Data directory of the stopped member
+    #[arg(long)]
+    data_dir: PathBuf,
+    /// WAL directory, if the member runs with --wal-dir
+    #[arg(long)]
+    wal_dir: Option<PathBuf>,
     /// Confirm that the Raft logs may be truncated. Without this flag, the command only lists the
     /// entries that it would discard
     #[arg(long)]
@@ -55,36 +54,48 @@ impl Salvage {
         if disk.exists(&file)? {
             return Err(format!("{} exists: choose another file name", file.display()).into());
         }
-        // Salvaging uses a temporary store file. Remove any that an interrupted run left behind.
-        let scratch = with_suffix(&file, "salvaging");
-        let _ = disk.unlink(&scratch);
-        let exit = self.save(disk, &file, &scratch);
-        let _ = disk.unlink(&scratch);
+        let paths = self.paths(&**disk, &file)?;
+        // Salvaging uses temporary store files. Remove any that an interrupted run left behind.
+        let clean_up = || paths.iter().for_each(|it| _ = disk.unlink(&it.scratch));
+        clean_up();
+        let exit = self.save(disk, &file, &paths);
+        clean_up();
         exit
+    }
+
+    fn paths(&self, disk: &dyn Disk, file: &Path) -> Result<Vec<SalvagePaths>, Box<dyn Error>> {
+        if ![0, self.data_dir.len()].contains(&self.wal_dir.len()) {
+            return Err("give one --wal-dir for each --data-dir, in the same order, or none".into());
+        }
+        let mut paths = Vec::new();
+        for (at, data_dir) in self.data_dir.iter().enumerate() {
+            if self.data_dir[..at].contains(data_dir) {
+                return Err(format!("--data-dir names {} twice", data_dir.display()).into());
+            }
+            let store = data_dir.join("member/snap/db");
+            if !disk.exists(&store)? {
+                return Err(format!("there is no member data in {}", data_dir.display()).into());
+            }
+            let recorded = || boot::last_wal_dir(disk, data_dir).ok().flatten();
+            let wal_dir = self.wal_dir.get(at).cloned().or_else(recorded);
+            let wal_dir = wal_dir.unwrap_or(data_dir.join("member/wal"));
+            let scratch = with_suffix(file, &format!("salvaging-{at}"));
+            paths.push(SalvagePaths { store, wal_dir, scratch });
+        }
+        Ok(paths)
     }
 
     fn save(
         &self,
         disk: &Arc<dyn Disk>,
         file: &Path,
-        scratch: &Path,
+        paths: &[SalvagePaths],
     ) -> Result<Exit, Box<dyn Error>> {
-        let MemberFiles { data_dir, wal_dir } = &self.member;
-        let store = data_dir.join("member/snap/db");
-        if !disk.exists(&store)? {
-            return Err(format!("there is no member data in {}", data_dir.display()).into());
-        }
-        let wal = match wal_dir {
-            Some(dir) => dir.clone(),
-            None => boot::last_wal_dir(&**disk, data_dir)
-                .ok()
-                .flatten()
-                .unwrap_or(data_dir.join("member/wal")),
-        };
         let at_damaged_entry =
             if self.skip_damaged_entries { AtDamagedEntry::Skip } else { AtDamagedEntry::Stop };
-        let (source, missing) = salvage(disk, (&store, &wal), scratch, at_damaged_entry)?;
-        let (image, _) = Image::newest_of(std::slice::from_ref(&source))?;
+        let salvaged = salvage_all(disk, paths, at_damaged_entry)?;
+        let (image, origins) = Image::newest_of(&salvaged.sources)?;
+        let missing = salvaged.missing(&origins);
         let mut missing: Vec<String> = missing.iter().map(ToString::to_string).collect();
         missing.extend(
             image
@@ -94,9 +105,11 @@ impl Salvage {
         );
         // These warnings say that the end of the WAL is unreadable. That part may have held
         // acknowledged writes, so report the warnings as missing data.
-        missing.extend(
-            source.warnings()?.iter().map(|why| format!("possibly the last writes: {why}")),
-        );
+        for source in &salvaged.sources {
+            missing.extend(
+                source.warnings()?.iter().map(|why| format!("possibly the last writes: {why}")),
+            );
+        }
         write_image(disk, image, file)?;
         if missing.is_empty() {
             let out = format!("Snapshot saved at {}; nothing is missing\n", file.display());
@@ -114,7 +127,7 @@ impl Salvage {
 
 impl Discard {
     pub fn run(&self, disk: &Arc<dyn Disk>) -> Result<Exit, Box<dyn Error>> {
-        let MemberFiles { data_dir, wal_dir } = &self.member;
+        let Discard { data_dir, wal_dir, .. } = self;
         if self.accept_data_loss {
             super::check_owner(data_dir, rustix::process::geteuid().as_raw())?;
         }

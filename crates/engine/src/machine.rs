@@ -38,6 +38,9 @@ pub trait StateMachine: Debug + Sized + Send + 'static {
 
     /// The IDs of the B+trees that each group has, in ascending order. The IDs are stored on disk.
     /// ID 10 is reserved for the engine.
+    ///
+    /// A member refuses a store or a snapshot that has data in any other tree. Remove an ID from
+    /// this list only once that tree is empty in every group.
     const TREES: &'static [TreeKind] = &[TreeKind(1)];
 
     /// Opens the state from its trees, which are in the order of `TREES`. The trees of a new group

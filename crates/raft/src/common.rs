@@ -42,6 +42,8 @@ pub struct Common {
     pub is_older_copy: bool,
     /// The state machine is damaged, so this replica emits no entries for applying.
     pub is_suspended: bool,
+    /// The last entry that may be emitted for applying, while the host has set a limit.
+    pub apply_limit: Option<LogIndex>,
 }
 
 impl Common {
@@ -85,6 +87,7 @@ impl Common {
             leap_wait: 0,
             is_older_copy: false,
             is_suspended: false,
+            apply_limit: None,
             saved: hard,
             hard,
             log,

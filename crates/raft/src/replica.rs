@@ -110,6 +110,7 @@ impl Replica {
                 let is_paused = self.common.is_suspended || self.common.installing.is_some();
                 let entries = if is_paused { Vec::new() } else { entries };
                 let commit = self.common.commit();
+                let commit = self.common.apply_limit.map_or(commit, |limit| limit.min(commit));
                 let Common { apply, log, .. } = &mut self.common;
                 apply.entries_read(from, entries, log, commit, fx);
             }
@@ -153,6 +154,7 @@ impl Replica {
         let common = &mut self.common;
         if common.installing.is_none() && !common.is_suspended {
             let commit = common.applicable();
+            let commit = common.apply_limit.map_or(commit, |limit| limit.min(commit));
             common.apply.emit_committed(&common.log, commit, &common.config.bounds, fx);
         }
         common.save(fx);

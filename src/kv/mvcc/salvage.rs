@@ -6,6 +6,12 @@
 //! shows which keys had their latest version there, and it also holds their values if those are
 //! small. A key whose latest value is lost is left out altogether, so that an older value never
 //! takes its place.
+//!
+//! The stores of other members can fill the gaps (`Replicas`). A version of a key is the same on
+//! every member, but compaction removes versions at each member's own pace. Mixing two histories
+//! could then bring back a key whose tombstone one of them has removed. Whole ranges are therefore
+//! taken only from a history that is compacted equally far. From any other, only the versions that
+//! the key index names are taken.
 
 use super::Keyspace;
 use super::import::{Import, ImportedState};
@@ -17,7 +23,7 @@ use super::record::{NewRecord, Record};
 use crate::kv::auth::AuthState;
 use crate::kv::types::{GroupId, LeaseId, Revision, StorageError};
 use bytes::Bytes;
-use quorate_storage::btree::{LostRange, Store};
+use quorate_storage::btree::{LostRange, Store, TreeKind};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The TTL of a lease that is recreated because keys are attached to it.
@@ -52,6 +58,95 @@ struct Meta {
     state: ImportedState,
 }
 
+type Visitor<'a> = dyn FnMut(Bytes, Bytes) -> Result<(), StorageError> + 'a;
+
+/// The replica that is salvaged, and the other replicas that can fill its gaps.
+struct Replicas<'a> {
+    group: GroupId,
+    own: &'a Store,
+    counters: Option<State>,
+    /// The other stores and their counters, newest first.
+    others: Vec<(&'a Store, Option<State>)>,
+}
+
+impl<'a> Replicas<'a> {
+    fn new(group: GroupId, own: &'a Store, stores: &[&'a Store]) -> Result<Self, StorageError> {
+        let read_counters = |store: &Store| {
+            let stored = get_intact(store, group, META, META_STATE)?;
+            Ok::<_, StorageError>(stored.and_then(|it| State::decode(&it)))
+        };
+        let (counters, mut others) = (read_counters(own)?, Vec::new());
+        for &store in stores {
+            let theirs = read_counters(store)?;
+            if let (Some(ours), Some(theirs)) = (&counters, &theirs)
+                && let Some((index, _)) = (ours.hashes.pairs().into_iter())
+                    .find(|(index, hash)| theirs.hashes.at(*index).is_some_and(|it| it != *hash))
+            {
+                return Err(StorageError::Mismatch {
+                    path: store.path().into(),
+                    what: "history",
+                    expected: format!("the same writes as in {}", own.path().display()),
+                    found: format!("other data at log entry {index}; salvage each separately"),
+                });
+            }
+            others.push((store, theirs));
+        }
+        others.sort_by_key(|(_, theirs)| std::cmp::Reverse(theirs.as_ref().map(|it| it.applied)));
+        Ok(Replicas { group, own, counters, others })
+    }
+
+    /// Visits the entries of a tree in key order, and returns the ranges that no replica can supply.
+    fn scan(
+        &self,
+        kind: TreeKind,
+        visit: &mut Visitor<'_>,
+    ) -> Result<Vec<LostRange>, StorageError> {
+        let view = self.own.tree(self.group, kind).view();
+        let Some(ours) = &self.counters else { return view.scan_intact(visit) };
+        let can_fill = |theirs: &State| match kind {
+            BY_REV => {
+                [ours.compacted, theirs.compacted, theirs.compact_revision]
+                    == [ours.compact_revision; 3]
+            }
+            META | LEASES => theirs.applied == ours.applied,
+            // The other trees are rebuilt from the history.
+            _ => false,
+        };
+        let copies = self.others.iter().filter(|(_, theirs)| theirs.as_ref().is_some_and(can_fill));
+        let copies: Vec<_> = copies.map(|(store, _)| store.tree(self.group, kind).view()).collect();
+        let end = revision_key(Revision::new(ours.revision + 1, 0));
+        view.scan_combined(&copies, (kind == BY_REV).then(|| Bytes::copy_from_slice(&end)), visit)
+    }
+
+    /// Replaces an index entry with the whole version that it names, if another replica has that.
+    fn complete(&self, entry: &mut Record) -> Result<(), StorageError> {
+        let key = revision_key(entry.revision);
+        for (store, _) in &self.others {
+            if !entry.has_value()
+                && let Some(stored) = get_intact(store, self.group, BY_REV, &key)?
+                && let record = Record::decode_at(&key, stored)?
+                && record.key_value(Bytes::new()) == entry.key_value(Bytes::new())
+            {
+                *entry = record;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Looks up `key`, and treats it as absent if its page is damaged.
+fn get_intact(
+    store: &Store,
+    group: GroupId,
+    kind: TreeKind,
+    key: &[u8],
+) -> Result<Option<Bytes>, StorageError> {
+    match store.tree(group, kind).get(key) {
+        Err(error) if error.is_damaged_page() => Ok(None),
+        item => Ok(item?.map(|it| it.value)),
+    }
+}
+
 impl Keyspace {
     /// Copies the intact data of the keyspace `group` from the store `from` to the store `into`.
     /// Returns the new keyspace and a list of what was lost.
@@ -60,6 +155,17 @@ impl Keyspace {
         from: &Store,
         into: &Store,
     ) -> Result<(Keyspace, Vec<Loss>), StorageError> {
+        Keyspace::salvage_with(group, from, &[], into)
+    }
+
+    /// Like `salvage`, but takes damaged data from the stores of `others` where they have it.
+    pub(crate) fn salvage_with(
+        group: GroupId,
+        from: &Store,
+        others: &[&Store],
+        into: &Store,
+    ) -> Result<(Keyspace, Vec<Loss>), StorageError> {
+        let replicas = Replicas::new(group, from, others)?;
         let mut gaps = BTreeMap::new();
         for kind in TREE_KINDS {
             gaps.insert(kind, from.tree(group, kind).view().scan_intact(&mut |_, _| Ok(()))?);
@@ -69,18 +175,22 @@ impl Keyspace {
             let trees: Result<_, StorageError> = TREE_KINDS.into_iter().map(copy).collect();
             return Ok((Keyspace::from_trees(group, trees?)?, Vec::new()));
         }
+        for (kind, gaps) in gaps.iter_mut().filter(|it| !it.1.is_empty() && !others.is_empty()) {
+            *gaps = replicas.scan(*kind, &mut |_, _| Ok(()))?;
+        }
         let mut losses = Vec::new();
-        let Meta { counters, loaded, mut state } = read_meta(group, from, &mut losses)?;
+        let Meta { counters, loaded, mut state } = read_meta(&replicas, &mut losses)?;
         let mut latest = latest_in_gaps(group, from, &gaps[&BY_REV])?;
         let mut newest = latest.values().map(|it| it.revision.main).max().unwrap_or(1);
-        from.tree(group, BY_REV).view().scan_intact(&mut |_, value| {
+        replicas.scan(BY_REV, &mut |_, value| {
             let record = Record::decode(value)?;
             newest = newest.max(record.revision.main);
-            if latest.get(record.key()).is_some_and(|it| it.revision < record.revision) {
+            if latest.get(record.key()).is_some_and(|it| it.revision <= record.revision) {
                 latest.remove(record.key());
             }
             Ok(())
         })?;
+        latest.values_mut().try_for_each(|entry| replicas.complete(entry))?;
         state.revision = counters.as_ref().map_or(newest, |it| it.revision);
         // If part of the history is lost, a read at an old revision could return a wrong result.
         // Prevent such reads by compacting up to the latest revision. Do the same if the keyspace's
@@ -98,8 +208,8 @@ impl Keyspace {
             losses.extend(ranges.map(|it| Loss::UncertainKeys(it.from.clone(), it.to.clone())));
         }
         let mut import = Import::new(into, group, compact_revision);
-        import_history(group, from, latest, &mut import, &mut losses)?;
-        from.tree(group, LEASES).view().scan_intact(&mut |key, value| {
+        import_history(&replicas, latest, &mut import, &mut losses)?;
+        replicas.scan(LEASES, &mut |key, value| {
             state.leases.push(LeaseInfo::decode(lease_of(&key).unwrap_or_default(), &value)?);
             Ok(())
         })?;
@@ -136,9 +246,9 @@ impl Keyspace {
     }
 }
 
-fn read_meta(group: GroupId, from: &Store, losses: &mut Vec<Loss>) -> Result<Meta, StorageError> {
+fn read_meta(replicas: &Replicas<'_>, losses: &mut Vec<Loss>) -> Result<Meta, StorageError> {
     let (mut meta, mut auth) = (Meta::default(), Vec::new());
-    let gaps = from.tree(group, META).view().scan_intact(&mut |key, value| {
+    let gaps = replicas.scan(META, &mut |key, value| {
         match &key[..] {
             META_STATE => meta.counters = State::decode(&value),
             META_LOADED => meta.loaded = Some(value),
@@ -183,8 +293,7 @@ fn latest_in_gaps(
 /// the lost part. Those that include their value are imported too, and the others are added to
 /// `losses`.
 fn import_history(
-    group: GroupId,
-    from: &Store,
+    replicas: &Replicas<'_>,
     latest: BTreeMap<Bytes, Record>,
     import: &mut Import,
     losses: &mut Vec<Loss>,
@@ -199,7 +308,7 @@ fn import_history(
         let value = value.as_deref().filter(|_| !record.tombstone());
         import.push(&NewRecord { revision, create, version, lease, key: record.key(), value })
     };
-    from.tree(group, BY_REV).view().scan_intact(&mut |_, value| {
+    replicas.scan(BY_REV, &mut |_, value| {
         let record = Record::decode(value)?;
         while let Some(earlier) = recovered.first_entry().filter(|it| *it.key() < record.revision) {
             push(&earlier.remove())?;

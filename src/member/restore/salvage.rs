@@ -1,23 +1,25 @@
-//! Salvages a damaged data directory: copies what is intact of its store to a scratch store, and
-//! replays the intact part of its WAL onto that. The directory itself is not changed.
+//! Salvages damaged data directories: copies what is intact of each store to a scratch store, and
+//! replays the intact part of the WALs onto that. The directories themselves are not changed.
+//!
+//! Several directories of one cluster fill each other's gaps, both in the store and in the WAL.
+//! Each keyspace is then taken from the newest result, and among those from the most complete.
 
-use super::store::{REPLAY_BYTES, continues, lock_member};
+use super::salvaged_wal::{OpenWal, replay_logs};
+use super::store::lock_member;
 use super::{RestoreError, StoreSource};
 use crate::kv::mvcc::{Keyspace, Loss};
 use crate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use crate::kv::types::{GroupId, LogIndex, StorageError};
 use bytes::Bytes;
-use quorate_engine::apply::flushed_trees;
-use quorate_engine::apply::meta::GroupMeta;
+use quorate_engine::apply::{check_stored_trees, flushed_trees};
 use quorate_engine::cluster::catalogue::{Catalogue, unnamed};
 use quorate_engine::cluster::state::{ClusterState, ROOT_TREE};
-use quorate_engine::io::{Disk, OpenMode, OverlayDisk};
-use quorate_engine::types::{Entry, EntryKind};
-use quorate_storage::btree::{Store, StoreIdentity, StoreOptions, TreeKind};
-use quorate_storage::wal::{DamagedEntry, GroupLog, Wal, WalIdentity, WalOptions};
+use quorate_engine::io::{Disk, DiskLock, OpenMode, OverlayDisk};
+use quorate_storage::btree::{Store, StoreOptions, TreeKind};
+use quorate_storage::wal::Wal;
 use std::collections::BTreeMap;
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// What WAL replay does when it reaches a damaged log entry that had not been applied to the store
@@ -45,6 +47,17 @@ pub enum Missing {
     Wal(String),
     /// The names and settings of the keyspaces.
     KeyspaceNames,
+}
+
+impl Missing {
+    /// Returns a rough measure of the loss, for choosing between two salvaged replicas.
+    fn weight(&self) -> u64 {
+        match self {
+            Missing::Data(_, Loss::History(_)) => 1,
+            Missing::Data(_, Loss::Key(..) | Loss::Leases(_) | Loss::LeaseTtl(..)) => 2,
+            _ => 1 << 16,
+        }
+    }
 }
 
 impl fmt::Display for Missing {
@@ -98,14 +111,38 @@ impl fmt::Display for Missing {
     }
 }
 
-/// A WAL that is opened on an overlay disk, which keeps all writes in memory. Recovery therefore
-/// does not change the WAL's files.
-struct OpenWal {
-    wal: Wal,
-    logs: BTreeMap<GroupId, GroupLog>,
-    damaged: Vec<DamagedEntry>,
-    /// Whether the WAL ends with bytes that are too damaged to tell which entries they held.
-    has_invalid_tail: bool,
+/// The paths for salvaging one data directory.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct SalvagePaths {
+    pub store: PathBuf,
+    pub wal_dir: PathBuf,
+    /// Where the salvaged store is created. The caller must remove it afterwards.
+    pub scratch: PathBuf,
+}
+
+/// The result of `salvage_all`.
+#[doc(hidden)]
+#[derive(Debug, Default)]
+pub struct Salvaged {
+    /// The salvaged state of each directory, for `Image::newest_of`.
+    pub sources: Vec<StoreSource>,
+    /// What each source lacks, and of which group.
+    losses: Vec<Vec<(GroupId, Missing)>>,
+    unusable_wals: Vec<Missing>,
+}
+
+impl Salvaged {
+    /// Returns what is missing if each group is taken from the source with the index in `origins`.
+    pub fn missing(&self, origins: &BTreeMap<GroupId, usize>) -> Vec<Missing> {
+        let mut missing = self.unusable_wals.clone();
+        for (at, losses) in self.losses.iter().enumerate() {
+            let origin = |group| origins.get(group).or(origins.get(&GroupId::ROOT));
+            let used = losses.iter().filter(|(group, _)| origin(group) == Some(&at));
+            missing.extend(used.map(|(_, loss)| loss.clone()));
+        }
+        missing
+    }
 }
 
 /// Salvages the store file `path` and the WAL in `wal_dir`. The result reads from a new store at
@@ -116,45 +153,138 @@ pub fn salvage(
     scratch: &Path,
     at_damaged_entry: AtDamagedEntry,
 ) -> Result<(StoreSource, Vec<Missing>), RestoreError> {
-    let _lock = lock_member(disk, path)?;
-    let options = StoreOptions::default();
-    let mut store = Store::open_or_older(disk.clone(), path, options, OpenMode::Read)?;
-    if !Wal::exists(&**disk, wal_dir).unwrap_or(true) && disk.list(wal_dir).is_err() {
-        return Err(RestoreError::NoSource(format!(
-            "there is no directory {}; pass the member's --wal-dir, or an empty directory if the WAL is lost",
-            wal_dir.display()
-        )));
+    let paths =
+        SalvagePaths { store: path.into(), wal_dir: wal_dir.into(), scratch: scratch.into() };
+    let mut salvaged = salvage_all(disk, &[paths], at_damaged_entry)?;
+    let missing = salvaged.missing(&[(GroupId::ROOT, 0)].into());
+    Ok((salvaged.sources.remove(0), missing))
+}
+
+/// Salvages the data directories of several members of one cluster.
+#[doc(hidden)]
+pub fn salvage_all(
+    disk: &Arc<dyn Disk>,
+    paths: &[SalvagePaths],
+    at_damaged_entry: AtDamagedEntry,
+) -> Result<Salvaged, RestoreError> {
+    let open = |it: &SalvagePaths| Directory::open(disk, &it.store, &it.wal_dir);
+    let dirs = paths.iter().map(open).collect::<Result<Vec<_>, _>>()?;
+    let cluster = |dir: &Directory| dir.store.identity().cluster;
+    if let Some(other) = dirs.iter().find(|dir| cluster(dir) != cluster(&dirs[0])) {
+        let [first, other] = [&dirs[0], other].map(|dir| dir.store.path().display());
+        let why = format!("{first} and {other} belong to different clusters");
+        return Err(RestoreError::NoSource(why));
     }
-    let wal = open_wal(disk, wal_dir, store.identity());
-    // If the newest checkpoint is damaged, the previous checkpoint may still be intact, because it
-    // refers to partly different pages. Start from the previous checkpoint if it is intact and the
-    // WAL has every entry since.
-    if wal.as_ref().is_ok_and(|it| it.damaged.is_empty())
-        && !store.verify()?.is_clean()
-        && let Ok(Some(older)) = Store::open_older_to_read(disk.clone(), path, options)
-        && older.verify()?.is_clean()
-        && wal.as_ref().is_ok_and(|it| it.bridges(&older, &store))
-    {
-        store = older;
-    }
-    let mut missing = Vec::new();
-    let losses = copy_intact(disk, &store, scratch, &mut missing)?;
-    let mut source = StoreSource::open(disk, scratch)?;
-    source.check_initialized()?;
-    source.set_timestamp_from(disk, path, wal_dir);
-    match wal {
-        Ok(wal) => wal.replay(&mut source, at_damaged_entry, &mut missing)?,
-        Err(why) => missing.push(Missing::Wal(why)),
-    }
-    for (group, loss) in losses {
-        // Do not report damaged data as missing if the replayed entries have deleted the keyspace,
-        // or have written a new version of the lost key.
-        let Some(view) = source.view(group) else { continue };
-        if !matches!(&loss, Loss::Key(key, _) if view.has_version_of(key)?) {
-            missing.push(Missing::Data(name_of(&source, group), loss));
+    let wals: Vec<&OpenWal> = dirs.iter().flat_map(|dir| &dir.wal).collect();
+    let mut salvaged = Salvaged::default();
+    for (at, SalvagePaths { store, wal_dir, scratch }) in paths.iter().enumerate() {
+        let mut others: Vec<&Store> = dirs.iter().map(|dir| &dir.store).collect();
+        let (own, mut missing) = (others.remove(at), Vec::new());
+        let losses = copy_intact(disk, own, &others, scratch, &mut missing)?;
+        let mut source = StoreSource::open(disk, scratch)?;
+        source.check_initialized()?;
+        source.set_timestamp_from(disk, store, wal_dir);
+        replay(&wals, &mut source, at_damaged_entry, &mut missing)?;
+        for (group, loss) in losses {
+            // Do not report damaged data as missing if the replayed entries have deleted the
+            // keyspace, or have written a new version of the lost key.
+            let Some(view) = source.view(group) else { continue };
+            if !matches!(&loss, Loss::Key(key, _) if view.has_version_of(key)?) {
+                missing.push((group, Missing::Data(name_of(&source, group), loss)));
+            }
         }
+        missing.iter().for_each(|(group, it)| source.add_loss(*group, it.weight()));
+        if !has_quorum_of_wals(&dirs, &source) {
+            match &dirs[at].wal {
+                Ok(wal) if wal.has_invalid_tail => source.warn(
+                    "the WAL ends with an incomplete write, which is harmless after a power failure",
+                ),
+                Ok(_) => {}
+                Err(why) => salvaged.unusable_wals.push(Missing::Wal(why.clone())),
+            }
+        }
+        salvaged.sources.push(source);
+        salvaged.losses.push(missing);
     }
-    Ok((source, missing))
+    Ok(salvaged)
+}
+
+/// A locked data directory.
+struct Directory {
+    store: Store,
+    /// The WAL, or why it is unusable.
+    wal: Result<OpenWal, String>,
+    _lock: Option<Box<dyn DiskLock>>,
+}
+
+impl Directory {
+    fn open(disk: &Arc<dyn Disk>, path: &Path, wal_dir: &Path) -> Result<Directory, RestoreError> {
+        let _lock = lock_member(disk, path)?;
+        let options = StoreOptions::default();
+        // The store rebuilds damaged inner nodes by itself. The overlay keeps them in memory.
+        let overlay = Arc::new(OverlayDisk::new(disk.clone()));
+        let mut store = Store::open_or_older(overlay, path, options, OpenMode::Read)?;
+        check_stored_trees::<Keyspace>(&store)?;
+        let mut is_intact = store.verify()?.is_clean();
+        while !is_intact && !store.examine_damage()?.repaired.is_empty() {
+            is_intact = store.verify()?.is_clean();
+        }
+        if !Wal::exists(&**disk, wal_dir).unwrap_or(true) && disk.list(wal_dir).is_err() {
+            return Err(RestoreError::NoSource(format!(
+                "there is no directory {}; pass the member's --wal-dir, or an empty directory if the WAL is lost",
+                wal_dir.display()
+            )));
+        }
+        let wal = OpenWal::open(disk, wal_dir, store.identity());
+        // If the newest checkpoint is damaged, the previous checkpoint may still be intact, because it
+        // refers to partly different pages. Start from the previous checkpoint if it is intact and the
+        // WAL has every entry since.
+        if wal.as_ref().is_ok_and(|it| it.damaged.is_empty())
+            && !is_intact
+            && let Ok(Some(older)) = Store::open_older_to_read(disk.clone(), path, options)
+            && older.verify()?.is_clean()
+            && wal.as_ref().is_ok_and(|it| it.bridges(&older, &store))
+        {
+            store = older;
+        }
+        Ok(Directory { store, wal, _lock })
+    }
+}
+
+/// Returns whether a majority of each group's voters have a WAL that is readable to its end. The
+/// other WALs then hold no acknowledged write that these lack.
+fn has_quorum_of_wals(dirs: &[Directory], source: &StoreSource) -> bool {
+    let whole = dirs.iter().filter(|dir| dir.wal.as_ref().is_ok_and(|it| !it.has_invalid_tail));
+    let whole: Vec<_> = whole.map(|dir| dir.store.identity().node).collect();
+    source.applier().groups().all(|group| {
+        let voters = &source.meta(group).conf.voters;
+        2 * voters.iter().filter(|voter| whole.contains(voter)).count() > voters.len()
+    })
+}
+
+fn replay(
+    wals: &[&OpenWal],
+    source: &mut StoreSource,
+    at_damaged_entry: AtDamagedEntry,
+    missing: &mut Vec<(GroupId, Missing)>,
+) -> Result<(), StorageError> {
+    // The root group comes first, because its log creates and destroys the other groups.
+    let mut next = Some(GroupId::ROOT);
+    while let Some(group) = next {
+        let skips_damage = at_damaged_entry == AtDamagedEntry::Skip;
+        for (first, last) in replay_logs(wals, source, group, skips_damage)? {
+            missing.push((group, Missing::Entries(name_of(source, group), first, last)));
+        }
+        next = source.applier().groups().find(|other| *other > group);
+    }
+    // Report the logs of keyspaces that are newer than any in the salvaged list of keyspaces. The
+    // log entry that created such a keyspace may have been lost.
+    let root = source.applier().root();
+    let logs: BTreeMap<_, _> = wals.iter().flat_map(|wal| &wal.logs).collect();
+    for (&group, log) in logs.into_iter().filter(|(group, _)| **group > root.catalogue.newest) {
+        missing.push((group, Missing::Entries(unnamed(group).name, log.start.0.next(), log.last)));
+    }
+    Ok(())
 }
 
 fn name_of(source: &StoreSource, group: GroupId) -> String {
@@ -162,18 +292,20 @@ fn name_of(source: &StoreSource, group: GroupId) -> String {
     root.catalogue.groups.get(&group).map_or(DEFAULT_KEYSPACE, |it| &it.keyspace.name).into()
 }
 
-/// Creates a store at `scratch`, and copies the undamaged data of the store `from` into it.
+/// Creates a store at `scratch`, and copies the undamaged data of the store `from` into it. Gaps
+/// are filled from `others`.
 fn copy_intact(
     disk: &Arc<dyn Disk>,
     from: &Store,
+    others: &[&Store],
     scratch: &Path,
-    missing: &mut Vec<Missing>,
+    missing: &mut Vec<(GroupId, Missing)>,
 ) -> Result<Vec<(GroupId, Loss)>, StorageError> {
     let into = Store::create(disk.clone(), scratch, from.identity(), StoreOptions::default())?;
     let (metas, kind) = (from.group_metas(), TreeKind(ROOT_TREE));
     let cluster = match ClusterState::load(&from.tree(GroupId::ROOT, kind)) {
         Err(error) if error.is_damaged_page() => {
-            missing.push(Missing::KeyspaceNames);
+            missing.push((GroupId::ROOT, Missing::KeyspaceNames));
             let groups = metas.keys().map(|group| (*group, unnamed(*group)));
             let mut cluster = ClusterState::founded([]);
             cluster.catalogue = Catalogue::founded(groups, &[from.identity().node]);
@@ -185,7 +317,7 @@ fn copy_intact(
     };
     let (mut trees, mut losses) = (vec![(GroupId::ROOT, kind, cluster.view())], Vec::new());
     for &group in metas.keys() {
-        let (mut keyspace, lost) = Keyspace::salvage(group, from, &into)?;
+        let (mut keyspace, lost) = Keyspace::salvage_with(group, from, others, &into)?;
         trees.extend(
             flushed_trees(&mut keyspace)?.into_iter().map(|(kind, view)| (group, kind, view)),
         );
@@ -193,112 +325,4 @@ fn copy_intact(
     }
     into.begin_checkpoint(trees, metas).run()?;
     Ok(losses)
-}
-
-fn open_wal(disk: &Arc<dyn Disk>, dir: &Path, store: StoreIdentity) -> Result<OpenWal, String> {
-    if !Wal::exists(&**disk, dir).unwrap_or(true) {
-        return Err(format!("there is no WAL in {}", dir.display()));
-    }
-    // Cut off the error's advice to replace the member, which does not apply to salvaging.
-    let without_advice = |error: StorageError| {
-        error.to_string().split("; the WAL cannot be trusted").next().unwrap_or_default().to_owned()
-    };
-    let overlay = Arc::new(OverlayDisk::new(disk.clone()));
-    let scanned = Wal::scan_with_damage(overlay, dir, WalOptions::default());
-    let (scan, logs) = scanned.map_err(without_advice)?;
-    let StoreIdentity { cluster, node, incarnation } = store;
-    if *scan.identity() != (WalIdentity { cluster, node, incarnation }) {
-        return Err(format!("the WAL in {} belongs to another data directory", dir.display()));
-    }
-    let (damaged, has_invalid_tail) = (scan.damaged_entries(), scan.torn_tail().is_some());
-    Ok(OpenWal {
-        wal: scan.open().map_err(|error| error.to_string())?,
-        logs,
-        damaged,
-        has_invalid_tail,
-    })
-}
-
-impl OpenWal {
-    /// Returns whether the logs have every entry between the checkpoints `older` and `newer`.
-    fn bridges(&self, older: &Store, newer: &Store) -> bool {
-        let older = older.group_metas();
-        newer.group_metas().iter().all(|(group, meta)| {
-            let is_in_log = |meta: &Bytes| {
-                let meta = GroupMeta::decode(meta, newer.path()).ok();
-                meta.zip(self.logs.get(group)).is_some_and(|(meta, log)| continues(log, &meta))
-            };
-            older.get(group).is_some_and(|old| old == meta || is_in_log(old) && is_in_log(meta))
-        })
-    }
-
-    fn replay(
-        self,
-        source: &mut StoreSource,
-        at_damaged_entry: AtDamagedEntry,
-        missing: &mut Vec<Missing>,
-    ) -> Result<(), StorageError> {
-        if self.has_invalid_tail {
-            source.warn(
-                "the WAL ends with an incomplete write, which is harmless after a power failure",
-            );
-        }
-        // The root group comes first, because its log creates and destroys the other groups.
-        let mut next = Some(GroupId::ROOT);
-        while let Some(group) = next {
-            if let Some(log) = self.logs.get(&group) {
-                let (name, meta) = (name_of(source, group), source.meta(group));
-                let mut lost = Vec::new();
-                if continues(log, meta) {
-                    lost = self.replay_log(source, group, at_damaged_entry)?;
-                } else if meta.applied < log.start.0 && !meta.is_empty() {
-                    lost.push((meta.applied.next(), log.last));
-                }
-                missing.extend(
-                    lost.into_iter()
-                        .map(|(first, last)| Missing::Entries(name.clone(), first, last)),
-                );
-            }
-            next = source.applier().groups().find(|other| *other > group);
-        }
-        // Report the logs of keyspaces that are newer than any in the salvaged list of keyspaces.
-        // The log entry that created such a keyspace may have been lost.
-        let root = source.applier().root();
-        for (&group, log) in self.logs.iter().filter(|(group, _)| **group > root.catalogue.newest) {
-            missing.push(Missing::Entries(unnamed(group).name, log.start.0.next(), log.last));
-        }
-        Ok(())
-    }
-
-    /// Applies the group's log, and returns the ranges of entries that it could not apply.
-    fn replay_log(
-        &self,
-        source: &mut StoreSource,
-        group: GroupId,
-        at_damaged_entry: AtDamagedEntry,
-    ) -> Result<Vec<(LogIndex, LogIndex)>, StorageError> {
-        let (last, applied) = (self.logs[&group].last, source.meta(group).applied);
-        let mut damaged = self.damaged.iter().filter(|it| it.group == group && it.index > applied);
-        let mut lost: Vec<(LogIndex, LogIndex)> = Vec::new();
-        loop {
-            let damage = damaged.next();
-            let end = damage.map_or(last, |it| it.index.prev());
-            while source.meta(group).applied < end {
-                let from = source.meta(group).applied.next();
-                source.apply(group, &self.wal.read(group, from, end, REPLAY_BYTES)?)?;
-            }
-            let Some(&DamagedEntry { index, term, .. }) = damage else { return Ok(lost) };
-            if at_damaged_entry == AtDamagedEntry::Stop {
-                return Ok(vec![(index, last)]);
-            }
-            source.apply(
-                group,
-                &[Entry { term, index, kind: EntryKind::Empty, data: Bytes::new() }],
-            )?;
-            match lost.last_mut().filter(|range| range.1.next() == index) {
-                Some(range) => range.1 = index,
-                None => lost.push((index, index)),
-            }
-        }
-    }
 }

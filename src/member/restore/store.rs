@@ -64,6 +64,8 @@ pub struct StoreSource {
     replayed: Option<(PathBuf, u64)>,
     timestamp: Option<Timestamp>,
     warnings: Vec<String>,
+    /// For a salvaged store, a measure of how much each group has lost.
+    losses: BTreeMap<GroupId, u64>,
     /// Keeps the member that owns this store from starting.
     _lock: Option<Box<dyn DiskLock>>,
 }
@@ -86,6 +88,7 @@ impl StoreSource {
             replayed: None,
             timestamp: modified(disk, path),
             warnings: Vec::new(),
+            losses: BTreeMap::new(),
             _lock: lock,
         };
         match find_wal(disk, path, wal)? {
@@ -202,6 +205,14 @@ impl StoreSource {
 
     pub(super) fn warn(&mut self, warning: &str) {
         self.warnings.push(warning.into());
+    }
+
+    pub(super) fn add_loss(&mut self, group: GroupId, weight: u64) {
+        *self.losses.entry(group).or_default() += weight;
+    }
+
+    pub(crate) fn loss(&self, group: GroupId) -> u64 {
+        self.losses.get(&group).copied().unwrap_or(0)
     }
 
     pub(super) fn meta(&self, group: GroupId) -> &GroupMeta {

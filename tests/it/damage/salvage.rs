@@ -146,3 +146,44 @@ fn a_lone_member_refuses_a_damaged_entry_until_the_loss_is_accepted() {
     member.wait_until_serving();
     assert_eq!(absent(member), tail);
 }
+
+#[test]
+fn several_directories_fill_each_others_gaps() {
+    let mut cluster = filled("salvage-several", 3);
+    cluster.members.iter_mut().for_each(|it| _ = it.terminate());
+    let checkpoints: Vec<_> =
+        cluster.members.iter().map(|it| std::fs::read(store(it)).expect("a store")).collect();
+    cluster.members.iter_mut().for_each(Member::start);
+    cluster.wait_ready();
+    (KEYS..KEYS + 3).for_each(|n| drop(ok(&cluster.members[0], &["put", &key(n), &value(n)])));
+    cluster.members.iter().for_each(|it| assert_eq!(absent(it), [0; 0]));
+    cluster.members.iter_mut().for_each(Member::kill);
+    for (at, member) in cluster.members.iter().enumerate() {
+        // Undo any checkpoint, so that only the WALs have the last three writes.
+        std::fs::write(store(member), &checkpoints[at]).expect("a store");
+        damage_store(member, 10 + 40 * at);
+        damage_wal(member, KEYS + at);
+    }
+    let [second, third] =
+        [1, 2].map(|at| format!("--data-dir={}", cluster.members[at].data_dir.display()));
+    let first = &cluster.members[0];
+    let (output, restored) = salvaged(first, &[&second, &third]);
+    assert!(output.stdout.contains("nothing is missing"), "{output:?}");
+    let new = &restored.members[0];
+    assert_eq!(absent(new), [0; 0]);
+    assert!(ok(new, &["get", &key(10), "--rev=20"]).contains(&value(10)));
+    (KEYS..KEYS + 3).for_each(|n| assert!(ok(new, &["get", &key(n)]).contains(&value(n))));
+
+    damage_store(&cluster.members[1], 10);
+    let (output, restored) = salvaged(first, &[&second]);
+    let listed = (0..KEYS).filter(|n| output.stdout.contains(&format!("key \"{}\"", key(*n))));
+    let lost = absent(&restored.members[0]);
+    assert!(lost.contains(&10) && !lost.contains(&50) && listed.eq(lost), "{output:?}");
+
+    let file = cluster.dir.path().join("refused.db").display().to_string();
+    utl(first, &["salvage", &file, &second, &second]).fails("twice");
+    utl(first, &["salvage", &file, &second, "--wal-dir=wal"]).fails("one --wal-dir for each");
+    let mut foreign = restored;
+    foreign.members[0].terminate();
+    utl(&foreign.members[0], &["salvage", &file, &second]).fails("different clusters");
+}

@@ -18,16 +18,19 @@ mod compaction;
 pub mod defragment;
 mod entries;
 mod eviction;
+mod known_trees;
 mod large;
 pub mod meta;
 pub mod policy;
 mod quarantine;
+mod ranges;
 pub mod reports;
 pub mod snapshot_steps;
 pub mod snapshots;
 pub mod space;
 
 pub use batch::{AppliedBatch, AppliedEntry, BatchBuilder, Outcome};
+pub use known_trees::check_stored_trees;
 pub use quarantine::QuarantineChange;
 pub use reports::Pressure;
 
@@ -105,7 +108,8 @@ pub fn open_machine<M: StateMachine>(group: GroupId, store: &Store) -> Result<M,
         !M::TREES.contains(&TreeKind(ROOT_TREE)),
         "tree {ROOT_TREE} is reserved for the engine"
     );
-    M::open(group, M::TREES.iter().map(|kind| store.tree(group, *kind)).collect())
+    let trees = M::TREES.iter().map(|kind| store.tree(group, *kind)).collect();
+    known_trees::open(store.path(), group, trees)
 }
 
 /// Flushes a state machine, and returns immutable views of its trees.
@@ -193,6 +197,7 @@ impl<M: StateMachine> Applier<M> {
         cache_bytes_max: u64,
         quarantines: bool,
     ) -> Result<Applier<M>, StorageError> {
+        check_stored_trees::<M>(&store)?;
         let mut space = Space::default();
         space.reserve_file_bytes = store.reserve_file_bytes();
         let root_tree = store.tree(GroupId::ROOT, TreeKind(ROOT_TREE));
@@ -511,6 +516,9 @@ impl<M: StateMachine> Applier<M> {
         {
             return Ok(None);
         }
+        for kind in trees.keys() {
+            known_trees::check_tree::<M>(&self.path, group, *kind, "a peer's snapshot")?;
+        }
         if group == GroupId::ROOT {
             let version = self.root.version;
             self.replace_root(&mut trees)?;
@@ -521,7 +529,8 @@ impl<M: StateMachine> Applier<M> {
                 StorageError::corrupt(&self.path, 0, format!("tree {}", kind.0), "no such tree")
             })
         };
-        let machine = M::open(group, M::TREES.iter().map(take).collect::<Result<_, _>>()?)?;
+        let trees = M::TREES.iter().map(take).collect::<Result<_, _>>()?;
+        let machine: M = known_trees::open(&self.path, group, trees)?;
         // The snapshot's data may be in the format of a cluster version that this member has not
         // applied yet. Raise the store's format to cover that data.
         self.prepare_version(M::Extension::data_version(&machine));

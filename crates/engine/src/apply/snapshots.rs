@@ -31,6 +31,7 @@
 //! computes as it reads the chunk from its store. Each pinned snapshot has a unique ID, so chunks
 //! of two snapshots never mix.
 
+use super::ranges::read_range;
 pub use super::snapshot_steps::{ChunkInstalled, InstallReady, InstallStep, Pin};
 use crate::StateMachine;
 use crate::codec::checksum::crc32;
@@ -104,6 +105,15 @@ impl SnapshotServer {
 
     /// Answers a fetch with the next chunk, or with `SnapshotGone` if the snapshot is not pinned.
     pub fn serve(&mut self, fetch: &SnapshotFetch) -> Result<NodeMessage, StorageError> {
+        self.serve_at(fetch, None)
+    }
+
+    /// Like `serve`. With a `position`, the chunk starts after that many items (`read_range`).
+    pub(crate) fn serve_at(
+        &mut self,
+        fetch: &SnapshotFetch,
+        position: Option<u64>,
+    ) -> Result<NodeMessage, StorageError> {
         let &SnapshotFetch { group, id, meta_index, .. } = fetch;
         let now = self.now_ms;
         let found = self.offered.values_mut().rev().find(|offered| {
@@ -114,8 +124,11 @@ impl SnapshotServer {
             return Ok(NodeMessage::SnapshotGone { group, id, meta_index });
         };
         offered.used_ms = now;
-        let (items, last) = match read_chunk(&offered.pin, fetch.cursor.as_ref(), self.chunk_bytes)
-        {
+        let read = match position {
+            Some(position) => read_range(&offered.pin, position, self.chunk_bytes),
+            None => read_chunk(&offered.pin, fetch.cursor.as_ref(), self.chunk_bytes),
+        };
+        let (items, last) = match read {
             // A page of the snapshot is damaged. Reply that the snapshot is gone, so that the peer
             // asks for a new snapshot. The page may have been repaired by then.
             Err(error) if error.is_damaged_page() => {

@@ -18,9 +18,9 @@
 use super::engine::Engine;
 use super::{BootConfig, BootError, WAL_DIR_FILE, side_file};
 use crate::StateMachine;
-use crate::apply::Applier;
 use crate::apply::meta::GroupMeta;
 use crate::apply::snapshots::{Installer, SnapshotServer};
+use crate::apply::{Applier, check_stored_trees};
 use crate::cluster::state::{ClusterState, ROOT_TREE};
 use crate::core::effect::Effect;
 use crate::core::{Core, GroupStart};
@@ -61,6 +61,7 @@ impl Recovery {
         let store = Store::open_or_older(disk.clone(), &path, config.store, OpenMode::Read)?;
         let ours = store.identity();
         check_owner(config, &path, ours.cluster, ours.node)?;
+        check_stored_trees::<M>(&store)?;
         if !Wal::exists(&**disk, &wal_path)? {
             return Err(BootError::LogMissing { path: wal_path });
         }

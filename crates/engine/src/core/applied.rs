@@ -61,6 +61,7 @@ impl<M: StateMachine> Core<M> {
         }
         M::Extension::on_progress(self, group);
         self.serve_reads(group);
+        self.review_pause(group);
     }
 
     /// Updates this member's groups and requests after the membership or the catalogue has changed.

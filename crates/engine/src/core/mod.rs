@@ -34,6 +34,8 @@ mod peers;
 pub mod quiescence;
 pub mod quota;
 mod raft_output;
+mod range_offers;
+mod range_resync;
 mod read_index;
 pub mod reads;
 mod repair;

@@ -100,9 +100,9 @@ impl<M: StateMachine> Core<M> {
                 }
             }
             NodeMessage::SnapshotFetch(fetch) => self.chunk_requested(from, fetch),
-            NodeMessage::SnapshotChunk(chunk) => self.chunk_arrived(from, chunk),
+            NodeMessage::SnapshotChunk(chunk) => self.route_chunk(from, chunk),
             NodeMessage::SnapshotGone { group, id, meta_index } => {
-                self.snapshot_gone(from, group, id, meta_index);
+                self.chunk_refused(from, group, id, meta_index);
             }
             NodeMessage::Extension(message) => M::Extension::on_message(self, from, &message),
             NodeMessage::StateHashes { group, hashes } => {

@@ -5,6 +5,8 @@ use super::Core;
 use super::effect::Effect;
 use super::events::Event;
 use super::log_repair::LogRepair;
+use super::range_offers::Pauses;
+use super::range_resync::RangeResyncs;
 use super::resync::Resyncs;
 use super::scrub::Scrubber;
 use super::store_repair::StoreRepair;
@@ -30,6 +32,8 @@ pub(super) struct Repair {
     pub log: LogRepair,
     pub store: StoreRepair,
     pub resyncs: Resyncs,
+    pub ranges: RangeResyncs,
+    pub pauses: Pauses,
     pub scrubber: Scrubber,
     /// The counts of repairs since the member started. `repair_status` fills in the other fields.
     pub totals: RepairStatus,
@@ -46,6 +50,8 @@ impl Repair {
             log: LogRepair::new(origin, damaged),
             store: StoreRepair::default(),
             resyncs: Resyncs::default(),
+            ranges: RangeResyncs::default(),
+            pauses: Pauses::default(),
             scrubber: Scrubber::default(),
             totals: RepairStatus::default(),
             reported: RepairStatus::default(),
@@ -58,6 +64,8 @@ impl Repair {
         self.log.forget(group);
         self.store.forget(group);
         self.resyncs.forget(group);
+        self.ranges.forget(group);
+        self.pauses.forget(group);
     }
 }
 
@@ -81,6 +89,14 @@ impl<M: StateMachine> Core<M> {
                 self.on_wal_worker(WalRepairJob::ReadForReplay { group, from, to });
             }
             RepairAction::Released(group) => self.released(group),
+            RepairAction::RangesPinned(offer) => self.ranges_pinned(&offer),
+            RepairAction::RangeRead(reply) => match *reply {
+                NodeMessage::SnapshotChunk(chunk) => self.route_chunk(self.config.node, chunk),
+                NodeMessage::SnapshotGone { group, id, meta_index } => {
+                    self.chunk_refused(self.config.node, group, id, meta_index);
+                }
+                _ => unreachable!("a fetch has no other replies"),
+            },
             RepairAction::ConfigureScrub(config) => self.configure_scrub(config),
             RepairAction::FilesDeleted(files) => self.files_deleted(files),
             RepairAction::StartScrub(request) => self.start_scrub(request),
@@ -122,7 +138,17 @@ impl<M: StateMachine> Core<M> {
                 self.snapshot_requested(from, group, at_least);
             }
             RepairMessage::SnapshotOffer { group, meta } => {
-                self.snapshot_offered(from, group, meta)
+                self.snapshot_offered(from, group, meta);
+            }
+            RepairMessage::RangeRequest { group, at_least } => {
+                self.postpone_range_resync(group);
+                self.ranges_requested(from, group, at_least);
+            }
+            RepairMessage::RangeOffer(offer) => self.ranges_offered(from, offer),
+            RepairMessage::RangeRelease { group } => self.ranges_released(from, group),
+            RepairMessage::RangeFetch(fetch) => {
+                self.postpone_range_resync(fetch.group);
+                self.on_store_worker(StoreRepairJob::ReadRange(from, fetch));
             }
             RepairMessage::WalPositions { positions, is_outdated } => {
                 self.wal_positions_arrived(from, positions, is_outdated);
@@ -142,6 +168,7 @@ impl<M: StateMachine> Core<M> {
         let mut groups: BTreeSet<GroupId> = self.repair.resyncs.groups().collect();
         groups.extend(self.repair.log.groups().into_iter().chain(self.repair.store.groups()));
         groups.into_iter().for_each(|group| self.review_resync(group));
+        self.end_pauses();
         self.tick_scrub();
         let status = self.repair_status();
         if status != self.repair.reported {
@@ -182,8 +209,12 @@ impl<M: StateMachine> Core<M> {
         peers
     }
 
-    /// Sends `message`, unless the peer's release does not know about repairs.
+    /// Sends `message`, unless the peer's release does not know it. A message to this member itself
+    /// is handled at once.
     pub(super) fn send_repair(&mut self, to: NodeId, message: RepairMessage) {
+        if to == self.config.node {
+            return self.on_repair_message(to, message);
+        }
         let message = NodeMessage::Repair(Box::new(message));
         if self.may_send(to, &message) {
             self.send(to, message);

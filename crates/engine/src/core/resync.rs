@@ -1,5 +1,6 @@
-//! Replaces a damaged replica's state with a snapshot from any peer. This is the last resort, for
-//! pages that no peer can rebuild and for log entries that the peers have already trimmed.
+//! Replaces a damaged replica's state with a snapshot from any peer. This is the remedy for
+//! pages that cannot be rebuilt and for log entries that the peers have already trimmed. If every
+//! peer is damaged too, the snapshot is combined from several replicas (`range_resync`).
 //!
 //! The snapshot must include every entry that was handed to the apply worker, so that the state
 //! never goes back. Under steady writes, the replica is always slightly ahead of a peer's snapshot
@@ -79,7 +80,7 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Returns the lowest index at which a snapshot may replace the group's state.
-    fn resync_index(&self, group: GroupId) -> LogIndex {
+    pub(super) fn resync_index(&self, group: GroupId) -> LogIndex {
         let replica = self.host.replica(group).expect("a group with damage is hosted");
         let damaged = self.repair.log.trimmed_by_peer(group).unwrap_or_default();
         replica.handed_out().max(self.groups[&group].applied).max(damaged)
@@ -110,6 +111,7 @@ impl<M: StateMachine> Core<M> {
         let voters = &self.groups[&group].conf.voters;
         let source = resync.source.map(|(peer, _)| peer).filter(|peer| voters.contains(peer));
         let was_suspended = std::mem::replace(&mut resync.is_suspended, should_suspend);
+        let may_combine = resync.source.is_none() && !has_fetch && !leads_voters;
         let mut asked = None;
         if now >= resync.ask_at_ms && !has_fetch && !sources.is_empty() {
             resync.ask_at_ms = now + retry_ms;
@@ -137,6 +139,7 @@ impl<M: StateMachine> Core<M> {
             let at_least = self.resync_index(group);
             self.send_repair(peer, RepairMessage::SnapshotRequest { group, at_least });
         }
+        self.review_range_resync(group, &sources, may_combine);
     }
 
     pub(super) fn snapshot_requested(&mut self, peer: NodeId, group: GroupId, at_least: LogIndex) {
@@ -166,13 +169,19 @@ impl<M: StateMachine> Core<M> {
         is_requested
     }
 
-    pub(super) fn snapshot_offered(&mut self, peer: NodeId, group: GroupId, meta: SnapshotMeta) {
+    /// Starts to fetch the offered snapshot if it can repair the group, and returns whether it has.
+    pub(super) fn snapshot_offered(
+        &mut self,
+        peer: NodeId,
+        group: GroupId,
+        meta: SnapshotMeta,
+    ) -> bool {
         let is_wanted = self.repair.resyncs.own.contains_key(&group)
             && self.groups[&group].fetch.is_none()
             && !self.repair.resyncs.is_fetching(group)
             && !self.resync_sources(group).is_empty();
         if !is_wanted {
-            return;
+            return false;
         }
         let is_accepted = meta.index >= self.resync_index(group)
             && self.host.with_replica(group, |replica, fx| replica.restore_from(peer, meta, fx));
@@ -185,6 +194,7 @@ impl<M: StateMachine> Core<M> {
         } else {
             self.review_resync(group);
         }
+        is_accepted
     }
 
     /// Records that the group's snapshot fetch has ended. Installing a snapshot replaces the
@@ -196,6 +206,7 @@ impl<M: StateMachine> Core<M> {
             self.repair.totals.snapshots_installed += u64::from(is_installed && resync.is_fetching);
             (resync.is_fetching, resync.source, resync.ask_at_ms) = (false, None, ask_at_ms);
         }
+        self.range_fetch_ended(group);
         if is_installed && self.repair.store.is_damaged(group) {
             self.repair.store.trees_replaced(group);
             self.on_store_worker(StoreRepairJob::Examine);

@@ -7,7 +7,7 @@ use super::events::Event;
 use crate::StateMachine;
 use crate::apply::snapshots::{ChunkInstalled, InstallStep};
 use crate::multiraft::output::InstallWanted;
-use crate::multiraft::wire::{NodeMessage, SnapshotChunk, SnapshotFetch};
+use crate::multiraft::wire::{SnapshotChunk, SnapshotFetch};
 use crate::types::{GroupId, LogIndex, NodeId};
 use crate::workers::jobs::StoreJob;
 use bytes::Bytes;
@@ -119,7 +119,7 @@ impl<M: StateMachine> Core<M> {
             meta_index: fetch.meta.index,
             cursor: fetch.cursor.clone(),
         };
-        self.send(from, NodeMessage::SnapshotFetch(ask));
+        self.send_fetch(from, ask);
     }
 
     pub(super) fn chunk_arrived(&mut self, from: NodeId, chunk: SnapshotChunk) {

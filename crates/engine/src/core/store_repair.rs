@@ -2,8 +2,8 @@
 //!
 //! The member asks every other replica to rebuild each damaged leaf from its own entries
 //! (`quorate_storage::btree::Store::rebuild_leaf`). That costs one page, but it works only if a peer
-//! still has exactly the entries that the leaf had. If none does, or the page is an inner node, the
-//! group needs a snapshot (`resync`).
+//! still has exactly the entries that the leaf had. If none does, or the page is an inner node that
+//! the store could not rebuild by itself, the group needs a snapshot (`resync`).
 //!
 //! A group whose damage was found by a reader or by the scrubber keeps working meanwhile. Only a
 //! group in which applying has failed is quarantined (`apply/quarantine.rs`).

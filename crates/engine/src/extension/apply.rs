@@ -54,6 +54,11 @@ pub trait ApplyHooks<M: StateMachine>: Debug + Sized + Send + 'static {
     /// empty after a replica installs a snapshot.
     const LOCAL_TREES: &'static [TreeKind] = &[];
 
+    /// Whether `snapshot_trees` has the same entries on all replicas at the same log index, once
+    /// compaction has finished. If so, a repair may combine key ranges from several replicas.
+    #[doc(hidden)]
+    const HAS_IDENTICAL_TREES: bool = false;
+
     /// Encodes a proposal. It must begin with `codec::proposal::encode_header`.
     fn encode(id: RequestId, command: &M::Command) -> Bytes;
 

@@ -176,9 +176,10 @@ impl NodeMessage {
             | NodeMessage::StateHashes { .. }
             | NodeMessage::MembershipRefused { .. }
             | NodeMessage::NodeHeartbeat(_) => ClusterVersion::V1,
-            NodeMessage::VersionReport(_)
-            | NodeMessage::PrepareVersion { .. }
-            | NodeMessage::Repair(_) => ClusterVersion::V2,
+            NodeMessage::VersionReport(_) | NodeMessage::PrepareVersion { .. } => {
+                ClusterVersion::V2
+            }
+            NodeMessage::Repair(message) => message.min_version(),
             NodeMessage::Needed { .. } => ClusterVersion::V3,
         }
     }

@@ -1,6 +1,7 @@
 //! What the core asks the workers to do about damage, and what they report back.
 
-use super::message::EntryRequest;
+use super::message::{EntryRequest, RangeFetch, RangeOffer};
+use crate::multiraft::wire::NodeMessage;
 use crate::types::{Entry, GroupId, LogIndex, NodeId, Term};
 use bytes::Bytes;
 use quorate_storage::btree::{Examination, LostLeaf};
@@ -59,6 +60,9 @@ pub enum StoreRepairJob {
     /// Restores the store file if it was deleted, and reports that with `RepairAction::FilesDeleted`.
     #[doc(hidden)]
     CheckFile,
+    /// Answers a member's `RepairMessage::RangeFetch`.
+    #[doc(hidden)]
+    ReadRange(NodeId, RangeFetch),
     /// Runs one step of the scrubber.
     Scrub {
         /// Whether the scrubber starts at the beginning of the store, instead of continuing after
@@ -80,6 +84,9 @@ pub enum ApplyRepairJob {
     Replay(GroupId, Vec<Entry>),
     /// Runs a checkpoint that includes this group, even if nothing has changed.
     Checkpoint(GroupId),
+    /// Pins a snapshot for `RepairAction::RangesPinned`, if the group can offer its key ranges.
+    #[doc(hidden)]
+    PinRanges(GroupId),
 }
 
 /// An input for the core that concerns damage.
@@ -122,6 +129,12 @@ pub enum RepairAction {
     },
     /// The apply worker has resumed applying the group's entries after a repair.
     Released(GroupId),
+    /// The result of `ApplyRepairJob::PinRanges`.
+    #[doc(hidden)]
+    RangesPinned(Box<RangeOffer>),
+    /// The result of a `StoreRepairJob::ReadRange` that this member has asked of itself.
+    #[doc(hidden)]
+    RangeRead(Box<NodeMessage>),
     /// Makes the scrubber start reading the store and the WAL now. The value is a request number,
     /// which appears in `ScrubStatus::request_done` once the scrubber has finished.
     StartScrub(u64),

@@ -3,6 +3,7 @@
 use crate::codec::raft::{decode_entry, decode_snapshot_meta, encode_entry, encode_snapshot_meta};
 use crate::codec::varint::{put_bool, put_bytes, put_varint};
 use crate::codec::{DecodeError, Reader};
+use crate::types::version::ClusterVersion;
 use crate::types::{Entry, GroupId, LogIndex, NodeId, Term};
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_raft::types::message::SnapshotMeta;
@@ -51,6 +52,34 @@ pub struct WalPosition {
     pub batches: u64,
 }
 
+/// A pinned snapshot whose intact key ranges can be combined with those of other replicas.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RangeOffer {
+    pub group: GroupId,
+    pub meta: SnapshotMeta,
+    /// The ID of the pinned snapshot.
+    pub id: u64,
+    /// A checksum of the state hash, the data format and the trees' sizes. Only offers with the same
+    /// index and digest are combined.
+    pub digest: u32,
+}
+
+/// A request for a chunk of an offered snapshot.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RangeFetch {
+    pub group: GroupId,
+    /// The ID and the log index of the offer.
+    pub id: u64,
+    pub index: LogIndex,
+    /// Number of items before the chunk. The last key that has arrived cannot take its place,
+    /// because that key may be in a page that is damaged on the receiver.
+    pub position: u64,
+    /// The tree and key of the last item that has arrived, which the reply repeats.
+    pub after: Option<(u8, Bytes)>,
+}
+
 /// A message about damaged data. Any replica of a group answers requests, whatever its role.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RepairMessage {
@@ -97,9 +126,39 @@ pub enum RepairMessage {
         /// Whether the sender has found that its data directory is an old copy, and is stopping.
         is_outdated: bool,
     },
+    /// Asks the receiver to pause applying at `at_least`, or at once if it is past that index, and
+    /// to offer its key ranges there. A receiver that cannot offer them does not reply.
+    #[doc(hidden)]
+    RangeRequest { group: GroupId, at_least: LogIndex },
+    /// The reply to `RangeRequest`.
+    #[doc(hidden)]
+    RangeOffer(RangeOffer),
+    /// Ends the pause that the sender has requested.
+    #[doc(hidden)]
+    RangeRelease { group: GroupId },
+    /// Asks for a chunk. It is answered like `NodeMessage::SnapshotFetch`.
+    #[doc(hidden)]
+    RangeFetch(RangeFetch),
 }
 
 impl RepairMessage {
+    /// Returns the lowest cluster version whose members can decode this message.
+    pub(crate) fn min_version(&self) -> ClusterVersion {
+        match self {
+            RepairMessage::EntryRequest(_)
+            | RepairMessage::EntryReply { .. }
+            | RepairMessage::LeafRequest(_)
+            | RepairMessage::LeafReply { .. }
+            | RepairMessage::SnapshotRequest { .. }
+            | RepairMessage::SnapshotOffer { .. }
+            | RepairMessage::WalPositions { .. } => ClusterVersion::V2,
+            RepairMessage::RangeRequest { .. }
+            | RepairMessage::RangeOffer(_)
+            | RepairMessage::RangeRelease { .. }
+            | RepairMessage::RangeFetch(_) => ClusterVersion::V3,
+        }
+    }
+
     /// Appends the message's encoding.
     pub fn encode(&self, out: &mut BytesMut) {
         match self {
@@ -152,6 +211,31 @@ impl RepairMessage {
                 }
                 put_bool(out, *is_outdated);
             }
+            RepairMessage::RangeRequest { group, at_least } => {
+                out.put_u8(8);
+                put_varint(out, group.0);
+                put_varint(out, at_least.0);
+            }
+            RepairMessage::RangeOffer(RangeOffer { group, meta, id, digest }) => {
+                out.put_u8(9);
+                put_varint(out, group.0);
+                encode_snapshot_meta(meta, out);
+                put_varint(out, *id);
+                out.put_u32_le(*digest);
+            }
+            RepairMessage::RangeRelease { group } => {
+                out.put_u8(10);
+                put_varint(out, group.0);
+            }
+            RepairMessage::RangeFetch(RangeFetch { group, id, index, position, after }) => {
+                out.put_u8(11);
+                [group.0, *id, index.0, *position].into_iter().for_each(|n| put_varint(out, n));
+                put_bool(out, after.is_some());
+                if let Some((kind, key)) = after {
+                    out.put_u8(*kind);
+                    put_bytes(out, key);
+                }
+            }
         }
     }
 
@@ -188,6 +272,24 @@ impl RepairMessage {
                 positions: r.list(3, "WAL positions", read_position)?,
                 is_outdated: r.bool("outdated flag")?,
             },
+            8 => RepairMessage::RangeRequest {
+                group: GroupId(r.varint("group")?),
+                at_least: LogIndex(r.varint("snapshot index")?),
+            },
+            9 => RepairMessage::RangeOffer(RangeOffer {
+                group: GroupId(r.varint("group")?),
+                meta: decode_snapshot_meta(r)?,
+                id: r.varint("snapshot ID")?,
+                digest: r.u32_le("digest")?,
+            }),
+            10 => RepairMessage::RangeRelease { group: GroupId(r.varint("group")?) },
+            11 => RepairMessage::RangeFetch(RangeFetch {
+                group: GroupId(r.varint("group")?),
+                id: r.varint("snapshot ID")?,
+                index: LogIndex(r.varint("snapshot index")?),
+                position: r.varint("position")?,
+                after: r.option("cursor", |r| Ok((r.u8("tree")?, r.bytes("key")?)))?,
+            }),
             _ => return Err(r.error("kind of repair message")),
         })
     }

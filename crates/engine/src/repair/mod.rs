@@ -6,7 +6,9 @@
 //! | one copy of the WAL's metadata | the other copy | `quorate_storage::wal` |
 //! | a log entry | the same entry from any peer | `core/log_repair.rs` |
 //! | a leaf of the store | the cache, or a peer that has the same entries | `core/store_repair.rs` |
-//! | any other page of a tree | a snapshot of the group from any peer | `core/resync.rs` |
+//! | an inner node of the store | the cache, or the node's children | `quorate_storage::btree` |
+//! | a node that cannot be rebuilt | a snapshot of the group from any peer | `core/resync.rs` |
+//! | the same on every replica | a snapshot of key ranges from several replicas | `core/range_resync.rs` |
 //! | a page of the membership or the catalogue | its second copy on the same disk | `quorate_storage::btree` |
 //! | the store's free-space map or a meta page | rebuilt from memory | `quorate_storage::btree` |
 //!
@@ -19,7 +21,7 @@ mod message;
 
 pub use event::{RepairEvent, RepairStatus, ScrubStatus};
 pub use jobs::{ApplyRepairJob, RepairAction, StoreRepairJob, WalRepairJob};
-pub use message::{EntryRequest, Holding, RepairMessage, WalPosition};
+pub use message::{EntryRequest, Holding, RangeFetch, RangeOffer, RepairMessage, WalPosition};
 
 /// How often and how fast the scrubber reads the store and the WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

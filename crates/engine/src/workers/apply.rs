@@ -573,6 +573,13 @@ impl<M: StateMachine> ApplyWorker<M> {
             ApplyWorkerJob::Repair(ApplyRepairJob::Checkpoint(group)) => {
                 self.applier.force_checkpoint(group)?
             }
+            ApplyWorkerJob::Repair(ApplyRepairJob::PinRanges(group)) => {
+                if let Some((pin, offer)) = self.applier.pin_ranges(group)? {
+                    effects.push(Effect::Store(StoreJob::Offer(pin)));
+                    let pinned = RepairAction::RangesPinned(Box::new(offer));
+                    effects.push(Effect::Core(Action::Repair(pinned)));
+                }
+            }
             ApplyWorkerJob::Repair(ApplyRepairJob::Reopen(group)) => {
                 if let Some(batch) = self.applier.reopen(group, &[])? {
                     self.publish(batch, effects);

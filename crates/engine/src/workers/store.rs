@@ -7,8 +7,8 @@ use crate::StateMachine;
 use crate::apply::snapshots::{InstallOutcome, InstallStep, Installer, SnapshotServer};
 use crate::core::action::Action;
 use crate::core::effect::Effect;
-use crate::multiraft::wire::NodeMessage;
-use crate::repair::{RepairAction, RepairMessage, StoreRepairJob};
+use crate::multiraft::wire::{NodeMessage, SnapshotFetch};
+use crate::repair::{RangeFetch, RepairAction, RepairMessage, StoreRepairJob};
 use crate::types::StorageError;
 use quorate_storage::btree::{CheckpointJob, Step, StoreScrub, StoreScrubStep};
 use std::collections::VecDeque;
@@ -162,6 +162,14 @@ impl StoreWorker {
             StoreRepairJob::CheckFile => {
                 let Some(file) = store.check_file()? else { return Ok(None) };
                 RepairAction::FilesDeleted(vec![file])
+            }
+            StoreRepairJob::ReadRange(to, RangeFetch { group, id, index, position, after }) => {
+                let fetch = SnapshotFetch { group, id, meta_index: index, cursor: after };
+                let message = self.server.serve_at(&fetch, Some(position))?;
+                if to != store.identity().node {
+                    return Ok(Some(Effect::SendChunk { to, message }));
+                }
+                RepairAction::RangeRead(Box::new(message))
             }
             StoreRepairJob::Scrub { is_first, bytes } => {
                 if is_first {

@@ -94,6 +94,14 @@ impl Replica {
         self.finish(fx);
     }
 
+    /// Emits no entries after `limit` for applying, so that the host can take a snapshot at exactly
+    /// that index. `None` removes the limit.
+    #[doc(hidden)]
+    pub fn set_apply_limit(&mut self, limit: Option<LogIndex>, fx: &mut Effects) {
+        self.common.apply_limit = limit;
+        self.finish(fx);
+    }
+
     /// Starts replacing the state machine's state with a snapshot that the peer `from` has offered,
     /// by emitting `Effect::InstallSnapshot`. Returns false if the offer is invalid, or if this
     /// replica leads other voters, is installing another snapshot, or has already emitted entries

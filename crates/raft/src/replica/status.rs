@@ -103,6 +103,7 @@ impl Replica {
             && common.commit() == common.log.last()
             && common.installing.is_none()
             && !common.is_suspended
+            && common.apply_limit.is_none()
             && common.log.first_damaged_after(LogIndex::ZERO).is_none()
             && common.leap_wait == 0;
         idle && match &self.state {

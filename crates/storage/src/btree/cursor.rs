@@ -72,7 +72,27 @@ impl Cursor {
         self.descend_from_root(end_of)
     }
 
-    fn descend_from_root(&mut self, choose: impl Fn(&Node) -> usize) -> Result<(), StorageError> {
+    /// Positions the cursor after the first `position` entries. It reads only the pages that lead
+    /// to the next entry, so the earlier entries may be damaged.
+    #[doc(hidden)]
+    pub fn seek_position(&mut self, mut position: u64) -> Result<(), StorageError> {
+        self.descend_from_root(|node| {
+            if node.is_leaf() {
+                return position.min(node.body.len() as u64) as usize;
+            }
+            let mut child = 0;
+            while child < end_of(node) && position >= node.body.record(child).entries {
+                position -= node.body.record(child).entries;
+                child += 1;
+            }
+            child
+        })
+    }
+
+    fn descend_from_root(
+        &mut self,
+        choose: impl FnMut(&Node) -> usize,
+    ) -> Result<(), StorageError> {
         self.path.clear();
         self.leaf = None;
         match self.view.root_node()? {
@@ -84,7 +104,7 @@ impl Cursor {
     fn descend(
         &mut self,
         mut node: Arc<Node>,
-        choose: impl Fn(&Node) -> usize,
+        mut choose: impl FnMut(&Node) -> usize,
     ) -> Result<(), StorageError> {
         loop {
             let at = choose(&node);

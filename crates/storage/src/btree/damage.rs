@@ -15,6 +15,8 @@ pub(super) struct DamageList {
     /// Each page's reference, and whether it has been examined.
     pages: Mutex<BTreeMap<u64, (PageRef, bool)>>,
     is_new: AtomicBool,
+    /// The damaged inner nodes at the last attempt to rebuild them from their children.
+    inner_nodes: Mutex<Vec<PageRef>>,
 }
 
 impl DamageList {
@@ -51,7 +53,15 @@ impl DamageList {
         self.is_new.store(pages.values().any(|known| !known.1), Ordering::Release);
     }
 
+    /// Records which inner nodes are damaged, and returns whether that has changed. The search for
+    /// their children is expensive, so it is repeated only then.
+    pub fn note_inner_nodes(&self, nodes: Vec<PageRef>) -> bool {
+        let mut known = self.inner_nodes.lock().expect("no holder panics");
+        std::mem::replace(&mut *known, nodes) != *known
+    }
+
     pub fn forget(&self, at: &PageRef) {
+        self.inner_nodes.lock().expect("no holder panics").retain(|node| node != at);
         self.pages().remove(&at.page);
     }
 }

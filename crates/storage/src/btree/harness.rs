@@ -11,10 +11,10 @@
 use super::catalogue;
 use super::meta::{META_PAGES, Meta};
 use super::page::{ChildRecord, LEVEL_MAX, PAGE_BYTES, PageRef, Slotted};
-use super::{Buffered, Cursor, Store, StoreOptions, View};
+use super::{Buffered, Cursor, Store, StoreOptions, TreeKind, View};
 use crate::io::mem_disk::{CrashMode, CrashPlan};
 use crate::io::{Disk, File, MemDisk, OpenMode};
-use crate::types::StorageError;
+use crate::types::{GroupId, StorageError};
 use bytes::Bytes;
 use std::path::Path;
 use std::sync::Arc;
@@ -283,3 +283,16 @@ fn walk(view: &View) -> Result<(), StorageError> {
 
 // The harness recurses once per tree level, so a small `LEVEL_MAX` keeps its stack small.
 const _: () = assert!(LEVEL_MAX < 64 && ChildRecord::BYTES >= PageRef::BYTES);
+
+impl Store {
+    /// Returns the file offsets of the nodes from a tree's root to the leaf for `key`, in the newest
+    /// checkpoint, so that a test can damage them.
+    pub fn path_to(&self, group: GroupId, kind: TreeKind, key: &[u8]) -> Vec<u64> {
+        let root = self.0.state().catalogue.trees.get(&(group, kind)).cloned().unwrap_or_default();
+        let path = std::iter::successors(root.page().zip(Some(root.level)), |&(at, level)| {
+            let (below, node) = (level.checked_sub(1)?, self.pager().load_once(&at, level).ok()?);
+            Some((node.body.record(node.body.child_for(key)).page, below))
+        });
+        path.map(|(at, _)| at.offset()).collect()
+    }
+}

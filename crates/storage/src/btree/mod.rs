@@ -101,7 +101,7 @@
 //! - Reading: `view`, `finder` and `cursor`.
 //! - Writing: `tree`, `writer` and `checkpoint`.
 //! - Then `bulk`, `spill`, `loose`, `buffered`, `reserve` and `verify`.
-//! - Damage: `damage`, `repair`, `copies`, `reclaim` and `scrub`.
+//! - Damage: `damage`, `repair`, `orphans`, `copies`, `reclaim` and `scrub`.
 //!
 //! # Rejected alternatives
 //!
@@ -136,6 +136,7 @@ mod lookup;
 mod loose;
 mod meta;
 mod node;
+mod orphans;
 mod pack;
 mod page;
 mod pager;

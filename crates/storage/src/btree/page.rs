@@ -605,6 +605,23 @@ impl Slotted {
     }
 }
 
+/// Returns the reference and the level that a node's unvalidated header claims. The reference has no
+/// checksum.
+pub(super) fn unchecked_header(header: &[u8]) -> Option<(PageRef, u8)> {
+    let slots = SLOT_BYTES as u64 * u64::from(u32_at(header, 4));
+    let bytes = HEADER_BYTES as u64 + slots + u64::from(u32_at(header, 24));
+    let pages = bytes.div_ceil(PAGE_BYTES as u64) as u32;
+    let at = PageRef { page: u64_at(header, 8), checkpoint: u64_at(header, 16), crc: 0, pages };
+    (header[0] == NODE_MAGIC && header[1] <= LEVEL_MAX).then_some((at, header[1]))
+}
+
+/// Returns what appears to be key `i` in the unvalidated pages of a node.
+pub(super) fn unchecked_key(image: &[u8], i: usize) -> Option<&[u8]> {
+    let slot = u32_at(image.get(HEADER_BYTES + SLOT_BYTES * i..)?.get(..SLOT_BYTES)?, 0);
+    let (len, at) = check_len(image, image.len().checked_sub((slot & !LIVE) as usize)?)?;
+    image[at..].get(..len)
+}
+
 fn set_slot(buf: &mut [u8], i: usize, slot: u32) {
     let at = HEADER_BYTES + SLOT_BYTES * i;
     buf[at..at + SLOT_BYTES].copy_from_slice(&slot.to_le_bytes());

@@ -4,13 +4,15 @@
 //! Any store with the same entries can therefore reproduce a lost leaf byte for byte, even if its
 //! own file is laid out differently. The checksum proves that the reproduced leaf is correct.
 //! Writing those bytes back repairs every checkpoint and view that references the page. A crash
-//! during that write leaves the page no worse than before.
+//! during that write leaves the page no worse than before. An inner node describes this file's own
+//! layout, so it is reproduced from its children instead (`orphans`).
 //!
 //! The pager records each page that fails its checksum, on whichever thread it was read.
 //! `Store::examine_damage` finds out what those pages held. The methods that write must run on the
 //! thread that runs checkpoints, so that the newest checkpoint cannot change under them.
 
 use super::catalogue::TreeKind;
+use super::orphans::{Orphans, Subtree};
 use super::page::{HEADER_BYTES, PAGE_BYTES, PageRef, Slotted};
 use super::pager::unless_damaged;
 use super::store::Store;
@@ -70,16 +72,8 @@ pub struct DamagedPage {
 pub struct Examination {
     /// All nodes that are known to be damaged.
     pub damaged: Vec<DamagedPage>,
-    /// The nodes that were just rewritten from the cache or from their second copies.
+    /// The nodes that were just rewritten from the cache, their second copies or their children.
     pub repaired: Vec<DamagedPage>,
-}
-
-/// A B-tree node that the search for damaged pages has yet to visit, as its parent describes it.
-struct Visit {
-    at: PageRef,
-    level: u8,
-    from: Bytes,
-    entries: u64,
 }
 
 impl Store {
@@ -88,9 +82,10 @@ impl Store {
         self.pager().damage.is_new()
     }
 
-    /// Locates the pages that reads have found damaged, and repairs those that are cached or have a
-    /// second copy (`copies`). Pages that the newest checkpoint does not use are forgotten. This
-    /// reads the inner nodes of every tree, which are about 1% of the file.
+    /// Locates the pages that reads have found damaged, and repairs those that are cached, have a
+    /// second copy (`copies`) or follow from their children (`orphans`). Pages that the newest
+    /// checkpoint does not use are forgotten. This reads the inner nodes of every tree, which are
+    /// about 1% of the file.
     pub fn examine_damage(&self) -> Result<Examination, StorageError> {
         let (pager, mut found) = (self.pager(), Examination::default());
         let suspects = pager.damage.take();
@@ -98,11 +93,13 @@ impl Store {
             return Ok(found);
         };
         let trees = self.0.state().catalogue.trees.clone();
+        let mut inner = Vec::new();
         for ((group, kind), root) in trees {
             let Some(at) = root.page() else { continue };
             let mut stack =
-                vec![Visit { at, level: root.level, from: Bytes::new(), entries: root.entries }];
-            while let Some(Visit { at, level, from, entries }) = stack.pop() {
+                vec![Subtree { at, level: root.level, from: Bytes::new(), entries: root.entries }];
+            while let Some(subtree) = stack.pop() {
+                let Subtree { at, level, from, entries } = subtree.clone();
                 let describe = || {
                     let PageRef { page, checkpoint, crc, pages } = at;
                     let from = Bytes::copy_from_slice(&from);
@@ -116,6 +113,7 @@ impl Store {
                 {
                     if !self.rewrite_from_cache(&at)? && !self.rewrite_from_copy(&at)? {
                         found.damaged.push(describe());
+                        inner.extend((level > 0).then_some(subtree));
                         continue;
                     }
                     found.repaired.push(describe());
@@ -127,13 +125,14 @@ impl Store {
                 }
                 let Some(node) = unless_damaged(pager.load_once(&at, level))? else {
                     found.damaged.push(describe());
+                    inner.push(subtree);
                     continue;
                 };
                 for i in 0..node.body.len() {
                     let child = node.body.record(i);
                     if level > 1 || is_among(&suspects, &child.page) {
                         let from = if i == 0 { from.clone() } else { node.body.key_shared(i) };
-                        stack.push(Visit {
+                        stack.push(Subtree {
                             at: child.page,
                             level: level - 1,
                             from,
@@ -143,8 +142,33 @@ impl Store {
                 }
             }
         }
+        self.rebuild_inner_nodes(&inner, &mut found)?;
         pager.damage.mark_examined(found.damaged.iter().map(|it| it.offset / PAGE_BYTES as u64));
         Ok(found)
+    }
+
+    fn rebuild_inner_nodes(
+        &self,
+        lost: &[Subtree],
+        found: &mut Examination,
+    ) -> Result<(), StorageError> {
+        let pager = self.pager();
+        if !pager.damage.note_inner_nodes(lost.iter().map(|it| it.at).collect()) || lost.is_empty()
+        {
+            return Ok(());
+        }
+        let orphans = Orphans::find(self)?;
+        for node in lost {
+            let Some(image) = orphans.rebuild(pager, node)? else { continue };
+            if self.rewrite(&node.at, &image)? {
+                let is_node = |it: &mut DamagedPage| it.offset == node.at.offset();
+                found.repaired.extend(found.damaged.extract_if(.., is_node));
+            } else {
+                // The disk is full, so the next examination has to try again.
+                pager.damage.note_inner_nodes(Vec::new());
+            }
+        }
+        Ok(())
     }
 
     fn rewrite_from_cache(&self, at: &PageRef) -> Result<bool, StorageError> {

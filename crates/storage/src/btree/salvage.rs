@@ -23,6 +23,13 @@ impl LostRange {
     pub fn contains(&self, key: &[u8]) -> bool {
         self.from[..] <= *key && self.to.as_ref().is_none_or(|to| *key < to[..])
     }
+
+    /// Returns the part of this range that is also in `other`, unless that is empty.
+    fn within(&self, other: &LostRange) -> Option<LostRange> {
+        let from = (&self.from).max(&other.from).clone();
+        let to = self.to.iter().chain(&other.to).min().cloned();
+        Some(LostRange { from, to, entries: self.entries }).filter(|it| it.contains(&it.from))
+    }
 }
 
 type Visitor<'a> = dyn FnMut(Bytes, Bytes) -> Result<(), StorageError> + 'a;
@@ -31,43 +38,77 @@ impl View {
     /// Calls `visit` with the key and value of every entry that can be read, in key order. Returns
     /// the ranges that cannot be read. The view's overwrite buffer is ignored.
     pub fn scan_intact(&self, visit: &mut Visitor<'_>) -> Result<Vec<LostRange>, StorageError> {
-        let whole = LostRange { from: Bytes::new(), to: None, entries: self.len() };
-        let mut lost = Vec::new();
+        self.scan_combined(&[], None, visit)
+    }
+
+    /// Like `scan_intact`, but stops before the key `end`, and reads damaged ranges from `copies`.
+    /// A copy may lack entries. Below `end`, it must have none that this tree did not have. A range
+    /// is returned as lost unless all of its entries were found.
+    #[doc(hidden)]
+    pub fn scan_combined(
+        &self,
+        copies: &[View],
+        end: Option<Bytes>,
+        visit: &mut Visitor<'_>,
+    ) -> Result<Vec<LostRange>, StorageError> {
+        self.scan_range(
+            LostRange { from: Bytes::new(), to: end, entries: self.len() },
+            copies,
+            visit,
+        )
+    }
+
+    fn scan_range(
+        &self,
+        range: LostRange,
+        copies: &[View],
+        visit: &mut Visitor<'_>,
+    ) -> Result<Vec<LostRange>, StorageError> {
         match unless_damaged(self.root_node())? {
-            Some(Some(root)) => self.scan_node(&root, &whole, visit, &mut lost)?,
-            Some(None) => {}
-            None => lost.push(whole),
+            Some(Some(root)) => self.scan_node(&root, &range, copies, visit),
+            Some(None) => Ok(Vec::new()),
+            None => fill(range, copies, visit),
         }
-        Ok(lost)
     }
 
     fn scan_node(
         &self,
         node: &Node,
         range: &LostRange,
+        copies: &[View],
         visit: &mut Visitor<'_>,
-        lost: &mut Vec<LostRange>,
-    ) -> Result<(), StorageError> {
-        let body = &node.body;
+    ) -> Result<Vec<LostRange>, StorageError> {
+        let (body, mut lost) = (&node.body, Vec::new());
         for i in 0..body.len() {
             if node.is_leaf() {
-                visit(body.key_shared(i), body.value_shared(i))?;
+                if range.contains(body.key(i)) {
+                    visit(body.key_shared(i), body.value_shared(i))?;
+                }
                 continue;
             }
-            let range = LostRange {
-                from: if i == 0 { range.from.clone() } else { body.key_shared(i) },
-                to: if i + 1 == body.len() {
-                    range.to.clone()
-                } else {
-                    Some(body.key_shared(i + 1))
-                },
-                entries: body.record(i).entries,
-            };
-            match unless_damaged(self.pager().child_on_walk(node, i, &mut 0))? {
-                Some(child) => self.scan_node(&child, &range, visit, lost)?,
-                None => lost.push(range),
-            }
+            let to = (i + 1 < body.len()).then(|| body.key_shared(i + 1));
+            let child = LostRange { from: body.key_shared(i), to, entries: body.record(i).entries };
+            let Some(range) = child.within(range) else { continue };
+            lost.extend(match unless_damaged(self.pager().child_on_walk(node, i, &mut 0))? {
+                Some(child) => self.scan_node(&child, &range, copies, visit)?,
+                None => fill(range, copies, visit)?,
+            });
         }
-        Ok(())
+        Ok(lost)
     }
+}
+
+/// Visits the entries that `copies` have in `gap`. Returns the gap if some entries are still missing.
+fn fill(
+    mut gap: LostRange,
+    copies: &[View],
+    visit: &mut Visitor<'_>,
+) -> Result<Vec<LostRange>, StorageError> {
+    if let [copy, others @ ..] = copies {
+        copy.scan_range(gap.clone(), others, &mut |key, value| {
+            gap.entries = gap.entries.saturating_sub(1);
+            visit(key, value)
+        })?;
+    }
+    Ok(Vec::from_iter((gap.entries > 0).then_some(gap)))
 }

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The unit in which a file is copied into memory when it is written.
-const BLOCK_BYTES: u64 = 64 << 10;
+const BLOCK_BYTES: u64 = 4 << 10;
 
 /// A copy-on-write disk: reads fall through to the base disk, and all changes stay in memory.
 #[derive(Debug)]
@@ -209,7 +209,12 @@ impl File for OverlayFile {
         for mut rest in bufs.iter().copied() {
             while !rest.is_empty() {
                 let (number, within, count) = locate(offset, rest.len());
-                data.block(number)?[within..within + count].copy_from_slice(&rest[..count]);
+                // A whole block needs nothing from the underlying file, where it may be unreadable.
+                if count as u64 == BLOCK_BYTES {
+                    data.blocks.insert(number, rest[..count].to_vec());
+                } else {
+                    data.block(number)?[within..within + count].copy_from_slice(&rest[..count]);
+                }
                 rest = &rest[count..];
                 offset += count as u64;
                 data.len = data.len.max(offset);

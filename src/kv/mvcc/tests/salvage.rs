@@ -1,6 +1,7 @@
 //! Tests of rebuilding a keyspace from a damaged store.
 
 use super::*;
+use crate::kv::types::StorageError;
 use quorate_engine::io::OpenMode;
 
 /// Damages every place in the store file that holds `bytes`.
@@ -35,4 +36,41 @@ fn an_intact_version_outweighs_an_outdated_index_entry_whose_version_is_lost() {
     let request = RangeRequest { range: range("key", ""), ..all() };
     assert!(values(&keyspace.view().range(&request).unwrap().kvs) == [new], "{losses:?}");
     assert!(!losses.iter().any(|loss| matches!(loss, Loss::Key(key, _) if key == "key")));
+}
+
+/// Returns a checkpointed keyspace in which a deleted key's value shares a leaf with `kept`.
+fn with_deleted_key(kept: &str) -> Fixture {
+    let mut fixture = Fixture::new();
+    fixture.put("deleted", "value");
+    fixture.put("kept", kept);
+    fixture.put("filler", &"f".repeat(30_000));
+    fixture.delete("deleted");
+    fixture.put("last", "value");
+    fixture.checkpoint();
+    fixture
+}
+
+fn salvage_with(own: &Fixture, other: &Fixture) -> Result<(Keyspace, Vec<Loss>), StorageError> {
+    let open = |it: &Fixture| Store::open(it.disk.clone(), Path::new(PATH), OPTIONS).unwrap();
+    Keyspace::salvage_with(GroupId::ROOT, &open(own), &[&open(other)], &Store::in_memory())
+}
+
+#[test]
+fn a_less_compacted_replica_supplies_values_but_no_deleted_keys() {
+    let kept = "k".repeat(100);
+    let (mut own, other) = (with_deleted_key(&kept), with_deleted_key(&kept));
+    own.compact(6).unwrap();
+    own.compact_fully();
+    own.checkpoint();
+    damage(&own, kept.as_bytes());
+    let (keyspace, losses) = salvage_with(&own, &other).unwrap();
+    assert_eq!(losses, [Loss::History(6)]);
+    let found = keyspace.view().range(&all()).unwrap().kvs;
+    assert!(found.len() == 3 && found[1].value == kept);
+}
+
+#[test]
+fn replicas_with_different_histories_are_not_combined() {
+    let error = salvage_with(&with_deleted_key("one"), &with_deleted_key("another")).unwrap_err();
+    assert!(error.to_string().contains("salvage each separately"), "{error}");
 }

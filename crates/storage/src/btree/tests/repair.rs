@@ -35,6 +35,50 @@ fn scrub(store: &Store) -> (Vec<DamagedPage>, Vec<&'static str>) {
     }
 }
 
+fn is_inner(disk: &MemDisk, offset: u64) -> bool {
+    disk.contents(PATH).unwrap()[offset as usize + 1] > 0
+}
+
+/// Damages each inner node in turn, and checks that a scrub restores the file.
+fn assert_inner_nodes_are_rebuilt(disk: &MemDisk, damage: impl Fn(&MemDisk, u64)) {
+    let mut nodes = open(disk, Shape::TINY).nodes_of(GROUP);
+    nodes.retain(|(_, offset)| is_inner(disk, *offset));
+    assert!(nodes.len() > 5, "{nodes:?}");
+    for (_, offset) in nodes {
+        let copy = disk.fork();
+        damage(&copy, offset);
+        assert_eq!(scrub(&open(&copy, Shape::TINY)).0, []);
+        assert!(copy.fork().contents(PATH) == disk.contents(PATH), "at {offset}");
+    }
+}
+
+#[test]
+fn any_inner_node_is_rebuilt_from_its_children() {
+    let disk = MemDisk::new(1);
+    let (store, mut tree) = filled(&disk, 7);
+    assert_inner_nodes_are_rebuilt(&disk, |disk, at| disk.overwrite(PATH, at, &[0; 4096]));
+    assert_inner_nodes_are_rebuilt(&disk, |disk, at| disk.make_unreadable(PATH, at, 1));
+    // Removals leave separators that only the remains of the page can supply.
+    (0..KEYS).step_by(3).for_each(|n| _ = tree.remove(&n.to_be_bytes()).unwrap());
+    checkpoint(&store, &mut [&mut tree]);
+    assert_inner_nodes_are_rebuilt(&disk, |disk, at| disk.flip_bit(PATH, (at + 4090) * 8));
+}
+
+#[test]
+fn an_inner_node_is_not_rebuilt_over_a_damaged_child() {
+    let disk = MemDisk::new(1);
+    let nodes = filled(&disk, 7).0.nodes_of(GROUP);
+    let leaf = nodes.iter().position(|(_, offset)| !is_inner(&disk, *offset)).unwrap();
+    let (parent, leaf) = (nodes[leaf - 1].1, nodes[leaf].1);
+    for byte in [0, 1, 4, 7, 8, 16, 24, 32, 4095] {
+        let copy = disk.fork();
+        copy.flip_bit(PATH, (parent + 100) * 8);
+        copy.flip_bit(PATH, (leaf + byte) * 8);
+        let damaged = scrub(&open(&copy, Shape::TINY)).0;
+        assert_eq!(damaged, [DamagedPage { group: GROUP, offset: parent, leaf: None }]);
+    }
+}
+
 #[test]
 fn any_leaf_is_rebuilt_from_a_store_with_another_layout() {
     let (disk, peer_disk) = (MemDisk::new(1), MemDisk::new(2));
@@ -45,9 +89,12 @@ fn any_leaf_is_rebuilt_from_a_store_with_another_layout() {
         let store = open(&copy, Shape::TINY);
         copy.flip_bit(PATH, (offset + 4000) * 8);
         let (damaged, _) = scrub(&store);
+        if is_inner(&disk, offset) {
+            continue;
+        }
         let [page] = &damaged[..] else { panic!("at {offset}: {damaged:?}") };
         assert_eq!((page.group, page.offset), (GROUP, offset));
-        let Some(leaf) = &page.leaf else { continue };
+        let leaf = page.leaf.as_ref().unwrap();
         let image = peer.rebuild_leaf(leaf).unwrap().expect("the peer has the same entries");
         assert!(!store.repair_leaf(leaf, &[0; 4096]).unwrap(), "an image with a wrong checksum");
         assert!(store.repair_leaf(leaf, &image).unwrap());
