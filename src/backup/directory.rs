@@ -5,7 +5,7 @@ use super::etcd_wal::{WalSummary, scan_wal, segments};
 use super::reader::Snapshot;
 use super::rows;
 use super::source::{Source, open};
-use crate::kv::types::{ClusterId, Member, NodeId, StorageError};
+use crate::kv::types::{ClusterId, Member, NodeId, StorageError, Term};
 use crate::member::restore::RestoreError;
 use quorate_engine::io::Disk;
 use std::path::{Path, PathBuf};
@@ -42,11 +42,13 @@ impl EtcdDirectory {
         wal_dir: &Path,
     ) -> Result<EtcdDirectory, RestoreError> {
         let path = member_dir.join("snap/db");
-        let Source::Snapshot(state) = open(disk, &path)? else {
+        let Source::Snapshot(mut state) = open(disk, &path)? else {
             return Err(RestoreError::NoSnapshot { path });
         };
-        let WalSummary { metadata, last, last_change, members: added } = scan_wal(disk, wal_dir)?;
+        let WalSummary { metadata, last, term, last_change, members: added } =
+            scan_wal(disk, wal_dir)?;
         let metadata = metadata.ok_or(RestoreError::NoSnapshot { path: wal_dir.into() })?;
+        state.wal_term = Term(term);
         let is_fresh = last == added.len() as u64;
         let meta = state.rows("meta")?;
         let index = meta.get(rows::CONSISTENT_INDEX).and_then(|value| value[..].try_into().ok());

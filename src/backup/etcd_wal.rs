@@ -45,6 +45,8 @@ struct Entry {
     /// The entry type. 0 is a normal entry, and 1 is a membership change.
     #[prost(int32, tag = "1")]
     kind: i32,
+    #[prost(uint64, tag = "2")]
+    term: u64,
     #[prost(uint64, tag = "3")]
     index: u64,
     #[prost(bytes = "bytes", tag = "4")]
@@ -120,6 +122,8 @@ pub(super) struct WalSummary {
     pub metadata: Option<Metadata>,
     /// Index of the last entry.
     pub last: u64,
+    /// Term of the last entry.
+    pub term: u64,
     /// Index of the last entry that may have changed a key, lease, user, alarm or the membership.
     pub last_change: u64,
     /// The members added by entries in the WAL.
@@ -159,7 +163,7 @@ pub(super) fn scan_wal(disk: &Arc<dyn Disk>, wal_dir: &Path) -> Result<WalSummar
                 METADATA => log.metadata = Metadata::decode(record.data).ok(),
                 ENTRY => {
                     let entry = Entry::decode(record.data).map_err(|_| damaged())?;
-                    log.last = entry.index;
+                    (log.last, log.term) = (entry.index, entry.term);
                     log.last_change = match entry.may_change_state() {
                         true => entry.index,
                         // This entry changes nothing, but it replaces any entries read earlier with
@@ -198,7 +202,7 @@ mod tests {
     #[test]
     fn only_entries_that_are_known_to_change_nothing_may_be_unapplied() {
         let changes = |kind, index, data: Vec<u8>| {
-            Entry { kind, index, data: data.into() }.may_change_state()
+            Entry { kind, term: 1, index, data: data.into() }.may_change_state()
         };
         let v2 = |method: &'static str, path: &'static str| {
             Request { v2_method: method.into(), v2_path: path.into() }.encode_to_vec()

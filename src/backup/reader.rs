@@ -8,7 +8,7 @@ use crate::bbolt;
 use crate::kv::auth::AuthState;
 use crate::kv::mvcc::{Import, ImportedState, Keyspace, LeaseInfo};
 use crate::kv::types::load::Version;
-use crate::kv::types::{GroupId, KeyspaceInfo, LeaseId, Revision, StorageError};
+use crate::kv::types::{GroupId, KeyspaceInfo, LeaseId, Revision, StorageError, Term};
 use crate::member::restore::{MissingKeyspace, RestoreError, RestoreSource, Timestamp};
 use bytes::Bytes;
 use prost::Message;
@@ -35,6 +35,8 @@ pub struct Snapshot {
     pub(super) sum: Checksum,
     /// The directory of etcd's WAL, if one is next to the database file. It is not replayed.
     pub(super) etcd_wal: Option<PathBuf>,
+    /// The last term in etcd's WAL, if that was read. The database of etcd 3.4 records none.
+    pub(super) wal_term: Term,
 }
 
 /// A handle for verifying the SHA-256 at the end of a snapshot. The handle can be sent to another
@@ -58,7 +60,7 @@ pub(super) fn open_snapshot(file: Arc<dyn File>) -> Result<Snapshot, RestoreErro
         error => damaged(error),
     })?;
     let sum = Checksum { file: file.clone(), bytes, is_present: has_sum };
-    let snapshot = Snapshot { reader, file, sum, etcd_wal: None };
+    let snapshot = Snapshot { reader, file, sum, etcd_wal: None, wal_term: Term::ZERO };
     if !snapshot.reader.buckets().map_err(damaged)?.iter().any(|name| name == "key") {
         return Err(RestoreError::NoSnapshot { path: path.into() });
     }
@@ -330,6 +332,11 @@ impl RestoreSource for Snapshot {
         }
         Ok(warnings)
     }
+
+    fn term(&self) -> Result<Term, RestoreError> {
+        let stored = self.rows("meta")?.get(rows::TERM).and_then(|term| term[..].try_into().ok());
+        Ok(Term(stored.map_or(0, u64::from_be_bytes)).max(self.wal_term))
+    }
 }
 
 /// An iterator over the batches of changes that were made after a snapshot. Batches are read one at
@@ -346,6 +353,10 @@ impl RestoreSource for Series<'_> {
     fn fill(&mut self, store: &Store) -> Result<Vec<Keyspace>, RestoreError> {
         let after = std::mem::replace(&mut self.after, Box::new(std::iter::empty()));
         Ok(vec![self.base.import(GroupId::ROOT, store, after)?])
+    }
+
+    fn term(&self) -> Result<Term, RestoreError> {
+        self.base.term()
     }
 }
 

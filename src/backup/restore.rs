@@ -6,7 +6,7 @@ use super::reader::Checksum;
 use super::source::{Source, open_with};
 use super::summary::{KeyspaceSummary, summarize};
 use crate::kv::mvcc::Keyspace;
-use crate::kv::types::{ClusterId, GroupId, KeyspaceInfo, StorageError};
+use crate::kv::types::{ClusterId, GroupId, KeyspaceInfo, StorageError, Term};
 use crate::member::restore::{
     MissingKeyspace, RestoreConfig, RestoreError, RestoreSource, Timestamp, WalSource, restore_for,
 };
@@ -162,5 +162,9 @@ impl RestoreSource for Hashed {
 
     fn confirm(&mut self) -> Result<(), RestoreError> {
         self.wait_for_hash()
+    }
+
+    fn term(&self) -> Result<Term, RestoreError> {
+        self.source.term()
     }
 }

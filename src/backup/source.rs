@@ -5,7 +5,7 @@ use super::etcd_wal;
 use super::reader::{Checksum, Snapshot, damaged, open_snapshot};
 use super::status::Status;
 use crate::kv::mvcc::Keyspace;
-use crate::kv::types::{GroupId, KeyspaceInfo};
+use crate::kv::types::{GroupId, KeyspaceInfo, Term};
 use crate::member::restore::{
     MissingKeyspace, RestoreError, RestoreSource, StoreSource, Timestamp, WalSource,
 };
@@ -121,5 +121,9 @@ impl RestoreSource for Source {
 
     fn warnings(&self) -> Result<Vec<String>, RestoreError> {
         self.inner().warnings()
+    }
+
+    fn term(&self) -> Result<Term, RestoreError> {
+        self.inner().term()
     }
 }

@@ -8,7 +8,7 @@ use crate::backup::{KeyspaceMeta, Replay};
 use crate::kv::mvcc::Keyspace;
 use crate::kv::types::keyspace::keyspace_id;
 use crate::kv::types::load::Version;
-use crate::kv::types::{ClusterId, GroupId, KeyspaceInfo};
+use crate::kv::types::{ClusterId, GroupId, KeyspaceInfo, Term};
 use crate::member::restore::{RestoreError, RestoreSource};
 use bytes::Bytes;
 use prost::Message;
@@ -162,6 +162,12 @@ impl RestoreSource for Prepared {
     fn replicas(&self) -> Result<BTreeMap<GroupId, u64>, RestoreError> {
         let placed = self.groups().skip(1).filter(|(_, part)| part.replicas > 0);
         Ok(placed.map(|(group, part)| (group, part.replicas)).collect())
+    }
+
+    fn term(&self) -> Result<Term, RestoreError> {
+        self.parts
+            .iter()
+            .try_fold(Term::ZERO, |term, part| Ok(term.max(base::open(&part.base)?.term()?)))
     }
 }
 

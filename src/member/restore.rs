@@ -6,6 +6,8 @@
 //! initial index. Each member of the new cluster must be restored from the same source with the
 //! same member list, because the Raft logs of all members must start from the same state.
 //!
+//! The Raft term continues above the source's (see `TERM_MARGIN`).
+//!
 //! Every keyspace is restored onto every member, so that all restored stores are equal. If a
 //! keyspace has a replica count, that setting is preserved, and the running cluster later removes
 //! the surplus replicas.
@@ -46,18 +48,25 @@ pub use store::{StoreSource, WalSource};
 
 use crate::kv::mvcc::Keyspace;
 use crate::kv::types::{
-    ClusterId, GroupId, Incarnation, KeyspaceInfo, Member as MemberRow, NodeId, StorageError,
+    ClusterId, GroupId, Incarnation, KeyspaceInfo, Member as MemberRow, NodeId, StorageError, Term,
 };
 use quorate_engine::boot::{init_store, init_wal, restoring_path};
 use quorate_engine::cluster::membership::cluster_id;
 use quorate_engine::io::Disk;
-use quorate_engine::multiraft::output::{BOOT_INDEX, BOOT_TERM};
+use quorate_engine::multiraft::output::{BOOT_INDEX, BOOT_TERM, hard_state_at};
 use quorate_engine::types::version::ClusterVersion;
 use quorate_storage::btree::{Store, StoreIdentity, StoreOptions};
-use quorate_storage::wal::{Wal, WalIdentity, WalOptions};
+use quorate_storage::wal::{Batch, Record, Wal, WalIdentity, WalOptions};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+/// A restored cluster starts at least this many terms after its source. It may have the old cluster
+/// ID, and then clients such as Patroni reject a lower term than they have seen. The margin covers
+/// the elections since the backup, and keyspaces whose term the backup does not record.
+const TERM_MARGIN: u64 = 10_000;
+/// A source's term counts only up to this value, which Raft accepts from a peer in any term.
+const SOURCE_TERM_MAX: u64 = 1 << 31;
 
 /// The identity, location and options of the member to restore.
 #[derive(Clone, Debug)]
@@ -208,6 +217,12 @@ pub trait RestoreSource {
         Ok(Vec::new())
     }
 
+    /// Returns the highest Raft term that the source records, or zero.
+    #[doc(hidden)]
+    fn term(&self) -> Result<Term, RestoreError> {
+        Ok(Term::ZERO)
+    }
+
     /// Returns the time at which the source's data was current, if it is known.
     fn timestamp(&self) -> Option<Timestamp> {
         None
@@ -350,5 +365,11 @@ fn build(
     let identity = WalIdentity { cluster, node, incarnation };
     let mut wal = Wal::create(disk.clone(), wal_path, identity, config.wal)?;
     init_wal(&mut wal, revisions.iter().map(|(group, _)| *group), initial)?;
+    // Only the current term is raised. The logs start alike, so members may differ in this term.
+    let term = (source.term()?.0.min(SOURCE_TERM_MAX) + TERM_MARGIN).next_multiple_of(TERM_MARGIN);
+    let hard = hard_state_at((BOOT_INDEX, Term(term)));
+    let records = revisions.iter().map(|&(group, _)| Record::HardState { group, hard }).collect();
+    wal.write(&Batch { records })?;
+    wal.sync()?;
     Ok(revisions)
 }

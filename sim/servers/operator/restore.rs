@@ -24,6 +24,8 @@ use std::sync::Arc;
 
 /// How long to monitor a member that was restored from a different backup than its peers.
 const ODD_MEMBER_US: u64 = 8 * SECOND;
+/// The lowest Raft term of a restored cluster.
+const RESTORED_TERM_MIN: u64 = 10_000;
 
 /// A backup that the operator can restore from.
 #[derive(Clone)]
@@ -223,6 +225,7 @@ impl Operator {
 
     pub(super) async fn lose_all_and_restore(&mut self) -> Checked {
         self.settle().await;
+        let lost_term = self.highest_term();
         self.lose_all().await;
         let Some(source) = self.any_source() else { return self.recreate().await };
         let other = self.any_source().filter(|_| self.chance(2));
@@ -261,7 +264,20 @@ impl Operator {
             self.restore_member(&source, odd).await?;
             self.start(odd).await?;
         }
-        self.resume("a restore", is_backup_late).await
+        self.resume("a restore", is_backup_late).await?;
+        // Only the first restore is sure to be from a backup of the cluster that was just lost.
+        let (term, was_restored) = (self.highest_term(), lost_term >= RESTORED_TERM_MIN);
+        ensure!(
+            was_restored || term > lost_term,
+            "operator-state",
+            "a restore took the Raft term from {lost_term} to {term}"
+        );
+        Ok(())
+    }
+
+    fn highest_term(&self) -> u64 {
+        let nodes = self.world.hosts().filter_map(|host| self.world.node(host));
+        nodes.map(|node| node.raft_term()).max().unwrap_or(0)
     }
 
     async fn restore_member(

@@ -339,6 +339,11 @@ impl RestoreSource for StoreSource {
     fn warnings(&self) -> Result<Vec<String>, RestoreError> {
         Ok(self.warnings.clone())
     }
+
+    fn term(&self) -> Result<Term, RestoreError> {
+        let positions = self.applier.groups().filter_map(|group| self.log_position(group));
+        Ok(positions.max().map_or(Term::ZERO, |(term, _)| term))
+    }
 }
 
 /// Takes the lock of the data directory that the store file is in, if it is in one.

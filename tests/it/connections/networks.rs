@@ -1,8 +1,9 @@
 //! Tests clients and networks that etcd works with, although they are unusual.
 
-use crate::harness::{Cluster, WAIT_TIMEOUT};
+use crate::harness::{Cluster, Member, WAIT_TIMEOUT, etcd_server, server_binary};
 use crate::http_client::HttpClient;
-use crate::keyspaces::ok;
+use crate::keyspaces::{ok, tool};
+use quorate_requires::requires;
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
 use std::time::{Duration, Instant};
@@ -73,4 +74,63 @@ fn peers_move_to_tls_one_at_a_time() {
         cluster.wait_ready();
         cluster.members[(at + 1) % 3].wait_for_log(&["starting with peer TLS"]);
     }
+}
+
+/// Patroni rejects a server that has a known cluster ID and a lower term.
+#[test]
+fn the_term_does_not_fall_when_a_restore_keeps_the_cluster_id() {
+    let mut cluster = Cluster::start("restored-term", 1, &[]);
+    let [snapshot, old] = ["db", "old"].map(|it| cluster.dir.path().join(it).display().to_string());
+    let member = &mut cluster.members[0];
+    for source in [&snapshot, &format!("{old}/member/snap/db"), &snapshot] {
+        ok(member, &["snapshot", "save", &snapshot]);
+        // An election that the snapshot does not know of.
+        member.terminate();
+        member.start();
+        assert_term_continues(member, |member| {
+            let _ = std::fs::remove_dir_all(&old);
+            std::fs::rename(&member.data_dir, &old).expect("moved");
+            let ran = tool(
+                "quorateutl",
+                &[
+                    "snapshot",
+                    "restore",
+                    source,
+                    "--skip-hash-check",
+                    "--name=m1",
+                    "--initial-cluster-token=it",
+                    &format!("--data-dir={}", member.data_dir.display()),
+                    &format!("--initial-cluster={}", member.initial()),
+                    &format!("--initial-advertise-peer-urls={}", member.peer_url()),
+                ],
+            );
+            assert_eq!(ran.code, 0, "{ran:?}");
+        });
+    }
+}
+
+#[requires(etcd)]
+#[test]
+fn the_term_does_not_fall_when_etcds_directory_is_taken_over() {
+    let mut cluster = Cluster::prepare("takeover-term", 1, &[]);
+    let member = &mut cluster.members[0];
+    member.binary = etcd_server();
+    member.start();
+    assert_term_continues(member, |member| member.binary = server_binary());
+}
+
+/// Restarts the member, and calls `change` while it is stopped.
+fn assert_term_continues(member: &mut Member, change: impl FnOnce(&mut Member)) {
+    let id_and_term = |member: &Member| {
+        member.wait_until_serving();
+        let put = HttpClient::new(&member.client()).ok("/v3/kv/put", r#"{"key":"YQ=="}"#);
+        ["cluster_id", "raft_term"]
+            .map(|name| put["header"][name].as_str().expect(name).parse::<u64>().expect(name))
+    };
+    let before = id_and_term(member);
+    member.terminate();
+    change(member);
+    member.start();
+    let after = id_and_term(member);
+    assert!(after[0] == before[0] && after[1] > before[1], "{before:?}, then {after:?}");
 }
