@@ -26,6 +26,8 @@ pub(super) struct Space {
     pub policy: SpacePolicy,
     pub reserve_file_bytes: u64,
     missing_bytes: u64,
+    /// Whether even an empty checkpoint did not fit. The next ordinary one tries again.
+    lacks_meta_page: bool,
     /// Whether an empty checkpoint should run to free disk space. An empty checkpoint writes only a
     /// meta page, yet it replaces the older of the store's two checkpoints. That releases the pages
     /// and WAL entries that only the older one needed.
@@ -88,13 +90,42 @@ impl<M: StateMachine> Applier<M> {
     /// Returns whether an empty checkpoint (only a meta page) should begin, to free space or to
     /// raise the store format.
     pub fn is_empty_checkpoint_due(&self) -> bool {
-        (self.space.wants_release || self.store.is_raising_format()) && self.running.is_none()
+        (self.space.wants_release || self.store.is_raising_format())
+            && self.running.is_none()
+            && !self.space.lacks_meta_page
+    }
+
+    /// Begins an empty checkpoint if the disk has space for it.
+    pub(crate) fn try_begin_empty_checkpoint(&mut self) -> Result<CheckpointAttempt, StorageError> {
+        let mut missing = self.store.reserve_meta_pages();
+        if self.take_from_reserve_file(missing)? {
+            missing = self.store.reserve_meta_pages();
+        }
+        self.space.lacks_meta_page = missing > 0;
+        if missing > 0 {
+            self.space.missing_bytes = self.space.missing_bytes.max(missing);
+            self.checkpoint_wanted = true;
+            return Ok(CheckpointAttempt::HeldBack);
+        }
+        Ok(CheckpointAttempt::Releasing(self.begin_empty_checkpoint()))
+    }
+
+    /// Frees `missing` bytes by shrinking the reserve file. Returns false if it does not have them.
+    fn take_from_reserve_file(&mut self, missing: u64) -> Result<bool, StorageError> {
+        let reserve = self.space.reserve_file_bytes;
+        if !(1..=reserve).contains(&missing) {
+            return Ok(false);
+        }
+        // Free a little extra, because the file system needs blocks for its own metadata.
+        let left = (reserve - missing).saturating_sub(reserve / 64);
+        self.space.reserve_file_bytes = self.store.resize_reserve_file(left)?;
+        Ok(true)
     }
 
     /// Begins a checkpoint if the disk has space for it.
     pub fn try_begin_checkpoint(&mut self) -> Result<CheckpointAttempt, StorageError> {
-        if self.store.is_raising_format() {
-            return Ok(CheckpointAttempt::Releasing(self.begin_empty_checkpoint()));
+        if self.store.is_raising_format() || self.space.lacks_meta_page {
+            return self.try_begin_empty_checkpoint();
         }
         let is_short = self.is_short_of_space();
         if is_short {
@@ -108,15 +139,9 @@ impl<M: StateMachine> Applier<M> {
         let mut missing = self.store.reserve_checkpoint(&trees, groups, is_short)?;
         if missing > 0 && self.store.reusable().releasable_bytes > 0 {
             self.checkpoint_wanted = true;
-            return Ok(CheckpointAttempt::Releasing(self.begin_empty_checkpoint()));
+            return self.try_begin_empty_checkpoint();
         }
-        let reserve = self.space.reserve_file_bytes;
-        if (1..=reserve).contains(&missing) {
-            // Free the missing bytes by shrinking the reserve file, which exists only to set space
-            // aside. Free a little extra, because the file system needs blocks for its own
-            // metadata.
-            let left = (reserve - missing).saturating_sub(reserve / 64);
-            self.space.reserve_file_bytes = self.store.resize_reserve_file(left)?;
+        if self.take_from_reserve_file(missing)? {
             missing = self.store.reserve_checkpoint(&trees, groups, true)?;
         }
         self.measure_disk();

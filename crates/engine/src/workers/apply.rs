@@ -446,7 +446,7 @@ impl<M: StateMachine> ApplyWorker<M> {
         self.expire_copy_window(now_ms);
         let attempt = match self.should_checkpoint(now_ms) {
             true => self.applier.try_begin_checkpoint()?,
-            false => CheckpointAttempt::Releasing(self.applier.begin_empty_checkpoint()),
+            false => self.applier.try_begin_empty_checkpoint()?,
         };
         match attempt {
             CheckpointAttempt::Begun(job) => {
