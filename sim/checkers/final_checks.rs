@@ -149,6 +149,7 @@ impl World {
         self.check_lease_expiry()?;
         self.check_history_compacted()?;
         self.roll_back_with_unknown_tree()?;
+        self.run_other_programs()?;
         self.damage_idle_member()?;
         self.damage_every_replica()?;
         self.check_black_box()

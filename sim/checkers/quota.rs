@@ -278,7 +278,7 @@ impl World {
     }
 
     /// Sends `command` as the first client, and waits for any response or the timeout.
-    fn write_and_wait(&mut self, group: GroupId, command: Command) -> Checked {
+    pub fn write_and_wait(&mut self, group: GroupId, command: Command) -> Checked {
         let time_limit_us = self.plan.timeout_us;
         let call = self.start_call_with_timeout(0, group, Call::Write(command), time_limit_us);
         self.run_to(self.now_us + time_limit_us, |w| !w.clients[0].waits_for(call))?;

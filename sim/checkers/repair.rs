@@ -56,6 +56,8 @@ impl World {
                 | RepairEvent::PageRepaired(..)
                 | RepairEvent::Quarantined(_)
                 | RepairEvent::SegmentRetired(_)
+                | RepairEvent::FileDeleted(_)
+                | RepairEvent::FileRestored(_)
         );
         match (self.slots[m].damaged, event) {
             (Some(fault), _) if is_damage => self.report.faults.mattered(fault),
@@ -225,6 +227,6 @@ impl World {
         };
         let known =
             (!self.is_repaired(m)).then(|| format!("{:?}", live.member.core.repair_status()));
-        known.or(in_wal).or_else(|| live.verify_store().err())
+        known.or(in_wal).or_else(|| slot.disk.on_device(|| live.verify_store().err()))
     }
 }

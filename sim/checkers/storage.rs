@@ -75,7 +75,7 @@ impl World {
         );
         let open = slot.disk.open_handles();
         ensure!(
-            open as usize <= files + EXTRA_HANDLES,
+            open as usize <= files.max(sizes.segments) + EXTRA_HANDLES,
             "unbounded",
             "member {m} has {open} open files, but only {files} WAL files"
         );

@@ -70,6 +70,9 @@ quorate_dst::faults! {
     ScatteredDamage "scattered-damage": "log entries or store pages are damaged on several members at once; they must recover if a good copy remains, and otherwise wait",
     IdleDamage "idle-damage": "one member of an idle cluster is damaged several times, also in data that it has just repaired; a scrub or a restart must find the damage, and no write helps to repair it",
     RangeDamage "range-damage": "every replica of a group loses an inner page and a leaf below it; the members must combine their intact key ranges",
+    DeletedFiles "deleted-files": "a running member's store file or WAL files are deleted; it must restore them, and lose nothing",
+    SharedBlocks "shared-blocks": "a copy shares the blocks of a member's files while its disk is full, so overwriting them needs space; the member must not stop",
+    DiskQuota "disk-quota": "a disk is full because of a quota, which the reported free space does not show; the member must not stop",
     DiskError "disk-error": "one write or sync fails; the member must stop, and must acknowledge nothing that depends on it",
     Wipe "wipe": "a member's disk is replaced by an empty one; its peers must refuse it, and it must stop",
     // Identity.
@@ -152,8 +155,17 @@ impl Fault {
     /// dominate a run and leave it little chance to test anything else.
     pub fn is_rare(self) -> bool {
         use Fault::*;
-        matches!(self, TurnReplay | LogStall | ApplyStall | StandAlone | Inherited | IdleDamage)
-            || matches!(self, RangeDamage)
+        matches!(
+            self,
+            TurnReplay
+                | LogStall
+                | ApplyStall
+                | StandAlone
+                | Inherited
+                | IdleDamage
+                | DeletedFiles
+                | SharedBlocks
+        ) || matches!(self, RangeDamage)
     }
 
     /// Returns whether the fault delivers a copy of a message even after its connection has closed.
@@ -187,6 +199,9 @@ impl Fault {
                 | Fault::StandAlone
                 | Fault::Inherited
                 | Fault::IdleDamage
+                | Fault::DeletedFiles
+                | Fault::SharedBlocks
+                | Fault::DiskQuota
                 | Fault::RangeDamage
                 | Fault::UnknownTree
                 | Fault::Upgrade

@@ -11,7 +11,7 @@
 use super::process::SimProcess;
 use quorate::kv::types::StorageError;
 use quorate_engine::io::{Disk, DiskLock, File, MemDisk, OpenMode};
-use quorate_storage::io::CachedRead;
+use quorate_storage::io::{CachedRead, Link};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -150,6 +150,9 @@ impl File for SimFile {
         self.disk.alive("read", self.path())?;
         self.disk.sim_process.charge_us(self.disk.sim_process.costs.write_us / 4);
         self.file.read_at(buf, offset)
+    }
+    fn link(&self) -> Link {
+        self.file.link()
     }
     /// Simulates page cache misses, by reporting a miss for every third page of the file.
     fn read_cached(&self, _: &mut [u8], offset: u64) -> CachedRead {

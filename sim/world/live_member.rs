@@ -219,6 +219,7 @@ impl Live {
         disk: &MemDisk,
         config: BootConfig,
     ) -> Result<(Live, DurableState), BootError> {
+        disk.set_folio_bytes(4096 << plan.stream("folio").below(8));
         let store_options = config.store;
         let arc: Arc<dyn Disk> = Arc::new(disk.clone());
         let mut member = boot::boot(arc, config)?;

@@ -169,7 +169,9 @@ const PROTOBUF_MODULES: [&str; 3] = ["src/api/", "src/backup/", "src/continuous/
 const EXCEPTIONS: &[(&str, &[&str])] = &[
     // This file starts the Tokio runtime and the thread for a node that an application embeds.
     ("crates/engine/src/node/lifecycle.rs", &["std::thread", "tokio::runtime"]),
-    ("crates/storage/src/io/os_disk.rs", &["std::fs"]),
+    ("crates/storage/src/io/os_disk/direct.rs", &["std::fs"]),
+    ("crates/storage/src/io/os_disk/mod.rs", &["std::fs"]),
+    ("crates/storage/src/io/os_disk/reflink.rs", &["std::fs"]),
     ("crates/storage/src/types/map.rs", &["hashbrown", "HashMap", "HashSet"]),
     (
         "src/api/connection/server.rs",

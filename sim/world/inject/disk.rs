@@ -2,6 +2,7 @@
 
 use crate::checkers::raft::{Checked, ensure};
 use crate::faults::{Act, Fault};
+use crate::world::live_member::STORE;
 use crate::world::{Event, World};
 use quorate::kv::types::StorageError;
 use quorate_engine::core::full_disk::DiskReport;
@@ -65,11 +66,26 @@ impl World {
         let slot = &mut self.slots[member];
         if slot.live.is_some() && slot.full_until_us == 0 && !slot.wiped {
             slot.full_until_us = until_us;
-            slot.disk.set_capacity(Some(slot.disk.used_bytes() + slack));
+            let bytes = slot.disk.used_bytes() + slack;
+            slot.disk.set_capacity(Some(bytes));
+            match self.full_disk_variant() {
+                Some(Fault::SharedBlocks) => self.copy_files(member, STORE),
+                Some(quota) => {
+                    self.slots[member].disk.set_quota(bytes);
+                    self.report.faults.fired(quota);
+                }
+                None => {}
+            }
             self.checkers.history.full_disk = true;
             self.report.faults.fired(Fault::NoSpace);
             self.at(until_us, Event::Act { act: Act::SpaceBack { member } });
         }
+    }
+
+    /// Returns the fault that accompanies this run's full disks. The two do not combine, because a
+    /// quota counts shared blocks for each file.
+    fn full_disk_variant(&self) -> Option<Fault> {
+        [Fault::SharedBlocks, Fault::DiskQuota].into_iter().find(|fault| self.plan.on(*fault))
     }
 
     pub(super) fn empty_disk(&mut self, member: usize) {
@@ -77,6 +93,7 @@ impl World {
         if slot.full_until_us <= self.now_us {
             slot.full_until_us = 0;
             slot.disk.set_capacity(None);
+            slot.disk.delete_copies();
         }
     }
 
@@ -87,6 +104,9 @@ impl World {
 
     pub fn disk_reported(&mut self, m: usize, report: &DiskReport) {
         if report.is_full() {
+            if let Some(fault) = self.full_disk_variant() {
+                self.report.faults.mattered(fault);
+            }
             self.report.faults.mattered(Fault::NoSpace);
             self.note(|| format!("{m}: {report}"));
         }

@@ -124,7 +124,14 @@ impl World {
         }
         let here = chosen.swap_remove(rng.below(chosen.len() as u64) as usize);
         let offset = (here * unit) as u64;
-        match fault {
+        if fault == Fault::Misdirected && chosen.is_empty() {
+            return;
+        }
+        // The simulator learns what a member has recovered by reading its WAL from the device, so the
+        // page cache hides only damage that leaves the WAL readable.
+        let is_hidden = (!in_log || is_one_mirrored_sector) && rng.chance(1, 2);
+        let has_block_gap = self.plan.segment_bytes >= 8 * PAGE as u64;
+        let mut damage = || match fault {
             Fault::BitRot => {
                 disk.flip_bit(&path, (offset * 8) + rng.below(unit as u64 * 8));
                 // Bit rot usually hits several locations. The extra ones avoid the store's two meta
@@ -135,6 +142,17 @@ impl World {
                     disk.flip_bit(&path, ((more * unit) as u64 * 8) + rng.below(unit as u64 * 8));
                 }
             }
+            // A whole physical block. The WAL keeps its two copies that far apart, except in tiny
+            // segments.
+            Fault::LatentSector
+                if (!in_log || is_one_mirrored_sector && has_block_gap) && rng.chance(1, 2) =>
+            {
+                disk.make_unreadable(&path, offset - offset % PAGE as u64, PAGE as u64);
+            }
+            Fault::LatentSector if in_log && !is_one_mirrored_sector => {
+                let sectors = rng.between(1, (places.len() - here) as u64);
+                disk.make_unreadable(&path, offset, sectors * SECTOR as u64);
+            }
             Fault::LatentSector => {
                 let sectors = (unit / SECTOR) as u64;
                 disk.make_unreadable(&path, offset + rng.below(sectors) * SECTOR as u64, 1);
@@ -143,10 +161,14 @@ impl World {
             Fault::StalePage => disk.overwrite(&path, offset, &old[at(here)]),
             _ => {
                 // A misdirected write: overwrite the page with another page of the same file.
-                let Some(other) = chosen.first().copied() else { return };
-                let other = chosen.get(rng.below(chosen.len() as u64) as usize).unwrap_or(&other);
-                disk.overwrite(&path, offset, &new[at(*other)]);
+                let other = chosen[rng.below(chosen.len() as u64) as usize];
+                disk.overwrite(&path, offset, &new[at(other)]);
             }
+        };
+        if is_hidden {
+            disk.on_device(damage)
+        } else {
+            damage()
         }
         self.report.faults.fired(fault);
         self.slots[m].damaged = Some(fault);

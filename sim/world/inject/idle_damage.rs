@@ -4,7 +4,7 @@
 //! data before anything reads it. Here no client writes, so the member must find and repair each
 //! piece of damage itself. Damage and repair are repeated several times. The last entries of the
 //! Raft log stay the same meanwhile, so the later damage hits the copies that the earlier repairs
-//! have written.
+//! have written. Half of the damage is hidden behind the page cache.
 
 use super::disk_corruption::has_mirrors;
 use crate::checkers::raft::{Checked, ensure};
@@ -63,11 +63,16 @@ impl World {
 
     fn damage_and_repair(&mut self, m: usize, group: GroupId, rng: &mut Prng) -> Checked {
         self.report.faults.fired(Fault::IdleDamage);
-        let mut mirror = None;
-        match rng.below(6) {
+        let (mut mirror, is_hidden, disk) = (None, rng.chance(1, 2), self.slots[m].disk.clone());
+        let mut damage = || match rng.below(6) {
             0 => mirror = self.damage_mirror(m),
             1 | 2 => drop(self.damage_pages(m, group, false, rng)),
             _ => self.damage_last_entry(m, group, rng),
+        };
+        if is_hidden {
+            disk.on_device(damage)
+        } else {
+            damage()
         }
         if rng.chance(1, 2) {
             self.power_off(m);

@@ -14,6 +14,7 @@ mod foreign_cluster;
 mod idle_damage;
 mod membership;
 mod membership_failures;
+mod other_programs;
 mod partitions;
 mod pauses;
 mod placement;

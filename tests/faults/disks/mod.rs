@@ -86,8 +86,10 @@ fn deleted_files_are_restored(host: &mut Host) {
 }
 
 fn a_member_whose_directory_is_moved_stops(host: &mut Host) {
+    // Let the member finish its next WAL segment, which would fail by itself.
+    host.wait_for("ls disk/data/member/wal/spare-*");
     host.run("mv disk/data disk/old; mkdir -p disk/data/member/snap disk/data/member/wal");
-    host.wait_for("grep -q 'stopping the member' log && flock -n disk/old/member/lock true");
+    host.wait_for("grep -q 'moved or deleted' log && flock -n disk/old/member/lock true");
     assert_eq!(host.run("find disk/data -name db -o -name '*.wal'"), "");
     host.run("$Q utl verify disk/old");
 }
