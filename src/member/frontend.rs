@@ -53,7 +53,7 @@ impl KvFrontend {
             limits,
             quota_bytes,
             progress_interval_ms,
-            watch_bytes_max: limits::WATCH_BUFFERS_BYTES_MAX,
+            watch_bytes_max: limits::WATCH_BUFFERS_BYTES_MAX.into(),
             growths: growth::Growths::default(),
             eviction_delay_ms: CheckpointPolicy::default().fold_ms,
             long_reads: LongReadQueue::default(),
@@ -82,9 +82,9 @@ impl Frontend for KvFrontend {
         view: &KeyspaceView,
         evicted: Option<&GroupStats>,
     ) -> KeyspaceSlot {
-        let KvFrontend { limits, progress_interval_ms, watch_bytes_max, .. } = shared.frontend;
-        let mut watches = WatchRegistry::new(view.revision(), progress_interval_ms)
-            .with_total_bytes_max(watch_bytes_max);
+        let KvFrontend { limits, progress_interval_ms, .. } = shared.frontend;
+        let mut watches = WatchRegistry::new(view.revision(), progress_interval_ms);
+        watches.set_total_bytes_max(shared.frontend.watch_bytes_max.load(Ordering::Relaxed));
         watches.defer_large_revisions();
         let refused = evicted.map_or(0, |stats| stats.refused);
         KeyspaceSlot {

@@ -13,6 +13,7 @@ pub mod handle;
 pub mod initial_state;
 pub mod keyspace_limits;
 pub mod long_reads;
+mod resize;
 pub mod restore;
 pub mod start;
 pub(crate) mod stored_events;
@@ -36,7 +37,7 @@ use keyspace_limits::KeyspaceLimiter;
 use long_reads::LongReadQueue;
 use quorate_engine::runtime::wake_queue::WakeQueue;
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex};
 use tokens::Tokens;
 use tokio::sync::{Notify, Semaphore};
@@ -64,7 +65,7 @@ pub struct KvFrontend {
     pub quota_bytes: u64,
     /// Interval between progress notifications for watchers that requested them.
     pub progress_interval_ms: u64,
-    watch_bytes_max: usize,
+    watch_bytes_max: AtomicUsize,
     growths: growth::Growths,
     /// Idle time after which a keyspace is evicted from memory; a copy of
     /// `CheckpointPolicy::fold_ms`.

@@ -75,7 +75,7 @@ async fn opening(
     let frontend = KvFrontend {
         observer: config.observer,
         eviction_delay_ms,
-        watch_bytes_max: member.core.extension.config.watch_bytes_max,
+        watch_bytes_max: member.core.extension.config.watch_bytes_max.into(),
         ..KvFrontend::new(config.limits, quota_bytes, config.progress_interval_ms, logger)
     };
     let peers = PeerConfig {

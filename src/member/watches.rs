@@ -56,9 +56,8 @@ impl WatchRegistry {
         }
     }
     /// Limits the buffers of all streams together.
-    pub(super) fn with_total_bytes_max(mut self, bytes: usize) -> WatchRegistry {
+    pub(super) fn set_total_bytes_max(&mut self, bytes: usize) {
         self.hub.set_total_bytes_max(bytes);
-        self
     }
     /// Stops buffering large revisions. `take` then stops at each, until `take_large` is called.
     #[doc(hidden)]

@@ -4,14 +4,20 @@
 //! serves clients, and each such thread has its own buffers. At their default sizes, those buffers
 //! could exceed the memory limit, and the kernel would kill the member under load.
 
+use quorate::api::routing::rpc_table::Counters;
 use quorate::kv::types::limits;
+use quorate::member::NodeHandle;
 use std::path::Path;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
 /// Memory budget of one thread that serves clients. The number of such threads is capped at the
 /// cgroup's memory limit divided by this value.
 const BYTES_PER_THREAD: usize = 64 << 20;
 /// Minimum size of a buffer, chosen so that several requests of the default maximum size fit.
 const BUFFER_BYTES_MIN: usize = 8 << 20;
+/// How often the limit is read again. A container can be resized while it runs.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The memory that the process may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,7 +27,13 @@ pub struct Memory {
 }
 
 impl Memory {
+    /// Returns the limit that the process started with.
     pub fn of_this_process() -> Memory {
+        static AT_START: LazyLock<Memory> = LazyLock::new(Memory::current);
+        *AT_START
+    }
+
+    fn current() -> Memory {
         let cgroups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         Memory { limit_bytes: cgroup_limit(&cgroups, Path::new("/sys/fs/cgroup")) }
     }
@@ -38,8 +50,9 @@ impl Memory {
     pub fn watch_bytes(self) -> usize {
         self.part(16, limits::WATCH_BUFFERS_BYTES_MAX)
     }
-    pub fn waiting_write_bytes(self) -> usize {
-        self.part(16, limits::WAITING_WRITES_BYTES_MAX)
+    /// However low the memory limit is, the queue can hold a request of the maximum size.
+    pub fn waiting_write_bytes(self, request_bytes_max: usize) -> usize {
+        self.part(16, limits::WAITING_WRITES_BYTES_MAX).max(request_bytes_max.saturating_mul(2))
     }
     /// Returns the size limit of each of a client thread's two buffers: one for partially received
     /// requests, and one for unsent responses.
@@ -48,6 +61,35 @@ impl Memory {
     }
     pub fn client_threads(self, cores: usize) -> usize {
         self.limit_bytes.map_or(cores, |limit| cores.min(limit / BYTES_PER_THREAD).max(1))
+    }
+}
+
+/// Resizes the member's cache and buffers whenever the limit changes. Never returns. A `cache_bytes`
+/// other than the default is the operator's choice, and stays.
+pub async fn follow(
+    node: &NodeHandle,
+    shards: &[Arc<Counters>],
+    cache_bytes: usize,
+    request_bytes_max: usize,
+) {
+    let mut applied = Memory::of_this_process();
+    let has_default_cache = cache_bytes == applied.cache_bytes();
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let memory = Memory::current();
+        if std::mem::replace(&mut applied, memory) == memory {
+            continue;
+        }
+        let cache_bytes = if has_default_cache { memory.cache_bytes() } else { cache_bytes };
+        node.resize_cache(cache_bytes);
+        node.resize_buffers(memory.waiting_write_bytes(request_bytes_max), memory.watch_bytes());
+        let buffer_bytes = memory.client_buffer_bytes(shards.len());
+        shards.iter().for_each(|shard| shard.limit_buffers(buffer_bytes));
+        tracing::info!(
+            "cgroup-memory-limit" = memory.limit_bytes.unwrap_or(0),
+            "cache-bytes" = cache_bytes,
+            "the memory limit has changed"
+        );
     }
 }
 
@@ -62,16 +104,20 @@ fn cgroup_limit(cgroups: &str, mount: &Path) -> Option<usize> {
     for line in cgroups.lines() {
         let mut fields = line.splitn(3, ':').skip(1);
         let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { continue };
-        let (root, file) = match controllers {
-            "" => (mount.to_path_buf(), "memory.max"),
+        let (root, files) = match controllers {
+            // Above `memory.high`, the kernel slows the process until it misses its heartbeats.
+            "" => (mount.to_path_buf(), &["memory.max", "memory.high"][..]),
             _ if controllers.split(',').any(|name| name == "memory") => {
-                (mount.join("memory"), "memory.limit_in_bytes")
+                (mount.join("memory"), &["memory.limit_in_bytes"][..])
             }
             _ => continue,
         };
         for cgroup in Path::new(path.trim_start_matches('/')).ancestors() {
-            let text = std::fs::read_to_string(root.join(cgroup).join(file)).unwrap_or_default();
-            limits.extend(text.trim().parse::<u64>());
+            for file in files {
+                let text =
+                    std::fs::read_to_string(root.join(cgroup).join(file)).unwrap_or_default();
+                limits.extend(text.trim().parse::<u64>());
+            }
         }
     }
     // Drop the values that mean "no limit". cgroup v1 uses a number near 2^63 for that. cgroup v2
@@ -89,6 +135,7 @@ mod tests {
         for (file, limit) in [
             ("pod/memory.max", "1000\n"),
             ("pod/member/memory.max", "max\n"),
+            ("pod/slowed/memory.high", "500\n"),
             ("free/memory.max", "max\n"),
             ("memory/memory.limit_in_bytes", "9223372036854771712\n"),
             ("memory/member/memory.limit_in_bytes", "2000\n"),
@@ -103,11 +150,12 @@ mod tests {
             "5:cpu:/pod\n4:memory:/member\n0::/",
             "4:memory:/",
             "nonsense",
+            "0::/pod/slowed",
         ]
         .map(|cgroups| cgroup_limit(cgroups, &mount));
         let in_container = cgroup_limit("0::/path/on/the/host", &mount.join("pod"));
         std::fs::remove_dir_all(&mount).unwrap();
-        assert_eq!(found, [Some(1000), None, Some(2000), None, None]);
+        assert_eq!(found, [Some(1000), None, Some(2000), None, None, Some(500)]);
         assert_eq!(in_container, Some(1000));
     }
 
@@ -118,7 +166,7 @@ mod tests {
             let threads = memory.client_threads(192);
             let total = memory.cache_bytes()
                 + memory.watch_bytes()
-                + 2 * memory.waiting_write_bytes()
+                + 2 * memory.waiting_write_bytes(1 << 20)
                 + 2 * threads * memory.client_buffer_bytes(threads);
             assert!(total <= limit / 4 * 3, "{total} bytes under a limit of {limit}");
         }

@@ -240,6 +240,8 @@ async fn serve_clients(
         Front::new(&handle, Setup { http, naming, traces, ..setup })
     })
     .map_err(|error| format!("cannot serve clients: {error}"))?;
+    let resizing =
+        memory_limit::follow(&handle, &shards, config.cache_bytes, config.request_bytes_max);
     let ready = async {
         while !is_ready(&handle) {
             io.clock.sleep_until(io.clock.now() + READY_POLL_INTERVAL).await;
@@ -259,6 +261,7 @@ async fn serve_clients(
         () = &mut stop => {},
         () = handle.stopping() => {},
         () = ready => {},
+        () = resizing => {},
     }
     systemd::stopping();
     lifecycle_log::closing(config);
@@ -392,10 +395,7 @@ pub fn startup_options(config: &Config) -> Options {
     core.pre_vote = config.pre_vote;
     core.request_bytes_max = config.request_bytes_max;
     let memory = Memory::of_this_process();
-    // However low the memory limit is, the queue of waiting writes must be able to hold a request
-    // of the maximum size.
-    core.waiting_bytes_max =
-        memory.waiting_write_bytes().max(config.request_bytes_max.saturating_mul(2));
+    core.waiting_bytes_max = memory.waiting_write_bytes(config.request_bytes_max);
 
     core.lost_ms = config.lost_ms;
     core.upgrade.hold = config.hold_cluster_version;

@@ -237,7 +237,7 @@ pub struct Counters {
     pub bytes_unfinished: AtomicU64,
     /// If set, replaces the default value of two limits: on this thread's unsent response bytes,
     /// and on its partially received request bytes.
-    buffer_bytes_max: OnceLock<u64>,
+    buffer_bytes_max: OnceLock<AtomicU64>,
     /// Request counts by client API version: first for unary RPCs, then for streams.
     versions: Mutex<[BTreeMap<String, u64>; 2]>,
     /// Latency histograms, present only with `--metrics=extensive`.
@@ -266,13 +266,15 @@ impl Counters {
     }
 
     /// Sets two limits of this thread to `bytes`: the limit on unsent response bytes, and the limit
-    /// on partially received request bytes. Only the first call has an effect.
+    /// on partially received request bytes.
     pub fn limit_buffers(&self, bytes: usize) {
-        self.buffer_bytes_max.get_or_init(|| bytes as u64);
+        self.buffer_bytes_max
+            .get_or_init(|| AtomicU64::new(bytes as u64))
+            .store(bytes as u64, Ordering::Relaxed);
     }
     pub(crate) fn buffer_bytes_max(&self) -> u64 {
         let default = crate::kv::types::limits::CLIENT_BUFFER_BYTES_MAX as u64;
-        self.buffer_bytes_max.get().copied().unwrap_or(default)
+        self.buffer_bytes_max.get().map_or(default, |bytes| bytes.load(Ordering::Relaxed))
     }
 
     /// Enables the RPC latency histograms.

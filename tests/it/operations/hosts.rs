@@ -2,12 +2,15 @@
 //! the tools are given.
 
 use crate::harness::{Cluster, Member, WAIT_TIMEOUT, server_binary};
+use crate::http_client::{HttpClient, b64};
 use crate::keyspaces::{ctl, ok, tool};
+use quorate::kv::mvcc::incompressible_text;
 use quorate_requires::requires;
 use rustix::fs::{CWD, Mode, OFlags};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 fn make_pipe(path: &Path) {
     rustix::fs::mkfifoat(CWD, path, Mode::RWXU).expect("a named pipe");
@@ -148,4 +151,45 @@ fn snapshots_refuse_pipes_and_can_be_saved_to_one_file_at_once() {
     let data_dir = format!("--data-dir={}", member.data_dir.display());
     tool("quorateutl", &["snapshot", "save", &data_dir, &pipe]).fails(&pipe);
     assert_eq!(fs::read_dir(&dir).expect("listed").count(), 3, "temporary files are left");
+}
+
+#[requires(namespaces)]
+#[test]
+fn the_cache_follows_the_memory_limit() {
+    let mut cluster = Cluster::prepare("resize", 1, &[]);
+    let cgroup = cluster.dir.path().join("cgroup");
+    fs::create_dir_all(cgroup.join("memory")).expect("made");
+    let member = &mut cluster.members[0];
+    unshare(
+        member,
+        &["--mount", "sh", "-c", r#"mount --bind cgroup /sys/fs/cgroup && exec "$0" "$@""#],
+    );
+    member.start();
+    member.wait_until_serving();
+    let (web, value) = (HttpClient::new(&member.client()), b64(&incompressible_text(700_000)));
+    let bytes_read = || -> u64 {
+        let io = fs::read_to_string(format!("/proc/{}/io", member.pid())).expect("Linux");
+        io.split_whitespace().nth(1).expect("rchar").parse().expect("a number")
+    };
+    // The smallest cache does not keep a value of this size, so each get reads the file.
+    for (limit, cache_bytes, is_cached) in [("33554432", 8 << 20, false), ("max", 256 << 20, true)]
+    {
+        for file in ["memory.high", "memory/memory.limit_in_bytes"] {
+            fs::write(cgroup.join(file), limit).expect("written");
+        }
+        member.wait_for_log(&["the memory limit has changed", &format!(":{cache_bytes}}}")]);
+        if !is_cached {
+            web.ok("/v3/kv/put", &format!(r#"{{"key":"YQ==","value":"{value}"}}"#));
+        }
+        let get_is_cached = || {
+            let before = bytes_read();
+            web.ok("/v3/kv/range", r#"{"key":"YQ=="}"#);
+            bytes_read() - before < 500_000
+        };
+        let begun = Instant::now();
+        while !(0..3).all(|_| get_is_cached() == is_cached) {
+            assert!(begun.elapsed() < WAIT_TIMEOUT, "the cache ignores the limit {limit}");
+            std::thread::sleep(Duration::from_millis(300));
+        }
+    }
 }

@@ -39,6 +39,13 @@ pub(super) struct Eviction {
 }
 
 impl<M: StateMachine> Applier<M> {
+    /// Changes the size of the store's cache, and the limits that are derived from it.
+    pub(crate) fn resize_cache(&mut self, bytes: usize) {
+        self.cache_bytes_max = bytes as u64;
+        self.policy.buffer_bytes = crate::types::limits::buffer_bytes(bytes);
+        self.store.resize_cache(bytes);
+    }
+
     /// Returns whether the group's state machine is evicted.
     pub fn is_evicted(&self, group: GroupId) -> bool {
         self.eviction.evicted.contains(&group)

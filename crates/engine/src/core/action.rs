@@ -247,6 +247,9 @@ pub enum Action<M: StateMachine> {
     Repair(RepairAction),
     /// Starts a graceful shutdown: fails pending requests and transfers leadership.
     Stop,
+    /// Sets `CoreConfig::waiting_bytes_max`. Writes that are already waiting stay queued.
+    #[doc(hidden)]
+    LimitWaitingWrites(usize),
     /// An input for the state machine's extension.
     Extension(ActionOf<M>),
 }

@@ -341,6 +341,7 @@ impl<M: StateMachine> Core<M> {
             Action::RemovalReported { by, agreed } => self.peer_reported_removal(by, agreed),
             Action::Repair(action) => self.on_repair_action(action),
             Action::Stop => self.stop(),
+            Action::LimitWaitingWrites(bytes) => self.config.waiting_bytes_max = bytes,
         }
     }
 

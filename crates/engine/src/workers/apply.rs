@@ -565,6 +565,7 @@ impl<M: StateMachine> ApplyWorker<M> {
                 &mut self.applier,
                 *job.downcast().expect("the core has the same state machine"),
             )?),
+            ApplyWorkerJob::ResizeCache(bytes) => self.applier.resize_cache(bytes),
             ApplyWorkerJob::SpacePolicy(policy) => {
                 self.applier.set_space_policy(policy);
                 self.applier.refill_reserve_file()?;

@@ -53,6 +53,9 @@ pub enum ApplyWorkerJob {
     Extension(Box<dyn Any + Send + Sync>),
     /// Replaces the applier's policy for using disk space.
     SpacePolicy(SpacePolicy),
+    /// Sets the size of the store's cache, in bytes.
+    #[doc(hidden)]
+    ResizeCache(usize),
     /// Raises the store format, and notifies the core once that is durable.
     PrepareVersion(ClusterVersion),
     /// A job that helps a group to recover from a damaged page of the store.

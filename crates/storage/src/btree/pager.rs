@@ -10,7 +10,7 @@ use crate::io::File;
 use crate::io::reread::{Source, is_medium_error};
 use crate::types::StorageError;
 use bytes::Bytes;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 #[derive(Debug)]
@@ -20,7 +20,7 @@ pub(super) struct Pager {
     pub counters: Arc<Counters>,
     pub shape: Shape,
     /// Memory budget for all B-tree nodes, including dirty ones, in bytes.
-    pub cache_bytes: usize,
+    pub cache_bytes: AtomicUsize,
     /// Length of the file in pages. References beyond it are invalid.
     pub file_pages: AtomicU64,
     pub damage: DamageList,
@@ -44,7 +44,8 @@ impl Pager {
     /// have a cache when checkpoints lag behind.
     fn clean_limit(&self) -> usize {
         let dirty = self.counters.dirty_bytes.load(Ordering::Relaxed) as usize;
-        self.cache_bytes.saturating_sub(dirty).max(self.cache_bytes / 8)
+        let budget = self.cache_bytes.load(Ordering::Relaxed);
+        budget.saturating_sub(dirty).max(budget / 8)
     }
 
     /// Evicts cached nodes until the cache is within its limit. The limit shrinks as more of the
@@ -162,7 +163,7 @@ impl Pager {
     /// scan from evicting other readers' nodes. A scan that is repeated adds this much each time,
     /// so its range can still become fully cached.
     pub fn walk_bytes(&self) -> usize {
-        self.cache_bytes / 24
+        self.cache_bytes.load(Ordering::Relaxed) / 24
     }
 
     /// Returns child `i` of an inner node during a scan. A leaf that is read from the file is

@@ -322,7 +322,7 @@ impl Store {
             cache: Cache::new(),
             counters: Arc::new(Counters::default()),
             shape,
-            cache_bytes: options.cache_bytes,
+            cache_bytes: options.cache_bytes.into(),
             file_pages: AtomicU64::new(pages),
             damage: Default::default(),
             fallback: Mutex::new(copies),
@@ -491,6 +491,13 @@ impl Store {
             dirty_bytes,
             cache_bytes: dirty_bytes + pager.cache.bytes(),
         }
+    }
+
+    /// Changes `StoreOptions::cache_bytes`, and evicts the nodes that no longer fit.
+    #[doc(hidden)]
+    pub fn resize_cache(&self, bytes: usize) {
+        self.0.pager.cache_bytes.store(bytes, Ordering::Relaxed);
+        self.0.pager.enforce_cache_limit();
     }
 }
 
