@@ -124,6 +124,7 @@ quorate_dst::faults! {
     MixedRestore "mixed-restore": "the operator restores one member from a different backup than its peers, or does not restore it",
     Takeover "takeover": "the operator restores a member with etcd's tool, and the member converts the data directory",
     BackupOutage "backup-outage": "the operator's continuous backup is killed or stopped, or its object store is unavailable",
+    Resize "resize": "a member's memory limit changes, and with it its cache and buffers",
 }
 
 impl Fault {
@@ -131,7 +132,7 @@ impl Fault {
     /// faults separately.
     pub fn is_servers_only(self) -> bool {
         use Fault::*;
-        matches!(self, GroupClone | ManyGroups | Auth | Locks)
+        matches!(self, GroupClone | ManyGroups | Auth | Locks | Resize)
             || matches!(self, Stop | LostAnswer | Garbled | Stranger | Undialable | WallJump)
             || matches!(self, Operator | WrongFlags | MixedRestore | Takeover | BackupOutage)
     }

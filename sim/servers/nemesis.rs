@@ -163,6 +163,7 @@ fn inject_fault(world: &Arc<World>, fault: Fault, draw: Draw) {
         }
         Fault::Transfer => transfer(world, host),
         Fault::Defragment => defragment(world, host),
+        Fault::Resize => resize(world, host, draw.number),
         _ => inject_on_machine(world, fault, draw),
     }
 }
@@ -195,6 +196,18 @@ fn transfer(world: &Arc<World>, to: usize) {
             world.recorder.mattered(Fault::Transfer);
         }
     });
+}
+
+fn resize(world: &World, host: usize, number: u64) {
+    let Some(node) = world.node(host) else { return };
+    let cache_bytes: usize = (64 << 10) << (number % 8);
+    let buffer_bytes = cache_bytes.max(1 << 20);
+    node.resize_cache(cache_bytes);
+    node.resize_buffers(buffer_bytes, buffer_bytes);
+    world.recorder.fired(Fault::Resize);
+    if node.status().db_bytes_in_use > cache_bytes as u64 {
+        world.recorder.mattered(Fault::Resize);
+    }
 }
 
 fn defragment(world: &Arc<World>, host: usize) {

@@ -37,6 +37,7 @@ pub const FAULTS: &[Fault] = &[
     Fault::LatentSector,
     Fault::ZeroedPage,
     Fault::Defragment,
+    Fault::Resize,
     Fault::Remove,
     Fault::AddVoter,
     Fault::AddLearner,
