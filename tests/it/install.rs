@@ -129,6 +129,17 @@ fn the_published_packages_hold_what_their_builds_read() {
     }
 }
 
+#[test]
+fn a_plain_build_has_no_test_features() {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["tree", "--offline", "--edges=no-dev", "--prefix=none", "--format={lib} {f}"]);
+    let ran = CommandOutput::from(cargo.current_dir(repository()).output().expect("cargo starts"));
+    assert!(ran.stdout.contains("quorate_engine"), "{ran:?}");
+    for line in ran.stdout.lines().filter(|line| line.starts_with("quorate")) {
+        assert!(!line.contains("inside") && !line.contains("buggify"), "{line}");
+    }
+}
+
 /// `cargo install` ignores `.cargo/config.toml`, so a release build must not depend on it.
 #[test]
 fn cargo_config_holds_only_settings_for_tests() {

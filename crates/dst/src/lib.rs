@@ -7,36 +7,7 @@
 //! determines the entire run, so a failure can be replayed, shrunk and viewed as a timeline. It
 //! runs in an ordinary `cargo test`.
 //!
-//! ```
-//! use quorate_dst::{Simulation, Workload};
-//! use quorate_engine::{InMemory, LoadError, MemoryMachine};
-//!
-//! #[derive(Default)]
-//! struct Counter(u64);
-//!
-//! impl MemoryMachine for Counter {
-//!     type Command = u64;
-//!     type Reply = u64;
-//!
-//!     fn apply(&mut self, amount: u64) -> u64 {
-//!         self.0 += amount;
-//!         self.0
-//!     }
-//!     fn save(&self) -> Vec<u8> {
-//!         quorate_engine::encode(&self.0)
-//!     }
-//!     fn load(bytes: &[u8]) -> Result<Counter, LoadError> {
-//!         quorate_engine::decode(bytes).map(Counter)
-//!     }
-//! }
-//!
-//! let workload = Workload::<InMemory<Counter>>::new(|client| 2 * client.between(1, 9))
-//!     .reads(|_| (), |view, ()| view.read(|counter| counter.0));
-//! Simulation::new(workload, |view| view.read(|counter| counter.0))
-//!     .invariant("the count is even", |count| count % 2 == 0)
-//!     .seeds(0..2)
-//!     .run();
-//! ```
+#![doc = include_str!("example.md")]
 //!
 //! # What is checked
 //!
