@@ -54,9 +54,9 @@ impl World {
         let for_us = 2 * (NOTICE_US + self.plan.timeout_us) + SECOND;
         let until_us = self.now_us + for_us;
         self.fill_disk(m, rng.below(2) * rng.below(self.plan.segment_bytes), for_us);
-        self.put_and_wait()?;
+        self.put_filler_and_wait()?;
         self.copy_files(m, "/data");
-        self.put_and_wait()?;
+        self.put_filler_and_wait()?;
         self.run_until(until_us + NOTICE_US)
     }
 
@@ -73,14 +73,14 @@ impl World {
                 self.note(|| format!("{m}: {} is deleted", path.display()));
             }
         }
-        self.put_and_wait()?;
+        self.put_filler_and_wait()?;
         self.slots[m].damaged = damaged;
         ensure!(disk.used_below(STORE).0 == 1, "damage-unrepaired", "member {m} has no store file");
-        self.put_and_wait()
+        self.put_filler_and_wait()
     }
 
     /// Sends a put, which may be refused, and gives the members time to check their files.
-    fn put_and_wait(&mut self) -> Checked {
+    fn put_filler_and_wait(&mut self) -> Checked {
         let value = format!("files-{}", self.now_us).into();
         let put = PutRequest { key: "room".into(), value, ..Default::default() };
         self.write_and_wait(GroupId::ROOT, Command::Put(put))?;
