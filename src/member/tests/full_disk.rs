@@ -220,6 +220,9 @@ fn behind_and_needed(
         run_with_upkeep(&mut cluster, 300);
     }
     assert_eq!(cluster.view(full, ROOT).live_keys(), 100);
+    let asked_ms = cluster.now_ms;
+    let read = cluster.call(full, |token| Action::Read { group: ROOT, token });
+    assert!(read.is_err() && cluster.now_ms < asked_ms + 1_000, "{read:?}");
     cluster.crash(if loses_leader { leader } else { follower });
     run_with_upkeep(&mut cluster, 15_000);
     (cluster, full, if loses_leader { follower } else { leader })

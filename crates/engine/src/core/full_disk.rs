@@ -87,7 +87,7 @@ pub(super) struct DiskState {
     /// Snapshot fetches are paused until this time, after one ran out of disk space. 0 if they are
     /// not paused.
     pub fetch_at_ms: u64,
-    pub fetch_pause_ms: u64,
+    fetch_pause_ms: u64,
     /// The least free space that the store had since the last snapshot fetch began, apart from the
     /// time in which the fetched data occupied some.
     pub fetch_free_bytes: u64,
@@ -422,6 +422,14 @@ impl<M: StateMachine> Core<M> {
             self.review_nospace(group);
         }
         false
+    }
+
+    /// Ends the backoff for snapshot fetches, and notes that the group has caught up by a snapshot.
+    pub(super) fn snapshot_fitted(&mut self, group: GroupId) {
+        (self.disk.fetch_pause_ms, self.disk.fetch_at_ms) = (0, 0);
+        if let Some(group_state) = self.disk.group_states.get_mut(&group) {
+            (group_state.refuses_since, group_state.is_left_behind) = (None, false);
+        }
     }
 
     /// Doubles the backoff for snapshot fetches, after a snapshot did not fit on the disk.

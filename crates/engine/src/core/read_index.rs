@@ -38,6 +38,10 @@ impl<M: StateMachine> Core<M> {
         if let Err(error) = allowed {
             return self.reply(token, Err(error));
         }
+        // The read could only time out. Failing now leaves the client time to try another member.
+        if self.is_left_behind(group) && !self.full_disk_blocks(group) {
+            return self.reply(token, Err(Error::Timeout));
+        }
         let entry = self.group_mut(group);
         if entry.reads.len() >= buggify::limit("waiting-reads", READS_MAX, 4) {
             return self.reply(token, Err(Error::TooManyRequests));

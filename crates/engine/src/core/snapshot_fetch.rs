@@ -170,7 +170,7 @@ impl<M: StateMachine> Core<M> {
     /// index.
     pub(super) fn snapshot_durable(&mut self, group: GroupId, meta: SnapshotMeta) {
         self.counters.snapshots_fetched += 1;
-        (self.disk.fetch_pause_ms, self.disk.fetch_at_ms) = (0, 0);
+        self.snapshot_fitted(group);
         if let Some(entry) = self.groups.get_mut(&group) {
             entry.fetch = None;
             entry.conf = meta.conf.clone();
