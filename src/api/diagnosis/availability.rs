@@ -125,6 +125,11 @@ fn unreachable(cluster: &Cluster<'_>, found: &mut Diagnosis) {
             remedy(id),
         );
     }
+    if cluster.members.is_empty() && !cluster.responding.is_empty() {
+        found
+            .notes
+            .push("No endpoint returned a member list, so there may be more members.".into());
+    }
     if !unasked.is_empty() {
         found.notes.push(format!(
             "No response from {}, whose client URLs are unknown. Pass every member to `quorate ctl \
@@ -155,6 +160,7 @@ fn service(cluster: &Cluster<'_>, member: &Member<'_>, found: &mut Diagnosis) {
         "if this persists, check the member's /readyz page and its log output"
     };
     let error = member.report.status.as_ref().err().filter(|_| denial(member.report).is_none());
+    let place = cluster.keyspace.map(|name| format!(" in keyspace {name}")).unwrap_or_default();
     let (kind, problem) = match error {
         _ if member.has_leader.is_some() && !member.is_led() && cluster.has_leader() => {
             ("disconnected", format!("responds, but cannot reach a leader{links}"))
@@ -171,18 +177,16 @@ fn service(cluster: &Cluster<'_>, member: &Member<'_>, found: &mut Diagnosis) {
         Some(why) if why.starts_with(AUTH_ERROR_PREFIX) => {
             ("cannot-authenticate", format!("is running{links}, but {why}"))
         }
-        Some(why) => ("not-serving", format!("is running, but does not serve requests: {why}")),
+        Some(why) => {
+            ("not-serving", format!("is running, but does not serve requests{place}: {why}"))
+        }
         // A member with a full disk may have stopped replicating, which its own finding says.
         None if member.is_led()
             && !member.serves()
             && !member.is_learner
             && member.full_disk.is_none() =>
         {
-            let place = cluster.keyspace.map(|name| format!(" in keyspace {name}"));
-            (
-                "not-serving",
-                format!("cannot serve linearizable reads{}{links}", place.unwrap_or_default()),
-            )
+            ("not-serving", format!("cannot serve linearizable reads{place}{links}"))
         }
         None => {
             // A peer without a leader, or with another member list, has a finding of its own.

@@ -20,10 +20,10 @@ pub(super) fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
         (it.is_led(), has_health, it.rank(), unhealthy.has(State::NoLeader), has_details)
     });
     let Some((observer, unhealthy)) = best else { return };
-    let is_partition =
-        cluster.absent().next().is_none() && observer.disconnected().next().is_some();
+    let is_partition = cluster.absent().all(|id| cluster.unstarted.contains(&id))
+        && observer.disconnected().any(|id| cluster.running.contains(&id));
     for (problem, remedy) in unhealthy.findings() {
-        let reconnect = "every member is running, so restore the connections between them";
+        let reconnect = "the members are running, so restore the connections between them";
         found.add("keyspace-unhealthy", problem, if is_partition { reconnect } else { remedy });
     }
 }
