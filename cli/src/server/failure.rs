@@ -109,6 +109,9 @@ impl Stopped {
 /// Returns whether the directory may hold the writes of a second cluster, which the member started
 /// after it had lost its disk. They are either still in place, or have been set aside.
 fn holds_a_second_cluster(data_dir: &Path, disk: &dyn Disk) -> bool {
+    if matches!(disk.exists(data_dir), Ok(false)) {
+        return false;
+    }
     let probation = boot::side_file::read(disk, &data_dir.join(boot::probation::FILE));
     let (Ok(probation), Ok(names)) = (probation, disk.list(data_dir)) else { return true };
     probation.iter().chain(&names).any(|text| text.contains("superseded"))

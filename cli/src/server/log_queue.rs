@@ -9,7 +9,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tracing::Level;
 
-/// Room for a few thousand lines.
+/// Enough for a few thousand lines.
 const QUEUE_BYTES_MAX: usize = 1 << 20;
 /// How long `push` waits for an idle output. It is a tenth of the default heartbeat interval.
 const WRITE_WAIT: Duration = Duration::from_millis(10);
@@ -51,7 +51,7 @@ impl LogQueue {
 
     pub fn push(&self, level: Level, line: &[u8]) {
         let mut state = self.lock();
-        // Errors have extra room, because the last one says why the member stopped.
+        // Errors have extra space, because the last one says why the member stopped.
         let bytes_max = if level == Level::ERROR { 2 * QUEUE_BYTES_MAX } else { QUEUE_BYTES_MAX };
         if state.bytes < bytes_max {
             state.bytes += line.len();

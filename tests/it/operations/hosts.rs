@@ -89,7 +89,7 @@ fn a_failed_start_is_fatal_only_if_deleting_the_data_is_the_remedy() {
     assert!(is_fatal(member, &[]), "a destroyed store");
     fs::remove_dir_all(&member.data_dir).expect("removed");
     assert!(is_fatal(member, &[]), "a wiped directory");
-    fs::create_dir(member.data_dir.join("superseded")).expect("made");
+    fs::create_dir_all(member.data_dir.join("superseded")).expect("made");
     assert!(!is_fatal(member, &[]), "the writes of a second cluster");
 
     let mut alone = Cluster::start("fatal-alone", 1, &[]);
@@ -179,7 +179,10 @@ fn the_cache_follows_the_memory_limit() {
         }
         member.wait_for_log(&["the memory limit has changed", &format!(":{cache_bytes}}}")]);
         if !is_cached {
-            web.ok("/v3/kv/put", &format!(r#"{{"key":"YQ==","value":"{value}"}}"#));
+            // A single value would be in the tree's root, which always stays in memory.
+            for key in ["YQ==", "Yg=="] {
+                web.ok("/v3/kv/put", &format!(r#"{{"key":"{key}","value":"{value}"}}"#));
+            }
         }
         let get_is_cached = || {
             let before = bytes_read();
