@@ -98,6 +98,7 @@ const REPAIR_EVENTS: &[&str] = &[
     "entries-unconfirmed",
     "entry-awaits-peer",
     "entry-lost",
+    "file-restored",
     "log-repaired",
     "loss-accepted",
     "page-damaged",
