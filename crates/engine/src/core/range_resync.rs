@@ -96,7 +96,7 @@ impl<M: StateMachine> Core<M> {
         // Give the peers time to offer a whole snapshot. Members that have found their damage
         // together wait for different times, because only one of them needs to combine ranges.
         let rank = peers.iter().filter(|peer| **peer < self.config.node).count() as u64;
-        let stage = Stage::Waiting { until_ms: now + election_ms + rank * election_ms / 2 };
+        let stage = Stage::Waiting { until_ms: now + 2 * election_ms + rank * election_ms / 2 };
         let resync =
             self.repair.ranges.0.entry(group).or_insert(RangeResync { failures: 0, stage });
         match &resync.stage {
@@ -108,13 +108,18 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
+    /// Delays the next attempt after a fetch has ended.
     pub(super) fn range_fetch_ended(&mut self, group: GroupId) {
-        if let Some(RangeResync { failures, stage: stage @ Stage::Fetching(_) }) =
-            self.repair.ranges.0.get_mut(&group)
-        {
-            let until_ms = self.now_ms + (self.config.election_ms() << *failures);
-            *stage = Stage::Waiting { until_ms };
-        }
+        let (now, election_ms) = (self.now_ms, self.config.election_ms());
+        let Some(resync) = self.repair.ranges.0.get_mut(&group) else { return };
+        let until_ms = match resync.stage {
+            Stage::Fetching(_) => now + (election_ms << resync.failures),
+            // A whole snapshot is requested again after two election timeouts. Try that first,
+            // because it pauses no other replica.
+            Stage::Waiting { until_ms } => until_ms.max(now + 3 * election_ms),
+            Stage::Collecting(_) => return,
+        };
+        resync.stage = Stage::Waiting { until_ms };
     }
 
     /// Postpones this member's own attempt, because it is supplying ranges to another member. A
