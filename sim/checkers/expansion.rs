@@ -3,6 +3,7 @@
 
 use super::invariants::is_corrupted;
 use super::raft::{Checked, ensure};
+use crate::workload::FILLED_VALUE_BYTES;
 use crate::world::World;
 use quorate::kv::AppliedBatch;
 use quorate::kv::types::GroupId;
@@ -18,14 +19,15 @@ impl World {
     /// Checks the values in a batch's events. A command that is applied at once may hold a step's
     /// worth, besides those in its own entry, and one in steps as much as the overwrite buffer. The
     /// earlier commands of the batch may hold another step's worth.
-    pub fn check_expansion(&mut self, m: usize, batch: &AppliedBatch) -> Checked {
+    pub fn check_expansion(&mut self, m: usize, batch: &AppliedBatch, took_steps: bool) -> Checked {
         let worker = &self.live(m).member.state;
         let Some(job) = worker.newest() else { return Ok(()) };
         let step = worker.bounds.compact_entries * RECORD_BYTES;
         let earlier = if job.entries.len() > 1 { step } else { 0 };
         let own = job.entries.last().map_or(0, |entry| entry.data.len());
-        let at_once = earlier + step + own + EXTRA_VALUES * self.plan.value_bytes_max;
-        let bound = at_once.max(self.plan.buffer_bytes() as usize);
+        let at_once =
+            earlier + step + own + EXTRA_VALUES * self.plan.value_bytes_max.max(FILLED_VALUE_BYTES);
+        let bound = if took_steps { self.plan.buffer_bytes() as usize } else { at_once };
         let events = batch.changes.events.events.iter().flat_map(|(_, events)| events);
         let held: usize = events.map(|event| event.kv.value.len()).sum();
         ensure!(

@@ -50,6 +50,8 @@ const LEASES_EACH: u64 = 10_000_000;
 const LEASES_MAX: usize = 8;
 /// One txn in this many rewrites many stored values.
 const REWRITE_ONE_IN: u64 = 16;
+/// Size of the values that `Client::expanding_txn` stores in order to rewrite them.
+pub const FILLED_VALUE_BYTES: usize = 16 << 10;
 
 /// An outstanding call.
 #[derive(Clone, Debug)]
@@ -200,6 +202,9 @@ impl Client {
         }
         if kind == OpKind::Program {
             return self.program_call(plan, groups);
+        }
+        if let Some(txn) = self.expanding_txn(plan) {
+            return (groups[0], Call::Write(Command::Txn(txn)));
         }
         let newest = self.newest(group);
         let single = |key| RangeRequest { range: KeyRange::single(key), ..RangeRequest::default() };

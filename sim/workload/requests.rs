@@ -1,8 +1,8 @@
 //! Generates random requests: keys, values and all request options.
 
-use super::Client;
 use super::auth_clients::edge;
-use crate::plan::Plan;
+use super::{Client, FILLED_VALUE_BYTES};
+use crate::plan::{OpKind, Plan};
 use bytes::Bytes;
 use quorate::kv::mvcc::check_txn;
 use quorate::kv::mvcc::incompressible_text;
@@ -262,6 +262,31 @@ impl Client {
                 }
             }
         }
+    }
+
+    /// Early in some runs, two clients store large values and rewrite them at once, before others delete
+    /// them. These are the runs in which only the values' size makes the rewrite a large command.
+    pub(super) fn expanding_txn(&mut self, plan: &Plan) -> Option<TxnRequest> {
+        let is_due = self.id < 2 && (10..=12).contains(&self.nth) && plan.ops[&OpKind::Txn] > 0;
+        if !is_due || plan.quota_bytes > 0 || plan.in_step || plan.buffer_bytes() < 1 << 20 {
+            return None;
+        }
+        if self.nth > 10 {
+            return Some(self.rewrite(plan));
+        }
+        let put = |n: u64| {
+            let mut value = self.value(plan).to_vec();
+            value.resize(FILLED_VALUE_BYTES, b'.');
+            RequestOp::Put(PutRequest {
+                key: plan.key(false, n),
+                value: value.into(),
+                ..PutRequest::default()
+            })
+        };
+        Some(TxnRequest {
+            success: (0..plan.cold_keys.min(8)).map(put).collect(),
+            ..TxnRequest::default()
+        })
     }
 
     /// Generates a small txn with a large effect: it writes the values of many keys again, if they exist.

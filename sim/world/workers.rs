@@ -225,12 +225,13 @@ impl World {
         let dirty_bytes = |live: &Live| live.applier().store().sizes().dirty_bytes;
         let (dirty_before, was_running) =
             (dirty_bytes(live), live.applier().is_checkpoint_running());
-        let mut before = LogIndex::ZERO;
+        let (mut before, mut took_steps) = (LogIndex::ZERO, false);
         if let Some(ApplyWorkerStep::Job(ApplyWorkerJob::Apply(job))) =
             live.member.state.next(now_ms)
         {
             let group = job.group;
             before = live.applied(group);
+            took_steps = live.applier().has_unfinished_command(group);
             let wanted = live.watch_hub(group).is_some_and(|watch_hub| watch_hub.wants_prev_kv());
             if let Some(keyspace) = live.member.state.applier.machine_mut(group) {
                 keyspace.want_prev_kv(wanted);
@@ -265,6 +266,7 @@ impl World {
             match effect {
                 Effect::Publish(batch) => {
                     self.applied(m, &batch, before)?;
+                    self.check_expansion(m, &batch, took_steps)?;
                     if self
                         .live(m)
                         .applier()
@@ -319,7 +321,6 @@ impl World {
             self.check_holders()?;
         }
         self.compare_replica(m, group, index)?;
-        self.check_expansion(m, batch)?;
         self.check_quota(m)
     }
 
