@@ -44,6 +44,8 @@ pub struct Leader {
     /// The entries appended in this term that are not yet committed.
     uncommitted: Window,
     heartbeat_elapsed: u32,
+    /// Whether `first` was still uncommitted at the last quorum check.
+    is_first_overdue: bool,
 }
 
 /// Whether the leader sends a message to a follower for which it has no entries to send.
@@ -69,6 +71,7 @@ impl Leader {
             transfer: None,
             uncommitted: Window::default(),
             heartbeat_elapsed: 0,
+            is_first_overdue: false,
         }
     }
 
@@ -208,6 +211,7 @@ impl Leader {
             if common.config.check_quorum && !self.is_quorum_active(common) {
                 return Leadership::Ended("no quorum responded within an election timeout");
             }
+            self.is_first_overdue = common.commit() < self.first;
             self.maintain_snapshots(common, fx);
             for peer in self.peers.values_mut() {
                 peer.active = false;
@@ -290,9 +294,10 @@ impl Leader {
     /// Returns true once the commit index covers every write that was ever acknowledged, so that the
     /// leader may serve reads. All of those writes precede `first` (paper 5.4.2). Usually `first` must
     /// commit to show which of them are committed, but not if the leader knew that all of them were.
-    /// It can then serve reads even while its followers have no disk space for new entries.
+    /// It relies on that once `first` is overdue, as when its followers have no disk space for it.
     fn knows_all_commits(&self, common: &Common) -> bool {
-        common.commit().next() >= self.first
+        common.commit() >= self.first
+            || self.is_first_overdue && common.commit().next() == self.first
     }
 
     pub fn read_index(&mut self, common: &mut Common, read: Read, fx: &mut Effects) {

@@ -214,7 +214,7 @@ impl World {
 
     /// Returns whether the release that member `to` runs understands the message.
     ///
-    /// Only version negotiation and repair messages may be too new for their receiver, which drops
+    /// Only version negotiation, repairs and `Needed` may be too new for their receiver, which drops
     /// them. Their sender may not know yet that the receiver was rolled back.
     pub fn is_understood(&self, to: usize, message: &NodeMessage) -> Result<bool, Violation> {
         let is_known = self.runs(to).is_none_or(|supported| message.min_version() <= supported);
@@ -223,6 +223,7 @@ impl World {
             NodeMessage::VersionReport(_)
                 | NodeMessage::PrepareVersion { .. }
                 | NodeMessage::Repair(_)
+                | NodeMessage::Needed { .. }
         );
         ensure!(
             is_known || negotiates,

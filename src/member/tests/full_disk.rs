@@ -10,6 +10,7 @@ use crate::kv::types::{ApiError, Command, GroupId, KeyRange, LeaseId, MessageBod
 use crate::kv::{Action, Answer, BootConfig, Request};
 use quorate_engine::core::events::Event;
 use quorate_engine::io::{Disk, OpenMode};
+use quorate_engine::types::version::ClusterVersion;
 use quorate_engine::workers::wal::Maintenance;
 use std::path::Path;
 
@@ -212,6 +213,9 @@ fn behind_and_needed(
     let mut cluster = Cluster::settled(3, 1, tune);
     let leader = cluster.leader(ROOT).unwrap();
     let [full, follower] = cluster.others(leader)[..] else { unreachable!() };
+    for id in [leader, follower] {
+        cluster.tell(id, Action::PeerSupports { peer: full, version: ClusterVersion::LATEST });
+    }
     put_keys(&mut cluster, leader, 100, LeaseId::NONE);
     fill(&cluster, full, 0);
     run_with_upkeep(&mut cluster, 2_000);

@@ -173,15 +173,16 @@ impl<M: StateMachine> Core<M> {
 
     /// Returns whether the peer `to` is known to be able to decode `message`. The messages that
     /// negotiate an upgrade are sent before the cluster version rises, so they depend on the
-    /// version that the peer supports. So do repairs, because damage may keep this member from
-    /// applying the cluster version. All other messages depend on the cluster version.
+    /// version that the peer supports. So do repairs and `Needed`, because damage or a full disk may
+    /// keep a member from applying the cluster version. All
+    /// other messages depend on the cluster version.
     pub(super) fn may_send(&self, to: NodeId, message: &NodeMessage) -> bool {
         let needed = message.min_version();
         match message {
             NodeMessage::VersionReport(_) | NodeMessage::PrepareVersion { .. } => {
                 self.member_version(to).supports(needed)
             }
-            NodeMessage::Repair(_) if needed > self.root.version => {
+            NodeMessage::Repair(_) | NodeMessage::Needed { .. } if needed > self.root.version => {
                 self.member_version(to).supports(needed) && needed <= self.config.upgrade.supported
             }
             _ => needed <= self.root.version,
