@@ -81,7 +81,9 @@ class Rollouts(threading.Thread):
         self.apply(APPS, "Deployment", name, spec=spec)
 
         def is_scheduled() -> bool:
-            pods = [it["spec"] for it in self.request(f"{CORE}/pods?labelSelector=app%3D{name}")["items"]]
+            listed = self.request(f"{CORE}/pods?labelSelector=app%3D{name}")["items"]
+            # Deleting a pod takes two writes. If the second fails, only a kubelet would repeat it.
+            pods = [it["spec"] for it in listed if "deletionTimestamp" not in it["metadata"]]
             return [("nodeName" in it, it["containers"][0]["image"]) for it in pods] == [(True, image)] * REPLICAS
 
         until(f"the pods of {name} have {image} and a node", is_scheduled)
