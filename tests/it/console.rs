@@ -295,15 +295,13 @@ fn unhealthy_keyspaces_are_named() {
     browser.screenshot("catching-up");
     browser.click("keyspaces");
     browser.shows(&["Cannot list the keyspaces", "staging\tno-replicas"]);
+    drop(cluster);
+    // Reuse the browser, which is expensive to start.
+    two_leaders_are_not_shown_as_healthy(&browser);
 }
 
-#[requires(chromedriver)]
-#[test]
-fn two_leaders_are_not_shown_as_healthy() {
-    if !is_quorate() {
-        return;
-    }
-    let (browser, cluster) = (Browser::open(), two_leaders());
+fn two_leaders_are_not_shown_as_healthy(browser: &Browser) {
+    let cluster = two_leaders();
     let second = cluster.members[1].client();
     browser.go(&format!("http://{second}/console"));
     browser.shows(&["there are 2 leaders", "the member lists differ"]);
