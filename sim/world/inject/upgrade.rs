@@ -296,8 +296,9 @@ impl World {
         // without the usual wait. It does so if it has not yet written to its Raft log, because it
         // then treats its cluster as new.
         let is_first = m < self.plan.members;
-        let is_new =
-            is_first && self.slots[m].live.as_ref().is_some_and(|it| it.has_prepared_at_boot);
+        let is_new = is_first
+            && version <= binary.supported
+            && self.slots[m].live.as_ref().is_some_and(|it| it.has_prepared_at_boot);
         // A restore compresses the values, so a member that joins later needs the new store format
         // for its first Raft snapshot.
         let joins_restored = !is_first && self.plan.on(Fault::Inherited);

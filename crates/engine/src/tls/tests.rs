@@ -94,7 +94,7 @@ async fn members_reach_each_other_over_every_scheme() {
     }
     let plain = PeerNet::new(None, None);
     let error = plain.dial("https://127.0.0.1:1".to_string()).await.expect_err("no certificate");
-    assert!(error.to_string().contains("--peer-cert-file"), "{error}");
+    assert!(error.to_string().contains("https needs certificates"), "{error}");
 }
 
 #[tokio::test]
