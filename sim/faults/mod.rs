@@ -166,7 +166,8 @@ impl Fault {
                 | IdleDamage
                 | DeletedFiles
                 | SharedBlocks
-        ) || matches!(self, RangeDamage)
+                | RangeDamage
+        )
     }
 
     /// Returns whether the fault delivers a copy of a message even after its connection has closed.

@@ -208,7 +208,7 @@ impl Scenario {
                     true => chosen.push(Fault::ScatteredDamage),
                     false => chosen.extend(take(&mut rng, ON_ONE_MEMBER, (2, 3))),
                 }
-                chosen.push(Fault::IdleDamage);
+                chosen.extend([Fault::IdleDamage, Fault::RangeDamage]);
                 // Sometimes enable `Fault::Remedy`, which replaces a member whose damaged files
                 // keep it from starting.
                 chosen.extend(take(&mut rng, &[Fault::Remedy], (1, 6)));

@@ -19,11 +19,11 @@ use quorate_engine::types::version::ClusterVersion;
 use quorate_raft::types::prng::Prng;
 use std::ops::Range;
 
-const KEYS: usize = 72;
+const KEYS: usize = 54;
 
-/// Returns a key that is so long that a few dozen need many inner pages.
+/// Returns a key of which two fill a leaf, so that a few dozen need many inner pages.
 fn key(n: usize) -> Bytes {
-    format!("~{n:02100}").into()
+    format!("~{n:04000}").into()
 }
 
 impl World {
@@ -56,7 +56,7 @@ impl World {
         }
         self.report.faults.fired(Fault::RangeDamage);
         let (latest, ..) = self.live(members[0]).revisions_and_alarms(group);
-        let revisions: Vec<i64> = (0..members.len() as i64).map(|n| latest - n % 3 * 30).collect();
+        let revisions: Vec<i64> = (0..members.len() as i64).map(|n| latest - n % 3 * 20).collect();
         self.check_combined_salvage(group, &members, &revisions)?;
         for (&m, (keys, pages)) in members.iter().zip(places) {
             self.note(|| {
