@@ -134,8 +134,9 @@ impl NodeHandle {
             let view = lock(&self.slot.view);
             (view.bytes(), view.uncompressed_bytes())
         };
-        // If nothing is compressed, the quota has been reached long before, and gives etcd's error.
-        if bytes == stored || fits(cost, bytes, limit) {
+        // The core refuses a write that also exceeds the quota, with etcd's error and alarm.
+        let exceeds_quota = || !fits(quota_cost(command), stored, limit / UNCOMPRESSED_QUOTAS_MAX);
+        if bytes == stored || fits(cost, bytes, limit) || exceeds_quota() {
             return Ok(permit);
         }
         if let Some(limiter) = self.limiter() {
