@@ -98,6 +98,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for HalfClose<S> {
             Ahead::Byte(byte) if buf.remaining() > 0 => {
                 buf.put_slice(&[byte]);
                 self.ahead = Ahead::Nothing;
+                // Add what else has arrived. hyper flushes after each chunk of a request's body, and
+                // would otherwise receive the whole body one byte at a time.
+                if let Poll::Ready(Err(_)) = Pin::new(&mut self.inner).poll_read(cx, buf) {
+                    self.ahead = Ahead::End;
+                }
             }
             Ahead::Byte(_) | Ahead::End => {}
         }
@@ -126,5 +131,24 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for HalfClose<S> {
     }
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.inner).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    #[tokio::test]
+    async fn reading_ahead_does_not_split_the_input() {
+        let (mut client, server) = tokio::io::duplex(64);
+        let request = Arc::new(LatestRequest::default());
+        request.set(&http::Request::new(()));
+        let mut stream = HalfClose::new(server, request);
+        client.write_all(b"a body").await.unwrap();
+        stream.flush().await.unwrap();
+        let mut bytes = [0_u8; 64];
+        let count = stream.read(&mut bytes).await.unwrap();
+        assert_eq!(&bytes[..count], b"a body");
     }
 }
