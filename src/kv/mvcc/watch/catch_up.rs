@@ -2,7 +2,7 @@
 //! read.
 
 use super::hub::{Hub, refs_bytes, refs_for, trimmed};
-use super::index::WatcherKey;
+use super::index::{Index, WatcherKey};
 use super::messages::{EventRefs, Picked, StreamId, WatchOut};
 use crate::kv::mvcc::error::ReadError;
 use crate::kv::mvcc::feed::{FeedEnd, FeedLimits, event_bytes};
@@ -42,6 +42,11 @@ impl Hub {
             .collect();
         let Some(&(from, _)) = ready.first() else { return Ok(false) };
         let ready: BTreeSet<WatcherKey> = ready.into_iter().map(|(_, key)| key).collect();
+        // Index only this pass's watchers, so that its cost does not grow with the number that lag.
+        let mut index = Index::new();
+        for key in &ready {
+            index.insert(&self.watchers[key].request.range, *key);
+        }
         let prev_kv = ready.iter().any(|key| self.watchers[key].request.prev_kv);
         let is_short = self.buffered_bytes >= self.total_bytes_max / 2;
         let bytes = self.buffer_bytes_max.min(if is_short { SHORT_PASS_BYTES } else { PASS_BYTES });
@@ -59,9 +64,8 @@ impl Hub {
             prev_kv,
             &mut |key, revision| {
                 let mut wanted = false;
-                self.unsynced.each(key, &mut |watcher| {
-                    wanted = wanted
-                        || ready.contains(&watcher) && self.watchers[&watcher].next <= revision;
+                index.each(key, &mut |watcher| {
+                    wanted = wanted || self.watchers[&watcher].next <= revision;
                 });
                 wanted
             },
@@ -74,7 +78,7 @@ impl Hub {
             }
             Err(ReadError::Api(error)) => unreachable!("a feed is not refused with {error:?}"),
         };
-        let mut shares = self.distribute(&ready, &feed.revisions);
+        let mut shares = self.distribute(&index, &feed.revisions);
         for key in ready {
             let (batches, bytes, stopped) = shares.remove(&key).unwrap_or_default();
             if !batches.is_empty() {
@@ -99,7 +103,7 @@ impl Hub {
     #[allow(clippy::type_complexity)]
     fn distribute(
         &self,
-        ready: &BTreeSet<WatcherKey>,
+        ready: &Index,
         revisions: &[crate::kv::mvcc::FeedRevision],
     ) -> BTreeMap<WatcherKey, (Vec<EventRefs>, usize, Option<i64>)> {
         let mut shares: BTreeMap<WatcherKey, (Vec<EventRefs>, usize, Option<i64>)> =
@@ -110,11 +114,8 @@ impl Hub {
             let all_bytes = stretch.events.iter().map(event_bytes).sum();
             let mut picked: BTreeMap<WatcherKey, Vec<u32>> = BTreeMap::new();
             for (at, event) in stretch.events.iter().enumerate() {
-                self.unsynced.each(&event.kv.key, &mut |key| {
-                    if ready.contains(&key) {
-                        picked.entry(key).or_default().push(at as u32);
-                    }
-                });
+                ready
+                    .each(&event.kv.key, &mut |key| picked.entry(key).or_default().push(at as u32));
             }
             for (key, picked) in picked {
                 let watcher = &self.watchers[&key];
@@ -178,7 +179,6 @@ impl Hub {
         self.synced.remove(&watcher.request.range, key);
         watcher.synced = false;
         watcher.next = revision;
-        self.unsynced.insert(&watcher.request.range, key);
         self.lagging.insert((revision, key));
     }
 
@@ -190,7 +190,6 @@ impl Hub {
         self.lagging.remove(&(watcher.next, key));
         watcher.next = next;
         if next > self.revision {
-            self.unsynced.remove(&watcher.request.range, key);
             watcher.synced = true;
             self.synced.insert(&watcher.request.range, key);
         } else {

@@ -54,8 +54,7 @@ pub(super) struct Watcher {
     /// The first revision that the watcher may still need. All of its events from earlier revisions
     /// have been queued on its stream.
     pub(super) next: i64,
-    /// Whether the watcher is in `Hub::synced`. Otherwise it is in `Hub::unsynced` and
-    /// `Hub::lagging`.
+    /// Whether the watcher is in `Hub::synced`. Otherwise it is in `Hub::lagging`.
     pub(super) synced: bool,
     /// When the watcher was last sent something. Used to schedule progress notifications.
     pub(super) sent_ms: u64,
@@ -124,7 +123,6 @@ pub struct Hub {
     pub(super) watchers: Map<WatcherKey, Watcher>,
     pub(super) next_watcher: WatcherKey,
     pub(super) synced: Index,
-    pub(super) unsynced: Index,
     /// Unsynced watchers by the revision they need next.
     pub(super) lagging: BTreeSet<(i64, WatcherKey)>,
     /// Watchers that requested progress notifications, ordered by their next deadline.
@@ -164,7 +162,6 @@ impl Hub {
             watchers: Map::default(),
             next_watcher: 0,
             synced: Index::new(),
-            unsynced: Index::new(),
             lagging: BTreeSet::new(),
             progress: BTreeSet::new(),
             ready: Vec::new(),
@@ -344,7 +341,6 @@ impl Hub {
         if watcher.synced {
             self.synced.insert(&watcher.request.range, key);
         } else {
-            self.unsynced.insert(&watcher.request.range, key);
             self.lagging.insert((next, key));
         }
         if watcher.request.progress_notify {
@@ -529,7 +525,6 @@ impl Hub {
         if watcher.synced {
             self.synced.remove(&watcher.request.range, key);
         } else {
-            self.unsynced.remove(&watcher.request.range, key);
             self.lagging.remove(&(watcher.next, key));
         }
         if watcher.request.progress_notify {
