@@ -234,7 +234,12 @@ fn behind_and_needed(
 
 #[test]
 fn a_full_member_that_is_behind_catches_up_when_the_quorum_needs_it() {
-    for (tune, writes) in [(small_reserve as fn(&mut BootConfig), 1), (short_log, 40)] {
+    // The reserve file, a quarter of this size, must hold the snapshot.
+    fn large_reserve(config: &mut BootConfig) {
+        short_log(config);
+        config.core.disk_reserve_bytes = 4 * RESERVE;
+    }
+    for (tune, writes) in [(small_reserve as fn(&mut BootConfig), 1), (large_reserve, 40)] {
         for loses_leader in [false, true] {
             let (mut cluster, full, healthy) = behind_and_needed(tune, writes, "v", loses_leader);
             assert_eq!(alarmed(&cluster, healthy), [full], "{writes} writes");
