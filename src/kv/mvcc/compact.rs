@@ -184,6 +184,8 @@ impl Keyspace {
         let record = Record::decode(item.value)?;
         if let Some(saved) = self.saved_bytes_at(revision) {
             *saved = saved.saturating_sub(record.saved_bytes());
+            // The count must be saved with the trees, even in the middle of a round.
+            self.stored_progress = None;
         }
         if !item.live {
             let tombstone = &record;

@@ -119,3 +119,18 @@ fn saved_bytes_are_counted_in_old_data_under_writes_restarts_and_compactions() {
     assert!(!fixture.keyspace.is_converting());
     assert!(fixture.keyspace.view().uncompressed_bytes().abs_diff(before + 1_000_000) < 20_000);
 }
+
+#[test]
+fn saved_bytes_survive_a_restart_in_the_middle_of_a_compaction_round() {
+    let mut fixture = Fixture::new();
+    fixture.keyspace.count_saved_bytes();
+    (0..20).for_each(|_| drop(fixture.put("key", &"v".repeat(2_000))));
+    fixture.compact(fixture.keyspace.revision()).unwrap();
+    fixture.checkpoint();
+    while fixture.keyspace.versions() > 15 {
+        assert!(fixture.keyspace.compact_step(2).unwrap());
+    }
+    fixture.reopen();
+    let (counted, found) = fixture.keyspace.recount_saved_bytes().unwrap();
+    assert!(found > 0 && counted == found, "{counted} counted, {found} found");
+}
