@@ -246,6 +246,9 @@ impl Plan {
             plan.value_bytes_max = 20 << 10;
             plan.think_us = 50 * MS;
         }
+        if scenario::is_short_of_space(seed) {
+            (plan.segment_bytes, plan.trim_keep_entries) = (256 << 10, 100);
+        }
         swarm.scenario.shape(seed, &mut plan);
         // Disable the quota and alarm requests in runs that test a restore. The restored cluster
         // would inherit the old cluster's alarms, and would then fail the check that it accepts

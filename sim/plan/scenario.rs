@@ -140,12 +140,21 @@ const DURING_REPAIRS: &[Fault] = &[
     Fault::GroupDestroy,
 ];
 
+/// Returns whether the run fills disks, and keeps so large a reserve that a full member falls behind.
+/// The settings for that rarely coincide by chance.
+pub fn is_short_of_space(seed: &Seed) -> bool {
+    seed.number % 16 == 7
+}
+
 impl Scenario {
     pub fn new(seed: &Seed) -> Scenario {
         // This scenario depends on the seed's number instead of a random draw, so that it is easy
         // to list the seeds that run it.
         if seed.number % 16 == 6 {
             return Scenario::Damage;
+        }
+        if is_short_of_space(seed) {
+            return Scenario::None;
         }
         match seed.stream("theme").below(10) {
             0 | 1 => Scenario::Members,

@@ -8,7 +8,7 @@
 //! Each fault uses its own random stream for this, so adding a fault does not change the draws of
 //! the others.
 
-use super::scenario::Scenario;
+use super::scenario::{Scenario, is_short_of_space};
 use crate::faults::Fault;
 use crate::plan::Seed;
 use std::collections::BTreeMap;
@@ -67,6 +67,9 @@ impl Swarm {
         for (rank, (draw, fault)) in ranked.into_iter().enumerate() {
             let on = if many { draw.is_multiple_of(2) } else { rank < acts };
             faults.insert(fault, on && !is_fault_free);
+        }
+        if is_short_of_space(seed) && !is_fault_free {
+            faults.insert(Fault::NoSpace, true);
         }
         let scenario = if is_fault_free { Scenario::None } else { Scenario::new(seed) };
         scenario.choose(seed, &mut faults, &mut gap_ticks);

@@ -46,14 +46,17 @@ pub async fn run(world: &Arc<World>) -> Checked {
     }
 }
 
-/// Heals the network, and checks that the wiped member on `host` then exits.
-async fn check_stops(world: &World, host: usize) -> Checked {
+/// Heals the network, and checks that the wiped member on `host` then exits, or at least has no leader.
+async fn check_stops(world: &World, host: usize, must_exit: bool) -> Checked {
     world.hosts().for_each(|other| world.fabric.heal_link(other, host));
     let until_us = world.recorder.now_us() + REACHED_US;
     while world.with(host, |it| it.process.is_some()) && world.recorder.now_us() < until_us {
         world.sleep_us(POLL_US).await;
     }
-    check_not_serving(host, world.with(host, |it| it.process.is_some()))
+    let is_running = world.with(host, |it| it.process.is_some());
+    let has_leader = world.node(host).is_some_and(|node| node.has_leader());
+    world.kill(host, false);
+    check_not_serving(host, is_running && must_exit || has_leader)
 }
 
 fn check_not_serving(host: usize, is_running: bool) -> Checked {
@@ -85,7 +88,8 @@ impl Scenario<'_> {
         if has_wal_dir {
             self.set_flag(host, "wal-dir", WAL_DIR);
         }
-        if chance(3) {
+        let has_undialable = chance(3);
+        if has_undialable {
             world.fabric.make_undialable(2);
         }
         self.form_cluster(is_grown).await;
@@ -106,7 +110,8 @@ impl Scenario<'_> {
             world.kill(host, true);
             self.start(host).await;
         }
-        check_stops(world, host).await?;
+        // A member with peers in its flags exits only when most of them have refused its calls.
+        check_stops(world, host, is_sole_founder || !has_undialable).await?;
         world.recorder.mattered(Fault::Wipe);
         if is_sole_founder {
             others.iter().for_each(|other| world.fabric.cut(*other, host, Fault::Partition));

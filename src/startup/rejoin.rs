@@ -34,8 +34,9 @@ use std::time::Duration;
 const FIRST_START_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long to wait for the member lists of a cluster that is known to exist.
 const KNOWN_CLUSTER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of a caller's URLs to dial.
+/// Maximum number of a caller's URLs to dial, and of those of all callers.
 const URLS_MAX: usize = 4;
+const ADDRESSES_MAX: usize = 16;
 /// A member at the default URL does not wait for a call, because no other machine can make one.
 const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 
@@ -75,8 +76,9 @@ pub(super) async fn run(
         FirstContact::listen(io, &options.start.listen_peers).await.map_err(StartError::Peers)?;
     let mut rosters = member_lists(io, &mut contact, config, superseded_by.as_deref()).await;
     *io = contact.into_io();
-    // Only a cluster with the same ID can take the place of existing data.
-    rosters.retain(|roster| found.is_none() || roster.cluster == cluster);
+    // Flags that give another cluster ID describe another cluster. The exception is a first member
+    // without data, whose cluster may have been restored under a new ID: it would serve by itself.
+    rosters.retain(|roster| roster.cluster == cluster || is_alone && found.is_none());
     let is_here = |it: &Member| it.id == node || is_at_own_urls(config, it);
     let others = rosters.iter().flat_map(|it| &it.members).filter(|it| !is_here(it));
     let mut peers: Vec<String> =
@@ -139,15 +141,27 @@ async fn member_lists(
     }
     addrs.extend(known.unwrap_or_default().iter().cloned());
     let mut rosters = Vec::new();
-    let mut answers: FuturesUnordered<_> = addrs.iter().map(|addr| roster::ask(io, addr)).collect();
+    let ask = |addr: String| async move { roster::ask(io, &addr).await };
+    let mut answers: FuturesUnordered<_> = addrs.iter().cloned().map(ask).collect();
     let deadline = io.clock.now() + timeout;
     loop {
-        biased_select! {
-            answer = until(&*io.clock, deadline, answers.next()) => match answer.flatten() {
-                Some(answer) => rosters.extend(answer.ok().filter(|it| !it.members.is_empty())),
-                None => return rosters,
+        let hello = biased_select! {
+            answer = until(&*io.clock, deadline, answers.next()) => {
+                let Some(answer) = answer.flatten() else { return rosters };
+                rosters.extend(answer.ok().filter(|it| !it.members.is_empty()));
+                continue;
             },
-            _ = contact.next_hello() => {},
+            hello = contact.next_hello() => hello,
+        };
+        // The first caller may be one that cannot be dialed.
+        for addr in hello.peer_urls.iter().take(URLS_MAX).map(|url| address_of(url)) {
+            if config.other_peer_urls().is_empty()
+                && addrs.len() < ADDRESSES_MAX
+                && !addrs.contains(&addr)
+            {
+                answers.push(ask(addr.clone()));
+                addrs.push(addr);
+            }
         }
     }
 }

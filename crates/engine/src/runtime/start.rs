@@ -3,7 +3,7 @@
 use super::clean_shutdown::CleanShutdownFile;
 use super::peers::Streams;
 use super::probation::{CallerCheck, was_always_alone};
-use super::shared::{ExitReason, Shared};
+use super::shared::{ExitReason, Shared, lock};
 use super::tasks::Running;
 use super::{Frontend, Observation, tasks};
 use crate::boot::BootError;
@@ -96,7 +96,9 @@ pub async fn start<F: Frontend>(
     let weak = Arc::downgrade(&shared);
     peers.set_is_open(move || {
         weak.upgrade().is_some_and(|it| {
-            it.is_current(GroupId::ROOT) && F::authenticates_clients(&it) == Some(false)
+            // A member that no cluster has accepted yet may need this very caller to catch up.
+            let is_new = lock(&it.root).members.values().all(|member| member.incarnation.is_none());
+            (is_new || it.is_current(GroupId::ROOT)) && F::authenticates_clients(&it) == Some(false)
         })
     });
     if let Some(check) = caller_check {
