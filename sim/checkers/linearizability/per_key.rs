@@ -269,6 +269,10 @@ fn unknown_txn(txn: &TxnRequest, key: &Bytes) -> Vec<Vec<Step>> {
                 }
                 RequestOp::Txn(inner) => {
                     let inner = unknown_txn(inner, key);
+                    // A nested txn about other keys would only duplicate every execution.
+                    if inner.iter().all(Vec::is_empty) {
+                        continue;
+                    }
                     let mut more = Vec::new();
                     for execution in &executions {
                         for steps in &inner {
