@@ -23,7 +23,8 @@ fn url(member: &Member, scheme: &str) -> String {
     member.peer_url().replace("http", scheme)
 }
 
-/// Grows a cluster from one member, with the `--initial-cluster` values that kubeadm writes.
+/// Grows a cluster from one member, with the `--initial-cluster` values that kubeadm writes. Keeps a
+/// copy of the first member's directory, with the extension `alone`.
 fn grown(scheme: &str, count: usize) -> Cluster {
     let mut cluster = Cluster::prepare("lost-disk", count, &["--strict-reconfig-check=false"]);
     let authority = CertificateAuthority::new(cluster.dir.path(), "peers");
@@ -46,6 +47,20 @@ fn grown(scheme: &str, count: usize) -> Cluster {
         }
         member.start();
         member.wait_for_log(&["ready to serve client requests"]);
+        if at == 0 {
+            member.terminate();
+            let copy = member.data_dir.with_extension("alone");
+            assert!(
+                Command::new("cp")
+                    .arg("-a")
+                    .args([&member.data_dir, &copy])
+                    .status()
+                    .expect("ran")
+                    .success()
+            );
+            member.start();
+            member.wait_until_serving();
+        }
     }
     ctl(&cluster.members[0], &["put", "first", "v"]);
     cluster
@@ -144,4 +159,23 @@ fn a_caller_without_a_certificate_cannot_stop_an_established_member() {
         cluster.members[0].wait_for_log(&["an unauthenticated caller claims"]);
         cluster.members[0].wait_until_serving();
     }
+}
+
+#[test]
+fn a_copy_from_before_the_cluster_grew_stops_and_stays_stopped() {
+    let mut cluster = grown("http", 2);
+    signal(&cluster.members[1..], "-STOP");
+    let first = &mut cluster.members[0];
+    wipe(first);
+    std::fs::rename(first.data_dir.with_extension("alone"), &first.data_dir).expect("moved");
+    // The member's age does not matter.
+    std::fs::remove_file(first.data_dir.join("member/probation")).expect("removed");
+    first.start();
+    first.wait_until_serving();
+    signal(&cluster.members[1..], "-CONT");
+    assert!(!cluster.members[0].wait_for_exit(WAIT_TIMEOUT).success());
+    cluster.members[1].kill();
+    cluster.members[0].start();
+    assert!(!cluster.members[0].wait_for_exit(WAIT_TIMEOUT).success());
+    cluster.members[0].wait_for_log(&["has run a second cluster"]);
 }

@@ -91,6 +91,9 @@ impl Replace {
                     };
                     print_added(ctl, name, &self.peer_urls, &reply)?;
                     eprintln!("Start {name} with these settings and an empty data directory.");
+                    eprintln!(
+                        "If it has served clients by itself, keep a copy of its old directory."
+                    );
                     return Ok(());
                 }
                 // No member has this name. Fail instead of adding a member, because the name may be

@@ -1,22 +1,24 @@
 //! Stops a member that has started a cluster by itself, once it is called by another cluster that
 //! has the same ID and a member at this address.
 //!
-//! The member shares no secret with such callers, because it has lost its disk. So that an outsider
+//! A member that has lost its disk shares no secret with such callers. So that an outsider
 //! cannot stop an established member, a caller is believed only if this cluster has never had a
 //! second member, and in addition:
 //!
+//! - the caller knows this member's incarnation, so the data directory is a copy from before the
+//!   cluster grew; or
 //! - the caller has a peer certificate; or
 //! - the member first started less than `PROBATION_MS` ago and does not authenticate its clients,
 //!   and the caller serves a member list that contains this member's URL.
 //!
-//! Either way the member only stops. Its data stays in place.
+//! In each case the member only stops. Its data stays in place.
 
 use super::Frontend;
 use super::shared::{ExitReason, Shared, lock};
 use crate::boot::probation::Probation;
 use crate::cluster::state::ClusterState;
 use crate::io::{LogThrottle, Mono, biased_select};
-use crate::transport::{Hello, roster};
+use crate::transport::{Hello, UnknownCaller, roster};
 use crate::types::url::address_of;
 use crate::types::{GroupId, Incarnation, Member, StorageError};
 use std::path::PathBuf;
@@ -71,7 +73,7 @@ impl<F: Frontend> CallerCheck<F> {
         clock.now() + Duration::from_millis(PROBATION_MS.saturating_sub(age_ms))
     }
 
-    pub async fn run(self, callers: mpsc::Receiver<Hello>) {
+    pub async fn run(self, callers: mpsc::Receiver<UnknownCaller>) {
         let shared = &self.shared;
         let peers = biased_select! {
             () = shared.stopping() => return,
@@ -93,11 +95,14 @@ impl<F: Frontend> CallerCheck<F> {
 
     /// Waits for a caller that is believed, and returns the addresses of its cluster. Returns `None`
     /// once no caller can be.
-    async fn other_cluster(&self, mut callers: mpsc::Receiver<Hello>) -> Option<Vec<String>> {
+    async fn other_cluster(
+        &self,
+        mut callers: mpsc::Receiver<UnknownCaller>,
+    ) -> Option<Vec<String>> {
         let (shared, io) = (&self.shared, &self.shared.io);
         let (ends_at, throttle) = (self.ends_at(), LogThrottle::new());
         loop {
-            let hello = callers.recv().await?;
+            let UnknownCaller { hello, is_proven } = callers.recv().await?;
             // Until then, the WAL may hold further members, or enable authentication.
             if shared.wait_current(GroupId::ROOT).await.is_err() {
                 continue;
@@ -105,7 +110,7 @@ impl<F: Frontend> CallerCheck<F> {
             let own = self.sole_member()?;
             let addrs: Vec<String> =
                 hello.peer_urls.iter().take(URLS_MAX).map(|url| address_of(url)).collect();
-            if io.net.authenticates_callers() {
+            if is_proven || io.net.authenticates_callers() {
                 return Some(addrs);
             }
             if io.clock.now() < ends_at && F::authenticates_clients(shared) != Some(true) {

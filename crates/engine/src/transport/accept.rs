@@ -7,7 +7,7 @@ use super::handshake::{
     Hello, HelloReply, Refusal, Side, StreamKind, Verdict, check_hello, precheck_hello,
 };
 use super::rate_limit;
-use super::state::{Context, Inner};
+use super::state::{Context, Inner, UnknownCaller};
 use super::tunnel;
 use super::wire::{
     FrameReader, HANDSHAKE_TIMEOUT, Stream, StreamError, dial, framing_for, greeting_bytes,
@@ -215,6 +215,13 @@ async fn run_handshake(
             book.pin(hello.from, hello.directory);
             verdict = Verdict::Accept;
         }
+        if verdict == Verdict::Accept
+            && !book.is_known(hello.from)
+            && !book.admits_unknown()
+            && let Some(callers) = inner.unknown_callers.get()
+        {
+            drop(callers.try_send(UnknownCaller { hello: hello.clone(), is_proven: true }));
+        }
         let answer = ctx.local.hello(hello.from, hello.kind, nonce);
         let answer = ctx.local.with_proofs(&book, Side::Acceptor, hello.nonce, answer);
         (verdict.clone(), HelloReply { hello: answer, verdict })
@@ -236,7 +243,7 @@ async fn run_handshake(
             _ => false,
         };
         if expects_another && let Some(callers) = inner.unknown_callers.get() {
-            drop(callers.try_send(hello.clone()));
+            drop(callers.try_send(UnknownCaller { hello: hello.clone(), is_proven: false }));
         }
         let message = match refusal {
             Refusal::ClusterIdMismatch { .. } => "request cluster ID mismatch",

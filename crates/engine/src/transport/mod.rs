@@ -57,3 +57,4 @@ pub use handshake::{
 pub use peers::{PeerCounters, PeerEvent, Peers, RefusedBy, StartError};
 pub use roster::Roster;
 pub use state::Tunnel;
+pub(crate) use state::UnknownCaller;

@@ -6,9 +6,9 @@ use super::dial;
 use super::dial_back::DialBacks;
 pub use super::event::{PeerEvent, RefusedBy, Sink};
 use super::frame::PeerFrame;
-use super::handshake::{Hello, LocalIdentity, StreamKind};
+use super::handshake::{LocalIdentity, StreamKind};
 use super::rate_limit::RateLimiter;
-use super::state::{Context, Counters, Inner, Peer, StreamQueue, Tunnel, lock};
+use super::state::{Context, Counters, Inner, Peer, StreamQueue, Tunnel, UnknownCaller, lock};
 use super::tunnel;
 use crate::io::{Io, TaskKind};
 use crate::types::{NodeId, limits};
@@ -145,9 +145,8 @@ impl Peers {
         Ok(())
     }
 
-    /// Returns the hellos of refused callers that have this cluster's ID, but expect another member
-    /// or data directory at this address. They prove nothing. Only the first call receives any.
-    pub(crate) fn unknown_callers(&self) -> mpsc::Receiver<Hello> {
+    /// Returns the unknown callers as they arrive. Only the first call receives any.
+    pub(crate) fn unknown_callers(&self) -> mpsc::Receiver<UnknownCaller> {
         let (sender, hellos) = mpsc::channel(UNKNOWN_CALLERS_MAX);
         let _ = self.inner.unknown_callers.set(sender);
         hellos

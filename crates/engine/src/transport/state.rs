@@ -183,6 +183,13 @@ struct InboundStream {
     from: Option<(NodeId, StreamKind, DirectoryMark)>,
 }
 
+/// A caller with this cluster's ID that is not in this member's list, or that expects another member.
+pub(crate) struct UnknownCaller {
+    pub hello: Hello,
+    /// Whether it knows this member's incarnation, and so has been in a cluster with this directory.
+    pub is_proven: bool,
+}
+
 pub(super) struct Inner {
     pub ctx: Arc<Context>,
     pub peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
@@ -192,7 +199,7 @@ pub(super) struct Inner {
     pub listeners: Mutex<Vec<TaskHandle>>,
     pub local_addrs: Mutex<Vec<String>>,
     pub stopped: AtomicBool,
-    pub unknown_callers: OnceLock<mpsc::Sender<Hello>>,
+    pub unknown_callers: OnceLock<mpsc::Sender<UnknownCaller>>,
     pub is_open: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
 }
 
