@@ -6,6 +6,7 @@ use crate::member::{KvFrontend, Shared};
 use quorate_engine::apply::snapshots::InstallStep;
 use quorate_engine::core::events::Event;
 use quorate_engine::multiraft::wire::NodeMessage;
+use quorate_engine::repair::RepairEvent;
 use quorate_engine::runtime::Observation;
 use quorate_engine::runtime::shared::lock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -65,6 +66,13 @@ pub(crate) fn observe(shared: &Shared, observation: Observation<'_, Keyspace>) {
 }
 
 fn report_event(shared: &Shared, event: Event) {
+    if let Event::Repair(event @ (RepairEvent::FileDeleted(_) | RepairEvent::FileRestored(_))) =
+        &event
+    {
+        let is_deleted = matches!(event, RepairEvent::FileDeleted(_));
+        lock(&shared.frontend.metrics.recent).file_deleted_at =
+            is_deleted.then(|| shared.io.clock.now());
+    }
     let (metrics, logger) = (&shared.frontend.metrics, &shared.frontend.logger);
     match event {
         Event::Raft(group, note) => logger.raft_event(group, &note),

@@ -2,9 +2,10 @@
 
 use super::facts::{Cluster, Member};
 use super::{Diagnosis, printable};
+use crate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use crate::telemetry::logger::bytes;
 use crate::telemetry::metrics::SLOW_FSYNC;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Number of Raft entries by which a member may lag before it is reported.
 const LAG_MAX: u64 = 5_000;
@@ -32,6 +33,7 @@ pub fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
     for member in &cluster.responding {
         damage(cluster, member, found);
         space(member, found);
+        uncompressed_size(member, found);
         fsync(member, found);
         notes(member, found);
     }
@@ -165,6 +167,13 @@ fn damage(cluster: &Cluster<'_>, member: &Member<'_>, found: &mut Diagnosis) {
 }
 
 fn space(member: &Member<'_>, found: &mut Diagnosis) {
+    if member.report.sum("quorate_storage_file_deleted") > 0.0 {
+        found.add(
+            "deleted-file",
+            format!("{} has a deleted file that it has no space to restore", member.label),
+            "free up space on its disk. Do not stop the member, because that loses the file",
+        );
+    }
     if let Some(remedy) = member.full_disk {
         found.add("disk-full", format!("{} has a full disk", member.label), remedy);
     }
@@ -176,6 +185,30 @@ fn space(member: &Member<'_>, found: &mut Diagnosis) {
             "raise the quota, or run `quorate ctl compaction REVISION` to discard old revisions. \
              To compact automatically, set --auto-compaction-retention",
         );
+    }
+}
+
+fn uncompressed_size(member: &Member<'_>, found: &mut Diagnosis) {
+    for [size, limit] in [
+        ["quorate_uncompressed_bytes", "quorate_uncompressed_limit_bytes"],
+        ["quorate_keyspace_uncompressed_bytes", "quorate_keyspace_uncompressed_limit_bytes"],
+    ] {
+        let limits: BTreeMap<_, _> =
+            member.report.series(limit).map(|it| (it.label("keyspace"), it.value)).collect();
+        for size in member.report.series(size) {
+            let name = size.label("keyspace");
+            let Some(limit) = limits.get(name).filter(|it| **it > 0.0 && size.value > 0.8 * **it)
+            else {
+                continue;
+            };
+            let name = printable(if name.is_empty() { DEFAULT_KEYSPACE } else { name });
+            let (label, percent) = (&member.label, size.value / limit * 100.0);
+            found.add(
+                "near-quota",
+                format!("keyspace {name} on {label} is at {percent:.0}% of its uncompressed limit"),
+                "raise the quota, or delete keys and compact the history. See docs/tuning.md",
+            );
+        }
     }
 }
 

@@ -342,3 +342,17 @@ fn two_addresses_of_one_process_are_merged_and_two_processes_are_not() {
         assert_eq!((reports.len(), kinds), (3 + expected.len(), expected));
     }
 }
+
+#[test]
+fn a_deleted_file_and_the_uncompressed_limit_are_reported() {
+    let mut all = healthy([1, 2, 3]);
+    all[0].export("quorate_storage_file_deleted 1");
+    for (name, bytes) in [("full", 90), ("small", 10)] {
+        let label = format!("{{keyspace=\"{name}\"}}");
+        all[0].export(&format!("quorate_keyspace_uncompressed_bytes{label} {bytes}"));
+        all[0].export(&format!("quorate_keyspace_uncompressed_limit_bytes{label} 100"));
+    }
+    let text = Diagnosis::of(&all.map(|it| it.report(false)), None).json().to_string();
+    assert!(text.contains("deleted-file") && text.contains("keyspace full on"), "{text}");
+    assert!(!text.contains("keyspace small"), "{text}");
+}

@@ -9,6 +9,9 @@ use std::time::Duration;
 
 /// The highest acceptable p99 of WAL fsync.
 pub const SLOW_FSYNC: Duration = Duration::from_millis(50);
+/// The engine repeats its report of a deleted file more often than this, until the file is restored or
+/// no longer needed.
+const DELETED_FILE_EXPIRY: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Fsyncs {
@@ -21,6 +24,8 @@ pub struct Recent {
     minute: u64,
     current: Fsyncs,
     previous: Fsyncs,
+    /// When a deleted file was last reported, unless one has been restored since.
+    pub file_deleted_at: Option<Mono>,
     clock_offsets: BTreeMap<NodeId, Duration>,
 }
 
@@ -60,6 +65,10 @@ impl Recent {
         let help = "Number of WAL fsyncs in the last one to two minutes that took over 50 ms.";
         let slow = self.current.slow + self.previous.slow;
         page.one("quorate_disk_recent_slow_fsyncs", Type::Gauge, help, slow);
+        let help =
+            "1 while a file of this member is deleted and there is no disk space to restore it.";
+        let is_deleted = self.file_deleted_at.is_some_and(|at| now.since(at) < DELETED_FILE_EXPIRY);
+        page.one("quorate_storage_file_deleted", Type::Gauge, help, u64::from(is_deleted));
         let name = "quorate_peer_clock_offset_seconds";
         let help = "Lower bound of the difference between the wall clocks of this member and a connected peer.";
         page.family(name, Type::Gauge, help);

@@ -33,6 +33,7 @@ use crate::core::effect::{Effect, publish};
 use crate::core::events::Event;
 use crate::io::{Clock, DiskLock, Mono, TaskHandle, TaskKind, biased_select};
 use crate::multiraft::output::{SoftState, Stepped};
+use crate::repair::RepairEvent;
 use crate::types::{GroupId, LogIndex, StorageError};
 use crate::workers::apply::{ApplyWorker, ApplyWorkerJob, ApplyWorkerStep};
 use crate::workers::store::{StoreJob, StoreStep, StoreWorker};
@@ -200,7 +201,13 @@ impl<F: Frontend> Router<F> {
                 answered.wake();
                 F::after_publish(shared, group);
             }
-            Effect::Report(Event::Repair(event)) => shared.on_repair_event(event),
+            Effect::Report(Event::Repair(event)) => {
+                // `RepairStatus` does not cover these.
+                if matches!(event, RepairEvent::FileDeleted(_) | RepairEvent::FileRestored(_)) {
+                    F::observe(shared, Observation::Event(Event::Repair(event.clone())));
+                }
+                shared.on_repair_event(event);
+            }
             Effect::Report(event) => F::observe(shared, Observation::Event(event)),
             Effect::Stop(reason) => shared.end(match reason {
                 StopReason::Asked => ExitReason::Asked,

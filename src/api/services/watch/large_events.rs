@@ -271,7 +271,7 @@ mod tests {
         let event = |n: usize| Event {
             kind: [EventKind::Put, EventKind::Delete][n % 2],
             kv: kv(n * 37),
-            prev_kv: (n % 3 > 0).then(|| kv(n)),
+            prev_kv: (!n.is_multiple_of(3)).then(|| kv(n)),
         };
         let all =
             EventRefs { revision: 300, events: (0..12).map(event).collect(), picked: Picked::All };
