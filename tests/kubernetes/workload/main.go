@@ -1,5 +1,5 @@
 // Command workload writes steadily to a kube-apiserver and journals every write. After a restore it compares the API
-// server's objects with that journal. notebook.sh runs it.
+// server's objects with that journal. recovery-drill.sh runs it.
 //
 //	workload FLAGS write     until it is killed
 //	workload FLAGS verify    once; on success the journal is cut back to the restored state

@@ -2,7 +2,7 @@
 # An etcd operator's routine from the first start to disaster recovery, with one binary linked as etcd, etcdctl and
 # etcdutl, under a kube-apiserver that writes steadily.
 #
-#   tests/kubernetes/notebook.sh
+#   tests/kubernetes/recovery-drill.sh
 #
 # All three members are lost and restored three times: from a snapshot, from a copy of member/snap/db, and from a
 # continuous backup. Each time workload/ compares the API server's objects with its journal of acknowledged writes.
@@ -31,7 +31,7 @@ if [ "${1:-}" != --in-namespace ]; then
     SERVER=${CARGO_TARGET_DIR:-$here/../../target}/release/quorate
   fi
   [ -x "$SERVER" ] || fail "SERVER=$SERVER is not an executable file"
-  run=$(mktemp -d "${TMPDIR:-/tmp}/quorate-notebook.XXXXXX")
+  run=$(mktemp -d "${TMPDIR:-/tmp}/quorate-recovery-drill.XXXXXX")
   mkdir "$run/bin"
   # A copy, so that a build during the run does not change the binary under test.
   cp "$SERVER" "$run/bin/quorate"
@@ -39,7 +39,7 @@ if [ "${1:-}" != --in-namespace ]; then
   (cd "$here/workload" && go test . >&2 && go build -o "$run/bin/workload" .)
   namespaces=(--net)
   [ "$(id -u)" = 0 ] || namespaces+=(--map-root-user)
-  PATH=$run/bin:$PATH exec unshare "${namespaces[@]}" "$here/notebook.sh" --in-namespace "$run"
+  PATH=$run/bin:$PATH exec unshare "${namespaces[@]}" "$here/recovery-drill.sh" --in-namespace "$run"
 fi
 
 run=$2
