@@ -13,6 +13,7 @@ mod catch_up;
 mod clean_shutdown;
 mod frontend;
 pub mod mailbox;
+mod outdated_copy;
 pub mod peers;
 mod probation;
 pub mod readiness;

@@ -1,6 +1,7 @@
 //! Starts and stops the tasks and peer connections of a member.
 
 use super::clean_shutdown::CleanShutdownFile;
+use super::outdated_copy::OutdatedFile;
 use super::peers::Streams;
 use super::probation::{CallerCheck, was_always_alone};
 use super::shared::{ExitReason, Shared, lock};
@@ -74,6 +75,12 @@ pub async fn start<F: Frontend>(
         .transpose()
         .map_err(|error| OpenError::Boot(error.into()))?;
 
+    let outdated = OutdatedFile::new(data_dir, incarnation);
+    let earlier_exit = outdated.read(&*io.disk, applier.root().members.len() > 1);
+    if let Some(reason) = earlier_exit.map_err(|error| OpenError::Boot(error.into()))? {
+        shared.end(reason);
+    }
+
     let streams = Streams::new(node);
     let local = LocalIdentity { cluster, node, incarnation, server_version, peer_urls };
     streams.start(io.clone(), local, listen, ask, &shared).await.map_err(OpenError::Peers)?;
@@ -105,7 +112,7 @@ pub async fn start<F: Frontend>(
         io.tasks.spawn("probation", TaskKind::Shared, Box::pin(check.run(peers.unknown_callers())));
     }
     let mut running = tasks::spawn(shared, engine, streams);
-    running.marker = Some(marker);
+    (running.marker, running.outdated) = (Some(marker), Some(outdated));
     Ok(running)
 }
 

@@ -22,6 +22,7 @@
 
 use super::clean_shutdown::{CleanShutdownFile, Position};
 use super::mailbox::Mailbox;
+use super::outdated_copy::OutdatedFile;
 use super::peers::Streams;
 use super::shared::{ExitReason, Shared, lock};
 use super::wake_queue::WakeBatch;
@@ -71,6 +72,7 @@ pub struct Running<F: Frontend> {
     log_ends: LogEnds,
     /// The clean-shutdown file. It is set by `start::start`, which knows the data directory.
     pub(super) marker: Option<CleanShutdownFile>,
+    pub(super) outdated: Option<OutdatedFile>,
     /// Keeps the data directory locked while the tasks run.
     _lock: Box<dyn DiskLock>,
 }
@@ -94,7 +96,11 @@ impl<F: Frontend> Running<F> {
     /// Returns the reason why the member is stopping. The call consumes the reason, so later calls
     /// return `ExitReason::Asked`. That is also the result if no reason was recorded.
     pub fn why(&self) -> ExitReason {
-        self.shared.take_end().unwrap_or(ExitReason::Asked)
+        let reason = self.shared.take_end().unwrap_or(ExitReason::Asked);
+        if let Some(file) = &self.outdated {
+            file.record(&*self.shared.io.disk, &reason);
+        }
+        reason
     }
 
     /// Returns the applied index and last log index of each replica that had caught up, for the
@@ -138,7 +144,7 @@ pub fn spawn<F: Frontend>(
         TaskKind::Shared,
         Box::pin(catch_up::run(shared.clone())),
     ));
-    Running { shared, tasks, streams, log_ends, marker: None, _lock: lock }
+    Running { shared, tasks, streams, log_ends, marker: None, outdated: None, _lock: lock }
 }
 
 fn now_ms(clock: &dyn Clock) -> u64 {
