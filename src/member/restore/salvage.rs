@@ -235,7 +235,14 @@ impl Directory {
                 wal_dir.display()
             )));
         }
-        let wal = OpenWal::open(disk, wal_dir, store.identity());
+        let wal = OpenWal::open(disk, wal_dir);
+        if wal.as_ref().is_ok_and(|it| !it.belongs_to(&store)) {
+            return Err(RestoreError::NoSource(format!(
+                "the WAL in {} does not belong to {}; pass that member's --wal-dir, or an empty directory if its WAL is lost",
+                wal_dir.display(),
+                path.display()
+            )));
+        }
         // If the newest checkpoint is damaged, the previous checkpoint may still be intact, because it
         // refers to partly different pages. Start from the previous checkpoint if it is intact and the
         // WAL has every entry since.

@@ -26,7 +26,7 @@ pub(super) struct OpenWal {
 }
 
 impl OpenWal {
-    pub fn open(disk: &Arc<dyn Disk>, dir: &Path, store: StoreIdentity) -> Result<OpenWal, String> {
+    pub fn open(disk: &Arc<dyn Disk>, dir: &Path) -> Result<OpenWal, String> {
         if !Wal::exists(&**disk, dir).unwrap_or(true) {
             return Err(format!("there is no WAL in {}", dir.display()));
         }
@@ -42,10 +42,7 @@ impl OpenWal {
         let overlay = Arc::new(OverlayDisk::new(disk.clone()));
         let scanned = Wal::scan_with_damage(overlay, dir, WalOptions::default());
         let (scan, logs) = scanned.map_err(without_advice)?;
-        let StoreIdentity { cluster, node, incarnation } = store;
-        if *scan.identity() != (WalIdentity { cluster, node, incarnation }) {
-            return Err(format!("the WAL in {} belongs to another data directory", dir.display()));
-        }
+
         let (damaged, has_invalid_tail) = (scan.damaged_entries(), scan.torn_tail().is_some());
         Ok(OpenWal {
             wal: scan.open().map_err(|error| error.to_string())?,
@@ -53,6 +50,11 @@ impl OpenWal {
             damaged,
             has_invalid_tail,
         })
+    }
+
+    pub fn belongs_to(&self, store: &Store) -> bool {
+        let StoreIdentity { cluster, node, incarnation } = store.identity();
+        *self.wal.identity() == WalIdentity { cluster, node, incarnation }
     }
 
     /// Returns whether the logs have every entry between the checkpoints `older` and `newer`.

@@ -38,7 +38,7 @@ fn filled(name: &str, members: usize) -> Cluster {
     cluster
 }
 
-fn store(member: &Member) -> PathBuf {
+pub fn store(member: &Member) -> PathBuf {
     member.data_dir.join("member/snap/db")
 }
 
@@ -52,7 +52,7 @@ fn segments(member: &Member) -> Vec<PathBuf> {
 
 /// Flips a bit in every occurrence of `text` in the first megabytes of the file, and returns their
 /// number.
-fn flip_in(path: &Path, text: &str) -> usize {
+pub fn flip_in(path: &Path, text: &str) -> usize {
     use std::io::Read as _;
     use std::os::unix::fs::FileExt as _;
     let file = std::fs::File::options().read(true).write(true).open(path).expect("a file");

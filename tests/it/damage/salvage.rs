@@ -183,6 +183,8 @@ fn several_directories_fill_each_others_gaps() {
     let file = cluster.dir.path().join("refused.db").display().to_string();
     utl(first, &["salvage", &file, &second, &second]).fails("twice");
     utl(first, &["salvage", &file, &second, "--wal-dir=wal"]).fails("one --wal-dir for each");
+    let swapped = second.replace("--data-dir", "--wal-dir") + "/member/wal";
+    utl(first, &["salvage", &file, &swapped]).fails("does not belong to");
     let mut foreign = restored;
     foreign.members[0].terminate();
     utl(&foreign.members[0], &["salvage", &file, &second]).fails("different clusters");
