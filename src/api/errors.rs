@@ -157,6 +157,10 @@ impl From<Refusal> for Status {
     fn from(refusal: Refusal) -> Status {
         match refusal {
             Refusal::Other(error) => error.into(),
+            Refusal::SharedPrefix => Status::invalid_argument(format!(
+                "quorate: the key shares too long a prefix with another key: the limit is {} bytes",
+                crate::kv::types::limits::SHARED_PREFIX_BYTES_MAX
+            )),
             Refusal::Uncompressed { bytes, limit } => Status::resource_exhausted(format!(
                 "quorate: the keyspace's uncompressed size would exceed its limit: {bytes} of \
                  {limit} bytes. Delete keys and compact, or raise the quota"

@@ -5,13 +5,14 @@
 //!
 //! A put with `ignore_value` stores the key's value again. The core, which checks the quota, cannot
 //! read that value, so it is measured here. Only a few such rewrites are in flight at a time, because
-//! none of them sees the growth of the others.
+//! none of them sees the growth of the others. The same holds for keys that could share a very long prefix.
 
 use super::{NodeHandle, Shared};
-use crate::kv::mvcc::{KeyspaceView, quota_cost, rewritten_keys};
+use crate::kv::mvcc::{KeyspaceView, long_keys, quota_cost, rewritten_keys};
 use crate::kv::types::limits::UNCOMPRESSED_QUOTAS_MAX;
 use crate::kv::types::{ApiError, Command, GroupId};
 use bytes::Bytes;
+use quorate_engine::apply::Pressure;
 use quorate_engine::core::quota::fits;
 use quorate_engine::io::until;
 use quorate_engine::runtime::shared::lock;
@@ -82,6 +83,8 @@ pub(super) fn open(shared: &Shared, group: GroupId, view: &KeyspaceView) -> Arc<
 /// Why a write may not be proposed.
 pub(crate) enum Refusal {
     Other(ApiError),
+    /// A new key would share more than `SHARED_PREFIX_BYTES_MAX` with another.
+    SharedPrefix,
     /// The keyspace's uncompressed size would be `bytes`.
     Uncompressed {
         bytes: u64,
@@ -124,9 +127,9 @@ impl NodeHandle {
         if cost == 0 || !has_caller && self.auth_enabled() {
             return Ok(None);
         }
-        let keys = rewritten_keys(command);
-        if !keys.is_empty() {
-            let (held, bytes) = Box::pin(self.admit_rewrites(keys)).await?;
+        let (rewritten, long) = (rewritten_keys(command), long_keys(command));
+        if !rewritten.is_empty() || !long.is_empty() {
+            let (held, bytes) = Box::pin(self.admit_keys(rewritten, long)).await?;
             (permit, cost) = (Some(held), cost.saturating_add(bytes));
         }
         let limit = self.uncompressed_limit(self.growth().quota_bytes.load(Ordering::Relaxed));
@@ -145,34 +148,68 @@ impl NodeHandle {
         Err(Refusal::Uncompressed { bytes: bytes.saturating_add(cost), limit })
     }
 
-    /// Checks that the quotas and the disk have space for another copy of the values of `keys`. Returns
-    /// their uncompressed size.
-    async fn admit_rewrites(
+    /// Checks that the quotas and the disk have space for another copy of the values of `keys`, and
+    /// that the key index can take the `long` keys. Returns the values' uncompressed size.
+    async fn admit_keys(
         &self,
         mut keys: Vec<Bytes>,
-    ) -> Result<(SemaphorePermit<'_>, u64), ApiError> {
-        let permit = self.growth().rewrites.acquire_many(keys.len().min(REWRITES_MAX) as u32);
+        long: Vec<Bytes>,
+    ) -> Result<(SemaphorePermit<'_>, u64), Refusal> {
+        let permits = if long.is_empty() { keys.len().min(REWRITES_MAX) } else { REWRITES_MAX };
+        let permit = self.growth().rewrites.acquire_many(permits as u32);
         let permit = until(&*self.shared.io.clock, self.now() + REWRITE_WAIT_MAX, permit).await;
         let permit = permit.and_then(Result::ok).ok_or(ApiError::TooManyRequests)?;
-        if keys.len() > 1 {
+        if permits > 1 {
             // An earlier txn may still be running, although its request has ended.
             self.read_barrier().await?;
         }
         let (view, mut sum) = (self.view(), (0_u64, 0_u64));
         let measured = self.run_in_slices(move || {
-            let Some(key) = keys.pop() else { return Some(Ok(sum)) };
+            let Some(key) = keys.pop() else {
+                return Some(view.would_share_long_prefix(&long).map(|it| (sum, it)));
+            };
             let add = |(stored, whole)| sum = (sum.0 + stored, sum.1.saturating_add(whole));
             view.version_bytes(key).map(add).err().map(Err)
         });
-        let (stored, uncompressed) =
+        let ((stored, uncompressed), shares_prefix) =
             measured.await?.map_err(|error| self.read_failed(error.into()))?;
+        if shares_prefix {
+            return Err(Refusal::SharedPrefix);
+        }
         let pressure = *lock(&self.shared.pressure);
-        let has_space = fits(stored, pressure.in_use_bytes, self.shared.frontend.quota_bytes)
-            && fits(stored, self.view().bytes(), self.growth().quota_bytes.load(Ordering::Relaxed))
-            && stored <= pressure.free_bytes / 2;
-        if stored > UNCHECKED_BYTES && !has_space {
-            return Err(ApiError::NoSpace);
+        let quotas =
+            [self.shared.frontend.quota_bytes, self.growth().quota_bytes.load(Ordering::Relaxed)];
+        if !can_rewrite(stored, &self.view(), pressure, quotas) {
+            return Err(ApiError::NoSpace.into());
         }
         Ok((permit, uncompressed))
     }
+}
+
+/// Returns whether `bytes` of values may be stored again, under the quotas of the member and of the
+/// keyspace.
+fn can_rewrite(
+    bytes: u64,
+    view: &KeyspaceView,
+    pressure: Pressure,
+    [member, keyspace]: [u64; 2],
+) -> bool {
+    bytes <= UNCHECKED_BYTES
+        || fits(bytes, pressure.in_use_bytes, member)
+            && fits(bytes, view.bytes(), keyspace)
+            && bytes <= pressure.free_bytes / 2
+}
+
+/// Like the check of rewrites in `admit_growth`, for the simulator's synchronous members.
+#[cfg(feature = "inside")]
+#[doc(hidden)]
+pub fn admits_rewrites(
+    command: &Command,
+    view: &KeyspaceView,
+    pressure: Pressure,
+    quota_bytes: u64,
+) -> Result<bool, crate::kv::types::StorageError> {
+    let sizes =
+        rewritten_keys(command).into_iter().map(|key| view.version_bytes(key).map(|it| it.0));
+    Ok(can_rewrite(sizes.sum::<Result<u64, _>>()?, view, pressure, [quota_bytes, 0]))
 }

@@ -24,6 +24,8 @@ pub mod watches;
 pub(crate) mod tests;
 
 pub use frontend::Observer;
+#[cfg(feature = "inside")]
+pub use growth::admits_rewrites;
 pub use restore::{RestoreConfig, RestoreError, RestoreSource, StoreSource, restore};
 pub use start::Running;
 pub use watches::{WatchRegistry, WatchStream};

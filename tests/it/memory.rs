@@ -52,10 +52,22 @@ impl Capped {
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         it.cluster.members[0].terminate();
         it.start();
-        std::fs::write(format!("/proc/{}/clear_refs", it.member().pid()), "5")
-            .expect("the peak is reset");
-        it.idle_bytes = it.peak_bytes();
+        it.reset_peak();
         it
+    }
+
+    fn reset_peak(&mut self) {
+        std::fs::write(format!("/proc/{}/clear_refs", self.member().pid()), "5")
+            .expect("the peak is reset");
+        self.idle_bytes = self.peak_bytes();
+    }
+
+    async fn wait_for_keys(&self, count: i64) {
+        let request = pb::RangeRequest { count_only: true, ..range("k", "l") };
+        crate::space::until("the command is applied", || async {
+            self.kv.clone().range(request.clone()).await.is_ok_and(|it| it.get_ref().count == count)
+        })
+        .await;
     }
 
     async fn with_values(name: &str, value: String) -> Capped {
@@ -313,6 +325,97 @@ async fn long_keys() {
 }
 
 #[tokio::test]
+async fn keys_with_a_huge_common_prefix() {
+    let mut it = Capped::with("memory-prefix", std::iter::empty()).await;
+    let stem = "k".repeat(1_500_000);
+    let numbered =
+        |n: usize| pb::PutRequest { lease: 1, ..put(&format!("{stem}{:02}", n * 7 % 40), "") };
+    let mut accepted = 0;
+    let refused = loop {
+        match it.kv.put(numbered(accepted)).await {
+            Ok(_) => accepted += 1,
+            Err(refused) => break refused,
+        }
+        assert!(accepted < 40, "no key is refused");
+    };
+    assert!(accepted > 1 && refused.message().contains("too long a prefix"), "{refused}");
+    it.kv.put(put(&format!("a{stem}"), "")).await.expect("a long key without a long prefix");
+    it.kv.put(numbered(0)).await.expect("an existing key");
+    let pair =
+        ["x", "y"].map(|end| Op::RequestPut(put(&format!("b{}{end}", &stem[..300_000]), "")));
+    assert_eq!(
+        it.kv.txn(txn(pair)).await.expect_err("a shared prefix").code(),
+        Code::InvalidArgument
+    );
+    it.reset_peak();
+    it.leases().lease_revoke(pb::LeaseRevokeRequest { id: 1 }).await.expect("a revocation");
+    it.check("a revocation");
+}
+
+/// Release 0.2 accepted such txns, as the second member does here.
+#[tokio::test]
+async fn a_replica_gets_past_a_txn_with_the_most_operations() {
+    let mut cluster = Cluster::prepare("memory-operations", 2, &FLAGS);
+    cluster.members[1].add_flag("--max-txn-ops=4096");
+    cluster.members[1].start();
+    let mut sender = Kv::new(channel(&cluster.members[1].client()));
+    let mut it = Capped { kv: sender.clone(), cluster, idle_bytes: 0 };
+    it.start();
+    it.reset_peak();
+    let nest = |op, count| Op::RequestTxn(txn(vec![op; count]));
+    let deletes = [22, 22, 22, 20].into_iter().fold(Op::RequestDeleteRange(delete("a", "")), nest);
+    let sent =
+        tokio::spawn(async move { sender.txn(txn([deletes, Op::RequestPut(put("k", ""))])).await });
+    it.wait_for_keys(1).await;
+    sent.abort();
+    let bytes = it.peak_bytes() - it.idle_bytes;
+    println!("the most operations: {} MiB", bytes >> 20);
+    assert!(bytes < (4 + 160) << 20);
+}
+
+#[tokio::test]
+async fn json_replies_and_an_expiring_lease() {
+    let value = "v".repeat(VALUE_BYTES);
+    let mut it = Capped::with_values("memory-expiry", value).await;
+    let all = format!(r#"{{"key":"{}","range_end":"{}"}}"#, b64("k"), b64("l"));
+    let (status, reply) = HttpClient::new(&it.member().client()).post("/v3/kv/range", &all);
+    assert!(status == 200 && reply.len() > KEYS * VALUE_BYTES, "{status}");
+    it.check("a JSON reply");
+
+    it.leases().lease_grant(pb::LeaseGrantRequest { id: 2, ttl: 3 }).await.expect("a lease");
+    let attach = |n| pb::PutRequest { ignore_lease: false, lease: 2, ..rewrite(n, false) };
+    let (revision, _) = it.txn((0..KEYS).map(attach).map(Op::RequestPut)).await;
+    let start_revision = revision + 1;
+    let previous = pb::WatchCreateRequest { prev_kv: true, start_revision, ..watch_all() };
+    assert_eq!(receive(&mut watch(it.channel(), previous, 2).await).await, (1, KEYS, KEYS));
+    it.check("an expiry with previous values");
+}
+
+#[tokio::test]
+async fn permission_checks_on_all_keys_of_a_lease() {
+    let tail = "k".repeat(200_000);
+    let puts = (0..400).map(|n| pb::PutRequest { lease: 1, ..put(&(key(n) + &tail), "") });
+    let it = Capped::with("memory-permissions", puts).await;
+    for command in [
+        "user add root:secret",
+        "user add tenant:secret",
+        "role add writer",
+        "role grant-permission writer readwrite k l",
+        "user grant-role tenant writer",
+        "auth enable",
+        "--user=tenant:secret put k v --lease=1",
+        "--user=tenant:secret lease keep-alive --once 1",
+        "--user=tenant:secret lease list",
+        "--user=tenant:secret lease revoke 1",
+        "--user=root:secret auth disable",
+    ] {
+        it.ctl(&Vec::from_iter(command.split(' ')));
+        it.check(command);
+    }
+    it.wait_for_keys(0).await;
+}
+
+#[tokio::test]
 async fn hashes_snapshots_clones_gzip_and_sorts() {
     let mut it = Capped::with_values("memory-copies", "v".repeat(VALUE_BYTES)).await;
     it.ctl(&["endpoint", "hashkv"]);
@@ -356,6 +459,8 @@ async fn the_uncompressed_size_is_reported_and_limited() {
         (metric("uncompressed_bytes") / 100_000, metric("uncompressed_limit_bytes")),
         (288, 30_000_000)
     );
+    crate::diagnostics::verdict::Verdict::expect(&cluster.endpoints(), &[], "near-quota")
+        .says("of its uncompressed limit");
     let by_txn = kv.txn(txn(rewrites(false))).await.expect_err("beyond the limit");
     for _ in 0..9 {
         kv.put(put("k", &value)).await.expect("within the limit");

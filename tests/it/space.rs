@@ -1,7 +1,7 @@
 //! Tests that running out of space never leaves a member stuck. An exceeded quota, an oversized
 //! store file and a full disk are each resolved by the usual runbook commands, or automatically.
 
-mod full_disk;
+pub mod full_disk;
 
 use crate::client::Client;
 use crate::harness::{Cluster, Etcdctl, Member, TempDir, free_port, http_get, is_quorate};
@@ -20,7 +20,7 @@ async fn sizes(client: &Client) -> (i64, i64) {
     (status.db_size, status.db_size_in_use)
 }
 
-async fn until<F: Future<Output = bool>>(what: &str, mut done: impl FnMut() -> F) {
+pub async fn until<F: Future<Output = bool>>(what: &str, mut done: impl FnMut() -> F) {
     let begun = Instant::now();
     while !done().await {
         assert!(begun.elapsed() < LIMIT, "not within {LIMIT:?}: {what}");
@@ -158,11 +158,11 @@ async fn a_defragmentation_stops_nobody_and_runs_alone() {
 }
 
 /// A small mounted file system, which is unmounted on drop.
-struct SmallDisk(PathBuf);
+pub struct SmallDisk(pub PathBuf);
 
 impl SmallDisk {
     /// Mounts a tmpfs of this size below `dir`. The test needs `#[requires(mount)]`.
-    fn new(dir: &Path, megabytes: u32) -> SmallDisk {
+    pub fn new(dir: &Path, megabytes: u32) -> SmallDisk {
         SmallDisk::mount(dir, &["-t", "tmpfs", "-o", &format!("size={megabytes}m")])
     }
 

@@ -14,6 +14,7 @@ use crate::kv::types::command::RangeRequest;
 use crate::kv::types::reply::KeyValue;
 use crate::kv::types::{ApiError, KeyRange, Revision, StorageError};
 use quorate_raft::buggify;
+use std::sync::Arc;
 
 /// Once a reply holds this many bytes of previous key-value pairs, the other pairs are deferred.
 const PREVIOUS_BYTES_MAX: usize = 256 << 10;
@@ -21,7 +22,9 @@ const PREVIOUS_BYTES_MAX: usize = 256 << 10;
 /// A range read that apply has deferred, with the state that it must see.
 #[derive(Clone, Debug)]
 pub struct DeferredRange {
-    reads: TreeReader,
+    /// Shared, because one txn can have very many ranges.
+    reads: Arc<TreeReader>,
+    hidden_from: Option<Revision>,
     request: RangeRequest,
 }
 
@@ -31,7 +34,9 @@ impl DeferredRange {
         // This cannot fail, because `TreeReader::preflight` checked the revision before the read
         // was deferred.
         let at = self.reads.resolve(self.request.revision)?;
-        Ok(RangeRead::new(Source::State(self.reads), self.request, at))
+        let reads =
+            TreeReader { hidden_from: self.hidden_from, ..Arc::unwrap_or_clone(self.reads) };
+        Ok(RangeRead::new(Source::State(reads), self.request, at))
     }
 }
 
@@ -48,7 +53,7 @@ impl Eq for DeferredRange {}
 #[derive(Debug, Default)]
 pub(super) struct DeferredReads {
     /// The state before the command's first change, if a read needs it.
-    before: Option<TreeReader>,
+    before: Option<Arc<TreeReader>>,
     /// Each read, with the number of changes that precede it.
     requests: Vec<(i64, RangeRequest)>,
     /// Bytes of previous key-value pairs that were not deferred.
@@ -59,7 +64,7 @@ impl Write<'_> {
     /// Defers a read of the state at this point of the command.
     pub(super) fn defer(&mut self, request: RangeRequest) {
         if self.state.sub == 0 && self.state.late.before.is_none() {
-            self.state.late.before = Some(self.keyspace.reads(self.visible_revision()));
+            self.state.late.before = Some(Arc::new(self.keyspace.reads(self.visible_revision())));
         }
         self.state.late.requests.push((self.state.sub, request));
     }
@@ -85,14 +90,14 @@ impl Write<'_> {
         let DeferredReads { before, requests, .. } = std::mem::take(&mut self.state.late);
         let (main, changes, mut after) = (self.state.main, self.state.sub, None);
         let range = |(sub, request)| {
-            let reads = match &before {
-                Some(before) if sub == 0 => before.clone(),
-                _ => TreeReader {
-                    hidden_from: (sub < changes).then_some(Revision::new(main, sub)),
-                    ..after.get_or_insert_with(|| self.keyspace.reads(main)).clone()
-                },
+            let (reads, hidden_from) = match &before {
+                Some(before) if sub == 0 => (before.clone(), None),
+                _ => (
+                    after.get_or_insert_with(|| Arc::new(self.keyspace.reads(main))).clone(),
+                    (sub < changes).then_some(Revision::new(main, sub)),
+                ),
             };
-            DeferredRange { reads, request }
+            DeferredRange { reads, hidden_from, request }
         };
         requests.into_iter().map(range).collect()
     }

@@ -122,7 +122,7 @@ pub use txn::TxnRead;
 #[cfg(any(test, feature = "inside"))]
 pub use txn::complete;
 pub use view::KeyspaceView;
-pub(crate) use work::rewritten_keys;
+pub(crate) use work::{long_keys, rewritten_keys};
 
 use super::auth::AuthState;
 use super::types::command::AlarmKind;

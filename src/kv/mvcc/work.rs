@@ -9,7 +9,10 @@ use super::lease::LeaseKeysRead;
 use super::range::{Versions, Walk, WalkStep};
 use super::record::Record;
 use super::{Keyspace, KeyspaceView};
-use crate::kv::types::command::{Command, Compare, CompareTarget, RequestOp, TxnRequest};
+use crate::kv::types::command::{
+    Command, Compare, CompareTarget, PutRequest, RequestOp, TxnRequest,
+};
+use crate::kv::types::limits::{SHARED_PREFIX_BYTES_MAX, SMALL_INDEX_BYTES};
 use crate::kv::types::{KeyRange, StorageError};
 use bytes::Bytes;
 
@@ -146,19 +149,28 @@ impl Keyspace {
 
 /// Returns the keys whose stored values `command` may write again (`ignore_value`).
 pub(crate) fn rewritten_keys(command: &Command) -> Vec<Bytes> {
-    fn add(txn: &TxnRequest, keys: &mut Vec<Bytes>) {
+    keys_of_puts(command, |put| put.ignore_value)
+}
+
+/// Returns the keys that `command` may put, and that are long enough to share too long a prefix.
+pub(crate) fn long_keys(command: &Command) -> Vec<Bytes> {
+    keys_of_puts(command, |put| put.key.len() > SHARED_PREFIX_BYTES_MAX)
+}
+
+fn keys_of_puts(command: &Command, is_wanted: fn(&PutRequest) -> bool) -> Vec<Bytes> {
+    fn add(txn: &TxnRequest, is_wanted: fn(&PutRequest) -> bool, keys: &mut Vec<Bytes>) {
         for op in txn.success.iter().chain(&txn.failure) {
             match op {
-                RequestOp::Put(put) if put.ignore_value => keys.push(put.key.clone()),
-                RequestOp::Txn(nested) => add(nested, keys),
+                RequestOp::Put(put) if is_wanted(put) => keys.push(put.key.clone()),
+                RequestOp::Txn(nested) => add(nested, is_wanted, keys),
                 _ => {}
             }
         }
     }
     let mut keys = Vec::new();
     match command {
-        Command::Put(put) if put.ignore_value => keys.push(put.key.clone()),
-        Command::Txn(txn) => add(txn, &mut keys),
+        Command::Put(put) if is_wanted(put) => keys.push(put.key.clone()),
+        Command::Txn(txn) => add(txn, is_wanted, &mut keys),
         _ => {}
     }
     // A key can occur in several branches, of which only one runs.
@@ -168,6 +180,26 @@ pub(crate) fn rewritten_keys(command: &Command) -> Vec<Bytes> {
 }
 
 impl KeyspaceView {
+    /// Returns whether adding `keys`, a result of `long_keys`, would exceed `SHARED_PREFIX_BYTES_MAX`.
+    pub(crate) fn would_share_long_prefix(&self, keys: &[Bytes]) -> Result<bool, StorageError> {
+        let index = &self.reads().by_key;
+        if index.bytes() <= SMALL_INDEX_BYTES {
+            return Ok(false);
+        }
+        for key in keys {
+            if index.get(key)?.is_some() {
+                continue;
+            }
+            let (prefix, mut cursor) = (&key[..=SHARED_PREFIX_BYTES_MAX], index.cursor_once());
+            cursor.seek(prefix)?;
+            let stored = cursor.next()?.map(|(key, ..)| key);
+            if keys.iter().chain(&stored).any(|other| other != key && other.starts_with(prefix)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Returns the size of the latest version of `key` in bytes, as it is stored and uncompressed.
     pub(crate) fn version_bytes(&self, key: Bytes) -> Result<(u64, u64), StorageError> {
         let Some(item) = self.reads().by_key.get(&key)? else { return Ok((0, 0)) };

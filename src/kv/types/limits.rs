@@ -41,3 +41,8 @@ pub const WATCHERS_MAX: usize = 262_144;
 /// A keyspace's uncompressed size may be this many times its quota. Kubernetes objects, JSON and
 /// text compress by far less.
 pub(crate) const UNCOMPRESSED_QUOTAS_MAX: u64 = 100;
+/// In a large key index, two keys may share a prefix of at most this size. Inner nodes hold such
+/// prefixes, and a write copies one node on each level.
+pub(crate) const SHARED_PREFIX_BYTES_MAX: usize = 256 << 10;
+/// A key index of at most this size has too few levels for shared prefixes to matter.
+pub(crate) const SMALL_INDEX_BYTES: u64 = 8 << 20;

@@ -13,7 +13,7 @@ use std::path::PathBuf;
 const EXCEEDED: &str = "etcdserver: mvcc: database space exceeded";
 
 /// Fills the disk with another file, and returns its path.
-fn fill(disk: &SmallDisk) -> PathBuf {
+pub fn fill(disk: &SmallDisk) -> PathBuf {
     let path = disk.0.join("filler");
     let mut file = std::fs::File::create(&path).expect("a file");
     while file.write_all(&[1; 1 << 16]).is_ok() {}

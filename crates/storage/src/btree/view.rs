@@ -131,6 +131,11 @@ impl View {
     pub fn live(&self) -> u64 {
         self.0.root.live
     }
+    /// Returns the size of the tree's pages in bytes, without its overwrite buffer.
+    #[doc(hidden)]
+    pub fn bytes(&self) -> u64 {
+        self.0.root.pages.unsigned_abs() * super::page::PAGE_BYTES as u64
+    }
 
     /// Counts the entries between the bounds whose `live` flag is set. This takes at most two
     /// root-to-leaf descents, however large the range is.
