@@ -232,7 +232,7 @@ impl Client {
             OpKind::DeleteRange => Call::Write(Command::DeleteRange(self.delete_range(plan))),
             // Only `member::growth` counts rewritten values against a quota, and the `members` tier does not
             // run that async code.
-            OpKind::Txn if self.nth.is_multiple_of(REWRITE_ONE_IN) && plan.quota_bytes == 0 => {
+            OpKind::Txn if self.nth.is_multiple_of(REWRITE_ONE_IN) => {
                 Call::Write(Command::Txn(self.rewrite(plan)))
             }
             OpKind::Txn => {

@@ -268,7 +268,7 @@ impl Client {
     /// them. These are the runs in which only the values' size makes the rewrite a large command.
     pub(super) fn expanding_txn(&mut self, plan: &Plan) -> Option<TxnRequest> {
         let is_due = self.id < 2 && (10..=12).contains(&self.nth) && plan.ops[&OpKind::Txn] > 0;
-        if !is_due || plan.quota_bytes > 0 || plan.in_step || plan.buffer_bytes() < 1 << 20 {
+        if !is_due || plan.in_step || plan.buffer_bytes() < 1 << 20 {
             return None;
         }
         if self.nth > 10 {

@@ -270,6 +270,20 @@ impl World {
         if self.slots[m].live.is_none() {
             return Ok(());
         }
+        if let (Call::Write(command), quota @ 1..) = (&**what, self.plan.quota_bytes)
+            && let Some(view) = self.live(m).view(group)
+        {
+            match quorate::member::admits_rewrites(
+                command,
+                &view,
+                self.live(m).applier().pressure(),
+                quota,
+            ) {
+                Ok(true) => {}
+                Ok(false) => return self.refuse(call, ApiError::NoSpace, true),
+                Err(error) => return self.read_failed(m, Some(call), &error),
+            }
+        }
         let phase = self.live(m).root().catalogue.phase(group);
         let is_closed = phase != Phase::Serving || is_corrupted("suspended-served");
         if is_closed && !what.is_serializable() {

@@ -91,7 +91,7 @@ impl World {
     pub(super) fn empty_disk(&mut self, member: usize) {
         let slot = &mut self.slots[member];
         if slot.full_until_us <= self.now_us {
-            slot.full_until_us = 0;
+            (slot.full_until_us, slot.has_raced_with_copy) = (0, false);
             slot.disk.set_capacity(None);
             slot.disk.delete_copies();
         }
@@ -114,11 +114,14 @@ impl World {
 
     /// Stops a member after an out-of-space error, and restarts it once there is space.
     ///
-    /// A full disk may make startup fail, but must never stop a running member. The exception is an
-    /// injected disk error, which can fail a write even though its space was reserved.
+    /// A full disk may make startup fail, but must never stop a running member. The exceptions are an
+    /// injected disk error and a copy that shares blocks, which can fail a write even though its
+    /// space was reserved.
     pub fn stop_for_space(&mut self, m: usize, doing: &str, error: &StorageError) -> Checked {
         ensure!(
-            doing == "boot" || self.slots[m].armed_disk_fault.is_some(),
+            doing == "boot"
+                || self.slots[m].has_raced_with_copy
+                || self.slots[m].armed_disk_fault.is_some(),
             "storage-error",
             "member {m} stopped because its disk is full, during {doing}: {error}"
         );

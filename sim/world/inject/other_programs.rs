@@ -40,10 +40,11 @@ impl World {
         Ok(())
     }
 
-    /// Shares the blocks of the member's files under `path` with a copy, unless a checkpoint is
-    /// running. A copy takes away the space that this checkpoint has reserved (docs/disk-full.md).
+    /// Shares the blocks of the member's files under `path` with a copy. That takes away the space
+    /// which a running checkpoint has reserved (docs/disk-full.md).
     pub(super) fn copy_files(&mut self, m: usize, path: &str) {
-        if self.slots[m].live.as_ref().is_some_and(|it| !it.applier().is_checkpoint_running()) {
+        if let Some(live) = &self.slots[m].live {
+            self.slots[m].has_raced_with_copy |= live.applier().is_checkpoint_running();
             self.slots[m].disk.share_blocks(path);
             self.report.faults.fired(Fault::SharedBlocks);
             self.note(|| format!("{m}: a copy shares the blocks of {path}"));
@@ -53,6 +54,11 @@ impl World {
     fn copy_and_fill(&mut self, m: usize, rng: &mut Prng) -> Checked {
         let for_us = 2 * (NOTICE_US + self.plan.timeout_us) + SECOND;
         let until_us = self.now_us + for_us;
+        if rng.chance(1, 3) {
+            // The member has no time to notice that its WAL is shared.
+            self.copy_files(m, WAL_DIR);
+            self.slots[m].has_raced_with_copy = true;
+        }
         self.fill_disk(m, rng.below(2) * rng.below(self.plan.segment_bytes), for_us);
         self.put_filler_and_wait()?;
         self.copy_files(m, "/data");
