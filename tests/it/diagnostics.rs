@@ -1,6 +1,7 @@
 //! Tests the diagnostic commands and metrics that etcd does not have.
 
 mod failures;
+mod hosts;
 mod operations;
 pub mod verdict;
 

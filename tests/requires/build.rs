@@ -28,6 +28,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             find("chromedriver").is_some(),
             "needs chromedriver (Debian package chromium-driver)",
         ),
+        ("strace", find("strace").is_some(), "needs strace (Debian package strace)"),
+        ("faketime", find("faketime").is_some(), "needs faketime (Debian package faketime)"),
         ("nm", find("nm").is_some(), "needs nm (Debian package binutils)"),
         ("openssl", find("openssl").is_some(), "needs openssl (Debian package openssl)"),
     ];

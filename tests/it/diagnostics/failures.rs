@@ -1,19 +1,18 @@
 //! What `diagnose` reports for the failures of docs/failures.md, from every endpoint, with and
-//! without auth. The unit tests of `api::diagnosis` cover every row, including those that need a
-//! faulty disk, clock or network.
+//! without auth. `hosts` has the rows that need a faulty disk, clock or network.
 
 use super::verdict::{FLAGS, ROOT, Verdict, enable_auth, eventually, signal, two_leaders};
 use crate::harness::{Cluster, Member, WAIT_TIMEOUT, http_get};
 use crate::keyspaces::{ctl, ok};
 
-struct Scene {
-    cluster: Cluster,
+pub struct Scene {
+    pub cluster: Cluster,
     has_auth: bool,
 }
 
 impl Scene {
     /// Runs `scenario` on a cluster without auth and on one with auth.
-    fn run(name: &str, scenario: fn(Scene)) {
+    pub fn run(name: &str, scenario: fn(Scene)) {
         std::thread::scope(|scope| {
             for has_auth in [false, true] {
                 scope.spawn(move || {
@@ -31,9 +30,8 @@ impl Scene {
     /// Expects `kinds` from each member in `from` alone, and from the list of all endpoints. With
     /// auth, they must also be reported to a client without credentials.
     #[track_caller]
-    fn expect(&self, from: &[usize], kinds: &str) -> Verdict {
-        let (all, flags) =
-            (self.cluster.endpoints(), Vec::from_iter(self.has_auth.then_some(ROOT)));
+    pub fn expect(&self, from: &[usize], kinds: &str) -> Verdict {
+        let (all, flags) = (self.cluster.endpoints(), self.flags());
         for at in from {
             Verdict::expect(&self.cluster.members[*at].client(), &flags, kinds);
         }
@@ -43,7 +41,12 @@ impl Scene {
         Verdict::expect(&all, &flags, kinds)
     }
 
-    fn member(&mut self, at: usize) -> &mut Member {
+    /// Returns the flags with which a tool has all permissions.
+    pub fn flags(&self) -> Vec<&'static str> {
+        Vec::from_iter(self.has_auth.then_some(ROOT))
+    }
+
+    pub fn member(&mut self, at: usize) -> &mut Member {
         &mut self.cluster.members[at]
     }
 }
