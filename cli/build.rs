@@ -8,7 +8,7 @@ use std::process::Command;
 use std::{env, fs};
 
 /// The source files and directories of the binaries, relative to the repository root.
-const SOURCES: [&str; 11] = [
+const SOURCES: [&str; 12] = [
     "Cargo.lock",
     "Cargo.toml",
     "build.rs",
@@ -18,6 +18,7 @@ const SOURCES: [&str; 11] = [
     "crates/engine",
     "crates/raft",
     "crates/storage",
+    "crates/tls",
     "proto/generated",
     "src",
 ];

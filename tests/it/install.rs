@@ -115,6 +115,7 @@ fn the_published_packages_hold_what_their_builds_read() {
         ),
         ("quorate-raft", ["src/lib.rs", "src/replica.rs", "src/types/mod.rs"]),
         ("quorate-storage", ["src/lib.rs", "src/btree/mod.rs", "src/wal/mod.rs"]),
+        ("quorate-tls", ["src/lib.rs", "src/verify.rs", "src/x509/mod.rs"]),
         ("quorate-engine", ["src/lib.rs", "src/machine.rs", "src/core/mod.rs"]),
         ("quorate-cli", ["src/main.rs", "src/bin/quoratectl.rs", "src/bin/quorateutl.rs"]),
     ] {

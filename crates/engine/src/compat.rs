@@ -39,14 +39,6 @@ impl crate::multiraft::host::Host {
     }
 }
 
-impl crate::tls::TlsOptions {
-    #[doc(hidden)]
-    #[deprecated(note = "use `is_enabled`")]
-    pub fn is_on(&self) -> bool {
-        Self::is_enabled(self)
-    }
-}
-
 impl crate::transport::LocalIdentity {
     #[doc(hidden)]
     #[deprecated(note = "use `with_proofs`")]

@@ -2,11 +2,11 @@
 //! bytes show which of them the client speaks.
 #![allow(clippy::disallowed_methods, reason = "the handshake timeout uses the real clock")]
 
-use super::certificate::CertificateSummary;
 use super::context::{Port, TlsContext, linger, reject};
 use super::stream::{AcceptedConnection, Peekable, Stream};
 use crate::io::LogLimiter;
 use crate::io::sockets::{AcceptedSocket, Origin, Socket};
+use quorate_tls::CertificateSummary;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;

@@ -2,16 +2,15 @@
 //! handshakes.
 #![allow(clippy::disallowed_methods, reason = "the linger timeout uses the real clock")]
 
-use super::TlsOptions;
-use super::certificate::{CertificateSummary, RejectReason};
-pub use super::files::ActiveConfig;
-use super::files::Files;
-use super::stream::{AcceptedConnection, Peekable, Secure, Stream, with_go_wording};
-use super::verify::{Rejection, Verifier};
-use super::x509::Usage;
-use super::{ReverseDns, peer_address, suites};
+use super::stream::{AcceptedConnection, Peekable, Secure, Stream};
 use crate::io::LogLimiter;
 use crate::io::sockets::{Origin, Socket};
+pub use quorate_tls::ActiveConfig;
+use quorate_tls::peer_address::{self, ReverseDns};
+use quorate_tls::{
+    CertificateSummary, Files, RejectReason, Rejection, TlsOptions, Usage, Verifier, suites,
+    with_go_wording,
+};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{ServerName, UnixTime};
 use rustls::sign::SingleCertAndKey;
@@ -175,10 +174,7 @@ impl TlsContext {
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(pair)));
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        config.session_storage = active.sessions.clone();
-        if let Some(tickets) = &active.tickets {
-            config.ticketer = tickets.clone();
-        }
+        active.enable_resumption(&mut config);
         Ok(config)
     }
 

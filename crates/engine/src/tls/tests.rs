@@ -2,14 +2,13 @@
 //! server, in `tests/it/tls.rs`.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "real sockets and files")]
 
-mod certificates;
-
 use super::net::http_channel;
 use super::*;
 use crate::codec::frame::put_frame;
 use crate::io::sockets::SocketOptions;
 use crate::io::{Listener, Net};
 use bytes::{Bytes, BytesMut};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

@@ -1,7 +1,7 @@
 //! Private keys and signing.
 
 use super::{Algorithm, Curve, Hash, PublicKey, Scheme};
-use crate::tls::pem::Block;
+use crate::pem::Block;
 use p521::ecdsa::signature::Signer as _;
 use pkcs8::der::Decode as _;
 use pkcs8::der::asn1::{OctetStringRef, UintRef};

@@ -5,7 +5,7 @@
 //! individual certificates.
 
 use super::{Certificate, Usage, policies};
-use crate::tls::certificate::{RejectReason, date};
+use crate::certificate::{RejectReason, date};
 use std::ops::RangeInclusive;
 
 /// Maximum number of candidate issuers to try, as in Go. It bounds the work and the recursion depth

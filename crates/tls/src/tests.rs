@@ -1,10 +1,10 @@
 //! Tests of certificate verification, with generated certificates.
 
-use crate::tls::certificate::RejectReason;
-use crate::tls::keys::PublicKey;
-use crate::tls::verify::Rules;
-use crate::tls::x509::{Certificate, Usage, chain, revoked_serials};
-use crate::tls::{TlsOptions, material};
+use crate::certificate::RejectReason;
+use crate::keys::PublicKey;
+use crate::verify::Rules;
+use crate::x509::{Certificate, Usage, chain, revoked_serials};
+use crate::{TlsOptions, material};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, GeneralSubtree,
     IsCa, Issuer, KeyIdMethod, KeyPair, NameConstraints, RevokedCertParams, SanType, date_time_ymd,

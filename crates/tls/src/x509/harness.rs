@@ -1,8 +1,8 @@
 //! The X.509 part of the fuzz target `certificate`.
 
 use super::{Certificate, Usage, chain, revoked_serials};
-use crate::tls::certificate::CertificateSummary;
-use crate::tls::keys::{PublicKey, Scheme};
+use crate::certificate::CertificateSummary;
+use crate::keys::{PublicKey, Scheme};
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 
 /// 2026-01-01, in seconds since the Unix epoch.

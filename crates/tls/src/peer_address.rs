@@ -7,14 +7,15 @@
 #![allow(clippy::disallowed_methods, reason = "names are looked up by the operating system")]
 
 use super::certificate::{CertificateSummary, RejectReason};
-use crate::io::BoxFuture;
 use std::net::{IpAddr, ToSocketAddrs as _};
+use std::pin::Pin;
 use tokio::task::JoinSet;
 
 /// A reverse DNS lookup that returns all PTR records of an address, or none if it fails. The
 /// program supplies this function, because the C library returns only one record.
-pub type ReverseDns = fn(IpAddr) -> BoxFuture<Vec<String>>;
+pub type ReverseDns = fn(IpAddr) -> Pin<Box<dyn Future<Output = Vec<String>> + Send>>;
 
+/// Checks that the certificate covers the address `from`.
 pub async fn check(
     summary: &CertificateSummary,
     from: IpAddr,

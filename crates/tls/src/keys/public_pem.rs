@@ -1,8 +1,8 @@
 //! Reads a public key from a PEM file, which may hold a bare key or a certificate.
 
 use super::PublicKey;
-use crate::tls::pem::Pem;
-use crate::tls::x509::Certificate;
+use crate::pem::Pem;
+use crate::x509::Certificate;
 use pkcs8::SubjectPublicKeyInfoRef;
 use pkcs8::der::Decode as _;
 

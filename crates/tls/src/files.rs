@@ -14,6 +14,7 @@ use super::TlsOptions;
 use super::certificate::CertificateSummary;
 use super::material::{Material, read};
 use super::verify::Rules;
+use rustls::ServerConfig;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::server::{ProducesTickets, ServerSessionMemoryCache, StoresServerSessions};
 use std::os::unix::fs::MetadataExt as _;
@@ -115,8 +116,8 @@ pub struct ActiveConfig {
     /// The certificates and the rules for verifying the other end.
     pub rules: Arc<Rules>,
     /// Issues session tickets. A reload replaces it, so that old tickets cannot resume a session.
-    pub(super) tickets: Option<Arc<dyn ProducesTickets>>,
-    pub(super) sessions: Arc<dyn StoresServerSessions>,
+    tickets: Option<Arc<dyn ProducesTickets>>,
+    sessions: Arc<dyn StoresServerSessions>,
 }
 
 impl ActiveConfig {
@@ -133,5 +134,13 @@ impl ActiveConfig {
             tickets: ring::Ticketer::new().ok(),
             sessions: ServerSessionMemoryCache::new(SESSIONS_MAX),
         })
+    }
+
+    /// Lets `config` resume the sessions that began with this version of the files.
+    pub fn enable_resumption(&self, config: &mut ServerConfig) {
+        config.session_storage = self.sessions.clone();
+        if let Some(tickets) = &self.tickets {
+            config.ticketer = tickets.clone();
+        }
     }
 }

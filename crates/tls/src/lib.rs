@@ -1,0 +1,36 @@
+//! Certificates, keys and TLS settings for `quorate-engine`, with X.509 verification by the rules of
+//! Go's standard library.
+//!
+//! This crate decides which certificates are presented and accepted, and reloads them when their
+//! files change. The engine owns the connections. Applications use this crate through the engine's
+//! feature `tls`, so it has no documented interface of its own.
+//!
+//! Read first: `verify` and `x509` (which certificates are accepted), `files` (reloading).
+
+#![doc(hidden)]
+
+mod certificate;
+mod compat;
+mod errors;
+mod files;
+mod handshake;
+pub mod keys;
+mod material;
+mod options;
+pub mod peer_address;
+pub mod pem;
+mod self_signed;
+pub mod suites;
+#[cfg(test)]
+mod tests;
+mod verify;
+mod x509;
+
+pub use certificate::{CertificateSummary, RejectReason};
+pub use errors::with_go_wording;
+pub use files::{ActiveConfig, Files};
+pub use options::TlsOptions;
+pub use verify::{Rejection, Verifier};
+pub use x509::Usage;
+#[cfg(feature = "inside")]
+pub use x509::harness::fuzz_chain;
