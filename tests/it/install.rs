@@ -141,6 +141,14 @@ fn a_plain_build_has_no_test_features() {
     }
 }
 
+#[test]
+fn the_simulator_builds_the_engine_without_tls() {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["tree", "--offline", "--edges=no-dev", "--package=quorate-dst", "--format={lib}"]);
+    let ran = CommandOutput::from(cargo.current_dir(repository()).output().expect("cargo starts"));
+    assert!(ran.stdout.contains("quorate_engine") && !ran.stdout.contains("tls"), "{ran:?}");
+}
+
 /// `cargo install` ignores `.cargo/config.toml`, so a release build must not depend on it.
 #[test]
 fn cargo_config_holds_only_settings_for_tests() {

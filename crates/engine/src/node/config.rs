@@ -4,7 +4,7 @@ use super::StartError;
 use crate::StateMachine;
 use crate::boot::{BootConfig, Bootstrap};
 use crate::core::config::CoreConfig;
-use crate::tls::{Port, TlsContext, TlsOptions};
+use crate::tls::TlsContext;
 use crate::types::{Url, limits};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -214,8 +214,17 @@ impl Config {
         Ok(Urls { own, peers, listen })
     }
 
-    /// Loads the TLS files, if there are any.
+    /// Refuses TLS settings, which this build cannot honour.
+    #[cfg(not(feature = "tls"))]
     pub(super) fn tls_context(&self) -> Result<Option<Arc<TlsContext>>, StartError> {
+        let reason = "the `tls` setting needs the feature `tls` of quorate-engine";
+        if self.tls.is_some() { Err(StartError::Config(reason.into())) } else { Ok(None) }
+    }
+
+    /// Loads the TLS files, if there are any.
+    #[cfg(feature = "tls")]
+    pub(super) fn tls_context(&self) -> Result<Option<Arc<TlsContext>>, StartError> {
+        use crate::tls::{Port, TlsOptions};
         let Some(tls) = self.tls.clone() else { return Ok(None) };
         let options = TlsOptions {
             cert_file: Some(tls.cert_file),

@@ -2,11 +2,11 @@
 //! bytes show which of them the client speaks.
 #![allow(clippy::disallowed_methods, reason = "the handshake timeout uses the real clock")]
 
-use super::context::{Port, TlsContext, linger, reject};
+use super::TlsContext;
+use super::port::{Port, linger};
 use super::stream::{AcceptedConnection, Peekable, Stream};
 use crate::io::LogLimiter;
 use crate::io::sockets::{AcceptedSocket, Origin, Socket};
-use quorate_tls::CertificateSummary;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;
@@ -121,6 +121,6 @@ impl PortAcceptor {
     /// Writes a rate-limited log line about a rejected connection. The line has no certificate
     /// details.
     pub fn reject(&self, from: Origin, error: &str) {
-        reject(&self.lines, self.port, from, &CertificateSummary::default(), error);
+        self.port.reject(&self.lines, from, error);
     }
 }

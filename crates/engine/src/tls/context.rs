@@ -1,7 +1,7 @@
 //! Runs the TLS handshakes on a member's client ports or peer ports, and logs the failed
 //! handshakes.
-#![allow(clippy::disallowed_methods, reason = "the linger timeout uses the real clock")]
 
+pub use super::port::{Port, linger};
 use super::stream::{AcceptedConnection, Peekable, Secure, Stream};
 use crate::io::LogLimiter;
 use crate::io::sockets::{Origin, Socket};
@@ -18,23 +18,7 @@ use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion};
 use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
-
-/// Maximum number of bytes to drain from a rejected client before closing. Closing with unread data
-/// would reset the connection and could discard the error sent to the client.
-const LINGER_BYTES: usize = 64 << 10;
-const LINGER: Duration = Duration::from_secs(1);
-
-/// The kind of port that a connection uses.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Port {
-    /// A port for clients.
-    Clients,
-    /// A port for other members.
-    Peers,
-}
 
 /// The TLS context of a member's client ports or peer ports. It accepts and dials connections, and
 /// reloads the certificate files when they change.
@@ -243,15 +227,11 @@ pub fn reject(
     summary: &CertificateSummary,
     error: &str,
 ) {
-    let ip = from.ip().map_or(String::new(), |ip| ip.to_string());
-    let Some(left_out) = lines.due(&format!("{ip} {} {error}", summary.serial)) else { return };
-    let message = match port {
-        Port::Clients => "rejected connection on client endpoint",
-        Port::Peers => "rejected connection on peer endpoint",
-    };
     if summary.serial.is_empty() {
-        tracing::warn!("remote-addr" = %from, error, "left-out" = left_out, "{message}");
-    } else {
+        port.reject(lines, from, error);
+    } else if let Some(left_out) = lines.due(&format!("{:?} {} {error}", from.ip(), summary.serial))
+    {
+        let message = port.rejection_message();
         tracing::warn!(
             "remote-addr" = %from,
             subject = summary.subject,
@@ -272,25 +252,4 @@ fn describe_handshake_error(error: io::Error) -> String {
         Some(rustls::Error::NoCertificatesPresented) => RejectReason::NoCertificate.to_string(),
         _ => with_go_wording(error).to_string(),
     }
-}
-
-/// Closes a stream so that the last data sent still arrives: shuts down the write side, then drains
-/// incoming data for a moment.
-pub async fn linger<S>(mut stream: S)
-where
-    S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin,
-{
-    let read = async {
-        if stream.shutdown().await.is_ok() {
-            let mut rest = [0; 1024];
-            let mut total = 0;
-            while let Ok(read @ 1..) = stream.read(&mut rest).await {
-                total += read;
-                if total > LINGER_BYTES {
-                    break;
-                }
-            }
-        }
-    };
-    let _ = tokio::time::timeout(LINGER, read).await;
 }

@@ -15,16 +15,25 @@
 //! crate `quorate-tls` decides which certificates are accepted.
 
 pub mod acceptor;
+#[cfg(feature = "tls")]
 pub mod context;
+#[cfg(not(feature = "tls"))]
+mod disabled;
 pub mod net;
+mod port;
 pub mod stream;
-#[cfg(test)]
+#[cfg(all(test, feature = "tls"))]
 mod tests;
 
 pub use acceptor::PortAcceptor;
-pub use context::{Port, TlsContext};
+#[cfg(feature = "tls")]
+pub use context::TlsContext;
+#[cfg(not(feature = "tls"))]
+pub use disabled::TlsContext;
 pub use net::PeerNet;
-#[cfg(feature = "inside")]
+pub use port::Port;
+#[cfg(all(feature = "inside", feature = "tls"))]
 pub use quorate_tls::fuzz_chain;
+#[cfg(feature = "tls")]
 pub use quorate_tls::{TlsOptions, keys, peer_address::ReverseDns, pem, suites};
 pub use stream::AcceptedConnection;

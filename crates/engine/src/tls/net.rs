@@ -16,8 +16,8 @@
 )]
 
 use super::acceptor::PortAcceptor;
-use super::context::{Port, TlsContext};
 use super::stream::{AcceptedConnection, Stream};
+use super::{Port, TlsContext};
 use crate::codec::frame::FRAME_HEADER_BYTES;
 use crate::io::descriptors::PEERS;
 use crate::io::sockets::{self, AcceptedSocket, Acceptor, Bound, SocketAddress, SocketOptions};

@@ -2,10 +2,11 @@
 
 use crate::io::sockets::Socket;
 use bytes::{Buf as _, BytesMut};
+#[cfg(feature = "tls")]
 pub use quorate_tls::with_go_wording;
 use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, DuplexStream, ReadBuf};
 
 /// A stream that supports peeking. Reads return the peeked bytes first.
@@ -90,6 +91,7 @@ pub enum Stream {
     /// A plain-text socket.
     Plain(Peekable<Socket>),
     /// A TLS connection whose handshake is complete.
+    #[cfg(feature = "tls")]
     Secure(Box<Peekable<Secure>>),
     /// An in-memory stream whose bytes travel through a tunnel from another member, which relays
     /// its clients' requests.
@@ -97,6 +99,7 @@ pub enum Stream {
 }
 
 /// The client or server end of a TLS connection.
+#[cfg(feature = "tls")]
 pub type Secure = tokio_rustls::TlsStream<Peekable<Socket>>;
 
 impl Stream {
@@ -105,6 +108,7 @@ impl Stream {
         match self {
             Stream::Plain(stream) => stream.peek().await,
             Stream::Inside(stream) => stream.peek().await,
+            #[cfg(feature = "tls")]
             Stream::Secure(stream) => stream.peek().await,
         }
     }
@@ -113,6 +117,7 @@ impl Stream {
         match self {
             Stream::Plain(stream) => stream.seen(),
             Stream::Inside(stream) => stream.seen(),
+            #[cfg(feature = "tls")]
             Stream::Secure(stream) => stream.seen(),
         }
     }
@@ -127,12 +132,17 @@ impl AsyncRead for Stream {
         match self.get_mut() {
             Stream::Plain(stream) => Pin::new(stream).poll_read(cx, buf),
             Stream::Inside(stream) => Pin::new(stream).poll_read(cx, buf),
-            Stream::Secure(stream) => match ready!(Pin::new(&mut **stream).poll_read(cx, buf)) {
-                // Treat a close without TLS's close_notify as a normal EOF. Truncation is still
-                // detected, because frames and requests carry their own lengths.
-                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
-                other => Poll::Ready(other.map_err(with_go_wording)),
-            },
+            #[cfg(feature = "tls")]
+            Stream::Secure(stream) => {
+                match std::task::ready!(Pin::new(&mut **stream).poll_read(cx, buf)) {
+                    // Treat a close without TLS's close_notify as a normal EOF. Truncation is still
+                    // detected, because frames and requests carry their own lengths.
+                    Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                        Poll::Ready(Ok(()))
+                    }
+                    other => Poll::Ready(other.map_err(with_go_wording)),
+                }
+            }
         }
     }
 }
@@ -146,6 +156,7 @@ impl AsyncWrite for Stream {
         match self.get_mut() {
             Stream::Plain(stream) => Pin::new(stream).poll_write(cx, buf),
             Stream::Inside(stream) => Pin::new(stream).poll_write(cx, buf),
+            #[cfg(feature = "tls")]
             Stream::Secure(stream) => Pin::new(&mut **stream).poll_write(cx, buf),
         }
     }
@@ -157,6 +168,7 @@ impl AsyncWrite for Stream {
         match self.get_mut() {
             Stream::Plain(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
             Stream::Inside(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
+            #[cfg(feature = "tls")]
             Stream::Secure(stream) => Pin::new(&mut **stream).poll_write_vectored(cx, bufs),
         }
     }
@@ -167,6 +179,7 @@ impl AsyncWrite for Stream {
         match self.get_mut() {
             Stream::Plain(stream) => Pin::new(stream).poll_flush(cx),
             Stream::Inside(stream) => Pin::new(stream).poll_flush(cx),
+            #[cfg(feature = "tls")]
             Stream::Secure(stream) => Pin::new(&mut **stream).poll_flush(cx),
         }
     }
@@ -174,6 +187,7 @@ impl AsyncWrite for Stream {
         match self.get_mut() {
             Stream::Plain(stream) => Pin::new(stream).poll_shutdown(cx),
             Stream::Inside(stream) => Pin::new(stream).poll_shutdown(cx),
+            #[cfg(feature = "tls")]
             Stream::Secure(stream) => Pin::new(&mut **stream).poll_shutdown(cx),
         }
     }
