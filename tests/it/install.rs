@@ -137,7 +137,10 @@ fn a_plain_build_has_no_test_features() {
     let ran = CommandOutput::from(cargo.current_dir(repository()).output().expect("cargo starts"));
     assert!(ran.stdout.contains("quorate_engine"), "{ran:?}");
     for line in ran.stdout.lines().filter(|line| line.starts_with("quorate")) {
-        assert!(!line.contains("inside") && !line.contains("buggify"), "{line}");
+        assert!(
+            !["inside", "buggify", "programs", "dst"].iter().any(|it| line.contains(it)),
+            "{line}"
+        );
     }
 }
 
