@@ -1,12 +1,12 @@
 //! A B-tree against a `BTreeMap`, with old views, checkpoints and power failures. The input is a
 //! sequence of choices.
 
-use crate::fixture::{create_store, open_store};
 use crate::input::{Draws, random};
+use crate::store::{create_store, open_store};
 use bytes::Bytes;
-use quorate_engine::io::MemDisk;
-use quorate_engine::{GroupId, Item, Tree, TreeKind, View};
-use quorate_storage::btree::{CheckpointJob, Step, Store};
+use quorate_raft::types::GroupId;
+use quorate_storage::btree::{CheckpointJob, Item, Step, Store, Tree, TreeKind, View};
+use quorate_storage::io::mem_disk::MemDisk;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 

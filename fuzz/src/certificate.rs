@@ -1,9 +1,9 @@
 //! Certificates, revocation lists and keys. Each part of the input is a PEM file or one DER value.
 
 use crate::input::{join, parts};
-use quorate_engine::tls::fuzz_chain;
-use quorate_engine::tls::keys::{Hash, PrivateKey, PublicKey, Scheme};
-use quorate_engine::tls::pem::{Block, Pem};
+use quorate_tls::fuzz_chain;
+use quorate_tls::keys::{Hash, PrivateKey, PublicKey, Scheme};
+use quorate_tls::pem::{Block, Pem};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CidrSubnet,
     ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, Issuer, KeyIdMethod, KeyPair, NameConstraints,

@@ -1,13 +1,9 @@
-//! Gives structure to the fuzzer's bytes, and delivers them as a connection would.
+//! Gives structure to the fuzzer's bytes.
 
-use bytes::Bytes;
-use http_body::Frame;
-use quorate_raft::types::prng::Prng;
-use std::collections::VecDeque;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::task::{Context, Poll, Waker};
-use tonic::Status;
 
+#[cfg(not(feature = "tls"))]
 pub use quorate_raft::harness::Draws;
 
 /// Separates the parts of an input. Unlike a length prefix, it stays valid when the fuzzer inserts
@@ -30,7 +26,9 @@ pub fn join<P: AsRef<[u8]>>(parts: impl IntoIterator<Item = P>) -> Vec<u8> {
 }
 
 /// Returns seeds for a target that reads its input through `Draws`.
+#[cfg(not(feature = "tls"))]
 pub fn random(count: u64, length: usize) -> Vec<Vec<u8>> {
+    use quorate_raft::types::prng::Prng;
     let seed = |mut prng: Prng| (0..length).map(|_| prng.below(256) as u8).collect();
     (0..count).map(Prng::new).map(seed).collect()
 }
@@ -57,28 +55,5 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
         if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
             return output;
         }
-    }
-}
-
-/// Returns an HTTP body that yields `data` in frames of `frame_bytes`.
-pub fn body(data: &[u8], frame_bytes: usize) -> tonic::body::Body {
-    tonic::body::Body::new(Frames(data.chunks(frame_bytes).map(Bytes::copy_from_slice).collect()))
-}
-
-struct Frames(VecDeque<Bytes>);
-
-impl http_body::Body for Frames {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        Poll::Ready(self.0.pop_front().map(|data| Ok(Frame::data(data))))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.0.is_empty()
     }
 }

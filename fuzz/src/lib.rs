@@ -1,28 +1,33 @@
 //! The harnesses of the fuzz targets, and their seed inputs.
 //!
-//! This crate is compiled twice: by cargo-fuzz, and as the test target `fuzz` of the main
-//! workspace, which replays the seeds and the inputs in `fuzz/findings/`.
+//! Each package in `fuzz/packages/` compiles this crate with one feature, which selects its targets.
+//! The test target `fuzz` of the main workspace compiles all of them, and replays the seeds and the
+//! inputs in `fuzz/findings/`.
+#![allow(unexpected_cfgs, reason = "each package declares only its own feature")]
 #![allow(
     clippy::disallowed_methods,
     reason = "seeds are written to, and findings read from, real files"
 )]
 
-mod auth_token;
+macro_rules! target {
+    ($module:ident) => {
+        Target { name: stringify!($module), harness: $module::run, seeds: $module::seeds }
+    };
+}
+
+#[cfg(any(test, feature = "storage"))]
 mod btree_model;
+#[cfg(any(test, feature = "tls"))]
 mod certificate;
-mod continuous_backup;
-mod etcd_wal;
-mod fixture;
-mod grpc_request;
-mod http2_headers;
-mod input;
-mod json_gateway;
-mod log_command;
-mod mvcc_model;
-mod peer_frame;
-mod peer_snapshot;
+pub mod input;
+#[cfg(any(test, feature = "raft"))]
+mod raft_replica;
+#[cfg(any(test, feature = "server"))]
+mod server;
+#[cfg(any(test, feature = "cli"))]
 mod server_config;
-mod snapshot_restore;
+#[cfg(any(test, feature = "storage", feature = "server"))]
+mod store;
 #[cfg(test)]
 mod tests;
 
@@ -44,37 +49,26 @@ pub struct Target {
     seeds: fn() -> Vec<Vec<u8>>,
 }
 
-macro_rules! target {
-    ($module:ident) => {
-        Target { name: stringify!($module), harness: $module::run, seeds: $module::seeds }
-    };
-}
-
-pub const TARGETS: &[Target] = &[
-    target!(auth_token),
-    target!(btree_model),
-    target!(certificate),
-    target!(continuous_backup),
-    target!(etcd_wal),
-    target!(grpc_request),
-    target!(http2_headers),
-    target!(json_gateway),
-    target!(log_command),
-    target!(mvcc_model),
-    target!(peer_frame),
-    target!(peer_snapshot),
-    Target {
-        name: "raft_replica",
-        harness: quorate_raft::harness::fuzz_replica,
-        seeds: || input::random(24, 4_000),
-    },
-    target!(server_config),
-    target!(snapshot_restore),
+const TARGETS: &[&[Target]] = &[
+    #[cfg(any(test, feature = "raft"))]
+    &[target!(raft_replica)],
+    #[cfg(any(test, feature = "storage"))]
+    &[target!(btree_model)],
+    #[cfg(any(test, feature = "tls"))]
+    &[target!(certificate)],
+    #[cfg(any(test, feature = "cli"))]
+    &[target!(server_config)],
+    #[cfg(any(test, feature = "server"))]
+    server::TARGETS,
 ];
 
 impl Target {
+    fn all() -> impl Iterator<Item = &'static Target> {
+        TARGETS.iter().copied().flatten()
+    }
+
     pub fn named(name: &str) -> &'static Target {
-        TARGETS.iter().find(|target| target.name == name).expect("a listed target")
+        Target::all().find(|target| target.name == name).expect("a listed target")
     }
 
     /// Runs the harness, and checks that its memory use is limited by the input's length.
@@ -103,7 +97,7 @@ macro_rules! fuzz_main {
     () => {
         libfuzzer_sys::fuzz_target!(
             init: $crate::Target::named(env!("CARGO_BIN_NAME"))
-                .write_seeds(concat!(env!("CARGO_MANIFEST_DIR"), "/corpus").as_ref()),
+                .write_seeds(concat!(env!("CARGO_MANIFEST_DIR"), "/../../corpus").as_ref()),
             |data: &[u8]| {
                 $crate::Target::named(env!("CARGO_BIN_NAME")).run(data);
             }

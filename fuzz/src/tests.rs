@@ -1,6 +1,6 @@
 //! Replays each target's seeds, random changes of them, and the inputs that once failed.
 
-use crate::{TARGETS, Target};
+use crate::Target;
 use quorate_raft::types::prng::Prng;
 use std::path::{Path, PathBuf};
 
@@ -16,7 +16,7 @@ fn files_in(dir: &Path) -> impl Iterator<Item = PathBuf> {
 
 #[test]
 fn seeds_are_accepted_and_survive_random_changes() {
-    for target in TARGETS {
+    for target in Target::all() {
         println!("{}", target.name);
         let (seeds, mut prng) = ((target.seeds)(), Prng::stream(1, target.name));
         let refused: Vec<usize> = (0..seeds.len()).filter(|at| !target.run(&seeds[*at])).collect();
@@ -72,8 +72,13 @@ fn corpora_are_replayed() {
 #[test]
 fn every_target_has_a_binary_and_is_documented() {
     let read = |name: &str| std::fs::read_to_string(fuzz_dir().join(name)).unwrap();
-    for Target { name, .. } in TARGETS {
-        assert!(read("Cargo.toml").contains(&format!("name = \"{name}\"")), "{name}");
+    for Target { name, .. } in Target::all() {
+        let entry = format!("name = \"{name}\"");
+        assert!(read("Cargo.toml").contains(&entry), "{name}");
+        let declares = |package: &PathBuf| {
+            std::fs::read_to_string(package.join("Cargo.toml")).unwrap().contains(&entry)
+        };
+        assert_eq!(files_in(&fuzz_dir().join("packages")).filter(declares).count(), 1, "{name}");
         assert!(read(&format!("fuzz_targets/{name}.rs")).contains("fuzz_main!"), "{name}");
         assert!(read("README.md").contains(&format!("| `{name}` |")), "{name}");
     }

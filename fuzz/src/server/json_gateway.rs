@@ -1,6 +1,7 @@
 //! A request body of the JSON gateway. Input: a message type's number, a frame size, and the body.
 
-use crate::input::{block_on, body};
+use crate::input::block_on;
+use crate::server::body::body;
 use bytes::Bytes;
 use prost::Message as _;
 use prost_reflect::{DynamicMessage, MessageDescriptor};

@@ -3,10 +3,10 @@
 //!
 //! A keyspace that is restored must be consistent, and must be saved and restored again unchanged.
 
-use crate::fixture::{
+use crate::input::{join, parts};
+use crate::server::fixture::{
     all_keys, create_store, exercise, populated_snapshot, snapshot_of, write_file,
 };
-use crate::input::{join, parts};
 use quorate::backup::{self, Source};
 use quorate::bbolt::{Reader, Writer};
 use quorate::kv::mvcc::Keyspace;

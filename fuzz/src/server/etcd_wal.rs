@@ -2,8 +2,8 @@
 //! type and data, to which the harness adds the length, padding and checksum. The last part is
 //! written to the file as it is.
 
-use crate::fixture::{populated_snapshot, write_file};
 use crate::input::{join, parts};
+use crate::server::fixture::{populated_snapshot, write_file};
 use prost::Message as _;
 use prost::encoding::{bytes, uint64};
 use quorate::backup::EtcdDirectory;

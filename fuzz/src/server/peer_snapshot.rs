@@ -3,8 +3,8 @@
 //!
 //! The snapshot may be refused at any step, up to a read that finds its trees inconsistent.
 
-use crate::fixture::{TERM, create_store, exercise, populated};
 use crate::input::{join, parts};
+use crate::server::fixture::{TERM, create_store, exercise, populated};
 use bytes::Bytes;
 use quorate::kv::mvcc::Keyspace;
 use quorate_engine::apply::snapshots::{

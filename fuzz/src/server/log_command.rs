@@ -3,8 +3,8 @@
 //! A leader appends every forwarded proposal that decodes, so applying any such proposal must be
 //! safe. The state that results must also be one that the member can load again.
 
-use crate::fixture::{apply, create_store, exercise, populated};
 use crate::input::{join, parts, wire_samples};
+use crate::server::fixture::{apply, create_store, exercise, populated};
 use bytes::Bytes;
 use quorate::kv::codec::command::{decode_proposal, encode_proposal};
 use quorate::kv::mvcc::Keyspace;

@@ -1,6 +1,7 @@
 //! The body of a unary gRPC call. Input: flags, and the body.
 
-use crate::input::{block_on, body};
+use crate::input::block_on;
+use crate::server::body::body;
 use bytes::Bytes;
 use flate2::write::GzEncoder;
 use http_body::Body as _;

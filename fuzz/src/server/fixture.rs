@@ -1,5 +1,6 @@
-//! Stores, keyspaces and snapshots on simulated disks, for the harnesses and their seeds.
+//! Keyspaces and snapshots on simulated disks, for the harnesses and their seeds.
 
+pub use crate::store::{create_store, open_store};
 use bytes::Bytes;
 use quorate::backup::{Contents, SnapshotWriter};
 use quorate::kv::mvcc::{Applied, Keyspace, KeyspaceView, ReadError, complete};
@@ -7,29 +8,13 @@ use quorate::kv::types::auth::{AuthCommand, Caller, Permission, PermissionKind};
 use quorate::kv::types::command::{CompactRequest, DeleteRangeRequest, PutRequest, RangeRequest};
 use quorate::kv::types::{Command, KeyRange, KeyspaceInfo, LeaseId};
 use quorate_engine::io::{Disk, MemDisk, OpenMode};
-use quorate_engine::types::Incarnation;
-use quorate_engine::{ApplyContext, ClusterId, GroupId, LogIndex, Member, NodeId, Term};
-use quorate_storage::btree::{Store, StoreIdentity, StoreOptions};
+use quorate_engine::{ApplyContext, GroupId, LogIndex, Member, NodeId, Term};
+use quorate_storage::btree::Store;
 use quorate_storage::types::StorageError;
 use std::path::Path;
-use std::sync::Arc;
 
-const STORE_PATH: &str = "/store";
-/// A cache so small that pages must be read back from the disk.
-const OPTIONS: StoreOptions = StoreOptions { cache_bytes: 64 << 10 };
 pub const TERM: Term = Term(1);
 pub const NAMED_GROUP: GroupId = GroupId(2);
-
-pub fn create_store(disk: &MemDisk) -> Store {
-    let identity =
-        StoreIdentity { cluster: ClusterId(1), node: NodeId(1), incarnation: Incarnation(1) };
-    Store::create(Arc::new(disk.clone()), Path::new(STORE_PATH), identity, OPTIONS)
-        .expect("a new store")
-}
-
-pub fn open_store(disk: &MemDisk) -> Store {
-    Store::open(Arc::new(disk.clone()), Path::new(STORE_PATH), OPTIONS).expect("an intact store")
-}
 
 pub fn write_file(disk: &dyn Disk, path: &Path, contents: &[u8]) {
     disk.create_dir_all(path.parent().expect("an absolute path")).expect("a healthy disk");

@@ -3,11 +3,11 @@
 
 mod commands;
 #[allow(dead_code, unused_imports, reason = "shared with the simulator")]
-#[path = "../../../sim/checkers/model/mod.rs"]
+#[path = "../../../../sim/checkers/model/mod.rs"]
 mod model;
 
-use crate::fixture::{TERM, all_keys, apply, create_store, open_store};
 use crate::input::{Draws, random};
+use crate::server::fixture::{TERM, all_keys, apply, create_store, open_store};
 use bytes::Bytes;
 use model::Model;
 use quorate::kv::mvcc::Keyspace;

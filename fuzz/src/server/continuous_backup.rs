@@ -4,8 +4,8 @@
 //!
 //! If `verify` accepts the backup, its newest state must be restored as a consistent keyspace.
 
-use crate::fixture::{create_store, exercise, populated_snapshot};
 use crate::input::{block_on, join, parts};
+use crate::server::fixture::{create_store, exercise, populated_snapshot};
 use bytes::Bytes;
 use flate2::write::GzEncoder;
 use prost::Message as _;
