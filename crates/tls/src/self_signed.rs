@@ -26,7 +26,7 @@ pub fn certificate(dir: &Path, hosts: &[String], years: u32) -> Result<(PathBuf,
         return Ok((certificate, key));
     }
     if years == 0 {
-        return Err("--self-signed-cert-validity must be greater than 0".to_string());
+        return Err("a self-signed certificate must be valid for at least 1 year".to_string());
     }
     let named = |what: &Path, error: &dyn std::fmt::Display| format!("{}: {error}", what.display());
     let text = make(hosts, years).map_err(|error| named(&certificate, &error))?;

@@ -1,4 +1,4 @@
-//! Selects TLS versions and cipher suites by their names in Go, which etcd's flags use.
+//! Selects TLS versions and cipher suites by their names in Go.
 
 use super::TlsOptions;
 use super::handshake::Secp521r1;
@@ -67,16 +67,13 @@ pub fn provider(options: &TlsOptions) -> Result<Arc<CryptoProvider>, String> {
         }
     }
     if !weak.is_empty() {
-        tracing::warn!(suites = weak.join(","), "ignoring weak cipher suites in --cipher-suites");
+        tracing::warn!(suites = weak.join(","), "ignoring weak cipher suites");
     }
     let is_new = |suite: &SupportedCipherSuite| suite.version().version == ProtocolVersion::TLSv1_3;
     if chosen.iter().all(is_new) {
         let names = options.cipher_suites.join(",");
         if options.max_version == "TLS1.2" {
-            return Err(format!(
-                "--cipher-suites={names}: the list has no cipher suite that is safe to use with \
-                 TLS1.2"
-            ));
+            return Err(format!("none of the cipher suites {names} is safe to use with TLS1.2"));
         }
         tracing::warn!(suites = names, "no usable TLS 1.2 cipher suite; only TLS 1.3 is offered");
     }

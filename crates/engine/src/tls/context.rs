@@ -35,7 +35,7 @@ pub struct TlsContext {
 
 impl TlsContext {
     /// Validates `options` and loads the certificates. An error is one line that names the file or
-    /// flag.
+    /// setting.
     pub fn open(options: &TlsOptions, port: Port) -> Result<Arc<TlsContext>, String> {
         TlsContext::open_with_reverse_dns(options, port, None)
     }
@@ -57,13 +57,10 @@ impl TlsContext {
             ));
         }
         if options.auto && options.client_cert_auth && options.trusted_ca_file.is_none() {
-            let prefix = if port == Port::Peers { "peer-" } else { "" };
-            return Err(format!(
-                "--{prefix}client-cert-auth needs a CA to verify certificates, but \
-                 --{prefix}auto-tls creates only self-signed certificates: set \
-                 --{prefix}trusted-ca-file, or remove either --{prefix}client-cert-auth or \
-                 --{prefix}auto-tls"
-            ));
+            return Err("client certificate auth needs a CA to verify certificates, but auto TLS \
+                        creates only self-signed certificates: set a trusted CA file, or disable \
+                        client certificate auth or auto TLS"
+                .into());
         }
         let files = Files::open(options, &provider)?;
         let lines = LogLimiter::default();
