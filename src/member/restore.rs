@@ -43,7 +43,7 @@ mod salvage;
 mod salvaged_wal;
 mod store;
 
-pub use salvage::{AtDamagedEntry, Missing, SalvagePaths, Salvaged, salvage, salvage_all};
+pub use salvage::{AtDamagedEntry, Missing, SalvagePaths, salvage, salvage_all};
 pub use store::{StoreSource, WalSource};
 
 use crate::kv::mvcc::Keyspace;

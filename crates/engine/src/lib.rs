@@ -52,31 +52,45 @@
 //! ```
 //!
 //! `docs/engine.md` in the repository is the guide, and `examples/` has whole programs. Applications
-//! need only the items at the top level of this crate. The modules are for simulators, and for
-//! servers that extend the engine, as Quorate's etcd server does.
+//! need only the items at the top level of this crate. [`extension`] is for servers that extend the
+//! engine itself, as Quorate's etcd server does. TLS is the default Cargo feature `tls`.
 
 #![deny(missing_docs)]
 // build.rs passes `--cfg debug_assertions` to rustc, which triggers this lint. Doctests do not
 // inherit the workspace's lint settings, so allow the lint for them here.
 #![doc(test(attr(allow(explicit_builtin_cfgs_in_flags))))]
 
+// The hidden modules serve Quorate's own crates, and programs written against release 0.2.0.
+#[doc(hidden)]
 pub mod apply;
+#[doc(hidden)]
 pub mod boot;
+#[doc(hidden)]
 pub mod cluster;
+#[doc(hidden)]
 pub mod codec;
 mod compat;
+#[doc(hidden)]
 pub mod core;
 pub mod extension;
+#[doc(hidden)]
 pub mod io;
 mod machine;
 mod memory;
+#[doc(hidden)]
 pub mod multiraft;
 mod node;
+#[doc(hidden)]
 pub mod repair;
+#[doc(hidden)]
 pub mod runtime;
+#[doc(hidden)]
 pub mod tls;
+#[doc(hidden)]
 pub mod transport;
+#[doc(hidden)]
 pub mod types;
+#[doc(hidden)]
 pub mod workers;
 
 pub use bytes::Bytes;
@@ -84,5 +98,7 @@ pub use machine::{ApplyContext, StateMachine};
 pub use memory::{InMemory, LoadError, MemoryMachine, MemoryView, decode, encode};
 pub use node::{Config, ExitError, Group, Node, PeerTls, RequestError, StartError};
 pub use quorate_storage::btree::{Cursor, Item, Tree, TreeKind, View};
+#[doc(inline)]
 pub use types::version::ClusterVersion;
+#[doc(inline)]
 pub use types::{ClusterId, Error, GroupId, LogIndex, Member, NodeId, StorageError, Term};

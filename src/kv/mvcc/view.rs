@@ -214,8 +214,7 @@ impl KeyspaceView {
     }
     /// Returns the size that the keyspace would have in the store without compression. Before cluster
     /// version 3 this equals `bytes`, and it is too low while the history is being converted.
-    #[doc(hidden)]
-    pub fn uncompressed_bytes(&self) -> u64 {
+    pub(crate) fn uncompressed_bytes(&self) -> u64 {
         self.0.bytes.saturating_add(self.0.saved_bytes)
     }
     /// Returns the size in bytes of the META tree, which holds users, roles and alarms.

@@ -94,7 +94,7 @@ pub trait CoreHooks<M: StateMachine>: ApplyHooks<M> {
 
     /// Returns the command that raises or disarms an alarm, or `None` if the state machine does not
     /// store alarms. A state machine that stores them must report the active ones in
-    /// [`AppliedBatch::alarms`](crate::apply::AppliedBatch::alarms).
+    /// `AppliedBatch::alarms`.
     fn alarm_command(member: NodeId, kind: AlarmKind, is_raised: bool) -> Option<M::Command> {
         None
     }

@@ -21,7 +21,8 @@ mod message;
 
 pub use event::{RepairEvent, RepairStatus, ScrubStatus};
 pub use jobs::{ApplyRepairJob, RepairAction, StoreRepairJob, WalRepairJob};
-pub use message::{EntryRequest, Holding, RangeFetch, RangeOffer, RepairMessage, WalPosition};
+pub use message::{EntryRequest, Holding, RepairMessage, WalPosition};
+pub(crate) use message::{RangeFetch, RangeOffer};
 
 /// How often and how fast the scrubber reads the store and the WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

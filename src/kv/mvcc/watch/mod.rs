@@ -44,6 +44,5 @@ mod messages;
 mod tests;
 
 pub use hub::{Hub, HubCounts};
-#[doc(hidden)]
-pub use large::LargeRevision;
+pub(crate) use large::LargeRevision;
 pub use messages::{CreateRequest, EventRefs, Filters, Picked, StreamId, WatchOut, WatchRefusal};
