@@ -2622,6 +2622,25 @@ mod wrappers {
         }
     }
 
+    /// A copy of a field of `member::Shared` in its earlier type, which each dereference refreshes.
+    pub struct Converted<T>(Arc<member::Shared>, fn(&member::Shared) -> T, Mutex<T>);
+
+    impl<T> Converted<T> {
+        fn new(shared: &Arc<member::Shared>, read: fn(&member::Shared) -> T) -> Converted<T> {
+            Converted(shared.clone(), read, read(shared).into())
+        }
+    }
+    impl<T> Deref for Converted<T> {
+        type Target = Mutex<T>;
+        fn deref(&self) -> &Mutex<T> {
+            // Waiting would deadlock a caller that already holds the lock.
+            if let Ok(mut copy) = self.2.try_lock() {
+                *copy = self.1(&self.0);
+            }
+            &self.2
+        }
+    }
+
     /// Declares a wrapper around an `Arc`. Each listed field of the wrapper dereferences to a field
     /// of the value in the `Arc`. The fields under `own` are stored in the wrapper itself.
     macro_rules! projection {
@@ -2667,8 +2686,8 @@ mod wrappers {
             observer: Option<Arc<dyn Observer>> = frontend.observer,
         }
         own {
-            io: Io, cluster: ClusterId, node: NodeId, core: CoreMailbox, root: Mutex<Arc<RootState>>,
-            watched: Mutex<BTreeMap<GroupId, Arc<GroupSlot>>>, streams: OnceLock<Arc<Streams>>,
+            io: Io, cluster: ClusterId, node: NodeId, core: CoreMailbox, root: Converted<Arc<RootState>>,
+            watched: Converted<BTreeMap<GroupId, Arc<GroupSlot>>>, streams: OnceLock<Arc<Streams>>,
         }
     }
 
@@ -2719,21 +2738,19 @@ mod wrappers {
                 io.clone(),
                 cluster,
                 node,
-                new_root(root.clone()),
+                new_root(root),
                 pressure,
                 frontend,
             ));
             let core = CoreMailbox(inner.clone());
-            Shared::wrap(
-                inner,
-                io,
-                cluster,
-                node,
-                core,
-                root.into(),
-                Mutex::default(),
-                OnceLock::new(),
-            )
+            let root = Converted::new(&inner, |it| old_root(lock(&it.root).clone()));
+            let watched = Converted::new(&inner, |it| {
+                lock(&it.frontend.watched)
+                    .iter()
+                    .map(|(id, it)| (*id, old_slot(it.clone())))
+                    .collect()
+            });
+            Shared::wrap(inner, io, cluster, node, core, root, watched, OnceLock::new())
         }
         forward! { inner;
             fn end = end(why: ExitReason);
@@ -2746,7 +2763,6 @@ mod wrappers {
             Some(GroupStats { leader: self.inner.leader(group)?, ..self.inner.summary(group)? })
         }
         pub fn follow(&self, root: Arc<RootState>) {
-            *lock(&self.root) = root.clone();
             self.inner.follow(new_root(root));
         }
         pub fn slot(&self, group: GroupId) -> Option<Arc<GroupSlot>> {
@@ -2803,6 +2819,7 @@ mod wrappers {
         let Engine { core, log, mut state, mut store, lock } = member;
         state.worker();
         store.swap_server();
+        let _ = shared.streams.set(streams.clone());
         let _ = shared.inner.streams.set(streams.0.clone());
         let engine = kv::Engine {
             core: core.core,
