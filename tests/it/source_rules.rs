@@ -250,11 +250,8 @@ fn every_public_function_of_the_server_is_used() {
         *uses.entry(word).or_default() += 1;
     }
     // A function that an earlier release exported must stay public, so count it as used.
-    let released = [
-        include_str!("../compat/interfaces/8451ed1.rs"),
-        include_str!("../compat/interfaces/9d62c21.rs"),
-    ];
-    for word in released.iter().flat_map(|code| code.split(is_gap)) {
+    let released = ["key_value_from_proto", "set_bounds", "state_hash_at", "state_hashes"];
+    for word in released {
         *uses.entry(word).or_default() += 1;
     }
     let mut unused = Vec::new();

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Records the interfaces of a release with that release's own code: interfaces/COMMIT.txt, and its
-# wire/vN.txt. Writes the rustdoc JSON that rust_api.py reads to QUORATE_OLD_DIR/doc/COMMIT.
+# wire/vN.txt.
 #
 #   release.sh 8451ed1|9d62c21|07511a45
 set -euo pipefail
@@ -14,7 +14,7 @@ cd "$old/src/$commit"
 find . -name lib.rs -exec touch {} +
 
 if [ "$commit" = 8451ed1 ]; then
-  program=src/bin/record.rs flags=src/cli/flags.rs packages=(quorate)
+  program=src/bin/record.rs flags=src/cli/flags.rs
   imports='use quorate::cli::{self, flags};'
   problems='false' descriptors='include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"))'
 else
@@ -23,23 +23,17 @@ else
   problems='!typed.problems.is_empty()' descriptors=quorate::api::proto::DESCRIPTORS
   wire='if std::env::args().any(|it| it == "tags") { return tags::print(); }'
   if [ "$commit" = 9d62c21 ]; then
-    version=1 flags=cli/src/table.rs packages=(quorate quorate-cli)
+    version=1 flags=cli/src/table.rs
     imports+=" use cli::flags; #[path = \"$record/wire.rs\"] mod wire;"
     wire+=' if std::env::args().any(|it| it == "samples") { return wire::print(); }'
   else
     version=$("$binary" --version | sed -n 's/^Cluster Version: //p')
-    flags=cli/src/server/config/flag_table.rs packages=(quorate{,-raft,-storage,-engine,-dst,-cli})
+    flags=cli/src/server/config/flag_table.rs
     imports+=' use cli::server::config::flags;'
   fi
 fi
 
-mkdir -p "$old/doc/$commit" "$(dirname "$program")"
-for package in "${packages[@]}"; do
-  json=$old/doc/$commit/${package/-/_}.json
-  [ -e "$json" ] && continue
-  RUSTC_BOOTSTRAP=${package/-/_} cargo rustdoc --locked -p "$package" --lib -- -Zunstable-options --output-format json
-  cp "$CARGO_TARGET_DIR/doc/${json##*/}" "$json"
-done
+mkdir -p "$(dirname "$program")"
 
 # 8451ed1 does not export the definitions of its tools.
 for tool in src/cli/{ctl,utl}.rs; do

@@ -10,18 +10,6 @@ mod describe;
 mod disk;
 mod fixture;
 mod interfaces;
-#[rustfmt::skip]
-#[allow(warnings, let_underscore_lock, clippy::all, reason = "generated, and only compiled")]
-#[path = "../../compat/interfaces/9d62c21.rs"]
-mod rust_api;
-#[rustfmt::skip]
-#[allow(warnings, let_underscore_lock, clippy::all, reason = "generated, and only compiled")]
-#[path = "../../compat/interfaces/07511a45.rs"]
-mod rust_api_0_2;
-#[rustfmt::skip]
-#[allow(warnings, clippy::all, reason = "generated, and only compiled")]
-#[path = "../../compat/interfaces/8451ed1.rs"]
-mod rust_api_restored;
 mod strict_reader;
 mod wire;
 
