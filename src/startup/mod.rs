@@ -23,8 +23,6 @@ mod inspect;
 mod join;
 mod options;
 mod rejoin;
-mod resolver;
-mod set_aside;
 mod takeover;
 
 #[cfg(test)]
@@ -43,6 +41,7 @@ use quorate_engine::boot;
 use quorate_engine::boot::{BootError, Bootstrap};
 use quorate_engine::io::{BoxFutureRef, Disk, Io};
 use quorate_engine::runtime::OpenError;
+use quorate_engine::runtime::startup::{resolver, set_aside};
 use quorate_engine::transport::handshake::Fingerprint;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -175,7 +174,7 @@ async fn starting(io: &Io, mut options: Options) -> Result<Running, StartError> 
             takeover::run(io, &options, action == Action::ResumeTakeover).await?;
         }
         Action::Bootstrap if set_aside::is_interrupted(&*io.disk, &data_dir) => {
-            set_aside::finish(&*io.disk, &options.boot)
+            set_aside::finish(&*io.disk, &data_dir, &options.boot.wal_path())
                 .map_err(|error| StartError::boot(error, &data_dir))?;
         }
         Action::Bootstrap => takeover::warn_of_kept_files(&*io.disk, &data_dir),

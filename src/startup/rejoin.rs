@@ -89,7 +89,7 @@ pub(super) async fn run(
     if let Some((roster, added)) = replacement(config, node, &rosters) {
         join::check_cluster(roster, options.boot.core.learners_max).map_err(StartError::Join)?;
         match found {
-            Some(_) => set_aside::run(&*disk, &options.boot),
+            Some(_) => set_aside::run(&*disk, data_dir, &options.boot.wal_path()),
             None => side_file::set(&*disk, &data_dir.join(probation::FILE), None),
         }
         .map_err(failed)?;

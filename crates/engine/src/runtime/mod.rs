@@ -21,6 +21,8 @@ mod repair;
 pub mod shared;
 pub mod slots;
 mod start;
+#[doc(hidden)]
+pub mod startup;
 pub mod tasks;
 pub mod wake_queue;
 

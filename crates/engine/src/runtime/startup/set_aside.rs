@@ -8,32 +8,30 @@
 //!
 //! A start that finds `superseded.moving/member` repeats the last two steps.
 
-use crate::kv::BootConfig;
-use crate::kv::types::StorageError;
-use quorate_engine::boot;
-use quorate_engine::io::Disk;
+use crate::boot;
+use crate::io::Disk;
+use crate::types::StorageError;
 use quorate_storage::wal::Wal;
-
 use std::path::Path;
 
 /// The name of the directories that keep the files. A number is appended if it is taken.
-pub(super) const KEPT: &str = "superseded";
+pub const KEPT: &str = "superseded";
 const MOVING: &str = "superseded.moving";
 
-pub(super) fn run(disk: &dyn Disk, config: &BootConfig) -> Result<(), StorageError> {
-    let (data_dir, moving) = (&config.data_dir, config.data_dir.join(MOVING));
+pub fn run(disk: &dyn Disk, data_dir: &Path, wal_dir: &Path) -> Result<(), StorageError> {
+    let moving = data_dir.join(MOVING);
     let _lock = boot::lock_existing(disk, data_dir)?;
     disk.create_dir_all(&moving)?;
     disk.rename(&data_dir.join("member"), &moving.join("member"))?;
-    finish(disk, config)
+    finish(disk, data_dir, wal_dir)
 }
 
-pub(super) fn is_interrupted(disk: &dyn Disk, data_dir: &Path) -> bool {
+pub fn is_interrupted(disk: &dyn Disk, data_dir: &Path) -> bool {
     disk.exists(&data_dir.join(MOVING).join("member")).unwrap_or(false)
 }
 
-pub(super) fn finish(disk: &dyn Disk, config: &BootConfig) -> Result<(), StorageError> {
-    let (data_dir, moving) = (&config.data_dir, config.data_dir.join(MOVING));
+pub fn finish(disk: &dyn Disk, data_dir: &Path, wal_dir: &Path) -> Result<(), StorageError> {
+    let moving = data_dir.join(MOVING);
     disk.sync_dir(&moving)?;
     disk.sync_dir(data_dir)?;
     let (mut name, mut number) = (KEPT.to_string(), 1);
@@ -41,17 +39,17 @@ pub(super) fn finish(disk: &dyn Disk, config: &BootConfig) -> Result<(), Storage
         number += 1;
         name = format!("{KEPT}.{number}");
     }
-    let (kept, wal_dir) = (data_dir.join(&name), config.wal_path());
+    let kept = data_dir.join(&name);
     let mut kept_wal = kept.join("member/wal");
-    if disk.exists(&wal_dir)? {
+    if disk.exists(wal_dir)? {
         kept_wal = wal_dir.join(&name);
         disk.create_dir_all(&kept_wal)?;
-        for segment in disk.list(&wal_dir)?.iter().filter(|it| it.ends_with(".wal")) {
+        for segment in disk.list(wal_dir)?.iter().filter(|it| it.ends_with(".wal")) {
             disk.rename(&wal_dir.join(segment), &kept_wal.join(segment))?;
         }
         disk.sync_dir(&kept_wal)?;
         // Only spare segments are left.
-        Wal::remove(disk, &wal_dir)?;
+        Wal::remove(disk, wal_dir)?;
     }
     disk.rename(&moving, &kept)?;
     disk.sync_dir(data_dir)?;

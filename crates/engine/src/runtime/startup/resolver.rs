@@ -1,9 +1,9 @@
 //! Compares URLs by the addresses that they resolve to, as etcd does. A failed lookup is retried,
 //! because at boot the network may come up later than the member.
 
+use crate::io::Io;
+use crate::types::url::Url;
 use core::net::{IpAddr, Ipv4Addr};
-use quorate_engine::io::Io;
-use quorate_engine::types::url::Url;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
