@@ -5,11 +5,10 @@
 //! `member::start::open`:
 //!
 //! - `inspect` reads what is in the data directory and the WAL directory.
-//! - `decision_table` decides whether to serve, bootstrap, take over etcd's files, or refuse.
+//! - `decision_table` decides whether those files are usable, or are etcd's and must be taken over.
 //! - `takeover` converts etcd's files.
-//! - `identity` checks that the options describe the existing member.
-//! - `rejoin` looks for a running cluster before the member bootstraps one.
-//! - `join` gets a new member's IDs from a running cluster.
+//! - The engine's `runtime::startup` decides whether to restart, bootstrap, join or refuse, and
+//!   `messages` words its refusals.
 //! - `force_new_cluster` implements `--force-new-cluster`.
 //!
 //! A start never removes data, and a refused start changes no store or WAL. All I/O goes through
@@ -18,11 +17,9 @@
 
 mod decision_table;
 mod force_new_cluster;
-mod identity;
 mod inspect;
-mod join;
+mod messages;
 mod options;
-mod rejoin;
 mod takeover;
 
 #[cfg(test)]
@@ -32,17 +29,15 @@ pub use decision_table::{Action, Refusal, RefusalKind};
 pub use force_new_cluster::force_new_cluster;
 pub use inspect::{CONVERTING, Location};
 pub use options::{ClusterOptions, InitialClusterState, InitialMember, Options, joined};
-pub use resolver::Names;
+pub use quorate_engine::runtime::startup::Names;
 
 use crate::kv::BootConfig;
-use crate::kv::types::{ClusterId, Incarnation, NodeId, StorageError};
+use crate::kv::types::{Incarnation, StorageError};
 use crate::member::{RestoreError, Running, initial_state, start};
-use quorate_engine::boot;
 use quorate_engine::boot::{BootError, Bootstrap};
 use quorate_engine::io::{BoxFutureRef, Disk, Io};
 use quorate_engine::runtime::OpenError;
-use quorate_engine::runtime::startup::{resolver, set_aside};
-use quorate_engine::transport::handshake::Fingerprint;
+use quorate_engine::runtime::startup::{self, Decision, Settings, set_aside};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -173,20 +168,21 @@ async fn starting(io: &Io, mut options: Options) -> Result<Running, StartError> 
         Action::TakeOver | Action::ResumeTakeover => {
             takeover::run(io, &options, action == Action::ResumeTakeover).await?;
         }
-        Action::Bootstrap if set_aside::is_interrupted(&*io.disk, &data_dir) => {
-            set_aside::finish(&*io.disk, &data_dir, &options.boot.wal_path())
-                .map_err(|error| StartError::boot(error, &data_dir))?;
+        Action::Bootstrap if !set_aside::is_interrupted(&*io.disk, &data_dir) => {
+            takeover::warn_of_kept_files(&*io.disk, &data_dir);
         }
-        Action::Bootstrap => takeover::warn_of_kept_files(&*io.disk, &data_dir),
-        Action::Serve => {}
+        Action::Bootstrap | Action::Serve => {}
     }
     // A takeover has already checked the options against etcd's files.
-    let is_checked = matches!(action, Action::TakeOver | Action::ResumeTakeover);
+    let is_imported = matches!(action, Action::TakeOver | Action::ResumeTakeover);
     let mut io = io.clone();
-    let assigned = if is_checked { None } else { rejoin::run(&mut io, &mut options).await? };
-    let io = &io;
-    let (boot, inherited) = identify(io, &options, is_checked, assigned).await?;
-    if let Some(fingerprint) = inherited {
+    let decided = startup::decide(&mut io, &Settings { is_imported, ..options.settings() }).await;
+    let (io, decision) = (&io, decided.map_err(|refusal| messages::refused(&options, refusal))?);
+    let boot = configure(io, &options, &decision, is_imported).await;
+    if let Some(peers) = decision.ask {
+        options.start.ask_peers = peers;
+    }
+    if let Some(fingerprint) = decision.fingerprint {
         initial_state::record(&*io.disk, &data_dir, boot.core.incarnation, fingerprint)
             .map_err(|error| StartError::boot(error, &data_dir))?;
     }
@@ -207,64 +203,27 @@ async fn starting(io: &Io, mut options: Options) -> Result<Running, StartError> 
 /// directory if that holds a member, and otherwise from the options. This function writes nothing.
 /// Unlike `plan`, it does not check whether the files allow a start.
 pub async fn boot_config(io: &Io, options: &Options) -> Result<BootConfig, StartError> {
-    Ok(identify(io, options, false, None).await?.0)
+    let decided = startup::identify(io, &options.settings()).await;
+    let decision = decided.map_err(|refusal| messages::refused(options, refusal))?;
+    Ok(configure(io, options, &decision, false).await)
 }
 
-/// Implements `boot_config`. If the member is joining a cluster, this also returns the cluster's
-/// fingerprint: a hash of the data that the cluster had before its first Raft log entry.
-async fn identify(
+async fn configure(
     io: &Io,
     options: &Options,
-    is_checked: bool,
-    assigned: Option<join::Assignment>,
-) -> Result<(BootConfig, Option<Fingerprint>), StartError> {
-    let (mut boot, cluster) = (options.boot.clone(), &options.cluster);
-    let found = boot::whose(&io.disk, &boot.data_dir, boot.wal_dir.as_deref())
-        .map_err(|error| StartError::recovery(error, &boot))?;
-    let mut inherited = None;
-    (boot.core.cluster, boot.core.node, boot.bootstrap) = match found {
-        Some((found, root)) => {
-            if !is_checked {
-                identity::check(io, options, found.cluster, found.node, &root).await?;
-            }
-            (found.cluster, found.node, Bootstrap::Never)
-        }
-        None if assigned.is_some() || cluster.state == InitialClusterState::Existing => {
-            let assignment = match assigned {
-                Some(assignment) => assignment,
-                None => join::find_assignment(io, cluster, boot.core.learners_max)
-                    .await
-                    .map_err(StartError::Join)?,
-            };
-            inherited = assignment.fingerprint;
-            (assignment.cluster, assignment.node, Bootstrap::Join)
-        }
-        None => new_cluster(io, cluster).await.map_err(StartError::Options)?,
-    };
-    boot.core.name = cluster.name.clone();
+    decision: &Decision,
+    is_imported: bool,
+) -> BootConfig {
+    if matches!(decision.bootstrap, Bootstrap::Never) && !is_imported {
+        messages::warn_of_differences(io, &options.cluster, decision).await;
+    }
+    let mut boot = BootConfig { bootstrap: decision.bootstrap.clone(), ..options.boot.clone() };
+    (boot.core.cluster, boot.core.node) = (decision.cluster, decision.node);
+    boot.core.name = options.cluster.name.clone();
     boot.core.origin = nonzero(io);
     boot.core.incarnation = Incarnation(nonzero(io));
     boot.core.seed = io.entropy.u64();
-    Ok((boot, inherited))
-}
-
-/// Returns the cluster ID, this member's ID and the initial members for bootstrapping a new
-/// cluster.
-async fn new_cluster(
-    io: &Io,
-    cluster: &ClusterOptions,
-) -> Result<(ClusterId, NodeId, Bootstrap), String> {
-    let own = cluster.own_entry()?;
-    let mut names = Names::default();
-    if own.peer_urls != cluster.advertise_peer_urls {
-        names.learn(own.peer_urls.iter().chain(&cluster.advertise_peer_urls).collect(), io).await;
-    }
-    cluster.check_bootstrap(&names)?;
-    // Derive this member's ID from its URLs in `--initial-cluster`, not from its advertised URLs,
-    // so that the other members compute the same ID.
-    let members = cluster.members();
-    let node = members.iter().find(|member| member.name == own.name).expect("it has an entry").id;
-    Ok((cluster.cluster_id(), node, Bootstrap::New { members, groups: Vec::new() }))
+    boot
 }
 
 fn nonzero(io: &Io) -> u64 {

@@ -1,13 +1,15 @@
 //! The options for starting a member: the server's flags as plain values.
 
 use super::inspect::Location;
-use super::resolver::Names;
 use crate::kv::BootConfig;
 use crate::kv::types::{ClusterId, Member};
 use crate::member::start::StartConfig;
 use quorate_engine::cluster::membership;
+use quorate_engine::runtime::startup::{Names, Settings};
 use quorate_engine::types::url::Url;
 use std::path::PathBuf;
+
+const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 
 /// The options of `start`.
 #[derive(Clone)]
@@ -25,6 +27,25 @@ pub struct Options {
 }
 
 impl Options {
+    pub(super) fn settings(&self) -> Settings {
+        let (cluster, members) = (&self.cluster, self.cluster.members());
+        Settings {
+            data_dir: self.boot.data_dir.clone(),
+            wal_dir: self.boot.wal_path(),
+            name: Some(cluster.name.clone()),
+            advertised: cluster.advertise_peer_urls.clone(),
+            listen: self.start.listen_peers.clone(),
+            own: members.iter().find(|it| it.name == cluster.name).cloned(),
+            members,
+            token: cluster.token.clone(),
+            peers: cluster.other_peer_urls().into_iter().cloned().collect(),
+            must_join: cluster.state == InitialClusterState::Existing,
+            expects_calls: joined(&cluster.advertise_peer_urls) != DEFAULT_PEER_URL,
+            learners_max: self.boot.core.learners_max,
+            ..Settings::default()
+        }
+    }
+
     pub fn location(&self) -> Location {
         Location {
             data_dir: self.boot.data_dir.clone(),
@@ -82,16 +103,17 @@ impl ClusterOptions {
     /// bootstrapping requires.
     pub fn check_bootstrap(&self, names: &Names) -> Result<(), String> {
         let own = self.own_entry()?;
-        if !names.same(&own.peer_urls, &self.advertise_peer_urls) {
-            return Err(format!(
-                "--initial-cluster has {}={}, but --initial-advertise-peer-urls={}: the URLs must \
-                 match",
-                self.name,
-                joined(&own.peer_urls),
-                joined(&self.advertise_peer_urls)
-            ));
-        }
-        Ok(())
+        let is_same = names.same(&own.peer_urls, &self.advertise_peer_urls);
+        if is_same { Ok(()) } else { Err(self.urls_differ(own)) }
+    }
+
+    pub(super) fn urls_differ(&self, own: &InitialMember) -> String {
+        format!(
+            "--initial-cluster has {}={}, but --initial-advertise-peer-urls={}: the URLs must match",
+            self.name,
+            joined(&own.peer_urls),
+            joined(&self.advertise_peer_urls)
+        )
     }
 
     /// Returns the peer URLs of the other members in `initial_cluster`.

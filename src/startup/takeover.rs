@@ -15,13 +15,14 @@
 //! their names differ from Quorate's.
 
 use super::inspect::{CONVERTING, open_etcd};
-use super::{Options, StartError, identity};
+use super::{Options, StartError, messages};
 use crate::backup::EtcdDirectory;
 use crate::kv::types::{Incarnation, StorageError};
 use crate::member::restore::restore_for;
 use crate::member::{RestoreConfig, RestoreError, RestoreSource as _};
 use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::io::{Disk, Io};
+use quorate_engine::runtime::startup;
 use quorate_engine::types::version::ClusterVersion;
 use std::path::{Path, PathBuf};
 
@@ -39,7 +40,9 @@ pub(super) async fn run(io: &Io, options: &Options, is_resumed: bool) -> Result<
     let _lock = disk.lock(&source.join("snap/db")).map_err(|error| failed(error.into()))?;
     let etcd = open_etcd(disk, &source, options.boot.wal_dir.as_deref()).map_err(failed)?;
     let root = ClusterState::founded(etcd.members.clone());
-    identity::check(io, options, etcd.cluster, etcd.node, &root).await?;
+    let decided = startup::restart(io, &options.settings(), etcd.cluster, etcd.node, &root).await;
+    let decision = decided.map_err(|refusal| messages::refused(options, refusal))?;
+    messages::warn_of_differences(io, &options.cluster, &decision).await;
     convert(io, options, etcd, is_resumed).map_err(failed)
 }
 

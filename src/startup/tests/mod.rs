@@ -163,7 +163,7 @@ fn image(disk: &MemDisk) -> BTreeMap<PathBuf, Option<Vec<u8>>> {
     image
 }
 
-fn options(wal_dir: Option<&str>) -> Options {
+pub(super) fn options(wal_dir: Option<&str>) -> Options {
     let core = CoreConfig::new(ClusterId(0), NodeId::NONE, Incarnation(0), 0);
     let mut boot = BootConfig::new("/data", core, Bootstrap::Never);
     boot.wal_dir = wal_dir.map(PathBuf::from);

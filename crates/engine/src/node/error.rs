@@ -2,7 +2,7 @@
 
 use crate::boot::BootError;
 use crate::types::{LogIndex, Member};
-use crate::{Error, StorageError};
+use crate::{Error, StorageError, transport};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -74,6 +74,13 @@ pub enum StartError {
     /// The member's thread or its event loop could not be created.
     #[error("cannot start the member's thread: {0}")]
     Thread(io::Error),
+}
+
+impl StartError {
+    pub(super) fn listen(error: transport::StartError) -> StartError {
+        let transport::StartError::Bind { addr, source } = error;
+        StartError::Listen { address: addr, error: source }
+    }
 }
 
 impl From<BootError> for StartError {
@@ -212,7 +219,7 @@ impl RequestError {
     }
 }
 
-fn urls(members: &[Member]) -> String {
+pub(super) fn urls(members: &[Member]) -> String {
     members.iter().map(|member| member.peer_urls.join(",")).collect::<Vec<_>>().join(", ")
 }
 

@@ -1,14 +1,5 @@
-//! Decides which member of which cluster a starting process is.
-//!
-//! | the data directory | the peers' member lists | result |
-//! |---|---|---|
-//! | holds a member | (read only if the configuration describes another cluster) | restart |
-//! | is empty | have an added member at this URL that has not started | join as that member |
-//! | is empty | have a member at this URL that has started | refused: its data is lost |
-//! | is empty | are unavailable, or have this initial member as not started | bootstrap, if the URL is among the peers |
-//!
-//! These checks only give early and clear errors. Safety does not depend on them: if no peer
-//! answers here, the handshake later refuses a wiped member or one of another cluster.
+//! Translates a `Config` for `runtime::startup`, which decides which member of which cluster the
+//! process is, and translates its refusals back.
 //!
 //! The file `member/cluster-name` holds the cluster's ID and name. Quorate's etcd-compatible server
 //! uses the same store and WAL formats, but another state machine. It does not write that file,
@@ -16,65 +7,57 @@
 
 use super::config::Urls;
 use super::{Config, StartError};
-use crate::boot::probation::Probation;
-use crate::boot::{self, Bootstrap, CLUSTER_NAME_FILE, side_file};
-use crate::cluster::membership::{cluster_id, member_id};
-use crate::cluster::state::ClusterState;
+use crate::boot::{self, CLUSTER_NAME_FILE, side_file};
+use crate::cluster::membership::member_id;
 use crate::io::{Disk, Io, OpenMode};
+use crate::runtime::startup::{self, Decision, Refusal, Settings, WrongPeer};
 use crate::transport::handshake::{Fingerprint, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
-use crate::transport::wire::{ANSWERS_IN_HTTP, StreamError};
-use crate::transport::{Roster, roster};
+use crate::transport::wire::ANSWERS_IN_HTTP;
 use crate::types::version::QUORATE_VERSION;
-use crate::types::{ClusterId, Member, NodeId, StorageError, Url};
-use futures_util::future::join_all;
-use std::time::Duration;
+use crate::types::{ClusterId, Member, StorageError, Url};
 
-/// Number of times that a joining member requests the member list. One request may not be enough,
-/// because the peers may not have applied the change that adds this member yet.
-const JOIN_ATTEMPTS: u32 = 5;
-const JOIN_RETRY_DELAY: Duration = Duration::from_millis(300);
 /// The magic number of etcd's database (bbolt), which follows a page header of 16 bytes.
 const BBOLT_MAGIC: [u8; 4] = 0xed0c_daed_u32.to_le_bytes();
 
-/// The cluster and member IDs of this process, and what `boot` must do with an empty data
-/// directory.
-pub(super) struct Identity {
-    pub cluster: ClusterId,
-    pub node: NodeId,
-    pub bootstrap: Bootstrap,
-}
-
-/// Determines which member of which cluster this process is. Writes nothing to disk.
+/// Determines which member of which cluster this process is.
 pub(super) async fn identify(
-    io: &Io,
+    io: &mut Io,
     config: &Config,
     urls: &Urls,
-) -> Result<Identity, StartError> {
+) -> Result<Decision, StartError> {
     if is_foreign(&*io.disk, config)? {
         return Err(StartError::ForeignDirectory { data_dir: config.data_dir.clone() });
     }
-    match boot::whose(&io.disk, &config.data_dir, None)? {
-        Some((stored, state)) => {
-            let (cluster, node) = (stored.cluster, stored.node);
-            check_name(&*io.disk, config, cluster)?;
-            check_url(config, urls, node, &state)?;
-            if let Some(Probation::Superseded(peers)) =
-                Probation::read(&*io.disk, &config.data_dir, stored.incarnation)?
-            {
-                return Err(StartError::OtherCluster(format!(
-                    "{} holds a second cluster with the ID of the cluster at {}, because this \
-                     member started on an empty directory with no other peer configured. Move \
-                     the directory aside, remove the member from that cluster, add it again, and \
-                     start it with all peers configured",
-                    config.data_dir.display(),
-                    peers.join(", ")
-                )));
-            }
-            check_peers(io, config, urls, cluster).await?;
-            Ok(Identity { cluster, node, bootstrap: Bootstrap::Never })
-        }
-        None => identify_new(io, config, urls).await,
+    if let Some((stored, _)) = boot::whose(&io.disk, &config.data_dir, None)? {
+        check_name(&*io.disk, config, stored.cluster)?;
     }
+    let settings = Settings {
+        data_dir: config.data_dir.clone(),
+        wal_dir: config.data_dir.join("member/wal"),
+        advertised: vec![urls.own.clone()],
+        listen: vec![urls.listen.clone()],
+        members: urls.peers.iter().map(|url| initial_member(config, url)).collect(),
+        token: token(config),
+        own: Some(initial_member(config, &urls.own)),
+        peers: urls.others().cloned().collect(),
+        must_join: !urls.peers.contains(&urls.own),
+        expects_calls: urls.own.port() != 0,
+        learners_max: usize::MAX,
+        cluster_name: Some(fingerprint(config)),
+        ..Settings::default()
+    };
+    let decided = startup::decide(io, &settings).await;
+    let decision = decided.map_err(|refusal| refused(config, urls.own.to_string(), refusal))?;
+    if let Some(stored) = decision.stored.as_ref().filter(|it| it.peer_urls != [urls.own.as_str()])
+    {
+        tracing::warn!(
+            registered = stored.peer_urls.join(","),
+            configured = urls.own.as_str(),
+            "this member's configured URL differs from its URL in the cluster's member list; if \
+             the member has moved, register its new URL with `Node::set_member_url`"
+        );
+    }
+    Ok(decision)
 }
 
 /// Writes the cluster's ID and name to `member/cluster-name` for a new member. The file must be
@@ -121,15 +104,6 @@ fn initial_member(config: &Config, url: &Url) -> Member {
     Member { id: member_id(&peer_urls, &token(config), None), peer_urls, ..Member::default() }
 }
 
-/// Returns the ID of the cluster whose initial members are the configured peers.
-fn initial_cluster(config: &Config, urls: &Urls) -> ClusterId {
-    cluster_id(urls.peers.iter().map(|url| initial_member(config, url).id))
-}
-
-fn is_at(member: &Member, url: &Url) -> bool {
-    member.peer_urls.iter().any(|own| own == url.as_str())
-}
-
 fn is_foreign(disk: &dyn Disk, config: &Config) -> Result<bool, StorageError> {
     let (path, mut head) = (config.data_dir.join("member/snap/db"), [0; 20]);
     if disk.exists(&path)? {
@@ -152,170 +126,53 @@ fn check_name(disk: &dyn Disk, config: &Config, cluster: ClusterId) -> Result<()
     }
 }
 
-/// Fails if the configured URL is registered for a member other than `node`. A URL that is
-/// registered for no member is allowed, because this member may have moved.
-fn check_url(
-    config: &Config,
-    urls: &Urls,
-    node: NodeId,
-    state: &ClusterState,
-) -> Result<(), StartError> {
-    let Some(stored) = state.members.get(&node).filter(|it| !is_at(it, &urls.own)) else {
-        return Ok(());
-    };
-    let (owner, url) = (stored.peer_urls.join(","), urls.own.to_string());
-    if state.members.values().any(|other| is_at(other, &urls.own)) {
-        return Err(StartError::OtherMember { data_dir: config.data_dir.clone(), owner, url });
-    }
-    tracing::warn!(
-        registered = owner,
-        configured = url,
-        "this member's configured URL differs from its URL in the cluster's member list; if the \
-         member has moved, register its new URL with `Node::set_member_url`"
-    );
-    Ok(())
-}
-
-/// Refuses a restart if the configured peers report that they belong to a different cluster than
-/// `stored`, the cluster of the data directory.
-async fn check_peers(
-    io: &Io,
-    config: &Config,
-    urls: &Urls,
-    stored: ClusterId,
-) -> Result<(), StartError> {
-    if initial_cluster(config, urls) == stored {
-        return Ok(());
-    }
-    // Ignore the peers that do not answer, because they give no evidence of which cluster they are
-    // in.
-    let (answers, _) = ask_peers(io, urls).await;
-    match answers.first() {
-        Some((url, other)) if answers.iter().all(|(_, roster)| roster.cluster != stored) => {
-            Err(StartError::OtherCluster(format!(
-                "{} belongs to cluster {stored}, but the peer {url} belongs to cluster {}; check \
-                 the data directory and the peers",
-                config.data_dir.display(),
-                other.cluster
-            )))
+fn refused(config: &Config, url: String, refusal: Refusal) -> StartError {
+    let (data_dir, dir) = (config.data_dir.clone(), config.data_dir.display());
+    match refusal {
+        Refusal::Boot(error) => error.into(),
+        Refusal::Listen(error) => StartError::listen(error),
+        Refusal::NotListed | Refusal::TooManyLearners { .. } => {
+            unreachable!("the settings of a `Node` exclude {refusal:?}")
         }
-        _ => Ok(()),
-    }
-}
-
-/// Asks each peer for its member list. Returns the non-empty lists, and an error message for each
-/// peer that gave none.
-async fn ask_peers<'a>(io: &Io, urls: &'a Urls) -> (Vec<(&'a Url, Roster)>, Vec<String>) {
-    let ask = async |url: &'a Url| (url, roster::ask(io, &url.address()).await);
-    let (mut answers, mut failures) = (Vec::new(), Vec::new());
-    for (url, answer) in join_all(urls.others().map(ask)).await {
-        match answer {
-            Ok(roster) if roster.members.is_empty() => {
-                failures.push(format!("{url}: still joining"))
-            }
-            Ok(roster) => answers.push((url, roster)),
-            Err(StreamError::Ended(ANSWERS_IN_HTTP)) => failures.push(format!(
-                "{url}: an HTTP server answered instead of a cluster member; check that this \
-                     is a peer URL"
-            )),
-            Err(error) => failures.push(format!("{url}: {error}")),
+        Refusal::OtherMember { owner, .. } => {
+            StartError::OtherMember { data_dir, owner: owner.peer_urls.join(","), url }
         }
-    }
-    (answers, failures)
-}
-
-async fn identify_new(io: &Io, config: &Config, urls: &Urls) -> Result<Identity, StartError> {
-    let mut attempts = 1;
-    loop {
-        let (answers, failures) = ask_peers(io, urls).await;
-        match decide(config, urls, &answers, &failures) {
-            Err(StartError::Join(_) | StartError::DataLost { .. }) if attempts < JOIN_ATTEMPTS => {}
-            decided => return decided,
-        }
-        attempts += 1;
-        io.clock.sleep_until(io.clock.now() + JOIN_RETRY_DELAY).await;
-    }
-}
-
-/// Decides what a process with an empty data directory does: join the cluster, bootstrap an initial
-/// member, or fail. `answers` holds the peers' member lists, and `failures` the errors for the
-/// peers that sent none.
-fn decide(
-    config: &Config,
-    urls: &Urls,
-    answers: &[(&Url, Roster)],
-    failures: &[String],
-) -> Result<Identity, StartError> {
-    let (own, is_listed) = (&urls.own, urls.peers.contains(&urls.own));
-    let initial = Identity {
-        cluster: initial_cluster(config, urls),
-        node: initial_member(config, own).id,
-        bootstrap: Bootstrap::New {
-            members: urls.peers.iter().map(|url| initial_member(config, url)).collect(),
-            groups: Vec::new(),
-        },
-    };
-    let Some((peer, first)) = answers.first() else {
-        return is_listed.then_some(initial).ok_or_else(|| {
-            StartError::Join(format!(
-                "no peer answered ({}). If you meant to start a new cluster, add this member's own \
-                 URL {own} to the `peers` setting",
-                failures.join("; ")
-            ))
-        });
-    };
-    for (url, roster) in answers {
-        check_roster(config, url, roster)?;
-        if roster.cluster != first.cluster {
-            return Err(StartError::OtherCluster(format!(
-                "the peers {peer} and {url} belong to different clusters"
-            )));
-        }
-    }
-    // Some peers' member lists may be outdated, so treat a member as started if any list shows it
-    // as started.
-    let listed = || answers.iter().flat_map(|(_, it)| &it.members).filter(|it| is_at(it, own));
-    let has_started = |id| listed().any(|member| member.id == id && !member.name.is_empty());
-    let unstarted = listed().map(|member| member.id).filter(|id| !has_started(*id));
-    // The member lists may show two unstarted members at this URL: an initial member, and one that
-    // was added later. Prefer the added one.
-    match unstarted.max_by_key(|id| *id != initial.node) {
-        Some(node) if node != initial.node => {
-            Ok(Identity { cluster: first.cluster, node, bootstrap: Bootstrap::Join })
-        }
-        Some(_) if first.cluster == initial.cluster => Ok(initial),
-        Some(_) => Err(StartError::OtherCluster(format!(
-            "the peer {peer} was bootstrapped with other initial members than the ones in this \
-             member's `peers` setting. Configure the same list of peers on every initial member"
-        ))),
-        None if listed().next().is_some() => {
-            Err(StartError::DataLost { data_dir: config.data_dir.clone(), url: own.to_string() })
-        }
-        None => {
-            let members = first.members.iter().map(|member| member.peer_urls.join(","));
-            Err(StartError::Join(format!(
-                "the cluster has no member with this member's URL {own}; its members are at {}. \
-                 Add this member to the cluster first, or correct this member's URL",
-                members.collect::<Vec<_>>().join(", ")
-            )))
-        }
-    }
-}
-
-fn check_roster(config: &Config, url: &Url, roster: &Roster) -> Result<(), StartError> {
-    if Fingerprint::in_version(&roster.server_version) != Some(fingerprint(config)) {
-        return Err(StartError::OtherCluster(format!(
-            "the peer {url} does not belong to a cluster named {:?}; check the peers and the \
+        Refusal::OtherCluster { cluster, peer, other, .. } => StartError::OtherCluster(format!(
+            "{dir} belongs to cluster {cluster}, but the peer {peer} belongs to cluster {other}; \
+             check the data directory and the peers"
+        )),
+        Refusal::WrongPeer(peer, WrongPeer::Name) => StartError::OtherCluster(format!(
+            "the peer {peer} does not belong to a cluster named {:?}; check the peers and the \
              cluster name",
             config.cluster_name
-        )));
-    }
-    if !(PROTOCOL_VERSION_MIN..=PROTOCOL_VERSION).contains(&roster.protocol_version) {
-        return Err(StartError::Join(format!(
+        )),
+        Refusal::WrongPeer(peer, why) => StartError::OtherCluster(format!("the peer {peer} {why}")),
+        Refusal::Unreachable(failures) => StartError::Join(format!(
+            "no peer answered ({}). If you meant to start a new cluster, add this member's own URL \
+             {url} to the `peers` setting",
+            failures.join("; ").replace(
+                ANSWERS_IN_HTTP,
+                "an HTTP server answered instead of a cluster member; check that this is a peer URL"
+            )
+        )),
+        Refusal::Incompatible(roster) => StartError::Join(format!(
             "the cluster runs at cluster version {}, but this release of the engine supports only \
              versions {PROTOCOL_VERSION_MIN} to {PROTOCOL_VERSION}",
             roster.protocol_version
-        )));
+        )),
+        Refusal::NotAdded { roster, .. } => StartError::Join(format!(
+            "the cluster has no member with this member's URL {url}; its members are at {}. Add \
+             this member to the cluster first, or correct this member's URL",
+            super::error::urls(&roster.members)
+        )),
+        Refusal::AlreadyStarted(_) | Refusal::Superseded { has_data: false, .. } => {
+            StartError::DataLost { data_dir, url }
+        }
+        Refusal::Superseded { peers, .. } => StartError::OtherCluster(format!(
+            "{dir} holds a second cluster with the ID of the cluster at {}, because this member \
+             started on an empty directory with no other peer configured. Remove the member from \
+             that cluster and add it again. Its next start then moves these files aside and joins",
+            peers.join(", ")
+        )),
     }
-    Ok(())
 }

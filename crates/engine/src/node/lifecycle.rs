@@ -4,21 +4,23 @@
 //! heartbeats, and dropping the runtime closes every socket, so that the port is free once the
 //! member has exited.
 
-use super::identity::{self, Identity};
+use super::config::Urls;
+use super::identity;
 use super::logger::Logger;
 use super::{Config, ExitError, StartError};
 use crate::StateMachine;
-use crate::boot::{self, Bootstrap};
+use crate::boot::{self, BootConfig, Bootstrap};
 use crate::cluster::state::ClusterState;
 use crate::core::config::CoreConfig;
-use crate::io::sockets::SocketOptions;
 use crate::io::{Io, biased_select, tokio_backend};
 use crate::runtime::shared::{ExitReason, Shared, lock};
+use crate::runtime::startup::Decision;
 use crate::runtime::tasks::Running;
 use crate::runtime::{self, OpenError, PeerConfig};
 use crate::tls::PeerNet;
-use crate::transport;
+use crate::transport::first_contact::FirstContact;
 use crate::types::{Incarnation, Url};
+use quorate_storage::wal::WalOptions;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::{Notify, oneshot};
 
@@ -38,6 +40,16 @@ struct Signals {
     on_exit: Notify,
 }
 
+impl Signals {
+    fn report(&self, exit: Result<(), ExitError>) {
+        if let Err(error) = &exit {
+            tracing::error!(%error, "the member has stopped");
+        }
+        self.exit.set(exit).expect("a member exits once");
+        self.on_exit.notify_waiters();
+    }
+}
+
 type Started<M> = oneshot::Sender<Result<Handle<M>, StartError>>;
 
 impl<M: StateMachine> Handle<M> {
@@ -48,6 +60,19 @@ impl<M: StateMachine> Handle<M> {
         let thread = std::thread::Builder::new().name("peers".into());
         thread.spawn(move || run(&config, started)).map_err(StartError::Thread)?;
         handle.await.expect("the member's thread panicked during the start")
+    }
+
+    /// Starts the member as tasks of `io`, without a thread of its own.
+    #[cfg(feature = "inside")]
+    pub async fn start_on(io: Io, config: Config, segment_bytes: u64) -> Result<Self, StartError> {
+        let wal = WalOptions { segment_bytes, ..WalOptions::default() };
+        let urls = config.validate()?;
+        let running = open::<M>(io.clone(), &config, &urls, wal).await?;
+        let (shared, signals) = (running.shared.clone(), Arc::new(Signals::default()));
+        let handle = Handle { shared, uses_tls: false, signals: signals.clone() };
+        let task = async move { signals.report(supervise(&running, &signals).await) };
+        io.tasks.spawn("supervise", crate::io::TaskKind::Shared, Box::pin(task));
+        Ok(handle)
     }
 
     /// Returns the cluster's membership and its list of groups, as this member has applied them.
@@ -86,8 +111,13 @@ fn run<M: StateMachine>(config: &Config, started: Started<M>) {
         Ok(runtime) => runtime,
         Err(error) => return drop(started.send(Err(StartError::Thread(error)))),
     };
-    let running = match runtime.block_on(open(tokio_backend::io(runtime.handle().clone()), config))
-    {
+    let opening = async {
+        let urls = config.validate()?;
+        let net = Arc::new(PeerNet::new(config.tls_context()?, None));
+        let io = Io { net, ..tokio_backend::io(runtime.handle().clone()) };
+        open(io, config, &urls, WalOptions::default()).await
+    };
+    let running = match runtime.block_on(opening) {
         Ok(running) => running,
         Err(error) => {
             drop(runtime);
@@ -100,47 +130,38 @@ fn run<M: StateMachine>(config: &Config, started: Started<M>) {
     drop(started.send(Ok(handle)));
     let exit = runtime.block_on(supervise(&running, &signals));
     drop((runtime, running));
-    if let Err(error) = &exit {
-        tracing::error!(%error, "the member has stopped");
-    }
-    signals.exit.set(exit).expect("a member exits once");
-    signals.on_exit.notify_waiters();
+    signals.report(exit);
 }
 
 /// Identifies the member, opens its data directory and starts it.
-///
-/// The peer port is bound after `identify`, which asks the peers for their member lists. If it were
-/// bound first, members that start together would connect to each other and wait for replies that
-/// none can send yet. The port is bound before anything is written, so that a wrong address leaves
-/// no data behind.
 async fn open<M: StateMachine>(
     mut io: Io,
     config: &Config,
+    urls: &Urls,
+    wal: WalOptions,
 ) -> Result<Running<Logger<M>>, StartError> {
-    let urls = config.validate()?;
-    let net = Arc::new(PeerNet::new(config.tls_context()?, None));
-    io.net = net.clone();
-    let Identity { cluster, node, bootstrap } = identity::identify(&io, config, &urls).await?;
-    net.bind(&urls.listen, SocketOptions::default())
-        .map_err(|error| StartError::Listen { address: urls.listen.clone(), error })?;
+    let Decision { cluster, node, bootstrap, ask, .. } =
+        identity::identify(&mut io, config, urls).await?;
+    // Bind the port before the member is created, so that a wrong address leaves no data behind.
+    let listen = vec![urls.listen.clone()];
+    let io = FirstContact::listen(&io, &listen).await.map_err(StartError::listen)?.into_io();
     if !matches!(bootstrap, Bootstrap::Never) {
         identity::record_name(&*io.disk, config, cluster)?;
     }
     let nonzero = || io.entropy.u64().max(1);
     let core = CoreConfig::new(cluster, node, Incarnation(nonzero()), nonzero());
-    let engine = boot::boot::<M>(io.disk.clone(), config.boot_config(core, bootstrap))?;
+    let boot = BootConfig { wal, ..config.boot_config(core, bootstrap) };
+    let engine = boot::boot::<M>(io.disk.clone(), boot)?;
     let peers = PeerConfig {
-        listen: vec![urls.listen.clone()],
+        listen,
         peer_urls: vec![urls.own.to_string()],
-        ask: urls.others().map(Url::address).collect(),
+        ask: ask.unwrap_or_else(|| urls.others().map(Url::address).collect()),
         server_version: identity::server_version(config),
     };
     let started = runtime::start(&io, engine, Logger::new(), &config.data_dir, peers).await;
     let running = started.map_err(|error| match error {
         OpenError::Boot(error) => StartError::Storage(error),
-        OpenError::Peers(transport::StartError::Bind { addr, source }) => {
-            StartError::Listen { address: addr, error: source }
-        }
+        OpenError::Peers(error) => StartError::listen(error),
     })?;
     let data_dir = config.data_dir.display();
     tracing::info!(member = %node, %cluster, url = %urls.own, %data_dir, "started the member");

@@ -1,6 +1,6 @@
 //! [`Node`], the interface through which an application runs one member of a cluster.
 //!
-//! This is a thin layer over `boot` and `runtime`, and has no consensus logic. `identity` decides
+//! This is a thin layer over `boot` and `runtime`, and has no consensus logic. `identity` finds out
 //! which member a process is, `lifecycle` starts and stops it, and the other files turn method
 //! calls into requests to the core.
 
@@ -53,6 +53,18 @@ where
     /// aborts the process.
     pub async fn start(config: Config) -> Result<Node<M>, StartError> {
         let member = Arc::new(Handle::start(config).await?);
+        Ok(Node { root: Group::new(member, GroupId::ROOT, ROOT_GROUP_NAME) })
+    }
+
+    /// Like `start`, but on a simulator's `io`, and with WAL segments of the given size.
+    #[cfg(feature = "inside")]
+    #[doc(hidden)]
+    pub async fn start_on(
+        io: crate::io::Io,
+        config: Config,
+        segment_bytes: u64,
+    ) -> Result<Node<M>, StartError> {
+        let member = Arc::new(Handle::start_on(io, config, segment_bytes).await?);
         Ok(Node { root: Group::new(member, GroupId::ROOT, ROOT_GROUP_NAME) })
     }
 

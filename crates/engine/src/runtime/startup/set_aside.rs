@@ -18,7 +18,7 @@ use std::path::Path;
 pub const KEPT: &str = "superseded";
 const MOVING: &str = "superseded.moving";
 
-pub fn run(disk: &dyn Disk, data_dir: &Path, wal_dir: &Path) -> Result<(), StorageError> {
+pub(super) fn run(disk: &dyn Disk, data_dir: &Path, wal_dir: &Path) -> Result<(), StorageError> {
     let moving = data_dir.join(MOVING);
     let _lock = boot::lock_existing(disk, data_dir)?;
     disk.create_dir_all(&moving)?;
@@ -30,7 +30,7 @@ pub fn is_interrupted(disk: &dyn Disk, data_dir: &Path) -> bool {
     disk.exists(&data_dir.join(MOVING).join("member")).unwrap_or(false)
 }
 
-pub fn finish(disk: &dyn Disk, data_dir: &Path, wal_dir: &Path) -> Result<(), StorageError> {
+pub(super) fn finish(disk: &dyn Disk, data_dir: &Path, wal_dir: &Path) -> Result<(), StorageError> {
     let moving = data_dir.join(MOVING);
     disk.sync_dir(&moving)?;
     disk.sync_dir(data_dir)?;

@@ -1,0 +1,101 @@
+//! Joins a member without data to a running cluster. The member requests the member list from the
+//! configured peers, and finds itself in that list by its peer URLs.
+//!
+//! The member must have been added. The other configured members may be outdated, as they are for a
+//! member that is being replaced. Nothing is written.
+
+use super::{Decision, Names, Refusal, Settings, WrongPeer, urls_of};
+use crate::io::Io;
+use crate::transport::handshake::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
+use crate::transport::roster::{self, Roster};
+use crate::types::{Member, NodeId, Url};
+use std::time::Duration;
+
+/// Number of attempts to fetch a matching member list. A peer may not have applied the addition of
+/// this member yet.
+const ATTEMPTS: u32 = 5;
+const RETRY_DELAY: Duration = Duration::from_millis(300);
+
+pub(super) async fn run(io: &Io, settings: &Settings) -> Result<Decision, Refusal> {
+    let own_urls = urls_of(settings.own.as_ref().ok_or(Refusal::NotListed)?);
+    let mut urls = settings.peers.clone();
+    urls.sort();
+    let (mut names, mut failures, mut refusal) = (Names::default(), Vec::new(), None);
+    for attempt in 0..ATTEMPTS {
+        if attempt > 0 {
+            io.clock.sleep_until(io.clock.now() + RETRY_DELAY).await;
+        }
+        for url in std::mem::take(&mut urls) {
+            match roster::ask(io, &url.address()).await {
+                Ok(roster) if roster.members.is_empty() => failures.push(format!(
+                    "the member at {url} has not received the cluster's member list yet"
+                )),
+                Ok(roster) => {
+                    // This member's own name may have no address until it is healthy.
+                    if !roster.members.iter().any(|it| urls_of(it) == own_urls) {
+                        let rows: Vec<Url> = roster.members.iter().flat_map(urls_of).collect();
+                        let all = settings.peers.iter().chain(&own_urls).chain(&rows).collect();
+                        names.learn(all, io).await;
+                    }
+                    match assign(settings, &url, &roster, &names) {
+                        Ok(node) => return Ok(Decision::join(&roster, node)),
+                        Err(why) => refusal = Some(why),
+                    }
+                    urls.push(url);
+                }
+                Err(error) => failures.push(format!("{url}: {error}")),
+            }
+        }
+        if urls.is_empty() {
+            break;
+        }
+    }
+    Err(refusal.unwrap_or(Refusal::Unreachable(failures)))
+}
+
+/// Checks that this member's release and settings allow it to join the cluster.
+pub(super) fn check_cluster(settings: &Settings, roster: &Roster) -> Result<(), Refusal> {
+    if !(PROTOCOL_VERSION_MIN..=PROTOCOL_VERSION).contains(&roster.protocol_version) {
+        return Err(Refusal::Incompatible(roster.clone()));
+    }
+    let count = roster.members.iter().filter(|member| member.is_learner).count();
+    if count > settings.learners_max {
+        return Err(Refusal::TooManyLearners { count, max: settings.learners_max });
+    }
+    Ok(())
+}
+
+/// Like `check_cluster`, for a configured peer, which must also report the cluster's name.
+pub(super) fn check_peer(settings: &Settings, peer: &Url, roster: &Roster) -> Result<(), Refusal> {
+    if !settings.has_cluster_name(roster) {
+        return Err(Refusal::WrongPeer(peer.clone(), WrongPeer::Name));
+    }
+    check_cluster(settings, roster)
+}
+
+/// Checks the settings against the member list of `peer`, and returns this member's ID.
+pub fn assign(
+    settings: &Settings,
+    peer: &Url,
+    roster: &Roster,
+    names: &Names,
+) -> Result<NodeId, Refusal> {
+    check_peer(settings, peer, roster)?;
+    let own = settings.own.as_ref().ok_or(Refusal::NotListed)?;
+    let find =
+        |entry: &Member| roster.members.iter().find(|it| names.same(&urls_of(it), &urls_of(entry)));
+    let Some(listed) = find(own) else {
+        let has_others = settings.members.iter().all(|it| it == own || find(it).is_some());
+        return Err(Refusal::NotAdded { roster: roster.clone(), has_others });
+    };
+    // An initial member must bootstrap. With the right settings it gets here only because another
+    // peer's list shows that it has started.
+    let is_initial = settings.name.is_none() && listed.id == own.id;
+    if !listed.name.is_empty() || is_initial && roster.cluster == settings.cluster_id() {
+        Err(Refusal::AlreadyStarted(listed.id))
+    } else if is_initial {
+        Err(Refusal::WrongPeer(peer.clone(), WrongPeer::InitialMembers))
+    } else {
+        Ok(listed.id)
+    }
+}

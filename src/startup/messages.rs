@@ -1,0 +1,284 @@
+//! Words the engine's start-up decisions for operators, in terms of the server's flags and tools.
+//! Each error is one line that gives the remedy, and contains the etcd text that operators search for.
+
+use super::{ClusterOptions, InitialClusterState, Options, StartError, joined};
+use crate::kv::types::{Member, NodeId};
+use quorate_engine::boot::probation;
+use quorate_engine::io::Io;
+use quorate_engine::runtime::startup::{Decision, Refusal, is_at, set_aside, urls_of};
+use quorate_engine::transport::Roster;
+use quorate_engine::transport::handshake::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
+use quorate_engine::types::version::QUORATE_VERSION;
+
+pub(super) fn refused(options: &Options, refusal: Refusal) -> StartError {
+    let (config, dir) = (&options.cluster, options.boot.data_dir.display());
+    let belongs = |node, cluster| {
+        format!("the data directory {dir} belongs to member {node} of cluster {cluster}")
+    };
+    match refusal {
+        Refusal::Boot(error) => StartError::recovery(error, &options.boot),
+        Refusal::Listen(error) => StartError::Peers(error),
+        Refusal::NotListed => {
+            let text = config.own_entry().map_or_else(|text| text, |own| config.urls_differ(own));
+            match config.state {
+                InitialClusterState::New => StartError::Options(text),
+                InitialClusterState::Existing => StartError::Join(text),
+            }
+        }
+        Refusal::OtherMember { cluster, owner, other } => StartError::Identity(format!(
+            "{}. That member is named \"{}\", but --name=\"{}\" names another member (ID \
+             {other}). Correct either --name or --data-dir",
+            belongs(owner.id, cluster),
+            owner.name,
+            config.name
+        )),
+        Refusal::OtherCluster { cluster, node, peer, other } => StartError::Identity(format!(
+            "{}, but the peer {peer} in --initial-cluster belongs to cluster {other}. To join \
+             cluster {other}, set --data-dir to a new, empty directory",
+            belongs(node, cluster)
+        )),
+        Refusal::WrongPeer(peer, why) => StartError::Join(format!("the peer {peer} {why}")),
+        Refusal::Unreachable(failures) => StartError::Join(format!(
+            "cannot fetch cluster info from peer urls: could not retrieve cluster information \
+             from the given URLs: --initial-cluster must list at least one running member ({})",
+            if failures.is_empty() {
+                "the flag lists no other member".into()
+            } else {
+                failures.join("; ")
+            }
+        )),
+        Refusal::Incompatible(roster) => StartError::Join(format!(
+            "incompatible with current running cluster: the cluster version is {} (release {}), \
+             but this member runs release {QUORATE_VERSION}, which supports cluster versions \
+             {PROTOCOL_VERSION_MIN} to {PROTOCOL_VERSION}. Install the release that the cluster \
+             runs",
+            roster.protocol_version,
+            roster.server_version.escape_debug()
+        )),
+        Refusal::TooManyLearners { count, max } => StartError::Join(format!(
+            "membership: too many learner members in cluster: the cluster has {count}, but this \
+             member's --max-learners is {max}. Start every member with the same --max-learners \
+             value"
+        )),
+        Refusal::NotAdded { roster, has_others } => {
+            StartError::Join(not_added(config, &roster, has_others))
+        }
+        Refusal::AlreadyStarted(node) => StartError::Join(format!(
+            "member {node} has already been bootstrapped with a different data directory; remove \
+             the member, add it again, and start it with an empty data directory"
+        )),
+        Refusal::Superseded { node, peers, has_data } => {
+            StartError::AlreadyBootstrapped(superseded(options, node, &peers, has_data))
+        }
+    }
+}
+
+/// Logs the flags that differ from a restarting member's data directory. As in etcd, that is only a
+/// warning: members move or are renamed, and unit files keep their original `--initial-cluster`.
+pub(super) async fn warn_of_differences(io: &Io, config: &ClusterOptions, decision: &Decision) {
+    let (cluster, node, member) = (decision.cluster, decision.node, decision.stored.as_ref());
+    let renamed = member.filter(|member| !member.name.is_empty() && member.name != config.name);
+    let mut differences = Vec::new();
+    if let Some(member) = renamed {
+        differences.push(format!(
+            "--name={} (the member is renamed; its previous name was {})",
+            config.name, member.name
+        ));
+    }
+    // Compare cluster IDs only if the ID can be computed from the flags. That is not possible with
+    // discovery, because after the first start `initial_cluster` no longer lists all members.
+    let has_initial_cluster = config.state == InitialClusterState::New && !config.uses_discovery;
+    if has_initial_cluster && config.cluster_id() != cluster {
+        differences.push("--initial-cluster or --initial-cluster-token".to_string());
+    }
+    if let Some(member) = member
+        && !urls_of(member).is_empty()
+        && !is_at(io, member, &config.advertise_peer_urls).await
+    {
+        let ours = joined(&config.advertise_peer_urls);
+        differences.push(format!(
+            "--initial-advertise-peer-urls={ours} (other members still connect to this member at \
+             {}; to switch to the new URLs, run: etcdctl member update {node} --peer-urls={ours})",
+            joined(&urls_of(member))
+        ));
+    }
+    if !differences.is_empty() {
+        tracing::warn!(
+            "member-id" = %node,
+            "cluster-id" = %cluster,
+            "using the member identity stored in the data directory, although these flags differ \
+             from it: {}",
+            differences.join("; ")
+        );
+    }
+}
+
+fn superseded(options: &Options, node: NodeId, peers: &[String], has_data: bool) -> String {
+    let (config, dir) = (&options.cluster, options.boot.data_dir.display());
+    let mut text = format!(
+        "member {node} has already been bootstrapped in the cluster at {}, so its data directory \
+         was wiped or replaced: {dir} is not the one registered with the cluster. If its volume \
+         is not mounted, mount it. Otherwise remove the member and add it again, by running \
+         `quorate ctl member replace {} --peer-urls={}` against that cluster, and start it with \
+         the same flags",
+        peers.join(", ").escape_debug(),
+        config.name,
+        joined(&config.advertise_peer_urls)
+    );
+    if has_data {
+        text += &format!(
+            ". This member has run a second cluster with the same ID. The writes that it \
+             acknowledged are only in {dir}, and are moved to {dir}/{} when it joins (see \
+             docs/recovery/one-member.md)",
+            set_aside::KEPT
+        );
+    }
+    if has_data || config.other_peer_urls().is_empty() {
+        text += &format!(
+            ". To abandon the other cluster instead, stop its members and delete {dir}/{}",
+            probation::FILE
+        );
+    }
+    text
+}
+
+fn not_added(config: &ClusterOptions, roster: &Roster, has_others: bool) -> String {
+    let urls = config.own_entry().map(|own| joined(&own.peer_urls)).unwrap_or_default();
+    let invalid = |why: String| {
+        let rows: Vec<String> = roster.members.iter().map(describe_member).collect();
+        format!(
+            "error validating peerURLs {{ClusterID:{} Members:[{}]}}: {why}",
+            roster.cluster,
+            rows.join(" ")
+        )
+    };
+    if has_others {
+        // The member being started is the only entry of `--initial-cluster` that the cluster lacks.
+        // The usual cause is that the operator did not run `member add`.
+        let count = match roster.members.len() == config.initial_cluster.len() {
+            true => "unmatched member while checking PeerURLs",
+            false => "member count is unequal",
+        };
+        return invalid(format!(
+            "{count}: the cluster has no member at {}. To add this member, run \"etcdctl member \
+             add {} --peer-urls={}\" first. If it was already added, correct its peer URLs in \
+             --initial-cluster",
+            urls, config.name, urls
+        ));
+    }
+    if roster.members.len() != config.initial_cluster.len() {
+        return invalid(format!(
+            "member count is unequal: the cluster has {} members, but --initial-cluster lists \
+             {}. In that flag, list all members that \"etcdctl member list\" shows, including \
+             this one",
+            roster.members.len(),
+            config.initial_cluster.len()
+        ));
+    }
+    invalid(format!(
+        "unmatched member while checking PeerURLs: the cluster has no member at {}. In \
+         --initial-cluster, list every member that \"etcdctl member list\" shows",
+        urls
+    ))
+}
+
+fn describe_member(member: &Member) -> String {
+    format!("({}, {})", member.id, member.peer_urls.join(","))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::startup::{InitialMember, Names};
+    use quorate_engine::runtime::startup::join::assign;
+    use quorate_engine::types::{ClusterId, Url};
+
+    const CLUSTER: ClusterId = ClusterId(0xc1);
+
+    fn member(id: u64, name: &str, url: &str) -> Member {
+        let peer_urls = vec![url.to_string()];
+        Member { id: NodeId(id), name: name.to_string(), peer_urls, ..Member::default() }
+    }
+
+    /// Returns a member list with two started members and one that was added but has not started.
+    fn roster() -> Roster {
+        Roster {
+            protocol_version: PROTOCOL_VERSION,
+            server_version: "0".to_string(),
+            cluster: CLUSTER,
+            members: vec![
+                member(1, "a", "http://127.0.0.1:1"),
+                member(2, "b", "http://10.0.0.2:2"),
+                member(3, "", "http://10.0.0.3:3"),
+            ],
+        }
+    }
+
+    fn assigned(cluster: &str, roster: &Roster) -> Result<NodeId, String> {
+        let entry = |entry: &str| {
+            let (name, url) = entry.split_once('=').expect("name=URL");
+            InitialMember { name: name.into(), peer_urls: vec![Url::parse(url).expect("a URL")] }
+        };
+        let config = ClusterOptions {
+            name: "c".into(),
+            advertise_peer_urls: Vec::new(),
+            initial_cluster: cluster.split(',').map(entry).collect(),
+            token: String::new(),
+            state: InitialClusterState::Existing,
+            uses_discovery: false,
+        };
+        let mut options = Options { cluster: config, ..crate::startup::tests::options(None) };
+        options.boot.core.learners_max = 1;
+        let settings = options.settings();
+        assign(&settings, &settings.peers[0], roster, &Names::default())
+            .map_err(|refusal| refused(&options, refusal).to_string())
+    }
+
+    const ALL: &str = "a=http://localhost:1,other=http://10.0.0.2:2,c=http://10.0.0.3:3";
+
+    #[test]
+    fn a_member_is_known_by_its_urls() {
+        assert_eq!(assigned(ALL, &roster()), Ok(NodeId(3)));
+        let outdated = "a=http://127.0.0.1:1,c=http://10.0.0.3:3";
+        assert_eq!(assigned(outdated, &roster()), Ok(NodeId(3)));
+    }
+
+    #[test]
+    fn each_error_is_one_line_with_etcds_text() {
+        let mut added_not = roster();
+        added_not.members.pop();
+        let mut taken = roster();
+        taken.members[2].name = "c".to_string();
+        let mut newer = roster();
+        newer.protocol_version = PROTOCOL_VERSION + 1;
+        let mut learners = roster();
+        learners.members[1].is_learner = true;
+        learners.members[2].is_learner = true;
+        let short = "x=http://10.0.0.9:9,c=http://10.0.0.3:9";
+        let wrong = "a=http://127.0.0.1:1,b=http://10.0.0.2:9,c=http://10.0.0.3:9";
+        let moved = "a=http://127.0.0.1:1,b=http://10.0.0.2:2,c=http://10.0.0.3:9";
+        for (cluster, roster, parts) in [
+            (
+                ALL,
+                &added_not,
+                ["error validating peerURLs", "member count is unequal", "member add c"],
+            ),
+            (
+                short,
+                &roster(),
+                ["error validating peerURLs", "member count is unequal", "member list"],
+            ),
+            (wrong, &roster(), ["error validating peerURLs", "unmatched member", "10.0.0.2:2"]),
+            (moved, &roster(), ["error validating peerURLs", "unmatched member", "10.0.0.3:9"]),
+            (ALL, &taken, ["already been bootstrapped", "member 3", "add it again"]),
+            (ALL, &newer, ["incompatible with current running cluster", "version is 4", "1 to 3"]),
+            (ALL, &learners, ["too many learner members", "--max-learners", "the cluster has 2"]),
+        ] {
+            let error = assigned(cluster, roster).expect_err(parts[1]);
+            for part in parts {
+                assert!(error.contains(part), "{error:?} lacks {part:?}");
+            }
+            assert_eq!(error.lines().count(), 1, "{error}");
+        }
+    }
+}
