@@ -20,6 +20,7 @@ mod clock;
 mod damage;
 mod disk;
 mod early_clients;
+mod embedded;
 mod export;
 mod final_checks;
 mod idle_keyspaces;
@@ -114,6 +115,13 @@ pub async fn run_seed(job: Job) -> Outcome {
             World::new(lost_disk::plan(&world.plan), recorder.clone(), world.log_counts.clone());
         worlds.push(Arc::downgrade(&world));
         recorder.check(lost_disk::run(&world).await);
+        world.hosts().for_each(|host| world.kill(host, false));
+    }
+    if world.plan.on(Fault::Wipe) && world.plan.on(Fault::Crash) && !recorder.is_broken() {
+        let world =
+            World::new(lost_disk::plan(&world.plan), recorder.clone(), world.log_counts.clone());
+        worlds.push(Arc::downgrade(&world));
+        recorder.check(embedded::run(&world).await);
         world.hosts().for_each(|host| world.kill(host, false));
     }
     let (trace, events) = recorder.trace_hash();

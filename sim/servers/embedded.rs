@@ -1,0 +1,254 @@
+//! The bank example on `Node`, with the engine's start-up code and async runtime.
+//!
+//! The scenario has a cluster of its own, which begins with one to three members and grows to three.
+//! Members stop or lose power while a client makes deposits. Then one loses its disk, and must be
+//! refused until it has been replaced. Every member must have each acknowledged deposit exactly once.
+
+#[allow(dead_code, reason = "only the example's state machine runs here")]
+#[allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::disallowed_macros)]
+#[path = "../../examples/src/bin/bank.rs"]
+mod bank;
+
+use super::launch::peer_url;
+use super::process::{Costs, SimProcess};
+use super::process_io::io;
+use super::retry::Client;
+use super::select::{First, race};
+use super::world::{Process, Role, World};
+use crate::checkers::raft::{Checked, broken, ensure};
+use crate::faults::Fault;
+use crate::isolation::lock;
+use crate::plan::{MS, SECOND};
+use bank::{Add, Bank};
+use madsim::runtime::Handle;
+use quorate_engine::io::MemDisk;
+use quorate_engine::{Config, ExitError, InMemory, Member, RequestError, StartError};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+use tokio::sync::oneshot;
+
+type Node = quorate_engine::Node<InMemory<Bank>>;
+
+const PAUSE_US: u64 = 100 * MS;
+/// A killed member never answers, so every request needs a timeout.
+const ATTEMPT_US: u64 = 2 * SECOND;
+/// The time in which its peers reach a wiped member, as in `lost_disk`.
+const REACHED_US: u64 = 12 * SECOND;
+const SCENARIO_US_MAX: u64 = 240 * SECOND;
+const OUTAGES: usize = 3;
+/// Small, because every segment is filled with zeros.
+const SEGMENT_BYTES: u64 = 64 << 10;
+
+pub async fn run(world: &Arc<World>) -> Checked {
+    let client = Client::new(world.clone(), "embedded");
+    let initial = 1 + client.any_host();
+    let scenario = Scenario { world, client, initial, nodes: Mutex::default(), acked: 0.into() };
+    match race(scenario.run(), world.sleep_us(SCENARIO_US_MAX)).await {
+        First::A(checked) => checked,
+        First::B(()) => {
+            broken!("no-service", format!("the bank is stuck after {:?} deposits", scenario.acked))
+        }
+    }
+}
+
+struct Scenario<'a> {
+    world: &'a Arc<World>,
+    client: Client,
+    /// Number of initial members.
+    initial: usize,
+    /// The running members, by machine.
+    nodes: Mutex<BTreeMap<usize, Node>>,
+    /// Number of acknowledged deposits, each of one unit.
+    acked: AtomicU64,
+}
+
+impl Scenario<'_> {
+    async fn run(&self) -> Checked {
+        for host in self.world.hosts() {
+            if host < self.initial { self.start(host).await? } else { self.join(host).await? }
+        }
+        for _ in 0..OUTAGES {
+            let (First::A(checked) | First::B(checked)) =
+                race(self.outage(), self.keep_depositing()).await;
+            checked?;
+            self.check_balances().await?;
+        }
+        self.replace(self.client.any_host()).await?;
+        self.check_balances().await
+    }
+
+    /// Stops one member gracefully, or cuts the power of one or all, and starts them again.
+    async fn outage(&self) -> Checked {
+        let (world, host, kind) = (self.world, self.client.any_host(), self.client.draw(3));
+        let hosts = if kind == 0 { world.hosts() } else { host..host + 1 };
+        world.sleep_us(self.client.draw(2 * SECOND)).await;
+        if kind == 1 {
+            let exit = self.node(host).shutdown().await;
+            ensure!(exit.is_ok(), "unwanted-stop", "the bank on machine {host} failed: {exit:?}");
+        } else {
+            world.recorder.fired(Fault::Crash);
+            world.with(host, |it| it.disk.set_crash_after(1 + self.client.draw(16)));
+            world.sleep_us(self.client.draw(SECOND)).await;
+        }
+        hosts.clone().for_each(|host| self.kill(host, kind != 1));
+        for host in hosts {
+            world.sleep_us(self.client.draw(2 * SECOND)).await;
+            self.start(host).await?;
+        }
+        Ok(())
+    }
+
+    /// Wipes a member's disk, checks that it is refused, and replaces it.
+    async fn replace(&self, host: usize) -> Checked {
+        let (world, id) = (self.world, self.node(host).id());
+        // A member may start again from nothing until it has registered its data directory.
+        while self.member(host).await.is_none_or(|it| it.name.is_empty()) {
+            world.sleep_us(PAUSE_US).await;
+        }
+        self.check_balances().await?;
+        world.recorder.fired(Fault::Wipe);
+        self.kill(host, self.client.draw(2) == 0);
+        world.with(host, |it| it.disk = MemDisk::new(self.client.draw(u64::MAX)));
+        world.sleep_us(self.client.draw(2 * SECOND)).await;
+        let started = self.launch(host).await;
+        let is_refused = match &started {
+            // The only initial member has no peer to ask, and may start before one calls.
+            Ok(node) if self.initial == 1 && host == 0 => matches!(
+                race(node.exited(), world.sleep_us(REACHED_US)).await,
+                First::A(Err(ExitError::DataLost))
+            ),
+            other => matches!(other, Err(StartError::DataLost { .. })),
+        };
+        ensure!(is_refused, "second-cluster", "the wiped bank on machine {host}: {started:?}");
+        world.recorder.mattered(Fault::Wipe);
+        self.kill(host, false);
+        while self.member(host).await.is_some() {
+            self.attempt(None, |node| async move { node.remove_member(id).await }).await;
+        }
+        self.join(host).await
+    }
+
+    async fn join(&self, host: usize) -> Checked {
+        while self.member(host).await.is_none() {
+            self.attempt(None, |node| async move { node.add_learner(&peer_url(host)).await }).await;
+        }
+        // Afterwards every member has applied the addition, so the start must succeed.
+        self.check_balances().await?;
+        self.start(host).await?;
+        let id = self.node(host).id();
+        while self.member(host).await.is_none_or(|it| it.is_learner) {
+            self.attempt(None, |node| async move { node.promote(id).await }).await;
+        }
+        Ok(())
+    }
+
+    async fn keep_depositing(&self) -> Checked {
+        loop {
+            self.deposit().await?;
+        }
+    }
+
+    /// If this is cancelled, the next call repeats the same request, which the bank applies once.
+    async fn deposit(&self) -> Checked {
+        let seq = self.acked.load(Relaxed) + 1;
+        let add = &Add { client: 1, seq, account: "savings".into(), amount: 1 };
+        let reply = self.retry(None, |node| async move { node.propose(add.clone()).await }).await;
+        ensure!(
+            reply == Ok(seq),
+            "acked-not-committed",
+            "deposit {seq} left {reply:?} in the bank"
+        );
+        self.acked.store(seq, Relaxed);
+        Ok(())
+    }
+
+    async fn check_balances(&self) -> Checked {
+        self.deposit().await?;
+        let hosts: Vec<usize> = lock(&self.nodes).keys().copied().collect();
+        for host in hosts {
+            let view = self.retry(Some(host), |node| async move { node.read().await }).await;
+            let balance: u64 = view.read(|bank| bank.balances.values().sum());
+            let acked = self.acked.load(Relaxed);
+            ensure!(
+                balance == acked,
+                "linearizable-read",
+                "the bank on machine {host} holds {balance} after {acked} deposits"
+            );
+        }
+        Ok(())
+    }
+
+    async fn member(&self, host: usize) -> Option<Member> {
+        let members = self.retry(None, |node| async move { node.members().await }).await;
+        members.into_iter().find(|it| it.peer_urls == [peer_url(host)])
+    }
+
+    async fn retry<T, F>(&self, host: Option<usize>, request: impl Fn(Node) -> F) -> T
+    where
+        F: Future<Output = Result<T, RequestError>>,
+    {
+        loop {
+            if let Some(answer) = self.attempt(host, &request).await {
+                return answer;
+            }
+        }
+    }
+
+    /// Pauses, and sends a request to `host` or to a random machine.
+    async fn attempt<T, F>(&self, host: Option<usize>, request: impl Fn(Node) -> F) -> Option<T>
+    where
+        F: Future<Output = Result<T, RequestError>>,
+    {
+        self.world.sleep_us(PAUSE_US).await;
+        let host = host.unwrap_or_else(|| self.client.any_host());
+        let node = lock(&self.nodes).get(&host).cloned()?;
+        let First::A(answer) = race(request(node), self.world.sleep_us(ATTEMPT_US)).await else {
+            return None;
+        };
+        answer.inspect_err(|error| self.world.recorder.note(|| format!("{host}: {error}"))).ok()
+    }
+
+    fn node(&self, host: usize) -> Node {
+        lock(&self.nodes)[&host].clone()
+    }
+
+    fn kill(&self, host: usize, power: bool) {
+        self.world.kill(host, power);
+        lock(&self.nodes).remove(&host);
+    }
+
+    async fn start(&self, host: usize) -> Checked {
+        let started = self.launch(host).await;
+        ensure!(started.is_ok(), "boot", "the bank on machine {host}: {started:?}");
+        lock(&self.nodes).extend(started.ok().map(|node| (host, node)));
+        Ok(())
+    }
+
+    /// Starts a process on `host`, always with the same configuration.
+    async fn launch(&self, host: usize) -> Result<Node, StartError> {
+        let (world, weak) = (self.world, Arc::downgrade(self.world));
+        let number = world.process_count.fetch_add(1, Relaxed) + 1;
+        world.recorder.note(|| format!("{host} starts process {number} as a bank"));
+        world.fabric.power_on(host);
+        let node = Handle::current().create_node().build();
+        world.log_counts.know(node.id(), host);
+        let costs = Costs { write_us: world.plan.write_us, sync_us: world.plan.sync_us };
+        let power = Box::new(move || weak.upgrade().iter().for_each(|it| it.kill(host, true)));
+        let process = SimProcess::new(number, host, costs, world.recorder.clone(), node, power);
+        let disk = world.with(host, |machine| {
+            let (sim_process, role) = (process.clone(), Role::Operated);
+            machine.process = Some(Process { sim_process, role, running: None, front: None });
+            machine.disk.clone()
+        });
+        let io = io(&process, &disk, &world.fabric, &world.plan);
+        let mut config =
+            Config::new("bank", "/data", peer_url(host), (0..self.initial).map(peer_url));
+        config.cache_bytes = 1 << 20;
+        let (sender, started) = oneshot::channel();
+        process.spawn(async move {
+            drop(sender.send(Node::start_on(io, config, SEGMENT_BYTES).await));
+        });
+        started.await.expect("no process is killed while it starts")
+    }
+}
