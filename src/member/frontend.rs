@@ -19,6 +19,7 @@ use crate::telemetry::observer;
 use quorate_engine::apply::checkpoint::CheckpointPolicy;
 use quorate_engine::io::{Mono, TaskHandle, TaskKind};
 use quorate_engine::multiraft::output::ApplyJob;
+use quorate_engine::repair::RepairEvent;
 use quorate_engine::runtime::shared::lock;
 use quorate_engine::runtime::{Frontend, Observation};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -74,6 +75,13 @@ impl Frontend for KvFrontend {
 
     fn authenticates_clients(shared: &Shared) -> Option<bool> {
         Some(shared.slot(GroupId::ROOT).is_none_or(|root| root.view().auth().is_enabled()))
+    }
+
+    fn advice(event: &RepairEvent) -> &'static str {
+        match event {
+            RepairEvent::PeerOutdated(_) => " with `quorate ctl member replace`",
+            _ => "",
+        }
     }
 
     fn open_slot(

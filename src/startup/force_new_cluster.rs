@@ -62,7 +62,13 @@ pub async fn force_new_cluster(io: &Io, config: &BootConfig) -> Result<(), Start
             node: identity.node,
         }));
     }
-    force_new_cluster::stand_alone(io.disk.clone(), config.clone(), Tail::Kept).map_err(failed)?;
+    force_new_cluster::stand_alone_reporting(
+        io.disk.clone(),
+        config.clone(),
+        Tail::Kept,
+        log_dropped,
+    )
+    .map_err(failed)?;
     let removed: Vec<String> = others.iter().map(describe).collect();
     tracing::warn!(
         "cluster-id" = %identity.cluster,
@@ -72,6 +78,15 @@ pub async fn force_new_cluster(io: &Io, config: &BootConfig) -> Result<(), Start
          --force-new-cluster, and add new members with empty data directories"
     );
     Ok(())
+}
+
+fn log_dropped(keyspace: &str, holders: &str) {
+    tracing::warn!(
+        keyspace,
+        "replicas-on" = holders,
+        "--force-new-cluster drops a keyspace because this member has no replica of that keyspace. \
+         Restore the keyspace from a backup"
+    );
 }
 
 /// Returns the members that respond as part of `cluster`. All are queried concurrently.

@@ -3,7 +3,7 @@
 
 use super::{ClusterOptions, InitialClusterState, Options, StartError, joined};
 use crate::kv::types::{Member, NodeId};
-use quorate_engine::boot::probation;
+use quorate_engine::boot::{BootError, probation};
 use quorate_engine::io::Io;
 use quorate_engine::runtime::startup::{Decision, Refusal, is_at, set_aside, urls_of};
 use quorate_engine::transport::Roster;
@@ -70,6 +70,32 @@ pub(super) fn refused(options: &Options, refusal: Refusal) -> StartError {
         Refusal::Superseded { node, peers, has_data } => {
             StartError::AlreadyBootstrapped(superseded(options, node, &peers, has_data))
         }
+    }
+}
+
+/// Returns the engine's message in the server's terms, with the server's remedies.
+pub fn explain(error: &BootError) -> String {
+    let text = error.to_string();
+    let of_keyspace = |article, group| {
+        let keyspace = format!("{article} keyspace (internal ID {group})");
+        text.replace(&format!("Raft group {group}"), &keyspace)
+    };
+    match error {
+        BootError::OtherCluster { .. } | BootError::OtherMember { .. } => {
+            text + "; check that --data-dir and --wal-dir name this member's directories"
+        }
+        BootError::Mixed { .. } => text + "; check --data-dir and --wal-dir",
+        BootError::LogMissing { .. } => text.replace("Correct that path", "Correct --wal-dir"),
+        BootError::Gap { group, .. } | BootError::LogLost { group, .. } => {
+            of_keyspace("one", *group)
+        }
+        BootError::GroupMissing { group } => of_keyspace("a", *group),
+        BootError::EntryLost { entry, .. } => format!(
+            "{}. Restore a backup, salvage the intact data, or discard the damaged entries and \
+             accept the loss (see docs/recovery/damage.md)",
+            of_keyspace("one", entry.group)
+        ),
+        _ => text,
     }
 }
 
@@ -191,7 +217,7 @@ mod tests {
     use super::*;
     use crate::startup::{InitialMember, Names};
     use quorate_engine::runtime::startup::join::assign;
-    use quorate_engine::types::{ClusterId, Url};
+    use quorate_engine::types::{ClusterId, GroupId, Url};
 
     const CLUSTER: ClusterId = ClusterId(0xc1);
 
@@ -235,6 +261,14 @@ mod tests {
     }
 
     const ALL: &str = "a=http://localhost:1,other=http://10.0.0.2:2,c=http://10.0.0.3:3";
+
+    #[test]
+    fn boot_errors_name_flags_and_keyspaces() {
+        let missing = explain(&BootError::LogMissing { path: "/wal".into() });
+        assert!(missing.contains("Correct --wal-dir or mount"), "{missing}");
+        let missing = explain(&BootError::GroupMissing { group: GroupId(7) });
+        assert!(missing.contains("a keyspace (internal ID "), "{missing}");
+    }
 
     #[test]
     fn a_member_is_known_by_its_urls() {

@@ -28,6 +28,8 @@ mod tests;
 pub use decision_table::{Action, Refusal, RefusalKind};
 pub use force_new_cluster::force_new_cluster;
 pub use inspect::{CONVERTING, Location};
+#[doc(hidden)]
+pub use messages::explain;
 pub use options::{ClusterOptions, InitialClusterState, InitialMember, Options, joined};
 pub use quorate_engine::runtime::startup::Names;
 
@@ -65,10 +67,10 @@ pub enum StartError {
     #[error("cannot take over the etcd data directory {data_dir}: {error}")]
     Takeover { error: RestoreError, data_dir: PathBuf },
     /// The store or the WAL is damaged, or the disk has failed.
-    #[error("{error} (data directory {data_dir}){}", remedy_for_damage(error))]
+    #[error("{} (data directory {data_dir}){}", explain(error), remedy_for_damage(error))]
     Boot { error: BootError, data_dir: PathBuf },
     /// The store and the WAL do not match. Either may be at fault, and they may be on different disks.
-    #[error("{error} (data directory {data_dir}, WAL directory {wal_dir})")]
+    #[error("{} (data directory {data_dir}, WAL directory {wal_dir})", explain(error))]
     Mismatch { error: Box<BootError>, data_dir: PathBuf, wal_dir: PathBuf },
     #[error("{0}; choose another --listen-peer-urls")]
     Peers(quorate_engine::transport::StartError),

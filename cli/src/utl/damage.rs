@@ -137,7 +137,8 @@ impl Discard {
         let core = CoreConfig::new(member.cluster, member.node, member.incarnation, 1);
         let mut config = BootConfig::new(data_dir, core, Bootstrap::Never);
         config.wal_dir = wal_dir.clone();
-        let discarded = discard_damaged_entries(disk, &config, !self.accept_data_loss)?;
+        let discarded = discard_damaged_entries(disk, &config, !self.accept_data_loss)
+            .map_err(|error| quorate::startup::explain(&error))?;
         if discarded.is_empty() {
             return Ok(Exit::print(
                 "nothing to discard: the Raft log entries that the member needs are intact\n",

@@ -75,7 +75,7 @@ fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<d
     for group in store.group_metas().into_keys() {
         Keyspace::open(group, &store)?.verify()?;
     }
-    let wal = boot::check(disk, &config)?;
+    let wal = boot::check(disk, &config).map_err(|error| startup::explain(&error))?;
     let mut text = format!("{}: {} segments\n", config.wal_path().display(), wal.segments);
     if store.had_one_checkpoint() {
         text += "Warning: the store file has only one valid checkpoint; it normally has two. After \

@@ -22,7 +22,7 @@ pub enum BootError {
     /// The directory belongs to another cluster.
     #[error(
         "{path} belongs to cluster {found}, but the member being started belongs to cluster \
-         {expected}; check that --data-dir and --wal-dir name this member's directories"
+         {expected}"
     )]
     OtherCluster {
         /// The directory or file that belongs to the other cluster.
@@ -33,10 +33,7 @@ pub enum BootError {
         found: ClusterId,
     },
     /// The directory belongs to another member.
-    #[error(
-        "{path} belongs to member {found}, but the member being started has the ID {expected}; \
-         check that --data-dir and --wal-dir name this member's directories"
-    )]
+    #[error("{path} belongs to member {found}, but the member being started has the ID {expected}")]
     OtherMember {
         /// The directory or file that belongs to the other member.
         path: PathBuf,
@@ -48,7 +45,7 @@ pub enum BootError {
     /// The WAL and the store come from different data directories.
     #[error(
         "the store and the WAL come from different data directories (their directory IDs are \
-         {store} and {wal}); check --data-dir and --wal-dir"
+         {store} and {wal})"
     )]
     Mixed {
         /// The data directory's random ID, as recorded in the store.
@@ -58,7 +55,7 @@ pub enum BootError {
     },
     /// Entries are missing between the store's applied index and the start of the Raft log.
     #[error(
-        "log entries are missing for one keyspace (internal ID {group}): the store ends at index \
+        "log entries are missing for Raft group {group}: the store ends at index \
          {applied}, but the WAL begins after index {log_start}. To recover, {}",
         REMEDY
     )]
@@ -73,7 +70,7 @@ pub enum BootError {
     /// The Raft log ends before the store's applied index, or its entry at that index has a
     /// different term than the store has recorded.
     #[error(
-        "the WAL has lost entries of one keyspace (internal ID {group}): the store has applied \
+        "the WAL has lost entries of Raft group {group}: the store has applied \
          index {applied}, but the WAL ends at index {log_last}. To recover, {}",
         REMEDY
     )]
@@ -87,7 +84,7 @@ pub enum BootError {
     },
     /// The store exists, but the WAL is missing or empty.
     #[error(
-        "the store exists, but there is no WAL in {path}, or the WAL is empty. Correct --wal-dir \
+        "the store exists, but there is no WAL in {path}, or the WAL is empty. Correct that path \
          or mount the WAL's volume. If the WAL is lost, {}",
         REMEDY
     )]
@@ -125,7 +122,7 @@ pub enum BootError {
     },
     /// A group is in the store but not in the WAL.
     #[error(
-        "the WAL is incomplete: a keyspace (internal ID {group}) is in the store but missing from \
+        "the WAL is incomplete: Raft group {group} is in the store but missing from \
          the WAL. To recover, {}",
         REMEDY
     )]
@@ -136,11 +133,9 @@ pub enum BootError {
     /// A log entry is damaged that was synced to the WAL but is not yet in the store. The cluster
     /// has no other member that could supply a copy.
     #[error(
-        "{} is damaged at offset {}: log entry {} of one keyspace (internal ID {}) fails its \
+        "{} is damaged at offset {}: log entry {} of Raft group {} fails its \
          checksum, and the cluster has no other member to supply a copy. All earlier entries are \
-         intact. The damaged entry and all later entries, up to entry {last}, cannot be applied. \
-         Restore a backup, salvage the intact data, or discard the damaged entries and accept the \
-         loss (see docs/recovery/damage.md)",
+         intact. The damaged entry and all later entries, up to entry {last}, cannot be applied",
         entry.path.display(), entry.offset, entry.index, entry.group
     )]
     EntryLost {

@@ -100,6 +100,19 @@ pub fn stand_alone<M: StateMachine>(
     config: BootConfig<M>,
     tail: Tail,
 ) -> Result<(), BootError> {
+    stand_alone_reporting(disk, config, tail, |group, holders| {
+        tracing::warn!(group, "replicas-on" = holders, "dropping a group that has no replica here");
+    })
+}
+
+/// Like `stand_alone`, but passes each dropped group's name and members to `on_dropped`.
+#[doc(hidden)]
+pub fn stand_alone_reporting<M: StateMachine>(
+    disk: Arc<dyn Disk>,
+    config: BootConfig<M>,
+    tail: Tail,
+    on_dropped: fn(&str, &str),
+) -> Result<(), BootError> {
     let path = config.store_path();
     let mut member = caught_up(disk, config, tail)?;
     let node = member.core.config().node;
@@ -108,7 +121,7 @@ pub fn stand_alone<M: StateMachine>(
     }
     // `caught_up` may have applied membership changes from the log. They have no lasting effect,
     // because `Applier::stand_alone` below replaces the membership.
-    log_dropped_groups(&member.state.applier);
+    report_dropped_groups(&member.state.applier, on_dropped);
     let starts = member.state.applier.stand_alone(node)?;
     let done = member.state.applier.begin_checkpoint()?.run()?;
     member.state.applier.finish_checkpoint(&done)?;
@@ -127,9 +140,9 @@ pub fn stand_alone<M: StateMachine>(
     Ok(())
 }
 
-/// Logs a warning for each group that has no replica on this member. Such a group's data exists
+/// Reports each group that has no replica on this member. Such a group's data exists
 /// only on the other members, so the forced new cluster loses it.
-fn log_dropped_groups<M: StateMachine>(applier: &Applier<M>) {
+fn report_dropped_groups<M: StateMachine>(applier: &Applier<M>, on_dropped: fn(&str, &str)) {
     let root = applier.root();
     for (&group, listed) in &root.catalogue.groups {
         if applier.meta(group).is_some_and(|meta| !meta.is_empty()) {
@@ -138,11 +151,6 @@ fn log_dropped_groups<M: StateMachine>(applier: &Applier<M>) {
         let holders = root.members.values().filter(|member| listed.is_on(member.id));
         let holders: Vec<String> =
             holders.map(|member| format!("{} ({})", member.id, member.name)).collect();
-        tracing::warn!(
-            keyspace = listed.keyspace.name,
-            "replicas-on" = holders.join(", "),
-            "--force-new-cluster drops a keyspace because this member has no replica of that \
-             keyspace. Restore the keyspace from a backup"
-        );
+        on_dropped(&listed.keyspace.name, &holders.join(", "));
     }
 }

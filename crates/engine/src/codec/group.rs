@@ -26,9 +26,9 @@ pub fn encode_group(info: &GroupInfo, out: &mut BytesMut) {
 /// Decodes what `encode_group` wrote, or a legacy record without limits.
 pub fn decode_group(r: &mut Reader<'_>) -> Result<GroupInfo, DecodeError> {
     Ok(GroupInfo {
-        name: r.string("keyspace's name")?,
-        quota_bytes: r.varint("keyspace's quota")?,
-        phase: r.variant("keyspace's phase", "a known phase")?,
+        name: r.string("group's name")?,
+        quota_bytes: r.varint("group's quota")?,
+        phase: r.variant("group's phase", "a known phase")?,
         limits: decode_limits(r)?,
     })
 }
@@ -57,7 +57,7 @@ pub(super) fn decode_load_id(r: &mut Reader<'_>) -> Result<LoadId, DecodeError> 
 fn decode_limits(r: &mut Reader<'_>) -> Result<Limits, DecodeError> {
     let mut all = Limits::default().all();
     if r.remaining() > 0 {
-        let stored = r.list(1, "keyspace's limits", |r| r.varint("a limit"))?;
+        let stored = r.list(1, "group's limits", |r| r.varint("a limit"))?;
         all.iter_mut().zip(stored).for_each(|(value, stored)| *value = stored);
     }
     Ok(Limits::of_all(all))

@@ -142,7 +142,7 @@ pub fn decode_place(r: &mut Reader<'_>) -> Result<PlaceCommand, DecodeError> {
     let group = |r: &mut Reader<'_>| r.varint("group id").map(GroupId);
     Ok(match r.varint("placement command")? {
         1 => PlaceCommand::Create {
-            name: r.string("keyspace's name")?,
+            name: r.string("group's name")?,
             quota_bytes: r.varint("quota")?,
             load: decode_load(r)?,
             copies: r.varint("copies")?,

@@ -196,11 +196,11 @@ pub fn decode_cluster_command(
             incarnation: Incarnation(r.u64_le("incarnation")?),
         },
         CREATE_GROUP => ClusterCommand::CreateGroup {
-            name: r.string("keyspace's name")?,
+            name: r.string("group's name")?,
             quota_bytes: r.varint("quota")?,
         },
         tag @ (CREATE_TO_LOAD | CREATE_TO_LOAD_WITH_ID) => ClusterCommand::CreateToLoad {
-            name: r.string("keyspace's name")?,
+            name: r.string("group's name")?,
             quota_bytes: r.varint("quota")?,
             load: if tag == CREATE_TO_LOAD { LoadId(0) } else { decode_load_id(r)? },
         },

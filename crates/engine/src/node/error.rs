@@ -89,57 +89,14 @@ impl From<BootError> for StartError {
     }
 }
 
-/// Returns a message for a `BootError` that refers to the fields of `Config`. The error's own
-/// message names command-line flags, which an application does not have. For the same reason,
-/// `StartError` does not return the `BootError` as its source.
+/// Adds the remedies that depend on how the member is configured.
 fn describe(error: &BootError) -> String {
-    const CHECK: &str = "check that `Config::data_dir` is this member's directory";
     match error {
-        BootError::OtherCluster { path, expected, found } => format!(
-            "{} belongs to cluster {found}, but this member belongs to cluster {expected}; {CHECK}",
-            path.display()
-        ),
-        BootError::OtherMember { path, expected, found } => format!(
-            "{} belongs to member {found}, but this member has the ID {expected}; {CHECK}",
-            path.display()
-        ),
-        BootError::Mixed { store, wal } => format!(
-            "the store and the WAL come from different data directories (their directory IDs are \
-             {store} and {wal}). Restore the original files, or {REPLACE}"
-        ),
-        BootError::Gap { group, applied, log_start } => format!(
-            "log entries are missing in Raft group {group}: the store ends at index {applied}, but \
-             the WAL begins after index {log_start}. To recover, {REPLACE}"
-        ),
-        BootError::LogLost { group, applied, log_last } => format!(
-            "the WAL has lost entries of Raft group {group}: the store has applied index \
-             {applied}, but the WAL ends at index {log_last}. To recover, {REPLACE}"
-        ),
-        BootError::LogMissing { path } => format!(
-            "the store exists, but there is no WAL in {}, or the WAL is empty. If the WAL is lost, \
-             {REPLACE}",
-            path.display()
-        ),
-        BootError::GroupMissing { group } => {
-            format!(
-                "the data of Raft group {group} is in the store, but its log is missing from the \
-                 WAL. To recover, {REPLACE}"
-            )
+        BootError::OtherCluster { .. } | BootError::OtherMember { .. } => {
+            format!("{error}; check that `Config::data_dir` is this member's directory")
         }
-        BootError::Storage(_)
-        | BootError::NoData { .. }
-        | BootError::NotAMember { .. }
-        | BootError::RestoreUnfinished { .. }
-        | BootError::StoreEmpty { .. } => error.to_string(),
-        BootError::EntryLost { entry, last } => format!(
-            "{} is damaged at offset {}: log entry {} of Raft group {} fails its checksum, and the \
-             cluster has no other member to supply a copy. All earlier entries are intact. The \
-             damaged entry and all later entries, up to entry {last}, cannot be applied",
-            entry.path.display(),
-            entry.offset,
-            entry.index,
-            entry.group
-        ),
+        BootError::Mixed { .. } => format!("{error}. Restore the original files, or {REPLACE}"),
+        _ => error.to_string(),
     }
 }
 
@@ -254,16 +211,4 @@ pub enum ExitError {
     /// The disk failed, a file is damaged, or the state machine returned an error.
     #[error("storage failure: {0}")]
     Storage(Arc<StorageError>),
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_start_error_names_no_command_line_flag() {
-        let error = StartError::from(BootError::LogMissing { path: "/d/member/wal".into() });
-        let text = error.to_string();
-        assert!(text.contains("no WAL in /d/member/wal") && !text.contains("--"), "{text}");
-    }
 }

@@ -272,7 +272,7 @@ impl fmt::Display for RepairEvent {
             PeerOutdated(peer) => write!(
                 f,
                 "member {peer} is stopping, because its data directory is an older copy (such as a \
-                 restored disk image). Replace that member with `quorate ctl member replace`"
+                 restored disk image). Replace that member"
             ),
         }
     }

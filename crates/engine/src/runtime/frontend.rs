@@ -12,6 +12,7 @@ use crate::extension::EffectOf;
 use crate::io::{Mono, TaskHandle};
 use crate::multiraft::output::ApplyJob;
 use crate::multiraft::wire::NodeMessage;
+use crate::repair::RepairEvent;
 use crate::types::{GroupId, GroupInfo, NodeId};
 use std::sync::Arc;
 use std::time::Duration;
@@ -102,6 +103,12 @@ pub trait Frontend: Sized + Send + Sync + 'static {
     #[doc(hidden)]
     fn authenticates_clients(shared: &Shared<Self>) -> Option<bool> {
         None
+    }
+
+    /// Returns text to append to the event's log message, such as the command that remedies it.
+    #[doc(hidden)]
+    fn advice(event: &RepairEvent) -> &'static str {
+        ""
     }
 
     /// Logs or counts something that the runtime has done.

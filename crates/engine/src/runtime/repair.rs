@@ -66,11 +66,11 @@ impl<F: Frontend> Shared<F> {
         let root = lock(&self.root).clone();
         let name =
             |id| root.catalogue.groups.get(&id).map_or(ROOT_GROUP_NAME, |it| &it.keyspace.name);
-        let replica = event.group().map(name);
+        let (replica, advice) = (event.group().map(name), F::advice(&event));
         match event.level() {
-            Level::ERROR => tracing::error!(replica, "{event}"),
-            Level::WARN => tracing::warn!(replica, "{event}"),
-            _ => tracing::info!(replica, "{event}"),
+            Level::ERROR => tracing::error!(replica, "{event}{advice}"),
+            Level::WARN => tracing::warn!(replica, "{event}{advice}"),
+            _ => tracing::info!(replica, "{event}{advice}"),
         }
     }
 }

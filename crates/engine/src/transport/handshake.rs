@@ -229,8 +229,8 @@ pub enum Refusal {
     #[error(
         "initial state mismatch: this member and member {id} started from different data (data \
          fingerprints {local} and {remote}). They were restored from different snapshots or with \
-         different --bump-revision values, or one started empty. To fix this, restore every member \
-         from the same file with the same flags"
+         different restore options, or one started empty. To fix this, restore every member \
+         from the same file with the same options"
     )]
     InitialStateMismatch {
         /// The other side's member ID.
