@@ -14,6 +14,8 @@ struct Source {
     /// The path relative to the repository root, with forward slashes.
     path: String,
     code: String,
+    /// The same lines, with only their string literals.
+    strings: String,
 }
 
 impl Source {
@@ -41,7 +43,8 @@ fn sources(directories: &[&str]) -> Vec<Source> {
                 let text = std::fs::read_to_string(&path).expect("a source file is text");
                 let relative = path.strip_prefix(repository()).expect("in the repository");
                 let path = relative.to_string_lossy().replace('\\', "/");
-                found.push(Source { path, code: blank_out(&text) });
+                let (code, strings) = blank_out(&text);
+                found.push(Source { path, code, strings });
             }
         }
     }
@@ -50,10 +53,11 @@ fn sources(directories: &[&str]) -> Vec<Source> {
     found
 }
 
-/// Replaces comments and string and character literals with spaces, preserving line numbers.
-fn blank_out(text: &str) -> String {
+/// Replaces comments and string and character literals with spaces, preserving line numbers. Also
+/// returns the string literals, each on its original lines.
+fn blank_out(text: &str) -> (String, String) {
     let chars: Vec<char> = text.chars().collect();
-    let mut out = String::with_capacity(text.len());
+    let (mut out, mut strings) = (String::with_capacity(text.len()), String::new());
     let at = |i: usize| chars.get(i).copied().unwrap_or('\0');
     let mut i = 0;
     while i < chars.len() {
@@ -81,14 +85,16 @@ fn blank_out(text: &str) -> String {
             (i + 2..chars.len()).find(|&j| chars[j] == '\'').map_or(chars.len(), |j| j + 1)
         } else {
             out.push(c);
+            strings.extend((c == '\n').then_some(c));
             i += 1;
             continue;
         };
         let end = end.min(chars.len());
         out.extend(chars[i..end].iter().map(|&c| if c == '\n' { '\n' } else { ' ' }));
+        strings.extend(chars[i..end].iter().filter(|it| matches!(c, 'r' | '"') || **it == '\n'));
         i = end;
     }
-    out
+    (out, strings)
 }
 
 /// Returns whether `line` contains `word` as a whole word: `std::timetable` does not contain
@@ -233,6 +239,28 @@ fn protobuf_stays_out_of_the_state_machine_and_the_member() {
     assert_none(&violations(&[PROTOBUF], &PROTOBUF_MODULES), "Only PROTOBUF_MODULES may use it:");
 }
 
+/// Returns whether `text` names a command-line flag, one of the server's tools, or a keyspace.
+fn names_the_server(text: &str) -> bool {
+    let words = "keyspace keyspaces ctl utl quoratectl quorateutl etcdctl etcdutl";
+    text.split("--").skip(1).any(|rest| rest.starts_with(|c: char| c.is_ascii_lowercase()))
+        || words.split(' ').any(|word| has_word(&text.to_lowercase(), word))
+}
+
+#[test]
+fn the_libraries_name_no_flag_tool_or_keyspace_of_the_server() {
+    assert!(["set --wal-dir", "run `quorate ctl`", "Keyspace 7"].into_iter().all(names_the_server));
+    let crates = ["crates/raft/src", "crates/storage/src", "crates/tls/src", "crates/engine/src"];
+    let mut found = Vec::new();
+    for source in sources(&crates).iter().filter(|it| !it.is_test()) {
+        for ((line, _), text) in source.non_test_lines().zip(source.strings.lines()) {
+            if names_the_server(text) {
+                found.push(format!("{}:{line}: {}", source.path, text.trim()));
+            }
+        }
+    }
+    assert_none(&found, "Other applications show these messages too; add such advice in src/:");
+}
+
 /// Checks that every public function in src/ and cli/src is used. The compiler's dead-code lint
 /// does not check the public functions of a library. The libraries in crates/ are exempt, because
 /// their functions are also meant for other projects.
@@ -319,13 +347,14 @@ fn nothing_uses_the_paths_of_earlier_releases() {
 
 #[test]
 fn words_are_matched_whole_and_only_in_code() {
-    let code = blank_out(
+    let (code, strings) = blank_out(
         "// tokio::spawn\nlet a = \"std::fs\"; let b = 'x'; fn f<'a>() {}\nlet c = r\"Instant\";\n",
     );
     for word in ["tokio", "std::fs", "Instant"] {
         assert!(!has_word(&code, word), "{word} in {code}");
     }
     assert_eq!(code.lines().count(), 3);
+    assert_eq!(strings, "\n\"std::fs\"\nr\"Instant\"\n");
     assert!(has_word("use std::time::Duration;", "std::time"));
     assert!(has_word("x.await?", ".await"));
     assert!(has_word("let m: HashMap<u8, u8>;", "HashMap"));
