@@ -244,7 +244,8 @@ async fn check_peers(
             return Ok(());
         }
         checked = Err(Refusal::OtherCluster { cluster, node, peer: peer.clone(), other });
-        // Only the peers of a named cluster may still include a member of the stored one.
+        // A named cluster's peers are asked even if the settings are merely outdated, so one reused
+        // address must not decide.
         if settings.cluster_name.is_none() {
             break;
         }
