@@ -1,30 +1,31 @@
 //! Isolates a seed from the rest of the process: it gets its own virtual time and randomness, and
 //! its panic is captured as a failure of that seed alone.
 
-use std::cell::RefCell;
+use quorate_dst::broken;
+use quorate_dst::job::{Job, Outcome};
+use quorate_dst::kit::invariants::catch_panic;
+use quorate_dst::kit::raft::Checked;
 
-thread_local! {
-    static LAST_PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
+pub use quorate_dst::runner::lock;
+
+const STACK_BYTES: usize = 16 << 20;
+
+/// Calls `run` on a fresh thread, which resets the hash keys and clocks that madsim keeps. Returns its
+/// result or its panic message.
+#[allow(clippy::disallowed_methods, reason = "the thread is outside the simulation")]
+pub fn on_fresh_thread<T: Send>(run: impl FnOnce() -> T + Send) -> Result<T, String> {
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().stack_size(STACK_BYTES);
+        let thread = thread.spawn_scoped(scope, || catch_panic(run)).expect("a thread starts");
+        thread.join().expect("each run catches its own panics")
+    })
 }
 
-/// Takes the message of this thread's latest panic.
-pub fn take_panic() -> String {
-    LAST_PANIC.with(|p| p.borrow_mut().take()).unwrap_or_default()
-}
-
-/// Installs a panic hook that stores the message and the product's and simulator's stack frames
-/// instead of printing them. Panics are an expected kind of failure.
-pub fn install_panic_hook() {
-    std::panic::set_hook(Box::new(|info| {
-        let trace = std::backtrace::Backtrace::force_capture().to_string();
-        let ours: Vec<&str> = trace
-            .lines()
-            .filter(|l| l.contains("quorate::") || l.contains("at ./s"))
-            .take(24)
-            .collect();
-        let message = format!("{info}\n{}", ours.join("\n"));
-        LAST_PANIC.with(|p| *p.borrow_mut() = Some(message));
-    }));
+/// Runs a job on a fresh thread and on madsim's executor. A panic becomes a violation.
+pub fn isolated<F: Future<Output = Outcome>>(job: &Job, run: fn(Job) -> F) -> Outcome {
+    on_fresh_thread(|| simulated(job.seed.number, run(job.clone()))).unwrap_or_else(|message| {
+        Outcome { violation: Checked::err(broken!("panic", message)), ..Outcome::default() }
+    })
 }
 
 /// Runs the future `play` to completion on madsim's executor. The time and the random numbers that
@@ -32,9 +33,4 @@ pub fn install_panic_hook() {
 pub fn simulated<F: Future>(seed: u64, play: F) -> F::Output {
     let config = madsim::Config::default();
     madsim::runtime::Runtime::with_seed_and_config(seed, config).block_on(play)
-}
-
-/// Locks `mutex` and ignores poisoning, because a panic is reported as the failure of its seed.
-pub fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }

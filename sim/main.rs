@@ -1,27 +1,28 @@
-//! The simulator. Its `members` tier runs whole members in one thread, with a virtual clock, disks
-//! that can lose power, and a network that drops, delays, duplicates and reorders messages. The
-//! seed determines the entire run.
-//!
-//! SIMULATION.md explains how to run it, replay a seed and extend it. Start with `world` (the event
-//! loop), then read `plan` (what a seed draws), `checkers::raft` and `checkers::history`, and
-//! `checkers::model` (the reference for responses).
+//! The etcd server's simulator; see SIMULATION.md. Its `members` tier (`world`) runs etcd's workload and
+//! checkers in the world of `quorate_dst`. Its `servers` tier adds the async runtime, the peer
+//! connections and gRPC.
 
 #[cfg(not(madsim))]
 compile_error!("the simulator needs `--cfg madsim`: unset RUSTFLAGS, run from the repository root");
 
 mod checkers;
-mod coverage;
+mod commit;
 mod describe;
-mod faults;
+
 mod isolation;
-mod job;
+
 mod plan;
-mod runner;
+mod self_tests;
 mod servers;
 mod workload;
 mod world;
 
+use crate::isolation::isolated;
+use crate::plan::Plan;
+use quorate_dst::plan::Seed;
+use quorate_dst::runner::Tier;
 use std::process::ExitCode;
+use std::time::Duration;
 
 fn repository() -> &'static std::path::Path {
     std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -35,5 +36,46 @@ static ALLOCATOR: quorate_cli::allocator::Mimalloc = quorate_cli::allocator::Mim
 fn main() -> ExitCode {
     // Cargo starts in sim/, but users give tape and trace paths relative to the repository root.
     std::env::set_current_dir(repository()).expect("the repository directory exists");
-    runner::main()
+    let release = if cfg!(debug_assertions) { "" } else { " --release" };
+    let (command, commit) =
+        (format!("cargo test{release} --features sim --test sim"), commit::commit());
+    let members = Tier {
+        name: "members",
+        // This tier needs no executor, but madsim keeps an accidental use of the clock deterministic.
+        run: &|job| {
+            isolated(job, |job| async move {
+                world::new(Plan::of_job(&job).expect("the tape was validated"), &job).play()
+            })
+        },
+        plan: &|job| Plan::of_job(job).map(|it| it.summary()),
+        command: command.clone(),
+        commit,
+        regressions: regressions("members"),
+        seeds: 1..1_001,
+        budget: Duration::from_secs(40),
+    };
+    let servers = Tier {
+        name: "servers",
+        run: &|job| isolated(job, servers::run_seed),
+        plan: &|job| Ok(servers::plan(&job.seed).summary()),
+        command: format!("QUORATE_TIER=servers {command}"),
+        commit,
+        regressions: regressions("servers"),
+        seeds: 1..101,
+        budget: Duration::from_secs(20),
+    };
+    quorate_dst::runner::main(&[members, servers], checkers::invariants::ALL, self_tests::run)
+}
+
+/// Returns the regression seeds of `tier`. Each line of `regressions.txt` is `[tier] seed #
+/// description`.
+fn regressions(tier: &str) -> Vec<Seed> {
+    include_str!("regressions.txt")
+        .lines()
+        .filter_map(|line| {
+            let line = line.split('#').next()?.trim();
+            let (owner, seed) = line.split_once(' ').unwrap_or(("members", line));
+            if owner == tier { seed.parse().ok() } else { None }
+        })
+        .collect()
 }

@@ -2,12 +2,12 @@
 //! run's random retention settings.
 
 use super::invariants::control::control;
-use super::invariants::ensure;
-use super::raft::Checked;
 use crate::plan::{MS, Plan};
 use quorate::kv::compactor::Retention;
 use quorate::kv::types::keyspace::Limit;
 use quorate::kv::types::{GroupId, Phase};
+use quorate_dst::ensure;
+use quorate_dst::kit::raft::Checked;
 use quorate_engine::cluster::state::ClusterState;
 use quorate_raft::types::prng::Prng;
 use std::collections::BTreeMap;

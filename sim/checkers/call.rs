@@ -4,8 +4,9 @@ use bytes::Bytes;
 use quorate::kv::types::command::{RangeRequest, RequestOp, TxnRequest};
 use quorate::kv::types::reply::{RangeReply, Reply, TxnReply};
 use quorate::kv::types::{ApiError, Command, LeaseId, LogIndex};
+use std::fmt::Debug;
 
-pub type CallId = u64;
+pub use quorate_dst::world::client::CallId;
 
 /// A lease's ID, TTL in seconds and keys.
 pub type LeaseRow = (LeaseId, i64, Vec<Bytes>);

@@ -2,11 +2,12 @@
 //! keyspace's uncompressed size follows.
 
 use super::invariants::is_corrupted;
-use super::raft::{Checked, ensure};
 use crate::workload::FILLED_VALUE_BYTES;
 use crate::world::World;
 use quorate::kv::AppliedBatch;
 use quorate::kv::types::GroupId;
+use quorate_dst::ensure;
+use quorate_dst::kit::raft::Checked;
 
 /// Bytes that a step may process for each record of its budget.
 const RECORD_BYTES: usize = 4 << 10;
@@ -15,11 +16,12 @@ const EXTRA_VALUES: usize = 2;
 /// The history is scanned after one batch in this many.
 const RECOUNT_ONE_IN: u64 = 64;
 
-impl World {
+#[easy_ext::ext(ExpansionExt)]
+pub(crate) impl World {
     /// Checks the values in a batch's events. A command that is applied at once may hold a step's
     /// worth, besides those in its own entry, and one in steps as much as the overwrite buffer. The
     /// earlier commands of the batch may hold another step's worth.
-    pub fn check_expansion(&mut self, m: usize, batch: &AppliedBatch, took_steps: bool) -> Checked {
+    fn check_expansion(&mut self, m: usize, batch: &AppliedBatch, took_steps: bool) -> Checked {
         let worker = &self.live(m).member.state;
         let Some(job) = worker.newest() else { return Ok(()) };
         let step = worker.bounds.compact_entries * RECORD_BYTES;
@@ -44,7 +46,7 @@ impl World {
         }
     }
 
-    pub fn check_saved_bytes(&mut self, m: usize, group: GroupId) -> Checked {
+    fn check_saved_bytes(&mut self, m: usize, group: GroupId) -> Checked {
         // Make no extra reads from a disk that is damaged or about to fail.
         if self.slots[m].damaged.is_some() || self.slots[m].armed_disk_fault.is_some() {
             return Ok(());

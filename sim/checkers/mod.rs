@@ -2,22 +2,13 @@
 
 pub mod auto_compaction;
 pub mod call;
-pub mod check_counts;
-pub mod early;
-mod expansion;
-pub mod final_checks;
-pub mod grace_periods;
-pub mod handshake;
+pub mod expansion;
 pub mod history;
 pub mod invariants;
+pub mod leases;
 pub mod linearizability;
 pub mod model;
 pub mod monotonic_reads;
-pub mod older_checkpoint;
-pub mod quorum_liveness;
 pub mod quota;
-pub mod raft;
-mod repair;
-mod salvage;
-pub mod storage;
+pub mod salvage;
 pub mod watch;

@@ -1,8 +1,9 @@
 //! Checks that the reads from one running replica never go back in time.
 
 use crate::checkers::invariants::control::control;
-use crate::checkers::raft::{Checked, ensure};
 use quorate::kv::types::GroupId;
+use quorate_dst::ensure;
+use quorate_dst::kit::raft::Checked;
 use std::collections::BTreeMap;
 
 /// The revision at which one process last began a read in each group.

@@ -3,15 +3,16 @@
 //! it must never return a wrong value, and must list whatever it leaves out.
 
 use super::invariants::is_corrupted;
-use super::raft::{Checked, broken, ensure};
 use crate::plan::everything;
 use crate::world::World;
-use crate::world::live_member::{STORE, WAL_DIR};
 use bytes::Bytes;
 use quorate::backup::Image;
 use quorate::kv::mvcc::{BY_REV, KeyspaceView, Loss};
 use quorate::kv::types::GroupId;
 use quorate::member::restore::{AtDamagedEntry, Missing, SalvagePaths, salvage, salvage_all};
+use quorate_dst::kit::raft::Checked;
+use quorate_dst::world::live_member::{STORE, WAL_DIR};
+use quorate_dst::{broken, ensure};
 use quorate_engine::io::{Disk, MemDisk, OpenMode};
 use quorate_storage::btree::{Store, StoreOptions};
 use std::collections::{BTreeMap, BTreeSet};
@@ -75,11 +76,12 @@ fn is_listed(missing: &[Missing], key: &Bytes, is_absent: bool) -> bool {
     })
 }
 
-impl World {
+#[easy_ext::ext(SalvageExt)]
+pub(crate) impl World {
     /// Damages different parts of the group's history in copies of the disks of `members`, and checks
     /// that salvaging them together loses no key. `revisions` has one revision for each member, and
     /// the first two must be several leaves apart.
-    pub fn check_combined_salvage(
+    fn check_combined_salvage(
         &mut self,
         group: GroupId,
         members: &[usize],
@@ -109,7 +111,7 @@ impl World {
 
     /// Checks that `salvage` recovers every key from member `m`'s damaged disk, or reports the key
     /// as lost. `intact` is a copy of that disk from just before it was damaged.
-    pub fn check_salvage(&mut self, m: usize, intact: &MemDisk) -> Checked {
+    fn check_salvage(&mut self, m: usize, intact: &MemDisk) -> Checked {
         for wal_dir in [NO_WAL, WAL_DIR] {
             // Salvaging even the intact disk fails if the member has not joined yet and so has no
             // data.

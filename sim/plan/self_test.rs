@@ -2,7 +2,7 @@
 //! fault actions.
 
 use super::Plan;
-use crate::faults::Act;
+use quorate_dst::faults::Act;
 use quorate_dst::kit::tape::{CallDecision, Decision, MessageFault, Script, Tape};
 
 /// Tests that a tape survives formatting and parsing, and that invalid text is rejected.

@@ -9,13 +9,14 @@ use super::rpc::Channel;
 use super::session::Session;
 use super::world::Keyspace;
 use crate::checkers::call::Call;
-use crate::faults::Fault;
-use quorate::api::proto::authpb::{Permission, permission::Type};
+use quorate::api::proto::authpb::Permission;
+use quorate::api::proto::authpb::permission::Type;
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
 use quorate::kv::types::auth::ROOT;
 use quorate::kv::types::command::PutRequest;
 use quorate::kv::types::{ApiError, Command};
+use quorate_dst::faults::Fault;
 use tonic::Status;
 
 /// The name of the unprivileged user, and of its role.

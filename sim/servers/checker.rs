@@ -13,7 +13,6 @@
 use crate::checkers::call::{Answer, Call, CallId, is_refusal};
 use crate::checkers::history::History;
 use crate::checkers::model::{Model, Outcome};
-use crate::checkers::raft::{Checked, Violation, ensure};
 use crate::plan::Plan;
 use crate::workload::ProgramChecker;
 use quorate::api::proto::etcdserverpb as pb;
@@ -24,6 +23,8 @@ use quorate::kv::types::reply::{RangeReply, Reply, TxnReply};
 use quorate::kv::types::{
     AnyCommand, ApiError, Command, Entry, EntryKind, GroupId, LogIndex, Term,
 };
+use quorate_dst::ensure;
+use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_engine::multiraft::output::BOOT_INDEX;
 use std::collections::BTreeMap;
 use tonic::Status;

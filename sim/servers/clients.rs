@@ -13,7 +13,6 @@ use super::select::{First, race};
 use super::session::{Session, perform};
 use super::world::{World, member_ids};
 use crate::checkers::call::{Answer, Call};
-use crate::checkers::raft::{Checked, ensure};
 use crate::isolation::lock;
 use crate::plan::{SECOND, everything};
 use crate::workload::Client;
@@ -23,6 +22,8 @@ use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate::kv::types::GroupId;
 use quorate::kv::types::command::RangeRequest;
+use quorate_dst::ensure;
+use quorate_dst::kit::raft::Checked;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

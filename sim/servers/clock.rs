@@ -2,8 +2,8 @@
 
 use super::run_state::Recorder;
 use super::timer_wheel::Wheel;
-use crate::faults::Fault;
 use crate::plan::Plan;
+use quorate_dst::faults::Fault;
 use quorate_dst::kit::seed;
 use quorate_engine::io::{BoxFuture, Clock, Mono};
 use std::sync::Arc;

@@ -6,14 +6,16 @@
 
 use super::world::{Condition, Machine, Role, World};
 use crate::checkers::invariants::control::control;
-use crate::checkers::raft::{Checked, ensure};
-use crate::faults::Fault;
 use crate::plan::SECOND;
-use crate::world::live_member::{STORE, WAL_DIR};
 use quorate::kv::BootConfig;
 use quorate::kv::types::NodeId;
+use quorate_dst::ensure;
+use quorate_dst::faults::Fault;
+use quorate_dst::kit::raft::Checked;
+use quorate_dst::world::live_member::{STORE, WAL_DIR};
+use quorate_engine::boot;
 use quorate_engine::boot::damage::{Discarded, discard_damaged_entries};
-use quorate_engine::boot::{self, BootError, Bootstrap};
+use quorate_engine::boot::{BootError, Bootstrap};
 use quorate_engine::core::config::CoreConfig;
 use quorate_engine::io::{Disk, MemDisk};
 use quorate_raft::types::prng::Prng;

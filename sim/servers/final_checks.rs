@@ -11,8 +11,6 @@ use super::world::{Condition, Keyspace, Role, World};
 use super::{idle_keyspaces, locks, membership, unknown_peer};
 use crate::checkers::call::{Answer, Call};
 use crate::checkers::invariants::is_corrupted;
-use crate::checkers::raft::{Checked, Violation, broken, ensure};
-use crate::faults::Fault;
 use crate::isolation::lock;
 use crate::plan::{MS, SECOND, everything};
 use madsim::task::JoinHandle;
@@ -22,6 +20,9 @@ use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate::kv::types::auth::ROOT;
 use quorate::kv::types::command::RangeRequest;
 use quorate::kv::types::{GroupId, LeaseId};
+use quorate_dst::faults::Fault;
+use quorate_dst::kit::raft::{Checked, Violation};
+use quorate_dst::{broken, ensure};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 

@@ -6,12 +6,13 @@
 use super::retry::Client;
 use super::rpc::Channel;
 use super::world::World;
-use crate::checkers::raft::{Checked, ensure};
-use crate::faults::Fault;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use quorate::api::proto::etcdserverpb::{PutRequest, RangeRequest};
 use quorate::api::proto::quorate::KeyspaceCreateRequest;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
+use quorate_dst::ensure;
+use quorate_dst::faults::Fault;
+use quorate_dst::kit::raft::Checked;
 use std::sync::Arc;
 
 const KEYSPACES: usize = 40;

@@ -15,8 +15,6 @@ use super::world::{Keyspace, World};
 use crate::checkers::call::Call;
 use crate::checkers::invariants::control::control;
 use crate::checkers::model::Model;
-use crate::checkers::raft::{Checked, Violation, ensure};
-use crate::faults::Fault;
 use crate::isolation::lock;
 use crate::plan::{SECOND, everything};
 use quorate::api::proto::quorate as own;
@@ -25,6 +23,9 @@ use quorate::kv::types::auth::ROOT;
 use quorate::kv::types::keyspace::keyspace_id;
 use quorate::kv::types::load::LoadChunk;
 use quorate::kv::types::{Command, GroupId, LeaseId, Term};
+use quorate_dst::ensure;
+use quorate_dst::faults::Fault;
+use quorate_dst::kit::raft::{Checked, Violation};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tonic::Status;
@@ -46,7 +47,7 @@ struct Administrator {
 pub async fn run(world: Arc<World>) -> Checked {
     let (plan, client) = (&world.plan, Client::impatient(world.clone(), "administrator"));
     let end_us = world.recorder.now_us() + plan.chaos_us;
-    let wanted = if plan.on(Fault::GroupMove) { 1 + client.draw(3) } else { 0 };
+    let wanted = if plan.on(Fault::MoveGroup) { 1 + client.draw(3) } else { 0 };
     let session = Session::new(world.clone(), ROOT, "administrator-session");
     let mut admin = Administrator { client, session, replicas: replicas(plan, wanted), created: 0 };
     let mut keyspace = Keyspace::default();
@@ -57,12 +58,12 @@ pub async fn run(world: Arc<World>) -> Checked {
     }
     world.set_keyspace(keyspace.clone());
     let mut has_auth = false;
-    let steps = [Fault::GroupMove, Fault::GroupClone, Fault::Auth];
+    let steps = [Fault::MoveGroup, Fault::GroupClone, Fault::Auth];
     let steps: Vec<Fault> = steps.into_iter().filter(|step| plan.on(*step)).collect();
     while !steps.is_empty() && world.recorder.now_us() < end_us {
         world.sleep_us(admin.client.draw(2 * SECOND)).await;
         match steps[admin.client.draw(steps.len() as u64) as usize] {
-            Fault::GroupMove => admin.move_replicas(&keyspace).await,
+            Fault::MoveGroup => admin.move_replicas(&keyspace).await,
             Fault::GroupClone => keyspace = admin.switch_to_clone(&keyspace).await?,
             _ if has_auth => auth::change(&admin.client, &admin.session, &keyspace).await,
             _ => {
@@ -99,11 +100,11 @@ impl Administrator {
 
     async fn move_replicas(&self, keyspace: &Keyspace) {
         let (recorder, draw) = (&self.client.world.recorder, self.client.draw(u64::MAX));
-        recorder.fired(Fault::GroupMove);
+        recorder.fired(Fault::MoveGroup);
         let pin =
             |channel| pin_to_random_members(channel, keyspace.name.clone(), self.replicas, draw);
         self.client.retry_anywhere("move", pin).await;
-        recorder.mattered(Fault::GroupMove);
+        recorder.mattered(Fault::MoveGroup);
     }
 
     async fn switch_to_clone(&mut self, source: &Keyspace) -> Result<Keyspace, Violation> {

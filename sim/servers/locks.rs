@@ -16,8 +16,6 @@ use super::world::{Keyspace, World};
 use crate::checkers::call::{Answer, Call};
 use crate::checkers::invariants::control::control;
 use crate::checkers::model::Model;
-use crate::checkers::raft::{Checked, ensure};
-use crate::faults::Fault;
 use crate::isolation::lock;
 use crate::plan::{MS, SECOND};
 use bytes::Bytes;
@@ -30,6 +28,9 @@ use quorate::kv::types::auth::ROOT;
 use quorate::kv::types::command::{PutRequest, RangeRequest, SortOrder, SortTarget};
 use quorate::kv::types::reply::KeyValue;
 use quorate::kv::types::{Command, KeyRange, LeaseId, Term};
+use quorate_dst::ensure;
+use quorate_dst::faults::Fault;
+use quorate_dst::kit::raft::Checked;
 use std::sync::Arc;
 use tonic::Status;
 

@@ -8,12 +8,12 @@ use super::retry::{Client, done_or};
 use super::rpc::Channel;
 use super::tasks;
 use super::world::{Condition, Role, World};
-use crate::faults::Fault;
 use crate::plan::MS;
 use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use quorate::api::proto::{etcdserverpb as pb, quorate as own};
 use quorate::kv::types::{ApiError, NodeId};
+use quorate_dst::faults::Fault;
 use quorate_engine::io::MemDisk;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,9 +21,9 @@ use tonic::Status;
 
 const POLL_US: u64 = 20 * MS;
 
-/// Starts the initial members. With `Fault::AddVoter`, the last machine joins later.
+/// Starts the initial members. With `Fault::AddMember`, the last machine joins later.
 pub fn start_cluster(world: &Arc<World>) {
-    let initial = world.plan.members - usize::from(world.plan.on(Fault::AddVoter));
+    let initial = world.plan.members - usize::from(world.plan.on(Fault::AddMember));
     for host in 0..initial {
         world.with(host, |it| it.flags.insert("initial-cluster", initial_cluster(initial)));
         world.start(host, Role::Member);
@@ -84,14 +84,14 @@ impl Change {
         while world.with(self.host, |machine| machine.process.is_some()) {
             world.sleep_us(POLL_US).await;
         }
-        world.recorder.mattered(Fault::Remove);
+        world.recorder.mattered(Fault::RemoveMember);
     }
 
     /// Adds a member on the machine, in place of the `removed` one.
     async fn add(&self, removed: Option<NodeId>) {
         let (world, host) = (&self.client.world, self.host);
         let is_learner = world.plan.on(Fault::AddLearner) && self.client.draw(4) > 0;
-        let fault = if is_learner { Fault::AddLearner } else { Fault::AddVoter };
+        let fault = if is_learner { Fault::AddLearner } else { Fault::AddMember };
         world.recorder.fired(fault);
         // Look into the members instead of asking them. A new voter may be needed for the quorum.
         let added = || {

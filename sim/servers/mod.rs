@@ -51,12 +51,12 @@ mod world;
 pub use plan::plan;
 
 use crate::checkers::invariants::is_corrupted;
-use crate::checkers::raft::broken;
-use crate::faults::Fault;
 use crate::isolation::lock;
-use crate::job::{Job, Outcome};
 use crate::plan::{MS, SECOND};
 use log_capture::{Log, LogCounts};
+use quorate_dst::broken;
+use quorate_dst::faults::Fault;
+use quorate_dst::job::{Job, Outcome};
 use run_state::Recorder;
 use select::{First, race};
 use std::sync::Arc;
@@ -170,7 +170,7 @@ async fn run_phases(world: &Arc<World>) {
     for (number, watcher) in watchers.iter().enumerate() {
         tasks::spawn(watcher.clone().run(world.clone(), number));
     }
-    let tenants = (0..tenants::TENANTS).filter(|_| world.plan.on(Fault::GroupCreate));
+    let tenants = (0..tenants::TENANTS).filter(|_| world.plan.on(Fault::CreateGroup));
     let tenants =
         tenants.map(|number| tasks::spawn(tenants::Tenant::run(world.clone(), number))).collect();
     nemesis::run(world.clone()).await;

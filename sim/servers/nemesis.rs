@@ -7,17 +7,17 @@
 use super::plan::{DAMAGES, FAULTS, PERMANENT};
 use super::retry::Client;
 use super::rpc::Channel;
-use super::tasks;
 use super::world::{Role, World};
-use super::{damage, membership, unknown_peer};
+use super::{damage, membership, tasks, unknown_peer};
 use crate::checkers::invariants::control::control;
-use crate::checkers::raft::{Checked, ensure, rule};
-use crate::faults::Fault;
 use crate::isolation::lock;
 use crate::plan::{MS, SECOND};
-use crate::world::live_member::is_replication_throttled;
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use quorate_dst::faults::Fault;
+use quorate_dst::kit::raft::Checked;
+use quorate_dst::world::limits::is_replication_throttled;
+use quorate_dst::{ensure, rule};
 use quorate_engine::io::MemDisk;
 use quorate_storage::io::mem_disk::{Fault as DiskFault, FaultKind, FaultOp};
 use std::sync::atomic::Ordering;
@@ -230,7 +230,7 @@ fn inject_on_machine(world: &Arc<World>, fault: Fault, draw: Draw) {
     }
     let impostor = matches!(fault, Fault::Wipe | Fault::ForeignPeer | Fault::OtherClusterDir);
 
-    let degrades = fault == Fault::Remove || DAMAGES.contains(&fault);
+    let degrades = fault == Fault::RemoveMember || DAMAGES.contains(&fault);
     if impostor || degrades {
         if world.is_degraded.load(Ordering::Relaxed) || !is_known_to_all_peers(world, host) {
             return;
@@ -252,7 +252,7 @@ fn inject_on_machine(world: &Arc<World>, fault: Fault, draw: Draw) {
             Fault::BitRot | Fault::LatentSector | Fault::ZeroedPage => {
                 damage::inject(&world, host, fault, draw.number).await;
             }
-            Fault::Remove => membership::replace(&world, host, draw.for_us).await,
+            Fault::RemoveMember => membership::replace(&world, host, draw.for_us).await,
             Fault::Wipe => wipe(&world, draw).await,
             Fault::ForeignPeer => {
                 run_foreign_member(&world, host, draw.for_us + SECOND).await;

@@ -1,7 +1,7 @@
 //! The plan of a `servers` seed: the `members` tier's limits and workload, with different faults.
 
-use crate::faults::Fault;
 use crate::plan::{MS, OpKind, Plan, SECOND, Seed};
+use quorate_dst::faults::Fault;
 use std::collections::BTreeMap;
 
 /// The faults that this tier supports.
@@ -24,13 +24,13 @@ pub const FAULTS: &[Fault] = &[
     Fault::Wipe,
     Fault::ForeignPeer,
     Fault::OtherClusterDir,
-    Fault::LostAnswer,
+    Fault::LostReply,
     Fault::Garbled,
     Fault::Stranger,
     Fault::ClockOffset,
     Fault::ClockDrift,
     Fault::WallJump,
-    Fault::GroupCreate,
+    Fault::CreateGroup,
     Fault::Operator,
     Fault::NoSpace,
     Fault::BitRot,
@@ -38,10 +38,10 @@ pub const FAULTS: &[Fault] = &[
     Fault::ZeroedPage,
     Fault::Defragment,
     Fault::Resize,
-    Fault::Remove,
-    Fault::AddVoter,
+    Fault::RemoveMember,
+    Fault::AddMember,
     Fault::AddLearner,
-    Fault::GroupMove,
+    Fault::MoveGroup,
     Fault::GroupClone,
     Fault::ManyGroups,
     Fault::Auth,
@@ -60,8 +60,8 @@ const NEEDS_PEER: &[Fault] = &[
     Fault::Wipe,
     Fault::ForeignPeer,
     Fault::OtherClusterDir,
-    Fault::Remove,
-    Fault::AddVoter,
+    Fault::RemoveMember,
+    Fault::AddMember,
     Fault::AddLearner,
 ];
 
@@ -71,15 +71,15 @@ pub const DAMAGES: &[Fault] = &[Fault::BitRot, Fault::LatentSector, Fault::Zeroe
 /// The faults that are active throughout a run, once enabled. The nemesis injects all other faults
 /// at particular times.
 pub const PERMANENT: &[Fault] = &[
-    Fault::LostAnswer,
+    Fault::LostReply,
     Fault::ClockOffset,
     Fault::ClockDrift,
     Fault::WallJump,
-    Fault::GroupCreate,
+    Fault::CreateGroup,
     Fault::Operator,
-    Fault::AddVoter,
+    Fault::AddMember,
     Fault::AddLearner,
-    Fault::GroupMove,
+    Fault::MoveGroup,
     Fault::GroupClone,
     Fault::ManyGroups,
     Fault::Auth,
@@ -110,20 +110,22 @@ pub fn plan(seed: &Seed) -> Plan {
     let is_fault_free = rng.chance(1, 24);
     plan.faults = BTreeMap::new();
     for fault in FAULTS {
-        let draw = seed.stream(&format!("servers-{}", fault.name())).next_u64();
+        let draw = seed.stream(&format!("servers-{}", fault.stream())).next_u64();
         let is_damage = DAMAGES.contains(fault);
         // Damage ends the other faults that replace a member's data, and many groups are slow.
         let is_rare = is_damage || *fault == Fault::ManyGroups;
         let on = draw.is_multiple_of(if few || is_rare { 6 } else { 2 });
         let members_min = if is_damage { 3 } else { 1 + usize::from(NEEDS_PEER.contains(fault)) };
-        plan.faults.insert(*fault, on && !is_fault_free && plan.members >= members_min);
+        plan.cluster
+            .faults
+            .insert(*fault, on && !is_fault_free && plan.cluster.members >= members_min);
     }
     plan
 }
 
 /// Returns whether members are removed or added during the run.
 pub fn changes_members(plan: &Plan) -> bool {
-    [Fault::Remove, Fault::AddVoter].iter().chain(DAMAGES).any(|fault| plan.on(*fault))
+    [Fault::RemoveMember, Fault::AddMember].iter().chain(DAMAGES).any(|fault| plan.on(*fault))
 }
 
 /// Returns the replica count for a new keyspace that should have `wanted` replicas, where 0 means

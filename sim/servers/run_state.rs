@@ -2,9 +2,9 @@
 //! violation.
 
 use super::timer_wheel::Wheel;
-use crate::checkers::raft::{Checked, Violation};
-use crate::faults::{Counters, Fault};
 use crate::isolation::lock;
+use quorate_dst::faults::{Counters, Fault};
+use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_dst::kit::trace::{EMPTY_HASH, fold, hash_bytes};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};

@@ -5,7 +5,6 @@ use super::rpc::Channel;
 use super::select::{First, race};
 use super::world::{Keyspace, World};
 use crate::checkers::call::{Answer, Call};
-use crate::faults::Fault;
 use crate::isolation::lock;
 use quorate::api::convert;
 use quorate::api::proto::etcdserverpb as pb;
@@ -13,6 +12,7 @@ use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate::kv::mvcc::is_read_only;
 use quorate::kv::types::Command;
+use quorate_dst::faults::Fault;
 use quorate_raft::types::prng::Prng;
 use std::sync::{Arc, Mutex};
 use tonic::Status;
@@ -57,14 +57,14 @@ impl Session {
         let id = lock(&world.checker).history.begin(recorder.now_us(), group, call.clone());
         recorder.event(0xc0, id, &[host as u8]);
         recorder.note(|| format!("call {id} of {user} to {host} in {}: {call:?}", keyspace.name));
-        let is_lost = self.draw(LOST_ANSWER_ONE_IN) == 0 && world.plan.on(Fault::LostAnswer);
+        let is_lost = self.draw(LOST_ANSWER_ONE_IN) == 0 && world.plan.on(Fault::LostReply);
         let request = perform(self.channel(keyspace, host), call.clone());
         let result = match race(request, world.sleep_us(world.plan.timeout_us)).await {
             First::A(result) if !is_lost => result,
             outcome => {
                 if matches!(outcome, First::A(Ok(_))) {
-                    recorder.fired(Fault::LostAnswer);
-                    recorder.mattered(Fault::LostAnswer);
+                    recorder.fired(Fault::LostReply);
+                    recorder.mattered(Fault::LostReply);
                 }
                 recorder.note(|| format!("call {id} is abandoned"));
                 return lock(&world.checker).abandon_call(id);

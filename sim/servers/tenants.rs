@@ -17,8 +17,6 @@ use super::rpc::Channel;
 use super::select::{First, race};
 use super::world::World;
 use crate::checkers::invariants::control::control;
-use crate::checkers::raft::{Checked, Violation, ensure};
-use crate::faults::Fault;
 use crate::isolation::lock;
 use crate::plan::SECOND;
 use bytes::Bytes;
@@ -29,6 +27,9 @@ use quorate::api::proto::etcdserverpb::watch_client::WatchClient;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use quorate::api::proto::{etcdserverpb as pb, mvccpb, quorate as own};
 use quorate::kv::types::ApiError;
+use quorate_dst::ensure;
+use quorate_dst::faults::Fault;
+use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_raft::types::prng::Prng;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -138,7 +139,7 @@ impl Tenant {
     }
 
     async fn create(&self, to_load: bool) -> own::Keyspace {
-        self.world.recorder.fired(Fault::GroupCreate);
+        self.world.recorder.fired(Fault::CreateGroup);
         let (name, copies, load_id) = (self.name.clone(), self.copies, self.revision() as u64);
         let create = own::KeyspaceCreateRequest { name, to_load, load_id, copies, quota_bytes: 0 };
         let send = |channel| -> BoxFuture<_, Status> {
@@ -327,7 +328,7 @@ impl Tenant {
                 check_equal(&name, &response, &self.content(self.revision()))?;
             }
         }
-        self.world.recorder.mattered(Fault::GroupCreate);
+        self.world.recorder.mattered(Fault::CreateGroup);
         self.check_listed(own::KeyspacePhase::Serving).await?;
         // Repeated or late requests must change nothing.
         check_equal(&name, &self.create(true).await.cluster_id, &cluster_id)?;

@@ -11,7 +11,7 @@
 //! client, they request a new token if theirs is unknown or has an old auth revision.
 
 use super::programs::PROGRAM_LEASES;
-use super::{Client, LATE_CALLS, LEASES_EACH, LEASES_MAX};
+use super::{Client, LEASES_EACH, LEASES_MAX};
 use crate::checkers::call::{Answer, Call, LeaseRow};
 use crate::plan::Plan;
 use crate::plan::auth::{Credential, ROLES, USERS, permission};
@@ -19,6 +19,7 @@ use bytes::Bytes;
 use quorate::kv::types::auth::{AuthCommand, Caller, ROOT};
 use quorate::kv::types::reply::Reply;
 use quorate::kv::types::{ApiError, Command, GroupId, KeyRange};
+use quorate_dst::world::client::LATE_CALLS;
 use quorate_raft::types::prng::Prng;
 
 /// How a client authenticates.
@@ -131,14 +132,14 @@ impl Client {
         let identity = self.identity.clone()?;
         let auth_state = self.auth_state.entry(group).or_default();
         let call = |command| Some(Call::Write(Command::Auth(command)));
-        if self.id == 0 && self.nth < LATE_CALLS {
+        if self.id == 0 && self.state.nth < LATE_CALLS {
             let steps = setup(plan, group);
             let odds = if auth_state.paused { (1, 6) } else { (2, 3) };
-            if auth_state.step < steps.len() && self.rng.chance(odds.0, odds.1) {
+            if auth_state.step < steps.len() && self.state.rng.chance(odds.0, odds.1) {
                 return call(steps[auth_state.step].clone());
             }
             // Occasionally enable auth again, in case an unanswered `Disable` took effect.
-            if self.rng.chance(1, 20) {
+            if self.state.rng.chance(1, 20) {
                 return call(AuthCommand::Enable);
             }
         }
@@ -166,7 +167,7 @@ impl Client {
             return Credential::root();
         }
         let auth_state = self.auth_state.entry(group).or_default();
-        let is_bogus = plan.auth.strangers && self.rng.chance(1, 12);
+        let is_bogus = plan.auth.strangers && self.state.rng.chance(1, 12);
         match (identity.method, &auth_state.credential) {
             (_, Credential::Signed(caller)) if is_bogus => {
                 let mut caller = caller.clone();

@@ -14,7 +14,7 @@ mod requests;
 
 pub use programs::{ProgramChecker, self_check};
 
-use crate::checkers::call::{Answer, Call, CallId};
+use crate::checkers::call::{Answer, Call};
 use crate::plan::{OpKind, Plan};
 use auth_clients::{AuthState, Identity};
 use bytes::Bytes;
@@ -27,10 +27,9 @@ use quorate::kv::types::command::{
 };
 use quorate::kv::types::reply::Reply;
 use quorate::kv::types::{Command, GroupId, KeyRange, LeaseId, NodeId};
-use quorate_dst::kit::seed;
-use quorate_raft::types::prng::Prng;
+use quorate_dst::world::client::ClientState;
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::fmt::Debug;
 
 /// What a client remembers about one group.
 #[derive(Clone, Debug, Default)]
@@ -42,8 +41,6 @@ struct Memory {
     leases: Vec<LeaseId>,
 }
 
-/// Calls made after fault injection has ended are numbered from this offset.
-const LATE_CALLS: u64 = 1_000_000;
 /// Size of each client's own range of lease IDs.
 const LEASES_EACH: u64 = 10_000_000;
 /// Maximum number of leases that a client remembers per group.
@@ -53,32 +50,10 @@ const REWRITE_ONE_IN: u64 = 16;
 /// Size of the values that `Client::expanding_txn` stores in order to rewrite them.
 pub const FILLED_VALUE_BYTES: usize = 16 << 10;
 
-/// An outstanding call.
-#[derive(Clone, Debug)]
-pub struct Open {
-    pub group: GroupId,
-    pub member: usize,
-    pub began_us: u64,
-    pub call: Arc<Call>,
-}
-
 pub struct Client {
     pub id: u64,
-    pub member: usize,
-    key: u64,
-    calls: u64,
-    late_calls: u64,
-    rng: Prng,
-    /// The sequence number of the current call. Each value that the client writes contains this
-    /// number and `values`, a counter that restarts with each call. Values are therefore unique,
-    /// and do not depend on earlier calls.
-    nth: u64,
-    values: u64,
+    state: ClientState<Call>,
     memory: BTreeMap<GroupId, Memory>,
-    /// The outstanding calls, and where each was sent.
-    pub open: BTreeMap<CallId, Open>,
-    /// Whether the pipeline is full, so that the next call waits for an outstanding call to end.
-    pub waits: bool,
     /// A failed call to retry.
     retry: Option<(GroupId, Call)>,
     /// A call that is still to be repeated in the remaining groups, and the group that got it last.
@@ -91,67 +66,31 @@ pub struct Client {
     auth_state: BTreeMap<GroupId, AuthState>,
 }
 
+impl std::ops::Deref for Client {
+    type Target = ClientState<Call>;
+    fn deref(&self) -> &ClientState<Call> {
+        &self.state
+    }
+}
+
+impl std::ops::DerefMut for Client {
+    fn deref_mut(&mut self) -> &mut ClientState<Call> {
+        &mut self.state
+    }
+}
+
 impl Client {
     pub fn new(plan: &Plan, id: u64) -> Client {
-        let purpose = format!("client-{id}");
-        let (mut rng, key) = (plan.stream(&purpose), plan.name.key(&purpose));
-        let member = rng.below(plan.members as u64) as usize;
         Client {
+            state: ClientState::new(plan, id),
             id,
-            member,
-            key,
-            calls: 0,
-            late_calls: 0,
-            rng,
-            nth: 0,
-            values: 0,
             memory: BTreeMap::new(),
-            open: BTreeMap::new(),
-            waits: false,
             retry: None,
             fan_out: None,
             running: None,
             keeper: None,
             identity: plan.auth.on.then(|| Identity::new(plan, id)),
             auth_state: BTreeMap::new(),
-        }
-    }
-
-    /// Reseeds the client's random generator for its next call. Returns the call's sequence number
-    /// and the new seed, which is derived from that number.
-    ///
-    /// In the replay of a recorded run, `replayed` supplies both. `acting` is false once fault
-    /// injection has ended, and calls made from then on have a separate range of numbers.
-    pub fn reseed_for_next(&mut self, replayed: Option<(u64, u64)>, acting: bool) -> (u64, u64) {
-        let place = if acting { &mut self.calls } else { &mut self.late_calls };
-        *place += 1;
-        let place = if acting { *place } else { *place + LATE_CALLS };
-        let (nth, word) = replayed.unwrap_or_else(|| (place, seed::at(self.key, place)));
-        self.rng = Prng::new(word);
-        (self.nth, self.values) = (nth, 0);
-        (nth, word)
-    }
-
-    /// Returns whether the client is still waiting for the response to `call`.
-    pub fn waits_for(&self, call: CallId) -> bool {
-        self.open.contains_key(&call)
-    }
-
-    /// Returns a random pause between two calls.
-    pub fn think_us(&mut self, plan: &Plan) -> u64 {
-        // Occasionally pause for a long time, so that the client's next calls use outdated
-        // revisions and leases.
-        if self.rng.chance(1, 300) {
-            return 3 * crate::plan::SECOND;
-        }
-        1 + self.rng.below(2 * plan.think_us)
-    }
-
-    /// Switches to another member, chosen at random from `known`.
-    pub fn switch_member(&mut self, known: &[usize]) {
-        let others: Vec<usize> = known.iter().copied().filter(|m| *m != self.member).collect();
-        if !others.is_empty() {
-            self.member = others[self.rng.below(others.len() as u64) as usize];
         }
     }
 
@@ -195,7 +134,7 @@ impl Client {
         if let Some(call) = self.fan_out_call(plan, groups) {
             return call;
         }
-        if let Some((group, call)) = self.retry.take_if(|_| self.rng.chance(1, 2))
+        if let Some((group, call)) = self.retry.take_if(|_| self.state.rng.chance(1, 2))
             && groups.contains(&group)
         {
             return (group, self.with_new_value(plan, call));

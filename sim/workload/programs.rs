@@ -8,7 +8,6 @@
 use super::{Client, LEASES_EACH};
 use crate::checkers::call::{Answer, Call};
 use crate::checkers::invariants::control::control;
-use crate::checkers::raft::{Checked, ensure};
 use crate::plan::Plan;
 use bytes::Bytes;
 use quorate::kv::types::command::{
@@ -17,6 +16,8 @@ use quorate::kv::types::command::{
 };
 use quorate::kv::types::reply::{Reply, ReplyOp};
 use quorate::kv::types::{Command, GroupId, KeyRange, LeaseId};
+use quorate_dst::ensure;
+use quorate_dst::kit::raft::Checked;
 use std::collections::BTreeMap;
 
 /// Maximum number of steps of a program, after which the client starts a new one.
@@ -222,7 +223,7 @@ impl Client {
                 txn(equal(key, CompareTarget::Mod(*seen)), put(key, LeaseId::default()))
             }
             Program::Grant { .. } => {
-                let id = LeaseId((id * LEASES_EACH + PROGRAM_LEASES + self.nth) as i64);
+                let id = LeaseId((id * LEASES_EACH + PROGRAM_LEASES + self.state.nth) as i64);
                 Call::Write(Command::LeaseGrant { id, ttl_seconds: 2 + draw as i64 })
             }
             Program::Acquire { lock, lease } => {

@@ -156,7 +156,7 @@ impl Client {
         if known.is_empty() {
             return LeaseId::default();
         }
-        known[self.rng.below(known.len() as u64) as usize]
+        known[self.state.rng.below(known.len() as u64) as usize]
     }
 
     /// Generates the operations of one txn branch. etcd rejects a txn that writes a key twice, so

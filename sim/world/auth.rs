@@ -4,29 +4,30 @@
 //! its result is compared with the model's users at that index.
 
 use super::World;
-use super::live_member::Live;
-use super::slot::{Held, Step};
 use crate::checkers::call::{Answer, Call, CallId};
 use crate::checkers::history::RequiredPermission;
-use crate::checkers::invariants::is_corrupted;
 use crate::checkers::model::{Access, Verdict};
-use crate::checkers::raft::{Checked, Violation};
 use crate::plan::auth::Credential;
-use quorate::api::routing::rpc_table::{self, Access as RpcAccess};
+use crate::world::Live;
+use crate::world::frontend::{Held, Step};
+use crate::world::methods::*;
+use quorate::api::routing::rpc_table;
+use quorate::api::routing::rpc_table::Access as RpcAccess;
 use quorate::kv::auth::Need;
 use quorate::kv::mvcc::ReadError;
 use quorate::kv::types::auth::{AuthCommand, Caller};
 use quorate::kv::types::command::AlarmAction;
-use quorate::kv::types::{ApiError, Command, GroupId, LogIndex, Phase, StorageError};
+use quorate::kv::types::{ApiError, Command, GroupId, LogIndex, StorageError};
 use quorate::kv::{Action, KvAction};
+use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_engine::core::action::Token;
-use std::rc::Rc;
+use std::sync::Arc;
 
 /// One in this many lease TTL calls also asks for the lease's keys.
 const KEYS_ONE_IN: u64 = 2;
 
 /// The result of resolving a credential on a member.
-enum AuthOutcome {
+pub enum AuthOutcome {
     Is(Option<Caller>),
     Refused(ApiError),
     /// The member has not yet applied the entry that created the token.
@@ -129,7 +130,8 @@ pub(super) fn always_reaches_core(credential: &Credential, what: &Call) -> bool 
         }
 }
 
-impl Live {
+#[easy_ext::ext(ReplicaAuthExt)]
+pub(crate) impl Live {
     /// Checks that `caller` has the permission `demand` in this member's applied state. It uses the
     /// product's own permission checks, as the gRPC services do.
     fn permits(
@@ -173,14 +175,15 @@ impl Live {
     }
 }
 
-impl World {
+#[easy_ext::ext(AuthExt)]
+pub(crate) impl World {
     fn resolve_credential(
         &mut self,
         m: usize,
         group: GroupId,
         by: &Credential,
     ) -> Result<AuthOutcome, Violation> {
-        if !self.plan.auth.on {
+        if !self.app.plan.auth.on {
             return Ok(AuthOutcome::Is(None));
         }
         let now_ms = self.slots[m].now_ms(self.now_us);
@@ -196,11 +199,11 @@ impl World {
             Credential::Signed(caller) => return Ok(AuthOutcome::Is(Some(caller.clone()))),
             Credential::Token(token) => token,
         };
-        let (at, user) = live.token_user(group, token, now_ms);
+        let (at, user) = self.app.frontend(m).token_user(group, token, now_ms);
         let index = token.split_once('.').and_then(|(_, index)| index.parse().ok());
         match user {
             Some(user) => {
-                self.checkers.history.check_token(group, at, token, &user)?;
+                self.app.history.check_token(group, at, token, &user)?;
                 Ok(current_caller(user))
             }
             None if index.is_some_and(|index| at < LogIndex(index)) => Ok(AuthOutcome::NotYet),
@@ -209,12 +212,7 @@ impl World {
     }
 
     /// Returns the caller that a certificate names, with the member's current auth revision.
-    pub(super) fn certificate_caller(
-        &mut self,
-        m: usize,
-        group: GroupId,
-        by: &Credential,
-    ) -> Option<Caller> {
+    fn certificate_caller(&mut self, m: usize, group: GroupId, by: &Credential) -> Option<Caller> {
         let auth = self.live(m).auth(group).filter(|auth| auth.is_enabled())?;
         match by {
             Credential::Certificate(user) => {
@@ -226,12 +224,12 @@ impl World {
 
     /// Authenticates, authorizes and dispatches a call. `waited` is true if the call has already
     /// passed a read barrier.
-    pub(super) fn admit(
+    fn admit(
         &mut self,
         m: usize,
         call: CallId,
         group: GroupId,
-        what: &Rc<Call>,
+        what: &Arc<Call>,
         by: Credential,
         waited: bool,
     ) -> Checked {
@@ -245,7 +243,7 @@ impl World {
             AuthOutcome::Is(caller) => caller,
             AuthOutcome::NotYet if !waited => {
                 let held = Held { group, what: what.clone(), step: Step::Authorize(by) };
-                self.slots[m].reads.insert(call, held);
+                self.app.frontend(m).reads.insert(call, held);
                 return self.act(m, Action::Read { group, token });
             }
             AuthOutcome::NotYet => return self.refuse(call, ApiError::InvalidAuthToken, true),
@@ -258,11 +256,11 @@ impl World {
             // (ReadIndex) before checking the permission.
             if !waited {
                 let held = Held { group, what: what.clone(), step: Step::Authorize(by) };
-                self.slots[m].reads.insert(call, held);
+                self.app.frontend(m).reads.insert(call, held);
                 return self.act(m, Action::Read { group, token });
             }
             let applied = self.live(m).applied(group);
-            self.checkers.history.read_from(call, applied)?;
+            self.app.history.read_from(call, applied)?;
         }
         if let Err(error) = self.permits(m, group, caller.as_ref(), &demand)? {
             return self.refuse(call, error, true);
@@ -284,15 +282,13 @@ impl World {
                 Err(error) => return self.read_failed(m, Some(call), &error),
             }
         }
-        let phase = self.live(m).root().catalogue.phase(group);
-        let is_closed = phase != Phase::Serving || is_corrupted("suspended-served");
-        if is_closed && !what.is_serializable() {
-            self.service.closed.insert(call);
+        if !what.is_serializable() {
+            self.admitted(m, call, group);
         }
         match &**what {
             Call::Write(command) => {
                 let caller = logged_caller(command, caller);
-                self.checkers.history.set_caller(call, caller.clone());
+                self.app.history.set_caller(call, caller.clone());
                 let command = command.clone();
                 self.act(
                     m,
@@ -314,21 +310,21 @@ impl World {
             read if read.is_serializable() => self.read_now(m, call, group, what, caller),
             _ => {
                 let held = Held { group, what: what.clone(), step: Step::Read(caller) };
-                self.slots[m].reads.insert(call, held);
+                self.app.frontend(m).reads.insert(call, held);
                 self.act(m, Action::Read { group, token })
             }
         }
     }
 
     fn is_auth_enabled(&mut self, m: usize, group: GroupId) -> bool {
-        self.plan.auth.on
+        self.app.plan.auth.on
             && self.live(m).has_state(group)
             && self.live(m).auth(group).is_some_and(|auth| auth.is_enabled())
     }
 
     /// Returns member `m`'s decision on whether `caller` has the permission `demand`. Reports a
     /// violation if the reference model decides differently at the member's applied index.
-    pub(super) fn permits(
+    fn permits(
         &mut self,
         m: usize,
         group: GroupId,
@@ -337,7 +333,7 @@ impl World {
     ) -> Result<Verdict, Violation> {
         // Allow the call if the member does not have the group, because there are no users to check
         // against. The code that handles the call next reports that the group is gone.
-        if !self.plan.auth.on || !self.live(m).has_state(group) {
+        if !self.app.plan.auth.on || !self.live(m).has_state(group) {
             return Ok(Ok(()));
         }
         let live = self.live(m);
@@ -350,22 +346,22 @@ impl World {
                 return Ok(Err(ApiError::Stopped));
             }
         };
-        self.checkers.history.permitted(group, applied, caller, demand, &verdict)?;
+        self.app.history.permitted(group, applied, caller, demand, &verdict)?;
         if counts && !matches!(demand, RequiredPermission::Nothing) {
-            self.checkers.sampled.permitted += u64::from(verdict.is_ok());
-            self.checkers.sampled.denied += u64::from(verdict.is_err());
+            self.report.count("permitted requests", u64::from(verdict.is_ok()));
+            self.report.count("denied requests", u64::from(verdict.is_err()));
         }
         Ok(verdict)
     }
 
     /// Fails the call with `error`. `never` guarantees that the call will not take effect later.
-    pub fn refuse(&mut self, call: CallId, error: ApiError, never: bool) -> Checked {
+    fn refuse(&mut self, call: CallId, error: ApiError, never: bool) -> Checked {
         self.answer(call, Answer::Failed { error, never });
         Ok(())
     }
 
     /// Serves a read from the member's latest applied state, on behalf of `caller`.
-    pub(super) fn read_now(
+    fn read_now(
         &mut self,
         m: usize,
         call: CallId,
@@ -377,7 +373,7 @@ impl World {
         // Skip this check if the apply worker has already destroyed the group, which the core may
         // not know yet. The read below then reports that the group is gone.
         if self.live(m).has_state(group) {
-            self.checkers.history.read_from(call, applied)?;
+            self.app.history.read_from(call, applied)?;
         }
         if let Err(error) = self.permits(m, group, caller.as_ref(), &read_permission(what))? {
             return self.refuse(call, error, false);
@@ -387,7 +383,7 @@ impl World {
         }
         match self.live(m).read_all_leases(group) {
             Ok(answer) => {
-                self.checkers.history.shown(group, applied, caller.as_ref(), &answer)?;
+                self.app.history.shown(group, applied, caller.as_ref(), &answer)?;
                 self.check_lease_list(m, group, &answer)?;
                 self.answer(call, answer);
             }

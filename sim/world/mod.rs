@@ -1,436 +1,500 @@
-//! The event loop of the `members` tier: one event queue, one clock, and whole members.
-//!
-//! Everything that takes time in production is a separate event here: a message's arrival, a WAL
-//! write, its sync, an apply job, and each step of a checkpoint, compaction or snapshot. A member
-//! can crash between any two events, and may then lose whatever it had not synced. The clock
-//! advances only between events, and is the only source of time.
+//! The etcd server as an application of the simulated world. The other files add methods to that world.
 
 mod auth;
-mod calls;
-pub mod clock;
-mod crash_points;
-mod decisions;
-mod early_checks;
-mod event;
-mod idle_checks;
-pub mod inject;
-mod lifecycle;
-pub mod live_member;
-mod messages;
+mod diverged_replicas;
+mod frontend;
+mod range_damage;
 mod reads;
+mod restored_cluster;
+mod restored_start;
 mod sampled_checks;
 mod self_test;
-mod slot;
-mod tracing_hooks;
+mod separate_cluster;
 mod watches;
-pub mod workers;
 
-pub use event::{Event, Process};
-pub use lifecycle::UPKEEP_US;
-pub use messages::HeldDuplicate;
-pub use quorate_dst::kit::net::SLOTS_MAX;
-pub use self_test::self_check;
-pub use slot::{Condition, Gone, Slot};
+pub mod methods {
+    pub(crate) use crate::checkers::expansion::ExpansionExt as _;
+    pub(crate) use crate::checkers::quota::QuotaExt as _;
+    pub(crate) use crate::checkers::salvage::SalvageExt as _;
+    pub(crate) use crate::world::auth::AuthExt as _;
+    pub(crate) use crate::world::frontend::ReplicaReadsExt as _;
+    pub(crate) use crate::world::range_damage::RangeDamageExt as _;
+    pub(crate) use crate::world::reads::ReadsExt as _;
+    pub(crate) use crate::world::restored_cluster::RestoredClusterExt as _;
+    pub(crate) use crate::world::restored_start::RestoredStartExt as _;
+    pub(crate) use crate::world::sampled_checks::SampledChecksExt as _;
+    pub(crate) use crate::world::watches::WatchesExt as _;
+}
 
+use crate::checkers::auto_compaction;
 use crate::checkers::auto_compaction::RevisionTimes;
-use crate::checkers::check_counts::CheckCounts;
-use crate::checkers::early::EarlyCheckers;
-use crate::checkers::grace_periods::GracePeriods;
+use crate::checkers::call::{Answer, Call, CallId, is_refusal};
 use crate::checkers::history::History;
-use crate::checkers::invariants::is_corrupted;
-use crate::checkers::raft::{Checked, Safety, Violation, broken};
-use crate::coverage::Coverage;
-use crate::faults::crash_points::EffectPairCounts;
-use crate::faults::{Counters, Fault};
-use crate::isolation::take_panic;
-use crate::job::{Job, Outcome};
-use crate::plan::Plan;
+use crate::checkers::leases::LeaseCheckers;
+use crate::checkers::watch::WatchCounts;
+use crate::describe;
+use crate::plan::auth::Credential;
+use crate::plan::{OpKind, Plan, everything};
 use crate::workload::{Client, ProgramChecker};
-use calls::Calls;
-use decisions::Decisions;
-use inject::{Chaos, LivenessCheck};
-use live_member::Work;
-use quorate::kv::Action;
-use quorate::kv::types::NodeId;
-use quorate_dst::kit::event_queue::EventQueue;
-use quorate_dst::kit::net::Net;
-use quorate_dst::kit::seed;
-use quorate_dst::kit::tape::{MessageFaults, Script};
-use quorate_dst::kit::trace::Trace;
-use quorate_engine::core::action::StopReason;
+use crate::world::frontend::Frontend;
+use crate::world::methods::*;
+use crate::world::sampled_checks::HashKvs;
+use crate::world::watches::{Watchers, Watching};
+use bytes::Bytes;
+use quorate::kv::codec::command::decode_proposal;
+use quorate::kv::lease_messages::LeaseMessage;
+use quorate::kv::mvcc::Keyspace;
+use quorate::kv::types::command::{AlarmKind, DeleteRangeRequest, PutRequest, RangeRequest};
+use quorate::kv::types::reply::Reply;
+use quorate::kv::types::{ClusterCommand, Command, Entry, EntryKind, GroupId, KeyRange};
+use quorate::kv::{Answer as CoreAnswer, AppliedBatch, BootConfig, Effect, KvEffect};
+use quorate_dst::application::{Application, CallKind, Ending, Probe, Stage};
+use quorate_dst::ensure;
+use quorate_dst::faults::Act;
+use quorate_dst::job::{Job, Outcome};
+use quorate_dst::kit::raft::{Checked, Violation};
+use quorate_dst::kit::tape::Decision;
+use quorate_dst::kit::trace::{CallRequest, CallResult, Describer};
+use quorate_dst::plan::pick;
+use quorate_dst::world::client::Open;
+use quorate_dst::world::{Checkers, Slot};
+use quorate_engine::core::action::RequestResult;
+use quorate_engine::io::MemDisk;
 use quorate_raft::types::prng::Prng;
-use sampled_checks::HashKvs;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::time::Duration;
-use watches::Watchers;
+use std::sync::Arc;
+
+pub type World = quorate_dst::world::World<Etcd>;
+pub type Live = quorate_dst::world::live_member::Live<Keyspace>;
 
 /// The black-box linearizability checker, which uses only the clients' history, runs on one seed in
 /// this many. It also runs whenever the event log is recorded.
 const BLACK_BOX_ONE_IN: u64 = 4;
 
-/// One cluster with its network, clients, faults and checkers. Each field's type is defined next to
-/// the code that uses it.
-pub struct World {
+/// etcd's workload, model and checkers.
+pub struct Etcd {
     pub plan: Rc<Plan>,
-    pub now_us: u64,
-    queue: EventQueue<Event>,
-    pub slots: Vec<Slot>,
-    pub processes: Process,
-    pub net: Net<Fault>,
-    pub clients: Vec<Client>,
-    pub calls: Calls,
-    pub watching: Watchers,
-    pub chaos: Chaos,
-    pub service: LivenessCheck,
-    pub checkers: Checkers,
-    pub decisions: Decisions,
-    pub report: Report,
-}
-
-/// The state of all checkers that follow a run.
-pub struct Checkers {
+    /// The state of each member's latest process.
+    frontends: BTreeMap<usize, Frontend>,
+    credentials: BTreeMap<CallId, Credential>,
+    watching: Watchers,
     pub history: History,
-    pub safety: Safety,
-    pub early: EarlyCheckers,
-    grace_periods: GracePeriods,
-    pub promises: ProgramChecker,
-    pub revision_times: RevisionTimes,
+    pub leases: LeaseCheckers,
+    promises: ProgramChecker,
+    revision_times: RevisionTimes,
     hash_kvs: HashKvs,
-    /// How many checks of each kind have been performed, for the checks that run only on a sample.
-    pub sampled: CheckCounts,
+    /// Whether to corrupt the revision in the next write's response, to test that the checkers notice.
+    pub corrupts_next_reply: bool,
 }
 
-/// The trace, coverage and statistics that a run reports at its end.
-pub struct Report {
-    pub faults: Counters,
-    pub trace: Trace,
-    pub coverage: Coverage,
-    pub effects: EffectPairCounts,
-    pub restarts: u64,
-    pub snapshots: u64,
+pub enum EtcdEvent {
+    /// A long read runs its next time slice.
+    ReadOn {
+        m: usize,
+        call: CallId,
+    },
+    Watching(Watching),
 }
 
-/// Runs one seed to its end.
-pub fn run_seed(plan: Plan, job: &Job) -> Outcome {
-    plan.enable_buggify();
-    let mut outcome = run_world(World::new(plan.clone(), job));
-    plan.finish_buggify(&mut outcome.faults);
-    outcome
-}
-
-/// Runs a seed with one response deliberately corrupted, to test that the checkers notice.
-pub fn run_corrupted(plan: Plan) -> Outcome {
-    let mut world = World::new(plan, &Job { verbose: true, ..Job::default() });
-    world.calls.corrupts_next_reply = true;
-    run_world(world)
-}
-
-fn run_world(mut world: World) -> Outcome {
-    let end = catch_unwind(AssertUnwindSafe(|| world.run()));
-    world.trace_active_faults();
-    let violation = match end {
-        Ok(Ok(())) => None,
-        Ok(Err(mut violation)) => {
-            world.add_black_box_verdict(&mut violation);
-            Some(violation)
-        }
-        Err(_) => Checked::err(broken!("panic", take_panic())),
+pub fn new(plan: Plan, job: &Job) -> World {
+    let (clients, keepers) = (plan.clients as u64, plan.keepers);
+    let plain = (0..clients).map(|c| Client::new(&plan, c));
+    let clients =
+        plain.chain((clients..clients + keepers).map(|c| Client::keeper(&plan, c))).collect();
+    let mut history = History::new(plan.groups, plan.drift_ppm());
+    history.lease_grace(plan.election_us());
+    history.quota = plan.quota_bytes > 0;
+    if job.verbose || plan.seed.is_multiple_of(BLACK_BOX_ONE_IN) {
+        history.keep_record();
+    }
+    let etcd = Etcd {
+        plan: Rc::new(plan.clone()),
+        frontends: BTreeMap::new(),
+        credentials: BTreeMap::new(),
+        watching: Watchers::new(&plan),
+        history,
+        leases: LeaseCheckers::default(),
+        promises: ProgramChecker::new(plan.drift_ppm()),
+        revision_times: RevisionTimes::default(),
+        hash_kvs: HashKvs::default(),
+        corrupts_next_reply: false,
     };
-    // After a panic, reading the final state may panic again.
-    let last = catch_unwind(AssertUnwindSafe(|| world.last())).unwrap_or_default();
-    let (lines, renderings) =
-        world.report.trace.take_event_log(world.now_us, last, crate::describe::DESCRIBER);
-    let tape = world.take_tape();
-    Outcome {
-        tape,
-        pairs: world.report.effects.pairs.drain().collect(),
-        places: world.report.effects.places.take().unwrap_or_default(),
-        point_reached: world.decisions.point.is_none(),
-        states: std::mem::take(&mut world.report.coverage.states),
-        probes: std::mem::take(&mut world.report.coverage.probes),
-        trace: world.report.trace.hash(),
-        events: world.report.trace.events(),
-        virtual_us: world.now_us,
-        acked: world.checkers.history.acked(),
-        elections: world.checkers.safety.elections,
-        restarts: world.report.restarts,
-        snapshots: world.report.snapshots,
-        watched: world.watching.heard,
-        checked: world.checkers.sampled,
-        faults: world.report.faults.clone(),
-        violation,
-        lines,
-        renderings,
+    World::new(etcd, clients, plan.cluster, job)
+}
+
+impl Etcd {
+    fn frontend(&mut self, m: usize) -> &mut Frontend {
+        self.frontends.get_mut(&m).expect("the member has started")
     }
 }
 
-impl World {
-    pub fn new(plan: Plan, job: &Job) -> World {
-        let plan = Rc::new(plan);
-        let script = job.tape.as_ref().map(|tape| Script::new(tape));
-        let slots = (0..plan.members).map(|m| Slot::of_initial_member(&plan, m)).collect();
-        let initial_members: Vec<NodeId> = (0..plan.members).map(slot::initial_member_id).collect();
-        let (clients, keepers) = (plan.clients as u64, plan.lease_keepers);
-        let plain = (0..clients).map(|c| Client::new(&plan, c));
-        let clients =
-            plain.chain((clients..clients + keepers).map(|c| Client::keeper(&plan, c))).collect();
-        let mut history = History::new(plan.groups, plan.drift_ppm());
-        history.lease_grace(plan.election_us());
-        history.quota = plan.quota_bytes > 0;
-        if job.verbose || plan.seed.is_multiple_of(BLACK_BOX_ONE_IN) {
-            history.keep_record();
+/// Returns whether the call is a put that can fail only because of an alarm or unavailability.
+fn is_plain_write(call: &Call) -> bool {
+    match call {
+        Call::Write(Command::Put(put)) => {
+            put.lease.is_none() && !put.ignore_lease && !put.ignore_value
         }
-        World {
-            now_us: 0,
-            queue: EventQueue::default(),
-            slots,
-            processes: 0,
-            net: Net::new(
-                &plan.name,
-                plan.delay,
-                |fault| plan.on(fault),
-                MessageFaults::new(script.as_ref(), job.record),
-                messages::group_of_lease_message,
-            ),
-            clients,
-            calls: Calls::default(),
-            watching: Watchers::new(&plan),
-            chaos: Chaos::new(&plan),
-            service: LivenessCheck::default(),
-            checkers: Checkers {
-                history,
-                safety: Safety::new(plan.groups, &initial_members),
-                early: EarlyCheckers::default(),
-                grace_periods: GracePeriods::new(plan.deleted_grace_us(), plan.drift_ppm()),
-                promises: ProgramChecker::new(plan.drift_ppm()),
-                revision_times: RevisionTimes::default(),
-                hash_kvs: HashKvs::default(),
-                sampled: CheckCounts::default(),
-            },
-            decisions: Decisions {
-                script,
-                kept: job.record.then(Vec::new),
-                point: job.seed.point,
-                latency_rng: plan.stream("noise"),
-                latency_key: plan.name.key("noise"),
-            },
-            report: Report {
-                faults: Counters::default(),
-                trace: Trace::new(job.verbose),
-                coverage: Coverage::default(),
-                effects: EffectPairCounts::new(job.places),
-                restarts: 0,
-                snapshots: 0,
-            },
-            plan,
+        _ => false,
+    }
+}
+
+impl Application for Etcd {
+    type Machine = Keyspace;
+    type Client = Client;
+    type Call = Call;
+    type Answer = Answer;
+    type Event = EtcdEvent;
+
+    const DESCRIBER: Describer = describe::DESCRIBER;
+    const HAS_SMALL_WRITES: bool = true;
+
+    fn pause_us(world: &mut World, c: usize, now_us: u64) -> u64 {
+        world.clients[c].pause_us(&world.app.plan, now_us)
+    }
+
+    fn next_call(
+        world: &mut World,
+        c: usize,
+        groups: &[GroupId],
+        replayed: Option<GroupId>,
+    ) -> (GroupId, Call) {
+        let (group, call) = world.clients[c].next_call(&world.app.plan, groups, replayed);
+        world.clients[c].before_send(group, &call, &mut world.app.promises);
+        (group, call)
+    }
+
+    fn probe(world: &mut World, _: GroupId, probe: Probe) -> Call {
+        let key = Bytes::from(if matches!(probe, Probe::Write("service") | Probe::Read) {
+            "service"
+        } else {
+            "room"
+        });
+        let range = KeyRange::single(key.clone());
+        match probe {
+            Probe::Write(label) => {
+                let value = format!("{label}-{}", world.now_us).into();
+                Call::Write(Command::Put(PutRequest { key, value, ..PutRequest::default() }))
+            }
+            Probe::Free => {
+                Call::Write(Command::DeleteRange(DeleteRangeRequest { range, prev_kv: false }))
+            }
+            Probe::Read => Call::Range(RangeRequest { range, ..RangeRequest::default() }),
+            Probe::ReadAll => Call::Range(everything()),
         }
     }
 
-    pub fn at(&mut self, at_us: u64, event: Event) {
-        if let Event::Work { m, work, .. } = &event
-            && *work != Work::Turn
+    fn failure(error: quorate_engine::Error) -> Answer {
+        Answer::Failed { error: error.into(), never: false }
+    }
+    fn describe_call(call: &Call) -> CallRequest {
+        describe::request(call)
+    }
+    fn describe_answer(answer: &Answer) -> CallResult {
+        describe::result(answer)
+    }
+
+    fn kind(call: &Call) -> CallKind {
+        match call {
+            Call::Write(_) => CallKind::Write,
+            _ if call.is_serializable() => CallKind::Local,
+            _ => CallKind::Read,
+        }
+    }
+
+    fn ending(answer: &Answer) -> Ending {
+        match answer {
+            Answer::Failed { error, never: false } if is_refusal(error) => Ending::Denied,
+            Answer::Failed { .. } => Ending::Failed,
+            _ => Ending::Done,
+        }
+    }
+
+    fn begin_call(
+        world: &mut World,
+        c: usize,
+        id: CallId,
+        group: GroupId,
+        call: &Call,
+    ) -> CallKind {
+        let by = world.clients[c].credential(&world.app.plan, group, call);
+        assert_eq!(world.app.history.begin(world.now_us, group, call.clone()), id);
+        // A call that may be rejected for lack of permission says nothing about availability.
+        let is_let_in = !world.app.plan.auth.on || auth::always_reaches_core(&by, call);
+        if by != Credential::Nobody {
+            world.note(|| format!("call {id} is made by {by:?}"));
+            world.app.credentials.insert(id, by);
+        }
+        match Self::kind(call) {
+            _ if !is_let_in => CallKind::Local,
+            CallKind::Write if !is_plain_write(call) => CallKind::Read,
+            kind => kind,
+        }
+    }
+
+    fn on_request(
+        world: &mut World,
+        m: usize,
+        id: CallId,
+        group: GroupId,
+        call: &Arc<Call>,
+    ) -> Checked {
+        let by = world.app.credentials.remove(&id).unwrap_or(Credential::Nobody);
+        world.admit(m, id, group, call, by, false)
+    }
+
+    /// A write's events must be published before it is answered, and the core must know of its alarm.
+    fn on_answer(
+        world: &mut World,
+        m: usize,
+        id: CallId,
+        result: RequestResult<Keyspace>,
+    ) -> Checked {
+        if let (Ok(CoreAnswer::Applied { response, index, .. }), Some(group)) =
+            (&result, world.group_of_call(id))
         {
-            self.report.trace.work_begins(self.now_us, *m, work.name());
-        }
-        self.queue.push(at_us.max(self.now_us), event.rank(), event);
-    }
-    pub fn after(&mut self, delay_us: u64, event: Event) {
-        self.at(self.now_us + delay_us, event);
-    }
-    /// Delivers `action` to the member's core after `delay_us`, if the same process is still
-    /// running.
-    pub fn deliver_after(&mut self, delay_us: u64, m: usize, action: Action) {
-        let p = self.slots[m].process;
-        self.after(delay_us, Event::Tell { m, p, action: Box::new(action) });
-    }
-    pub fn note(&mut self, line: impl FnOnce() -> String) {
-        self.report.trace.note(self.now_us, line);
-    }
-
-    fn advance(&mut self, to_us: u64) {
-        if to_us > self.now_us {
-            madsim::time::advance(Duration::from_micros(to_us - self.now_us));
-            self.now_us = to_us;
-        }
-    }
-
-    /// Starts all members, clients and watchers.
-    fn begin(&mut self) -> Checked {
-        self.inherit()?;
-        for m in 0..self.plan.members {
-            self.maybe_crash_at_creation(m);
-            self.boot(m)?;
-        }
-        // An injected power failure may have interrupted any start, so wait until at least one
-        // member is running.
-        while self.up().is_empty() {
-            self.next_event()?;
-        }
-        let first = self.up()[0];
-        self.chaos.roster.root = self.live(first).root();
-        for c in 0..self.clients.len() {
-            let think = self.clients[c].pause_us(&self.plan, 0);
-            self.schedule_call(c, think);
-        }
-        self.start_watching();
-        if self.plan.on(Fault::GroupMove) {
-            self.place_first();
-        }
-        Ok(())
-    }
-
-    fn run(&mut self) -> Checked {
-        self.begin()?;
-        assert!(!is_corrupted("panic"), "deliberate panic for the self-test");
-        // Delay the first fault by three election timeouts. That usually, but not always, gives the
-        // members time to learn each other's incarnations (data directory IDs).
-        self.chaos.nemesis.reseed_for_next();
-        let gap = self.chaos.nemesis.gap_us(&self.plan);
-        self.schedule_act(self.plan.election_us() * 3 + gap);
-        self.chaos.is_on = true;
-        self.start_upgrades();
-        let mut end_us = self.plan.chaos_us;
-        while self.now_us < end_us.min(self.chaos.ends_us) {
-            // A requested crash shortens the fault phase. End it at exactly that time, because the
-            // time of the next event can differ in a replay.
-            let early_end_us = self.chaos.ends_us;
-            if !self.run_to(end_us.min(early_end_us), |w| w.chaos.ends_us < early_end_us)? {
-                // Time during which all members were frozen does not count toward the fault phase.
-                end_us += std::mem::take(&mut self.chaos.frozen_us);
+            let published = world.app.frontend(m).watch_hub(group).map(|it| it.revision());
+            ensure!(
+                published.is_none_or(|it| it >= response.revision),
+                "told-too-early",
+                "member {m} sent {response:?}, but has published events only up to {published:?}"
+            );
+            if let Reply::Alarm(_) = response.reply {
+                world.check_core_knows(m, group, *index)?;
             }
         }
-        if self.service.phase.is_none() && self.now_us < self.chaos.ends_us {
-            self.crash_rarely_at_the_end();
-            let end_us = self.now_us + self.plan.election_us() * 2;
-            self.run_to(end_us, |w| w.service.phase.is_some())?;
-        }
-        self.chaos.is_on = false;
-        self.force_new_cluster()?;
-        self.run_final_checks()
+        world.answered(m, id, result)
     }
 
-    /// Runs events until `end_us`.
-    pub fn run_until(&mut self, end_us: u64) -> Checked {
-        while self.queue.next_us().is_some_and(|at_us| at_us <= end_us) {
-            self.next_event()?;
+    fn on_reply(
+        world: &mut World,
+        c: usize,
+        id: CallId,
+        open: &Open<Call>,
+        answer: Answer,
+    ) -> Checked {
+        let (client, etcd) = (&mut world.clients[c], &mut world.app);
+        client.record_answer(open.group, &answer);
+        client.update_auth_state(&etcd.plan, open.group, &open.call, &answer);
+        client.advance_program(
+            open.began_us,
+            world.now_us,
+            &open.call,
+            &answer,
+            &mut etcd.promises,
+        )?;
+        if matches!(answer, Answer::Failed { never: false, .. }) {
+            client.try_again(open.group, &open.call);
         }
-        self.advance(end_us);
-        self.reseed_latency_rng();
-        Ok(())
+        etcd.history.full_disk = world.chaos.has_filled_disk;
+        etcd.history.end(world.now_us, id, answer)
     }
 
-    /// Reseeds the random generator for latencies (`latency_rng`) from the current time. Call it
-    /// before code that runs between events.
-    ///
-    /// Without this, the latencies that such code draws would depend on which event ran last. That
-    /// event can differ between a recorded run and its replay, because the replay omits the nemesis
-    /// events that injected no fault.
-    fn reseed_latency_rng(&mut self) {
-        self.decisions.latency_rng =
-            Prng::new(seed::at(seed::at(self.decisions.latency_key, self.now_us), u64::MAX));
+    fn on_abandon(world: &mut World, c: usize, id: CallId, open: &Open<Call>) {
+        world.app.history.abandon(id);
+        world.clients[c].try_again(open.group, &open.call);
+        if let Some(frontend) = world.app.frontends.get_mut(&open.member) {
+            frontend.reads.remove(&id);
+            frontend.readings.remove(&id);
+        }
     }
 
-    /// Runs events until `done` returns true. Returns false if `end_us` comes first.
-    pub fn run_to(
-        &mut self,
-        end_us: u64,
-        mut done: impl FnMut(&World) -> bool,
-    ) -> Result<bool, Violation> {
-        while !done(self) {
-            if self.queue.next_us().is_none_or(|at_us| at_us > end_us) {
-                self.advance(end_us);
-                self.reseed_latency_rng();
-                return Ok(done(self));
-            }
-            self.next_event()?;
-        }
-        self.reseed_latency_rng();
-        Ok(true)
+    fn configure(&self, _: usize, config: &mut BootConfig) {
+        // A third of the seeds checkpoint the leases' remaining TTLs frequently.
+        let draw = Prng::stream(self.plan.seed, "lease-checkpoints").next_u64();
+        config.extension.lease_checkpoint_ms =
+            draw.is_multiple_of(3).then_some(10 * config.core.tick_ms);
+        config.extension.auto_compaction = auto_compaction::retention(&self.plan);
     }
 
-    fn next_event(&mut self) -> Checked {
-        let Some((at_us, event)) = self.queue.pop() else { return Ok(()) };
-        self.advance(at_us);
-        let (kind, target) = event.code_and_process();
-        if let Some((m, p)) = target {
-            let slot = &self.slots[m];
-            if slot.process != p || slot.live.is_none() {
-                return Ok(());
-            }
-        }
-        let event = match event.member() {
-            Some(m) => match self.park(m, event) {
-                Some(event) => event,
-                None => return Ok(()),
-            },
-            None => event,
-        };
-        // Leave nemesis events out of the trace here. `run_nemesis` adds such an event itself, and
-        // only if the event injects a fault.
-        if kind != Event::NEMESIS {
-            self.report.trace.event(self.now_us, kind);
-        }
-        // Seed the latency generator from the event's time, member and kind. The event then keeps
-        // its latencies when shrinking removes an unrelated fault or call from the run.
-        let place = target.map_or(0, |(m, _)| m as u64 + 1) << 8 | kind;
-        self.decisions.latency_rng =
-            Prng::new(seed::at(seed::at(self.decisions.latency_key, self.now_us), place));
-        let done = self.event(event);
-        self.trace_active_faults();
-        done
+    fn on_start(world: &mut World, m: usize) {
+        let frontend = Frontend::new(&world.app.plan.clone(), world.live(m));
+        world.app.frontends.insert(m, frontend);
     }
 
-    fn event(&mut self, event: Event) -> Checked {
+    fn on_stop(world: &mut World, m: usize) {
+        world.app.frontends.remove(&m);
+        world.break_streams(m, None);
+    }
+    fn needs_upkeep(&self) -> bool {
+        self.observers() > 0
+    }
+    fn upkeep(world: &mut World, m: usize) -> Checked {
+        world.watch_upkeep(m)
+    }
+
+    fn on_event(world: &mut World, event: EtcdEvent) -> Checked {
         match event {
-            Event::Tick { m, p } => {
-                self.report.trace.word(m as u64);
-                let slot = &self.slots[m];
-                let every_us = slot.clock.true_us(self.plan.tick_us);
-                let (now_ms, starved) =
-                    (slot.now_ms(self.now_us), slot.starved_until_us > self.now_us);
-                if slot.clock.drifts() {
-                    self.report.faults.mattered(clock::drift_fault(&self.plan));
-                }
-                self.after(every_us, Event::Tick { m, p });
-                if starved {
-                    self.report.faults.mattered(Fault::TickStarvation);
-                    return Ok(());
-                }
-                self.act(m, Action::Tick { now_ms })?;
-                if self.is_removed(m) {
-                    self.dial_all(m)?;
-                }
-                Ok(())
-            }
-            Event::Arrive { envelope, what } => self.arrive(envelope, &what),
-            Event::Work { m, work, .. } => self.work(m, work),
-            Event::Tell { m, action, .. } => {
-                self.report.trace.word(m as u64);
-                self.act(m, *action)
-            }
-            Event::Refused { m, .. } => self.stopped(m, StopReason::IncarnationRefused),
-            Event::Bulk { m, to, message, .. } => self.send(m, to, *message),
-            Event::Ask { c } => {
-                self.ask(c);
-                Ok(())
-            }
-            Event::Request { m, call, group, what, by, .. } => {
-                self.request(m, call, group, &what, by)
-            }
-            Event::ReadOn { m, call, .. } => self.read_on(m, call),
-            Event::Reply { c, call, answer } => self.reply(c, call, *answer),
-            Event::GiveUp { c, call } => self.give_up(c, call),
-            Event::Nemesis => self.run_nemesis(),
-            Event::Act { act } => self.continue_act(act),
-            Event::Wake { m } => {
-                self.wake(m);
-                Ok(())
-            }
-            Event::Restart { m } => self.restart(m),
-            Event::Upgrade { refused } => self.upgrade_step(refused),
-            Event::EndOfPhase => self.end_phase(),
-            Event::Watching(step) => self.watching(step),
+            EtcdEvent::ReadOn { m, call } => world.read_on(m, call),
+            EtcdEvent::Watching(step) => world.watching(step),
         }
+    }
+
+    fn on_effect(world: &mut World, m: usize, effect: Effect) -> Result<Option<Effect>, Violation> {
+        match effect {
+            Effect::Extension(KvEffect::Tokens { group, applied, changes }) => {
+                let now_ms = world.slots[m].now_ms(world.now_us);
+                world.app.frontend(m).follow_tokens(group, applied, changes, now_ms);
+            }
+            Effect::Extension(KvEffect::Events { group, events, unreported }) => {
+                if unreported.is_some() {
+                    world.report.coverage.reached("events-unreported");
+                }
+                world.app.frontend(m).publish_to_watchers(group, events, unreported.as_ref());
+            }
+            Effect::Extension(KvEffect::AutoCompaction(group, progress)) => {
+                world.compacts(m, group, &progress)?
+            }
+            Effect::Wake(group) => world.pump_group(m, group)?,
+            Effect::Root(ref root) => {
+                for (group, _) in root.catalogue.left_by(world.slots[m].node) {
+                    world.app.frontend(m).forget(group);
+                    world.break_streams(m, Some(group));
+                }
+                return Ok(Some(effect));
+            }
+            _ => return Ok(Some(effect)),
+        }
+        Ok(None)
+    }
+
+    fn is_publication(effect: &KvEffect) -> bool {
+        matches!(effect, KvEffect::Events { .. })
+    }
+
+    fn group_of_message(bytes: &Bytes) -> Option<GroupId> {
+        match LeaseMessage::decode(bytes).ok()? {
+            LeaseMessage::Request { group, .. } | LeaseMessage::Reply { group, .. } => Some(group),
+        }
+    }
+
+    fn before_apply(&mut self, m: usize, group: GroupId, keyspace: &mut Keyspace) {
+        keyspace
+            .want_prev_kv(self.frontend(m).watch_hub(group).is_some_and(|it| it.wants_prev_kv()));
+    }
+
+    fn inject(world: &mut World, act: Act) -> Checked {
+        let (named, rng) = (world.groups().split_off(1), &mut world.chaos.roster.rng);
+        match act {
+            Act::Restored { survivor, draw } => return world.restore_side_cluster(survivor, draw),
+            Act::Members { fault, .. } if !named.is_empty() => {
+                let (group, limits) =
+                    (pick(rng, &named), auto_compaction::draw_limits(&world.app.plan, rng));
+                let limits =
+                    limits.into_iter().map(|(limit, value)| (limit.into(), value)).collect();
+                world.propose_root_after(1, fault, ClusterCommand::SetLimits { group, limits });
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn on_damage(world: &mut World, m: usize, intact: &MemDisk) -> Checked {
+        world.check_salvage(m, intact)
+    }
+    fn add_group(&mut self, group: GroupId) -> Checked {
+        self.history.add_group(group, self.plan.drift_ppm());
+        Ok(())
+    }
+
+    fn on_commit(world: &mut World, group: GroupId, entry: &Entry) -> Checked {
+        let proposal =
+            (entry.kind == EntryKind::Command).then(|| decode_proposal(&entry.data).ok());
+        let Etcd { history, revision_times, .. } = &mut world.app;
+        history.commit(world.now_us, group, entry, proposal.flatten())?;
+        revision_times.committed(world.now_us, group, history.model(group).revision());
+        Ok(())
+    }
+
+    fn on_applied(world: &mut World, m: usize, batch: &AppliedBatch, took_steps: bool) -> Checked {
+        let (group, live) = (batch.group, world.live(m));
+        let index = live.applied(group);
+        if live.applier().machine(group).is_some_and(|it| it.buffered_keys() > 0) {
+            world.report.coverage.reached("keys-buffered");
+        }
+        world.compare_replica(m, group, index)?;
+        world.check_quota(m)?;
+        world.check_expansion(m, batch, took_steps)
+    }
+
+    fn check_leader(
+        &mut self,
+        checkers: &Checkers,
+        now_us: u64,
+        slot: &Slot<Etcd>,
+        group: GroupId,
+        status: &quorate_raft::Status,
+    ) -> Checked {
+        let live = slot.live.as_ref().expect("a leader is up");
+        self.leases.lease_restarts.on_leader(group, status.term, live.member.core.now_ms());
+        self.check_suspended_leases(slot, live, group)?;
+        self.check_lease_timers(checkers, now_us, slot, live, group, status)
+    }
+
+    fn compare_replica(world: &mut World, m: usize, group: GroupId) -> Checked {
+        world.compare_content(m, group)
+    }
+
+    fn at(world: &mut World, stage: Stage) -> Checked {
+        let (root, bound_us) = (GroupId::ROOT, world.bound_us());
+        match stage {
+            Stage::BeforeStart => world.inherit()?,
+            Stage::Started => world.start_watching(),
+            Stage::NewCluster => world.app.leases = LeaseCheckers::default(),
+            Stage::DisksFull => world.delete_everything(root)?,
+            Stage::SpaceFreed => {
+                world.check_alarms_clear(root, bound_us)?;
+                world.check_accepts_put(root, bound_us)?;
+            }
+            Stage::Settled => world.free_space()?,
+            Stage::Compared => world.watchers_catch_up(bound_us)?,
+            Stage::AfterPowerLoss => {
+                world.watchers_catch_up(bound_us)?;
+                world.check_lease_expiry()?;
+                world.check_history_compacted()?;
+            }
+            Stage::End => {
+                world.damage_every_replica()?;
+                world.check_black_box()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn may_refuse_writes(&self) -> bool {
+        self.plan.ops[&OpKind::Alarm] > 0
+    }
+    fn accepts_probes(&self) -> bool {
+        !self.plan.auth.on && !self.history.model(GroupId::ROOT).has_alarm(AlarmKind::Corrupt)
+    }
+    fn command_bytes(&self) -> usize {
+        self.plan.value_bytes_max + self.plan.key_stem_bytes
+    }
+    fn timers_left(&self, group: GroupId) -> (usize, i64) {
+        self.history.model(group).leases_left()
+    }
+    fn records_kept(&self, group: GroupId) -> u64 {
+        self.history.model(group).kept()
+    }
+    fn plan_fields(&self) -> Vec<Decision> {
+        self.plan.decisions()
+    }
+    fn observers(&self) -> usize {
+        self.watching.watchers.len()
+    }
+
+    fn describe_commit(&self, group: GroupId, entry: &Entry) -> (String, i64) {
+        let revision = self.history.model(group).revision();
+        (format!("{} (rev {revision})", Self::DESCRIBER.entry(entry)), revision)
+    }
+
+    fn finish(&self, outcome: &mut Outcome) {
+        let WatchCounts { events, bookmarks, compacted } = self.watching.heard;
+        outcome.counts.extend([
+            ("watch events", events),
+            ("bookmarks", bookmarks),
+            ("compacted watches", compacted),
+        ]);
+        outcome.violation.iter_mut().for_each(|it| self.add_black_box_verdict(it));
     }
 }

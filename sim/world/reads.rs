@@ -5,13 +5,18 @@
 //! read began. For a range inside a transaction, it is the state that the transaction saw.
 
 use super::World;
-use super::event::Event;
 use crate::checkers::call::{Answer, Call, CallId};
-use crate::checkers::raft::{Checked, ensure};
+use crate::world::EtcdEvent;
+use crate::world::frontend::{Held, Step};
+use crate::world::methods::*;
 use quorate::kv::mvcc::{DeferredRange, KeyspaceView, RangeRead, ReadError, TxnRead};
 use quorate::kv::types::auth::Caller;
 use quorate::kv::types::reply::{KeyValue, RangeReply};
 use quorate::kv::types::{ApiError, GroupId, LogIndex};
+use quorate::kv::{Answer as CoreAnswer, Committed, KvAnswer};
+use quorate_dst::ensure;
+use quorate_dst::kit::raft::Checked;
+use quorate_dst::world::Event;
 use std::collections::VecDeque;
 
 /// Maximum number of keys read in one time slice.
@@ -119,9 +124,77 @@ impl Reading {
     }
 }
 
-impl World {
+#[easy_ext::ext(ReadsExt)]
+pub(crate) impl World {
+    fn answered(
+        &mut self,
+        m: usize,
+        call: CallId,
+        result: Result<CoreAnswer, ApiError>,
+    ) -> Checked {
+        let read = self.app.frontend(m).reads.remove(&call);
+        match (result, read) {
+            (Ok(CoreAnswer::Barrier { .. }), Some(Held { group, what, step })) => {
+                return match step {
+                    Step::Authorize(by) => self.admit(m, call, group, &what, by, true),
+                    Step::Read(caller) => self.read_now(m, call, group, &what, caller),
+                };
+            }
+            (
+                Ok(CoreAnswer::Applied {
+                    response: Committed { reply, late, revision },
+                    index,
+                    ..
+                }),
+                _,
+            ) => {
+                let spoil = std::mem::take(&mut self.app.corrupts_next_reply);
+                let revision = revision + i64::from(spoil);
+                let answer = Answer::Wrote { reply: Ok(reply), revision, index };
+                if !late.is_empty() {
+                    return self.read_late(m, call, answer, late);
+                }
+                self.answer(call, answer);
+            }
+            (Ok(CoreAnswer::Extension(KvAnswer::KeptAlive { ttl_seconds })), _) => {
+                self.answer(call, Answer::KeptAlive { ttl_seconds });
+            }
+            (
+                Ok(CoreAnswer::Extension(KvAnswer::LeaseTtl {
+                    granted_seconds,
+                    remaining_seconds,
+                })),
+                _,
+            ) => {
+                let answer = Answer::LeaseTtl { granted_seconds, remaining_seconds };
+                self.answer(call, answer);
+            }
+            (Ok(other), _) => self.note(|| format!("{m} answers call {call}: {other:?}")),
+            (Err(error), _) => {
+                let never = error == ApiError::TooManyRequests;
+                self.answer(call, Answer::Failed { error, never });
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that a fully caught-up member returns exactly the committed leases and their keys.
+    fn check_lease_list(&self, m: usize, group: GroupId, answer: &Answer) -> Checked {
+        let Answer::Leases { leases, applied } = answer else { return Ok(()) };
+        if *applied != self.checkers.safety.committed_index(group) {
+            return Ok(());
+        }
+        let expected = self.app.history.model(group).leases();
+        ensure!(
+            *leases == expected,
+            "replica-leases",
+            "member {m} group {group} at {applied}: leases {leases:?}, expected {expected:?}"
+        );
+        Ok(())
+    }
+
     /// Starts a client's read on the member's latest applied state.
-    pub(super) fn begin_read(
+    fn begin_read(
         &mut self,
         m: usize,
         call: CallId,
@@ -135,7 +208,7 @@ impl World {
             return self.refuse(call, ApiError::KeyspaceNotFound, false);
         };
         let (revision, applied) = (view.revision(), live.applied(group));
-        live.monotonic_reads.on_read(m, group, revision)?;
+        self.app.frontend(m).monotonic_reads.on_read(m, group, revision)?;
         let mut reading = match what {
             Call::Range(request) => match view.read(request.clone()) {
                 Ok(read) => {
@@ -152,14 +225,14 @@ impl World {
             other => unreachable!("{other:?} is not a response with ranges"),
         };
         reading.shown = Some((group, applied, caller));
-        self.slots[m].readings.insert(call, reading);
+        self.app.frontend(m).readings.insert(call, reading);
         self.read_on(m, call)
     }
 
     /// Starts reading the range operations of a write transaction. These ranges are not read while
     /// the transaction is applied. They are deferred (`late`), and must be read before the response
     /// is sent.
-    pub(super) fn read_late(
+    fn read_late(
         &mut self,
         m: usize,
         call: CallId,
@@ -173,14 +246,14 @@ impl World {
             "member {m}: a deferred range read failed after its txn was applied: {late:?}"
         );
         let reading = Reading::new(answer, late.unwrap_or_default());
-        self.slots[m].readings.insert(call, reading);
+        self.app.frontend(m).readings.insert(call, reading);
         self.read_on(m, call)
     }
 
     /// Runs the next time slice of a read.
-    pub(super) fn read_on(&mut self, m: usize, call: CallId) -> Checked {
+    fn read_on(&mut self, m: usize, call: CallId) -> Checked {
         // The client may have abandoned the call.
-        let Some(mut reading) = self.slots[m].readings.remove(&call) else { return Ok(()) };
+        let Some(mut reading) = self.app.frontend(m).readings.remove(&call) else { return Ok(()) };
         let steps = self.decisions.latency_rng.between(1, STEPS_MAX) as usize;
         if let Some((group, ..)) = reading.shown.as_ref().filter(|_| steps.is_multiple_of(8))
             && let Some(view) = self.live(m).view(*group)
@@ -189,16 +262,19 @@ impl World {
         }
         match reading.advance(steps) {
             Ok(false) => {
-                self.slots[m].readings.insert(call, reading);
+                self.app.frontend(m).readings.insert(call, reading);
                 let (delay, p) =
                     (self.decisions.latency_rng.between(10, 300), self.slots[m].process);
-                self.after(delay, Event::ReadOn { m, p, call });
+                self.after(
+                    delay,
+                    Event::Application { of: Some((m, p)), event: EtcdEvent::ReadOn { m, call } },
+                );
             }
             Ok(true) => {
                 let shown = reading.shown.take();
                 let answer = reading.answer();
                 if let Some((group, applied, caller)) = shown {
-                    self.checkers.history.shown(group, applied, caller.as_ref(), &answer)?;
+                    self.app.history.shown(group, applied, caller.as_ref(), &answer)?;
                 }
                 self.answer(call, answer);
             }

@@ -4,11 +4,16 @@
 
 use super::World;
 use crate::checkers::auto_compaction;
+use crate::checkers::invariants::is_corrupted;
 use crate::checkers::model::Model;
-use crate::checkers::raft::{Checked, Violation, broken, ensure};
-use crate::plan::{MS, SECOND};
+use crate::plan::{MS, SECOND, everything};
+use crate::world::Etcd;
+use crate::world::methods::*;
+use quorate::kv::compactor::Progress;
 use quorate::kv::types::command::AlarmKind;
 use quorate::kv::types::{GroupId, LogIndex};
+use quorate_dst::kit::raft::{Checked, Violation};
+use quorate_dst::{broken, ensure};
 use quorate_raft::buggify;
 use std::collections::BTreeMap;
 
@@ -25,10 +30,11 @@ const LEASE_EXPIRY_TTL_MAX: i64 = 30;
 /// HashKV by (group, revision, compact revision), with the member that first reported it.
 pub type HashKvs = BTreeMap<(GroupId, i64, i64), (u32, usize)>;
 
-impl World {
+#[easy_ext::ext(SampledChecksExt)]
+pub(crate) impl World {
     /// Compares a replica's leases, alarms, revisions and users with the reference model. Does so
     /// only for a sample of log indexes, and only if the replica has applied everything committed.
-    pub fn compare_replica(&mut self, m: usize, group: GroupId, index: LogIndex) -> Checked {
+    fn compare_replica(&mut self, m: usize, group: GroupId, index: LogIndex) -> Checked {
         // Make no extra reads from a disk that is damaged or about to fail.
         let slot = &self.slots[m];
         if slot.damaged.is_some() || slot.armed_disk_fault.is_some() {
@@ -43,9 +49,9 @@ impl World {
         {
             return Ok(());
         }
-        self.checkers.sampled.replicas += 1;
+        self.report.count("replicas", 1);
         let live = self.slots[m].live.as_ref().expect("a member that has just applied is running");
-        let model = self.checkers.history.model(group);
+        let model = self.app.history.model(group);
         let leases = live.leases(group);
         ensure!(
             leases == model.leases(),
@@ -70,14 +76,14 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn compare_hash_kv(&mut self, m: usize, group: GroupId) -> Checked {
+    fn compare_hash_kv(&mut self, m: usize, group: GroupId) -> Checked {
         let live = self.slots[m].live.as_ref().expect("a member that has just applied is running");
         let (revision, _, _) = live.revisions_and_alarms(group);
         let (hash, compacted) = live.hash_kv(group);
-        self.checkers.sampled.hash_kvs += 1;
+        self.report.count("HashKVs", 1);
         let key = (group, revision, compacted);
-        let (there, who) = *self.checkers.hash_kvs.entry(key).or_insert((hash, m));
-        self.checkers.sampled.hash_pairs += u64::from(who != m);
+        let (there, who) = *self.app.hash_kvs.entry(key).or_insert((hash, m));
+        self.report.count("HashKVs against another member's", u64::from(who != m));
         ensure!(
             hash == there,
             "hash-kv",
@@ -87,9 +93,67 @@ impl World {
         Ok(())
     }
 
+    /// Checks that an automatic compaction removes no revision that is still within the retention
+    /// period.
+    fn compacts(&mut self, m: usize, group: GroupId, progress: &Progress) -> Checked {
+        self.note(|| format!("{m} group {group}: {progress}"));
+        // Check a compaction only when it starts, not when it finishes (which sets `took_ms`). The
+        // check also applies to a member that has fetched a Raft snapshot or lost its disk. Such a
+        // member must wait for a whole retention period before it compacts.
+        if progress.took_ms.is_some() {
+            return Ok(());
+        }
+        let roots = self.live(m).roots.clone();
+        let kept = roots
+            .iter()
+            .filter_map(|root| auto_compaction::kept_ms(&self.app.plan, root, group))
+            .min();
+        // Allow 1 ms less than the retention, because the member's clock rounds down to whole
+        // milliseconds.
+        let keep_us = kept.map_or(u64::MAX, |ms| self.slots[m].clock.true_us((ms - 1) * MS));
+        self.app.revision_times.compacts(self.now_us, keep_us, group, progress.revision)
+    }
+
+    /// Compares the full content of a replica with the model, reading the store directly.
+    fn compare_content(&mut self, m: usize, group: GroupId) -> Checked {
+        let (everything, live) =
+            (everything(), self.slots[m].live.as_ref().expect("the member is up"));
+        let model = self.app.history.model(group);
+        let found = match live.contents(group, &everything) {
+            Ok(_) if is_corrupted("replica-content") => Default::default(),
+            Ok(found) => found,
+            Err(error) => return self.storage_error(m, "final read", &error),
+        };
+        let expected = model.range_at(&everything, model.revision());
+        ensure!(
+            found.1 == model.revision() && found.0 == expected,
+            "replica-content",
+            "member {m} group {group} is at revision {}, and the committed revision is \
+                     {}\n  has      {:?}\n  expected {expected:?}",
+            found.1,
+            model.revision(),
+            found.0
+        );
+        let leases = live.leases(group);
+        ensure!(
+            leases == model.leases(),
+            "replica-leases",
+            "member {m} group {group}: leases {leases:?}, expected {:?}",
+            model.leases()
+        );
+        let (found, compacted) =
+            (live.view(group).map(|it| it.compact_revision()), model.compacted());
+        ensure!(
+            found == Some(compacted),
+            "replica-content",
+            "member {m} group {group} is compacted at {found:?}, not {compacted}"
+        );
+        self.compare_hash_kv(m, group)
+    }
+
     /// Checks that every lease expires shortly after its TTL, now that the cluster is healthy and
     /// no client renews it.
-    pub fn check_lease_expiry(&mut self) -> Checked {
+    fn check_lease_expiry(&mut self) -> Checked {
         if !self.plan.seed.is_multiple_of(LEASE_EXPIRY_ONE_IN) {
             return Ok(());
         }
@@ -100,7 +164,7 @@ impl World {
         self.watchers_catch_up(self.bound_us())
     }
 
-    pub(super) fn wait_for_lease_expiry(&mut self) -> Checked {
+    fn wait_for_lease_expiry(&mut self) -> Checked {
         let due = |model: &Model| {
             // A leader expires no leases while a CORRUPT alarm is raised.
             if model.has_alarm(AlarmKind::Corrupt) {
@@ -110,13 +174,13 @@ impl World {
         };
         let groups = self.groups();
         let left = |world: &World| -> u64 {
-            groups.iter().map(|group| due(world.checkers.history.model(*group))).sum()
+            groups.iter().map(|group| due(world.app.history.model(*group))).sum()
         };
         let had = left(self);
         let ttl_us = LEASE_EXPIRY_TTL_MAX as u64 * SECOND;
         let drift_us = ttl_us / 1_000_000 * self.plan.drift_ppm();
         // At this BUGGIFY point, a leader revokes only two leases every half second.
-        let leases = groups.iter().flat_map(|it| self.checkers.history.model(*it).lease_ttls());
+        let leases = groups.iter().flat_map(|it| self.app.history.model(*it).lease_ttls());
         let backlog_us = buggify::limit("lease-revocations", 0, leases.count() as u64 * SECOND / 3);
         let wait_us = ttl_us + drift_us + backlog_us + self.bound_us();
         let (mut end, mut restarts) = (self.now_us + wait_us, self.report.restarts);
@@ -128,10 +192,8 @@ impl World {
                 end = self.now_us + wait_us;
             }
             if self.now_us >= end {
-                let leases: Vec<_> = groups
-                    .iter()
-                    .map(|group| self.checkers.history.model(*group).leases())
-                    .collect();
+                let leases: Vec<_> =
+                    groups.iter().map(|group| self.app.history.model(*group).leases()).collect();
                 return broken!(
                     "lease-late",
                     format!("leases still exist long after their TTL elapsed: {leases:?}")
@@ -139,15 +201,18 @@ impl World {
             }
             self.run_until((self.now_us + SECOND / 2).min(end))?;
         }
-        self.checkers.sampled.leases_run_out += had;
+        self.report.count("expired leases", had);
         Ok(())
     }
 
     /// Checks that a healthy cluster compacts the history that is older than the retention, if one
     /// is set.
-    pub fn check_history_compacted(&mut self) -> Checked {
+    fn check_history_compacted(&mut self) -> Checked {
         let kept = |group| {
-            Some((group, auto_compaction::kept_ms(&self.plan, self.chaos.roster.root(), group)?))
+            Some((
+                group,
+                auto_compaction::kept_ms(&self.app.plan, self.chaos.roster.root(), group)?,
+            ))
         };
         let kept: Vec<(GroupId, u64)> = self.groups().into_iter().filter_map(kept).collect();
         let Some(keep_ms) = kept.iter().map(|(_, ms)| *ms).max() else { return Ok(()) };
@@ -158,10 +223,10 @@ impl World {
         )?;
         let left = self.groups();
         for (group, _) in kept.into_iter().filter(|(group, _)| left.contains(group)) {
-            let model = self.checkers.history.model(group);
+            let model = self.app.history.model(group);
             // No compaction runs while a CORRUPT alarm is raised.
             if !model.has_alarm(AlarmKind::Corrupt) {
-                self.checkers.revision_times.check_compacted(then_us, group, model.compacted())?;
+                self.app.revision_times.check_compacted(then_us, group, model.compacted())?;
             }
         }
         Ok(())
@@ -169,23 +234,25 @@ impl World {
 
     /// Runs the black-box linearizability check, which uses only the client history and not the
     /// log.
-    pub fn check_black_box(&mut self) -> Checked {
-        let verdict = self.checkers.history.black_box()?;
-        self.checkers.sampled.black_box_keys = verdict.keys;
-        self.checkers.sampled.black_box_calls = verdict.calls;
-        self.checkers.sampled.undecided = verdict.undecided;
-        self.checkers.sampled.updates = self.checkers.promises.updated;
-        self.checkers.sampled.locks = self.checkers.promises.locked;
+    fn check_black_box(&mut self) -> Checked {
+        let verdict = self.app.history.black_box()?;
+        self.report.count("keys as a black box", verdict.keys);
+        self.report.count("calls as a black box", verdict.calls);
+        self.report.count("undecided keys", verdict.undecided);
+        self.report.count("updates", self.app.promises.updated);
+        self.report.count("locks", self.app.promises.locked);
         Ok(())
     }
+}
 
+impl Etcd {
     /// Adds a second opinion to the report of a linearizability violation. It comes from the
     /// black-box checker, which uses only the clients' history and not the Raft log.
     pub fn add_black_box_verdict(&self, violation: &mut Violation) {
         const BLACK_BOX_RULES: [&str; 4] =
             ["linearizable-read", "wrong-read", "wrong-reply", "real-time-order"];
         if BLACK_BOX_RULES.contains(&violation.rule) {
-            let opinion = match self.checkers.history.black_box() {
+            let opinion = match self.history.black_box() {
                 Ok(verdict) if verdict.keys == 0 => return,
                 Ok(verdict) => format!("finds no violation ({verdict:?})"),
                 Err(other) => format!("also finds a violation: {}", other.detail),

@@ -1,530 +1,113 @@
-//! Self-tests of the invariants whose checkers need running members. Each test builds a small,
-//! fault-free `World`, makes one thing wrong, and expects a violation.
-//!
-//! Most tests modify the world directly. That is not possible if the product itself produces the
-//! checker's input, such as a refusal, a restored cluster or an encoded message. In those cases,
-//! the simulator code that gathers the input corrupts it when `invariants::is_corrupted` says so.
-//! The check itself is never altered.
+//! Tests the checkers of etcd's invariants that need a whole world.
 
-use super::live_member::{Live, STORE};
-use super::{Slot, World};
 use crate::checkers::call::{Answer, Call};
-use crate::checkers::invariants;
-use crate::checkers::invariants::control::control;
-use crate::checkers::raft::Checked;
-use crate::faults::{Act, Fault};
-use crate::isolation::{simulated, take_panic};
-use crate::job::Job;
 use crate::plan::{MS, OpKind, Plan, SECOND};
+use crate::world::methods::*;
+use crate::world::{Etcd, World};
 use quorate::kv::types::command::{AlarmAction, AlarmKind, AlarmRequest};
-use quorate::kv::types::reply::ClusterReply;
-use quorate::kv::types::{
-    Command, ConfChange, ConfChangeKind, Entry, GroupId, LeaseId, LogIndex, Message, MessageBody,
-    NodeId, StorageError, Term,
+use quorate::kv::types::{Command, GroupId, LeaseId};
+use quorate_dst::faults::Act;
+use quorate_dst::job::Job;
+use quorate_dst::world::self_test::{
+    SelfTested, empty_store, later, wait_until_converged, with_corrupted_observation,
+    with_corrupted_world,
 };
-use quorate::kv::{Action, Effect};
-use quorate_engine::core::action::{StopReason, Token};
-use quorate_engine::io::{Disk, OpenMode};
-use quorate_engine::multiraft::NodeMessage;
-use quorate_engine::multiraft::output::ApplyJob;
-use quorate_engine::types::version::ClusterVersion;
-use quorate_engine::workers::apply::ApplyWorkerJob;
-use quorate_storage::wal::Record;
-use std::cell::RefCell;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::Path;
 use std::rc::Rc;
 
 const G: GroupId = GroupId::ROOT;
-/// The seed for the self-tests. It was chosen because its plan has watchers that start at past
-/// revisions. The tests disable the plan's faults.
-const SEED: u64 = 1;
-const PAGE: usize = 4096;
 
-/// Returns a world of three members that have served a few calls.
-fn small() -> World {
-    small_with(|_| {})
-}
-
-fn small_with(change: impl FnOnce(&mut Plan)) -> World {
-    let mut plan = Plan::new(SEED);
-    plan.faults.values_mut().for_each(|on| *on = false);
-    for kind in [OpKind::Alarm, OpKind::LeaseRevoke] {
-        plan.ops.insert(kind, 0);
+impl SelfTested for Etcd {
+    fn small(seed: u64, change: impl FnOnce(&mut quorate_dst::plan::Plan)) -> World {
+        let mut plan = Plan::new(seed);
+        change(&mut plan);
+        plan.ops.extend([(OpKind::Alarm, 0), (OpKind::LeaseRevoke, 0)]);
+        // The tests with several groups need them idle.
+        plan.watch.watchers = if plan.groups == 1 { 2 } else { 0 };
+        (plan.watch.past, plan.watch.slow_us) = (true, 2 * MS);
+        (plan.watch.think_us, plan.watch.breaks, plan.watch.nonsense) = (100 * MS, false, false);
+        super::new(plan, &Job::default())
     }
-    (plan.members, plan.groups, plan.quota_bytes, plan.clients) = (3, 1, 0, 3);
-    (plan.tick_us, plan.think_us, plan.timeout_us) = (20 * MS, 10 * MS, SECOND);
-    (plan.tail_entries, plan.cache_bytes) = (50, 64 << 10);
-    (plan.watch.watchers, plan.watch.past, plan.watch.slow_us) = (2, true, 2 * MS);
-    (plan.watch.think_us, plan.watch.breaks, plan.watch.nonsense) = (100 * MS, false, false);
-    change(&mut plan);
-    let mut world = World::new(plan, &Job::default());
-    world.begin().and_then(|()| world.run_until(2 * SECOND)).expect("the world has no faults");
-    world.chaos.is_on = true;
-    world
-}
 
-fn later(world: &mut World, us: u64) -> Checked {
-    world.run_until(world.now_us + us)
-}
-
-/// Stops the clients and waits until all members have converged.
-fn wait_until_converged(world: &mut World) -> Checked {
-    world.calls.are_stopped = true;
-    later(world, 2 * world.plan.timeout_us)?;
-    world.settle()
-}
-
-fn leader(world: &World) -> usize {
-    world.leader_of(G).expect("the world has no faults")
-}
-
-/// Returns a member that is not the leader.
-fn follower(world: &World) -> usize {
-    (leader(world) + 1) % 3
-}
-
-/// Cuts the member's power and restarts it immediately.
-fn reboot(world: &mut World, m: usize) -> Checked {
-    world.power_off(m);
-    world.boot(m)
-}
-
-fn restart(world: &mut World, m: usize) -> Checked {
-    world.continue_act(Act::Crash { member: m, down_us: 100 * MS })?;
-    later(world, 2 * SECOND)
-}
-
-thread_local! {
-    static FAILED: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
-}
-
-/// Runs a self-test and records its failure instead of panicking, so that all failures are
-/// reported.
-fn run_self_test(rule: &'static str, feed: impl Fn(bool) -> Checked) {
-    if catch_unwind(AssertUnwindSafe(|| control(rule, feed))).is_err() {
-        FAILED.with(|failed| failed.borrow_mut().push(format!("[{rule}] {}", take_panic())));
-    }
-}
-
-/// Runs a self-test in which `act` corrupts the world itself. Each call of `act` gets a new world.
-fn with_corrupted_world(rule: &'static str, act: impl Fn(&mut World, bool) -> Checked) {
-    run_self_test(rule, |corrupt| act(&mut small(), corrupt));
-}
-
-/// Runs a self-test that calls `act` twice, each time on a new world. One call is normal. During
-/// the other, `invariants::is_corrupted(rule)` is true, which makes the simulator corrupt the input
-/// of that invariant's checker.
-fn with_corrupted_observation(rule: &'static str, act: impl Fn(&mut World) -> Checked) {
-    run_self_test(rule, |corrupt| {
-        let mut world = small();
-        if corrupt { invariants::corrupt(rule, || act(&mut world)) } else { act(&mut world) }
-    });
-}
-
-pub fn self_check() {
-    simulated(1, async {
-        starts();
-        files();
-        bounds();
-        replicas();
-        check_clusters_refuse_each_other();
-        directories();
-        restores();
-        space_and_idle();
-        service();
-        releases();
-    });
-    let failed = FAILED.take();
-    assert!(failed.is_empty(), "{}", failed.join("\n"));
-}
-
-fn releases() {
-    with_corrupted_world("version-gate", |world, corrupt| {
-        if corrupt {
-            // Start the old release directly, bypassing the check that would refuse its data
-            // directory.
-            let Slot { setup, incarnation, disk, .. } = &mut world.slots[0];
-            setup.binary.supported = ClusterVersion::V1;
-            let (live, _) = Live::boot(&world.plan, setup, *incarnation, &disk.fork(), 99).unwrap();
-            world.slots[0].live = Some(live);
-        }
-        let root = world.live(0).root();
-        world.check_version(0, &root)
-    });
-    run_self_test("version-unprepared", |corrupt| {
-        let mut world = small_with(|plan| _ = plan.faults.insert(Fault::Upgrade, corrupt));
-        let mut root = (*world.live(0).root()).clone();
-        root.version = ClusterVersion::V1;
-        world.chaos.roster.root = root.clone().into();
-        root.version = ClusterVersion::LATEST;
-        // `check_version` first checks that the running release is new enough, and that check would
-        // fail here. Remove the member's process to skip it, so that the test reaches the
-        // `version-unprepared` check.
-        world.slots[0].live = None;
-        world.check_version(0, &root)
-    });
-    run_self_test("rollback-lost", |corrupt| {
-        let mut world = small_with(|plan| _ = plan.faults.insert(Fault::Upgrade, true));
-        let binary = &mut world.slots[0].setup.binary;
-        (binary.hold, binary.finalize_after_ms) = (corrupt, 0);
-        world.check_prepared(0, ClusterVersion::LATEST)
-    });
-    with_corrupted_observation("not-finalized", World::finalize_upgrade);
-}
-
-fn starts() {
-    with_corrupted_world("boot", |world, corrupt| {
-        // In the corrupted case, change the member's cluster ID so that it differs from the one on
-        // its disk.
-        world.slots[0].setup.cluster.0 ^= u64::from(corrupt);
-        reboot(world, 0)
-    });
-    with_corrupted_observation("recovered-not-durable", |world| reboot(world, 0));
-    with_corrupted_world("unwanted-stop", |world, corrupt| {
-        world.slots[0].rolling = !corrupt;
-        world.stopped(0, StopReason::Asked)
-    });
-}
-
-/// Zeroes everything after the meta pages of the member's store.
-fn empty_store(world: &World, m: usize) {
-    let disk = &world.slots[m].disk;
-    let len = disk.contents(STORE).expect("the member has a store").len();
-    disk.overwrite(STORE, 2 * PAGE as u64, &vec![0; len - 2 * PAGE]);
-}
-
-fn files() {
-    with_corrupted_world("older-checkpoint", |world, corrupt| {
-        if corrupt {
-            empty_store(world, 0);
-        }
-        // `check_older_checkpoint` runs its check only when the number of simulated events is a
-        // multiple of its sampling interval. So call it repeatedly, and add an event each time.
-        for _ in 0..1_000 {
-            world.check_older_checkpoint(0)?;
-            world.report.trace.event(world.now_us, 0);
-        }
-        Ok(())
-    });
-    with_corrupted_world("log-before-store", |world, corrupt| {
-        let index = if corrupt { LogIndex(u64::MAX) } else { LogIndex::ZERO };
-        world.check_discarded_log(0, &[Record::Trim { group: G, index, term: Term(1) }])
-    });
-    with_corrupted_world("store-structure", |world, corrupt| {
-        // Restart first, so that the check reads from the disk instead of the cache.
-        reboot(world, 0)?;
-        if corrupt {
-            empty_store(world, 0);
-        }
-        world.verify_stores()
-    });
-    let error = |path: &str| StorageError::corrupt(path, 0, "a page", "nothing");
-    with_corrupted_world("storage-error", |world, corrupt| {
-        world.slots[0].armed_disk_fault = (!corrupt).then_some(Fault::DiskError);
-        world.storage_error(0, "a self-test", &error(STORE))
-    });
-    with_corrupted_world("damage-unnamed", |world, corrupt| {
-        world.slots[0].damaged = Some(Fault::BitRot);
-        let path = if corrupt { "/elsewhere" } else { STORE };
-        world.storage_error(0, "boot", &error(path))
-    });
-    with_corrupted_world("damage-unrepaired", |world, corrupt| {
-        world.slots[0].damaged = Some(Fault::BitRot);
-        world.storage_error(0, if corrupt { "apply" } else { "boot" }, &error(STORE))
-    });
-    with_corrupted_observation("rename-not-durable", |world| world.check_log_length(0));
-    with_corrupted_observation("state-dropped", |world| world.check_unknown_tree(0, 0, true));
-    with_corrupted_observation("salvage", |world| {
-        let intact = world.slots[0].disk.fork();
-        world.check_salvage(0, &intact)
-    });
-    with_corrupted_world("false-damage", |world, corrupt| {
-        world.slots[0].damaged = (!corrupt).then_some(Fault::BitRot);
-        world.on_repair_event(0, &quorate_engine::repair::RepairEvent::PageDamaged(G, 8192))
-    });
-}
-
-fn bounds() {
-    with_corrupted_world("unbounded", |world, corrupt| {
-        wait_until_converged(world)?;
-        let disk = world.slots[0].disk.clone();
-        let open = |_| disk.open(Path::new(STORE), OpenMode::Read).expect("the store exists");
-        let _handles: Vec<_> = (0..if corrupt { 40 } else { 0 }).map(open).collect();
-        world.check_log_length(0)
-    });
-    with_corrupted_observation("command-memory", |world| later(world, 500 * MS));
-    with_corrupted_observation("uncompressed-size", |world| world.check_saved_bytes(0, G));
-    with_corrupted_observation("codec", |world| later(world, 200 * MS));
-    with_corrupted_world("bad-message", |world, corrupt| {
-        let (to, from) = (leader(world), follower(world));
-        let index = if corrupt { LogIndex(u64::MAX) } else { LogIndex(1) };
-        let term = world.live(to).status(G).expect("the leader has the group").term;
-        let (to_node, from) = (world.slots[to].node, &world.slots[from]);
-        let body = MessageBody::AppendReply { index, reject: None };
-        let message = Message { group: G, from: from.node, to: to_node, term, body };
-        let message = NodeMessage::Raft(vec![message]);
-        let (from, incarnation) = (from.node, from.incarnation);
-        world.act(to, Action::Frame { from, incarnation, message })?;
-        later(world, 100 * MS)
-    });
-    with_corrupted_world("strange-address", |world, corrupt| {
-        let to = if corrupt { NodeId(9) } else { world.slots[1].node };
-        let message = heartbeat(world, 0, 1);
-        world.send(0, to, message)
-    });
-    with_corrupted_world("strange-address", |world, corrupt| {
-        // Send a message that names another member as its sender.
-        let from = if corrupt { 2 } else { 0 };
-        let message = heartbeat(world, from, 1);
-        world.send(0, world.slots[1].node, message)
-    });
-}
-
-/// Returns a heartbeat from a stale term.
-fn heartbeat(world: &World, from: usize, to: usize) -> NodeMessage {
-    let body = MessageBody::Heartbeat { commit: LogIndex::ZERO, context: 0 };
-    let (from, to) = (world.slots[from].node, world.slots[to].node);
-    NodeMessage::Raft(vec![Message { group: G, from, to, term: Term(1), body }])
-}
-
-fn replicas() {
-    with_corrupted_observation("replica-content", |world| {
-        wait_until_converged(world)?;
-        world.compare_with_model()
-    });
-    with_corrupted_world("replica-leases", |world, corrupt| {
-        wait_until_converged(world)?;
-        let applied = world.checkers.safety.committed_index(G);
-        let mut leases = world.live(0).leases(G);
-        if corrupt {
-            leases.push((LeaseId(77), 5, vec![]));
-        }
-        world.check_lease_list(0, G, &Answer::Leases { leases, applied })
-    });
-    with_corrupted_world("hash-kv", |world, corrupt| {
-        wait_until_converged(world)?;
-        let (revision, _, _) = world.live(0).revisions_and_alarms(G);
-        let (hash, compacted) = world.live(0).hash_kv(G);
-        world.checkers.hash_kvs.insert((G, revision, compacted), (hash ^ u32::from(corrupt), 1));
-        world.compare_hash_kv(0, G)
-    });
-    for kind in [ConfChangeKind::Remove, ConfChangeKind::AddVoter] {
-        run_self_test("membership-backwards", |corrupt| {
-            let mut world = small_with(|plan| plan.groups = 2);
-            let (group, stays, gone) = (GroupId(2), world.slots[0].node, world.slots[1].node);
-            let mut root = (*world.chaos.roster.root).clone();
-            root.members.remove(&gone);
-            root.removed.insert(gone);
-            world.chaos.roster.root = root.into();
-            let leaves =
-                ConfChange { changes: vec![(ConfChangeKind::Remove, gone)], ..Default::default() };
-            let at = LogIndex(1_000_000);
-            world.checkers.safety.confs.on_verdict(stays, group, at, Some(&leaves))?;
-            let id = if corrupt == (kind == ConfChangeKind::Remove) { stays } else { gone };
-            world.on_conf_change(
-                group,
-                at.next(),
-                &ConfChange { changes: vec![(kind, id)], ..leaves },
-            )
+    fn more_self_tests() {
+        let restored = |world: &mut World| {
+            // Try several values of `draw`, which selects what is restored: a data directory, a store
+            // file, or a store file copied while the member was writing.
+            (0..6).try_for_each(|draw| world.continue_act(Act::Restored { survivor: 0, draw }))
+        };
+        with_corrupted_observation::<Etcd>("salvage", |world| {
+            let intact = world.slots[0].disk.fork();
+            world.check_salvage(0, &intact)
         });
-    }
-    with_corrupted_world("membership-equality", |world, corrupt| {
-        let (index, root) = (world.chaos.roster.index, world.live(0).root());
-        let mut other = (*root).clone();
-        if corrupt {
-            other.members.pop_first();
-        }
-        world.on_root(0, index, &root)?;
-        world.on_root(1, index, &other.into())
-    });
-}
-
-fn check_clusters_refuse_each_other() {
-    with_corrupted_world("wiped-accepted", |world, corrupt| {
-        let m = follower(world);
-        world.continue_act(Act::Crash { member: m, down_us: 100 * MS })?;
-        world.slots[m].wiped = corrupt;
-        later(world, 2 * SECOND)
-    });
-    with_corrupted_world("wiped-heard", |world, corrupt| {
-        let (from, to) = (follower(world), leader(world));
-        let message = heartbeat(world, from, to);
-        world.slots[from].wiped = corrupt;
-        world.send(from, world.slots[to].node, message)?;
-        world.slots[from].wiped = false;
-        later(world, SECOND)
-    });
-    with_corrupted_world("wiped-applies", |world, corrupt| {
-        world.slots[0].wiped = corrupt;
-        let entries: Vec<Entry> = Vec::new();
-        let job = ApplyWorkerJob::Apply(ApplyJob { group: G, entries });
-        world.perform(0, vec![Effect::State(job)])
-    });
-    with_corrupted_observation("removed-accepted", |world| restart(world, 0));
-    with_corrupted_observation("handshake-refused", |world| restart(world, 0));
-    let foreign = |world: &mut World| {
-        let member = follower(world);
-        world.continue_act(Act::ForeignPeer { member, for_us: 300 * MS })?;
-        later(world, SECOND)
-    };
-    with_corrupted_observation("foreign-heard", foreign);
-    with_corrupted_observation("foreign-lab", foreign);
-    with_corrupted_observation("liar-heard", |world| world.continue_act(Act::OldId { member: 0 }));
-}
-
-fn directories() {
-    let other_cluster = |world: &mut World| world.continue_act(Act::OtherClusterDir { member: 0 });
-    with_corrupted_observation("cluster-id-untold", other_cluster);
-    with_corrupted_observation("other-cluster-dir", other_cluster);
-    with_corrupted_observation("refused-dir-changed", other_cluster);
-    with_corrupted_world("other-member-dir", |world, corrupt| {
-        if corrupt {
-            // Give member 1 a copy of member 0's disk. When member 0 is then started on "member
-            // 1's" data directory, it accepts the directory, and the checker must report that.
-            world.slots[1].disk = world.slots[0].disk.fork();
-        }
-        world.continue_act(Act::OtherMemberDir { member: 0, of: 1 })
-    });
-    with_corrupted_world("older-store", |world, corrupt| {
-        world.continue_act(Act::OlderStore { member: 0 })?;
-        later(world, 500 * MS)?;
-        if corrupt {
-            // Zero the store file in the saved older copy of the disk, so that the member cannot
-            // start from it.
-            let older = &world.chaos.older[&0];
-            let len = older.contents(STORE).expect("the copy has a store").len();
-            older.overwrite(STORE, 0, &vec![0; len]);
-        }
-        world.continue_act(Act::OlderStore { member: 0 })
-    });
-}
-
-fn restores() {
-    let restored = |world: &mut World| {
-        // Try several values of `draw`, which selects what is restored: a data directory, a store
-        // file, or a store file copied while the member was writing.
-        (0..6).try_for_each(|draw| world.continue_act(Act::Restored { survivor: 0, draw }))
-    };
-    with_corrupted_world("restore", |world, corrupt| {
-        if corrupt {
-            empty_store(world, 0);
-        }
-        restored(world)
-    });
-    with_corrupted_observation("restored-content", restored);
-    with_corrupted_observation("older-copy", restored);
-    with_corrupted_observation("differs-unnoticed", restored);
-    with_corrupted_world("stand-alone", |world, corrupt| {
-        world.power_off(0);
-        if corrupt {
-            empty_store(world, 0);
-        }
-        world.convert_directory(0, None)
-    });
-    with_corrupted_observation("not-alone", |world| {
-        Rc::make_mut(&mut world.plan).faults.insert(Fault::StandAlone, true);
-        world.force_new_cluster()
-    });
-    with_corrupted_observation("restore-no-service", restored);
-}
-
-fn space_and_idle() {
-    with_corrupted_observation("over-quota", |world| {
-        Rc::make_mut(&mut world.plan).quota_bytes = 64 << 20;
-        world.check_quota(0)
-    });
-    with_corrupted_world("defragments-twice", |world, corrupt| {
-        if corrupt {
-            world.live(0).member.state.applier.defragment();
-        }
-        world.perform(0, vec![Effect::State(ApplyWorkerJob::Defragment)])
-    });
-    with_corrupted_world("told-too-early", |world, corrupt| {
-        let index = LogIndex(if corrupt { u64::MAX } else { 1 });
-        let answer = Ok(quorate::kv::Answer::Root { reply: ClusterReply::Done, index });
-        world.perform(0, vec![Effect::Answer { token: Token(u64::MAX >> 1), answer }])
-    });
-    for rule in ["restless", "calm-election"] {
-        with_corrupted_observation(rule, |world| {
-            for slot in world.slots.iter_mut().filter_map(|slot| slot.live.as_mut()) {
-                slot.member.state.bounds.idle_ms = 100;
+        with_corrupted_observation::<Etcd>("command-memory", |world| later(world, 500 * MS));
+        with_corrupted_observation::<Etcd>("uncompressed-size", |world| {
+            world.check_saved_bytes(0, G)
+        });
+        with_corrupted_observation::<Etcd>("replica-content", |world| {
+            wait_until_converged(world)?;
+            world.compare_with_model()
+        });
+        with_corrupted_world::<Etcd>("replica-leases", |world, corrupt| {
+            wait_until_converged(world)?;
+            let applied = world.checkers.safety.committed_index(G);
+            let mut leases = world.live(0).leases(G);
+            if corrupt {
+                leases.push((LeaseId(77), 5, vec![]));
             }
+            world.check_lease_list(0, G, &Answer::Leases { leases, applied })
+        });
+        with_corrupted_world::<Etcd>("hash-kv", |world, corrupt| {
+            wait_until_converged(world)?;
+            let (revision, _, _) = world.live(0).revisions_and_alarms(G);
+            let (hash, compacted) = world.live(0).hash_kv(G);
+            world.app.hash_kvs.insert((G, revision, compacted), (hash ^ u32::from(corrupt), 1));
+            world.compare_hash_kv(0, G)
+        });
+        with_corrupted_world::<Etcd>("restore", |world, corrupt| {
+            if corrupt {
+                empty_store(world, 0);
+            }
+            restored(world)
+        });
+        with_corrupted_observation::<Etcd>("restored-content", restored);
+        with_corrupted_observation::<Etcd>("differs-unnoticed", restored);
+        with_corrupted_observation::<Etcd>("restore-no-service", restored);
+        with_corrupted_observation::<Etcd>("over-quota", |world| {
+            Rc::make_mut(&mut world.app.plan).quota_bytes = 64 << 20;
+            world.check_quota(0)
+        });
+        with_corrupted_world::<Etcd>("alarm-stays", |world, corrupt| {
+            let member = world.slots[0].node;
+            let (action, kind) = (AlarmAction::Activate, Some(AlarmKind::NoSpace));
+            let alarm = Command::Alarm(AlarmRequest { action, member, kind });
+            world.start_call(0, G, Call::Write(alarm));
+            later(world, SECOND)?;
+            // With `corrupt`, the members get no ticks. They then never check whether they can clear
+            // the alarm, so the alarm stays.
+            let until_us = if corrupt { u64::MAX } else { 0 };
+            world.slots.iter_mut().for_each(|slot| slot.starved_until_us = until_us);
+            world.check_alarms_clear(G, SECOND)
+        });
+        with_corrupted_world::<Etcd>("room-refused", |world, corrupt| {
+            for m in 0..if corrupt { 2 } else { 0 } {
+                world.slots[m].paused_until_us = u64::MAX;
+            }
+            world.check_accepts_put(G, 3 * SECOND)
+        });
+        with_corrupted_world::<Etcd>("lease-late", |world, corrupt| {
+            let grant = Command::LeaseGrant { id: LeaseId(5), ttl_seconds: 2 };
+            world.start_call(0, G, Call::Write(grant));
+            later(world, SECOND)?;
             world.calls.are_stopped = true;
-            world.settle()?;
-            world.check_idle_cluster()
+            // A member that gets no ticks never expires a lease.
+            let until_us = if corrupt { u64::MAX } else { 0 };
+            world.slots.iter_mut().for_each(|slot| slot.starved_until_us = until_us);
+            world.wait_for_lease_expiry()
+        });
+        with_corrupted_observation::<Etcd>("watch-feed", |world| later(world, SECOND));
+        with_corrupted_observation::<Etcd>("watch-stalled", |world| {
+            later(world, SECOND)?;
+            world.calls.are_stopped = true;
+            world.watchers_catch_up(3 * SECOND)
         });
     }
-    for rule in ["copy-dropped", "misplaced"] {
-        with_corrupted_observation(rule, |world| {
-            Rc::make_mut(&mut world.plan).faults.insert(Fault::GroupMove, true);
-            world.place_first();
-            wait_until_converged(world)?;
-            world.wait_for_placement()
-        });
-    }
-    let never = [("sleepless", (u32::MAX, 1)), ("overslept", (1, 0))];
-    for (rule, never) in never {
-        run_self_test(rule, |corrupt| {
-            let world = &mut small_with(|plan| {
-                plan.groups = 2;
-                plan.watch.watchers = 0;
-                (plan.rest_ticks, plan.woken_per_tick) = if corrupt { never } else { (1, 1) };
-            });
-            wait_until_converged(world)?;
-            world.check_idle_cluster()?;
-            world.crash_quiescent_leader()
-        });
-    }
-    with_corrupted_world("alarm-stays", |world, corrupt| {
-        let member = world.slots[0].node;
-        let (action, kind) = (AlarmAction::Activate, Some(AlarmKind::NoSpace));
-        let alarm = Command::Alarm(AlarmRequest { action, member, kind });
-        world.start_call(0, G, Call::Write(alarm));
-        later(world, SECOND)?;
-        // With `corrupt`, the members get no ticks. They then never check whether they can clear
-        // the alarm, so the alarm stays.
-        let until_us = if corrupt { u64::MAX } else { 0 };
-        world.slots.iter_mut().for_each(|slot| slot.starved_until_us = until_us);
-        world.check_alarms_clear(G, SECOND)
-    });
-    with_corrupted_world("room-refused", |world, corrupt| {
-        for m in 0..if corrupt { 2 } else { 0 } {
-            world.slots[m].paused_until_us = u64::MAX;
-        }
-        world.check_accepts_put(G, 3 * SECOND)
-    });
-}
-
-fn service() {
-    let still = |world: &mut World, members: std::ops::Range<usize>| {
-        for m in members {
-            world.slots[m].paused_until_us = u64::MAX;
-        }
-    };
-    with_corrupted_world("no-service", |world, corrupt| {
-        still(world, 0..if corrupt { 2 } else { 0 });
-        world.check_accepts_writes(world.bound_us())
-    });
-    with_corrupted_observation("suspended-served", |world| later(world, SECOND));
-    with_corrupted_world("not-converged", |world, corrupt| {
-        still(world, 0..usize::from(corrupt));
-        wait_until_converged(world)
-    });
-    with_corrupted_world("lease-late", |world, corrupt| {
-        let grant = Command::LeaseGrant { id: LeaseId(5), ttl_seconds: 2 };
-        world.start_call(0, G, Call::Write(grant));
-        later(world, SECOND)?;
-        world.calls.are_stopped = true;
-        // A member that gets no ticks never expires a lease.
-        let until_us = if corrupt { u64::MAX } else { 0 };
-        world.slots.iter_mut().for_each(|slot| slot.starved_until_us = until_us);
-        world.wait_for_lease_expiry()
-    });
-    with_corrupted_observation("watch-feed", |world| later(world, SECOND));
-    with_corrupted_observation("watch-stalled", |world| {
-        later(world, SECOND)?;
-        world.calls.are_stopped = true;
-        world.watchers_catch_up(3 * SECOND)
-    });
 }

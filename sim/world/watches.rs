@@ -10,19 +10,23 @@
 //! another member. The old member may notice only later that the client is gone.
 
 use super::World;
-use super::event::{Event, Process, Watching};
-use super::slot::Condition;
 use crate::checkers::history::RequiredPermission;
 use crate::checkers::invariants::is_corrupted;
-use crate::checkers::raft::{Checked, Violation, broken, ensure};
 use crate::checkers::watch::{Asked, Next, WatchCounts, WatchRequest, Watcher, check_committed};
 use crate::describe;
 use crate::plan::{MS, Plan};
+use crate::world::methods::*;
+use crate::world::{Etcd, EtcdEvent};
 use quorate::kv::mvcc::watch::{CreateRequest, StreamId, WatchOut};
 use quorate::kv::mvcc::{KeyspaceView, ReadError};
 use quorate::kv::types::{ApiError, GroupId, StorageError};
+use quorate_dst::kit::raft::{Checked, Violation};
+use quorate_dst::world::slot::Condition;
+use quorate_dst::world::{Event, Process};
+use quorate_dst::{broken, ensure};
 use quorate_raft::types::prng::Prng;
 use std::collections::{BTreeMap, VecDeque};
+use std::fmt::Debug;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Waker};
@@ -44,6 +48,46 @@ pub struct Watchers {
     next: u64,
     travel: Prng,
     pub heard: WatchCounts,
+}
+
+/// Events of a watch stream between a simulated watch client and a member.
+#[derive(Debug)]
+pub enum Watching {
+    Think {
+        w: usize,
+    },
+    Dial {
+        w: usize,
+    },
+    Asked {
+        stream: u64,
+        ask: WatchRequest,
+    },
+    Response {
+        stream: u64,
+        outs: Vec<WatchOut>,
+    },
+    /// The client learns that it lacks permission for a watch.
+    Denied {
+        stream: u64,
+        asked: Asked,
+    },
+    /// The client has read a message, so the member may send one more on the stream.
+    Taken {
+        stream: u64,
+    },
+    /// The client notices that its connection is gone.
+    Broken {
+        stream: u64,
+    },
+    /// The member notices that its client is gone.
+    Closed {
+        stream: u64,
+    },
+}
+
+fn watching(step: Watching) -> Event<Etcd> {
+    Event::Application { of: None, event: EtcdEvent::Watching(step) }
 }
 
 impl Watchers {
@@ -85,15 +129,16 @@ fn woken(waker: &Notify) -> bool {
     notified.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready()
 }
 
-impl World {
-    pub(super) fn start_watching(&mut self) {
-        for w in 0..self.watching.watchers.len() {
-            let delay = self.watching.watchers[w].think_us();
-            self.after(delay, Event::Watching(Watching::Dial { w }));
+#[easy_ext::ext(WatchesExt)]
+pub(crate) impl World {
+    fn start_watching(&mut self) {
+        for w in 0..self.app.watching.watchers.len() {
+            let delay = self.app.watching.watchers[w].think_us();
+            self.after(delay, watching(Watching::Dial { w }));
         }
     }
 
-    pub(super) fn watching(&mut self, step: Watching) -> Checked {
+    fn watching(&mut self, step: Watching) -> Checked {
         match step {
             Watching::Think { w } => self.run_watcher(w),
             Watching::Dial { w } => self.dial(w),
@@ -111,11 +156,11 @@ impl World {
         if self.calls.are_stopped {
             return;
         }
-        let think = self.watching.watchers[w].think_us();
-        self.after(think, Event::Watching(Watching::Think { w }));
-        let Some(stream) = self.watching.watchers[w].stream else { return };
-        let now = self.checkers.history.model(self.watching.watchers[w].group).revision();
-        match self.watching.watchers[w].next(now) {
+        let think = self.app.watching.watchers[w].think_us();
+        self.after(think, watching(Watching::Think { w }));
+        let Some(stream) = self.app.watching.watchers[w].stream else { return };
+        let now = self.app.history.model(self.app.watching.watchers[w].group).revision();
+        match self.app.watching.watchers[w].next(now) {
             Next::Nothing => {}
             Next::WatchRequest(ask) => self.send_ask(stream, ask),
             Next::Leave => {
@@ -134,89 +179,96 @@ impl World {
     /// Closes the client's end of a stream. The member's end may stay open for a while.
     fn leave(&mut self, w: usize, stream: u64) {
         let known = self.current_members();
-        self.watching.watchers[w].stream = None;
-        self.watching.watchers[w].switch_member(&known);
-        if let Some(open) = self.watching.streams.get_mut(&stream) {
+        self.app.watching.watchers[w].stream = None;
+        self.app.watching.watchers[w].switch_member(&known);
+        if let Some(open) = self.app.watching.streams.get_mut(&stream) {
             open.left = true;
         }
-        let late = self.watching.watchers[w].notice_us();
-        self.after(late, Event::Watching(Watching::Closed { stream }));
-        self.after(REDIAL_US, Event::Watching(Watching::Dial { w }));
+        let late = self.app.watching.watchers[w].notice_us();
+        self.after(late, watching(Watching::Closed { stream }));
+        self.after(REDIAL_US, watching(Watching::Dial { w }));
     }
 
     fn dial(&mut self, w: usize) {
-        if self.watching.watchers[w].stream.is_some() {
+        if self.app.watching.watchers[w].stream.is_some() {
             return;
         }
-        let (m, group) = (self.watching.watchers[w].member, self.watching.watchers[w].group);
+        let (m, group) =
+            (self.app.watching.watchers[w].member, self.app.watching.watchers[w].group);
         let m = self.relayed(m, group);
         let slot = &self.slots[m];
         let up = slot.condition == Condition::Up && slot.paused_until_us <= self.now_us;
         let now_ms = slot.now_ms(self.now_us);
-        let Some(live) = self.slots[m].live.as_mut().filter(|_| up) else {
+        let Some(_) = self.slots[m].live.as_ref().filter(|_| up) else {
             return self.dial_elsewhere(w);
         };
-        let id = self.watching.next;
-        let Some(watch_hub) = live.watch_hub(group) else { return self.dial_elsewhere(w) };
+        let id = self.app.watching.next;
+        let Some(watch_hub) = self.app.frontend(m).watch_hub(group) else {
+            return self.dial_elsewhere(w);
+        };
         let waker = watch_hub.open(StreamId(id), None, now_ms);
-        self.watching.next += 1;
+        self.app.watching.next += 1;
         let p = self.slots[m].process;
-        let resumed = self.watching.watchers[w].resumes_at();
+        let resumed = self.app.watching.watchers[w].resumes_at();
         self.trace_watcher(w, || format!("stream {id} to {m} group {group}, from {resumed:?}"));
         let stream = Stream { w, m, p, group, waker, ..Stream::default() };
-        self.watching.streams.insert(id, stream);
-        for ask in self.watching.watchers[w].resume(id) {
+        self.app.watching.streams.insert(id, stream);
+        for ask in self.app.watching.watchers[w].resume(id) {
             self.send_ask(id, ask);
         }
-        if !self.watching.watchers[w].thinking {
-            self.watching.watchers[w].thinking = true;
-            let think = self.watching.watchers[w].think_us();
-            self.after(think, Event::Watching(Watching::Think { w }));
+        if !self.app.watching.watchers[w].thinking {
+            self.app.watching.watchers[w].thinking = true;
+            let think = self.app.watching.watchers[w].think_us();
+            self.after(think, watching(Watching::Think { w }));
         }
     }
 
     fn dial_elsewhere(&mut self, w: usize) {
         let known = self.current_members();
-        self.watching.watchers[w].switch_member(&known);
-        self.after(REDIAL_US, Event::Watching(Watching::Dial { w }));
+        self.app.watching.watchers[w].switch_member(&known);
+        self.after(REDIAL_US, watching(Watching::Dial { w }));
     }
 
     fn send_ask(&mut self, stream: u64, ask: WatchRequest) {
-        let delay = self.watching.travel.between(20, 800);
-        let Some(open) = self.watching.streams.get_mut(&stream) else { return };
+        let delay = self.app.watching.travel.between(20, 800);
+        let Some(open) = self.app.watching.streams.get_mut(&stream) else { return };
         open.last_request_us = open.last_request_us.max(self.now_us + delay);
         let at = open.last_request_us;
-        self.at(at, Event::Watching(Watching::Asked { stream, ask }));
+        self.at(at, watching(Watching::Asked { stream, ask }));
     }
 
     /// Returns the stream's member and group, if the process that opened the stream is still
     /// running.
     fn stream_member(&self, stream: u64) -> Option<(usize, GroupId)> {
-        let open = self.watching.streams.get(&stream)?;
+        let open = self.app.watching.streams.get(&stream)?;
         let slot = &self.slots[open.m];
         (slot.process == open.p && slot.live.is_some()).then_some((open.m, open.group))
     }
 
     fn on_watch_request(&mut self, stream: u64, ask: WatchRequest) -> Checked {
         let Some((m, _)) = self.stream_member(stream) else { return Ok(()) };
-        let event = Event::Watching(Watching::Asked { stream, ask });
-        let Some(Event::Watching(Watching::Asked { ask, .. })) = self.park(m, event) else {
+        let event = watching(Watching::Asked { stream, ask });
+        let Some(Event::Application {
+            event: EtcdEvent::Watching(Watching::Asked { ask, .. }),
+            ..
+        }) = self.park(m, event)
+        else {
             return Ok(());
         };
         self.report.trace.word(stream);
         self.report.trace.note(self.now_us, || format!("stream {stream} at {m}: {ask:?}"));
-        self.watching.streams.get_mut(&stream).expect("the stream is open").held.push_back(ask);
+        self.app.watching.streams.get_mut(&stream).expect("the stream is open").held.push_back(ask);
         self.handle_held_requests(stream)
     }
 
     /// Handles the stream's deferred requests until the hub reports that its buffer is full.
     fn handle_held_requests(&mut self, stream: u64) -> Checked {
         while let Some((m, group)) = self.stream_member(stream) {
-            let Some(watch_hub) = self.live(m).watch_hub(group) else { return Ok(()) };
+            let Some(watch_hub) = self.app.frontend(m).watch_hub(group) else { return Ok(()) };
             if watch_hub.is_full(StreamId(stream)) {
                 return Ok(());
             }
-            let Some(open) = self.watching.streams.get_mut(&stream) else { return Ok(()) };
+            let Some(open) = self.app.watching.streams.get_mut(&stream) else { return Ok(()) };
             let Some(ask) = open.held.pop_front() else { return Ok(()) };
             self.handle_watch_request(stream, m, group, ask)?;
         }
@@ -235,7 +287,7 @@ impl World {
         {
             return self.deny(stream, *asked);
         }
-        let Some(watch_hub) = self.live(m).watch_hub(group) else { return Ok(()) };
+        let Some(watch_hub) = self.app.frontend(m).watch_hub(group) else { return Ok(()) };
         match ask {
             WatchRequest::Create(request, _) => {
                 let past = request.start_revision > 0;
@@ -261,10 +313,10 @@ impl World {
     ) -> Result<bool, Violation> {
         // Skip the permission check for a negative start revision, so that the watch hub rejects
         // the request as invalid.
-        if !self.plan.auth.on || request.start_revision < 0 {
+        if !self.app.plan.auth.on || request.start_revision < 0 {
             return Ok(true);
         }
-        let by = self.watching.watchers[self.watching.streams[&stream].w].by.clone();
+        let by = self.app.watching.watchers[self.app.watching.streams[&stream].w].by.clone();
         let caller = self.certificate_caller(m, group, &by);
         let verdict = self.permits(
             m,
@@ -276,22 +328,23 @@ impl World {
     }
 
     fn deny(&mut self, stream: u64, asked: Asked) -> Checked {
-        let delay = self.watching.travel.between(20, 800);
-        let Some(open) = self.watching.streams.get_mut(&stream) else { return Ok(()) };
+        let delay = self.app.watching.travel.between(20, 800);
+        let Some(open) = self.app.watching.streams.get_mut(&stream) else { return Ok(()) };
         open.last_response_us = open.last_response_us.max(self.now_us + delay);
         let at_us = open.last_response_us;
-        self.at(at_us, Event::Watching(Watching::Denied { stream, asked }));
+        self.at(at_us, watching(Watching::Denied { stream, asked }));
         Ok(())
     }
 
     fn watch_denied(&mut self, stream: u64, asked: Asked) {
-        let Some(w) = self.watching.streams.get(&stream).filter(|s| !s.left).map(|s| s.w) else {
+        let Some(w) = self.app.watching.streams.get(&stream).filter(|s| !s.left).map(|s| s.w)
+        else {
             return;
         };
-        if self.watching.watchers[w].stream == Some(stream) {
+        if self.app.watching.watchers[w].stream == Some(stream) {
             self.report.trace.word(stream);
             self.trace_watcher(w, || format!("stream {stream}: permission denied"));
-            self.watching.watchers[w].denied(asked);
+            self.app.watching.watchers[w].denied(asked);
         }
     }
 
@@ -300,7 +353,7 @@ impl World {
         let live = self.live(m);
         let Some(view) = live.view(group) else { return Ok(()) };
         for _ in 0..PASSES_MAX {
-            let Some(watch_hub) = live.watch_hub(group) else { return Ok(()) };
+            let Some(watch_hub) = self.app.frontend(m).watch_hub(group) else { return Ok(()) };
             let fed = match is_corrupted("watch-feed") {
                 true => Err(ReadError::Api(ApiError::Stopped)),
                 false => watch_hub.upkeep(&view, now_ms),
@@ -321,15 +374,15 @@ impl World {
     }
 
     /// Runs watch maintenance for all groups of a member, as production's maintenance task does.
-    pub fn watch_upkeep(&mut self, m: usize) -> Checked {
-        for group in self.live(m).watch_hubs() {
+    fn watch_upkeep(&mut self, m: usize) -> Checked {
+        for group in self.app.frontend(m).watch_hubs() {
             self.catch_up(m, group)?;
             if self.slots[m].live.is_none() {
                 return Ok(());
             }
             self.pump_group(m, group)?;
-            let bound = self.plan.watch.buffer_bytes + BUFFER_SLACK_BYTES;
-            let Some(watch_hub) = self.live(m).watch_hub(group) else { continue };
+            let bound = self.app.plan.watch.buffer_bytes + BUFFER_SLACK_BYTES;
+            let Some(watch_hub) = self.app.frontend(m).watch_hub(group) else { continue };
             let counts = watch_hub.counts();
             ensure!(
                 counts.buffered_bytes <= counts.streams * bound,
@@ -344,9 +397,10 @@ impl World {
     }
 
     /// Sends the pending messages of the group's streams on this member.
-    pub fn pump_group(&mut self, m: usize, group: GroupId) -> Checked {
+    fn pump_group(&mut self, m: usize, group: GroupId) -> Checked {
         let p = self.slots[m].process;
         let here: Vec<u64> = self
+            .app
             .watching
             .streams
             .iter()
@@ -361,9 +415,9 @@ impl World {
 
     fn pump(&mut self, id: u64) -> Checked {
         let Some((m, group)) = self.stream_member(id) else { return Ok(()) };
-        let (window, take) = (self.plan.watch.window, self.plan.watch.take_bytes);
+        let (window, take) = (self.app.plan.watch.window, self.app.plan.watch.take_bytes);
         loop {
-            let stream = self.watching.streams.get_mut(&id).expect("the stream is open");
+            let stream = self.app.watching.streams.get_mut(&id).expect("the stream is open");
             if stream.in_flight >= window {
                 return Ok(());
             }
@@ -373,8 +427,10 @@ impl World {
                 }
                 stream.asleep = false;
             }
-            let Some(watch_hub) =
-                self.slots[m].live.as_mut().and_then(|live| live.watch_hub(group))
+            let Some(watch_hub) = self.slots[m]
+                .live
+                .as_mut()
+                .and_then(|_| self.app.frontends.get_mut(&m)?.watch_hub(group))
             else {
                 return Ok(());
             };
@@ -390,17 +446,17 @@ impl World {
                 }
                 self.catch_up(m, group)?;
             }
-            let stream = self.watching.streams.get_mut(&id).expect("the stream is open");
+            let stream = self.app.watching.streams.get_mut(&id).expect("the stream is open");
             if outs.is_empty() {
                 stream.asleep = true;
                 continue;
             }
-            check_committed(self.checkers.history.model(group), &outs)?;
+            check_committed(self.app.history.model(group), &outs)?;
             stream.in_flight += 1;
-            let delay = self.watching.travel.between(20, 800);
+            let delay = self.app.watching.travel.between(20, 800);
             stream.last_response_us = stream.last_response_us.max(self.now_us + delay);
             let at = stream.last_response_us;
-            self.at(at, Event::Watching(Watching::Response { stream: id, outs }));
+            self.at(at, watching(Watching::Response { stream: id, outs }));
         }
     }
 
@@ -413,16 +469,19 @@ impl World {
         view: &KeyspaceView,
     ) -> Result<Option<WatchOut>, StorageError> {
         self.report.coverage.reached("large-revision-watched");
-        let live = self.live(m);
 
-        let large = live.watch_hub(group).and_then(|hub| hub.take_large(StreamId(id), view));
+        let large = self
+            .app
+            .frontend(m)
+            .watch_hub(group)
+            .and_then(|hub| hub.take_large(StreamId(id), view));
         large.map_or(Ok(None), |large| large.read_all(view))
     }
 
     fn on_watch_response(&mut self, id: u64, outs: &[WatchOut]) -> Checked {
-        let Some(stream) = self.watching.streams.get(&id) else { return Ok(()) };
+        let Some(stream) = self.app.watching.streams.get(&id) else { return Ok(()) };
         let (w, group, left) = (stream.w, stream.group, stream.left);
-        if left || self.watching.watchers[w].stream != Some(id) {
+        if left || self.app.watching.watchers[w].stream != Some(id) {
             return Ok(());
         }
         self.report.trace.word(id);
@@ -430,26 +489,26 @@ impl World {
             self.trace_watcher(w, || format!("stream {id}: {}", describe::watched(out)));
         }
         let mut again = Vec::new();
-        let model = self.checkers.history.model(group);
+        let model = self.app.history.model(group);
         for out in outs {
-            let heard = self.watching.watchers[w].receive(model, out, &mut again)?;
-            self.watching.heard.add(heard);
+            let heard = self.app.watching.watchers[w].receive(model, out, &mut again)?;
+            self.app.watching.heard.add(heard);
         }
         for ask in again {
             self.send_ask(id, ask);
         }
-        let delay = self.watching.watchers[w].read_us(self.calls.are_stopped)
-            + self.watching.travel.between(20, 800);
-        self.after(delay, Event::Watching(Watching::Taken { stream: id }));
+        let delay = self.app.watching.watchers[w].read_us(self.calls.are_stopped)
+            + self.app.watching.travel.between(20, 800);
+        self.after(delay, watching(Watching::Taken { stream: id }));
         Ok(())
     }
 
     fn watch_taken(&mut self, id: u64) -> Checked {
         let Some((m, _)) = self.stream_member(id) else { return Ok(()) };
-        if self.park(m, Event::Watching(Watching::Taken { stream: id })).is_none() {
+        if self.park(m, watching(Watching::Taken { stream: id })).is_none() {
             return Ok(());
         }
-        let stream = self.watching.streams.get_mut(&id).expect("the stream is open");
+        let stream = self.app.watching.streams.get_mut(&id).expect("the stream is open");
         stream.in_flight = stream.in_flight.saturating_sub(1);
         self.pump(id)?;
         self.handle_held_requests(id)
@@ -457,8 +516,9 @@ impl World {
 
     /// Breaks the streams of a member whose process has ended, or only those of the group `of`.
     /// Some clients notice late.
-    pub(super) fn break_streams(&mut self, m: usize, of: Option<GroupId>) {
+    fn break_streams(&mut self, m: usize, of: Option<GroupId>) {
         let gone: Vec<(u64, usize)> = self
+            .app
             .watching
             .streams
             .iter_mut()
@@ -469,15 +529,15 @@ impl World {
             })
             .collect();
         for (stream, w) in gone {
-            let late = self.watching.watchers[w].notice_us();
-            self.after(late, Event::Watching(Watching::Broken { stream }));
+            let late = self.app.watching.watchers[w].notice_us();
+            self.after(late, watching(Watching::Broken { stream }));
         }
     }
 
     fn watch_broken(&mut self, stream: u64) {
-        let Some(open) = self.watching.streams.get(&stream) else { return };
+        let Some(open) = self.app.watching.streams.get(&stream) else { return };
         let w = open.w;
-        if self.watching.watchers[w].stream == Some(stream) {
+        if self.app.watching.watchers[w].stream == Some(stream) {
             self.trace_watcher(w, || format!("stream {stream} is broken"));
             self.leave(w, stream);
         }
@@ -485,28 +545,29 @@ impl World {
 
     fn watch_closed(&mut self, stream: u64) {
         if let Some((m, group)) = self.stream_member(stream)
-            && let Some(watch_hub) = self.live(m).watch_hub(group)
+            && let Some(watch_hub) = self.app.frontend(m).watch_hub(group)
         {
             while watch_hub.close(StreamId(stream)) {}
         }
-        self.watching.streams.remove(&stream);
+        self.app.watching.streams.remove(&stream);
     }
 
     /// Waits until every watch has received all committed events. This is slow with the smallest
     /// buffers, so it fails only if no watcher makes progress for `time_limit_us`.
-    pub fn watchers_catch_up(&mut self, time_limit_us: u64) -> Checked {
-        let (mut end_us, mut last_heard) = (self.now_us + time_limit_us, self.watching.heard);
+    fn watchers_catch_up(&mut self, time_limit_us: u64) -> Checked {
+        let (mut end_us, mut last_heard) = (self.now_us + time_limit_us, self.app.watching.heard);
         let all = |world: &mut World| {
-            let (groups, history) = (world.groups(), &world.checkers.history);
+            let (groups, history) = (world.groups(), &world.app.history);
             // Watchers of a destroyed group receive nothing more.
             let mut living =
-                world.watching.watchers.iter_mut().filter(|w| groups.contains(&w.group));
+                world.app.watching.watchers.iter_mut().filter(|w| groups.contains(&w.group));
             living.all(|w| w.is_current(history.model(w.group))) && !is_corrupted("watch-stalled")
         };
         while !all(self) {
             if self.now_us >= end_us {
-                let history = &self.checkers.history;
+                let history = &self.app.history;
                 let undelivered: Vec<String> = self
+                    .app
                     .watching
                     .watchers
                     .iter_mut()
@@ -515,10 +576,10 @@ impl World {
                 return broken!("watch-stalled", undelivered.join("\n  "));
             }
             self.run_until((self.now_us + 20 * MS).min(end_us))?;
-            if last_heard.events != self.watching.heard.events
-                || last_heard.compacted != self.watching.heard.compacted
+            if last_heard.events != self.app.watching.heard.events
+                || last_heard.compacted != self.app.watching.heard.compacted
             {
-                (end_us, last_heard) = (self.now_us + time_limit_us, self.watching.heard);
+                (end_us, last_heard) = (self.now_us + time_limit_us, self.app.watching.heard);
             }
         }
         Ok(())

@@ -2,7 +2,6 @@
 
 use crate::checkers::call::{Answer, Call};
 use crate::checkers::linearizability::{Record, Verdict};
-use crate::checkers::raft::Violation;
 use crate::cluster::{MEMBERS, connect, within_timeout};
 use crate::grpc::{Connection, Outcome};
 use quorate::api::convert::{
@@ -15,6 +14,7 @@ use quorate::kv::types::command::{
 };
 use quorate::kv::types::reply::{DeleteRangeReply, PutReply, RangeReply, Reply, ReplyOp, TxnReply};
 use quorate::kv::types::{Command, GroupId, KeyRange, LogIndex};
+use quorate_dst::kit::raft::Violation;
 use quorate_raft::types::prng::Prng;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;

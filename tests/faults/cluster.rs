@@ -3,10 +3,10 @@
 //! The test's own namespace routes between the members. A partition drops forwarded packets only,
 //! so clients still reach a member that has lost its peers.
 
-use crate::checkers::raft::Violation;
 use crate::grpc::{Connection, Outcome, write_certificate};
 use crate::{Bug, violation};
 use quorate::api::proto::etcdserverpb as pb;
+use quorate_dst::kit::raft::Violation;
 use rustix::process::{Pid, Signal, kill_process};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};

@@ -37,12 +37,11 @@ mod checkers {
     pub mod invariants;
     pub mod linearizability;
     pub mod model;
-    pub mod raft;
 }
 
-use checkers::raft::{Checked, Violation};
 use clients::History;
 use cluster::{Cluster, Fault, MEMBERS};
+use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_raft::types::prng::Prng;
 use std::process::{Command, ExitCode};
 use std::rc::Rc;

@@ -3,7 +3,6 @@
 
 use crate::checkers::expected_events::WatchChecker;
 use crate::checkers::model::Model;
-use crate::checkers::raft::Checked;
 use crate::clients::{History, PAUSE_AFTER_ERROR, all_keys, range};
 use crate::cluster::{MEMBERS, RECOVERY_TIMEOUT, connect, within_timeout};
 use crate::grpc::Outcome;
@@ -15,6 +14,7 @@ use quorate::kv::mvcc::watch::{EventRefs, Filters, Picked};
 use quorate::kv::types::command::{DeleteRangeRequest, PutRequest, RangeRequest};
 use quorate::kv::types::reply::{Event, EventKind, KeyValue};
 use quorate::kv::types::{Command, KeyRange, Term};
+use quorate_dst::kit::raft::Checked;
 use std::rc::Rc;
 use std::time::Instant;
 

@@ -26,21 +26,36 @@
 
 #![deny(missing_docs)]
 
-mod checkers;
-mod fault;
-pub mod kit;
-mod plan;
+mod machine;
 mod report;
-mod runner;
 mod simulation;
-mod spec;
 #[cfg(test)]
 mod tests;
-mod value;
 mod workload;
-mod world;
 
-pub use fault::Fault;
+// For the simulator of the etcd server, and the tests of the engine.
+#[doc(hidden)]
+pub mod application;
+#[doc(hidden)]
+pub mod checkers;
+#[doc(hidden)]
+pub mod cluster;
+#[doc(hidden)]
+pub mod coverage;
+#[doc(hidden)]
+pub mod faults;
+#[doc(hidden)]
+pub mod job;
+#[doc(hidden)]
+pub mod kit;
+#[doc(hidden)]
+pub mod plan;
+#[doc(hidden)]
+pub mod runner;
+#[doc(hidden)]
+pub mod world;
+
+pub use faults::Fault;
 pub use report::{Failure, Summary};
 pub use simulation::Simulation;
 pub use workload::{Client, Machine, Retry, Workload};

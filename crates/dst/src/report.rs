@@ -2,8 +2,9 @@
 
 use crate::Fault;
 use crate::kit::faults::Counters;
-use crate::kit::trace::fold;
+use crate::runner::totals::Totals;
 use std::fmt;
+use std::fmt::Debug;
 
 /// What the runs of a simulation did, if all passed. Use it to see that a test is not vacuous.
 #[derive(Clone, Debug, Default)]
@@ -43,21 +44,32 @@ impl Summary {
         self.faults.0.get(&fault).map_or(0, |count| count.fired)
     }
 
-    pub(crate) fn add(&mut self, run: &Summary) {
-        self.runs += run.runs;
-        self.trace_hash = fold(self.trace_hash, run.trace_hash);
-        self.virtual_ms += run.virtual_ms;
-        self.commands += run.commands;
-        self.reads += run.reads;
-        self.duplicates += run.duplicates;
-        self.elections += run.elections;
-        self.restarts += run.restarts;
-        self.checkpoints += run.checkpoints;
-        self.snapshots += run.snapshots;
-        self.evictions += run.evictions;
-        self.undecided += run.undecided;
-        self.faults.merge(&run.faults);
+    pub(crate) fn of(totals: Totals) -> Summary {
+        let count =
+            |name| totals.counts.get(name).or(totals.probes.get(name)).copied().unwrap_or(0);
+        Summary {
+            runs: totals.seeds,
+            trace_hash: totals.trace,
+            virtual_ms: totals.virtual_us / 1000,
+            commands: count("commands"),
+            reads: count("reads"),
+            duplicates: count("duplicates"),
+            elections: totals.elections,
+            restarts: totals.restarts,
+            checkpoints: count("checkpoint-finished"),
+            snapshots: totals.snapshots,
+            evictions: count("keyspace-folded"),
+            undecided: count("undecided"),
+            faults: totals.faults,
+        }
     }
+}
+
+/// Lists how often each fault had an effect, and how often it was injected.
+pub(crate) fn fault_counts(faults: &Counters<Fault>) -> String {
+    let each =
+        faults.0.iter().map(|(fault, it)| format!("{} {}/{}", fault.name(), it.mattered, it.fired));
+    format!("faults (mattered/fired): {}", Vec::from_iter(each).join(", "))
 }
 
 impl fmt::Display for Summary {

@@ -1,11 +1,11 @@
 //! The `Simulation` builder, which combines a workload with the checks to run on it.
 
-use crate::checkers::history;
-use crate::plan::{GROUPS_MAX, MEMBERS_MAX, Shape};
-use crate::runner;
-use crate::spec::Spec;
-use crate::value::Value;
-use crate::{Failure, Fault, Machine, Summary, Workload};
+use crate::machine::history;
+use crate::machine::plan::Shape;
+use crate::machine::spec::Spec;
+use crate::machine::value::Value;
+use crate::plan::{GROUPS_MAX, MEMBERS_MAX};
+use crate::{Failure, Fault, Machine, Summary, Workload, runner};
 use std::fmt::Debug;
 use std::hash::Hash;
 use std::marker::PhantomData;
@@ -136,7 +136,7 @@ where
     /// a directory `quorate-dst` next to the test executable.
     #[track_caller]
     pub fn run(&self) -> Summary {
-        match runner::run_from_environment(&self.spec) {
+        match runner::library::run_from_environment(&self.spec) {
             Ok(summary) => summary,
             Err(report) => panic!("{report}"),
         }
@@ -145,12 +145,12 @@ where
     /// Runs the seeds, and returns the first failure after shrinking it. Unlike [`run`](Self::run),
     /// it reads no environment variables and writes no files.
     pub fn check(&self) -> Result<Summary, Box<Failure>> {
-        runner::run_seeds(&self.spec, self.spec.seeds.clone())
+        runner::library::check(&self.spec, None)
     }
 
     /// Replays a recorded run, such as [`Failure::tape`], without shrinking it. A tape that cannot
     /// be parsed is reported as a failure whose invariant is `tape`.
     pub fn replay(&self, tape: &str) -> Result<Summary, Box<Failure>> {
-        runner::replay(&self.spec, tape)
+        runner::library::check(&self.spec, Some(tape))
     }
 }

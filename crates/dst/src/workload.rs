@@ -1,9 +1,10 @@
 //! What the simulated clients ask for, and how they react to failures.
 
-use crate::value::Value;
+use crate::machine::value::Value;
 use quorate_engine::{GroupId, StateMachine};
 use quorate_raft::types::prng::Prng;
-use serde::{Serialize, de::DeserializeOwned};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use std::fmt::Debug;
 use std::marker::PhantomData;
 

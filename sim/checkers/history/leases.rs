@@ -11,9 +11,10 @@
 use super::LeaseRules;
 use crate::checkers::invariants::control::control;
 use crate::checkers::model::Model;
-use crate::checkers::raft::{Checked, ensure};
 use quorate::kv::types::command::LeaseLeader;
 use quorate::kv::types::{Command, Entry, GroupId, LeaseId, LogIndex};
+use quorate_dst::ensure;
+use quorate_dst::kit::raft::Checked;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -22,15 +22,17 @@ pub use self_test::self_check;
 use super::call::{Answer, Call, CallId};
 use super::linearizability::{Record, Verdict};
 use super::model::{Model, Outcome, Users};
-use super::raft::{Checked, Violation, ensure};
 use bytes::Bytes;
 use quorate::kv::types::auth::Caller;
 use quorate::kv::types::command::{AlarmKind, Proposal};
 use quorate::kv::types::reply::Reply;
 use quorate::kv::types::{AnyCommand, Command, Entry, EntryKind, GroupId, LogIndex, RequestId};
+use quorate_dst::ensure;
+use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_engine::multiraft::output::BOOT_INDEX;
 use responses::same_command;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
 use std::sync::Arc;
 
 /// The highest log index, revision and compact revision acknowledged so far. These are lower bounds
@@ -96,11 +98,6 @@ pub struct History {
     pub acked_writes: u64,
     pub acked_reads: u64,
     pub failed: u64,
-    /// When the quorum was lost, if it is still lost. Calls that begin later must not succeed,
-    /// except for serializable reads.
-    silence_since_us: Option<u64>,
-    /// The groups that have lost their quorum. An empty set means all groups.
-    groups_without_quorum: BTreeSet<GroupId>,
     /// Whether this run has a storage quota. Members may then reject writes with NOSPACE before any
     /// alarm is committed.
     pub quota: bool,
@@ -175,21 +172,6 @@ impl History {
     }
     pub fn acked(&self) -> u64 {
         self.acked_writes + self.acked_reads
-    }
-
-    /// Marks the quorum of every group as lost. Calls that begin after `now_us` must not succeed,
-    /// except for serializable reads.
-    pub fn quorum_lost(&mut self, now_us: u64) {
-        self.quorum_lost_in(now_us, BTreeSet::new());
-    }
-    /// Records that the groups in `groups_without_quorum` have lost their quorum. Calls to those
-    /// groups that begin after `now_us` must not succeed, except for serializable reads.
-    pub fn quorum_lost_in(&mut self, now_us: u64, groups_without_quorum: BTreeSet<GroupId>) {
-        self.silence_since_us = Some(now_us);
-        self.groups_without_quorum = groups_without_quorum;
-    }
-    pub fn quorum_restored(&mut self) {
-        self.silence_since_us = None;
     }
 
     pub fn begin(&mut self, now_us: u64, group: GroupId, call: Call) -> CallId {
@@ -328,19 +310,7 @@ impl History {
             let keyspace = self.groups.get_mut(&open.group).expect("the group is known");
             return keyspace.failed(&open, error, *never, quota);
         }
-        let groups_without_quorum = self.groups_without_quorum.is_empty()
-            || self.groups_without_quorum.contains(&open.group);
-        if let Some(since) = self.silence_since_us.filter(|_| groups_without_quorum) {
-            ensure!(
-                open.started_us <= since || open.call.is_serializable(),
-                "answer-without-quorum",
-                "group {}: {:?} began at {} us and was answered at {now_us} us, although the \
-                 quorum was lost at {since} us",
-                open.group,
-                open.call,
-                open.started_us
-            );
-        }
+
         match &answer {
             Answer::Wrote { .. } => self.acked_writes += 1,
             _ => self.acked_reads += 1,

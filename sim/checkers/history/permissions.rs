@@ -13,12 +13,13 @@ use super::{History, Keyspace};
 use crate::checkers::call::{Answer, Call, CallId};
 use crate::checkers::invariants::control::control;
 use crate::checkers::model::{Access, Users, Verdict};
-use crate::checkers::raft::{Checked, ensure};
 use bytes::Bytes;
 use quorate::kv::types::auth::Caller;
 use quorate::kv::types::command::TxnRequest;
 use quorate::kv::types::reply::{Reply, ReplyOp, TxnReply};
 use quorate::kv::types::{ApiError, GroupId, KeyRange, LeaseId, LogIndex};
+use quorate_dst::ensure;
+use quorate_dst::kit::raft::Checked;
 use std::sync::Arc;
 
 /// The permission that a member must check before it serves a request.
@@ -258,11 +259,11 @@ impl History {
 /// Checker self-tests for the auth invariants.
 pub(super) fn self_check() {
     use super::self_test::{at, log, proposal};
-    use crate::checkers::raft::Violation;
     use quorate::kv::types::Command;
     use quorate::kv::types::auth::{AuthCommand, Permission, PermissionKind, ROOT};
     use quorate::kv::types::command::{Proposal, PutRequest, RangeRequest};
     use quorate::kv::types::reply::PutReply;
+    use quorate_dst::kit::raft::Violation;
     use quorate_engine::multiraft::output::BOOT_INDEX;
 
     const G: GroupId = GroupId(1);

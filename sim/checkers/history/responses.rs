@@ -3,11 +3,12 @@
 
 use super::{Applied, Keyspace, Open, unique_value};
 use crate::checkers::call::{Answer, Call, is_refusal};
-use crate::checkers::raft::{Checked, broken, ensure};
 use quorate::kv::mvcc::quota_cost;
 use quorate::kv::types::command::AlarmKind;
 use quorate::kv::types::reply::Reply;
 use quorate::kv::types::{ApiError, Command};
+use quorate_dst::kit::raft::Checked;
+use quorate_dst::{broken, ensure};
 
 impl Keyspace {
     pub(super) fn failed(

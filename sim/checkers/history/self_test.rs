@@ -3,13 +3,13 @@
 use super::History;
 use crate::checkers::call::{Answer, Call};
 use crate::checkers::invariants::control::control;
-use crate::checkers::raft::Violation;
 use bytes::Bytes;
 use quorate::kv::types::command::{CompactRequest, Proposal, PutRequest, RangeRequest};
 use quorate::kv::types::reply::{PutReply, Reply};
 use quorate::kv::types::{
     ApiError, Command, Entry, EntryKind, GroupId, KeyRange, LeaseId, LogIndex, RequestId, Term,
 };
+use quorate_dst::kit::raft::Violation;
 use quorate_engine::multiraft::output::BOOT_INDEX;
 
 const G: GroupId = GroupId(1);
@@ -61,23 +61,21 @@ pub fn self_check() {
         if corruption == 3 {
             reply.kvs[0].value = Bytes::from_static(b"a");
         }
-        if corruption == 5 {
-            h.quorum_lost(39);
-        }
+
         h.end(41, call, Answer::Range { reply, revision })?;
         if corruption == 4 {
             h.commit(50, G, &log(3), Some(proposal(1, put("a"))))?;
         }
         let call = h.begin(60, G, Call::Write(put("c")));
         match corruption {
-            6 => h.end(61, call, wrote(4, 3))?,
-            8 => h.end(61, call, wrote(3, 2))?,
+            5 => h.end(61, call, wrote(4, 3))?,
+            7 => h.end(61, call, wrote(3, 2))?,
             _ => {
                 let error = ApiError::TooManyRequests;
                 h.end(61, call, Answer::Failed { error, never: true })?;
             }
         }
-        if corruption == 7 {
+        if corruption == 6 {
             h.commit(62, G, &log(3), Some(proposal(9, put("c"))))?;
         }
         Ok(())
@@ -87,7 +85,6 @@ pub fn self_check() {
         "linearizable-read",
         "wrong-read",
         "applied-twice",
-        "answer-without-quorum",
         "acked-not-committed",
         "refused-but-done",
         "answered-twice",

@@ -20,12 +20,13 @@ mod self_test;
 pub use self_test::self_check;
 
 use super::call::{Answer, Call, is_refusal};
-use super::raft::{Checked, Violation, broken, ensure};
 use bytes::Bytes;
 use quorate::kv::types::command::Compare;
 use quorate::kv::types::reply::{KeyValue, Reply};
 use quorate::kv::types::{ApiError, GroupId};
 use quorate_dst::kit::linearizability::{SearchResult, search};
+use quorate_dst::kit::raft::{Checked, Violation};
+use quorate_dst::{broken, ensure};
 use std::collections::BTreeMap;
 
 /// Maximum number of search steps for one key.

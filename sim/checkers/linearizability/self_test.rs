@@ -85,7 +85,7 @@ enum Do {
 
 fn check_linearizable(
     scenario: Vec<Do>,
-) -> Result<super::Verdict, crate::checkers::raft::Violation> {
+) -> Result<super::Verdict, quorate_dst::kit::raft::Violation> {
     let mut record = Record::default();
     for step in scenario {
         match step {

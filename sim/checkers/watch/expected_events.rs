@@ -8,10 +8,11 @@
 //! cancelled as compacted only if a compaction really removed its next revision.
 
 use crate::checkers::model::Model;
-use crate::checkers::raft::{Checked, broken, ensure};
 use quorate::kv::mvcc::watch::{EventRefs, Filters, WatchOut};
 use quorate::kv::types::KeyRange;
 use quorate::kv::types::reply::{Event, EventKind};
+use quorate_dst::kit::raft::Checked;
+use quorate_dst::{broken, ensure};
 use std::collections::BTreeSet;
 
 /// A watch's parameters and its position in the event history.

@@ -3,7 +3,6 @@
 use super::expected_events::{WatchChecker, check_committed};
 use crate::checkers::invariants::control::control;
 use crate::checkers::model::Model;
-use crate::checkers::raft::{Checked, Violation};
 use bytes::Bytes;
 use quorate::kv::mvcc::watch::{EventRefs, Filters, Picked, WatchOut};
 use quorate::kv::types::command::{
@@ -11,6 +10,7 @@ use quorate::kv::types::command::{
 };
 use quorate::kv::types::reply::Event;
 use quorate::kv::types::{Command, KeyRange, Term};
+use quorate_dst::kit::raft::{Checked, Violation};
 
 fn put(key: &'static str, value: &'static str) -> PutRequest {
     let (key, value) = (Bytes::from_static(key.as_bytes()), Bytes::from_static(value.as_bytes()));

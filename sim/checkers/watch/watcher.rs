@@ -6,14 +6,15 @@ pub(super) use self_test::self_check;
 
 use super::expected_events::{WatchChecker, all_different};
 use crate::checkers::model::Model;
-use crate::checkers::raft::{Checked, Violation, broken, ensure};
-use crate::faults::Fault;
 use crate::plan::auth::{Credential, USERS};
 use crate::plan::watch::WatchPlan;
 use crate::plan::{Plan, key};
 use bytes::Bytes;
 use quorate::kv::mvcc::watch::{CreateRequest, Filters, WatchOut, WatchRefusal};
 use quorate::kv::types::{GroupId, KeyRange};
+use quorate_dst::faults::Fault;
+use quorate_dst::kit::raft::{Checked, Violation};
+use quorate_dst::{broken, ensure};
 use quorate_raft::types::prng::Prng;
 use std::collections::VecDeque;
 use std::fmt;
@@ -117,7 +118,7 @@ impl Watcher {
         let mut rng = plan.stream(&format!("watcher-{id}"));
         // Pick the group to watch. In runs with the `GroupMove` fault, add 1 to the ID. This brings
         // into range the extra group that the fault creates and moves between members.
-        let group = GroupId(1 + rng.below(plan.groups) + u64::from(plan.on(Fault::GroupMove)));
+        let group = GroupId(1 + rng.below(plan.groups) + u64::from(plan.on(Fault::MoveGroup)));
         let member = rng.below(plan.members as u64) as usize;
         let slow = rng.chance(1, 3);
         let mut identity_rng = plan.stream(&format!("person-of-watcher-{id}"));

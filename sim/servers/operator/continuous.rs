@@ -3,8 +3,6 @@
 use super::Operator;
 use super::model::{Restored, Window};
 use super::refusals::{Files, is_unchanged, is_usable};
-use crate::checkers::raft::{Checked, Violation, ensure};
-use crate::faults::Fault;
 use crate::plan::{MS, SECOND};
 use crate::servers::process::{Costs, SimProcess};
 use crate::servers::process_io::io;
@@ -18,6 +16,9 @@ use quorate::continuous::{
     Selection, Sink, Target,
 };
 use quorate::member::RestoreConfig;
+use quorate_dst::ensure;
+use quorate_dst::faults::Fault;
+use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_engine::io::{BoxFutureRef, Disk, MemDisk};
 use std::path::Path;
 use std::sync::Arc;

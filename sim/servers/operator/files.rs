@@ -2,8 +2,8 @@
 
 use super::model::Window;
 use super::{Operator, WAL_DIR, client};
-use crate::checkers::raft::Checked;
 use crate::plan::{MS, SECOND};
+use quorate_dst::kit::raft::Checked;
 use quorate_engine::io::{Disk, MemDisk, OpenMode};
 use std::fmt::Debug;
 use std::path::{Path, PathBuf};

@@ -3,7 +3,6 @@
 
 use super::model::{History, Keyspace, Span};
 use super::{Operator, client};
-use crate::checkers::raft::{Checked, ensure};
 use crate::isolation::lock;
 use crate::plan::MS;
 use crate::servers::retry::Client;
@@ -13,6 +12,8 @@ use bytes::Bytes;
 use madsim::task::JoinHandle;
 use quorate::api::proto::quorate as own;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
+use quorate_dst::ensure;
+use quorate_dst::kit::raft::Checked;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 

@@ -2,8 +2,6 @@
 
 use super::refusals::{Files, is_unchanged, is_usable};
 use super::{Operator, WAL_DIR, client};
-use crate::checkers::raft::{Checked, Violation};
-use crate::faults::Fault;
 use crate::plan::{MS, SECOND};
 use crate::servers::net::address;
 use crate::servers::retry::done_or;
@@ -13,6 +11,8 @@ use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use quorate::api::proto::{etcdserverpb as pb, quorate as own};
 use quorate::kv::types::ApiError;
+use quorate_dst::faults::Fault;
+use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_engine::io::MemDisk;
 
 const POLL_US: u64 = 5 * MS;

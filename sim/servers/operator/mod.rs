@@ -24,11 +24,12 @@ mod survivor;
 use super::retry::Client;
 use super::select::{First, race};
 use super::world::World;
-use crate::checkers::raft::{Checked, broken};
-use crate::faults::Fault;
 use crate::isolation::lock;
 use crate::plan::{MS, Plan, SECOND};
 use model::{History, Window, check_state};
+use quorate_dst::broken;
+use quorate_dst::faults::Fault;
+use quorate_dst::kit::raft::Checked;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 

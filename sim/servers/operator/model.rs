@@ -6,9 +6,10 @@
 //! therefore matches no revision of either, and is detected.
 
 use crate::checkers::invariants::control::control;
-use crate::checkers::raft::{Checked, Violation, ensure};
 use bytes::Bytes;
 use quorate::backup::RestoreReport;
+use quorate_dst::ensure;
+use quorate_dst::kit::raft::{Checked, Violation};
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 

@@ -2,7 +2,8 @@
 
 use super::files::put_file;
 use crate::checkers::invariants::control::control;
-use crate::checkers::raft::{Checked, ensure};
+use quorate_dst::ensure;
+use quorate_dst::kit::raft::Checked;
 use quorate_engine::io::MemDisk;
 use std::collections::BTreeMap;
 use std::fmt::Debug;

@@ -5,10 +5,10 @@ use super::model::{Keyspace, Observed, Window, check_state};
 use super::refusals::is_usable;
 use super::restore::observe_store;
 use super::{Operator, client};
-use crate::checkers::raft::Checked;
 use crate::isolation::lock;
 use crate::plan::SECOND;
 use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
+use quorate_dst::kit::raft::Checked;
 use quorate_engine::io::MemDisk;
 
 impl Operator {

@@ -3,7 +3,6 @@
 
 use super::{COUNT, KEYS, Tenant, authenticate, done_or, everything, read, watchers};
 use crate::checkers::invariants::control::control;
-use crate::checkers::raft::{Checked, ensure};
 use crate::plan::{MS, SECOND};
 use crate::servers::retry::is;
 use crate::servers::rpc::Channel;
@@ -12,6 +11,8 @@ use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate::api::proto::{etcdserverpb as pb, quorate as own};
 use quorate::kv::types::ApiError;
+use quorate_dst::ensure;
+use quorate_dst::kit::raft::Checked;
 use tokio_stream::StreamExt as _;
 use tonic::Status;
 use tonic::codegen::BoxFuture;

@@ -3,10 +3,10 @@
 use super::Watcher;
 use crate::checkers::invariants::control::control;
 use crate::checkers::model::Model;
-use crate::checkers::raft::Checked;
 use quorate::api::proto::{etcdserverpb as pb, mvccpb};
 use quorate::kv::types::command::PutRequest;
 use quorate::kv::types::{Command, KeyRange, Term};
+use quorate_dst::kit::raft::Checked;
 use std::sync::atomic::AtomicI64;
 
 /// Returns a model in which one key is written at revisions 2 and 3.

@@ -1,4 +1,13 @@
-//! The checkers for the user's state machine. The checkers for Raft itself are in `kit::raft`.
+//! The checkers of the engine's invariants, which `invariants` lists. Those for Raft's safety are in
+//! `kit::raft`.
 
-pub mod history;
-pub mod reference;
+pub mod early;
+mod final_checks;
+mod full_disks;
+pub mod grace_periods;
+pub mod handshake;
+pub mod invariants;
+pub mod older_checkpoint;
+mod quorum_liveness;
+mod repair;
+mod storage;

@@ -34,14 +34,28 @@ pub trait LinkFault: Copy + Ord {
 #[doc(hidden)]
 #[macro_export]
 macro_rules! faults {
-    ($($variant:ident $name:literal: $about:literal,)*) => {
+    ($($(#[$hidden:meta])? $variant:ident $name:literal: $about:literal,)*) => {
         /// A kind of fault that the simulator injects.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[non_exhaustive]
-        pub enum Fault { $(#[doc = $about] $variant,)* }
+        pub enum Fault { $(#[doc = $about] $(#[$hidden])? $variant,)* }
         impl Fault {
             /// All faults.
-            pub const ALL: &'static [Fault] = &[$(Fault::$variant,)*];
+            pub const ALL: &'static [Fault] = {
+                const SHOWN: ([Fault; Fault::LISTED.len()], usize) = {
+                    let (mut shown, mut len) = ([$(Fault::$variant,)*], 0);
+                    $(if stringify!($($hidden)?).is_empty() {
+                        shown[len] = Fault::$variant;
+                        len += 1;
+                    })*
+                    (shown, len)
+                };
+                SHOWN.0.split_at(SHOWN.1).0
+            };
+
+            /// Like `ALL`, but with the hidden faults.
+            #[doc(hidden)]
+            pub const LISTED: &'static [Fault] = &[$(Fault::$variant,)*];
             /// Returns the fault's name in reports and timelines.
             pub fn name(self) -> &'static str {
                 match self { $(Fault::$variant => $name,)* }
@@ -51,7 +65,7 @@ macro_rules! faults {
                 match self { $(Fault::$variant => $about,)* }
             }
         }
-        $crate::field_of!(Fault, Fault::ALL);
+        $crate::field_of!(Fault, Fault::LISTED);
         impl $crate::kit::faults::LinkFault for Fault {
             const DROP: Fault = Fault::Drop;
             const DROP_CLASS: Fault = Fault::DropClass;

@@ -19,32 +19,46 @@ pub struct Violation {
 pub type Checked = Result<(), Violation>;
 
 /// Calls `run`, and returns its panic message if it panics.
-pub(crate) fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
+#[doc(hidden)]
+pub fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     std::panic::catch_unwind(std::panic::AssertUnwindSafe(run)).map_err(|payload| {
         let text = payload.downcast_ref::<&str>().map(|text| (*text).to_owned());
-        text.or_else(|| payload.downcast_ref::<String>().cloned()).unwrap_or_default()
+        LAST_PANIC
+            .take()
+            .or(text)
+            .or_else(|| payload.downcast_ref::<String>().cloned())
+            .unwrap_or_default()
     })
 }
 
-/// Returns a violation from the enclosing function, unless the condition holds or the invariant is
-/// disabled.
-macro_rules! ensure {
-    ($cond:expr, $rule:literal, $($arg:tt)+) => {
-        if !$cond && !$crate::kit::invariants::is_rule_disabled($rule) {
-            return Err($crate::kit::invariants::Violation { rule: $rule, detail: format!($($arg)+) });
-        }
-    };
+/// Installs a panic hook that prints nothing, and adds the location and the stack frames to the message
+/// of `catch_panic`.
+pub(crate) fn install_panic_hook() {
+    std::panic::set_hook(Box::new(|info| {
+        let trace = std::backtrace::Backtrace::force_capture().to_string();
+        let ours: Vec<&str> = trace
+            .lines()
+            .filter(|it| it.contains("quorate") || it.contains("at ./"))
+            .take(24)
+            .collect();
+        LAST_PANIC.set(Some(format!("{info}\n{}", ours.join("\n"))));
+    }));
 }
-pub(crate) use ensure;
+
+pub(crate) use crate::ensure;
+
+/// Stands for all invariants in `with_rule_disabled`.
+pub(crate) const EVERY_RULE: &str = "*";
 
 thread_local! {
+    static LAST_PANIC: Cell<Option<String>> = const { Cell::new(None) };
     static DISABLED_RULE: Cell<&'static str> = const { Cell::new("") };
 }
 
 /// Returns whether the invariant is disabled on this thread. It is called only when a violation is
 /// about to be reported.
 pub fn is_rule_disabled(rule: &'static str) -> bool {
-    DISABLED_RULE.get() == rule
+    [rule, EVERY_RULE].contains(&DISABLED_RULE.get())
 }
 
 /// Calls `run` with the invariant `rule` disabled. Self-tests use this to prove that it was this

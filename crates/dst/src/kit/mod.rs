@@ -1,7 +1,5 @@
-//! The parts that every simulator of the engine needs, whatever its application.
-//!
-//! [`crate::Simulation`] is built from them, and so is the simulator of the etcd server. They are
-//! not a stable interface.
+//! The parts of the simulator that know nothing of its world: the network, Raft's safety checkers,
+//! tapes, shrinking and traces. They are not a stable interface.
 
 pub mod debug_parser;
 pub mod disk;

@@ -358,6 +358,7 @@ pub fn simpler(field: &str, value: &str, end_us: u64) -> Vec<String> {
     };
     match field {
         "members" => texts(&[1, 2, 3, 5]),
+        _ if field.ends_with("stem_bytes") => texts(&[0]),
         "groups" => texts(&[1, 2]),
         "clients" => texts(&[1, 2, 3]),
         "turn_us" | "sync_us" | "apply_us" | "write_us" => texts(&[1]),

@@ -314,31 +314,44 @@ impl MessageFaults {
 #[doc(hidden)]
 #[macro_export]
 macro_rules! plan {
-    ($(#[$meta:meta])* pub struct Plan { $($(#[$about:meta])* pub $field:ident: $type:ty,)* }) => {
+    ($(#[$meta:meta])* pub struct Plan { $($(#[$about:meta])* pub $field:ident: $type:ty,)* $(..$base:ident: $base_type:ty)? }) => {
         $(#[$meta])*
-        pub struct Plan { $($(#[$about])* pub $field: $type,)* }
+        pub struct Plan { $($(#[$about])* pub $field: $type,)* $(pub $base: $base_type,)? }
+
+        $(impl std::ops::Deref for Plan {
+            type Target = $base_type;
+            fn deref(&self) -> &$base_type { &self.$base }
+        }
+
+        impl std::ops::DerefMut for Plan {
+            fn deref_mut(&mut self) -> &mut $base_type { &mut self.$base }
+        })?
         impl Plan {
             /// Returns the run's parameters in their recorded form: one `Decision::Plan` for each
             /// field of this struct.
             pub fn decisions(&self) -> Vec<$crate::kit::tape::Decision> {
-                vec![$($crate::kit::tape::Decision::Plan {
+                [$(self.$base.decisions(),)? vec![$($crate::kit::tape::Decision::Plan {
                     field: stringify!($field).to_owned(),
                     value: format!("{:?}", self.$field),
-                },)*]
+                },)*]].concat()
             }
             /// Overwrites the fields for which `tape` has a `plan` line.
-            fn with_fields_of(mut self, tape: &$crate::kit::tape::Tape) -> Result<Plan, String> {
+            pub fn with_fields_of(mut self, tape: &$crate::kit::tape::Tape) -> Result<Plan, String> {
                 for (field, value) in tape.plan_fields() {
                     let wrong = || format!("a plan has no field {field} that could be {value}");
-                    match field {
-                        $(stringify!($field) => {
-                            self.$field =
-                                $crate::kit::debug_parser::Field::read(value).ok_or_else(wrong)?;
-                        })*
-                        _ => return Err(wrong()),
-                    }
+                    self.set_field(field, value).ok_or_else(wrong)?;
                 }
                 Ok(self)
+            }
+
+            /// Sets a field from its text on a tape.
+            pub fn set_field(&mut self, field: &str, value: &str) -> Option<()> {
+                match field {
+                    $(stringify!($field) => {
+                        $crate::kit::debug_parser::Field::read(value).map(|it| self.$field = it)
+                    })*
+                    _ => [$(self.$base.set_field(field, value))?].into_iter().next().flatten(),
+                }
             }
         }
     };

@@ -2,10 +2,11 @@
 
 mod bank;
 
+use crate::job::Job;
 use crate::kit::invariants::Violation;
 use crate::kit::raft;
 use crate::kit::trace::html;
-use crate::runner::parse_seeds;
+use crate::plan::Seed;
 use crate::{Failure, Fault};
 use bank::{Bug, simulation};
 use std::time::Duration;
@@ -114,13 +115,13 @@ fn the_same_seed_gives_the_same_trace() {
 
 #[test]
 fn a_tape_reproduces_its_run() {
-    use crate::kit::seed::Seed;
-    use crate::plan::Plan;
-    let simulation = simulation(Bug::None);
+    use crate::machine::{plan::Plan, run};
     for seed in 3..5 {
-        let plan = Plan::of(&Seed::new(seed), &simulation.spec.shape);
-        let tape = crate::world::run(&simulation.spec, plan, None, false).tape.to_string();
-        let drawn = crate::runner::run_seeds(&simulation.spec, seed..seed + 1).unwrap();
+        let simulation = simulation(Bug::None).seeds(seed..seed + 1);
+        let job = Job { record: true, ..Job::new(Seed::new(seed)) };
+        let plan = Plan::of(&job.seed, &simulation.spec.shape);
+        let tape = run(&simulation.spec, plan, &job).tape.unwrap().to_string();
+        let drawn = simulation.check().unwrap();
         assert_eq!(simulation.replay(&tape).unwrap().trace_hash, drawn.trace_hash);
     }
 }
@@ -175,8 +176,14 @@ fn invalid_tapes_and_ranges_are_rejected() {
         assert_eq!(failure.invariant, "tape");
         assert!(failure.message.contains(message), "{failure}");
     }
-    assert_eq!(parse_seeds("3..9"), Ok(3..9));
-    assert!(["9..3", "7", "a..b"].iter().all(|text| parse_seeds(text).is_err()));
+    assert!(["9..3", "a..b"].iter().all(|text| crate::runner::args::range(text).is_err()));
+}
+
+#[test]
+fn a_tape_of_release_0_2_replays() {
+    let tape = "plan name 1\nplan read_percent 30\nplan faults {PowerLoss: true}\n\
+                act at 2000000 word 5 Act { fault: PowerLoss, member: 41, for_us: 300000 }";
+    assert!(simulation(Bug::None).replay(tape).unwrap().injected(Fault::PowerLoss) > 0);
 }
 
 #[test]

@@ -1,226 +1,252 @@
-//! Connects members, and carries their messages over the simulated network.
+//! Sends messages between members and delivers them to the receiver's core.
 
-use super::{CLUSTER, Event, Phase, World};
-use crate::kit::handshake::shake_hands;
-use crate::kit::invariants::{Checked, Violation, ensure};
+use super::event::{Envelope, Event, Process};
+use super::{SLOTS_MAX, World};
+use crate::application::Application;
+use crate::checkers::invariants::is_corrupted;
+use crate::faults::Fault;
+use crate::kit::raft::Checked;
 use crate::kit::trace::Delivery;
-use crate::{Fault, Machine};
+use crate::{broken, ensure};
 use bytes::BytesMut;
-use quorate_engine::core::action::{Action, StopReason};
+use quorate_engine::core::action::Action;
 use quorate_engine::multiraft::NodeMessage;
-use quorate_engine::transport::Refusal;
-use quorate_engine::types::Incarnation;
-use quorate_engine::{GroupId, NodeId};
+use quorate_engine::types::{GroupId, Message, MessageBody, NodeId};
 use std::rc::Rc;
 
-/// Maximum number of duplicate messages that the `turn-replay` fault holds back for one member
-/// until that member becomes leader.
-const HELD_MAX: usize = 64;
+/// Maximum number of duplicated messages held back for one member until it becomes leader. Beyond
+/// that, a new one replaces an old one.
+const HELD_DUPLICATES_MAX: usize = 64;
 
-/// A message in flight: the original, or a duplicate that a fault created.
-pub struct Frame {
-    from: usize,
-    pub to: usize,
-    incarnation: Incarnation,
-    /// The ID of the receiver's process when the frame was sent. A restart changes the ID.
-    process: u64,
-    stream: u64,
-    /// Whether this is a duplicate from the `late-replay` or `turn-replay` fault. Such a duplicate
-    /// arrives even after its connection has closed.
-    is_late: bool,
-    trace_id: u64,
-    message: Rc<NodeMessage>,
+/// A duplicate of a message, which the network holds back until its receiver becomes leader.
+pub struct HeldDuplicate {
+    envelope: Envelope,
+    what: Rc<NodeMessage>,
+    /// How long after the receiver becomes leader the duplicate arrives.
+    after_us: u64,
 }
 
-impl<M: Machine> World<'_, M> {
-    pub(super) fn send(&mut self, from: usize, peer: NodeId, message: NodeMessage) -> Checked {
-        let to = self.index_of(peer).expect("members send only to other members");
-        if let NodeMessage::Raft(messages) = &message
-            && !self.members[from].is_wiped
-        {
-            messages.iter().try_for_each(|it| self.safety.on_send(self.members[from].node, it))?;
+impl<A: Application> World<A> {
+    pub(super) fn send(&mut self, from: usize, to: NodeId, message: NodeMessage) -> Checked {
+        let node = self.slots[from].node;
+        let cluster = self.slots[from].setup.cluster;
+        let Some(to) = self.index_of(cluster, to) else {
+            return broken!(
+                "strange-address",
+                format!("{node} sent a message to unknown member {to}")
+            );
+        };
+        if let NodeMessage::Raft(messages) = &message {
+            for message in messages {
+                ensure!(
+                    message.from == node && message.to == self.slots[to].node,
+                    "strange-address",
+                    "{node} sent member {to} a message with the wrong sender or receiver: \
+                     {message:?}"
+                );
+                if !self.slots[from].wiped {
+                    self.checkers.safety.on_send(node, message)?;
+                    self.check_raft_message(from, message)?;
+                }
+            }
         }
-        let (kept, is_full) =
-            self.net.filter_frame(self.now_us, from, to, message, &mut self.summary.faults);
-        let is_connected = self.connect(from, to)?;
-        if is_full || !is_connected {
-            self.action_after(200, from, Action::Unreachable { peer });
+        if let NodeMessage::Repair(message) = &message {
+            self.check_repair_message(from, message)?;
+        }
+        let p = self.slots[from].process;
+        let whole = self.report.trace.is_on().then(|| message.clone());
+        let (kept, full) =
+            self.net.filter_frame(self.now_us, from, to, message, &mut self.report.faults);
+        if full {
+            self.deliver_after(200, from, Action::Unreachable { peer: self.slots[to].node });
+        }
+        if let Some(lost) = whole.and_then(|whole| without(whole, kept.as_ref())) {
+            self.trace_lost(from, to, &Rc::new(lost), Delivery::Filtered);
         }
         let Some(message) = kept else { return Ok(()) };
-        // Encode and decode the message, so that the receiver gets only what the wire format
-        // preserves.
-        let mut bytes = BytesMut::new();
-        message.encode(&mut bytes);
-        self.trace.bytes(&bytes);
-        let message = Rc::new(NodeMessage::decode(&bytes.freeze()).expect("a message decodes"));
-        if !is_connected {
-            self.trace_lost(from, to, &message, Delivery::Unconnected);
+        let what = Rc::new(message);
+        if !self.connect(from, to)? {
+            self.trace_lost(from, to, &what, Delivery::Unconnected);
+            self.deliver_after(200, from, Action::Unreachable { peer: self.slots[to].node });
             return Ok(());
         }
-        let flights = self.net.send(self.now_us, from, to, &message, &mut self.summary.faults);
+        let receiver = self.slots[to].process;
+        let sender = (self.slots[from].incarnation, self.slots[from].wiped);
+        let flights = self.net.send(self.now_us, from, to, &what, &mut self.report.faults);
+        // Check that the message survives encoding and decoding.
+        let mut bytes = BytesMut::with_capacity(256);
+        what.encode(&mut bytes);
+        if is_corrupted("codec")
+            && let Some(last) = bytes.last_mut()
+        {
+            *last ^= 1;
+        }
+        let bytes = bytes.freeze();
+        self.report.trace.bytes(&bytes);
+        match NodeMessage::decode(&bytes) {
+            Ok(decoded) if decoded == *what => {}
+            other => {
+                return broken!("codec", format!("{what:?} was encoded, but decoded as {other:?}"));
+            }
+        }
         if flights.iter().all(|flight| flight.copy.is_some()) {
             let fault = self.net.active_fault(from, to).unwrap_or(Fault::Drop);
-            self.trace_lost(from, to, &message, Delivery::Lost(fault.name()));
+            self.trace_lost(from, to, &what, Delivery::Lost(fault.name()));
         }
         for flight in flights {
-            let (copy, at_us) = (flight.copy.map(Fault::name), flight.arrives_us);
-            let frame = Frame {
-                from,
-                to,
-                incarnation: self.members[from].incarnation,
-                process: self.members[to].process,
-                stream: flight.stream,
-                is_late: matches!(flight.copy, Some(Fault::LateReplay | Fault::TurnReplay)),
-                trace_id: self.trace.sent(self.now_us, (from, to), &message, copy, at_us),
-                message: message.clone(),
-            };
-            let held = &mut self.members[to].held;
-            if flight.copy != Some(Fault::TurnReplay) {
-                self.after(at_us - self.now_us, Event::Arrive(frame));
-            } else if held.len() < HELD_MAX {
-                held.push((at_us - self.now_us, frame));
+            let what = what.clone();
+            let (copy, stream, at) = (flight.copy, flight.stream, flight.arrives_us);
+            let trace_id =
+                self.report.trace.sent(self.now_us, (from, to), &what, copy.map(Fault::name), at);
+            let envelope =
+                Envelope { from, to, receiver, copy, trace_id, stream, sender, sent_by: p };
+            if copy == Some(Fault::TurnReplay) {
+                self.keep(HeldDuplicate { envelope, what, after_us: at - self.now_us });
+            } else {
+                self.at(at, Event::Arrive { envelope, what });
             }
         }
         Ok(())
     }
 
-    fn trace_lost(&mut self, from: usize, to: usize, message: &Rc<NodeMessage>, fate: Delivery) {
-        let trace_id = self.trace.sent(self.now_us, (from, to), message, None, self.now_us);
-        self.trace.record_delivery(trace_id, self.now_us, fate);
+    fn keep(&mut self, copy: HeldDuplicate) {
+        let kept = self.chaos.kept.entry(copy.envelope.to).or_default();
+        if kept.len() < HELD_DUPLICATES_MAX {
+            return kept.push(copy);
+        }
+        // The list is full. Replace a random duplicate instead of the oldest, so that some very old
+        // ones remain.
+        let at = (copy.after_us % HELD_DUPLICATES_MAX as u64) as usize;
+        let gone = std::mem::replace(&mut kept[at], copy);
+        self.report.trace.record_delivery(
+            gone.envelope.trace_id,
+            self.now_us,
+            Delivery::Lost(Fault::TurnReplay.name()),
+        );
     }
 
-    /// Schedules the arrival of the duplicate messages of `group` that the `turn-replay` fault held
-    /// back for member `m`. Called when `m` has become the group's leader.
-    pub(super) fn release_held(&mut self, m: usize, group: GroupId) {
-        let is_about = |(_, frame): &mut (u64, Frame)| match &*frame.message {
+    /// Delivers the held-back duplicates of `group`'s messages to member `m`, which has just become
+    /// that group's leader.
+    pub(super) fn replay_held_copies(&mut self, m: usize, group: GroupId) {
+        let Some(kept) = self.chaos.kept.get_mut(&m) else { return };
+        let is_about = |copy: &HeldDuplicate| match &*copy.what {
             NodeMessage::Raft(messages) => messages.iter().any(|message| message.group == group),
             _ => false,
         };
-        let released: Vec<_> = self.members[m].held.extract_if(.., is_about).collect();
-        for (delay_us, frame) in released {
-            self.after(delay_us, Event::Arrive(frame));
+        let (now, later) = std::mem::take(kept).into_iter().partition(is_about);
+        *kept = later;
+        for HeldDuplicate { envelope, what, after_us } in now {
+            self.after(after_us, Event::Arrive { envelope, what });
         }
     }
 
-    pub(super) fn arrive(&mut self, frame: Frame) -> Checked {
-        let Frame { from, to, incarnation, is_late, .. } = frame;
-        let member = &self.members[to];
-        let fate = match self.net.arrives(from, to, frame.stream) {
-            _ if member.live.is_none() => Delivery::Down,
-            Err(fault) if !is_late || !self.net.open(from, to) => Delivery::Lost(fault.name()),
-            // Once the faults have ended, drop the duplicate messages that the `late-replay` or
-            // `turn-replay` fault has delayed. Such an old message could make a former leader look
-            // alive.
-            _ if is_late && self.phase != Phase::Faults => Delivery::Reset,
-            _ if (!is_late || member.is_wiped) && frame.process != member.process => {
-                Delivery::Reset
-            }
-            _ => Delivery::Arrived,
+    /// Records in the trace a frame that was never sent.
+    fn trace_lost(&mut self, from: usize, to: usize, what: &Rc<NodeMessage>, fate: Delivery) {
+        let trace_id = self.report.trace.sent(self.now_us, (from, to), what, None, self.now_us);
+        self.report.trace.record_delivery(trace_id, self.now_us, fate);
+    }
+
+    /// Returns whether a delayed duplicate of a message would look like a sign of life from a
+    /// leader that is down, deposed or stalled on its disk. Followers that keep getting such
+    /// duplicates believe that the leader is alive, and elect no other.
+    fn is_from_stale_leader(&self, from: usize, sent_by: Process, what: &NodeMessage) -> bool {
+        let slot = &self.slots[from];
+        let Some(live) = slot.live.as_ref().filter(|_| slot.process == sent_by) else {
+            return true;
         };
-        self.trace.record_delivery(frame.trace_id, self.now_us, fate);
-        let Some(live) = member.live.as_ref().filter(|_| fate == Delivery::Arrived) else {
+        // If the sender has several groups, any message from it can look like a sign of life from a
+        // leader. The receiver counts every message as a heartbeat for the quiescent groups that
+        // the sender leads.
+        if live.group_ids().len() > 1 {
+            return true;
+        }
+        let NodeMessage::Raft(messages) = what else { return false };
+        messages.iter().any(|message| {
+            matches!(message.body, MessageBody::Append { .. } | MessageBody::Heartbeat { .. })
+                || live.raft_state(message.group).is_some_and(|now| message.term < now.term)
+        })
+    }
+
+    pub(super) fn arrive(&mut self, envelope: Envelope, what: &Rc<NodeMessage>) -> Checked {
+        let Envelope { from, to, receiver, copy, trace_id, stream, sender, sent_by } = envelope;
+        self.report.trace.word((from * SLOTS_MAX + to) as u64);
+        let slot = &self.slots[to];
+        if slot.live.is_none() {
+            self.report.trace.record_delivery(trace_id, self.now_us, Delivery::Down);
+            if self.net.vanished(self.now_us, to) {
+                self.report.faults.mattered(Fault::HalfOpen);
+            }
+            return self.deliver_to_foreign(to, what);
+        }
+        let is_late = copy.is_some_and(Fault::is_late_copy);
+        // A delayed duplicate arrives even if its connection was reset.
+        if let Err(why) = self.net.arrives(from, to, stream)
+            && (!is_late || !self.net.open(from, to))
+        {
+            self.report.faults.mattered(why);
+            self.report.trace.record_delivery(trace_id, self.now_us, Delivery::Lost(why.name()));
             return Ok(());
-        };
-        if let NodeMessage::Raft(messages) = &*frame.message {
-            let log_end = |group| live.engine.core.status(group).map(|it| (it.last_term, it.last));
-            self.safety.votes.on_frame(member.node, messages, log_end);
         }
-        let message = Rc::unwrap_or_clone(frame.message);
-        self.act(to, Action::Frame { from: self.members[from].node, incarnation, message })
-    }
-
-    pub(super) fn disconnect(&mut self, m: usize, peer: NodeId) {
-        if let Some(other) = self.index_of(peer) {
-            self.net.disconnect(m, other);
-        }
-    }
-
-    /// Returns whether `from` is connected to `to`, after attempting a handshake if necessary.
-    pub(super) fn connect(&mut self, from: usize, to: usize) -> Result<bool, Violation> {
-        let processes = (self.members[from].process, self.members[to].process);
-        if self.members[to].live.is_some() && self.net.connected(from, to, processes) {
-            return Ok(true);
-        }
-        let is_open = from != to && self.net.open(from, to) && self.net.open(to, from);
-        if !is_open || !self.net.may_dial(self.now_us, from, to, self.plan.tick_us) {
-            return Ok(false);
-        }
-        self.meet_foreign(from, to)?;
-        let [a, b] = self.members.get_disjoint_mut([from, to]).expect("two different members");
-        let is_wiped = a.is_wiped || b.is_wiped;
-        let (Some(a), Some(b)) = (&mut a.live, b.live.as_mut().filter(|it| it.parked.is_none()))
-        else {
-            return Ok(false);
-        };
-        let roots = [a.engine.core.root().clone(), b.engine.core.root().clone()];
-        for (live, own, other) in [(&mut *a, &roots[0], &roots[1]), (b, &roots[1], &roots[0])] {
-            // A member that is still joining does not have the current membership yet, so it learns
-            // the members from its peer's cluster state.
-            let row = own.members.get(&live.endpoint.identity.node);
-            if row.is_none_or(|row| row.incarnation.is_none()) {
-                live.endpoint.learn_members(other);
-            }
-        }
-        let refusals = shake_hands(&mut a.endpoint, &mut b.endpoint);
-        if refusals != (None, None) {
-            self.refused(to, from, refusals.0)?;
-            self.refused(from, to, refusals.1)?;
-            return Ok(false);
-        }
-        ensure!(!is_wiped, "wiped-accepted", "members {from} and {to} connect, but one was wiped");
-        self.net.connect(from, to, processes);
-        for (m, other) in [(from, to), (to, from)] {
-            let (peer, version) = (self.members[other].node, self.live(other).endpoint.supported);
-            self.action_after(1, m, Action::PeerSupports { peer, version });
-            self.action_after(1, m, Action::PeerUp { peer });
-        }
-        Ok(true)
-    }
-
-    /// Handles the result of a handshake, in which member `by` may have refused member `m`. Checks
-    /// that a refusal was justified. If the reason is that `m` was removed or wiped, reports that
-    /// to `m`.
-    fn refused(&mut self, m: usize, by: usize, refusal: Option<Refusal>) -> Checked {
-        let (node, peer) = (self.members[m].node, self.members[by].node);
-        let is_wiped = self.members[m].is_wiped;
-        match refusal {
-            // `UnknownMember` is legitimate: member `by` may not have applied the entry that adds
-            // member `m` yet.
-            None | Some(Refusal::UnknownMember { .. }) => {}
-            Some(Refusal::RemovedMember { .. }) if self.operator.root.removed.contains(&node) => {
-                let agreed = self.live(m).endpoint.book.refused_by(node, peer);
-                self.action_after(1, m, Action::RemovalReported { by: peer, agreed });
-            }
-            Some(Refusal::IncarnationMismatch { .. }) if is_wiped => {
-                if self.live(m).endpoint.book.refused_by(node, peer) {
-                    self.stops_itself(m, StopReason::IncarnationRefused)?;
-                }
-            }
-            Some(refusal) => ensure!(
-                is_wiped || self.members[by].is_wiped,
-                "handshake-refused",
-                "member {by} refuses member {m}: {refusal}"
-            ),
-        }
-        Ok(())
-    }
-
-    /// Checks that member `m` and a member of another cluster refuse each other's handshake. Does
-    /// nothing unless such a foreign member is listening at the address of member `at`.
-    pub(super) fn meet_foreign(&mut self, m: usize, at: usize) -> Checked {
-        let [member, other] =
-            self.members.get_disjoint_mut([m, at]).expect("two different members");
-        let (Some(live), Some(foreign)) = (&mut member.live, &mut other.foreign) else {
+        // Drop the message if the receiver has restarted since it was sent. A delayed duplicate
+        // survives a restart, but not a wipe of the receiver's disk, because no peer would connect
+        // to a wiped member.
+        if (!is_late || slot.wiped) && receiver != slot.process {
+            self.report.trace.record_delivery(trace_id, self.now_us, Delivery::Reset);
             return Ok(());
+        }
+        // While liveness is being checked, drop delayed duplicates that would make a dead leader
+        // look alive. The cluster cannot guarantee progress as long as they arrive.
+        if is_late
+            && (self.service.phase.is_some() || !self.chaos.is_on)
+            && self.is_from_stale_leader(from, sent_by, what)
+        {
+            self.report.trace.record_delivery(trace_id, self.now_us, Delivery::Reset);
+            return Ok(());
+        }
+        if let Some(fault) = copy {
+            self.report.faults.mattered(fault);
+        }
+        if sender.1 {
+            return broken!(
+                "wiped-heard",
+                format!("member {from} was wiped, but member {to} accepted its message"),
+            );
+        }
+        self.report.trace.record_delivery(trace_id, self.now_us, Delivery::Arrived);
+        if !self.is_understood(to, what)? {
+            return Ok(());
+        }
+        if let NodeMessage::Raft(messages) = &**what {
+            self.record_vote_requests(to, messages);
+        }
+        let action = Action::Frame {
+            from: self.slots[from].node,
+            incarnation: sender.0,
+            message: (**what).clone(),
         };
-        let (ours, theirs) = (CLUSTER, foreign.identity.cluster);
-        let mismatch = |local, remote| Some(Refusal::ClusterIdMismatch { local, remote });
-        let refusals = shake_hands(&mut live.endpoint, foreign);
-        ensure!(
-            refusals == (mismatch(ours, theirs), mismatch(theirs, ours)),
-            "foreign-heard",
-            "member {m} meets a member of cluster {theirs}, with the refusals {refusals:?}"
-        );
-        Ok(())
+        self.act(to, action)
+    }
+}
+
+impl<A: Application> World<A> {
+    /// Passes the vote requests in a frame to the safety checker, together with the last term and
+    /// index of the receiver's log.
+    fn record_vote_requests(&mut self, to: usize, messages: &[Message]) {
+        let slot = &self.slots[to];
+        let Some(live) = slot.live.as_ref().filter(|_| !slot.wiped) else { return };
+        let log_end = |group| live.status(group).map(|status| (status.last_term, status.last));
+        self.checkers.safety.votes.on_frame(slot.node, messages, log_end);
+    }
+}
+
+/// Returns the part of the frame `whole` that is not in `kept`, or `None` if nothing was dropped.
+fn without(whole: NodeMessage, kept: Option<&NodeMessage>) -> Option<NodeMessage> {
+    match (whole, kept) {
+        (NodeMessage::Raft(all), Some(NodeMessage::Raft(kept))) => {
+            let lost: Vec<_> = all.into_iter().filter(|m| !kept.contains(m)).collect();
+            (!lost.is_empty()).then_some(NodeMessage::Raft(lost))
+        }
+        (whole, None) => Some(whole),
+        _ => None,
     }
 }

@@ -1,298 +1,391 @@
-//! The simulation's event loop, which runs all members of the cluster from one event queue and one
-//! virtual clock.
+//! The event loop of the simulation: one event queue, one clock, and whole members.
 //!
 //! Everything that takes time in production is a separate event here: a message's arrival, a WAL
-//! write, its sync, an apply job, and each step of a checkpoint or snapshot. The clock advances
-//! only between events, and is the only source of time.
+//! write, its sync, an apply job, and each step of a checkpoint, compaction or snapshot. A member
+//! can crash between any two events, and may then lose whatever it had not synced. The clock
+//! advances only between events, and is the only source of time.
 
-mod clients;
-mod final_checks;
-mod member;
+pub mod calls;
+pub mod client;
+pub mod clock;
+mod crash_points;
+mod decisions;
+mod early_checks;
+mod effects;
+mod event;
+mod idle_checks;
+pub mod inject;
+mod lifecycle;
+pub mod limits;
+pub mod live_member;
 mod messages;
-mod nemesis;
-mod operator;
-mod responses;
-mod tracing;
-mod workers;
+pub mod self_test;
+pub mod slot;
+mod tracing_hooks;
 
-use crate::checkers::reference::Reference;
+pub mod workers;
+
+pub use crate::kit::net::SLOTS_MAX;
+pub use event::{Event, Process};
+pub use lifecycle::UPKEEP_US;
+pub use messages::HeldDuplicate;
+
+pub use slot::{Condition, Gone, Slot};
+
+use crate::application::{Application, Stage};
+use crate::broken;
+use crate::checkers::early::EarlyCheckers;
+use crate::checkers::grace_periods::GracePeriods;
+use crate::checkers::invariants::is_corrupted;
+use crate::coverage::Coverage;
+use crate::faults::crash_points::EffectPairCounts;
+use crate::faults::{Counters, Fault};
+use crate::job::{Job, Outcome};
 use crate::kit::event_queue::EventQueue;
-use crate::kit::invariants::{Checked, Violation, catch_panic};
+use crate::kit::invariants::catch_panic;
 use crate::kit::net::Net;
-use crate::kit::raft::Safety;
+use crate::kit::raft::{Checked, Safety, Violation};
 use crate::kit::seed;
-use crate::kit::tape::{Decision, MessageFaults, Script, Tape};
-use crate::kit::trace::{Renderings, Trace};
-use crate::plan::{Act, Plan};
-use crate::spec::Spec;
-use crate::{Fault, Machine, Summary};
-use clients::{ClientEvent, Clients};
-use member::Member;
-use messages::Frame;
-use operator::Operator;
-use quorate_engine::GroupId;
-use quorate_engine::core::action::Action;
-use quorate_engine::types::ClusterId;
+use crate::kit::tape::{MessageFaults, Script};
+use crate::kit::trace::Trace;
+use crate::plan::Plan;
+use crate::world::event::NEMESIS_CODE;
+use crate::world::live_member::CLUSTER;
+use calls::Calls;
+use decisions::Decisions;
+use inject::{Chaos, LivenessCheck};
+use live_member::Work;
+use quorate_engine::core::action::{Action, StopReason};
+use quorate_engine::types::{ClusterId, NodeId};
 use quorate_raft::types::prng::Prng;
-use quorate_storage::btree::Store;
-use std::collections::{BTreeMap, BTreeSet};
-use workers::Worker;
+use std::collections::BTreeMap;
+use std::rc::Rc;
 
-/// The ID of the simulated cluster.
-const CLUSTER: ClusterId = ClusterId(0xc1);
+/// One cluster with its network, clients, faults and checkers. Each field's type is defined next to
+/// the code that uses it.
+pub struct World<A: Application> {
+    pub app: A,
+    pub cluster: ClusterId,
+    pub plan: Rc<Plan>,
+    pub now_us: u64,
+    queue: EventQueue<Event<A>>,
+    pub slots: Vec<Slot<A>>,
+    pub processes: Process,
+    pub net: Net<Fault>,
+    pub clients: Vec<A::Client>,
+    pub calls: Calls,
 
-/// An event that one process of a member handles.
-enum Input<M: Machine> {
-    Tick,
-    Action(Box<Action<M>>),
-    EndIteration,
-    Work(Worker),
-    /// A client's request arrives at the member. The number is the request's unique ID.
-    Request(u64),
+    pub chaos: Chaos<A>,
+    pub service: LivenessCheck,
+    pub checkers: Checkers,
+    pub decisions: Decisions,
+    pub report: Report,
 }
 
-enum Event<M: Machine> {
-    /// An input for the process with ID `process` of member `m`. The input is dropped if that
-    /// process is no longer running when the input is due.
-    Input {
-        m: usize,
-        process: u64,
-        input: Input<M>,
-    },
-    Arrive(Frame),
-    Client(ClientEvent),
-    Inject {
-        word: u64,
-        act: Act,
-    },
-    HealLinks,
-    Resume {
-        m: usize,
-    },
-    Start {
-        m: usize,
-    },
+/// The state of all checkers that follow a run.
+pub struct Checkers {
+    pub safety: Safety,
+    pub early: EarlyCheckers,
+    grace_periods: GracePeriods,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
-    Faults,
-    /// The second phase, after the faults have ended. It lasts until every group has acknowledged a
-    /// client's command.
-    Service,
-    /// The last phase, in which all data is read back after a power failure. Clients begin no more
-    /// calls.
-    ReadBack,
+/// The trace, coverage and statistics that a run reports at its end.
+pub struct Report {
+    pub faults: Counters,
+    pub trace: Trace,
+    pub coverage: Coverage,
+    pub effects: EffectPairCounts,
+    pub restarts: u64,
+    pub snapshots: u64,
+    /// The application's own counts.
+    pub counts: BTreeMap<&'static str, u64>,
 }
 
-/// One cluster with its network, clients, faults and checkers.
-struct World<'a, M: Machine> {
-    spec: &'a Spec<M>,
-    plan: Plan,
-    phase: Phase,
-    now_us: u64,
-    queue: EventQueue<Event<M>>,
-    /// The generator of random latencies. It is reseeded from the virtual time at each event, so
-    /// that removing one fault or call from a recorded run changes little else in that run.
-    noise: Prng,
-    noise_key: u64,
-    members: Vec<Member<M>>,
-    /// Number of member processes started so far. Each start takes the next number as its process
-    /// ID.
-    processes: u64,
-    net: Net<Fault>,
-    clients: Clients<M>,
-    operator: Operator,
-    safety: Safety,
-    references: BTreeMap<GroupId, Reference<'a, M>>,
-    reference_store: Store,
-    /// The replicas, as (member, group), that have been read and checked since the power failure at
-    /// the end of the run.
-    read_back: BTreeSet<(usize, GroupId)>,
-    /// The fault injections and client calls so far, recorded so that the run can be replayed.
-    decisions: Vec<Decision>,
-    trace: Trace,
-    summary: Summary,
+impl Report {
+    pub fn count(&mut self, what: &'static str, more: u64) {
+        *self.counts.entry(what).or_default() += more;
+    }
 }
 
-/// The result of one run.
-pub struct Outcome {
-    pub plan: Plan,
-    pub violation: Option<Violation>,
-    pub end_us: u64,
-    pub tape: Tape,
-    pub summary: Summary,
-    /// The event log as text, if the run was traced.
-    pub lines: Vec<String>,
-    pub renderings: Renderings,
-}
-
-/// Performs one run with the parameters in `plan`. The faults and client calls are replayed from
-/// `tape` if it is given, and otherwise drawn from the seed.
-pub fn run<M: Machine>(
-    spec: &Spec<M>,
-    plan: Plan,
-    tape: Option<&Tape>,
-    is_traced: bool,
-) -> Outcome {
-    let mut world = World::new(spec, plan, tape.map(Script::new), is_traced);
-    let violation = match catch_panic(|| world.run()) {
-        Ok(result) => result.err(),
-        Err(detail) => Some(Violation { rule: "panic", detail }),
-    };
-    // If the run panicked, the members may be in an inconsistent state, so `final_state` may panic
-    // too.
-    let last = is_traced.then(|| catch_panic(|| world.final_state()).ok()).flatten();
-    let describer = tracing::describer::<M>();
-    let (lines, renderings) =
-        world.trace.take_event_log(world.now_us, last.unwrap_or_default(), describer);
-    let recorded = || {
-        Tape([world.plan.decisions(), world.decisions, world.net.take_message_faults()].concat())
-    };
-    let tape = tape.cloned().unwrap_or_else(recorded);
-    let summary = Summary {
-        runs: 1,
-        trace_hash: world.trace.hash(),
-        virtual_ms: world.now_us / 1000,
-        elections: world.safety.elections,
-        ..world.summary
-    };
-    Outcome { plan: world.plan, violation, end_us: world.now_us, tape, summary, lines, renderings }
-}
-
-impl<'a, M: Machine> World<'a, M> {
-    fn new(spec: &'a Spec<M>, plan: Plan, script: Option<Script<Act>>, is_traced: bool) -> Self {
-        let members: Vec<Member<M>> =
-            (0..plan.members).map(|m| Member::initial(&plan, m)).collect();
-        let nodes: Vec<_> = members.iter().map(|member| member.node).collect();
-        let fates = MessageFaults::new(script.as_ref(), true);
-        let mut queue = EventQueue::default();
-        let acts = script.as_ref().map_or_else(|| plan.acts(), |it| it.acts.clone().into());
-        for (at_us, word, act) in acts.into_iter().filter(|act| act.0 < plan.chaos_us) {
-            queue.push(at_us, 0, Event::Inject { word, act });
-        }
+impl<A: Application> World<A> {
+    /// Creates a world with the plan's initial members, which are not started yet.
+    pub fn new(app: A, clients: Vec<A::Client>, plan: Plan, job: &Job) -> Self {
+        let plan = Rc::new(plan);
+        let script = job.tape.as_ref().map(|tape| Script::new(tape));
+        let slots = (0..plan.members).map(|m| Slot::of_initial_member(&plan, m)).collect();
+        let initial_members: Vec<NodeId> = (0..plan.members).map(slot::initial_member_id).collect();
         World {
-            spec,
-            phase: Phase::Faults,
+            app,
+            cluster: CLUSTER,
             now_us: 0,
-            queue,
-            noise: plan.name.stream("noise"),
-            noise_key: plan.name.key("noise"),
-            members,
+            queue: EventQueue::default(),
+            slots,
             processes: 0,
-            net: Net::new(&plan.name, plan.delay, |fault| plan.is_on(fault), fates, |_| None),
-            clients: Clients::new(&plan, script.map(|script| script.calls)),
-            operator: Operator::default(),
-            safety: Safety::new(plan.groups, &nodes),
-            references: BTreeMap::new(),
-            reference_store: Store::in_memory(),
-            read_back: BTreeSet::new(),
-            decisions: Vec::new(),
-            trace: Trace::new(is_traced),
-            summary: Summary::default(),
+            net: Net::new(
+                &plan.name,
+                plan.delay,
+                |fault| plan.on(fault),
+                MessageFaults::new(script.as_ref(), job.record),
+                A::group_of_message,
+            ),
+            clients,
+            calls: Calls::default(),
+            chaos: Chaos::new(&plan),
+            service: LivenessCheck::default(),
+            checkers: Checkers {
+                safety: Safety::new(plan.groups, &initial_members),
+                early: EarlyCheckers::default(),
+                grace_periods: GracePeriods::new(plan.deleted_grace_us(), plan.drift_ppm()),
+            },
+            decisions: Decisions {
+                script,
+                kept: job.record.then(Vec::new),
+                point: job.seed.point,
+                latency_rng: plan.stream("noise"),
+                latency_key: plan.name.key("noise"),
+            },
+            report: Report {
+                faults: Counters::default(),
+                trace: Trace::new(job.verbose),
+                coverage: Coverage::default(),
+                effects: EffectPairCounts::new(job.places),
+                restarts: 0,
+                snapshots: 0,
+                counts: BTreeMap::new(),
+            },
             plan,
         }
     }
 
-    fn run(&mut self) -> Checked {
-        for group in (1..=self.plan.groups).map(GroupId) {
-            self.add_reference(group)?;
-        }
-        for m in 0..self.members.len() {
-            self.start(m)?;
-        }
-        self.operator.root = self.live(0).engine.core.root().clone();
-        self.wake_clients();
-        self.run_until(self.plan.chaos_us, |_| false)?;
-        self.final_checks()
+    /// Runs the seed to its end.
+    pub fn play(mut self) -> Outcome {
+        self.plan.enable_buggify();
+        let end = catch_panic(|| self.run()).unwrap_or_else(|message| broken!("panic", message));
+        self.plan.finish_buggify(&mut self.report.faults);
+        self.trace_active_faults();
+        // After a panic, reading the final state may panic again.
+        let last = catch_panic(|| self.last()).unwrap_or_default();
+        let (lines, renderings) = self.report.trace.take_event_log(self.now_us, last, A::DESCRIBER);
+        let tape = self.take_tape();
+        let Report { faults, trace, coverage, effects, restarts, snapshots, counts } = self.report;
+        let mut outcome = Outcome {
+            tape,
+            pairs: effects.pairs.into_iter().collect(),
+            places: effects.places.unwrap_or_default(),
+            point_reached: self.decisions.point.is_none(),
+            states: coverage.states,
+            probes: coverage.probes,
+            trace: trace.hash(),
+            events: trace.events(),
+            virtual_us: self.now_us,
+            acked: self.calls.acked,
+            elections: self.checkers.safety.elections,
+            violation: end.err(),
+            restarts,
+            snapshots,
+            counts,
+            faults,
+            lines,
+            renderings,
+        };
+        self.app.finish(&mut outcome);
+        outcome
     }
 
-    fn add_reference(&mut self, group: GroupId) -> Checked {
-        let reference = Reference::new(self.spec, group, self.reference_store.clone())?;
-        self.references.insert(group, reference);
+    pub fn at(&mut self, at_us: u64, event: Event<A>) {
+        if let Event::Work { m, work, .. } = &event
+            && *work != Work::Turn
+        {
+            self.report.trace.work_begins(self.now_us, *m, work.name());
+        }
+        self.queue.push(at_us.max(self.now_us), event.rank(), event);
+    }
+    pub fn after(&mut self, delay_us: u64, event: Event<A>) {
+        self.at(self.now_us + delay_us, event);
+    }
+    /// Delivers `action` to the member's core after `delay_us`, if the same process is still
+    /// running.
+    pub fn deliver_after(&mut self, delay_us: u64, m: usize, action: Action<A::Machine>) {
+        let p = self.slots[m].process;
+        self.after(delay_us, Event::Tell { m, p, action: Box::new(action) });
+    }
+    pub fn note(&mut self, line: impl FnOnce() -> String) {
+        self.report.trace.note(self.now_us, line);
+    }
+
+    /// Starts all members and clients.
+    pub fn begin(&mut self) -> Checked {
+        A::at(self, Stage::BeforeStart)?;
+        for m in 0..self.plan.members {
+            self.maybe_crash_at_creation(m);
+            self.boot(m)?;
+        }
+        // An injected power failure may have interrupted any start, so wait until at least one
+        // member is running.
+        while self.up().is_empty() {
+            self.next_event()?;
+        }
+        let first = self.up()[0];
+        self.chaos.roster.root = self.live(first).root();
+        for c in 0..self.clients.len() {
+            let think = A::pause_us(self, c, 0);
+            self.schedule_call(c, think);
+        }
+        A::at(self, Stage::Started)?;
+        if self.plan.on(Fault::MoveGroup) {
+            self.place_first();
+        }
         Ok(())
     }
 
-    fn groups(&self) -> Vec<GroupId> {
-        self.references.keys().copied().collect()
+    fn run(&mut self) -> Checked {
+        self.begin()?;
+        assert!(!is_corrupted("panic"), "deliberate panic for the self-test");
+        // Delay the first fault by three election timeouts. That usually, but not always, gives the
+        // members time to learn each other's incarnations (data directory IDs).
+        self.chaos.nemesis.reseed_for_next();
+        let gap = self.chaos.nemesis.gap_us(&self.plan);
+        self.schedule_act(self.plan.election_us() * 3 + gap);
+        self.chaos.is_on = true;
+        self.start_upgrades();
+        let mut end_us = self.plan.chaos_us;
+        while self.now_us < end_us.min(self.chaos.ends_us) {
+            // A requested crash shortens the fault phase. End it at exactly that time, because the
+            // time of the next event can differ in a replay.
+            let early_end_us = self.chaos.ends_us;
+            if !self.run_to(end_us.min(early_end_us), |w| w.chaos.ends_us < early_end_us)? {
+                // Time during which all members were frozen does not count toward the fault phase.
+                end_us += std::mem::take(&mut self.chaos.frozen_us);
+            }
+        }
+        if self.service.phase.is_none() && self.now_us < self.chaos.ends_us {
+            self.crash_rarely_at_the_end();
+            let end_us = self.now_us + self.plan.election_us() * 2;
+            self.run_to(end_us, |w| w.service.phase.is_some())?;
+        }
+        self.chaos.is_on = false;
+        self.force_new_cluster()?;
+        self.run_final_checks()
     }
 
-    fn after(&mut self, delay_us: u64, event: Event<M>) {
-        self.queue.push(self.now_us + delay_us, 1, event);
+    /// Runs events until `end_us`.
+    pub fn run_until(&mut self, end_us: u64) -> Checked {
+        while self.queue.next_us().is_some_and(|at_us| at_us <= end_us) {
+            self.next_event()?;
+        }
+        self.now_us = self.now_us.max(end_us);
+        self.reseed_latency_rng();
+        Ok(())
     }
 
-    /// Schedules an input for the process that member `m` runs now.
-    fn input_after(&mut self, delay_us: u64, m: usize, input: Input<M>) {
-        let process = self.members[m].process;
-        self.after(delay_us, Event::Input { m, process, input });
+    /// Reseeds the random generator for latencies (`latency_rng`) from the current time. Call it
+    /// before code that runs between events.
+    ///
+    /// Without this, the latencies that such code draws would depend on which event ran last. That
+    /// event can differ between a recorded run and its replay, because the replay omits the nemesis
+    /// events that injected no fault.
+    fn reseed_latency_rng(&mut self) {
+        self.decisions.latency_rng =
+            Prng::new(seed::at(seed::at(self.decisions.latency_key, self.now_us), u64::MAX));
     }
 
-    fn action_after(&mut self, delay_us: u64, m: usize, action: Action<M>) {
-        self.input_after(delay_us, m, Input::Action(Box::new(action)));
-    }
-
-    fn note(&mut self, line: impl FnOnce() -> String) {
-        self.trace.note(self.now_us, line);
-    }
-
-    /// Runs events until `is_done` returns true. Returns false if `end_us` comes first.
-    fn run_until(
+    /// Runs events until `done` returns true. Returns false if `end_us` comes first.
+    pub fn run_to(
         &mut self,
         end_us: u64,
-        is_done: impl Fn(&Self) -> bool,
+        mut done: impl FnMut(&World<A>) -> bool,
     ) -> Result<bool, Violation> {
-        while !is_done(self) {
+        while !done(self) {
             if self.queue.next_us().is_none_or(|at_us| at_us > end_us) {
                 self.now_us = self.now_us.max(end_us);
-                return Ok(false);
+                self.reseed_latency_rng();
+                return Ok(done(self));
             }
-            let (at_us, event) = self.queue.pop().expect("an event is due");
-            self.now_us = at_us;
-            let handled = self.handle(event);
-            self.trace_faults();
-            handled?;
+            self.next_event()?;
         }
+        self.reseed_latency_rng();
         Ok(true)
     }
 
-    fn handle(&mut self, event: Event<M>) -> Checked {
-        let (kind, m) = match &event {
-            Event::Input { m, .. } => (1, Some(*m)),
-            Event::Arrive(frame) => (2, Some(frame.to)),
-            Event::Client(_) => (3, None),
-            _ => (4, None),
+    fn next_event(&mut self) -> Checked {
+        let Some((at_us, event)) = self.queue.pop() else { return Ok(()) };
+        self.now_us = self.now_us.max(at_us);
+        let (kind, target) = event.code_and_process();
+        if let Some((m, p)) = target {
+            let slot = &self.slots[m];
+            if slot.process != p || slot.live.is_none() {
+                return Ok(());
+            }
+        }
+        let event = match event.member() {
+            Some(m) => match self.park(m, event) {
+                Some(event) => event,
+                None => return Ok(()),
+            },
+            None => event,
         };
-        if let Some(parked) = m.and_then(|m| self.members[m].live.as_mut()?.parked.as_mut()) {
-            parked.push(event);
-            return Ok(());
+        // Leave nemesis events out of the trace here. `run_nemesis` adds such an event itself, and
+        // only if the event injects a fault.
+        if kind != NEMESIS_CODE {
+            self.report.trace.event(self.now_us, kind);
         }
-        let place = m.map_or(0, |m| m as u64 + 1) << 8 | kind;
-        self.trace.event(self.now_us, place);
-        self.noise = Prng::new(seed::at(seed::at(self.noise_key, self.now_us), place));
-        match event {
-            Event::Input { m, process, input } if self.members[m].is_running(process) => {
-                self.input(m, input)
-            }
-            Event::Input { .. } => Ok(()),
-            Event::Arrive(frame) => self.arrive(frame),
-            Event::Client(event) => self.client_event(event),
-            Event::Inject { word, act } => self.inject(word, act),
-            Event::HealLinks => {
-                self.net.heal();
-                Ok(())
-            }
-            Event::Resume { m } => self.resume(m),
-            Event::Start { m } => self.start(m),
-        }
+        // Seed the latency generator from the event's time, member and kind. The event then keeps
+        // its latencies when shrinking removes an unrelated fault or call from the run.
+        let place = target.map_or(0, |(m, _)| m as u64 + 1) << 8 | kind;
+        self.decisions.latency_rng =
+            Prng::new(seed::at(seed::at(self.decisions.latency_key, self.now_us), place));
+        let done = self.event(event);
+        self.trace_active_faults();
+        done
     }
 
-    fn input(&mut self, m: usize, input: Input<M>) -> Checked {
-        match input {
-            Input::Tick => self.tick(m),
-            Input::Action(action) => self.act(m, *action),
-            Input::EndIteration => self.end_iteration(m),
-            Input::Work(worker) => self.work(m, worker),
-            Input::Request(token) => self.request_arrives(m, token),
+    fn event(&mut self, event: Event<A>) -> Checked {
+        match event {
+            Event::Tick { m, p } => {
+                self.report.trace.word(m as u64);
+                let slot = &self.slots[m];
+                let every_us = slot.clock.true_us(self.plan.tick_us);
+                let (now_ms, starved) =
+                    (slot.now_ms(self.now_us), slot.starved_until_us > self.now_us);
+                if slot.clock.drifts() {
+                    self.report.faults.mattered(clock::drift_fault(&self.plan));
+                }
+                self.after(every_us, Event::Tick { m, p });
+                if starved {
+                    self.report.faults.mattered(Fault::TickStarvation);
+                    return Ok(());
+                }
+                self.act(m, Action::Tick { now_ms })?;
+                if self.is_removed(m) {
+                    self.dial_all(m)?;
+                }
+                Ok(())
+            }
+            Event::Arrive { envelope, what } => self.arrive(envelope, &what),
+            Event::Work { m, work, .. } => self.work(m, work),
+            Event::Tell { m, action, .. } => {
+                self.report.trace.word(m as u64);
+                self.act(m, *action)
+            }
+            Event::Refused { m, .. } => self.stopped(m, StopReason::IncarnationRefused),
+            Event::Bulk { m, to, message, .. } => self.send(m, to, *message),
+            Event::Ask { c } => {
+                self.ask(c);
+                Ok(())
+            }
+            Event::Request { m, call, group, what, .. } => self.request(m, call, group, &what),
+            Event::Reply { c, call, answer } => self.reply(c, call, *answer),
+            Event::GiveUp { c, call } => self.give_up(c, call),
+            Event::Nemesis => self.run_nemesis(),
+            Event::Act { act } => self.continue_act(act),
+            Event::Wake { m } => {
+                self.wake(m);
+                Ok(())
+            }
+            Event::Restart { m } => self.restart(m),
+            Event::Upgrade { refused } => self.upgrade_step(refused),
+            Event::EndOfPhase => self.end_phase(),
+            Event::Application { event, .. } => A::on_event(self, event),
         }
     }
 }

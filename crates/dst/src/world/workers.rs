@@ -1,199 +1,379 @@
-//! Runs a member's workers as events, one step at a time, and checks what they apply. In production
-//! they run on threads.
+//! Runs a member's workers as events, one step at a time. In production they run on threads.
 
-use super::member::HAND_OVER_US;
-use super::{Input, World};
-use crate::Machine;
-use crate::kit::MS;
-use crate::kit::invariants::{Checked, ensure};
-use quorate_engine::GroupId;
+use super::live_member::{Live, Work};
+use crate::application::Application;
+use crate::faults::Fault;
+use crate::faults::crash_points::Moment;
+use crate::kit::raft::{Checked, Violation};
+use crate::plan::MS;
+use crate::world::{Event, UPKEEP_US, World};
+use crate::{broken, ensure};
 use quorate_engine::apply::AppliedBatch;
 use quorate_engine::core::action::Action;
-use quorate_engine::core::effect::Effect;
-use quorate_engine::multiraft::output::ApplyJob;
+use quorate_engine::core::effect::{Effect, publish};
+use quorate_engine::core::events::Event as EngineEvent;
 use quorate_engine::repair::{RepairAction, WalRepairJob};
-use quorate_engine::types::{LogIndex, Term};
+use quorate_engine::types::{LogIndex, StorageError};
 use quorate_engine::workers::apply::{ApplyWorkerJob, ApplyWorkerStep};
-use quorate_engine::workers::store::StoreStep;
-use quorate_engine::workers::wal::WalJob;
+use quorate_engine::workers::store::{StoreJob, StoreStep};
+use quorate_engine::workers::wal::{Maintenance, WalJob};
+use quorate_storage::wal::Record;
+use std::cmp::Ordering;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Worker {
-    Wal,
-    Apply,
-    Store,
-}
+/// Time for a worker's result to reach another thread.
+const HAND_OVER_US: u64 = 20;
+/// Interval at which a stalled step checks whether the stall has ended.
+const STALL_SLICE_US: u64 = 10 * MS;
 
-impl Worker {
-    pub fn name(self) -> &'static str {
-        match self {
-            Worker::Wal => "log",
-            Worker::Apply => "state",
-            Worker::Store => "store",
-        }
-    }
-}
+/// The result of one step of a worker. The outer error is a violated invariant, and the inner one a
+/// storage error. On success, the `bool` is true if the step has already performed its own effects.
+type Done = Result<Result<bool, StorageError>, Violation>;
 
-impl<M: Machine> World<'_, M> {
-    /// Schedules the next step of every idle worker that has work.
-    pub(super) fn schedule_workers(&mut self, m: usize) {
-        if self.members[m].live.is_none() {
-            return;
-        }
-        let now_ms = self.clock_ms(m);
-        let (write_us, sync_us) = (self.plan.write_us, self.plan.sync_us);
-        let apply_us = self.plan.apply_us;
-        let engine = &self.live(m).engine;
-        let wal_us = match engine.log.next() {
-            Some(WalJob::Sync(_)) => Some(sync_us),
-            Some(_) => Some(write_us),
-            None => engine.log.needs_upkeep().then_some(sync_us),
-        };
-        let apply_us = engine.state.next(now_ms).map(|_| apply_us);
-        let store_us = engine.store.next().map(|step| match step {
-            StoreStep::Job(_) => write_us,
-            StoreStep::Checkpoint => sync_us,
-        });
-        for (worker, most_us) in
-            [(Worker::Wal, wal_us), (Worker::Apply, apply_us), (Worker::Store, store_us)]
-        {
-            let Some(most_us) = most_us else { continue };
-            if std::mem::replace(&mut self.live(m).is_busy[worker as usize], true) {
-                continue;
-            }
-            let mut delay_us = 1 + self.noise.below(most_us.max(1));
-            if worker != Worker::Apply && self.members[m].slow_until_us > self.now_us {
-                delay_us = delay_us * 30 + 20 * MS;
-            }
-            self.trace.work_begins(self.now_us, m, worker.name());
-            self.input_after(delay_us, m, Input::Work(worker));
-        }
-    }
-
-    pub(super) fn work(&mut self, m: usize, worker: Worker) -> Checked {
-        self.trace_work(m, worker);
-        self.live(m).is_busy[worker as usize] = false;
-        match worker {
-            Worker::Wal => self.wal_step(m)?,
-            Worker::Apply => self.apply_step(m)?,
-            Worker::Store => match self.live(m).engine.store.step() {
-                Ok(effects) => self.perform(m, effects)?,
-                Err(error) => self.storage_error(m, &error)?,
-            },
-        }
-        // An injected power failure normally shows up as a storage error, and `storage_error` then
-        // crashes the member. But the engine ignores the errors of some disk operations. If the
-        // power failed during such an operation, crash the member here.
-        if self.members[m].disk.is_off() {
-            let down_us = self.live(m).armed.map_or(MS, |armed| armed.down_us);
-            self.crash(m, down_us);
-        }
-        self.schedule_workers(m);
-        Ok(())
-    }
-
-    fn wal_step(&mut self, m: usize) -> Checked {
-        let member = &mut self.members[m];
-        let (node, is_checked) = (member.node, !member.is_wiped);
-        let wal = &mut member.live.as_mut().expect("the member is running").engine.log;
-        let result = match wal.next() {
-            None if wal.needs_upkeep() => wal.maintain().map(|_| None),
-            Some(WalJob::Write(batch)) if is_checked => {
-                self.safety.on_write(node, &batch.batch.records);
-                wal.step()
-            }
-            Some(&WalJob::Repair(WalRepairJob::Discard(group, from))) => {
-                self.safety.on_discard(node, group, from)?;
-                wal.step()
-            }
-            _ => wal.step(),
-        };
-        if let Ok(Some(Action::Repair(RepairAction::EntriesReplaced(group, entries)))) = &result {
-            self.safety.on_repaired(node, *group, entries);
-        }
-        match result {
-            Ok(Some(action @ Action::Persisted { .. })) => {
-                if is_checked {
-                    self.safety.on_synced(node);
-                }
-                // In production the core and the WAL worker share a thread, so report the sync to
-                // the core without a delay.
-                self.act(m, action)?;
-            }
-            Ok(Some(action)) => self.action_after(HAND_OVER_US, m, action),
-            Ok(None) => {}
-            Err(error) => self.storage_error(m, &error)?,
-        }
-        Ok(())
-    }
-
-    fn apply_step(&mut self, m: usize) -> Checked {
-        let now_ms = self.clock_ms(m);
-        let worker = &mut self.live(m).engine.state;
-        let before = match worker.next(now_ms) {
-            Some(ApplyWorkerStep::Job(ApplyWorkerJob::Apply(job))) => {
-                worker.applier.meta(job.group)
-            }
+impl<A: Application> World<A> {
+    pub fn work(&mut self, m: usize, work: Work) -> Checked {
+        let kind = self.kind_of_step(m, work);
+        let stall = match kind {
+            Moment::LogSync => Some((Fault::LogStall, self.slots[m].log_stalled_until_us)),
+            Moment::Apply => Some((Fault::ApplyStall, self.slots[m].apply_stalled_until_us)),
             _ => None,
         };
-        let before = before.map_or(LogIndex::ZERO, |meta| meta.applied);
-        let effects = match worker.step(now_ms) {
-            Ok(effects) => effects,
-            Err(error) => return self.storage_error(m, &error),
-        };
-        if self.members[m].disk.is_off() {
+        if let Some((fault, until_us)) = stall
+            && until_us > self.now_us
+        {
+            // Check again after a short time instead of waiting for `until_us`, because the start
+            // of a fault-free phase cancels the stall.
+            let rest = until_us - self.now_us;
+            self.report.faults.mattered(fault);
+            let p = self.slots[m].process;
+            self.after(rest.min(STALL_SLICE_US), Event::Work { m, p, work });
             return Ok(());
         }
-        for effect in &effects {
-            if let Effect::Publish(batch) = effect {
-                self.on_applied(m, batch, before)?;
-            }
+        self.report.trace.word(m as u64);
+        if self.report.trace.is_on() && work != Work::Turn {
+            let text = self.describe_work(m, work);
+            self.report.trace.work_ends(self.now_us, m, work.name(), text);
         }
-        self.perform(m, effects)
-    }
-
-    /// Checks the committed entries that member `m` is about to apply. If no member has applied an
-    /// entry before, also passes it to the group's `Reference`, which computes the expected reply
-    /// and state.
-    pub(super) fn on_apply_job(&mut self, m: usize, job: &ApplyJob) -> Checked {
-        ensure!(!self.members[m].is_wiped, "wiped-applies", "member {m} was wiped and applies");
-        // `on_apply` needs an upper bound on the term in which the entries were committed. Use the
-        // replica's current term, or `u64::MAX` if the replica is being dropped and has no current
-        // term.
-        let soft = self.live(m).engine.core.soft(job.group);
-        let term = soft.map_or(Term(u64::MAX), |soft| soft.term);
-        for entry in self.safety.on_apply(self.members[m].node, job.group, term, &job.entries)? {
-            self.trace_commit(m, job.group, entry);
-            self.on_commit(job.group, entry)?;
+        self.step(m, kind);
+        let done = match work {
+            Work::Turn => return self.end_iteration(m),
+            Work::Log => self.log_step(m)?,
+            Work::State => self.state_step(m)?,
+            Work::Store => self.store_step(m)?,
+            Work::Publish => {
+                self.live(m).busy[1] = false;
+                let effects = std::mem::take(&mut self.live(m).publishing);
+                return self.perform(m, effects);
+            }
+            Work::Upkeep => {
+                let p = self.slots[m].process;
+                self.after(UPKEEP_US, Event::Work { m, p, work });
+                A::upkeep(self, m)?;
+                self.evict(m)?
+            }
+        };
+        match done {
+            Ok(false) if !self.crashes_at_end(m) => self.schedule_workers(m),
+            Ok(_) => {}
+            Err(error) => return self.storage_error(m, kind.name(), &error),
         }
         Ok(())
     }
 
-    /// Checks a replica that has applied a batch. `before` is its applied index before the batch.
-    fn on_applied(&mut self, m: usize, batch: &AppliedBatch<M>, before: LogIndex) -> Checked {
-        let node = self.members[m].node;
-        // Check that the members agree on which configuration changes are accepted. Leave out the
-        // changes that this replica had applied before this batch. The applier skips those, so the
-        // batch does not show whether they were accepted.
-        for (index, change) in batch.confs.iter().filter(|(index, _)| *index > before) {
-            self.safety.confs.on_verdict(node, batch.group, *index, change.as_ref())?;
+    /// Classifies the step that `work` is about to run.
+    fn kind_of_step(&self, m: usize, work: Work) -> Moment {
+        let Some(live) = &self.slots[m].live else { return Moment::Turn };
+        let now_ms = self.slots[m].now_ms(self.now_us);
+        match work {
+            Work::Log => match live.member.log.next() {
+                Some(WalJob::Write(_)) => Moment::LogWrite,
+                Some(WalJob::Sync(_)) => Moment::LogSync,
+                Some(WalJob::Read(_)) => Moment::LogRead,
+                Some(WalJob::Measure { .. } | WalJob::Repair(_)) | None => Moment::LogUpkeep,
+            },
+            Work::State => match live.member.state.next(now_ms) {
+                Some(ApplyWorkerStep::Job(_)) => Moment::Apply,
+                _ => Moment::StateUpkeep,
+            },
+            Work::Store => match live.member.store.next() {
+                Some(StoreStep::Job(StoreJob::Serve { .. })) => Moment::Serve,
+                Some(StoreStep::Job(StoreJob::Install(_))) => Moment::Install,
+                _ => Moment::Checkpoint,
+            },
+            Work::Turn => Moment::Turn,
+            Work::Publish => Moment::Publish,
+            Work::Upkeep => Moment::Upkeep,
         }
-        if let Some(root) = &batch.root {
-            self.on_root(batch.index, root)?;
-        }
-        self.check_replica(m, batch.group)
     }
 
-    /// Checks that a replica has the expected state for its applied index, and the same state hash
-    /// as the other replicas.
-    pub(super) fn check_replica(&mut self, m: usize, group: GroupId) -> Checked {
-        let member = &self.members[m];
-        let applier = &member.live.as_ref().expect("the member is running").engine.state.applier;
-        let (Some(view), Some((index, hash))) = (applier.view(group), applier.state_hash(group))
-        else {
-            return Ok(());
+    /// Sends `action` to the core after a fixed delay, which preserves the order of actions.
+    pub fn deliver(&mut self, m: usize, action: Action<A::Machine>) {
+        self.deliver_after(HAND_OVER_US, m, action);
+    }
+
+    fn log_step(&mut self, m: usize) -> Done {
+        let (node, wiped) = (self.slots[m].node, self.slots[m].wiped);
+        let live = self.live(m);
+        live.busy[0] = false;
+        let mut enters_term = None;
+        match live.member.log.next() {
+            None => {
+                if !live.member.log.needs_upkeep() {
+                    return Ok(Ok(false));
+                }
+                let tidied = live.member.log.maintain();
+                if let Ok(Maintenance::Done) = &tidied {
+                    self.check_log_length(m)?;
+                }
+                return Ok(tidied.map(|_| false));
+            }
+            Some(WalJob::Write(batch)) => {
+                let records = batch.batch.records.clone();
+                let mut enters = false;
+                for record in &records {
+                    if let Record::HardState { group, hard } = record {
+                        enters |= live.terms.insert(*group, hard.term) != Some(hard.term);
+                    }
+                }
+                enters_term = Some(enters);
+                self.check_discarded_log(m, &records)?;
+                if !wiped {
+                    self.checkers.safety.on_write(node, &records);
+                }
+            }
+            Some(&WalJob::Repair(WalRepairJob::Discard(group, from))) => {
+                self.checkers.safety.on_discard(node, group, from)?;
+            }
+            Some(
+                WalJob::Sync(_) | WalJob::Read(_) | WalJob::Measure { .. } | WalJob::Repair(_),
+            ) => {}
+        }
+        let outcome = match self.live(m).member.log.step() {
+            Ok(outcome) => outcome,
+            Err(error) => return Ok(Err(error)),
         };
-        self.references[&group].check_state(&format!("member {m}"), index, &view)?;
-        self.safety.on_state(member.node, group, index, hash)
+        if let Some(enters_term) = enters_term {
+            if let Some(for_us) = self.slots[m].stall_us.take() {
+                self.stall(m, for_us);
+            }
+            self.stall_log(m, enters_term);
+        }
+        let Some(action) = outcome else { return Ok(Ok(false)) };
+        if let Action::Repair(RepairAction::EntriesReplaced(group, entries)) = &action {
+            self.checkers.safety.on_repaired(node, *group, entries);
+        }
+        if self.crashes_before(m, Moment::Tell) {
+            return Ok(Ok(true));
+        }
+        if !matches!(action, Action::Persisted { .. }) {
+            self.deliver(m, action);
+            return Ok(Ok(false));
+        }
+        if !wiped {
+            self.checkers.safety.on_synced(node);
+        }
+        // Pass the completed sync to the core at once. In production the core and the WAL worker
+        // share a thread, so there is no delay between them.
+        self.act(m, action)?;
+        self.schedule_workers(m);
+        Ok(Ok(true))
+    }
+
+    /// Evicts unused keyspaces, and checks that the store holds the state that was evicted.
+    fn evict(&mut self, m: usize) -> Done {
+        let now_ms = self.slots[m].now_ms(self.now_us);
+        if self.slots[m].damaged.is_some() {
+            self.slots[m].live.iter_mut().for_each(Live::keep_views);
+        }
+        let evicted = self.slots[m].live.as_mut().map(|live| live.evict(now_ms)).transpose();
+        self.slots[m].live.iter_mut().for_each(Live::drop_views);
+        let evicted = match evicted {
+            Ok(evicted) => evicted.unwrap_or_default(),
+            Err(error) => return Ok(Err(error)),
+        };
+        for (group, before) in evicted {
+            self.report.coverage.reached("keyspace-folded");
+            self.note(|| format!("{m} evicts group {group}"));
+            let stored = self.live(m).state_hash(group);
+            ensure!(
+                stored == Some(before),
+                "state-equality",
+                "member {m} evicts group {group} at {before:?}, but its store has {stored:?}"
+            );
+        }
+        Ok(Ok(false))
+    }
+
+    fn state_step(&mut self, m: usize) -> Done {
+        if let Err(error) = self.evict(m)? {
+            return Ok(Err(error));
+        }
+        let now_ms = self.slots[m].now_ms(self.now_us);
+        let is_damaged = self.slots[m].damaged.is_some();
+        self.live(m).member.state.update_pacing(now_ms);
+        let step = self.live(m).member.state.next(now_ms);
+        let compacted = match step {
+            Some(ApplyWorkerStep::Compact(group)) => Some(group),
+            _ => None,
+        };
+        let ends_checkpoint = matches!(step, Some(ApplyWorkerStep::Job(ApplyWorkerJob::Saved(_))));
+        let compacts = compacted.is_some();
+        if let Some(group) = compacted {
+            self.check_compaction_waits(m)?;
+            if self.live(m).applier().compaction(group).is_converting {
+                self.report.coverage.reached("values-converted");
+            }
+        }
+        let live = self.slots[m].live.as_mut().expect("the member is up");
+        let dirty_bytes = |live: &Live<A::Machine>| live.applier().store().sizes().dirty_bytes;
+        let (dirty_before, was_running) =
+            (dirty_bytes(live), live.applier().is_checkpoint_running());
+        let (mut before, mut took_steps) = (LogIndex::ZERO, false);
+        if let Some(ApplyWorkerStep::Job(ApplyWorkerJob::Apply(job))) =
+            live.member.state.next(now_ms)
+        {
+            let group = job.group;
+            before = live.applied(group);
+            took_steps = live.applier().has_unfinished_command(group);
+            if let Some(machine) = live.member.state.applier.machine_mut(group) {
+                self.app.before_apply(m, group, machine);
+            }
+        }
+        if is_damaged {
+            live.keep_views();
+        }
+        let effects = live.member.state.step(now_ms);
+        live.drop_views();
+        let effects = match effects {
+            Ok(effects) => effects,
+            Err(error) => return Ok(Err(error)),
+        };
+        if !was_running && live.applier().is_checkpoint_running() {
+            live.dirtied_by_compaction = 0;
+        } else if compacts {
+            live.dirtied_by_compaction += dirty_bytes(live).saturating_sub(dirty_before);
+        }
+        let applier = self.live(m).applier();
+        if applier.groups().any(|group| applier.has_unfinished_command(group)) {
+            self.report.coverage.reached("large-command-paused");
+            if ends_checkpoint {
+                self.report.coverage.reached("large-command-with-checkpoint");
+            }
+        }
+        if ends_checkpoint {
+            self.check_shrinks(m)?;
+        }
+        let mut next = Vec::new();
+        for effect in effects {
+            match effect {
+                Effect::Publish(batch) => {
+                    A::on_applied(self, m, &batch, took_steps)?;
+                    self.applied(m, &batch, before)?;
+                    next.extend(publish(batch));
+                }
+                other => next.push(other),
+            }
+        }
+        // Keep the apply worker marked as busy until the `Work::Publish` event has passed these
+        // results to the application and the core.
+        let live = self.live(m);
+        live.busy[1] = !next.is_empty();
+        if live.busy[1] {
+            live.publishing = next;
+            let p = self.slots[m].process;
+            self.after(HAND_OVER_US, Event::Work { m, p, work: Work::Publish });
+        }
+        Ok(Ok(false))
+    }
+
+    /// Checks a replica after it has applied a batch. Its state must equal that of every other
+    /// replica at this index.
+    fn applied(&mut self, m: usize, batch: &AppliedBatch<A::Machine>, before: LogIndex) -> Checked {
+        let node = self.slots[m].node;
+        let group = batch.group;
+        // Skip configuration changes that the replica had already applied (up to index `before`).
+        // It does not decide again whether to accept those, so there is no decision to check.
+        for (index, change) in batch.confs.iter().filter(|c| c.0 > before) {
+            let leaving = self.checkers.safety.confs.newest(group).learners_next.len();
+            self.checkers.safety.confs.on_verdict(node, group, *index, change.as_ref())?;
+            change.iter().try_for_each(|change| self.on_conf_change(group, *index, change))?;
+            match self.checkers.safety.confs.newest(group).learners_next.len().cmp(&leaving) {
+                Ordering::Greater => self.report.coverage.reached("demotion-begun"),
+                Ordering::Less => self.report.coverage.reached("demotion-ended"),
+                Ordering::Equal => {}
+            }
+        }
+        let Some((index, hash)) = self.live(m).state_hash(group) else {
+            return broken!("state-equality", format!("{node} has no state for group {group}"));
+        };
+        self.report.trace.word(hash);
+        self.checkers.safety.on_state(node, group, index, hash)?;
+        if let Some(root) = &batch.root {
+            self.on_root(m, batch.index, root)?;
+        }
+        if batch.root.is_some() || !batch.confs.is_empty() {
+            self.check_holders()?;
+        }
+        Ok(())
+    }
+
+    fn store_step(&mut self, m: usize) -> Done {
+        let live = self.live(m);
+        live.busy[2] = false;
+        let effects = match live.member.store.step() {
+            Ok(effects) => effects,
+            Err(error) => return Ok(Err(error)),
+        };
+        if self.live(m).member.store.is_saving() {
+            self.check_older_checkpoint(m)?;
+        }
+        self.perform(m, effects)?;
+        Ok(Ok(true))
+    }
+
+    /// Handles an event that member `m` writes to its log output. Fails if the event reveals a
+    /// violation, and records the event for coverage.
+    pub(crate) fn on_log_event(&mut self, m: usize, event: &EngineEvent) -> Checked {
+        match event {
+            EngineEvent::SnapshotOffered { group, meta, .. } => {
+                let pinned = &mut self.live(m).pinned;
+                pinned.insert(*group, meta.index);
+                if pinned.iter().any(|(g, at)| g != group && *at == meta.index) {
+                    self.report.coverage.reached("pins-at-one-index");
+                }
+            }
+            EngineEvent::SnapshotInstalled { group, meta } => {
+                self.report.snapshots += 1;
+                self.report.coverage.reached("snapshot-installed");
+                self.note(|| format!("{m} group {group}: installs a snapshot at {}", meta.index));
+            }
+            EngineEvent::Checkpointed(_) => self.report.coverage.reached("checkpoint-finished"),
+            EngineEvent::Defragmented { done, .. } => {
+                self.report.coverage.reached("defragmented");
+                self.note(|| format!("{m} is defragmented: {done:?}"));
+                if done.asked {
+                    self.report.faults.mattered(Fault::Defragment);
+                }
+            }
+            EngineEvent::SpaceRecovered(group) => {
+                self.report.coverage.reached("room-again");
+                self.note(|| format!("{m} has free space again for group {group}"));
+            }
+            EngineEvent::DiskChanged(report) => self.disk_reported(m, report),
+            EngineEvent::SnapshotTooLarge(group) => {
+                self.slots[m].snapshot_too_large_us = Some(self.now_us);
+                self.note(|| format!("{m} has no free space for group {group}"))
+            }
+            EngineEvent::Repair(event) => self.on_repair_event(m, event)?,
+            EngineEvent::Raft(group, note) => self.on_raft_event(m, *group, note)?,
+
+            EngineEvent::HashMismatch(..)
+            | EngineEvent::Compacted(_)
+            | EngineEvent::DefragmentationStarted { .. } => {}
+            news => {
+                self.report.coverage.reached(news.name());
+                self.note(|| format!("{m} reports {news:?}"));
+            }
+        }
+        Ok(())
     }
 }

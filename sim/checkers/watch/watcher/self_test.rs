@@ -3,11 +3,11 @@
 use super::{Asked, Watch, Watcher};
 use crate::checkers::invariants::control::control;
 use crate::checkers::model::Model;
-use crate::checkers::raft::Checked;
 use crate::checkers::watch::expected_events::WatchChecker;
 use crate::plan::Plan;
 use quorate::kv::mvcc::watch::{Filters, WatchOut, WatchRefusal};
 use quorate::kv::types::KeyRange;
+use quorate_dst::kit::raft::Checked;
 
 const ID: i64 = 7;
 

@@ -1,0 +1,100 @@
+//! Checks, at the end of a run, that members survive disks which another program has filled.
+
+use crate::application::{Application, Probe, Stage};
+use crate::ensure;
+use crate::faults::Fault;
+use crate::kit::raft::Checked;
+use crate::plan::SECOND;
+use crate::world::World;
+use quorate_engine::types::GroupId;
+
+/// The WAL space that a batch with one small entry can take, padding included.
+const SMALL_BATCH_BYTES: u64 = 1024;
+
+impl<A: Application> World<A> {
+    /// Checks that members survive full disks. Fills one disk and then all disks, while a client
+    /// writes and frees space. These requests may be refused, but no member may stop
+    /// (`stop_for_space`). Once space is free again, writes must succeed.
+    pub fn survives_full_disks(&mut self) -> Checked {
+        if !self.plan.on(Fault::NoSpace) || !self.app.accepts_probes() {
+            return Ok(());
+        }
+        self.commits_with_a_full_member()?;
+
+        let for_us = 4 * self.plan.timeout_us + 6 * self.plan.election_us();
+        let first = self.plan.seed as usize % self.slots.len();
+        self.fill_disk(first, 0, for_us);
+        self.probe_and_wait(GroupId::ROOT, Probe::Write("full"))?;
+        self.run_until(self.now_us + 3 * self.plan.election_us())?;
+        for m in 0..self.slots.len() {
+            self.fill_disk(m, 0, for_us);
+        }
+        let until_us = self.now_us + for_us;
+        A::at(self, Stage::DisksFull)?;
+        self.run_until(until_us + 2 * SECOND)?;
+        self.settle()?;
+        // Expect writes to succeed only in runs without a quota. With one, the store may still be
+        // at its quota although the disk has space again.
+        if self.plan.quota_bytes == 0 {
+            A::at(self, Stage::SpaceFreed)?;
+        }
+        self.settle()
+    }
+
+    /// Lets a follower with a full disk fall behind, and then stops voters until the quorum needs it.
+    /// The root group must commit again, provided that the follower's WAL can hold what it lacks.
+    fn commits_with_a_full_member(&mut self) -> Checked {
+        let group = GroupId::ROOT;
+        let voters = self.checkers.safety.confs.newest(group).voters.clone();
+        let mut up = self.up();
+        up.retain(|m| voters.contains(&self.slots[*m].node));
+        let quorum = voters.len() / 2 + 1;
+        let Some(leader) = self.leader_of(group).filter(|_| up.len() > quorum) else {
+            return Ok(());
+        };
+        let first = (self.plan.seed / 2) as usize % up.len();
+        up.rotate_left(first);
+        let full = up.remove(usize::from(up[0] == leader));
+        let (healthy, stopped) = up.split_at(quorum - 1);
+        let (for_us, bound_us) = (SECOND + self.plan.election_us(), self.bound_us());
+        let disk = self.slots[full].disk.clone();
+        disk.set_capacity(Some(disk.used_bytes()));
+        self.chaos.has_filled_disk = true;
+        self.run_until(self.now_us + for_us)?;
+        for _ in 0..1 + self.plan.seed % 7 {
+            self.clients[0].member = leader;
+            self.probe_and_wait(group, Probe::Write("missed"))?;
+        }
+        self.run_until(self.now_us + for_us)?;
+        stopped.iter().for_each(|m| self.power_off(*m));
+        let before = self.checkers.safety.committed_index(group);
+        let commits = |w: &World<A>| w.checkers.safety.committed_index(group) > before;
+        let end_us = self.now_us + bound_us;
+        while !commits(self) && self.now_us < end_us {
+            self.clients[0].member = healthy[0];
+            self.probe_and_wait(group, Probe::Free)?;
+            self.run_to(self.now_us + for_us, commits)?;
+        }
+        ensure!(
+            commits(self) || !self.can_store_backlog(full, healthy[0]),
+            "no-service",
+            "the root group commits nothing, although a quorum is up, and member {full}, whose disk \
+             is full, has WAL space for the entries that it lacks"
+        );
+        disk.set_capacity(None);
+        stopped.iter().for_each(|m| self.schedule_restart(*m, self.now_us + 1));
+        self.settle()
+    }
+
+    /// Returns whether `from` still has the root group's entries that `m` lacks, and they fit into the
+    /// WAL of `m`.
+    fn can_store_backlog(&mut self, m: usize, from: usize) -> bool {
+        let logged = |w: &mut World<A>, m| w.live(m).status(GroupId::ROOT).expect("it is a voter");
+        let (own, source) = (logged(self, m), logged(self, from));
+        let member = &self.live(m).member;
+        let kept_for_votes = member.core.config().disk_reserve_bytes / 256;
+        let backlog = source.last.0.saturating_sub(own.last.0) * SMALL_BATCH_BYTES;
+        source.start <= own.last
+            && member.log.wal.space().writable_bytes >= backlog + kept_for_votes
+    }
+}

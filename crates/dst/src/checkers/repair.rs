@@ -1,0 +1,235 @@
+//! Checks that members repair the damage injected into their files, and never report damage that
+//! does not exist. No damage may remain at the end of a run, because the simulator either leaves
+//! one good copy of the data to repair from, or undoes the damage itself.
+
+use crate::application::Application;
+use crate::kit::raft::Checked;
+use crate::world::World;
+use crate::world::client::CallId;
+use crate::world::live_member::{Live, SCRUB_BYTES_PER_TICK, STORE, WAL_DIR};
+use crate::{broken, ensure};
+use quorate_engine::Error;
+use quorate_engine::boot::damage::discard_damaged_entries;
+use quorate_engine::core::action::Action;
+use quorate_engine::io::Disk;
+use quorate_engine::repair::{Holding, RepairAction, RepairEvent, RepairMessage};
+use quorate_engine::types::{NodeId, StorageError};
+use quorate_storage::wal::{DamagedEntry, Wal, WalOptions};
+use std::path::Path;
+use std::sync::Arc;
+
+/// Number of passes of the scrubber after which no damage may remain. One is not always enough: a
+/// pass skips the meta pages while a checkpoint runs, and stops at a damaged inner node.
+const PASSES_MAX: u64 = 4;
+/// Number of ticks allowed for scrubbing one WAL segment, in addition to those for its bytes. The
+/// scrubber takes one step per tick and needs several steps even for a small segment.
+const SCRUB_TICKS_PER_SEGMENT: u64 = 6;
+
+impl<A: Application> World<A> {
+    /// Handles a storage error that member `m` hit while it read for a client's `call` or for a
+    /// lagging watcher. As in production (`Shared::read_failed`), a damaged page starts a repair,
+    /// and any other error stops the member.
+    pub fn read_failed(&mut self, m: usize, call: Option<CallId>, error: &StorageError) -> Checked {
+        if !error.is_damaged_page() || self.slots[m].damaged.is_none() {
+            return self.storage_error(m, "read", error);
+        }
+        let probe =
+            if call.is_some() { "read-refused-for-damage" } else { "watcher-waits-for-repair" };
+        self.report.coverage.reached(probe);
+        self.deliver(m, Action::Repair(RepairAction::PageDamaged));
+        call.map_or(Ok(()), |call| self.fail(call, Error::Damaged))
+    }
+
+    pub fn on_repair_event(&mut self, m: usize, event: &RepairEvent) -> Checked {
+        if let RepairEvent::Status(_) = event {
+            return Ok(());
+        }
+        self.report.coverage.reached(event.name());
+        self.note(|| format!("{m} group {:?}: {event}", event.group()));
+        // Connect the member to all its peers, as the real transport would. The simulator otherwise
+        // connects only to send a message, which could leave a damaged member stuck: it may send
+        // nothing until it has learned its peers' versions, and it learns those when it connects.
+        if matches!(event, RepairEvent::EntryMissing { .. } | RepairEvent::StillDamaged(_)) {
+            self.dial_all(m)?;
+        }
+        let is_damage = matches!(
+            event,
+            RepairEvent::EntriesDamaged { was_synced: true, .. }
+                | RepairEvent::PageDamaged(..)
+                | RepairEvent::PageRepaired(..)
+                | RepairEvent::Quarantined(_)
+                | RepairEvent::SegmentRetired(_)
+                | RepairEvent::FileDeleted(_)
+                | RepairEvent::FileRestored(_)
+        );
+        match (self.slots[m].damaged, event) {
+            (Some(fault), _) if is_damage => self.report.faults.mattered(fault),
+            (None, RepairEvent::EntryMissing { silent, .. }) => return self.accept_loss(m, silent),
+            (damaged, _) => {
+                ensure!(
+                    damaged.is_some() || !is_damage,
+                    "false-damage",
+                    "member {m} has an intact disk, but: {event}"
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Handles member `m`'s report that it cannot repair a damaged Raft log entry. `silent` lists
+    /// the voters that have not answered its request for that entry. If all of them are wiped or
+    /// permanently down, this does what an operator would: it restarts `m` with its damaged entries
+    /// discarded.
+    fn accept_loss(&mut self, m: usize, silent: &[NodeId]) -> Checked {
+        let is_lost =
+            |id: &NodeId| self.slots.iter().any(|it| it.node == *id && (it.wiped || it.is_gone()));
+        if silent.is_empty()
+            || !silent.iter().all(is_lost)
+            || self.slots[m].armed_disk_fault.is_some()
+        {
+            return Ok(());
+        }
+        self.report.coverage.reached("loss-accepted");
+        self.slots[m].disk.kill_process();
+        self.stop_process(m);
+        self.schedule_restart(m, self.now_us + self.plan.tick_us);
+        let slot = &self.slots[m];
+        let config = Live::<A::Machine>::config(&self.plan, &slot.setup, slot.incarnation, 0);
+        let (node, disk): (_, Arc<dyn Disk>) = (slot.node, Arc::new(slot.disk.clone()));
+        for it in discard_damaged_entries(&disk, &config, true).into_iter().flatten() {
+            self.checkers.safety.on_discard(node, it.first.group, it.first.index)?;
+        }
+        // Discarding fails only on a full disk. That needs no handling here, because the restarted
+        // member then reports the damaged entry again.
+        let discarded = discard_damaged_entries(&disk, &config, false);
+        self.note(|| format!("the operator discards the damaged entries of {m}: {discarded:?}"));
+        Ok(())
+    }
+
+    /// Returns whether the member knows of no damage.
+    fn is_repaired(&self, m: usize) -> bool {
+        self.slots[m].live.as_ref().map_or(self.slots[m].is_gone(), |live| {
+            self.is_removed(m) || live.member.core.repair_status().damaged_groups.is_empty()
+        })
+    }
+
+    /// Waits until no member has a torn Raft log entry, which is one that a crash left partly
+    /// written.
+    pub fn wait_for_torn_entries(&mut self) -> Checked {
+        let all_repaired = |world: &World<A>| (0..world.slots.len()).all(|m| world.is_repaired(m));
+        self.run_to(self.now_us + self.bound_us(), all_repaired).map(drop)
+    }
+
+    /// Scrubs every damaged member, and checks that no damage remains.
+    pub fn check_repaired(&mut self) -> Checked {
+        for pass in 1..=PASSES_MAX + 1 {
+            let left = |m: usize| Some((m, self.remaining_damage(m)?));
+            let left: Vec<(usize, String)> = (0..self.slots.len()).filter_map(left).collect();
+            let Some((m, what)) = left.first() else { break };
+            if pass > PASSES_MAX {
+                return broken!(
+                    "damage-unrepaired",
+                    format!("member {m} still has damage: {what}")
+                );
+            }
+            self.scrub(&left.iter().map(|(m, _)| *m).collect::<Vec<_>>())?;
+        }
+        Ok(())
+    }
+
+    /// Estimates how long the scrubber needs to check member `m`'s store and WAL for damage. The
+    /// store may be large, and the WAL may have hundreds of segments.
+    pub fn scrub_us(&self, m: usize) -> u64 {
+        let (segments, wal_bytes) = self.slots[m].disk.used_below(WAL_DIR);
+        let (_, store_bytes) = self.slots[m].disk.used_below(STORE);
+        // The scrubber goes through each segment twice: it reads the bytes, and then checks them.
+        let bytes = store_bytes + 2 * wal_bytes;
+        let ticks = segments as u64 * SCRUB_TICKS_PER_SEGMENT + bytes / SCRUB_BYTES_PER_TICK;
+        ticks * self.plan.tick_us
+    }
+
+    /// Requests a checkpoint if the store file still has the B-trees of a deleted group. A member
+    /// does not repair damage in those B-trees, because its next checkpoint frees them anyway.
+    /// Without this request, that checkpoint might not come for a long time.
+    fn checkpoint_deletions(&mut self, m: usize) {
+        let groups = self.groups_on(m);
+        let Some(live) = &mut self.slots[m].live else { return };
+        if live.applier().store().group_metas().keys().any(|group| !groups.contains(group)) {
+            live.member.state.applier.request_checkpoint();
+        }
+    }
+
+    /// Runs one pass of the scrubber on `members`, and gives them time to repair what it finds.
+    pub fn scrub(&mut self, members: &[usize]) -> Checked {
+        // Use the current time as the scrub request's number, which must be higher than that of any
+        // earlier request to the same process.
+        let request = self.now_us;
+        for &m in members {
+            self.checkpoint_deletions(m);
+            self.deliver(m, Action::Repair(RepairAction::StartScrub(request)));
+        }
+        let is_done = |world: &World<A>| {
+            members.iter().all(|&m| {
+                let live = world.slots[m].live.as_ref();
+                live.is_none_or(|it| it.member.core.repair_status().scrub.request_done >= request)
+                    && world.is_repaired(m)
+            })
+        };
+        let pass_us = members.iter().map(|m| self.scrub_us(*m)).max().unwrap_or(0);
+        self.run_to(self.now_us + pass_us + self.catch_up_us(), is_done)?;
+        // Allow time for the last steps of the repairs. The next checkpoint has to write the store
+        // structures that the scrubber has rebuilt, and WAL segments are retired in the background.
+        self.run_until(self.now_us + 3 * self.plan.election_us())
+    }
+
+    /// Checks member `m`'s reply to a peer that has asked for a copy of a log entry. If `m`'s own
+    /// copy may be a torn write, `m` must not reply that the entry was synced and then damaged
+    /// (`Holding::Damaged`). After such a reply, the peer would wait forever for a good copy that
+    /// never existed.
+    pub fn check_repair_message(&self, m: usize, message: &RepairMessage) -> Checked {
+        let RepairMessage::EntryReply { request, holding: Holding::Damaged, .. } = message else {
+            return Ok(());
+        };
+        let Some(live) = &self.slots[m].live else { return Ok(()) };
+        let is_torn = |it: &DamagedEntry| {
+            (it.group, it.index, it.term) == (request.group, request.from, request.term)
+                && !it.was_synced
+        };
+        ensure!(
+            !live.member.log.wal.damaged_entries().iter().any(is_torn),
+            "false-damage",
+            "member {m} answers {request:?} as damaged, but its copy may be a torn write"
+        );
+        Ok(())
+    }
+
+    /// Returns whether the member was damaged, and is being removed or has been removed. Such a
+    /// member has left the named keyspaces, so no snapshot can repair its replicas. `settle` checks
+    /// that its removal finishes.
+    pub fn may_stay_damaged(&self, m: usize) -> bool {
+        let slot = &self.slots[m];
+        let is_departing = self.chaos.roster.root.departing().contains(&slot.node);
+        slot.damaged.is_some() && (is_departing || self.is_removed(m))
+    }
+
+    /// Describes the damage that is left in the member's files, by reading them directly.
+    fn remaining_damage(&self, m: usize) -> Option<String> {
+        let slot = &self.slots[m];
+        if slot.damaged.is_none() || slot.is_gone() || self.may_stay_damaged(m) {
+            return None;
+        }
+        // The member may be down because a rolling restart has just stopped it. Report that instead
+        // of reading its files.
+        let Some(live) = &slot.live else { return Some("it is not running".into()) };
+        let scan = Wal::scan(Arc::new(slot.disk.fork()), Path::new(WAL_DIR), WalOptions::default());
+        let in_wal = match scan {
+            Ok((scan, _)) => {
+                scan.segments_with_damaged_metadata().first().map(|it| format!("{it:?}"))
+            }
+            Err(error) => Some(error.to_string()),
+        };
+        let known =
+            (!self.is_repaired(m)).then(|| format!("{:?}", live.member.core.repair_status()));
+        known.or(in_wal).or_else(|| slot.disk.on_device(|| live.verify_store().err()))
+    }
+}

@@ -1,0 +1,161 @@
+//! The nemesis, which decides which fault to inject next, and when.
+
+use super::{Act, Fault};
+use crate::kit::seed;
+use crate::plan::{MS, Plan, SECOND};
+use quorate_raft::types::prng::Prng;
+
+/// Maps `draw` to a duration between `low` and `high`, where every doubling is equally likely.
+pub fn log_uniform(draw: u64, low: u64, high: u64) -> u64 {
+    let doublings = u64::from((high / low).ilog2()) + 1;
+    let base = low << (draw % doublings);
+    (base + (draw >> 8) % base).min(high)
+}
+
+/// Chooses the faults to inject. Each time, it draws one action (`Act`) from the enabled faults,
+/// with a newly seeded random generator.
+pub struct Nemesis {
+    key: u64,
+    turns: u64,
+    rng: Prng,
+    choices: Vec<Fault>,
+}
+
+impl Nemesis {
+    pub fn new(plan: &Plan) -> Nemesis {
+        let choices =
+            Fault::LISTED.iter().copied().filter(|it| it.is_act() && plan.on(*it)).collect();
+        Nemesis { key: plan.name.key("nemesis"), turns: 0, rng: plan.stream("nemesis"), choices }
+    }
+
+    /// Reseeds the nemesis for its next fault action. Returns the seed, which also determines that
+    /// action's random details.
+    pub fn reseed_for_next(&mut self) -> u64 {
+        self.turns += 1;
+        let word = seed::at(self.key, self.turns);
+        self.rng = Prng::new(word);
+        word
+    }
+
+    /// Draws the time until the next fault action.
+    pub fn gap_us(&mut self, plan: &Plan) -> u64 {
+        self.rng.between(plan.fault_gap_us / 4, plan.fault_gap_us * 2)
+    }
+
+    /// Draws the next fault action for a cluster of `members` members.
+    pub fn next(&mut self, plan: &Plan, members: usize) -> Option<Act> {
+        // Draw all random numbers first, so that they do not depend on which fault action is
+        // chosen.
+        let rng = &mut self.rng;
+        let (what, heal) = (rng.next_u64(), rng.chance(1, 3));
+        let (a, b) = (rng.next_u64(), rng.next_u64());
+        let tick = plan.tick_us;
+        let time = rng.between(tick, plan.election_us() * 4);
+
+        let c = rng.next_u64();
+
+        if heal {
+            return Some(Act::Heal);
+        }
+        if self.choices.is_empty() {
+            return None;
+        }
+        let fault = self.choices[(what % self.choices.len() as u64) as usize];
+        Nemesis::act((tick, plan.election_us()), members, fault, time, [a, b, c])
+    }
+
+    /// Returns an action that injects `fault` for about `time`, if it is injected by actions.
+    pub fn act(
+        (tick, election_us): (u64, u64),
+        members: usize,
+        fault: Fault,
+        time: u64,
+        [a, b, c]: [u64; 3],
+    ) -> Option<Act> {
+        let n = members as u64;
+        let member = (a % n) as usize;
+        // In a one-member cluster `other` equals `member`, and link faults have no effect.
+        let other = ((a % n + 1 + b % (n - 1).max(1)) % n) as usize;
+        Some(match fault {
+            Fault::PowerLoss => Act::PowerLoss { down_us: time },
+            Fault::Partition => Act::Partition { side: 1 + b % ((1u64 << n) - 2).max(1).max(1) },
+            Fault::OneWay => Act::OneWay { from: member, to: other },
+            Fault::IsolateLeader => Act::IsolateLeader,
+            Fault::SlowLink => Act::SlowLink { from: member, to: other },
+            Fault::Minority => Act::Minority { draw: c },
+            Fault::Bridge => Act::Bridge { middle: member, side: b },
+            Fault::Ring => Act::Ring,
+            Fault::GroupPartition => {
+                Act::GroupPartition { draw: c, side: 1 + b % ((1u64 << n) - 2).max(1) }
+            }
+            Fault::Flapping => Act::Flap {
+                member,
+                other: c.is_multiple_of(2).then_some(other),
+                // The period is 0.25 to 1.25 election timeouts, so that the link toggles at about
+                // the time when a follower gives up on its leader.
+                period_us: election_us * (2 + c / 2 % 9) / 8,
+                turns: 4 + c % 12,
+            },
+            Fault::Clog => Act::Swizzle { draw: c },
+            Fault::Reset => Act::Reset { a: member, b: other },
+            Fault::OneSideClosed => Act::OneSideClosed { from: member, to: other },
+            Fault::HalfOpen => Act::HalfOpen { member, down_us: time },
+            Fault::DeafPeer => {
+                Act::DeafPeer { member, for_us: log_uniform(c, SECOND, 120 * SECOND) }
+            }
+            Fault::LongPause => {
+                Act::LongPause { member, for_us: log_uniform(c, 10 * MS, 60 * SECOND) }
+            }
+            Fault::FreezeAll => Act::FreezeAll { for_us: log_uniform(c, 10 * MS, 600 * SECOND) },
+            Fault::IoError => Act::IoError { member, draw: c, down_us: time },
+            Fault::NoSpace => Act::NoSpace { member, slack: c % (64 << 10), for_us: time * 2 },
+            fault @ (Fault::BitRot
+            | Fault::LatentSector
+            | Fault::ZeroedPage
+            | Fault::StalePage
+            | Fault::ScatteredDamage
+            | Fault::Misdirected) => Act::LookAtDisk { member, fault, draw: c, wait_us: time },
+            Fault::TickStarvation => Act::StarveTicks { member, for_us: time },
+            Fault::LeaderStall => Act::LeaderStall { for_us: log_uniform(c, SECOND, 60 * SECOND) },
+            Fault::Crash => Act::Crash { member, down_us: time },
+            Fault::CrashInWrite => {
+                Act::CrashInWrite { member, after_ops: 1 + b % 40, down_us: time }
+            }
+            Fault::CrashBetween => Act::CrashBetween { member, after: 1 + b % 60, down_us: time },
+            Fault::CrashRare => Act::CrashRare { member, draw: c, down_us: time },
+            Fault::Pause => Act::Pause { member, for_us: time },
+            Fault::QuorumEdge => Act::QuorumEdge { down_us: time * 2 },
+            Fault::QuorumLoss => Act::QuorumLoss { down_us: time * 2 },
+            Fault::Transfer => Act::Transfer { to: member },
+            Fault::Defragment => Act::Defragment { member },
+            Fault::SlowDisk => Act::SlowDisk { member, for_us: time },
+            Fault::DiskError => Act::DiskError { member, down_us: time },
+            Fault::Wipe => Act::Wipe { member },
+            Fault::ForeignPeer => Act::ForeignPeer { member, for_us: time },
+            Fault::MidStream => Act::MidStream { member, for_us: tick + time / 8 },
+            Fault::OldId => Act::OldId { member },
+            Fault::OtherClusterDir => Act::OtherClusterDir { member },
+            Fault::OtherMemberDir => Act::OtherMemberDir { member, of: other },
+            Fault::OlderStore => Act::OlderStore { member },
+            Fault::Restored => Act::Restored { survivor: member, draw: c },
+            Fault::Waves => Act::Waves { first: member, down_us: time },
+            Fault::JointLoss => Act::JointLoss { draw: c, tries: 12, down_us: time * 2 },
+            Fault::Remedy => Act::Remedy { draw: c, tries: 12 },
+            about @ (Fault::AddMember
+            | Fault::AddLearner
+            | Fault::Promote
+            | Fault::RemoveMember
+            | Fault::Replace
+            | Fault::JointChange
+            | Fault::MoveUrl
+            | Fault::RemovedReturns
+            | Fault::RollingRestart
+            | Fault::CreateGroup
+            | Fault::GroupDestroy
+            | Fault::MoveGroup
+            | Fault::GroupHistory
+            | Fault::GroupSuspend) => Act::Members { fault: about, draw: c },
+            _ => return None,
+        })
+    }
+}

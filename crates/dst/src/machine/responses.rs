@@ -1,0 +1,175 @@
+//! Checks commits and responses against each group's expected results (`Reference`) and against the
+//! history of the clients' calls.
+
+use super::User;
+use crate::faults::Fault;
+use crate::kit::invariants::{Checked, Violation};
+use crate::kit::linearizability::SearchResult;
+use crate::machine::history::Request;
+use crate::machine::value::{Value, contrast};
+use crate::world::client::CallId;
+use crate::world::{Slot, World};
+use crate::{Machine, ensure};
+use quorate_engine::codec::proposal::decode_serde_proposal;
+use quorate_engine::core::action::{AnswerOf, RequestResult};
+use quorate_engine::types::{Entry, EntryKind, LogIndex, Payload, Proposal};
+use quorate_engine::{ApplyContext, Error, GroupId};
+
+/// Returns whether a command that failed with `error` may still be applied.
+fn is_outcome_unknown(error: &Error) -> bool {
+    use Error::*;
+    matches!(error, Timeout | TimeoutLeaderFail | TimeoutConnectionLost | Stopped)
+}
+
+impl<M: Machine> World<User<'_, M>> {
+    /// Handles a newly committed entry. If it is a client's command, computes the expected reply
+    /// and state. Also checks that the engine had not refused the command, and that a retried
+    /// command does not take effect twice.
+    pub(super) fn check_commit(&mut self, group: GroupId, entry: &Entry) -> Checked {
+        let proposal = (entry.kind == EntryKind::Command)
+            .then(|| decode_serde_proposal::<M::Command>(&entry.data));
+        let Some(Ok(Proposal { id, payload: Payload::Machine(_) })) = proposal else {
+            return Ok(());
+        };
+        let (time, index) = (self.app.next_time(), entry.index);
+        let (_, attempt) = &self.app.attempts[&id.seq];
+        let call = &mut self.app.calls[attempt.call.expect("a barrier is not in the log")];
+        let Request::Command(command) = &call.request else { unreachable!("a read is in the log") };
+        ensure!(
+            attempt.refusal.is_none(),
+            "refused-but-committed",
+            "group {group}: {} was refused with {:?}, but is committed at index {index}",
+            call.describe(),
+            attempt.refusal
+        );
+        let reference = self.app.references.get_mut(&group).expect("every group has a reference");
+        let (before, after) =
+            reference.commit(command.clone(), ApplyContext { index, term: entry.term })?;
+        self.report.count("duplicates", call.committed.replace((time, index)).is_some().into());
+        if before != after
+            && let Some(first) = call.took_effect.replace(index)
+        {
+            let detail = format!(
+                "group {group}: a retry was applied twice. Client {} sent the command {} again \
+                 because it got no reply. It took effect at index {first}, and changed the state \
+                 again at index {index}{}\n  Put the client's ID and sequence number in the \
+                 command, remember each client's latest number and reply in the state, and return \
+                 that reply to a duplicate.",
+                call.client,
+                call.describe(),
+                contrast(("before the duplicate", &before), ("after the duplicate", &after))
+            );
+            return Err(Violation { rule: "retry-applied-twice", detail });
+        }
+        Ok(())
+    }
+
+    /// Checks the engine's answer to a client's request, and passes it on.
+    pub(super) fn check_answer(
+        &mut self,
+        m: usize,
+        id: CallId,
+        answer: RequestResult<M>,
+    ) -> Checked {
+        let Some((group, attempt)) = self.app.attempts.get_mut(&id) else { return Ok(()) };
+        match answer {
+            Ok(AnswerOf::Applied { response, index, .. }) => {
+                let reply = Value::new(response);
+                self.app.references[&*group].check_reply(&format!("member {m}"), index, &reply)?;
+                self.answer(id, Ok((reply, index)));
+                Ok(())
+            }
+            Ok(AnswerOf::Barrier { applied, .. }) => {
+                let floor = attempt.floor;
+                ensure!(
+                    applied >= floor,
+                    "lost-write",
+                    "group {group}: member {m} serves index {applied}, but {floor} was acknowledged"
+                );
+                self.serve_read(m, id)
+            }
+            Ok(other) => unreachable!("a client's request is answered with {other:?}"),
+            Err(error) => {
+                attempt.refusal = Some(error.clone()).filter(|error| !is_outcome_unknown(error));
+                self.fail(id, error)
+            }
+        }
+    }
+
+    /// Returns a replica's applied index and view, unless reading it might fail. The user's functions have
+    /// no way to report a storage error.
+    pub(super) fn readable_view(
+        &mut self,
+        m: usize,
+        group: GroupId,
+    ) -> Result<(LogIndex, M::View), Error> {
+        let Slot { damaged, armed_disk_fault, .. } = self.slots[m];
+        let live = self.live(m);
+        if armed_disk_fault == Some(Fault::IoError)
+            || damaged.is_some()
+                && (live.applier().is_quarantined(group) || live.verify_store().is_err())
+        {
+            return Err(Error::Damaged);
+        }
+        Ok((live.applied(group), live.view(group).ok_or(Error::GroupElsewhere)?))
+    }
+
+    /// Checks each group's whole history, at the end of a run.
+    pub(super) fn check_histories(&mut self) -> Checked {
+        // Real time has passed, so an `apply` that reads the clock may now give other results.
+        self.app.references.values().try_for_each(|reference| reference.replay())?;
+        let Some(model) = &self.app.spec.model else { return Ok(()) };
+        for &group in self.app.references.keys() {
+            let calls: Vec<_> = self.app.calls.iter().filter(|call| call.group == group).collect();
+            match model(&calls) {
+                SearchResult::Order => {}
+                SearchResult::Undecided => self.report.count("undecided", 1),
+                SearchResult::None { longest, stuck } => {
+                    let detail = format!(
+                        "group {group}: no order of the calls explains their responses in the model. \
+                     {longest} calls fit, and then none of these can be next:{stuck}"
+                    );
+                    return Err(Violation { rule: "not-linearizable", detail });
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Answers a read from member `m`'s local state, and checks that the answer is not stale.
+    pub(super) fn serve_read(&mut self, m: usize, token: u64) -> Checked {
+        let &(group, ref attempt) = &self.app.attempts[&token];
+        let Some(number) = attempt.call else {
+            self.answer(token, Ok((Value::new(()), attempt.floor)));
+            return Ok(());
+        };
+        let (applied, view) = match self.readable_view(m, group) {
+            Ok(found) => found,
+            Err(error) => return self.fail(token, error),
+        };
+        let (call, requests) = (&self.app.calls[number], &self.app.spec.requests);
+        let (Request::Read(query), Some(reads)) = (&call.request, &requests.reads) else {
+            unreachable!("only reads are served from a view")
+        };
+        let answer = (reads.answer)(&view, query);
+        let reference = &self.app.references[&group];
+        reference.check_query(query)?;
+        if let Some((floor, write)) = call.floor.filter(|(floor, _)| applied < *floor)
+            && let Some(expected) = reference.stale_read_expectation(query, &answer, floor)?
+        {
+            let detail = format!(
+                "group {group}: stale read. Member {m} answered client {}'s {} at index {applied}, \
+                 but the command {} at index {floor} was acknowledged before the read began{}\n  \
+                 The workload reads without a read barrier, and a member's local view can lag \
+                 behind. Use a linearizable read.",
+                call.client,
+                call.describe(),
+                self.app.calls[write].describe(),
+                contrast(("expected", &expected), ("found", &answer))
+            );
+            return Err(Violation { rule: "stale-read", detail });
+        }
+        self.answer(token, Ok((answer, applied)));
+        Ok(())
+    }
+}

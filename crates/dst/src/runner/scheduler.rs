@@ -1,0 +1,325 @@
+//! The state that the worker threads share: the remaining seeds, the running seeds and the totals.
+
+use super::args::{Args, Seeds};
+use super::corpus::Corpus;
+use super::failure::Class;
+use super::totals::Totals;
+use super::{Tier, failure};
+use crate::checkers::invariants::control::control;
+use crate::faults::crash_points;
+use crate::job::{Job, Outcome};
+use crate::kit::raft::{Checked, Violation};
+use crate::kit::tape::Tape;
+use crate::plan::Seed;
+use crate::runner::lock;
+use crate::{coverage, ensure, rule};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+/// A seed is considered hung once the whole process has used this many CPU seconds since the seed
+/// began. Unlike wall-clock time, CPU time is unaffected by a busy machine. A blocked thread uses
+/// no CPU time, so `SEED_WALL_MAX` catches that case.
+const SEED_CPU_S_MAX: f64 = 400.0;
+const SEED_WALL_MAX: Duration = Duration::from_secs(900);
+/// One in this many seeds is rerun to check determinism, in addition to the first `TWICE_FIRST` and
+/// those with a crash point.
+const TWICE_ONE_IN: u64 = 20;
+const TWICE_FIRST: u64 = 5;
+
+pub struct Scheduler<'a> {
+    pub tier: &'a Tier<'a>,
+    pub verbose: bool,
+    /// Output file for the event log.
+    trace: Option<String>,
+    tape: Option<Arc<Tape>>,
+    child: bool,
+    started: Instant,
+    cpu_s_before: f64,
+    budget: Duration,
+    source: Mutex<Source>,
+    pub totals: Mutex<Totals>,
+    /// The start of each running seed, in wall-clock time and in `cpu_seconds`.
+    running: Mutex<BTreeMap<Seed, (Instant, f64)>>,
+}
+
+struct Source {
+    seeds: Box<dyn Iterator<Item = Seed> + Send>,
+    /// In long runs, the seeds that reached new protocol states. Each is rerun with one of its
+    /// random streams reseeded.
+    corpus: Option<Corpus>,
+    taken: u64,
+    /// Whether every requested seed has been handed to a worker. If this is false at the end, the
+    /// time budget ran out first.
+    exhausted: bool,
+}
+
+impl<'a> Scheduler<'a> {
+    pub fn new(tier: &'a Tier<'a>, args: &Args) -> Self {
+        let plain = |range: std::ops::Range<u64>| range.map(Seed::new);
+        let seeds: Box<dyn Iterator<Item = Seed> + Send> = match &args.seeds {
+            Seeds::Default => {
+                Box::new(tier.regressions.clone().into_iter().chain(plain(tier.seeds.clone())))
+            }
+            Seeds::List(list) => Box::new(list.clone().into_iter()),
+            Seeds::Range(range) => Box::new(plain(range.clone())),
+            Seeds::Endless(from) => {
+                Box::new(tier.regressions.clone().into_iter().chain(plain(*from..u64::MAX)))
+            }
+        };
+        let long = matches!(args.seeds, Seeds::Endless(_)) && !args.child;
+        let corpus = long.then(Corpus::default);
+        Scheduler {
+            tier,
+            verbose: args.verbose,
+            trace: args.trace.clone(),
+            tape: args.tape.clone(),
+            child: args.child,
+            started: Instant::now(),
+            cpu_s_before: cpu_seconds(),
+            budget: args.budget_of(tier),
+            source: Mutex::new(Source { seeds, corpus, taken: 0, exhausted: false }),
+            totals: Mutex::new(Totals::default()),
+            running: Mutex::new(BTreeMap::new()),
+        }
+    }
+
+    /// Runs all requested seeds, on all cores.
+    pub fn run(&self) {
+        let workers = std::thread::available_parallelism().map_or(2, usize::from);
+        std::thread::scope(|scope| {
+            let workers: Vec<_> = (0..workers).map(|_| scope.spawn(|| self.work())).collect();
+            while !workers.iter().all(|w| w.is_finished()) {
+                std::thread::sleep(Duration::from_millis(20));
+                self.watch();
+            }
+        });
+        let mut totals = lock(&self.totals);
+        totals.took = self.started.elapsed();
+        totals.cpu_s = cpu_seconds() - self.cpu_s_before;
+    }
+
+    fn watch(&self) {
+        let now = cpu_seconds();
+        let stuck = lock(&self.running)
+            .iter()
+            .find(|(_, (since, cpu_s))| {
+                now - cpu_s > SEED_CPU_S_MAX || since.elapsed() > SEED_WALL_MAX
+            })
+            .map(|(seed, (since, cpu_s))| (seed.clone(), since.elapsed(), now - cpu_s));
+        if let Some((seed, wall, cpu_s)) = stuck {
+            let detail =
+                format!("the seed is still running after {wall:?} and {cpu_s:.0} s of CPU time");
+            let violation = Violation { rule: rule!("hang"), detail };
+            lock(&self.totals).failures.push((seed.clone(), Class::of(&violation)));
+            // Save the results so far before exiting.
+
+            failure::print(self.tier, &Job::new(seed), &Outcome::default(), &violation);
+            println!("0 passed, 1 failed");
+            std::process::exit(1);
+        }
+    }
+
+    pub fn take(&self) -> Option<(u64, Seed)> {
+        if self.started.elapsed() > self.budget {
+            return None;
+        }
+        let mut source = lock(&self.source);
+        if let Some(seed) = source.corpus.as_mut().and_then(Corpus::next) {
+            source.taken += 1;
+            return Some((source.taken, seed));
+        }
+        let Some(seed) = source.seeds.next() else {
+            source.exhausted = true;
+            return None;
+        };
+        source.taken += 1;
+        Some((source.taken, seed))
+    }
+
+    fn work(&self) {
+        while let Some((nth, seed)) = self.take() {
+            lock(&self.running).insert(seed.clone(), (Instant::now(), cpu_seconds()));
+            let tape = self.tape.clone();
+            let first = nth <= TWICE_FIRST;
+            let twice = first || self.verbose || seed.number.is_multiple_of(TWICE_ONE_IN);
+            let twice = (twice || seed.point.is_some()) && !self.child;
+            let record = twice && tape.is_none();
+            let job = Job { verbose: self.verbose, record, tape, ..Job::new(seed.clone()) };
+            let mut outcome = (self.tier.run)(&job);
+            let twice = twice && outcome.violation.is_none();
+            if twice {
+                // The second run replays the first run's recorded decisions, which also checks that
+                // the recording is complete.
+                let tape = job.tape.clone().or_else(|| outcome.tape.clone().map(Arc::new));
+                let again = (self.tier.run)(&Job { tape, ..Job::new(seed.clone()) });
+                outcome.violation = check_same_trace(&outcome, again.trace, again.events).err();
+            }
+            lock(&self.running).remove(&seed);
+            self.report(&job, outcome, twice);
+        }
+    }
+
+    pub fn report(&self, job: &Job, mut outcome: Outcome, twice: bool) {
+        let violation = outcome.violation.take();
+        let failed = violation.is_some();
+        let failures_before = {
+            let mut totals = lock(&self.totals);
+            let failures_before = totals.failures.len();
+            let fresh = totals.add(job, &outcome, violation.as_ref(), twice);
+            if let Some(corpus) = &mut lock(&self.source).corpus {
+                corpus.finished(&job.seed, fresh);
+            }
+            failures_before
+        };
+        println!(
+            "seed {} trace {:016x} events {} virtual {:.1}s acked {} elections {} restarts {} \
+             snapshots {} faults {}{}",
+            job.seed,
+            outcome.trace,
+            outcome.events,
+            outcome.virtual_us as f64 / 1e6,
+            outcome.acked,
+            outcome.elections,
+            outcome.restarts,
+            outcome.snapshots,
+            outcome.faults.total(),
+            if failed { " FAILED" } else { "" }
+        );
+        if job.verbose && job.seed.point.is_some() && !outcome.point_reached && !failed {
+            println!("warning: the run did not reach its crash point");
+        }
+        if let (Some(tape), Ok(path)) = (&outcome.tape, std::env::var("QUORATE_RECORD")) {
+            self.check_written(&path, std::fs::write(&path, tape.to_string()));
+        }
+        if failed && outcome.lines.is_empty() && !job.verbose && failures_before < 3 {
+            // Rerun the seed to record its event log. The run is deterministic, so it fails in the
+            // same way.
+            let again = (self.tier.run)(&Job { verbose: true, ..job.clone() });
+            (outcome.lines, outcome.renderings) = (again.lines, again.renderings);
+        }
+        // In a run of many seeds, write the event log of the first failure only.
+        if let Some(path) = &self.trace
+            && (job.verbose || failed && failures_before == 0)
+        {
+            let written = failure::write_trace(path, self.tier, job, &outcome, violation.as_ref());
+            self.check_written(path, written);
+        }
+        let Some(violation) = violation else { return };
+        failure::print(self.tier, job, &outcome, &violation);
+    }
+
+    /// Counts a requested file that could not be written as a failure.
+    fn check_written(&self, path: &str, result: std::io::Result<()>) {
+        if let Err(error) = result {
+            println!("cannot write {path}: {error}");
+            lock(&self.totals).unwritten_files += 1;
+        }
+    }
+
+    /// Returns whether this is a bulk run: at least 200 seeds, not verbose, and not in a child
+    /// process.
+    pub fn is_bulk_run(&self) -> bool {
+        !self.verbose && !self.child && lock(&self.totals).seeds >= 200
+    }
+    pub fn replays_tape(&self) -> bool {
+        self.tape.is_some()
+    }
+    pub fn failed(&self) -> usize {
+        let totals = lock(&self.totals);
+        totals.failures.len() + totals.unwritten_files
+    }
+    pub fn passed(&self) -> usize {
+        let totals = lock(&self.totals);
+        totals.seeds as usize - totals.failures.len().min(totals.seeds as usize)
+    }
+
+    pub fn summary(&self) {
+        let totals = lock(&self.totals);
+        let virtual_s = totals.virtual_us as f64 / 1e6;
+        let wall_s = totals.took.as_secs_f64().max(1e-3);
+        println!(
+            "tier {}: {} seeds in {wall_s:.1}s: {} events, {virtual_s:.0} virtual seconds ({:.0} \
+             per second, {:.1} seeds/s, {:.0} events/s), {} calls answered, {} elections, {} \
+             restarts, {} snapshots installed, {} seeds run twice",
+            self.tier.name,
+            totals.seeds,
+            totals.events,
+            virtual_s / wall_s,
+            totals.seeds as f64 / wall_s,
+            totals.events as f64 / wall_s,
+            totals.acked,
+            totals.elections,
+            totals.restarts,
+            totals.snapshots,
+            totals.twice.len()
+        );
+        println!(
+            "{:.0} virtual seconds per CPU second, {:.0} events per CPU second",
+            totals.run_us as f64 / 1e6 / totals.cpu_s.max(1e-3),
+            totals.run_events as f64 / totals.cpu_s.max(1e-3)
+        );
+        if !lock(&self.source).exhausted {
+            println!("the time budget ran out before all requested seeds had run");
+        }
+        println!("{}", crate::report::fault_counts(&totals.faults));
+        // Only the `members` tier collects these figures.
+        if !totals.states.is_empty() {
+            let counts: Vec<String> =
+                totals.counts.iter().map(|(what, n)| format!("{n} {what}")).collect();
+            println!("checked: {}", counts.join(", "));
+            println!("{}", crash_points::report(&totals.pairs));
+            println!(
+                "abstract states: {} reached, {} of them by only one seed; {} seeds reached new \
+                 states, and {} variants of those seeds were run",
+                totals.states.len(),
+                totals.states.values().filter(|n| **n == 1).count(),
+                totals.novel,
+                totals.derived
+            );
+            let unreached = coverage::unreached(&totals.probes);
+            if !unreached.is_empty() {
+                println!("code paths not reached: {}", unreached.join(" "));
+            }
+        }
+        let mut classes: BTreeMap<&Class, Vec<String>> = BTreeMap::new();
+        for (seed, class) in &totals.failures {
+            classes.entry(class).or_default().push(seed.to_string());
+        }
+        for (class, seeds) in classes {
+            println!("violated [{class}] in {} seeds: {}", seeds.len(), seeds.join(" "));
+        }
+    }
+}
+
+/// Returns the CPU time of this process in seconds, which other load on the machine does not
+/// affect.
+fn cpu_seconds() -> f64 {
+    const TICKS_PER_S: f64 = 100.0;
+    let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    let after_name = stat.rsplit(')').next().unwrap_or_default();
+    let words: Vec<&str> = after_name.split_whitespace().collect();
+    // Fields 14 and 15 of the line are the user and system time.
+    let ticks = |at: usize| words.get(at).and_then(|w| w.parse::<f64>().ok()).unwrap_or(0.0);
+    (ticks(11) + ticks(12)) / TICKS_PER_S
+}
+
+/// Checks that a rerun produced the same trace hash and event count as `outcome`.
+pub fn check_same_trace(outcome: &Outcome, trace: u64, events: u64) -> Checked {
+    ensure!(
+        (outcome.trace, outcome.events) == (trace, events),
+        "determinism",
+        "two runs of the seed differ: trace {:016x} with {} events, then trace {trace:016x} with \
+         {events} events",
+        outcome.trace,
+        outcome.events
+    );
+    Ok(())
+}
+
+/// Checker self-test for the `determinism` invariant.
+pub fn self_check() {
+    control("determinism", |corrupt| {
+        check_same_trace(&Outcome { trace: 7, ..Outcome::default() }, 7 + u64::from(corrupt), 0)
+    });
+}

@@ -1,0 +1,98 @@
+//! Each member's monotonic clock, and paused processes.
+//!
+//! A member's core sees only that member's clock, never the simulator's true time. The clock starts
+//! at any value, drifts by up to `Plan::drift_ppm`, and may stop while the machine is suspended. It
+//! never goes backward or jumps. Wall-clock jumps are not simulated here, because only the API
+//! layer and above use a wall clock.
+
+use super::World;
+use super::event::Event;
+use crate::application::Application;
+use crate::faults::Fault;
+use crate::plan::{Plan, SECOND};
+use std::fmt::Debug;
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Clock {
+    /// The clock's reading when the process starts.
+    offset_us: u64,
+    /// How much faster than true time the clock runs, in parts per million.
+    drift_ppm: i64,
+}
+
+impl Clock {
+    pub fn new(plan: &Plan, member: usize) -> Clock {
+        let mut rng = plan.stream(&format!("clock-{member}"));
+        let offset_us = rng.below(10 * 24 * 3_600 * SECOND);
+        let bound = plan.drift_ppm();
+        // Favor the extremes of the range, where invariants are most likely to break.
+        let drift = match rng.below(4) {
+            0 => bound,
+            1 => 0,
+            _ => rng.between(0, 2 * bound),
+        };
+        Clock {
+            offset_us: if plan.on(Fault::ClockOffset) { offset_us } else { 0 },
+            drift_ppm: bound as i64 - drift as i64,
+        }
+    }
+
+    /// Returns the clock's reading `since_us` after the process started.
+    pub fn reading_us(&self, since_us: u64) -> u64 {
+        let drift = since_us as i64 * self.drift_ppm / 1_000_000;
+        self.offset_us + since_us.saturating_add_signed(drift)
+    }
+
+    /// Converts a duration on this clock to true time.
+    pub fn true_us(&self, us: u64) -> u64 {
+        us * 1_000_000 / (1_000_000 + self.drift_ppm) as u64
+    }
+
+    /// Describes the clock's offset and drift, for the event log.
+    pub fn describe(&self) -> String {
+        format!("clock offset {} s, drift {:+} ppm", self.offset_us / SECOND, self.drift_ppm)
+    }
+
+    pub fn drifts(&self) -> bool {
+        self.drift_ppm != 0
+    }
+}
+
+impl<A: Application> World<A> {
+    /// Resumes a paused member, and delivers the events that were deferred during the pause.
+    pub fn wake(&mut self, m: usize) {
+        let slot = &mut self.slots[m];
+        if slot.held_by(self.now_us, false).is_some() {
+            return;
+        }
+        slot.clock_stopped_total_us += slot.clock_stopped_for_us(self.now_us);
+        slot.clock_stopped_at_us = None;
+        let core_waits = slot.held_by(self.now_us, true).is_some();
+        // Release the deferred events now, so that new events do not overtake them. Those that need
+        // the core keep waiting while it is stalled.
+        let parked = std::mem::take(&mut slot.parked);
+        let (waits, goes) = parked.into_iter().partition(|event| core_waits && event.needs_core());
+        slot.parked = waits;
+        for event in goes {
+            self.at(self.now_us, event);
+        }
+    }
+
+    /// Defers the event if member `m` is paused or stalled, and returns it otherwise.
+    pub fn park(&mut self, m: usize, event: Event<A>) -> Option<Event<A>> {
+        match self.slots[m].held_by(self.now_us, event.needs_core()) {
+            Some(why) => {
+                self.report.faults.mattered(why);
+                self.slots[m].parked.push(event);
+                None
+            }
+            None => Some(event),
+        }
+    }
+}
+
+/// Returns the fault under which this run counts clock drift: `ClockDriftWide` if the run enables
+/// it, and otherwise `ClockDrift`.
+pub fn drift_fault(plan: &Plan) -> Fault {
+    if plan.on(Fault::ClockDriftWide) { Fault::ClockDriftWide } else { Fault::ClockDrift }
+}

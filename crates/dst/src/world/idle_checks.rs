@@ -1,0 +1,222 @@
+//! Checks the background work of an idle, healthy cluster. No response depends on this work, so it
+//! needs its own checks: members must checkpoint, remove compacted versions, keep their leaders,
+//! and quiesce their groups.
+
+use super::World;
+use crate::application::Application;
+use crate::checkers::invariants::is_corrupted;
+use crate::ensure;
+use crate::kit::raft::Checked;
+use crate::plan::MS;
+use quorate_engine::types::{GroupId, Term};
+use std::collections::BTreeMap;
+
+/// The idle checks cover only the members that take a checkpoint after at most this many
+/// milliseconds of idleness.
+const IDLE_MS_MAX: u64 = 1_000;
+
+impl<A: Application> World<A> {
+    pub fn check_idle_cluster(&mut self) -> Checked {
+        // A rolling restart that began in the fault phase may still be stopping members. Wait for
+        // those stops.
+        let last_stop = self.now_us + 2 * self.plan.election_us() * self.slots.len() as u64;
+        self.run_to(last_stop, |world| {
+            !world.slots.iter().any(|slot| slot.rolling && slot.live.is_some())
+        })?;
+        // Wait for any message that a fault has delayed by a long time. Later messages on its link
+        // queue behind it, which could cause elections during the check.
+        if self.net.busy_until_us() > self.now_us + self.plan.election_us() {
+            self.run_until(self.net.busy_until_us())?;
+        }
+        // A replayed leadership transfer from the fault phase can cause an election too.
+        if self.net.last_replayed_transfer_us() > self.now_us {
+            self.run_until(self.net.last_replayed_transfer_us())?;
+        }
+        // Allow time for an election, in case the leader has just been removed.
+        self.run_until(self.now_us + 3 * self.plan.election_us())?;
+        // Wait until every group has a leader. This can take several rounds of split votes, if
+        // pre-vote is off and the quorum needs every remaining member.
+        let is_led =
+            |world: &World<A>| world.groups().iter().all(|g| world.leader_of(*g).is_some());
+        self.run_to(self.now_us + self.bound_us(), is_led)?;
+        // Count how often members have stopped, because a stop excuses an election. A member may
+        // stop even while the cluster is idle: at the crash point requested for this run (`Point`),
+        // or when it finds injected damage.
+        let stops = |world: &World<A>| {
+            let found = world.slots.iter().filter(|slot| slot.damaged.is_some() && slot.is_gone());
+            (world.report.restarts, found.count())
+        };
+        let (mut terms, stops_before, began_us) = (self.terms(), stops(self), self.now_us);
+        let placements = |world: &World<A>| -> BTreeMap<GroupId, _> {
+            let placements = world.chaos.roster.root().catalogue.placements();
+            placements.map(|(group, placement)| (group, placement.moves)).collect()
+        };
+        let moves_before = placements(self);
+        let idle_ms = |world: &World<A>, m: usize| {
+            let live = world.slots[m].live.as_ref();
+            // Leave out damaged and removed members. A member that has found or suspects damage
+            // does no more background work.
+            let is_healthy = world.slots[m].damaged.is_none() && !world.is_removed(m);
+            live.filter(|_| is_healthy).map(|live| live.member.state.bounds.idle_ms)
+        };
+        let members: Vec<usize> = (0..self.slots.len())
+            .filter(|m| idle_ms(self, *m).is_some_and(|ms| ms <= IDLE_MS_MAX))
+            .collect();
+        self.run_until(self.now_us + 2 * IDLE_MS_MAX * MS)?;
+        let rested = |world: &World<A>| members.iter().all(|m| world.pending_work(*m).is_none());
+        let mut left = u64::MAX;
+        let is_done = loop {
+            // Keep waiting as long as compaction keeps removing versions. It can be slow, because
+            // with a tiny cache it needs a checkpoint after every few versions.
+            let before = std::mem::replace(&mut left, self.versions_held(&members));
+            if left >= before {
+                break false;
+            }
+            if self.run_to(self.now_us + self.bound_us(), rested)? {
+                break true;
+            }
+        };
+        let pending_work = members.iter().find_map(|m| self.pending_work(*m));
+        ensure!(
+            is_done || pending_work.is_none(),
+            "restless",
+            "{}",
+            pending_work.unwrap_or_default()
+        );
+        for &m in &members {
+            // Check the WAL's size only if the WAL is idle. A busy one is checked when it finishes
+            // its work.
+            let log = self.slots[m].live.as_ref().map(|live| &live.member.log);
+            if log.is_some_and(|log| log.waiting() == 0 && !log.needs_upkeep()) {
+                self.check_log_length(m)?;
+            }
+        }
+        self.check_groups_quiesce()?;
+        let (mut now, moves) = (self.terms(), placements(self));
+        // Ignore the groups whose replicas have moved. An idle group's recorded load decreases over
+        // time, so the balancer may move the group even now, and transfer its leadership.
+        for terms in [&mut terms, &mut now] {
+            terms.retain(|group, _| moves.get(group) == moves_before.get(group));
+        }
+        // Leaders may change when a member that has just joined receives its share of the
+        // keyspaces.
+        let is_new = self.slots.iter().any(|it| it.started_us + self.plan.election_us() > began_us);
+        ensure!(
+            (now == terms || is_new || stops(self) != stops_before)
+                && !is_corrupted("calm-election"),
+            "calm-election",
+            "the terms changed from {terms:?} to {now:?} without any fault"
+        );
+        Ok(())
+    }
+
+    /// Returns the members on which the group is not quiescent.
+    fn awake(&self, group: GroupId) -> Vec<usize> {
+        let is_awake = |m: &usize| {
+            let live = self.slots[*m].live.as_ref();
+            live.is_some_and(|live| live.has_state(group) && !live.member.core.is_quiesced(group))
+                && !self.is_removed(*m)
+        };
+        (0..self.slots.len()).filter(is_awake).collect()
+    }
+
+    fn check_groups_quiesce(&mut self) -> Checked {
+        for group in self.groups().into_iter().skip(1) {
+            let is_quiescent = |world: &World<A>| {
+                world.awake(group).is_empty() || !world.groups().contains(&group)
+            };
+            // The group stays busy while the application's timers run out.
+            let timers = |world: &World<A>| world.app.timers_left(group);
+            let mut left = timers(self);
+            while !self.run_to(self.now_us + self.bound_us(), is_quiescent)? && timers(self) < left
+            {
+                left = timers(self);
+            }
+            ensure!(
+                is_quiescent(self),
+                "sleepless",
+                "idle group {group} did not quiesce on {:?}",
+                self.awake(group)
+            );
+        }
+        Ok(())
+    }
+
+    /// Cuts the power of a quiescent group's leader, if a quorum remains, and checks that the group
+    /// elects a new one.
+    pub fn crash_quiescent_leader(&mut self) -> Checked {
+        let Some(&group) = self.groups().get(1) else { return Ok(()) };
+        let Some(m) = self.leader_of(group) else { return Ok(()) };
+        let mut away = self.lost_voters();
+        away.insert(self.slots[m].node);
+        if !self.has_quorum_without(&away) {
+            return Ok(());
+        }
+        self.note(|| format!("{m} crashes while group {group} is quiescent"));
+        self.power_off(m);
+        let is_led =
+            |world: &World<A>| world.leader_of(group).is_some() || !world.groups().contains(&group);
+        let is_led = self.run_to(self.now_us + self.bound_us(), is_led)?;
+        ensure!(
+            is_led,
+            "overslept",
+            "quiescent group {group} did not elect a new leader; it is awake on {:?}",
+            self.awake(group)
+        );
+        self.schedule_restart(m, self.now_us + 1);
+        Ok(())
+    }
+
+    /// Returns the total number of records on these members, over all groups.
+    fn versions_held(&self, members: &[usize]) -> u64 {
+        let live = members.iter().filter_map(|m| self.slots[*m].live.as_ref());
+        live.flat_map(|live| live.versions()).map(|(_, held)| held).sum()
+    }
+
+    /// Returns the highest term of each group.
+    fn terms(&self) -> BTreeMap<GroupId, Term> {
+        let mut terms = BTreeMap::new();
+        for live in self.slots.iter().filter_map(|slot| slot.live.as_ref()) {
+            for group in live.group_ids() {
+                let term = live.raft_state(group).map_or(Term::ZERO, |raft_state| raft_state.term);
+                let newest = terms.entry(group).or_insert(term);
+                *newest = term.max(*newest);
+            }
+        }
+        terms
+    }
+
+    /// Describes the background work that member `m` has not finished, if any.
+    fn pending_work(&self, m: usize) -> Option<String> {
+        let slot = &self.slots[m];
+        let live = slot.live.as_ref()?;
+        let applier = live.applier();
+        // Expect a checkpoint only once the member has been idle for a while. As long as entries
+        // keep arriving, the member takes a checkpoint only when its WAL has grown too long.
+        let idle_ms = slot.now_ms(self.now_us).saturating_sub(live.member.state.idle_at_ms());
+        let unsaved = applier.unsaved_entries();
+        if unsaved > 0 && idle_ms > IDLE_MS_MAX / 2 || is_corrupted("restless") {
+            return Some(format!(
+                "member {m} is idle, but has not checkpointed {unsaved} applied entries"
+            ));
+        }
+        // Expect the store file to be small only if every applied entry is in a checkpoint, because
+        // a member shrinks the file only at the end of a checkpoint.
+        if unsaved == 0 && applier.is_too_long() {
+            return Some(format!(
+                "member {m} is idle, but has not shrunk its store file: {:?}",
+                applier.store().sizes()
+            ));
+        }
+        for (group, held) in live.versions() {
+            let wanted = self.app.records_kept(group);
+            if held != wanted {
+                return Some(format!(
+                    "member {m} group {group} stores {held} versions, but only {wanted} remain \
+                     after compaction"
+                ));
+            }
+        }
+        None
+    }
+}

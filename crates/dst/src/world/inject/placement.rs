@@ -1,0 +1,153 @@
+//! Moves the replicas of keyspaces that live on only some members. A simulated operator chooses the
+//! members for a keyspace (pins it), changes replica counts, moves all replicas off a member
+//! (drains it), and assigns members to zones. Meanwhile, some members stay down long enough for the
+//! cluster to consider them lost.
+//!
+//! No replica may be dropped while its group still relies on it. Once all faults are healed, every
+//! keyspace must be on its intended members and have left no data on others. The replicas of a dead
+//! member must be rebuilt elsewhere.
+
+use crate::application::Application;
+use crate::checkers::invariants::is_corrupted;
+use crate::ensure;
+use crate::faults::Fault;
+use crate::kit::raft::Checked;
+use crate::plan::SECOND;
+use crate::world::World;
+use quorate_engine::types::placement::{Members, PlaceCommand, Placement};
+use quorate_engine::types::{ClusterCommand, GroupId};
+use quorate_raft::types::prng::Prng;
+
+/// Maximum number of successive moves that one keyspace may need after the fault phase.
+const MOVES_MAX: u64 = 8;
+
+impl<A: Application> World<A> {
+    pub(super) fn change_placement(&mut self, draw: u64) {
+        let mut rng = Prng::new(draw);
+        let root = self.chaos.roster.root.clone();
+        let voters: Vec<_> = root.staying().into_iter().collect();
+        let placed: Vec<GroupId> = root.catalogue.placements().map(|(group, _)| group).collect();
+        let some: Members =
+            (0..3).map(|_| voters[rng.below(voters.len() as u64) as usize]).collect();
+        let member = voters[rng.below(voters.len() as u64) as usize];
+        let copies = [1, 1, 2, 3, 3, 3][rng.below(6) as usize];
+        let mark =
+            |zone, is_drained| PlaceCommand::Mark { member, zone, is_drained, is_full: None };
+        let group = placed.get(rng.below(placed.len().max(1) as u64) as usize);
+        let command = match (group, rng.below(11)) {
+            (None, _) | (_, 0) => creation(rng.below(3), copies),
+            (_, 1 | 2) => mark(None, Some(!root.catalogue.is_drained(member) && rng.chance(1, 2))),
+            (_, 3) => mark(Some(rng.below(2).to_string()), None),
+            (Some(&group), 4) => PlaceCommand::Want { group, copies, pins: Members::new() },
+            (Some(&group), 5 | 6) => PlaceCommand::Want { group, copies: 1, pins: [member].into() },
+            // Set the keyspace's weight, the measure of its load that replica placement uses. In
+            // production, a burst of writes would raise the weight. The keyspace's leader lowers it
+            // again over time.
+            (Some(&group), 10) => PlaceCommand::Weigh { group, weight: rng.below(5) as u16 },
+            (Some(&group), _) => {
+                PlaceCommand::Want { group, copies: some.len() as u64, pins: some }
+            }
+        };
+        self.propose_root_after(1, Fault::MoveGroup, ClusterCommand::Place(command));
+    }
+
+    /// Creates the first keyspace that is replicated on only some members, before the faults begin.
+    pub fn place_first(&mut self) {
+        let command = ClusterCommand::Place(creation(0, 3));
+        self.propose_root_after(2 * self.plan.election_us(), Fault::MoveGroup, command);
+    }
+
+    /// Returns the member to which the API on member `m` would forward a call for `group`.
+    pub fn relayed(&self, m: usize, group: GroupId) -> usize {
+        let slot = |id| self.index_of(self.cluster, id);
+        let is_up =
+            |id| slot(id).is_some_and(|to| self.slots[to].live.is_some() && self.net.open(m, to));
+        let root = self.slots[m].live.as_ref().map(|live| live.member.core.root());
+        let home = root.and_then(|root| root.catalogue.home_for(group, self.slots[m].node, is_up));
+        home.and_then(slot).unwrap_or(m)
+    }
+
+    /// Returns the groups of which member `m` should have replicas.
+    pub fn groups_on(&self, m: usize) -> Vec<GroupId> {
+        let mut groups = self.groups();
+        groups.retain(|group| self.chaos.roster.root.catalogue.is_on(*group, self.slots[m].node));
+        groups
+    }
+
+    pub fn check_holders(&self) -> Checked {
+        for (group, it) in self.chaos.roster.root.catalogue.placements() {
+            let conf = self.checkers.safety.confs.newest(group);
+            ensure!(
+                conf.members().iter().all(|id| it.holders.contains(id))
+                    && !is_corrupted("copy-dropped"),
+                "copy-dropped",
+                "group {group} has a member without a replica: the configuration is {conf:?}, and \
+                 the placement is {it:?}"
+            );
+        }
+        Ok(())
+    }
+
+    /// Waits until all keyspaces are placed correctly and the placement is stable.
+    pub fn wait_for_placement(&mut self) -> Checked {
+        let end = self.now_us + MOVES_MAX * (self.bound_with_backlog_us() / 2 + self.fetch_us());
+        while self.plan.on(Fault::MoveGroup) && self.now_us < end {
+            let before = self.chaos.roster.root.clone();
+            self.leave_joint();
+            self.run_until(self.now_us + SECOND + 2 * self.plan.election_us())?;
+            let root = &self.chaos.roster.root;
+            let wrong = root.catalogue.placements().find(|(group, it)| !self.is_placed(*group, it));
+            if wrong.is_none() && before == *root {
+                break;
+            }
+            ensure!(
+                self.now_us < end,
+                "misplaced",
+                "placement did not settle in time; misplaced keyspace: {wrong:?}, members: {:?}",
+                root.catalogue.sites
+            );
+        }
+        Ok(())
+    }
+
+    fn is_placed(&self, group: GroupId, it: &Placement) -> bool {
+        let root = &self.chaos.roster.root;
+        let live = |id| self.slots[self.index_of(self.cluster, id)?].live.as_ref();
+        let mut fit = root.staying();
+        fit.retain(|id| live(*id).is_some() && !root.catalogue.is_drained(*id));
+        let conf = self.checkers.safety.confs.newest(group);
+        let has_forgotten = |id| {
+            live(id).is_none_or(|live| {
+                !live.has_state(group) && !self.checkers.safety.has_log(id, group)
+            })
+        };
+        !it.is_moving()
+            && conf.voters.iter().eq(&it.homes)
+            && conf.members() == conf.voters
+            && it.homes.len() as u64 <= it.copies
+            && it.homes.intersection(&fit).count() == fit.len().min(it.copies as usize)
+            && (it.pins.is_empty() || !it.pins.is_subset(&fit) || it.pins == it.homes)
+            && root.members.keys().all(|id| it.homes.contains(id) || has_forgotten(*id))
+            && !is_corrupted("misplaced")
+    }
+
+    /// Cuts the power of a member that holds replicas, and restarts it only after other members
+    /// have rebuilt them.
+    pub fn crash_replica_holder(&mut self) -> Checked {
+        let catalogue = &self.chaos.roster.root.catalogue;
+        let mut holders = catalogue.placements().flat_map(|(_, it)| &it.homes);
+        let dies = holders.find(|id| self.has_quorum_without(&[**id].into())).copied();
+        drop(holders);
+        let Some(m) = dies.and_then(|id| self.index_of(self.cluster, id)) else { return Ok(()) };
+        self.note(|| format!("{m} is lost with its replicas"));
+        self.power_off(m);
+        self.wait_for_placement()?;
+        self.schedule_restart(m, self.now_us + 1);
+        self.wait_for_placement()
+    }
+}
+
+fn creation(number: u64, copies: u64) -> PlaceCommand {
+    let name = format!("placed-{number}");
+    PlaceCommand::Create { name, quota_bytes: 0, load: None, copies, away: Members::new() }
+}

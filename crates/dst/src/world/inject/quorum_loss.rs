@@ -1,0 +1,256 @@
+//! Quorum faults: takes down as many members as the cluster can tolerate, or more.
+
+use super::Phase;
+use crate::application::Application;
+use crate::ensure;
+use crate::faults::{Act, Fault};
+use crate::kit::raft::Checked;
+use crate::kit::raft::configurations::is_quorum;
+use crate::plan::SECOND;
+use crate::world::{Condition, Event, World};
+use quorate_engine::types::{ConfState, NodeId};
+use std::collections::BTreeSet;
+
+impl<A: Application> World<A> {
+    pub(super) fn quorum_edge(&mut self, down_us: u64) {
+        let confs = self.active_confs();
+        let mut down = self.lost_voters();
+        if !confs.iter().all(|conf| is_quorum(conf, |id| !down.contains(&id))) {
+            return;
+        }
+        // Take down as many members as possible while every configuration keeps a quorum. That
+        // includes the configurations that pending membership changes would create.
+        for node in self.voters_from_random_start() {
+            down.insert(node);
+            if !confs.iter().all(|conf| is_quorum(conf, |id| !down.contains(&id))) {
+                down.remove(&node);
+            }
+        }
+        self.report.faults.fired(Fault::QuorumEdge);
+        let hands_over = self.chaos.details.chance(1, 2);
+        self.begin_phase(Phase::Edge, &down, down_us);
+        if hands_over {
+            self.transfer_to_lost(&down);
+        }
+    }
+
+    /// Asks each group's leader to transfer leadership to one of the unavailable members in `lost`,
+    /// unless the leader is one of them. The remaining quorum must continue to serve.
+    pub fn transfer_to_lost(&mut self, lost: &BTreeSet<NodeId>) {
+        for group in self.groups() {
+            let Some(leader) = self.leader_of(group) else { continue };
+            let conf = self.checkers.safety.confs.newest(group);
+            let to = lost.iter().find(|id| conf.voters.contains(*id));
+            let to = to.and_then(|id| self.index_of(self.cluster, *id));
+            if let Some(to) = to.filter(|_| !lost.contains(&self.slots[leader].node)) {
+                self.ask_transfer(group, leader, to);
+            }
+        }
+    }
+
+    /// Returns whether alarms may legitimately refuse writes in this run.
+    pub fn may_refuse_writes(&self) -> bool {
+        self.plan.quota_bytes > 0 || self.app.may_refuse_writes()
+    }
+
+    pub(super) fn quorum_loss(&mut self, down_us: u64) {
+        let confs = self.active_confs();
+        let mut down = self.lost_voters();
+        // Take down members until no active configuration has a quorum.
+        for node in self.voters_from_random_start() {
+            let decides = |conf: &&ConfState| is_quorum(conf, |id| !down.contains(&id));
+            if confs.iter().filter(decides).any(|conf| votes(conf, node)) {
+                down.insert(node);
+            }
+        }
+        self.report.faults.fired(Fault::QuorumLoss);
+        self.begin_phase(Phase::Loss, &down, down_us);
+        self.service.only_lost_in = None;
+    }
+
+    /// Crashes all members one after the other, each for `down_us`. The outages overlap, so the
+    /// quorum is lost and regained. Only safety is checked meanwhile, not liveness.
+    pub(super) fn quorum_waves(&mut self, first: usize, down_us: u64) {
+        self.report.faults.fired(Fault::Waves);
+        let n = self.slots.len();
+        let stagger = down_us / n as u64 + 1;
+        for i in 0..n {
+            let m = (first + i) % n;
+            let act = Act::Wave { member: m, down_us };
+            self.after(1 + i as u64 * stagger, Event::Act { act });
+        }
+    }
+
+    pub(super) fn wave(&mut self, m: usize, down_us: u64) {
+        if !self.slots[m].wiped {
+            self.crash(m, down_us, Fault::Waves);
+        }
+    }
+
+    /// Returns the voters that cannot be counted on: those that are gone, wiped or damaged, or
+    /// still lack their groups' state.
+    pub fn lost_voters(&self) -> BTreeSet<NodeId> {
+        let confs = self.active_confs();
+        let voters = confs.iter().flat_map(|c| c.voters.iter().chain(&c.voters_outgoing));
+        let able = |id: &NodeId| {
+            let slot = self.slots.iter().find(|s| s.node == *id && s.setup.cluster == self.cluster);
+            slot.is_some_and(|s| !s.wiped && !s.is_gone() && s.settled && s.damaged.is_none())
+        };
+        voters.copied().filter(|id| !able(id)).collect()
+    }
+
+    /// Returns whether every active configuration has a quorum without the members in `down`.
+    pub fn has_quorum_without(&self, down: &BTreeSet<NodeId>) -> bool {
+        self.active_confs().iter().all(|conf| is_quorum(conf, |id| !down.contains(&id)))
+    }
+
+    /// Returns all voters, starting at a random one.
+    fn voters_from_random_start(&mut self) -> Vec<NodeId> {
+        let confs = self.active_confs();
+        let mut nodes: Vec<NodeId> = self.slots.iter().map(|s| s.node).collect();
+        let first = self.chaos.details.below(nodes.len() as u64) as usize;
+        nodes.rotate_left(first);
+        nodes.retain(|node| confs.iter().any(|conf| votes(conf, *node)));
+        nodes
+    }
+
+    /// Starts a `Phase`: heals all faults, stops the members in `down`, and starts the others.
+    pub(super) fn begin_phase(&mut self, phase: Phase, down: &BTreeSet<NodeId>, down_us: u64) {
+        self.net.set_fault_free(true);
+        self.service.phase = Some(phase);
+        self.clear_member_faults();
+        self.undo_damage();
+        let for_us = self.phase_us(phase, down_us);
+        for m in 0..self.slots.len() {
+            if self.slots[m].wiped || self.slots[m].is_gone() {
+                continue;
+            }
+            if down.contains(&self.slots[m].node) {
+                let fault =
+                    if phase == Phase::Edge { Fault::QuorumEdge } else { Fault::QuorumLoss };
+                self.report.faults.mattered(fault);
+                self.power_off(m);
+                // The member stays down until the phase is over.
+                self.schedule_restart(m, self.now_us + for_us + 1);
+            } else if self.slots[m].live.is_none() {
+                self.schedule_restart(m, self.now_us);
+            }
+        }
+        self.start_phase_clock(for_us);
+    }
+
+    fn phase_us(&self, phase: Phase, down_us: u64) -> u64 {
+        // Allow ten election timeouts to serve again, plus one call timeout for a client that is
+        // still waiting for a dead member.
+        let serve = self.plan.election_us() * 10 + self.plan.timeout_us + SECOND;
+        if phase == Phase::Loss { down_us } else { serve + self.snapshot_retry_us() }
+    }
+
+    fn start_phase_clock(&mut self, for_us: u64) {
+        self.service.began_us = self.now_us;
+        self.service.acks.clear();
+        self.service.wrote.clear();
+        self.service.groups = self.chaos.roster.served();
+        self.service.asked.clear();
+        self.service.asked_write.clear();
+        self.service.snapshots_before = Some(self.report.snapshots);
+        self.end_phase_after(for_us);
+    }
+
+    fn end_phase_after(&mut self, for_us: u64) {
+        self.service.ends_us = self.now_us + for_us;
+        self.after(for_us, Event::EndOfPhase);
+    }
+
+    /// Returns whether this liveness check should be extended, because some writes are still
+    /// waiting and a Raft snapshot was installed during the check. The quorum may have needed that
+    /// snapshot before it could commit, and with small chunks a transfer can take most of the
+    /// check's time. Returns true at most once per check.
+    fn was_held_up_by_snapshot(&mut self) -> bool {
+        let service = &mut self.service;
+        !service.asked_write.is_subset(&service.wrote)
+            && service.snapshots_before.take().is_some_and(|it| self.report.snapshots > it)
+    }
+
+    /// Clears every process and disk fault that would keep a healthy member from serving.
+    pub fn clear_member_faults(&mut self) {
+        let now = self.now_us;
+        self.chaos.frozen_until_us = self.chaos.frozen_until_us.min(now);
+        for slot in &mut self.slots {
+            slot.paused_until_us = slot.paused_until_us.min(now);
+            slot.stalled_until_us = slot.stalled_until_us.min(now);
+            slot.log_stalled_until_us = 0;
+            slot.apply_stalled_until_us = 0;
+            slot.stall_us = None;
+            slot.starved_until_us = 0;
+            slot.slow_until_us = 0;
+            if slot.full_until_us > 0 {
+                (slot.full_until_us, slot.has_raced_with_copy) = (0, false);
+                slot.disk.set_capacity(None);
+            }
+            slot.crash_in_effects = 0;
+            slot.crash_at_pair = None;
+            slot.rare_again = None;
+            if slot.armed_disk_fault.is_some() && !slot.disk.is_off() {
+                slot.armed_disk_fault = None;
+                slot.disk.clear_faults();
+                slot.disk.clear_crash_after();
+            }
+        }
+        for m in 0..self.slots.len() {
+            self.wake(m);
+        }
+    }
+
+    pub fn end_phase(&mut self) -> Checked {
+        let Some(phase) = self.service.phase else { return Ok(()) };
+        if phase != Phase::Loss && !self.may_refuse_writes() && self.was_held_up_by_snapshot() {
+            self.end_phase_after(self.phase_us(phase, 0));
+            return Ok(());
+        }
+        self.service.phase = None;
+        let acks = self.service.acks.clone();
+        self.note(|| format!("phase {phase:?} ends; answered calls: {acks:?}"));
+        if phase == Phase::Loss {
+            if self.chaos.is_on {
+                self.service.phase = Some(Phase::Resume);
+                for m in 0..self.slots.len() {
+                    if self.slots[m].condition == Condition::Down {
+                        self.schedule_restart(m, self.now_us + 1);
+                    }
+                }
+                self.start_phase_clock(self.phase_us(Phase::Resume, 0));
+            }
+            return Ok(());
+        }
+        // Check only the groups that existed throughout the phase.
+        let groups = self.groups();
+        for group in self.service.groups.clone().into_iter().filter(|g| groups.contains(g)) {
+            // Skip a group to which no client sent a call. This happens with slow clients and many
+            // groups, or in the replay of a recorded run.
+            if !self.service.asked.contains(&group) {
+                continue;
+            }
+            ensure!(
+                self.service.acks.get(&group).is_some_and(|n| *n > 0),
+                "no-service",
+                "group {group} answered no call that began within ten election timeouts, although \
+                 a quorum is up and connected (phase {phase:?})"
+            );
+            ensure!(
+                self.may_refuse_writes()
+                    || !self.service.asked_write.contains(&group)
+                    || self.service.wrote.contains(&group),
+                "no-service",
+                "group {group} answers reads, but accepted no write that began within ten \
+                 election timeouts, although a quorum is up and connected (phase {phase:?})"
+            );
+        }
+        self.net.set_fault_free(false);
+        Ok(())
+    }
+}
+
+fn votes(conf: &ConfState, node: NodeId) -> bool {
+    conf.voters.contains(&node) || conf.voters_outgoing.contains(&node)
+}

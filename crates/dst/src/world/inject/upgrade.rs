@@ -1,0 +1,357 @@
+//! Tests clusters with mixed releases. An operator upgrades members, rolls them back and finalizes
+//! the upgrade, in any order and during any other fault.
+//!
+//! The previous release is simulated by running the current product with a lower
+//! `UpgradeConfig::supported`. The simulator adds the limits of the real old binary. Such a member
+//! refuses a newer store format, drops unknown peer messages, and must never apply an entry or a
+//! Raft snapshot of a newer version. The tests in tests/upgrade/ run the real old binary.
+
+use crate::application::{Application, decode};
+use crate::checkers::invariants::is_corrupted;
+use crate::ensure;
+use crate::faults::Fault;
+use crate::kit::raft::{Checked, Violation};
+use crate::plan::Plan;
+use crate::plan::releases::{NEW, old_release};
+use crate::world::live_member::STORE;
+use crate::world::{Event, World};
+use bytes::Bytes;
+use quorate_engine::StateMachine;
+use quorate_engine::cluster::state::ClusterState;
+use quorate_engine::core::action::{Action, Token};
+use quorate_engine::extension::ApplyHooks as _;
+use quorate_engine::io::MemDisk;
+use quorate_engine::multiraft::{ApplyJob, NodeMessage};
+use quorate_engine::types::version::ClusterVersion;
+use quorate_engine::types::{
+    ClusterCommand, EntryKind, GroupId, Message, MessageBody, Payload, Term,
+};
+use quorate_raft::types::prng::Prng;
+use quorate_storage::btree::{Store, StoreOptions, format_of};
+use quorate_storage::io::mem_disk::{CrashMode, CrashPlan};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+const META_PAGE_BYTES: usize = 4096;
+
+pub struct Upgrades {
+    rng: Prng,
+    /// The cluster version of the old release.
+    old: ClusterVersion,
+    /// The newest cluster version that the operator has asked any member to finalize.
+    asked: ClusterVersion,
+    /// When the new binary was first installed on each member.
+    first_upgraded_us: BTreeMap<usize, u64>,
+}
+
+impl Upgrades {
+    pub fn new(plan: &Plan) -> Upgrades {
+        Upgrades {
+            rng: plan.stream("upgrades"),
+            old: old_release(plan),
+            asked: ClusterVersion::V1,
+            first_upgraded_us: BTreeMap::new(),
+        }
+    }
+}
+
+/// Returns the cluster version that each of the store's intact meta pages requires, or nothing
+/// if there is no store.
+fn required_versions(disk: &MemDisk) -> Vec<ClusterVersion> {
+    let bytes = disk.contents(STORE).unwrap_or_default();
+    let formats = bytes.chunks(META_PAGE_BYTES).take(2).filter_map(format_of);
+    formats.map(ClusterVersion::of_store_format).collect()
+}
+
+impl<A: Application> World<A> {
+    pub fn start_upgrades(&mut self) {
+        if self.plan.on(Fault::Upgrade) {
+            self.schedule_upgrade_step();
+        }
+    }
+
+    fn schedule_upgrade_step(&mut self) {
+        let gap_max_us = (self.plan.chaos_us / 10).max(self.plan.tick_us);
+        let gap_us = self.chaos.upgrades.rng.between(1, gap_max_us);
+        self.after(gap_us, Event::Upgrade { refused: None });
+    }
+
+    /// Runs the operator's next upgrade step. If `refused` names a member that its peers refused as
+    /// too old, the step upgrades that member.
+    pub fn upgrade_step(&mut self, refused: Option<usize>) -> Checked {
+        let old = self.chaos.upgrades.old;
+        if let Some(m) = refused {
+            if self.runs(m) == Some(old) {
+                self.install(m, NEW);
+                self.crash(m, 1, Fault::Upgrade);
+            }
+            return Ok(());
+        }
+        if !self.chaos.is_on {
+            return Ok(());
+        }
+        self.schedule_upgrade_step();
+        if self.service.phase.is_some() || self.chaos.frozen_until_us > self.now_us {
+            return Ok(());
+        }
+        let rng = &mut self.chaos.upgrades.rng;
+        let (what, draw) = (rng.below(10), rng.next_u64() as usize);
+        let down_us = rng.between(1, self.plan.election_us());
+        let up = self.up();
+        let behind: Vec<usize> =
+            up.iter().copied().filter(|m| self.runs(*m) == Some(old)).collect();
+        let Some(&any) = up.get(draw % up.len().max(1)) else { return Ok(()) };
+        match what {
+            0..=4 if !behind.is_empty() => {
+                self.swap_binary(behind[draw % behind.len()], NEW, down_us)
+            }
+            5 => self.swap_binary(any, old, down_us),
+            6 => self.forward_garbage(any, draw as u64),
+            7 | 8 => {
+                self.ask_to_finalize(any)?;
+                // Sometimes roll a member back to the old release while the upgrade is being
+                // finalized. Quorate guards against this race: the new cluster version takes effect
+                // only after every member has prepared its data directory for it.
+                if what == 8 {
+                    self.swap_binary(up[(draw >> 8) % up.len()], old, down_us);
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Returns the newest cluster version that member `m`'s process supports, or `None` if the
+    /// member is down.
+    pub fn runs(&self, m: usize) -> Option<ClusterVersion> {
+        Some(self.slots[m].live.as_ref()?.supported())
+    }
+
+    /// Installs a release for the member's next start.
+    fn install(&mut self, m: usize, supported: ClusterVersion) {
+        self.note(|| format!("{m} is given a binary that supports cluster version {supported}"));
+        self.slots[m].setup.binary.supported = supported;
+        if supported == NEW {
+            self.chaos.upgrades.first_upgraded_us.entry(m).or_insert(self.now_us);
+        }
+    }
+
+    fn swap_binary(&mut self, m: usize, supported: ClusterVersion, down_us: u64) {
+        if self.is_full_member(m) && self.slots[m].damaged.is_none() {
+            self.install(m, supported);
+            if down_us.is_multiple_of(2) {
+                return self.crash(m, down_us, Fault::Upgrade);
+            }
+            // In the other half of the cases, crash the member in the middle of its work, for
+            // example after it has written only one of the store's two meta pages.
+            self.crash_between(m, 1 + down_us % 40, down_us);
+        }
+    }
+
+    fn ask_to_finalize(&mut self, m: usize) -> Checked {
+        // The release of cluster version 1 has no such command.
+        if let Some(version) = self.runs(m).filter(|it| *it > ClusterVersion::V1) {
+            // Connect to all peers first. The real transport stays connected, but the simulator
+            // connects only when there is a message to send.
+            self.dial_all(m)?;
+            self.note(|| format!("{m} is asked to finalize the upgrade"));
+            self.chaos.upgrades.asked = self.chaos.upgrades.asked.max(version);
+            self.deliver_after(1, m, Action::FinalizeUpgrade { token: Token(0) });
+        }
+        Ok(())
+    }
+
+    /// Forwards an undecodable proposal to the leader. If the leader appended it, every member
+    /// would stop.
+    fn forward_garbage(&mut self, from: usize, draw: u64) {
+        let Some(to) = self.leader_of(GroupId::ROOT).filter(|to| *to != from) else { return };
+        if !self.is_full_member(from) || !self.net.open(from, to) {
+            return;
+        }
+        let mut data = vec![1; 10];
+        data.extend([200 + (draw % 50) as u8, draw as u8]);
+        let (sender, body) =
+            (&self.slots[from], MessageBody::Propose { data: vec![Bytes::from(data)] });
+        let (from, incarnation) = (sender.node, sender.incarnation);
+        let (group, term) = (GroupId::ROOT, Term::ZERO);
+        let message = Message { group, from, to: self.slots[to].node, term, body };
+        let message = NodeMessage::Raft(vec![message]);
+        self.deliver_after(1, to, Action::Frame { from, incarnation, message });
+    }
+
+    /// Runs before each start of member `m`. If the member is about to start the old release on a
+    /// data directory that is already prepared for the new version, that start would be refused.
+    /// This function then installs the new release again, as an operator would.
+    pub fn check_binary(&mut self, m: usize) -> Checked {
+        let slot = &self.slots[m];
+        let supported = slot.setup.binary.supported;
+        if supported == NEW {
+            return Ok(());
+        }
+        // Inspect the files as the member's next process would see them. Keep all unsynced writes
+        // in this copy of the disk, because they stay visible if the process was killed without a
+        // power failure.
+        let disk = slot.disk.fork_crashed(CrashPlan { mode: CrashMode::All, torn: false });
+        let required = required_versions(&disk);
+        let too_new = required.iter().filter(|it| **it > supported).count();
+        if too_new == 1 && required.len() == 2 && slot.damaged.is_none() {
+            // Only one of the store's two meta pages has the new format. The real old binary would
+            // treat that page as damaged and fall back to the other. That is safe only if both
+            // pages describe the same state.
+            let disk = Arc::new(disk);
+            if let Ok(store) = Store::open(disk, Path::new(STORE), StoreOptions::default()) {
+                ensure!(
+                    store.group_metas() == store.older_group_metas(),
+                    "version-gate",
+                    "member {m}: the previous release would fall back to an older checkpoint"
+                );
+            }
+        }
+        if too_new > 0 {
+            self.install(m, NEW);
+        }
+        Ok(())
+    }
+
+    /// Returns whether the release that member `to` runs understands the message.
+    ///
+    /// Only version negotiation, repairs and `Needed` may be too new for their receiver, which drops
+    /// them. Their sender may not know yet that the receiver was rolled back.
+    pub fn is_understood(&self, to: usize, message: &NodeMessage) -> Result<bool, Violation> {
+        let is_known = self.runs(to).is_none_or(|supported| message.min_version() <= supported);
+        let negotiates = matches!(
+            message,
+            NodeMessage::VersionReport(_)
+                | NodeMessage::PrepareVersion { .. }
+                | NodeMessage::Repair(_)
+                | NodeMessage::Needed { .. }
+        );
+        ensure!(
+            is_known || negotiates,
+            "version-gate",
+            "member {to} runs a release that is too old for {message:?}"
+        );
+        Ok(is_known)
+    }
+
+    /// Checks that a member on the old release is never asked to apply a command that needs a newer
+    /// version. It would skip that command and diverge from its peers. `SetClusterVersion` is
+    /// exempt here, because `check_version` checks the version that it sets.
+    pub fn check_entries(&self, m: usize, job: &ApplyJob) -> Checked {
+        let Some(old) = self.runs(m).filter(|it| *it < NEW) else { return Ok(()) };
+        for entry in job.entries.iter().filter(|entry| entry.kind == EntryKind::Command) {
+            let Some((_, command)) = decode::<A>(&entry.data) else { continue };
+            let needed = match &command {
+                Payload::Cluster(ClusterCommand::SetClusterVersion { .. }) => continue,
+                Payload::Cluster(command) => command.min_version(),
+                Payload::Machine(command) => {
+                    <A::Machine as StateMachine>::Extension::min_version(command)
+                }
+            };
+            ensure!(
+                needed <= old,
+                "version-gate",
+                "member {m} runs a release that is too old for entry {}: {command:?}",
+                entry.index
+            );
+        }
+        Ok(())
+    }
+
+    /// Checks the cluster version in `root`, the root group's state that member `m` has just
+    /// applied. Call this before `Roster::root` is updated, because it detects a version change by
+    /// comparing `root` with `Roster::root`.
+    pub fn check_version(&mut self, m: usize, root: &ClusterState) -> Checked {
+        ensure!(
+            self.runs(m).is_none_or(|supported| root.version <= supported),
+            "version-gate",
+            "member {m} runs a release that is too old for cluster version {}",
+            root.version
+        );
+        let before = self.chaos.roster.root.clone();
+        if root.version <= before.version {
+            return Ok(());
+        }
+        for id in before.members.keys().filter(|id| root.members.contains_key(id)) {
+            let Some(slot) = self.index_of(self.cluster, *id).map(|at| &self.slots[at]) else {
+                continue;
+            };
+            let required = required_versions(&slot.disk.fork());
+            // A power failure may have torn one meta page, which no release can then use.
+            let is_locked = !required.is_empty() && required.iter().all(|it| *it >= root.version);
+            ensure!(
+                is_locked || slot.wiped || slot.damaged.is_some(),
+                "version-unprepared",
+                "the cluster version is {}, but the data directory of {id} requires only \
+                 {required:?}",
+                root.version
+            );
+        }
+        Ok(())
+    }
+
+    /// Called when member `m` has prepared its data directory for `version`, which makes a
+    /// rollback to older releases impossible. Checks that the member was allowed to do so.
+    pub fn check_prepared(&mut self, m: usize, version: ClusterVersion) -> Checked {
+        let (upgrades, binary) = (&self.chaos.upgrades, self.slots[m].setup.binary);
+        let is_final = self.chaos.roster.root.version >= version;
+        // One of the initial members may prepare its data directory for the new version at startup,
+        // without the usual wait. It does so if it has not yet written to its Raft log, because it
+        // then treats its cluster as new.
+        let is_first = m < self.plan.members;
+        let is_new = is_first
+            && version <= binary.supported
+            && self.slots[m].live.as_ref().is_some_and(|it| it.has_prepared_at_boot);
+        // A restore compresses the values, so a member that joins later needs the new store format
+        // for its first Raft snapshot.
+        let joins_restored = !is_first && self.plan.on(Fault::Inherited);
+        let is_allowed = upgrades.asked >= version || is_final || is_new || joins_restored;
+        if !self.plan.on(Fault::Upgrade) || is_allowed {
+            return Ok(());
+        }
+        // The member must wait `finalize_after_ms` before it prepares for the new version. Require
+        // only 90 % of that time (900 us per ms), because its clock may run up to 5 % fast.
+        let delay_us = if is_first { binary.finalize_after_ms * 900 } else { 0 };
+        let upgraded_us = upgrades.first_upgraded_us.get(&m).filter(|_| version == NEW);
+        let upgraded_us = upgraded_us.copied().unwrap_or(0);
+        ensure!(
+            !binary.hold && self.now_us >= upgraded_us + delay_us,
+            "rollback-lost",
+            "member {m} with {binary:?} gave up the ability to roll back without a request; it \
+             was upgraded at {upgraded_us} us"
+        );
+        Ok(())
+    }
+
+    /// Installs the new release on all members, during the power failure at the end of a run. Half
+    /// of the seeds skip this, and may end with mixed releases.
+    pub fn upgrade_all(&mut self) {
+        if self.plan.on(Fault::Upgrade) && self.plan.seed.is_multiple_of(2) {
+            (0..self.slots.len()).for_each(|m| self.install(m, NEW));
+        }
+    }
+
+    /// Checks that finalizing succeeds in a healed cluster whose members all run the new release.
+    pub fn finalize_upgrade(&mut self) -> Checked {
+        let can_finalize = |world: &World<A>| {
+            let runs = |id| world.runs(world.index_of(world.cluster, id)?);
+            world.chaos.roster.root.members.keys().all(|id| runs(*id) == Some(NEW))
+        };
+        let is_final = |world: &World<A>| world.chaos.roster.root.version == NEW;
+        let end_us = self.now_us + self.bound_us();
+        while can_finalize(self) && !is_final(self) && self.now_us < end_us {
+            if let Some(m) = self.up().into_iter().find(|m| !self.is_removed(*m)) {
+                self.ask_to_finalize(m)?;
+            }
+            self.run_to(self.now_us + self.plan.election_us(), is_final)?;
+        }
+        ensure!(
+            (is_final(self) || !can_finalize(self)) && !is_corrupted("not-finalized"),
+            "not-finalized",
+            "all members run the new release, but the cluster version is still {}",
+            self.chaos.roster.root.version
+        );
+        Ok(())
+    }
+}

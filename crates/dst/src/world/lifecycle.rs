@@ -1,0 +1,379 @@
+//! Starts and stops members, and runs their cores.
+
+use super::event::Event;
+use super::live_member::{Live, Work};
+use super::slot::{Condition, Gone};
+use super::{World, clock};
+use crate::application::Application;
+use crate::checkers::invariants::is_corrupted;
+use crate::coverage::CoverageSample;
+use crate::faults::Fault;
+use crate::faults::crash_points::Moment;
+use crate::kit::raft::{Checked, RaftState};
+use crate::plan::MS;
+use crate::{broken, ensure};
+use quorate_engine::boot::BootError;
+use quorate_engine::boot::engine::Engine;
+use quorate_engine::core::action::{Action, StopReason};
+use quorate_engine::core::effect::Effect;
+use quorate_engine::multiraft::output::Stepped;
+use quorate_engine::types::{ClusterId, GroupId, NodeId, StorageError};
+use quorate_engine::workers::apply::ApplyWorkerStep;
+use quorate_engine::workers::store::StoreStep;
+use quorate_engine::workers::wal::WalJob;
+use quorate_raft::Role;
+use std::collections::BTreeMap;
+
+/// Interval between two calls of `Application::upkeep`.
+pub const UPKEEP_US: u64 = 100 * MS;
+
+/// Maximum duration of one apply step in a fault-free phase.
+const FAULT_FREE_APPLY_US: u64 = 3_000;
+
+impl<A: Application> World<A> {
+    pub fn live(&mut self, m: usize) -> &mut Live<A::Machine> {
+        self.slots[m].live.as_mut().expect("the member is up")
+    }
+    pub fn up(&self) -> Vec<usize> {
+        (0..self.slots.len()).filter(|m| self.slots[*m].condition == Condition::Up).collect()
+    }
+    /// Returns the slot index of member `node` of `cluster`.
+    pub fn index_of(&self, cluster: ClusterId, node: NodeId) -> Option<usize> {
+        self.slots.iter().position(|s| s.node == node && s.setup.cluster == cluster)
+    }
+
+    /// Starts the member's process on whatever its disk holds.
+    pub fn boot(&mut self, m: usize) -> Checked {
+        self.check_binary(m)?;
+        self.processes += 1;
+        let process = self.processes;
+        let slot = &mut self.slots[m];
+        slot.process = process;
+        slot.started_us = self.now_us;
+        slot.paused_until_us = 0;
+        (slot.clock_stopped_at_us, slot.clock_stopped_total_us) = (None, 0);
+        slot.rolling = false;
+        slot.stalled_until_us = 0;
+        slot.log_stalled_until_us = 0;
+        slot.apply_stalled_until_us = 0;
+        slot.stall_us = None;
+        slot.starved_until_us = 0;
+        slot.parked.clear();
+        self.net.clear_connection_faults(m);
+        let slot = &mut self.slots[m];
+        if slot.clock.drifts() {
+            self.report.faults.fired(clock::drift_fault(&self.plan));
+        }
+        if self.plan.on(Fault::ClockOffset) {
+            self.report.faults.fired(Fault::ClockOffset);
+            self.report.faults.mattered(Fault::ClockOffset);
+        }
+        self.step(m, Moment::Boot);
+        let slot = &mut self.slots[m];
+        let mut config =
+            Live::<A::Machine>::config(&self.plan, &slot.setup, slot.incarnation, process);
+        self.app.configure(m, &mut config);
+        let booted = Live::start(&self.plan, &slot.setup, slot.incarnation, &slot.disk, config);
+        self.report.effects.drain(m, &slot.disk);
+        let (live, found) = match booted {
+            Ok(booted) => booted,
+            Err(BootError::Storage(error)) => return self.storage_error(m, "boot", &error),
+            Err(error) if slot.damaged.is_some() => return self.refuses_damage(m, &error),
+            Err(error) => return broken!("boot", format!("member {m}: {error}")),
+        };
+        let (node, wiped) = (slot.node, slot.wiped);
+        // `damaged` is true if disk damage was injected, even if the member has not read the
+        // damaged bytes yet.
+        let damaged = slot.damaged.is_some();
+        slot.live = Some(live);
+        slot.condition = Condition::Up;
+        A::on_start(self, m);
+        let clock = self.slots[m].clock;
+        self.note(|| format!("{m} boots as process {process}, {}", clock.describe()));
+        self.report.trace.word(process);
+        let there = self.live(m).applier().store().checkpoint();
+        let there = there + u64::from(is_corrupted("recovered-not-durable"));
+        let durable = found.checkpoint;
+        ensure!(
+            durable == Ok(there) || damaged,
+            "recovered-not-durable",
+            "member {m} starts with checkpoint {there}, but a power failure would leave \
+             {durable:?}"
+        );
+        ensure!(
+            found.older.is_ok() || damaged,
+            "older-checkpoint",
+            "member {m} starts with an unusable older checkpoint: {:?}",
+            found.older
+        );
+        let found = found.logs;
+        for (group, log) in &found {
+            let Some(raft_state) = self.live(m).raft_state(*group) else { continue };
+            // The term and vote in memory must equal those on disk. The exception is a sole voter,
+            // which starts an election at once and may not have synced its own vote yet.
+            let alone = raft_state.conf.voters == [node] && !raft_state.conf.is_joint();
+            let campaigns =
+                alone && (raft_state.term, raft_state.vote) == (log.hard.term.next(), node);
+            ensure!(
+                raft_state.last == log.last()
+                    && (campaigns
+                        || (raft_state.term, raft_state.vote) == (log.hard.term, log.hard.vote)),
+                "recovered-not-durable",
+                "member {m} group {group} starts with {raft_state:?}, but a power failure would \
+                 leave a Raft log that ends at {} and the hard state {:?}",
+                log.last(),
+                log.hard
+            );
+        }
+        if !wiped {
+            self.checkers.safety.on_recovered(node, found)?;
+        }
+        self.after(1 + (process * 7_919) % self.plan.tick_us, Event::Tick { m, p: process });
+        if self.app.needs_upkeep() {
+            let work = Work::Upkeep;
+            self.after(UPKEEP_US, Event::Work { m, p: process, work });
+        }
+        self.end_iteration(m)
+    }
+
+    /// Ends the member's process. The caller decides which writes survive on its disk.
+    pub fn stop_process(&mut self, m: usize) {
+        let slot = &mut self.slots[m];
+        slot.live = None;
+        slot.condition = Condition::Down;
+        slot.process = 0;
+        slot.crash_in_effects = 0;
+        slot.crash_at_pair = None;
+        let fault_bits = self.fault_bits();
+        for group in self.groups() {
+            let members = self.slots.len();
+            self.report.coverage.step(group, m, members, CoverageSample::default(), fault_bits);
+        }
+        // Connected peers notice the closed connection, unless the link is cut.
+        let node = self.slots[m].node;
+        for other in 0..self.slots.len() {
+            if other != m
+                && self.slots[other].live.is_some()
+                && self.net.open(m, other)
+                && !self.net.vanished(self.now_us, m)
+            {
+                self.net.delay_redial(m, other, self.now_us + 500);
+                self.deliver_after(500, other, Action::PeerDown { peer: node });
+            }
+        }
+        A::on_stop(self, m);
+        // Clients lose their connection.
+        for c in 0..self.clients.len() {
+            let lost: Vec<_> = self.clients[c].open.iter().filter(|(_, o)| o.member == m).collect();
+            for call in lost.into_iter().map(|(call, _)| *call).collect::<Vec<_>>() {
+                self.after(300, Event::GiveUp { c, call });
+            }
+        }
+    }
+
+    /// Passes one action to the core of member `m`. The resulting effects are performed when the
+    /// core's loop iteration ends. The iteration ends at once if `Plan::turn_us` is 0. Otherwise it
+    /// first collects further actions for that many microseconds.
+    pub fn act(&mut self, m: usize, action: Action<A::Machine>) -> Checked {
+        self.record_read(m, &action);
+        let turn_us = self.plan.turn_us;
+        let now_ms = self.slots[m].now_ms(self.now_us);
+        let live = self.live(m);
+        live.handle(now_ms, action);
+        if turn_us == 0 {
+            return self.end_iteration(m);
+        }
+        if !live.is_iteration_end_due {
+            live.is_iteration_end_due = true;
+            let p = self.slots[m].process;
+            self.after(turn_us, Event::Work { m, p, work: Work::Turn });
+        }
+        Ok(())
+    }
+
+    pub fn end_iteration(&mut self, m: usize) -> Checked {
+        self.step(m, Moment::Turn);
+        let effects = self.live(m).end_iteration();
+        let stepped = match effects.first() {
+            Some(Effect::Roles { stepped, .. }) => Some(stepped),
+            _ => None,
+        };
+        self.inspect(m, stepped.filter(|_| self.slots[m].settled))?;
+        self.perform(m, effects)
+    }
+
+    /// Checks the invariants of member `m` and of its replicas. `stepped` limits the check to the
+    /// groups that the core has just stepped, and `None` checks all groups.
+    fn inspect(&mut self, m: usize, stepped: Option<&BTreeMap<GroupId, Stepped>>) -> Checked {
+        self.trace_state(m);
+        let slot = &self.slots[m];
+        let Some(live) = &slot.live else { return Ok(()) };
+        ensure!(
+            live.waiting() < 20_000,
+            "unbounded",
+            "member {m} has {} requests and jobs waiting",
+            live.waiting()
+        );
+        self.check_memory(m)?;
+        let slot = &self.slots[m];
+        let Some(live) = &slot.live else { return Ok(()) };
+        if slot.wiped {
+            return Ok(());
+        }
+        let mut filled = true;
+        for group in live.member.core.group_ids() {
+            if stepped.is_none_or(|stepped| stepped.contains_key(&group))
+                && let Some(status) = live.status(group)
+            {
+                self.checkers.check_replica(self.now_us, slot, live, group, &status)?;
+                if status.role == Role::Leader {
+                    self.app.check_leader(&self.checkers, self.now_us, slot, group, &status)?;
+                }
+                let sample = live.coverage_sample(group, &status);
+                let raft_state = RaftState::from(status);
+                filled &= !raft_state.conf.voters.is_empty();
+                self.checkers.safety.on_status(slot.process, slot.node, group, &raft_state)?;
+                if self.report.coverage.has_changed(group, m, sample) {
+                    self.report.coverage.step(
+                        group,
+                        m,
+                        self.slots.len(),
+                        sample,
+                        self.fault_bits(),
+                    );
+                }
+            }
+        }
+        if !slot.settled {
+            let there = live.group_ids();
+            let all = self.groups_on(m).iter().all(|group| there.contains(group));
+            self.slots[m].settled = filled && all;
+        }
+        Ok(())
+    }
+
+    /// Handles a member that stops by itself, and checks that it had a reason.
+    pub(super) fn stopped(&mut self, m: usize, reason: StopReason) -> Checked {
+        let wiped = self.slots[m].wiped;
+        self.note(|| format!("{m} stops: {reason:?}"));
+        if reason == StopReason::Removed && self.is_removed(m) {
+            // The member stays down, unless the `removed-returns` fault restarts it.
+            self.slots[m].disk.kill_process();
+            self.stop_process(m);
+            self.slots[m].condition = Condition::Gone(Gone::Removed);
+            return Ok(());
+        }
+        if reason == StopReason::Asked && std::mem::take(&mut self.slots[m].rolling) {
+            self.report.faults.mattered(Fault::RollingRestart);
+            self.slots[m].disk.kill_process();
+            self.stop_process(m);
+            self.schedule_restart(m, self.now_us + self.plan.tick_us);
+            return Ok(());
+        }
+        // A wiped member may stop for two reasons: its peers refused its handshake, or a delayed
+        // heartbeat showed that it has lost entries that it had acknowledged.
+        let was_refused =
+            matches!(reason, StopReason::IncarnationRefused | StopReason::OlderCopy { .. });
+        ensure!(
+            wiped && was_refused,
+            "unwanted-stop",
+            "member {m} stopped unexpectedly: {reason:?}"
+        );
+        self.report.faults.mattered(Fault::Wipe);
+        self.stop_process(m);
+        self.slots[m].condition = Condition::Gone(Gone::Wiped);
+        Ok(())
+    }
+
+    /// Draws the current latency of an operation on this member's disk.
+    pub fn disk_us(&mut self, m: usize, base_us: u64) -> u64 {
+        let slow = self.slots[m].slow_until_us > self.now_us;
+        if slow {
+            self.report.faults.mattered(Fault::SlowDisk);
+        }
+        let spread = 1 + self.decisions.latency_rng.below(base_us.max(1));
+        if slow { spread * 30 + 20 * MS } else { spread }
+    }
+
+    /// Schedules the next step of every idle worker that has work.
+    pub fn schedule_workers(&mut self, m: usize) {
+        let p = self.slots[m].process;
+        let now_ms = self.slots[m].now_ms(self.now_us);
+        let (write_us, sync_us) = (self.plan.write_us, self.plan.sync_us);
+        let Some(live) = self.slots[m].live.as_mut() else { return };
+        let Engine { log, state, store, .. } = &live.member;
+        let log_us = match log.next() {
+            Some(WalJob::Write(_) | WalJob::Read(_) | WalJob::Measure { .. }) => Some(write_us),
+            Some(WalJob::Sync(_) | WalJob::Repair(_)) => Some(sync_us),
+            None => log.needs_upkeep().then_some(sync_us),
+        };
+        let step = if live.busy[1] { None } else { state.next(now_ms) };
+        let (state_is_due, is_change) =
+            (step.is_some(), matches!(step, Some(ApplyWorkerStep::Job(_))));
+        let store_us = match store.next() {
+            Some(StoreStep::Job(_)) => Some(write_us),
+            Some(StoreStep::Checkpoint) => Some(sync_us),
+            None => None,
+        };
+        let busy = live.busy;
+        let begins = [log_us.is_some(), state_is_due, store_us.is_some()];
+        for (is_busy, begins) in live.busy.iter_mut().zip(begins) {
+            *is_busy |= begins;
+        }
+        if let Some(base_us) = log_us.filter(|_| !busy[0]) {
+            let delay = self.disk_us(m, base_us);
+            self.after(delay, Event::Work { m, p, work: Work::Log });
+        }
+        if state_is_due {
+            if is_change {
+                self.stall_apply(m);
+            }
+            // Cap the apply latency in a fault-free phase, so that the member can keep up with the
+            // load.
+            let most_us = if self.net.is_fault_free() { FAULT_FREE_APPLY_US } else { u64::MAX };
+            let delay = 1 + self.decisions.latency_rng.below(self.plan.apply_us.min(most_us));
+            self.after(delay, Event::Work { m, p, work: Work::State });
+        }
+        if let Some(base_us) = store_us.filter(|_| !busy[2]) {
+            let delay = self.disk_us(m, base_us);
+            self.after(delay, Event::Work { m, p, work: Work::Store });
+        }
+    }
+
+    /// Stops a member after a storage error, and checks that an injected fault explains the error.
+    pub fn storage_error(&mut self, m: usize, doing: &str, error: &StorageError) -> Checked {
+        self.report.effects.drain(m, &self.slots[m].disk);
+        self.report.coverage.reached("stopped-by-disk");
+        if self.is_damage(m, error) {
+            return self.damage_found(m, doing, error);
+        }
+        if self.is_full(m, error) {
+            return self.stop_for_space(m, doing, error);
+        }
+        let at_point = self.is_cut_at_point(m);
+        let slot = &mut self.slots[m];
+        let Some(fault) = slot.armed_disk_fault.take() else {
+            return broken!(
+                "storage-error",
+                format!("member {m} failed during {doing} without an injected fault: {error}")
+            );
+        };
+        self.report.faults.mattered(fault);
+        self.note(|| format!("{m} stops during {doing}: {error}"));
+        self.slots[m].disk.clear_faults();
+        // Either the machine goes down too, or only the process ends. If only the process ends, the
+        // page cache survives, with whatever a failed sync left in it.
+        match (fault, self.chaos.details.chance(1, 2)) {
+            _ if at_point => self.crash_at_point(m),
+            (Fault::DiskError | Fault::IoError, true) => self.slots[m].disk.kill_process(),
+            _ => self.crash_disk(m),
+        }
+        if doing == "boot" && fault == Fault::CrashInWrite && !at_point {
+            self.maybe_crash_next_start(m);
+        }
+        self.stop_process(m);
+        let at = self.slots[m].restart_at_us.max(self.now_us + MS);
+        self.schedule_restart(m, at);
+        Ok(())
+    }
+}

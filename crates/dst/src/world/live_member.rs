@@ -1,0 +1,517 @@
+//! One running member: its core, its workers, and a stand-in for its transport.
+
+use crate::checkers::older_checkpoint::without_newest_meta;
+use crate::coverage::{CoverageSample, conf_kind, peer_phase, role};
+use crate::kit::disk::is_checkpointed;
+use crate::kit::handshake;
+use crate::kit::handshake::Endpoint;
+use crate::kit::raft::{LogShape, RaftState};
+use crate::kit::trace::hash_bytes;
+use crate::plan::Plan;
+use crate::world::limits::with_small_limits;
+use quorate_engine::apply::meta::GroupMeta;
+use quorate_engine::apply::{Applier, open_machine};
+use quorate_engine::boot::engine::Engine;
+use quorate_engine::boot::{BootConfig, BootError, Bootstrap};
+use quorate_engine::cluster::state::ClusterState;
+use quorate_engine::core::action::Action;
+use quorate_engine::core::config::CoreConfig;
+use quorate_engine::core::effect::Effect;
+use quorate_engine::core::upgrade::UpgradeConfig;
+use quorate_engine::extension::ApplyHooks as _;
+use quorate_engine::io::{Disk, MemDisk};
+use quorate_engine::repair::ScrubConfig;
+use quorate_engine::transport::{LocalIdentity, PeerBook, Refusal};
+use quorate_engine::types::version::ClusterVersion;
+use quorate_engine::types::{
+    ClusterId, GroupId, Incarnation, LogIndex, Member as MemberRow, NodeId, StorageError, Term,
+};
+use quorate_engine::{StateMachine, boot};
+use quorate_raft::{PeerState, PeerStatus};
+use quorate_storage::btree::{Store, StoreOptions};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
+use std::path::Path;
+use std::sync::Arc;
+
+pub const CLUSTER: ClusterId = ClusterId(0xc1);
+pub const FOREIGN_CLUSTER: ClusterId = ClusterId(0xf0e);
+pub const WAL_DIR: &str = "/data/member/wal";
+pub const STORE: &str = "/data/member/snap/db";
+pub const SCRUB_BYTES_PER_TICK: u64 = 64 << 10;
+
+/// The identity of a member, and the settings with which its data directory is created and opened.
+#[derive(Clone, Debug)]
+pub struct MemberSetup {
+    pub cluster: ClusterId,
+    pub node: NodeId,
+    /// The URLs on which the member listens for peers.
+    pub peer_urls: Vec<String>,
+    pub origin: Origin,
+    /// The release that the member runs from its next start on, and its upgrade-related flags.
+    pub binary: UpgradeConfig,
+}
+
+/// How a data directory is initialized.
+#[derive(Clone, Debug)]
+pub enum Origin {
+    /// The member bootstraps a new cluster of these members, each given with its peer URLs.
+    New { members: Vec<(NodeId, Vec<String>)> },
+    /// The member starts with an empty directory, and gets its state from the cluster that it
+    /// joins.
+    Join,
+}
+
+impl Origin {
+    fn bootstrap(&self, groups: Vec<GroupId>) -> Bootstrap {
+        match self {
+            Origin::New { members } => {
+                let row = |(id, urls): &(NodeId, Vec<String>)| MemberRow {
+                    id: *id,
+                    peer_urls: urls.clone(),
+                    ..MemberRow::default()
+                };
+                Bootstrap::New { members: members.iter().map(row).collect(), groups }
+            }
+            Origin::Join => Bootstrap::Join,
+        }
+    }
+}
+
+/// The kinds of work that a member schedules. The discriminant is part of the trace hash.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Work {
+    Log,
+    State,
+    Store,
+    /// Ends an iteration of the core's loop, and emits the effects of all actions since the
+    /// previous one.
+    Turn,
+    /// Publishes applied entries to the application and the core.
+    Publish,
+    /// Runs the application's periodic work, and evicts unused groups.
+    Upkeep,
+}
+
+impl Work {
+    pub fn name(self) -> &'static str {
+        match self {
+            Work::Log => "log",
+            Work::State => "state",
+            Work::Store => "store",
+            Work::Turn => "turn",
+            Work::Publish => "publish",
+            Work::Upkeep => "upkeep",
+        }
+    }
+}
+
+/// The in-memory state of a member's running process.
+pub struct Live<M: StateMachine> {
+    pub member: Engine<M>,
+    endpoint: Endpoint,
+    /// The latest term of each group that was written to the WAL.
+    pub terms: BTreeMap<GroupId, Term>,
+    /// The index of the latest Raft snapshot that the member offered for each group.
+    pub pinned: BTreeMap<GroupId, LogIndex>,
+    /// Whether the WAL, apply and store workers, in this order, have a step scheduled.
+    pub busy: [bool; 3],
+    pub is_iteration_end_due: bool,
+    /// Bytes of B-tree nodes that compaction has changed since a checkpoint last began.
+    pub dirtied_by_compaction: u64,
+    /// The root group's state at the beginning and at the end of the core's latest iteration.
+    pub roots: [Arc<ClusterState>; 2],
+    /// The effects of the apply worker's last step that have not yet been passed to the application
+    /// and the core.
+    pub publishing: Vec<Effect<M>>,
+    /// Each keyspace's stored state as of the last time it was evicted from memory. Readers and
+    /// checkers use this copy, so that they do not load the keyspace again.
+    evicted: BTreeMap<GroupId, (LogIndex, M)>,
+    /// Each group's applied index, state hash and read-only view from before the apply worker's
+    /// last step. Reads use this copy while the group is quarantined, which means that its state
+    /// machine was dropped because of a damaged page. Only a member with injected damage keeps
+    /// these copies.
+    published: BTreeMap<GroupId, ((LogIndex, u64), M::View)>,
+    /// Whether this process began to upgrade its store to the new format at startup, without a
+    /// request from an operator.
+    pub has_prepared_at_boot: bool,
+    /// The Raft log entries that the replicas knew to be damaged when this process started.
+    pub damaged_at_start: BTreeSet<(GroupId, LogIndex, Term)>,
+}
+
+/// The state that would survive a power failure right after a member starts.
+pub struct DurableState {
+    pub logs: BTreeMap<GroupId, LogShape>,
+    /// The number of the latest checkpoint, or what is wrong with the store.
+    pub checkpoint: Result<u64, String>,
+    /// The result of verifying that the member could also start from the store's previous
+    /// checkpoint.
+    pub older: Result<(), String>,
+}
+
+impl<M: StateMachine> Live<M> {
+    pub fn boot(
+        plan: &Plan,
+        setup: &MemberSetup,
+        incarnation: Incarnation,
+        disk: &MemDisk,
+        process: u64,
+    ) -> Result<(Live<M>, DurableState), BootError> {
+        let config = Live::config(plan, setup, incarnation, process);
+        Live::start(plan, setup, incarnation, disk, config)
+    }
+
+    /// Returns the settings with which `process` opens the member's data directory.
+    pub fn config(
+        plan: &Plan,
+        setup: &MemberSetup,
+        incarnation: Incarnation,
+        process: u64,
+    ) -> BootConfig<M> {
+        let origin =
+            quorate_raft::types::prng::Prng::stream(plan.seed ^ process, "origin").next_u64();
+        let mut core = CoreConfig::new(setup.cluster, setup.node, incarnation, origin);
+        core.tick_ms = plan.tick_us / 1000;
+        core.election_ticks = plan.election_ticks;
+        core.healthy_ms = 5 * core.tick_ms;
+        core.lost_ms = core.election_ms() * (1 + plan.seed % 4);
+        core.learners_max = 2;
+        core.upgrade = setup.binary;
+
+        core.deleted_grace_ms = plan.deleted_grace_us() / 1000;
+
+        core.quota_bytes = plan.quota_bytes;
+        // Half of the runs keep no free disk space in reserve, so that a member notices a full disk
+        // only when it fails to allocate space.
+        core.disk_reserve_bytes = (plan.seed % 2) * 4 * plan.segment_bytes;
+        let groups = (1..=plan.groups).map(GroupId).collect();
+        let bootstrap = setup.origin.bootstrap(groups);
+        with_small_limits(plan, BootConfig::new("/data", core, bootstrap))
+    }
+
+    pub fn start(
+        plan: &Plan,
+        setup: &MemberSetup,
+        incarnation: Incarnation,
+        disk: &MemDisk,
+        config: BootConfig<M>,
+    ) -> Result<(Live<M>, DurableState), BootError> {
+        disk.set_folio_bytes(4096 << plan.stream("folio").below(8));
+        let store_options = config.store;
+        let arc: Arc<dyn Disk> = Arc::new(disk.clone());
+        let mut member = boot::boot(arc, config)?;
+        member.state.bounds = plan.state_bounds();
+        // In a third of the seeds, the scrubber checks the member's files for damage all the time.
+        // In the other seeds, damage is found only when the member reads the damaged data.
+        let mut scrub = ScrubConfig::default();
+        if plan.seed.is_multiple_of(3) {
+            scrub.interval_ms = 5 * plan.election_us() / 1000;
+        }
+        scrub.bytes_per_second = SCRUB_BYTES_PER_TICK * 1_000_000 / plan.tick_us;
+        member.core.configure_scrub(scrub);
+        // Read the state that would survive a power failure right now. The caller checks that the
+        // member's in-memory state equals it, because a member must start only from durable state.
+        let durable: Arc<dyn Disk> = Arc::new(disk.fork());
+        let checkpoint = durable_checkpoint(&durable, store_options);
+        let logs = LogShape::read_all(durable, Path::new(WAL_DIR))?;
+        let older = without_newest_meta(&disk.fork(), Path::new(STORE), store_options, Some(&logs));
+        let found = DurableState { logs, checkpoint, older };
+        let identity = LocalIdentity {
+            cluster: setup.cluster,
+            node: setup.node,
+            incarnation,
+            server_version: "sim".to_owned(),
+            peer_urls: setup.peer_urls.clone(),
+        };
+        let mut live = Live {
+            has_prepared_at_boot: member.state.applier.store().is_raising_format(),
+            damaged_at_start: damaged_entries(&member),
+            member,
+            endpoint: Endpoint::new(identity, setup.binary.supported),
+            terms: BTreeMap::new(),
+            pinned: BTreeMap::new(),
+            busy: [false; 3],
+            is_iteration_end_due: false,
+            dirtied_by_compaction: 0,
+            roots: Default::default(),
+            publishing: Vec::new(),
+            evicted: BTreeMap::new(),
+            published: BTreeMap::new(),
+        };
+
+        let root = live.root();
+        live.follow_root(&root);
+        Ok((live, found))
+    }
+
+    /// Returns the newest cluster version that the member's release supports.
+    pub fn supported(&self) -> ClusterVersion {
+        self.member.core.config().upgrade.supported
+    }
+
+    pub fn applier(&self) -> &Applier<M> {
+        &self.member.state.applier
+    }
+
+    /// Evicts unused keyspaces. Returns the applied index and state hash that each had before its
+    /// eviction.
+    pub fn evict(
+        &mut self,
+        now_ms: u64,
+    ) -> Result<BTreeMap<GroupId, (LogIndex, u64)>, StorageError> {
+        let applier = &mut self.member.state.applier;
+        if !applier.is_eviction_due(now_ms) {
+            return Ok(BTreeMap::new());
+        }
+        let mut before: BTreeMap<_, _> = applier
+            .groups()
+            .filter_map(|group| Some((group, applier.state_hash(group)?)))
+            .collect();
+        applier.evict(now_ms, |_| true);
+        before.retain(|group, _| applier.is_evicted(*group));
+        let mut unreadable = Vec::new();
+        for &group in before.keys() {
+            let meta =
+                applier.store().metas_of(group).0.expect("an evicted keyspace is in the store");
+            let applied = GroupMeta::decode(&meta, Path::new(STORE))?.applied;
+            match open_machine(group, applier.store()) {
+                // A damaged page prevents opening the evicted keyspace for reads. Load the keyspace
+                // back into the applier below, as a read request would.
+                Err(error) if error.is_damaged_page() => unreadable.push(group),
+                opened => _ = self.evicted.insert(group, (applied, opened?)),
+            }
+        }
+        for group in unreadable {
+            before.remove(&group);
+            self.member.state.applier.load(group)?;
+        }
+        Ok(before)
+    }
+
+    fn evicted_state(&self, group: GroupId) -> Option<&(LogIndex, M)> {
+        self.evicted.get(&group).filter(|_| self.applier().is_evicted(group))
+    }
+
+    /// Saves a read-only view of each group's current state. Reads need that view if the apply
+    /// worker's next step finds a damaged page and drops (quarantines) the group's state machine.
+    pub fn keep_views(&mut self) {
+        let current = |group| Some((group, (self.state_hash(group)?, self.view(group)?)));
+        self.published = self
+            .member
+            .core
+            .group_ids()
+            .chain(self.applier().groups())
+            .filter_map(current)
+            .collect();
+    }
+    /// Drops the views that `keep_views` has saved, except those of groups that are quarantined
+    /// after damage. An unused view would keep the store from reusing its pages.
+    pub fn drop_views(&mut self) {
+        self.published.retain(|group, _| self.member.state.applier.is_quarantined(*group));
+    }
+    fn quarantined_state(&self, group: GroupId) -> Option<&((LogIndex, u64), M::View)> {
+        self.published.get(&group).filter(|_| self.applier().is_quarantined(group))
+    }
+    pub fn view(&self, group: GroupId) -> Option<M::View> {
+        let view = self.applier().view(group).or_else(|| Some(self.evicted_state(group)?.1.view()));
+        view.or_else(|| Some(self.quarantined_state(group)?.1.clone()))
+    }
+    pub fn state_hash(&self, group: GroupId) -> Option<(LogIndex, u64)> {
+        let evicted = || self.evicted_state(group).map(|(applied, it)| (*applied, it.state_hash()));
+        self.applier()
+            .state_hash(group)
+            .or_else(evicted)
+            .or_else(|| Some(self.quarantined_state(group)?.0))
+    }
+    /// Returns the number of records that each group holds.
+    pub fn versions(&self) -> impl Iterator<Item = (GroupId, u64)> {
+        let evicted = self.evicted.keys().filter_map(|group| {
+            Some((*group, M::Extension::compaction(&self.evicted_state(*group)?.1).records))
+        });
+        self.applier()
+            .groups()
+            .map(|group| (group, self.applier().compaction(group).records))
+            .chain(evicted)
+    }
+
+    /// Passes the current time and one action to the core.
+    pub fn handle(&mut self, now_ms: u64, action: Action<M>) {
+        self.member.core.at(now_ms);
+        if let Action::Tick { now_ms } = &action {
+            self.member.store.server.tick(*now_ms);
+        }
+        self.member.core.handle(action);
+    }
+
+    pub fn end_iteration(&mut self) -> Vec<Effect<M>> {
+        self.is_iteration_end_due = false;
+        self.roots = [self.roots[1].clone(), self.root()];
+        self.member.core.end_iteration()
+    }
+
+    /// Updates the peer book (the transport's table of known peers) from the membership in `root`.
+    pub fn follow_root(&mut self, root: &ClusterState) {
+        self.endpoint.follow_root(root);
+    }
+
+    /// Returns whether this member has seen its own incarnation (data directory ID) recorded in the
+    /// Raft log.
+    pub fn is_bound(&self) -> bool {
+        self.recorded_incarnation(self.endpoint.identity.node)
+            == Some(self.endpoint.identity.incarnation)
+    }
+
+    /// Adds the members in `root`, which a peer has reported, to the transport's table of known
+    /// peers. In production, `transport::roster` does this.
+    pub fn add_reported_peers(&mut self, root: &ClusterState) {
+        self.endpoint.learn_members(root);
+    }
+
+    /// Records that `peer` rejected this member's identity. Returns whether a majority of the peers
+    /// has done so.
+    pub fn is_refused_by(&mut self, peer: NodeId) -> bool {
+        self.endpoint.book.refused_by(self.endpoint.identity.node, peer)
+    }
+
+    pub fn root(&self) -> Arc<ClusterState> {
+        self.member.core.root().clone()
+    }
+    /// Returns whether this member's transport knows that `node` was removed. The transport learns
+    /// of a removal slightly later than the core, after the messages of the same loop iteration are
+    /// sent.
+    pub fn has_removed(&self, node: NodeId) -> bool {
+        self.endpoint.book.is_removed(node)
+    }
+    pub fn group_ids(&self) -> Vec<GroupId> {
+        self.member.core.group_ids().collect()
+    }
+
+    pub fn raft_state(&self, group: GroupId) -> Option<RaftState> {
+        self.status(group).map(RaftState::from)
+    }
+
+    /// Returns whether the member is fetching a Raft snapshot of the group, or has a follower that
+    /// needs one.
+    pub fn is_transferring_snapshot(&self, group: GroupId) -> bool {
+        let behind = |peer: &PeerStatus| peer.state == PeerState::Snapshot;
+        self.member.core.is_fetching(group)
+            || self.status(group).is_some_and(|status| status.progress.iter().any(behind))
+    }
+
+    /// Summarizes this member's replica of `group`, which has this `status`, for state coverage.
+    pub fn coverage_sample(&self, group: GroupId, status: &quorate_raft::Status) -> CoverageSample {
+        let is_fetching = self.member.core.is_fetching(group);
+        let mut phases = u16::from(is_fetching || self.member.store.is_installing())
+            | u16::from(!status.transferee.is_none()) << 1;
+        for peer in &status.progress {
+            phases |= peer_phase(peer.state);
+        }
+        CoverageSample {
+            up: true,
+            role: role(status.role),
+            term: status.term,
+            last: status.last,
+            commit: status.commit,
+            phases,
+            conf: conf_kind(&status.conf),
+        }
+    }
+
+    pub fn status(&self, group: GroupId) -> Option<quorate_raft::Status> {
+        self.member.core.status(group)
+    }
+
+    /// Returns the number of requests and jobs queued in the core and workers, which must stay
+    /// bounded.
+    pub fn waiting(&self) -> usize {
+        let Engine { core, log, state, store, .. } = &self.member;
+        core.pending() + log.waiting() + state.waiting() + store.waiting()
+    }
+
+    /// Returns whether the member's applier has the group's state machine. It does not have it
+    /// before the group is created or its Raft snapshot is fetched, or after the group is
+    /// destroyed.
+    pub fn has_state(&self, group: GroupId) -> bool {
+        self.state_hash(group).is_some()
+    }
+
+    pub fn applied(&self, group: GroupId) -> LogIndex {
+        self.state_hash(group).map_or(LogIndex::ZERO, |s| s.0)
+    }
+
+    /// Returns the incarnation (data directory ID) that this member has on record for `node`.
+    pub fn recorded_incarnation(&self, node: NodeId) -> Option<Incarnation> {
+        self.member.core.root().members.get(&node)?.incarnation
+    }
+
+    /// Returns whether the store's two newest checkpoints both include the group's entry at
+    /// `index`. A restarted member could recover from either checkpoint.
+    pub fn is_checkpointed(&self, group: GroupId, index: LogIndex) -> bool {
+        is_checkpointed(self.applier().store(), group, index)
+    }
+
+    pub fn verify_store(&self) -> Result<(), String> {
+        let report = self.applier().store().verify().map_err(|error| error.to_string())?;
+        if report.problems.is_empty() { Ok(()) } else { Err(format!("{:?}", report.problems)) }
+    }
+
+    pub fn identity(&self) -> &LocalIdentity {
+        &self.endpoint.identity
+    }
+    pub fn book(&self) -> &PeerBook {
+        &self.endpoint.book
+    }
+    /// Returns the other members that this member knows.
+    pub fn peers(&self) -> impl Iterator<Item = NodeId> + '_ {
+        let own = self.endpoint.identity.node;
+        self.member.core.root().members.keys().copied().filter(move |id| *id != own)
+    }
+    pub fn frames_refused(&self) -> u64 {
+        self.member.core.counters().0.frames_refused
+    }
+
+    /// Returns a hash of the member's terms, votes, log positions, membership and data.
+    pub fn fingerprint(&self) -> u64 {
+        let groups: Vec<_> = self
+            .member
+            .core
+            .group_ids()
+            .map(|group| {
+                let raft = self.member.core.status(group).expect("the core lists the group");
+                let state = self.state_hash(group);
+                let log = (raft.term, raft.vote, raft.commit, raft.applied, raft.last);
+                (group, raft.role, raft.conf, log, state)
+            })
+            .collect();
+        hash_bytes(format!("{groups:?} {:?}", self.member.core.root()).as_bytes())
+    }
+}
+
+/// Performs the handshake in both directions. Returns the refusals by `a` and by `b`, if any.
+pub fn shake_hands<M: StateMachine>(
+    a: &mut Live<M>,
+    b: &mut Live<M>,
+) -> (Option<Refusal>, Option<Refusal>) {
+    handshake::shake_hands(&mut a.endpoint, &mut b.endpoint)
+}
+
+fn damaged_entries<M: StateMachine>(member: &Engine<M>) -> BTreeSet<(GroupId, LogIndex, Term)> {
+    let mut damaged = BTreeSet::new();
+    for group in member.core.group_ids() {
+        if let Some(replica) = member.core.replica(group) {
+            damaged
+                .extend(replica.damaged_from(LogIndex::ZERO).map(|it| (group, it.index, it.term)));
+        }
+    }
+    damaged
+}
+
+fn durable_checkpoint(disk: &Arc<dyn Disk>, options: StoreOptions) -> Result<u64, String> {
+    let store = Store::open(disk.clone(), Path::new(STORE), options).map_err(|e| e.to_string())?;
+    let report = store.verify().map_err(|e| e.to_string())?;
+    if report.problems.is_empty() {
+        Ok(store.checkpoint())
+    } else {
+        Err(format!("checkpoint {} fails verification: {:?}", store.checkpoint(), report.problems))
+    }
+}

@@ -1,0 +1,220 @@
+//! Stand-ins for the state that the API keeps in a member's process, and reads of its replicas.
+
+use crate::checkers::call::{Answer, Call, CallId, LeaseRow};
+use crate::checkers::model::UserRows;
+use crate::checkers::monotonic_reads::MonotonicReads;
+use crate::plan::Plan;
+use crate::plan::auth::Credential;
+use crate::plan::watch::WatchPlan;
+use crate::world::Live;
+use crate::world::reads::Reading;
+use quorate::kv::Events;
+use quorate::kv::auth::AuthState;
+use quorate::kv::mvcc::ReadError;
+use quorate::kv::types::auth::{Caller, TokenChange};
+use quorate::kv::types::command::{AlarmKind, RangeRequest};
+use quorate::kv::types::reply::RangeReply;
+use quorate::kv::types::{ApiError, GroupId, KeyRange, LogIndex, NodeId, StorageError};
+use quorate::member::WatchRegistry;
+use quorate::member::tokens::Tokens;
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::sync::Arc;
+
+/// A call that waits for a read barrier.
+#[derive(Clone, Debug)]
+pub struct Held {
+    pub group: GroupId,
+    pub what: Arc<Call>,
+    pub step: Step,
+}
+
+/// What a call does once it has passed its read barrier.
+#[derive(Clone, Debug)]
+pub enum Step {
+    /// Repeat the call's authentication and permission checks, which may now give a different
+    /// result. For example, the member may only now have applied the entry that created the call's
+    /// token.
+    Authorize(Credential),
+    /// Serve the read on behalf of this caller.
+    Read(Option<Caller>),
+}
+
+pub struct Frontend {
+    watch_hubs: BTreeMap<GroupId, WatchRegistry>,
+    watch: WatchPlan,
+    /// Each group's simple auth tokens, as of the last published index.
+    tokens: BTreeMap<GroupId, (LogIndex, Tokens)>,
+    token_ttl_ms: u64,
+    pub monotonic_reads: MonotonicReads,
+    /// Calls that wait for a read barrier.
+    pub reads: BTreeMap<CallId, Held>,
+    /// Reads in progress.
+    pub readings: BTreeMap<CallId, Reading>,
+}
+
+impl Frontend {
+    pub fn new(plan: &Plan, live: &Live) -> Frontend {
+        let mut frontend = Frontend {
+            watch_hubs: BTreeMap::new(),
+            watch: plan.watch.clone(),
+            tokens: BTreeMap::new(),
+            token_ttl_ms: plan.auth.token_ttl_ms,
+            monotonic_reads: MonotonicReads::default(),
+            reads: BTreeMap::new(),
+            readings: BTreeMap::new(),
+        };
+        for group in live.applier().groups() {
+            frontend.create_watch_hub(group, live.view(group).map_or(1, |view| view.revision()));
+        }
+        frontend
+    }
+
+    /// Returns the group's watch registry, which is the production type and not a stand-in.
+    pub fn watch_hub(&mut self, group: GroupId) -> Option<&mut WatchRegistry> {
+        self.watch_hubs.get_mut(&group)
+    }
+
+    /// Creates the watch hub of a group that is new on this member, at `revision`.
+    fn create_watch_hub(&mut self, group: GroupId, revision: i64) {
+        let plan = &self.watch;
+        let mut watch_hub = WatchRegistry::new(revision, plan.progress_ms);
+        watch_hub.set_bounds(plan.buffer_bytes, plan.records);
+        watch_hub.defer_large_revisions();
+        self.watch_hubs.insert(group, watch_hub);
+    }
+
+    /// Drops the watch hub, tokens and record of reads of a group that has moved to other members.
+    pub fn forget(&mut self, group: GroupId) {
+        self.watch_hubs.remove(&group);
+        self.tokens.remove(&group);
+        self.monotonic_reads.forget(group);
+    }
+
+    /// Updates the group's simple auth tokens with `changes`, which come from the log entries up to
+    /// index `applied`.
+    pub fn follow_tokens(
+        &mut self,
+        group: GroupId,
+        applied: LogIndex,
+        changes: Vec<TokenChange>,
+        now_ms: u64,
+    ) {
+        let ttl_ms = self.token_ttl_ms;
+        let none = || (LogIndex::ZERO, Tokens::new(ttl_ms));
+        let (at, tokens) = self.tokens.entry(group).or_insert_with(none);
+        changes.into_iter().for_each(|change| tokens.changed(change, now_ms));
+        *at = applied;
+    }
+
+    /// Publishes `events` to the group's watchers.
+    pub fn publish_to_watchers(
+        &mut self,
+        group: GroupId,
+        events: Events,
+        unreported: Option<&KeyRange>,
+    ) {
+        match self.watch_hubs.get_mut(&group) {
+            Some(watch_hub) => watch_hub.publish_within(events, unreported),
+            None => self.create_watch_hub(group, events.revision),
+        }
+    }
+
+    /// Returns the log index up to which this member has applied token changes, and the user that
+    /// `token` belongs to.
+    pub fn token_user(
+        &mut self,
+        group: GroupId,
+        token: &str,
+        now_ms: u64,
+    ) -> (LogIndex, Option<String>) {
+        match self.tokens.get_mut(&group) {
+            Some((at, tokens)) => (*at, tokens.user(token, now_ms)),
+            None => (LogIndex::ZERO, None),
+        }
+    }
+
+    pub fn watch_hubs(&self) -> Vec<GroupId> {
+        self.watch_hubs.keys().copied().collect()
+    }
+}
+
+#[easy_ext::ext(ReplicaReadsExt)]
+pub(crate) impl Live {
+    /// Reads every lease with its keys from the latest applied state.
+    fn read_all_leases(&self, group: GroupId) -> Result<Answer, StorageError> {
+        if !self.has_state(group) {
+            // The member does not know the group yet, or has destroyed it.
+            return Ok(Answer::Failed { error: ApiError::KeyspaceNotFound, never: false });
+        }
+        let leases = self.read_leases(group)?;
+        Ok(Answer::Leases { leases, applied: self.applied(group) })
+    }
+
+    fn contents(
+        &self,
+        group: GroupId,
+        request: &RangeRequest,
+    ) -> Result<(RangeReply, i64), StorageError> {
+        let view = self.view(group).expect("the member has the group");
+        match view.range(request) {
+            Ok(reply) => Ok((reply, view.revision())),
+            Err(ReadError::Storage(error)) => Err(error),
+            Err(ReadError::Api(error)) => panic!("a plain range read failed with {error:?}"),
+        }
+    }
+
+    /// Returns each lease with its TTL and keys, ordered by ID.
+    fn leases(&self, group: GroupId) -> Vec<LeaseRow> {
+        self.read_leases(group).expect("leases can be read")
+    }
+
+    fn read_leases(&self, group: GroupId) -> Result<Vec<LeaseRow>, StorageError> {
+        let view = self.view(group).expect("the member has the group");
+        let mut all = Vec::new();
+        for info in view.leases()? {
+            let whole = view.lease(info.id, true)?;
+            all.push((info.id, info.ttl_seconds, whole.map(|l| l.keys).unwrap_or_default()));
+        }
+        all.sort();
+        Ok(all)
+    }
+
+    /// Returns the revision, compact revision and alarms of the applied state.
+    fn revisions_and_alarms(&self, group: GroupId) -> (i64, i64, Vec<(NodeId, AlarmKind)>) {
+        let view = self.view(group).expect("the member has the group");
+        (view.revision(), view.compact_revision(), view.alarms(None))
+    }
+
+    fn users(&self, group: GroupId) -> UserRows {
+        let view = self.view(group).expect("the member has the group");
+        let auth = view.auth();
+        let users = auth.users().map(|(name, user)| {
+            (name.clone(), user.password_hash.clone(), user.roles.iter().cloned().collect())
+        });
+        let roles = auth.roles().map(|name| {
+            let permissions = auth.permissions(name).expect("the role is listed");
+            UserRows::role(name, permissions.into_iter())
+        });
+        UserRows {
+            enabled: auth.is_enabled(),
+            revision: auth.revision(),
+            users: users.collect(),
+            roles: roles.collect(),
+        }
+    }
+
+    /// Returns the applied users and roles, or `None` if the member does not have the group.
+    fn auth(&self, group: GroupId) -> Option<Arc<AuthState>> {
+        self.view(group).map(|view| view.auth().clone())
+    }
+
+    /// Returns the group's HashKV at its newest revision, as (hash, compact revision).
+    fn hash_kv(&self, group: GroupId) -> (u32, i64) {
+        let view = self.view(group).expect("the member has the group");
+        match view.hash_kv(0) {
+            Ok(kv) => (kv.hash, kv.compact_revision),
+            Err(error) => panic!("HashKV of the newest revision failed: {error:?}"),
+        }
+    }
+}

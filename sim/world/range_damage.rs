@@ -1,0 +1,124 @@
+//! Damage to an inner page on every replica of a group, at the end of a run.
+//!
+//! A leaf below each page is damaged too, so that no member can rebuild the page by itself, and no
+//! member can send a whole snapshot. Every key keeps a good copy. The members must repair
+//! themselves by key range, in some runs while a client writes other keys.
+
+use crate::checkers::call::Call;
+use crate::world::World;
+use crate::world::methods::*;
+use bytes::Bytes;
+use quorate::kv::Action;
+use quorate::kv::mvcc::BY_KEY;
+use quorate::kv::types::command::PutRequest;
+use quorate::kv::types::{Command, GroupId};
+use quorate_dst::faults::Fault;
+use quorate_dst::kit::raft::Checked;
+use quorate_dst::world::live_member::STORE;
+use quorate_engine::repair::RepairAction;
+use quorate_engine::types::version::ClusterVersion;
+use quorate_raft::types::prng::Prng;
+use std::ops::Range;
+
+const KEYS: usize = 54;
+
+/// Returns a key of which two fill a leaf, so that a few dozen need many inner pages.
+fn key(n: usize) -> Bytes {
+    format!("~{n:04000}").into()
+}
+
+#[easy_ext::ext(RangeDamageExt)]
+pub(crate) impl World {
+    fn damage_every_replica(&mut self) -> Checked {
+        if !self.plan.on(Fault::RangeDamage) || self.may_refuse_writes() {
+            return Ok(());
+        }
+        let (mut rng, groups) = (self.plan.stream("range-damage-places"), self.groups());
+        let group = groups[rng.below(groups.len() as u64) as usize];
+        if self.range_sources(group).len() < 2 {
+            return Ok(());
+        }
+        (0..KEYS).try_for_each(|n| self.put_and_wait(group, key(n)))?;
+        self.settle()?;
+        let (members, index) =
+            (self.range_sources(group), self.checkers.safety.committed_index(group));
+        members.iter().for_each(|m| self.live(*m).member.state.applier.request_checkpoint());
+        let is_saved = |world: &World| {
+            let mut lives = members.iter().map(|m| world.slots[*m].live.as_ref());
+            lives.all(|live| live.is_some_and(|it| it.is_checkpointed(group, index)))
+        };
+        if !self.run_to(self.now_us + self.bound_us(), is_saved)? {
+            return Ok(());
+        }
+        let places: Vec<_> =
+            members.iter().filter_map(|m| self.choose_pages(*m, group, &mut rng)).collect();
+        let has_copy = |n| places.iter().any(|(keys, _)| !keys.contains(&n));
+        if places.len() < members.len() || !(0..KEYS).all(has_copy) {
+            return Ok(());
+        }
+        self.report.faults.fired(Fault::RangeDamage);
+        let (latest, ..) = self.live(members[0]).revisions_and_alarms(group);
+        let revisions: Vec<i64> = (0..members.len() as i64).map(|n| latest - n % 3 * 20).collect();
+        self.check_combined_salvage(group, &members, &revisions)?;
+        for (&m, (keys, pages)) in members.iter().zip(places) {
+            self.note(|| {
+                format!("{m}: the pages over the keys {keys:?} of group {group} are lost")
+            });
+            pages.into_iter().for_each(|at| self.slots[m].disk.overwrite(STORE, at, &[0; 4096]));
+        }
+        for &m in &members {
+            (self.slots[m].damaged, self.slots[m].must_restart) = (Some(Fault::RangeDamage), true);
+            self.power_off(m);
+            self.schedule_restart(m, self.now_us + 1);
+        }
+        self.run_until(self.now_us + self.plan.election_us())?;
+        for &m in &members {
+            self.dial_all(m)?;
+            self.deliver(m, Action::Repair(RepairAction::StartScrub(self.now_us)));
+        }
+        for _ in 0..rng.below(2) * 60 {
+            self.put_and_wait(group, "service".into())?;
+            self.run_until(self.now_us + self.plan.election_us() / 10)?;
+        }
+        self.check_repaired()?;
+        self.settle()?;
+        self.compare_with_model()
+    }
+
+    /// Returns the running members with a replica of the group, if the cluster can combine ranges.
+    fn range_sources(&self, group: GroupId) -> Vec<usize> {
+        let replicas = self.checkers.safety.confs.newest(group).members();
+        let is_source = |m: &usize| {
+            let slot = &self.slots[*m];
+            let live = slot.live.as_ref().filter(|_| replicas.contains(&slot.node));
+            live.is_some_and(|it| it.has_state(group) && it.root().version >= ClusterVersion::V3)
+        };
+        (0..self.slots.len()).filter(is_source).collect()
+    }
+
+    fn put_and_wait(&mut self, group: GroupId, key: Bytes) -> Checked {
+        let value = Bytes::from(format!("range-{:040}", self.now_us));
+        let put = Call::Write(Command::Put(PutRequest { key, value, ..PutRequest::default() }));
+        let call = self.start_call_with_timeout(0, group, put, self.plan.timeout_us);
+        self.run_to(self.now_us + self.plan.timeout_us, |world| !world.clients[0].waits_for(call))?;
+        self.give_up(0, call)
+    }
+
+    /// Chooses an inner page of the key index on member `m`. Returns the numbers of the keys below
+    /// it, and the offsets of the page and of one of its leaves.
+    fn choose_pages(
+        &mut self,
+        m: usize,
+        group: GroupId,
+        rng: &mut Prng,
+    ) -> Option<(Range<usize>, [u64; 2])> {
+        let store = self.live(m).applier().store();
+        let pages = |n| Some((n, *store.path_to(group, BY_KEY, &key(n)).last_chunk::<2>()?));
+        let pages: Vec<_> = (0..KEYS).map(pages).collect::<Option<_>>()?;
+        let parents: Vec<_> = pages.chunk_by(|a, b| a.1[0] == b.1[0]).collect();
+        // The outermost pages also hold the workload's keys, and removing those reads their siblings.
+        let inner = parents.get(2..parents.len().checked_sub(2)?).filter(|it| !it.is_empty())?;
+        let chosen = inner[rng.below(inner.len() as u64) as usize];
+        Some((chosen[0].0..chosen[0].0 + chosen.len(), chosen[0].1))
+    }
+}
