@@ -46,11 +46,8 @@ fn deletion_limit(core: &Core, group: GroupId) -> u64 {
     if is_compacted { limit.max(LAST_RESORT_BYTES) } else { limit }
 }
 
-/// Proposes the command, unless it is a deletion that needs more disk space than is available.
-pub(super) fn propose_within_space(core: &mut Core, unproposed: Unproposed) {
-    let Some(deletion) = Deletion::of(&unproposed.request.command) else {
-        return admission::propose(core, unproposed);
-    };
+/// Proposes a command that deletes keys, unless it needs more disk space than is available.
+pub(super) fn propose_within_space(core: &mut Core, unproposed: Unproposed, deletion: Deletion) {
     let limit = deletion_limit(core, unproposed.group);
     let left = limit.saturating_sub(core.extension.deletions.pending_bytes);
     if Deletion::cost_at_most(core.pressure().in_use_bytes) <= left {

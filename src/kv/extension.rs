@@ -4,7 +4,7 @@ use super::action::{KvAction, KvAnswer};
 use super::compactor::Compactor;
 use super::deletions::Deletions;
 use super::leases::{GroupLeases, LeaseQuery, LeaseReader};
-use super::mvcc::Keyspace;
+use super::mvcc::{Deletion, Keyspace};
 use super::request::Unproposed;
 use super::retention::Retention;
 use super::types::command::{AlarmAction, AlarmRequest};
@@ -112,9 +112,13 @@ impl CoreHooks<Keyspace> for KvExtension {
     }
 
     fn submit(core: &mut Core, group: GroupId, token: Token, mut request: Request) {
-        match admission::prepare_proposal(core, group, &mut request.command) {
-            Ok(()) => deletions::propose_within_space(core, Unproposed { group, token, request }),
-            Err(error) => core.respond(token, Err(error)),
+        if let Err(error) = admission::prepare_proposal(core, group, &mut request.command) {
+            return core.respond(token, Err(error));
+        }
+        let unproposed = Unproposed { group, token, request };
+        match Deletion::of(&unproposed.request.command) {
+            None => admission::propose(core, unproposed),
+            Some(deletion) => deletions::propose_within_space(core, unproposed, deletion),
         }
     }
 
