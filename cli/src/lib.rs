@@ -16,6 +16,7 @@
 pub mod common;
 
 pub mod allocator;
+mod client;
 mod compat;
 pub mod ctl;
 mod output_file;

@@ -1,5 +1,7 @@
 //! The `member` and `move-leader` commands.
 
+mod replace;
+
 use super::kv::is_serializable;
 use super::long_operations::is_timeout;
 use super::output::{Printable, Printer, Renderings, Table};
@@ -39,7 +41,7 @@ pub enum Member {
     },
     /// Replace a member that has lost its disk, and print the startup settings for the new member.
     /// If the command is interrupted, run it again with --resume
-    Replace(super::member_replace::Replace),
+    Replace(replace::Replace),
     /// Change a member's peer URLs
     Update {
         /// Member ID, in hexadecimal

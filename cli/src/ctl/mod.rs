@@ -12,9 +12,7 @@ macro_rules! say {
     };
 }
 
-mod address;
 mod auth;
-pub(super) mod connection;
 mod diagnose;
 mod du;
 mod endpoints;
@@ -27,11 +25,8 @@ mod load_test;
 mod locks;
 mod long_operations;
 mod maintenance;
-mod member_replace;
 mod members;
 mod mirror;
-pub(super) mod output;
-pub(super) mod password;
 mod scrub;
 pub(super) mod snapshot;
 mod survey;
@@ -44,6 +39,11 @@ use super::Exit;
 use super::common::parse_args::{parse_as, parse_command_line, suggestion};
 use super::common::{help_examples, man_pages, terminal};
 use super::utl::SnapshotFile;
+pub use crate::client::Failure;
+use crate::client::{
+    BAD_CONNECTION, CommandResult, INTERRUPTED, INVALID_INPUT, IO, UNSUPPORTED, connection, output,
+    password, text,
+};
 use crate::signals::signal;
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use connection::{ClientChannel, Connection};
@@ -55,15 +55,6 @@ use std::fmt::Arguments;
 use std::future::Future;
 use std::pin::Pin;
 use tokio::signal::unix::SignalKind;
-use tonic::{Code, Status};
-
-// etcdctl's exit codes. Any other error exits with 1.
-const BAD_CONNECTION: u8 = 2;
-const INVALID_INPUT: u8 = 3;
-const UNSUPPORTED: u8 = 4;
-const INTERRUPTED: u8 = 5;
-const IO: u8 = 6;
-const BAD_ARGS: u8 = 128;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -199,71 +190,14 @@ enum Snapshot {
     File(SnapshotFile),
 }
 
-/// The error of a failed command: its exit code, and the text to print after `Error: `.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failure {
-    code: u8,
-    pub text: String,
-}
-
-type CommandResult = Result<(), Failure>;
-
-impl Failure {
-    fn new(code: u8, text: impl Into<String>) -> Failure {
-        Failure { code, text: text.into() }
-    }
-    fn usage(text: impl Into<String>) -> Failure {
-        Failure::new(BAD_ARGS, text)
-    }
-    /// Returns a failure without a message, for an error that has already been printed.
-    fn silent(code: u8) -> Failure {
-        Failure::new(code, "")
-    }
-}
-
 fn say_line(line: Arguments<'_>) -> CommandResult {
     use std::io::Write as _;
     writeln!(std::io::stdout(), "{}", terminal::for_output(line.to_string())).map_err(Failure::from)
 }
 
-impl From<Status> for Failure {
-    fn from(status: Status) -> Failure {
-        Failure::new(1, text(status))
-    }
-}
-
-impl From<String> for Failure {
-    fn from(text: String) -> Failure {
-        Failure::new(1, text)
-    }
-}
-
 impl From<Failure> for String {
     fn from(failure: Failure) -> String {
         failure.text
-    }
-}
-
-impl From<std::io::Error> for Failure {
-    fn from(error: std::io::Error) -> Failure {
-        match error.kind() {
-            // The reader has closed the pipe, as `head` does, which is not an error.
-            std::io::ErrorKind::BrokenPipe => Failure::silent(0),
-            _ => Failure::new(IO, error.to_string()),
-        }
-    }
-}
-
-/// Formats a gRPC status in the same way as etcd's client.
-pub(super) fn text(status: Status) -> String {
-    let (code, message) = (status.code(), status.message());
-    let closed = connection::why_closed(&status).unwrap_or_default();
-    match code {
-        _ if message.starts_with("etcdserver: ") || message.starts_with("auth: ") => {
-            message.to_string()
-        }
-        Code::DeadlineExceeded | Code::Cancelled => format!("context deadline exceeded{closed}"),
-        _ => format!("rpc error: code = {code:?} desc = {message}{closed}"),
     }
 }
 

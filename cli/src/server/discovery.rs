@@ -8,9 +8,9 @@
 
 use super::config::discovery::Discovery;
 use super::config::{Config, InitialMember, joined, parse_cluster};
+use crate::client::connection::Connection;
+use crate::client::text;
 use crate::common::dns_srv::{records, resolver};
-use crate::ctl::connection::Connection;
-use crate::ctl::text;
 use hickory_resolver::TokioResolver;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use quorate::api::proto::etcdserverpb::request_op::Request;

@@ -2,9 +2,9 @@
 //! the flags, credentials, signal handling and output.
 
 use super::backup_location::{LocationFlags, Purpose};
+use crate::client::connection::Connection;
+use crate::client::password::Input;
 use crate::common::format::human_bytes;
-use crate::ctl::connection::Connection;
-use crate::ctl::password::Input;
 use crate::signals::signal;
 use crate::{Exit, with_suffix};
 use clap::{Args, Subcommand};

@@ -3,7 +3,7 @@
 
 mod directory;
 
-use crate::ctl::connection::timeout;
+use crate::client::connection::timeout;
 use bytes::Bytes;
 use clap::Args;
 use object_store::local::LocalFileSystem;

@@ -18,7 +18,7 @@ use super::common::format::human_bytes;
 use super::common::parse_args::parse_command_line;
 use super::common::progress::Progress;
 use super::common::{help_examples, man_pages};
-use super::ctl::output::Format;
+use crate::client::output::Format;
 use clap::{CommandFactory as _, Parser, Subcommand};
 use quorate_engine::boot;
 use quorate_engine::boot::rewrite::rewrite;
@@ -37,7 +37,7 @@ struct Cli {
     write_out: String,
     /// Accepted for etcdutl 3.7 compatibility; has no effect. Commands never wait for a locked data
     /// directory: they fail immediately
-    #[arg(long, global = true, hide = true, value_parser = super::ctl::connection::time)]
+    #[arg(long, global = true, hide = true, value_parser = crate::client::connection::time)]
     timeout: Option<std::time::Duration>,
     #[command(subcommand)]
     command: Command,

@@ -2,9 +2,9 @@
 
 use super::backup_file;
 use super::backup_file::WalFlags;
+use crate::client::output::{Format, Printer, Renderings, Table};
 use crate::common::format::{human_bytes, human_limit};
 use crate::common::progress::Progress;
-use crate::ctl::output::{Format, Printer, Renderings, Table};
 use crate::output_file::PartialFile;
 use crate::{Exit, with_suffix};
 use quorate::backup::{Image, KeyspaceSummary, MissingKeyspace, SnapshotWriter, Source, WalSource};

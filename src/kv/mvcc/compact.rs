@@ -28,7 +28,7 @@ use super::Keyspace;
 use super::error::ReadError;
 use super::key::revision_key;
 use super::record::Record;
-use super::work::units;
+use super::units::units;
 use crate::kv::types::{ApiError, Revision, StorageError};
 use quorate_raft::buggify;
 use quorate_storage::btree::cold_reads;

@@ -9,7 +9,7 @@ use super::feed::detached;
 use super::range::{TreeReader, Versions};
 use super::range_read::{RangeRead, Source};
 use super::record::Record;
-use super::write::Write;
+use super::write::{DeferredReads, Write};
 use crate::kv::types::command::RangeRequest;
 use crate::kv::types::reply::KeyValue;
 use crate::kv::types::{ApiError, KeyRange, Revision, StorageError};
@@ -48,17 +48,6 @@ impl PartialEq for DeferredRange {
 }
 
 impl Eq for DeferredRange {}
-
-/// The reads that a command has deferred so far.
-#[derive(Debug, Default)]
-pub(super) struct DeferredReads {
-    /// The state before the command's first change, if a read needs it.
-    before: Option<Arc<TreeReader>>,
-    /// Each read, with the number of changes that precede it.
-    requests: Vec<(i64, RangeRequest)>,
-    /// Bytes of previous key-value pairs that were not deferred.
-    previous_bytes: usize,
-}
 
 impl Write<'_> {
     /// Defers a read of the state at this point of the command.

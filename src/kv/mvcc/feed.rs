@@ -5,8 +5,7 @@ use super::key::revision_key;
 use super::range::{TreeReader, Versions};
 use super::record::Record;
 use super::view::KeyspaceView;
-use super::write::event_of;
-use crate::kv::types::reply::{Event, KeyValue};
+use crate::kv::types::reply::{Event, EventKind, KeyValue};
 use crate::kv::types::{ApiError, Revision, StorageError};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -177,4 +176,22 @@ impl TreeReader {
         }
         self.key_value_at(record.clone(), before)
     }
+}
+
+/// Builds the watch event for a change. A delete event has only the key and the revision. An event
+/// that creates a key has no `prev_kv`, even if the key was deleted earlier in the same revision
+/// (etcd's `IsCreateEvent`).
+pub(super) fn event_of(record: &Record, prev_kv: Option<KeyValue>) -> Result<Event, StorageError> {
+    if record.tombstone() {
+        let kv = KeyValue {
+            key: record.key().clone(),
+            mod_revision: record.revision.main,
+            ..KeyValue::default()
+        };
+        return Ok(Event { kind: EventKind::Delete, kv, prev_kv });
+    }
+    let value = record.value()?.unwrap_or_default();
+    let kv = record.key_value(value);
+    let prev_kv = prev_kv.filter(|_| kv.create_revision < kv.mod_revision);
+    Ok(Event { kind: EventKind::Put, kv, prev_kv })
 }

@@ -4,8 +4,8 @@ use super::error::ReadError;
 use super::history;
 use super::range::{TreeReader, Versions};
 use super::record::Record;
+use super::units::read_units;
 use super::view::KeyspaceView;
-use super::work::read_units;
 use crate::kv::types::{ApiError, StorageError};
 use quorate_storage::btree::Cursor;
 

@@ -4,8 +4,8 @@
 use super::error::ReadError;
 use super::key::{lease_key, lease_of};
 use super::record::{VarintReader, put_varint, zigzag};
+use super::units::units;
 use super::view::KeyspaceView;
-use super::work::units;
 use super::write::Write;
 use super::{ApplyContext, Keyspace};
 use crate::kv::types::command::LeaseLeader;

@@ -89,6 +89,8 @@ mod record;
 mod salvage;
 mod state_hash;
 mod txn;
+mod txn_plan;
+mod units;
 mod view;
 pub mod watch;
 mod work;

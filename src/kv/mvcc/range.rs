@@ -3,7 +3,7 @@
 use super::Keyspace;
 use super::key::{before_end, bounds, revision_key};
 use super::record::Record;
-use super::work::read_units;
+use super::units::read_units;
 use crate::kv::types::reply::KeyValue;
 use crate::kv::types::{ApiError, KeyRange, Revision, StorageError};
 use bytes::Bytes;

@@ -1,43 +1,25 @@
 //! Estimates what a command expands to, before it runs.
 //!
 //! A request names keys and ranges, so its size says nothing about the stored data that it reads or
-//! rewrites. That work is counted in *units*: one for each key, and one for each `UNIT_BYTES` of
-//! keys and values. A command that may exceed the budget of one step is applied in several. The
-//! estimates never affect a command's result.
+//! rewrites. That work is counted in `units`. A command that may exceed the budget of one step is
+//! applied in several. The estimates never affect a command's result.
 
 use super::lease::LeaseKeysRead;
 use super::range::{Versions, Walk, WalkStep};
 use super::record::Record;
+use super::units::{read_units, reads_values, units};
 use super::{Keyspace, KeyspaceView};
-use crate::kv::types::command::{
-    Command, Compare, CompareTarget, PutRequest, RequestOp, TxnRequest,
-};
+use crate::kv::types::command::{Command, PutRequest, RequestOp, TxnRequest};
 use crate::kv::types::limits::{SHARED_PREFIX_BYTES_MAX, SMALL_INDEX_BYTES};
 use crate::kv::types::{KeyRange, StorageError};
 use bytes::Bytes;
 
-const UNIT_BYTES: usize = 4 << 10;
 /// Number of single values that a txn may read without being charged for their size. Ordinary txns
 /// therefore need no lookup for their estimate.
 const UNMEASURED_VALUES: usize = 2;
 /// Bytes of B+tree leaves that one write may dirty: one leaf each of the key index and of the lease
 /// keys.
 const WRITE_LEAF_BYTES: u64 = 16 << 10;
-
-/// Returns the units of work for one key of which `bytes` are read or written.
-pub(super) fn units(bytes: usize) -> usize {
-    1 + bytes / UNIT_BYTES
-}
-
-/// Returns the units of work for reading a record's key and, if `with_value` is set, its value.
-pub(super) fn read_units(record: &Record, with_value: bool) -> usize {
-    let value_bytes = record.value_len().filter(|_| with_value);
-    units(record.key().len().saturating_add(value_bytes.unwrap_or(0)))
-}
-
-pub(super) fn reads_values(compare: &Compare) -> bool {
-    matches!(compare.target, CompareTarget::Value(_))
-}
 
 /// The work of a command, in both branches of every txn. Counting stops beyond `budget`.
 struct Estimate<'a> {

@@ -2,18 +2,19 @@
 //! version of a key.
 
 use super::Keyspace;
-use super::deferred_range::DeferredReads;
-use super::feed::{detached, event_bytes};
+use super::feed::{detached, event_bytes, event_of};
 use super::key::revision_key;
-use super::range::Versions;
+use super::range::{TreeReader, Versions};
 use super::record::{NewRecord, Record};
 use super::state_hash::Digest;
-use super::txn::TxnPosition;
-use super::work::units;
+use super::txn_plan::TxnPosition;
+use super::units::units;
 use crate::kv::types::auth::TokenChange;
-use crate::kv::types::reply::{Event, EventKind, KeyValue, LeaseChange};
+use crate::kv::types::command::RangeRequest;
+use crate::kv::types::reply::{Event, LeaseChange};
 use crate::kv::types::{KeyRange, Revision, StorageError};
 use quorate_raft::buggify;
+use std::sync::Arc;
 
 /// Maximum units of `work` that a deletion collects before it deletes their keys.
 const CHUNK_KEYS: usize = 1024;
@@ -61,6 +62,17 @@ pub(super) struct Position {
     /// For a command that revokes leases: how many of them are fully revoked, and whether revoking
     /// the next one has begun.
     pub leases: (usize, bool),
+}
+
+/// The reads that a command has deferred so far.
+#[derive(Debug, Default)]
+pub(super) struct DeferredReads {
+    /// The state before the command's first change, if a read needs it.
+    pub before: Option<Arc<TreeReader>>,
+    /// Each read, with the number of changes that precede it.
+    pub requests: Vec<(i64, RangeRequest)>,
+    /// Bytes of previous key-value pairs that were not deferred.
+    pub previous_bytes: usize,
 }
 
 impl WriteState {
@@ -188,22 +200,4 @@ impl Write<'_> {
         self.state.digest.change(&record);
         Ok(record)
     }
-}
-
-/// Builds the watch event for a change. A delete event has only the key and the revision. An event
-/// that creates a key has no `prev_kv`, even if the key was deleted earlier in the same revision
-/// (etcd's `IsCreateEvent`).
-pub(super) fn event_of(record: &Record, prev_kv: Option<KeyValue>) -> Result<Event, StorageError> {
-    if record.tombstone() {
-        let kv = KeyValue {
-            key: record.key().clone(),
-            mod_revision: record.revision.main,
-            ..KeyValue::default()
-        };
-        return Ok(Event { kind: EventKind::Delete, kv, prev_kv });
-    }
-    let value = record.value()?.unwrap_or_default();
-    let kv = record.key_value(value);
-    let prev_kv = prev_kv.filter(|_| kv.create_revision < kv.mod_revision);
-    Ok(Event { kind: EventKind::Put, kv, prev_kv })
 }

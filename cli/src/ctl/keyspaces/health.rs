@@ -1,7 +1,7 @@
 //! Fetches keyspace health, even during an outage, and describes it for `keyspace list`.
 
 use super::super::{Ctl, Failure};
-use crate::ctl::connection::ClientChannel;
+use crate::client::connection::ClientChannel;
 use quorate::api::diagnosis::keyspaces::{Unhealthy, labelled};
 use quorate::api::proto::quorate as pb;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;

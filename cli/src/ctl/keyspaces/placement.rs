@@ -3,8 +3,8 @@
 
 use super::super::{CommandResult, Ctl, Failure};
 use super::{explain, health, tables};
+use crate::client::connection::ClientChannel;
 use crate::common::progress::Progress;
-use crate::ctl::connection::ClientChannel;
 use clap::Subcommand;
 use quorate::api::proto::quorate as pb;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;

@@ -5,8 +5,8 @@ mod settings;
 
 use super::super::{CommandResult, Ctl, Failure, INTERRUPTED, interrupted, snapshot};
 use super::{bytes, explain, print_keyspace};
+use crate::client::connection::RETRY_DELAY;
 use crate::common::progress::Progress;
-use crate::ctl::connection::RETRY_DELAY;
 use crate::utl::backup::{StateFlags, describe};
 use crate::utl::backup_location::{Purpose, is_location};
 use crate::utl::{WalFlags, temporary};

@@ -5,9 +5,9 @@
 //! terminal, it prints a table with headers, readable sizes, and words in place of `-`.
 
 use super::{ALL_REVISIONS, health};
+use crate::client::output::{Format, Printable, Printer, Renderings, Table};
 use crate::common::format::{human_limit, human_size};
 use crate::common::terminal;
-use crate::ctl::output::{Format, Printable, Printer, Renderings, Table};
 use crate::ctl::{CommandResult, Ctl};
 use quorate::api::proto::quorate as pb;
 

@@ -1,7 +1,7 @@
 //! The `--discovery-*` flags. `server::discovery` performs the discovery that they describe.
 
 use super::flag_reader::FlagReader;
-use crate::ctl::connection::{Connection, Secret};
+use crate::client::connection::{Connection, Secret};
 use std::time::Duration;
 
 /// Where a member without data finds the initial members of its cluster.

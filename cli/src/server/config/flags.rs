@@ -213,7 +213,7 @@ pub fn parse(
             break;
         }
         let Some(flag) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')) else {
-            let is_ctl_command = crate::ctl::command().find_subcommand(&*arg).is_some();
+            let is_ctl_command = crate::tool_commands().ctl.find_subcommand(&*arg).is_some();
             let hint = if is_ctl_command {
                 format!(": did you mean 'quorate ctl {arg}'?")
             } else {

@@ -1,9 +1,8 @@
 //! Applies one log entry: a state machine's command, a cluster command or a configuration change.
 
 use super::large::{Progress, Steps};
-use super::{AppliedEntry, BatchBuilder, GroupState, Outcome};
+use super::{AppliedEntry, BatchBuilder, GroupState, Membership, Outcome};
 use crate::cluster::change::{RootChange, decode_context};
-use crate::cluster::state::ClusterState;
 use crate::codec::raft::decode_conf_change;
 use crate::extension::ApplyHooks;
 use crate::types::{
@@ -11,15 +10,7 @@ use crate::types::{
 };
 use crate::{ApplyContext, StateMachine};
 use quorate_raft::conf_change;
-use quorate_storage::btree::Tree;
 use std::sync::Arc;
-
-/// The cluster-wide state (the membership and the list of groups) and the B+tree that stores it.
-/// Only log entries of the root group may change them.
-pub(super) struct Membership<'a> {
-    pub root: &'a mut Arc<ClusterState>,
-    pub tree: &'a mut Tree,
-}
 
 impl<M: StateMachine> GroupState<M> {
     fn unknown_entry(&self, entry: &Entry, cause: impl ToString) -> StorageError {

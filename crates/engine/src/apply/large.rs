@@ -6,8 +6,7 @@
 //!
 //! If the disk has no space for the changed leaves and they outgrow the cache, the command waits.
 
-use super::entries::Membership;
-use super::{Applier, BatchBuilder, GroupState, flushed_trees};
+use super::{Applier, BatchBuilder, GroupState, Membership, flushed_trees};
 use crate::extension::ApplyHooks;
 use crate::types::{Entry, GroupId, StorageError};
 use crate::{ApplyContext, StateMachine};

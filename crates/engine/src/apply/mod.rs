@@ -40,7 +40,6 @@ use crate::extension::ApplyHooks;
 use crate::types::{Entry, EntryKind, GroupId, LogIndex, StorageError};
 use checkpoint::Running;
 use defragment::Defragmentation;
-use entries::Membership;
 use eviction::Eviction;
 use large::{Progress, Steps, Unfinished};
 use meta::GroupMeta;
@@ -67,6 +66,13 @@ const FREE_SPACE_CHECK_BYTES: u64 = 1 << 20;
 const STEP_BYTES: u64 = 256 << 10;
 /// Number of entries whose pages are prefetched after an entry has had to wait for the disk.
 const READ_AHEAD_ENTRIES: usize = 64;
+
+/// The cluster-wide state (the membership and the list of groups) and the B+tree that stores it.
+/// Only log entries of the root group may change them.
+struct Membership<'a> {
+    root: &'a mut Arc<ClusterState>,
+    tree: &'a mut Tree,
+}
 
 #[derive(Debug)]
 struct GroupState<M: StateMachine> {

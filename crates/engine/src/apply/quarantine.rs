@@ -12,9 +12,10 @@
 //! If the root group is quarantined with such a change still unsaved, all groups and checkpoints
 //! wait for its repair.
 
-use super::entries::Membership;
 use super::meta::GroupMeta;
-use super::{AppliedBatch, AppliedEntry, Applier, BatchBuilder, GroupState, open_machine};
+use super::{
+    AppliedBatch, AppliedEntry, Applier, BatchBuilder, GroupState, Membership, open_machine,
+};
 use crate::StateMachine;
 use crate::cluster::state::{ClusterState, ROOT_TREE};
 use crate::extension::ApplyHooks;

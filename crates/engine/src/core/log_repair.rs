@@ -39,10 +39,9 @@
 //! answers. That wait is limited, because a group must be able to recover without its learners.
 
 use super::Core;
-use super::repair::REMINDER_MS;
 use crate::StateMachine;
 use crate::repair::{
-    ApplyRepairJob, EntryRequest, Holding, RepairEvent, RepairMessage, WalRepairJob,
+    ApplyRepairJob, EntryRequest, Holding, REMINDER_MS, RepairEvent, RepairMessage, WalRepairJob,
 };
 use crate::types::{Entry, GroupId, LogIndex, Message, MessageBody, NodeId, Term, limits};
 use quorate_raft::{Damage, Replica};

@@ -23,9 +23,6 @@ use quorate_storage::wal::DamagedEntry;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-/// Interval between two reports that damage is still not repaired.
-pub(super) const REMINDER_MS: u64 = 5_000;
-
 /// The state of all repairs.
 #[derive(Debug)]
 pub(super) struct Repair {

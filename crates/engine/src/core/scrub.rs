@@ -3,9 +3,10 @@
 //! their files have not been deleted.
 
 use super::Core;
-use super::repair::REMINDER_MS;
 use crate::StateMachine;
-use crate::repair::{RepairEvent, ScrubConfig, ScrubStatus, StoreRepairJob, WalRepairJob};
+use crate::repair::{
+    REMINDER_MS, RepairEvent, ScrubConfig, ScrubStatus, StoreRepairJob, WalRepairJob,
+};
 use quorate_storage::io::DeletedFile;
 
 /// Maximum time from a member's start until the scrubber's first pass over the store and the WAL.

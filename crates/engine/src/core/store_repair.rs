@@ -9,9 +9,8 @@
 //! group in which applying has failed is quarantined (`apply/quarantine.rs`).
 
 use super::Core;
-use super::repair::REMINDER_MS;
 use crate::StateMachine;
-use crate::repair::{ApplyRepairJob, RepairEvent, RepairMessage, StoreRepairJob};
+use crate::repair::{ApplyRepairJob, REMINDER_MS, RepairEvent, RepairMessage, StoreRepairJob};
 use crate::types::{GroupId, NodeId};
 use bytes::Bytes;
 use quorate_storage::btree::{DamagedPage, Examination, LostLeaf};

@@ -41,3 +41,6 @@ impl Default for ScrubConfig {
         ScrubConfig { interval_ms: 24 * 3_600_000, bytes_per_second: 4 << 20 }
     }
 }
+
+/// Interval between two reports that damage is still not repaired.
+pub(crate) const REMINDER_MS: u64 = 5_000;

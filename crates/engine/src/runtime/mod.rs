@@ -5,21 +5,16 @@
 //! in a simulator too. Most applications use it through [`crate::Node`]. An application that needs
 //! its own per-group state or metrics implements [`Frontend`], and calls [`start`].
 //!
-//! `frontend`, `shared`, `slots` and `peers` import each other, because their types are mutually
-//! recursive: `Shared<F>` holds the per-group state (`slots`) and the peer connections (`peers`),
-//! both call the frontend's hooks, and the hooks receive `Shared<F>`.
+//! `Shared<F>` calls the frontend's hooks, and the hooks receive `Shared<F>`.
 
 mod catch_up;
 mod clean_shutdown;
 mod frontend;
 pub mod mailbox;
 mod outdated_copy;
-pub mod peers;
 mod probation;
 pub mod readiness;
-mod repair;
 pub mod shared;
-pub mod slots;
 mod start;
 #[doc(hidden)]
 pub mod startup;
@@ -27,6 +22,7 @@ pub mod tasks;
 pub mod wake_queue;
 
 pub use frontend::{Frontend, Observation, ViewOf};
+pub use shared::{peers, slots};
 pub use start::{OpenError, PeerConfig, start};
 
 use std::sync::{Mutex, MutexGuard, PoisonError};

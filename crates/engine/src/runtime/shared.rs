@@ -3,13 +3,14 @@
 //! Each item is either a queue that one task drains, or a small value that one task publishes and
 //! many read. Locks are held only briefly. This module makes no decisions.
 
+pub mod peers;
+mod repair;
+pub mod slots;
+
 use super::Frontend;
 pub use super::lock;
 use super::mailbox::Mailbox;
-use super::peers::Streams;
 use super::readiness::Readiness;
-use super::repair::Repairs;
-use super::slots::Slots;
 use super::wake_queue::{AnswerSender, WakeBatch, WakeQueue, Wakeup};
 use crate::StateMachine;
 use crate::apply::Pressure;
@@ -20,7 +21,10 @@ use crate::io::Io;
 use crate::types::limits::PENDING_PROPOSALS_MAX;
 use crate::types::{ClusterId, Error, LogIndex, NodeId, StorageError};
 use crate::workers::apply::ApplyWorkerJob;
+use peers::Streams;
 use quorate_storage::types::map::Map;
+use repair::Repairs;
+use slots::Slots;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use tokio::sync::{Notify, oneshot};

@@ -5,14 +5,9 @@
 //! `cold_reads`, and prefetches only once that count rises. Warm reads therefore pay nothing for
 //! read-ahead.
 
-use super::node::Node;
-use super::page::PAGE_BYTES;
-use super::pager::Pager;
-use super::view::View;
 use crate::io::{CachedRead, File};
 use crate::types::StorageError;
 use std::cell::Cell;
-use std::ops::Range;
 
 /// Number of leaves that a scan prefetches after a cold read.
 pub(super) const READ_AHEAD_LEAVES: usize = 32;
@@ -56,44 +51,4 @@ pub(super) fn read_cached(
         }
     }
     Ok(found == CachedRead::Hit)
-}
-
-impl Pager {
-    /// Prefetches those `children` of an inner node that are not in memory, with one hint for each
-    /// run of adjacent pages.
-    pub(super) fn prefetch_children(&self, node: &Node, children: Range<usize>) {
-        let hint = |pages: Range<u64>| {
-            if !pages.is_empty() {
-                let bytes = |pages: u64| pages.saturating_mul(PAGE_BYTES as u64);
-                self.file.prefetch(bytes(pages.start), bytes(pages.end - pages.start));
-            }
-        };
-        let mut run = 0..0;
-        for i in children.start..children.end.min(node.body.len()) {
-            let at = node.body.record(i).page;
-            if node.child_in_memory(i).is_some() || self.cache.get(&at).is_some() {
-                continue;
-            }
-            if at.page != run.end {
-                hint(std::mem::replace(&mut run, at.page..at.page));
-            }
-            run.end = at.page.saturating_add(u64::from(at.pages));
-        }
-        hint(run);
-    }
-}
-
-impl View {
-    /// Starts reading the leaf that would hold `key`, without waiting for the read. Errors are
-    /// ignored here, because a later lookup of the key reports them.
-    pub fn prefetch(&self, key: &[u8]) {
-        let mut node = self.root_node().ok().flatten();
-        while let Some(inner) = node.filter(|node| !node.is_leaf()) {
-            let i = inner.body.child_for(key);
-            if inner.level == 1 {
-                return self.pager().prefetch_children(&inner, i..i + 1);
-            }
-            node = self.pager().child(&inner, i).ok();
-        }
-    }
 }

@@ -11,79 +11,18 @@
 //! copies that the newest durable checkpoint does not need.
 
 use super::catalogue::{self, TreeKind};
+use super::copies_file::{FILE_BYTES_MAX, Images, PAGE, path_for};
 use super::node::Root;
-use super::page::{PAGE_BYTES, PageRef, u64_at};
+use super::page::{PAGE_BYTES, PageRef};
 use super::pager::{Pager, unless_damaged};
 use super::reserve::extend;
-use super::store::{Store, StoreInner};
+use super::store::{Copies, Store, StoreInner};
 use crate::io::reread::Source;
-use crate::io::{Disk, File, OpenMode};
+use crate::io::{File, OpenMode};
 use crate::types::{GroupId, StorageError};
-use bytes::Bytes;
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
-
-/// Maximum size in bytes of the file that holds second copies of pages. For 10,000 groups, the
-/// copies take about 10 MB.
-const FILE_BYTES_MAX: u64 = 256 << 20;
-const PAGE: u64 = PAGE_BYTES as u64;
-
-/// The file `<store>.copies`, open for writing. It holds second copies of the pages that a member
-/// needs at startup.
-#[derive(Debug)]
-pub(super) struct Copies {
-    pub tree: (GroupId, TreeKind),
-    /// The open file. `None` as long as the disk is too full to create it.
-    file: Option<Arc<dyn File>>,
-    /// For each page whose copy is still needed, the offset of that copy in the file. These copies
-    /// must not be overwritten.
-    offsets: BTreeMap<PageRef, u64>,
-}
-
-/// An in-memory image of the file `<store>.copies`, which holds second copies of the pages that a
-/// member needs at startup.
-#[derive(Debug, Default)]
-pub(super) struct Images {
-    bytes: Bytes,
-    /// Maps the (page number, checkpoint number) in a copied page's header to the offsets in
-    /// `bytes` of all copies with that header.
-    offsets: BTreeMap<(u64, u64), Vec<usize>>,
-}
-
-fn path_for(store: &Path) -> PathBuf {
-    let mut path = store.as_os_str().to_owned();
-    path.push(".copies");
-    PathBuf::from(path)
-}
-
-impl Images {
-    /// Reads the second copies of pages that belong to the store file at path `store`. Returns an
-    /// empty set if the file that holds them cannot be read.
-    pub fn of_store(disk: &dyn Disk, store: &Path) -> Images {
-        let file = disk.open(&path_for(store), OpenMode::Read);
-        file.and_then(|file| Images::read(&*file)).unwrap_or_default()
-    }
-
-    fn read(file: &dyn File) -> Result<Images, StorageError> {
-        let length = file.len()?.min(FILE_BYTES_MAX) / PAGE * PAGE;
-        let mut bytes = vec![0; length as usize];
-        Source::Device.read_around_errors(file, &mut bytes, 0)?;
-        let mut offsets: BTreeMap<_, Vec<usize>> = BTreeMap::new();
-        for (n, page) in bytes.chunks(PAGE_BYTES).enumerate() {
-            offsets.entry((u64_at(page, 8), u64_at(page, 16))).or_default().push(n * PAGE_BYTES);
-        }
-        Ok(Images { bytes: bytes.into(), offsets })
-    }
-
-    /// Returns the offset and the bytes of an intact copy of the extent at `at`.
-    pub fn find(&self, at: &PageRef) -> Option<(u64, Bytes)> {
-        self.offsets.get(&(at.page, at.checkpoint))?.iter().find_map(|&offset| {
-            let image = self.bytes.get(offset..offset + at.pages as usize * PAGE_BYTES)?;
-            (crc32fast::hash(image) == at.crc).then(|| (offset as u64, self.bytes.slice_ref(image)))
-        })
-    }
-}
 
 /// Calls `visit` for each node of the trees with these `roots`, before reading its children.
 fn for_each_node(

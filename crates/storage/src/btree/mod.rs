@@ -123,6 +123,7 @@ mod catalogue;
 mod checkpoint;
 mod cold;
 mod copies;
+mod copies_file;
 mod cursor;
 mod damage;
 mod deferred;

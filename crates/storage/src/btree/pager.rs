@@ -2,7 +2,7 @@
 
 use super::cache::Cache;
 use super::cold;
-use super::copies::Images;
+use super::copies_file::Images;
 use super::damage::DamageList;
 use super::node::{Child, Counters, Node, Root, Shape, make_mut};
 use super::page::{LEVEL_MAX, PAGE_BYTES, PageRef, Slotted};
@@ -10,6 +10,7 @@ use crate::io::File;
 use crate::io::reread::{Source, is_medium_error};
 use crate::types::StorageError;
 use bytes::Bytes;
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -203,5 +204,30 @@ impl Pager {
             node.children[i] = loaded;
         }
         Ok(node)
+    }
+}
+
+impl Pager {
+    /// Prefetches those `children` of an inner node that are not in memory, with one hint for each
+    /// run of adjacent pages.
+    pub(super) fn prefetch_children(&self, node: &Node, children: Range<usize>) {
+        let hint = |pages: Range<u64>| {
+            if !pages.is_empty() {
+                let bytes = |pages: u64| pages.saturating_mul(PAGE_BYTES as u64);
+                self.file.prefetch(bytes(pages.start), bytes(pages.end - pages.start));
+            }
+        };
+        let mut run = 0..0;
+        for i in children.start..children.end.min(node.body.len()) {
+            let at = node.body.record(i).page;
+            if node.child_in_memory(i).is_some() || self.cache.get(&at).is_some() {
+                continue;
+            }
+            if at.page != run.end {
+                hint(std::mem::replace(&mut run, at.page..at.page));
+            }
+            run.end = at.page.saturating_add(u64::from(at.pages));
+        }
+        hint(run);
     }
 }

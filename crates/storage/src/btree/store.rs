@@ -6,11 +6,11 @@
 use super::allocator::Allocator;
 use super::cache::Cache;
 use super::catalogue::{self, Catalogue, OlderMetas, TreeKind};
-use super::copies::{Copies, Images};
+use super::copies_file::Images;
 use super::epoch::{Epochs, PageHold, Pin};
 use super::meta::{BASE_FORMAT, FORMAT, META_PAGES, Meta, StoreIdentity};
 use super::node::{Counters, Shape};
-use super::page::PAGE_BYTES;
+use super::page::{PAGE_BYTES, PageRef};
 use super::pager::Pager;
 use crate::io::reread::{Source, is_medium_error};
 use crate::io::undelete::RestorableFile;
@@ -107,6 +107,18 @@ pub(super) struct Reserved {
     /// Whether the file was deleted, and the disk has no space to restore it. Nothing can be reserved
     /// until it has.
     pub is_file_deleted: bool,
+}
+
+/// The file `<store>.copies`, open for writing. It holds second copies of the pages that a member
+/// needs at startup.
+#[derive(Debug)]
+pub(super) struct Copies {
+    pub tree: (GroupId, TreeKind),
+    /// The open file. `None` as long as the disk is too full to create it.
+    pub file: Option<Arc<dyn File>>,
+    /// For each page whose copy is still needed, the offset of that copy in the file. These copies
+    /// must not be overwritten.
+    pub offsets: BTreeMap<PageRef, u64>,
 }
 
 impl StoreInner {

@@ -159,3 +159,18 @@ impl View {
         Ok(upto.saturating_sub(skipped))
     }
 }
+
+impl View {
+    /// Starts reading the leaf that would hold `key`, without waiting for the read. Errors are
+    /// ignored here, because a later lookup of the key reports them.
+    pub fn prefetch(&self, key: &[u8]) {
+        let mut node = self.root_node().ok().flatten();
+        while let Some(inner) = node.filter(|node| !node.is_leaf()) {
+            let i = inner.body.child_for(key);
+            if inner.level == 1 {
+                return self.pager().prefetch_children(&inner, i..i + 1);
+            }
+            node = self.pager().child(&inner, i).ok();
+        }
+    }
+}

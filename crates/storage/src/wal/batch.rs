@@ -364,6 +364,11 @@ pub(super) fn find_marker(
         .find(|at| marker_at(bytes, segment_seed, *at).is_some_and(|(_, found, _)| found >= number))
 }
 
+/// Returns the head at offset `at` which proves that the batches before number `next` were synced.
+pub(super) fn confirmation(segment_seed: u32, at: usize, next: u64) -> [u8; HEAD_BYTES] {
+    marker(HEAD_MAGIC, batch_seed(segment_seed, at), next, 0)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

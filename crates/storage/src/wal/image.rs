@@ -2,12 +2,12 @@
 //! metadata from the other copy, in memory only, and finds the entries whose data is damaged.
 
 use super::batch::{
-    HEAD_BYTES, Invalid, UNCONFIRMED_MAGIC, ValidBatch, batch_seed, find_marker, marker,
+    HEAD_BYTES, Invalid, UNCONFIRMED_MAGIC, ValidBatch, batch_seed, confirmation, find_marker,
+    marker,
 };
 use super::location::EntryLocation;
 use super::mirror;
 use super::segment::Header;
-use super::torn;
 
 /// A batch with intact metadata.
 #[derive(Clone, Debug)]
@@ -135,7 +135,7 @@ impl Image {
         let unused = &mut self.bytes[self.end..self.back];
         unused.fill(0);
         if let Some(head) = unused.get_mut(..HEAD_BYTES).filter(|_| keep_trace) {
-            head.copy_from_slice(&torn::confirmation(self.seed, self.end, self.number));
+            head.copy_from_slice(&confirmation(self.seed, self.end, self.number));
         }
     }
 }

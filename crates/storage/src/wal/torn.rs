@@ -11,7 +11,7 @@
 //! head needs no sync of its own: without it, a damaged entry only counts as unconfirmed.
 
 use super::Wal;
-use super::batch::{HEAD_BYTES, HEAD_MAGIC, batch_seed, marker};
+use super::batch::{HEAD_BYTES, confirmation};
 use super::image::Found;
 use crate::io::SECTOR_BYTES;
 use crate::types::StorageError;
@@ -28,11 +28,6 @@ const SMALL_ENTRY_BYTES_MAX: usize = 4096;
 /// Returns whether the sync of an entry of this size must be confirmed.
 pub(super) fn is_large(entry_bytes: usize) -> bool {
     entry_bytes > SMALL_ENTRY_BYTES_MAX
-}
-
-/// Returns the head at offset `at` which proves that the batches before number `next` were synced.
-pub(super) fn confirmation(segment_seed: u32, at: usize, next: u64) -> [u8; HEAD_BYTES] {
-    marker(HEAD_MAGIC, batch_seed(segment_seed, at), next, 0)
 }
 
 impl Wal {

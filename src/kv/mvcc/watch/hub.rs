@@ -1,7 +1,6 @@
 //! The watch hub: streams, their watchers and their queues of outgoing messages.
 
 use super::index::{Index, WatcherKey};
-use super::large::Marker;
 use super::messages::{
     CreateRequest, EventRefs, Filters, Picked, StreamId, WatchOut, WatchRefusal,
 };
@@ -90,6 +89,15 @@ pub(super) struct Stream {
     /// messages to send.
     pub(super) announced: bool,
     pub(super) markers: VecDeque<Marker>,
+}
+
+/// The place of a large revision among a stream's messages.
+#[derive(Debug)]
+pub(super) struct Marker {
+    /// The sequence number of the message that follows it.
+    pub before: u64,
+    pub watcher: WatcherKey,
+    pub header: i64,
 }
 
 impl Stream {

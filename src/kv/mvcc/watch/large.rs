@@ -5,25 +5,16 @@
 //! from the stored history as fast as the client receives them. A marker holds no view of the store.
 //! If its revision is compacted first, the watcher is canceled like any other that lags.
 
-use super::hub::Hub;
+use super::hub::{Hub, Marker};
 use super::index::WatcherKey;
 use super::messages::{CreateRequest, EventRefs, Picked, StreamId, WatchOut};
 use crate::kv::mvcc::feed::event_bytes;
 use crate::kv::mvcc::key::revision_key;
 use crate::kv::mvcc::record::Record;
+use crate::kv::mvcc::units::units;
 use crate::kv::mvcc::view::KeyspaceView;
-use crate::kv::mvcc::work::units;
 use crate::kv::types::reply::Event;
 use crate::kv::types::{Revision, StorageError};
-
-/// The place of a large revision among a stream's messages.
-#[derive(Debug)]
-pub(super) struct Marker {
-    /// The sequence number of the message that follows it.
-    pub before: u64,
-    watcher: WatcherKey,
-    header: i64,
-}
 
 /// One watcher's events of one revision, which have yet to be read from the stored history.
 #[doc(hidden)]

@@ -10,12 +10,12 @@
 //! not know the members that were added after it, and it cannot prove its identity to them. So
 //! until then, it requests the member list from its peers once a second (`poll_member_list`).
 
-use super::shared::{ExitReason, Shared, lock};
-use super::{Frontend, Observation};
+use super::{ExitReason, Shared, lock};
 use crate::cluster::state::ClusterState;
 use crate::core::action::{Action, NotAdmitted};
 use crate::io::{Io, Mono, TaskKind, biased_select};
 use crate::multiraft::wire::NodeMessage;
+use crate::runtime::{Frontend, Observation};
 use crate::transport::book::Release;
 use crate::transport::rate_limit::RateLimiter;
 use crate::transport::{

@@ -4,9 +4,9 @@
 //! interruption at any point. Removing comes first, because the lost member counts towards the
 //! quorum size until then.
 
-use super::long_operations::is_timeout;
-use super::members::{print_added, urls};
-use super::{CommandResult, Ctl, Failure};
+use super::{print_added, urls};
+use crate::ctl::long_operations::is_timeout;
+use crate::ctl::{CommandResult, Ctl, Failure};
 use clap::Args;
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::quorate::UpgradeStatusRequest;

@@ -5,10 +5,10 @@
 //! machine. Holding a slot prevents eviction. A task that needs the slot of an evicted group asks
 //! the apply worker to load it, and waits.
 
-use super::shared::{Shared, lock};
-use super::{Frontend, Observation, ViewOf};
+use super::{Shared, lock};
 use crate::cluster::state::ClusterState;
 use crate::io::biased_select;
+use crate::runtime::{Frontend, Observation, ViewOf};
 use crate::types::{GroupId, LogIndex, NodeId, Phase, Term};
 use crate::workers::apply::ApplyWorkerJob;
 use quorate_storage::types::map::Map;
@@ -121,7 +121,7 @@ enum SlotEntry<F: Frontend> {
 
 /// The slots of all groups on this member. Lock order: this lock, then `Shared::root` or any lock
 /// inside a slot.
-pub(super) struct Slots<F: Frontend>(RwLock<Map<GroupId, SlotEntry<F>>>);
+pub(in crate::runtime) struct Slots<F: Frontend>(RwLock<Map<GroupId, SlotEntry<F>>>);
 
 impl<F: Frontend> Default for Slots<F> {
     fn default() -> Slots<F> {

@@ -1,9 +1,9 @@
 //! Publishes a member's `RepairStatus` to its clients, and logs damage and repairs.
 
-use super::Frontend;
-use super::shared::{ExitReason, Shared, lock};
+use super::{ExitReason, Shared, lock};
 use crate::core::action::Action;
 use crate::repair::{RepairAction, RepairEvent, RepairStatus, ScrubConfig};
+use crate::runtime::Frontend;
 use crate::types::StorageError;
 use crate::types::group::ROOT_GROUP_NAME;
 use std::sync::Mutex;
@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tracing::Level;
 
 #[derive(Default)]
-pub(super) struct Repairs {
+pub(in crate::runtime) struct Repairs {
     status: Mutex<RepairStatus>,
     scrub_requests: AtomicU64,
     /// Whether a reader has met a damaged page since the core's last tick.
@@ -58,7 +58,7 @@ impl<F: Frontend> Shared<F> {
         true
     }
 
-    pub(super) fn on_repair_event(&self, event: RepairEvent) {
+    pub(in crate::runtime) fn on_repair_event(&self, event: RepairEvent) {
         if let RepairEvent::Status(status) = event {
             *lock(&self.repairs.status) = *status;
             return;
