@@ -1,8 +1,8 @@
 //! Strategies for property tests of the encodings.
 
 use crate::types::{
-    ConfState, Entry, EntryKind, GroupId, Incarnation, LogIndex, Member, Message, MessageBody,
-    NodeId, Term,
+    ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, GroupId, Incarnation, LogIndex,
+    Member, Message, MessageBody, NodeId, Term,
 };
 use bytes::Bytes;
 use proptest::collection::vec;
@@ -132,4 +132,11 @@ pub fn member() -> impl Strategy<Value = Member> {
             is_learner,
             incarnation: incarnation.map(Incarnation),
         })
+}
+
+pub fn conf_change() -> impl Strategy<Value = ConfChange> {
+    let kind = select(ConfChangeKind::ALL);
+    (vec((kind, node()), 0..4), any::<bool>(), any::<bool>(), bytes()).prop_map(
+        |(changes, joint, auto_leave, context)| ConfChange { changes, joint, auto_leave, context },
+    )
 }

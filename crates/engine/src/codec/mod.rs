@@ -24,6 +24,8 @@ pub mod placement;
 pub mod proposal;
 pub mod raft;
 pub mod reader;
+#[cfg(test)]
+mod tests;
 pub mod varint;
 
 pub use reader::{DecodeError, Reader};
