@@ -21,19 +21,12 @@ mod counters;
 mod delete;
 mod figures;
 mod floor;
-mod grpc;
-#[allow(dead_code, reason = "shared with the tests in tests/it")]
-#[path = "../../tests/it/harness.rs"]
-mod harness;
 mod keyspaces;
 mod kubernetes;
 mod large;
 mod loads;
 mod mix;
 mod objects;
-#[allow(dead_code, reason = "shared with the tests in tests/it")]
-#[path = "../../tests/it/tls/pki/mod.rs"]
-mod pki;
 mod plot;
 mod shrink;
 mod throughput;
@@ -42,6 +35,7 @@ mod watch;
 
 use clap::Parser;
 use cluster::{Cluster, Kind};
+use quorate_test_support::{grpc, harness, pki};
 use std::path::PathBuf;
 
 /// Measures Quorate and etcd alternately in one run, and reports the ratios.

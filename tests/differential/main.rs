@@ -25,9 +25,6 @@
 mod call;
 mod gateway;
 mod generate;
-#[allow(dead_code, reason = "shared with the tests in tests/it")]
-#[path = "../it/harness.rs"]
-mod harness;
 mod inputs;
 mod known;
 mod normalise;
@@ -43,6 +40,7 @@ use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use quorate::api::routing::rpc_table::{RPCS, find};
 use quorate_requires::requires;
+use quorate_test_support::harness;
 use runner::{Op, Runner};
 use servers::Pair;
 use shrink::Shrinker;

@@ -23,9 +23,6 @@
 mod clients;
 mod cluster;
 mod disks;
-#[allow(dead_code, reason = "shared with the benchmark")]
-#[path = "../../benches/versus/grpc.rs"]
-mod grpc;
 mod watchers;
 
 #[allow(dead_code, unused_imports, reason = "shared with the simulator")]
@@ -43,6 +40,7 @@ use clients::History;
 use cluster::{Cluster, Fault, MEMBERS};
 use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_raft::types::prng::Prng;
+use quorate_test_support::grpc;
 use std::process::{Command, ExitCode};
 use std::rc::Rc;
 use std::time::Duration;

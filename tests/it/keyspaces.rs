@@ -1,12 +1,13 @@
 //! Tests keyspaces from the side of operators who manage them, and of clients that are unaware of
 //! them.
 
-use crate::certificates::{CertificateAuthority, Subject, connect_as, request};
+use crate::certificates::{connect_as, request};
 use crate::harness::{
     Cluster, CommandOutput, Member, WAIT_TIMEOUT, free_port, http_get, tools, wait_serving,
 };
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::kv::mvcc::incompressible_text;
+use quorate_test_support::ca::{CertificateAuthority, Subject};
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::Path;

@@ -1,7 +1,7 @@
 //! Members that lose their disks and restart with the flags of their first start.
 
-use crate::certificates::{CertificateAuthority, Subject};
 use crate::harness::{Cluster, CommandOutput, Member, WAIT_TIMEOUT, server_binary};
+use quorate_test_support::ca::{CertificateAuthority, Subject};
 use std::process::Command;
 
 fn quorate(args: &[&str]) -> String {

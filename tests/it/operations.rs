@@ -3,9 +3,9 @@
 
 mod hosts;
 
-use crate::certificates::{CertificateAuthority, Pair, Subject};
 use crate::harness::{Cluster, Etcdctl, Member, TempDir, free_port, http_get, is_quorate, runtime};
 use quorate_requires::requires;
+use quorate_test_support::ca::{CertificateAuthority, Pair, Subject};
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::Command;

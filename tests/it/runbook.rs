@@ -3,9 +3,9 @@
 //! that. The steps use both etcd's tools and Quorate's, on three members with separate IP
 //! addresses, once without TLS and once with it.
 
-use crate::certificates::{CertificateAuthority, Pair, Subject};
 use crate::harness::{Cluster, CommandOutput, Member, TempDir, free_port, is_quorate, tools};
 use quorate_requires::requires;
+use quorate_test_support::ca::{CertificateAuthority, Pair, Subject};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};

@@ -3,12 +3,13 @@
 
 mod forms;
 mod peer_names;
-mod pki;
 
-use crate::certificates::{CertificateAuthority, Pair, Subject, connect, get, put, request};
+use crate::certificates::{connect, get, put, request};
 use crate::harness::{Cluster, Member, TempDir, free_port, http_get};
 use crate::http_client::HttpClient;
 use crate::keyspaces::ok;
+use quorate_test_support::ca::{CertificateAuthority, Pair, Subject};
+use quorate_test_support::pki;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 

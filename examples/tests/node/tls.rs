@@ -3,26 +3,14 @@
 use crate::harness::*;
 use crate::machine::Shard;
 use quorate_engine::{Node, PeerTls, StartError};
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use quorate_test_support::ca::{CertificateAuthority, Subject};
 
 /// Creates a CA called `name`, and one certificate from it that is valid for all of `hosts`.
 fn issue(dir: &TempDir, name: &str, hosts: &[String]) -> PeerTls {
-    let mut params = CertificateParams::default();
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    params.distinguished_name.push(DnType::CommonName, name);
-    let ca = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-    let key = KeyPair::generate().unwrap();
-    let cert = CertificateParams::new(hosts).unwrap().signed_by(&key, &ca).unwrap();
-    let write = |suffix: &str, pem: String| {
-        let path = dir.0.join(format!("{name}-{suffix}.pem"));
-        std::fs::write(&path, pem).unwrap();
-        path
-    };
-    PeerTls {
-        cert_file: write("cert", cert.pem()),
-        key_file: write("key", key.serialize_pem()),
-        ca_file: write("ca", ca.pem()),
-    }
+    let ca = CertificateAuthority::new(&dir.0, name);
+    let hosts: Vec<&str> = hosts.iter().map(String::as_str).collect();
+    let pair = ca.issue(&Subject { hosts: &hosts, ..Subject::new(&format!("{name}-member"), 1) });
+    PeerTls { cert_file: pair.certificate, key_file: pair.key, ca_file: ca.file }
 }
 
 #[tokio::test]

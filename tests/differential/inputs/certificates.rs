@@ -2,8 +2,9 @@
 
 use super::pki::chains::{self, Chain, Form};
 use super::pki::files;
-use super::pki::probe::{self, Server, quorate};
+use super::pki::probe::{self, Server};
 use super::{Etcd, Outcome, Trial, compare, prng};
+use crate::harness::quorate;
 use quorate_requires::requires;
 use std::path::Path;
 use std::process::Command;

@@ -15,15 +15,13 @@
 mod certificates;
 mod intended;
 mod jwt;
-#[allow(dead_code, reason = "shared with the tests in tests/it")]
-#[path = "../../it/tls/pki/mod.rs"]
-mod pki;
 mod setting_forms;
 mod settings;
 mod tool_forms;
 mod tools;
 
 use quorate_raft::types::prng::Prng;
+use quorate_test_support::pki;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;

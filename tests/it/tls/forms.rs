@@ -3,8 +3,9 @@
 //! reason.
 
 use super::pki::chains::{self, Chain, OK};
-use super::pki::probe::{self, Server, quorate};
+use super::pki::probe::{self, Server};
 use super::pki::{ALT_NAMES, BASIC_CONSTRAINTS, Key, Spec, der, files, pem, tokens, unpem};
+use crate::harness::quorate;
 use crate::harness::{Cluster, CommandOutput, WAIT_TIMEOUT};
 use quorate::api::admission::tokens::Jwt;
 use quorate_raft::types::prng::Prng;

@@ -2,8 +2,9 @@
 //! test runs in its own network and mount namespaces, with its own hosts file and name server.
 
 use super::pki::chains::Chain;
-use super::pki::probe::{Server, quorate};
+use super::pki::probe::Server;
 use super::pki::{ALT_NAMES, der};
+use crate::harness::quorate;
 use crate::harness::{CommandOutput, TempDir};
 use hickory_resolver::proto::op::{Message, OpCode, ResponseCode};
 use hickory_resolver::proto::rr::{Name, RData, Record, RecordType, rdata::PTR};

@@ -12,7 +12,7 @@ use base64::Engine as _;
 use der::{integer, oid, sequence, tagged};
 use ring::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair};
 use std::io::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 /// Runs `openssl` with arguments that are separated by spaces, and returns its output.
@@ -31,7 +31,7 @@ pub fn openssl(arguments: &str, input: &[u8]) -> Vec<u8> {
 /// Returns the directory that caches generated keys between runs, because large RSA keys take
 /// seconds to generate.
 fn key_directory() -> PathBuf {
-    let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("keys");
+    let directory = crate::harness::cache_directory().join("keys");
     std::fs::create_dir_all(&directory).expect("created");
     directory
 }

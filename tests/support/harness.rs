@@ -44,10 +44,28 @@ impl Drop for TempDir {
     }
 }
 
+/// Returns the `quorate` binary that Cargo built for the running test or benchmark.
+pub fn quorate() -> &'static Path {
+    static PATH: OnceLock<PathBuf> = OnceLock::new();
+    PATH.get_or_init(|| match std::env::var_os("CARGO_BIN_EXE_quorate") {
+        Some(path) => path.into(),
+        // The test was started without Cargo, from `target/PROFILE/deps/`.
+        None => {
+            let test = std::env::current_exe().expect("the test's own path");
+            test.parent().expect("the test is in a directory").with_file_name("quorate")
+        }
+    })
+}
+
+/// Returns a directory beside the binary, for files that are kept between runs.
+pub(crate) fn cache_directory() -> PathBuf {
+    quorate().with_file_name("tmp")
+}
+
 pub fn server_binary() -> PathBuf {
     match std::env::var_os("QUORATE_TEST_SERVER") {
         Some(path) => PathBuf::from(path),
-        None => PathBuf::from(env!("CARGO_BIN_EXE_quorate")),
+        None => quorate().to_path_buf(),
     }
 }
 
@@ -55,12 +73,11 @@ pub fn server_binary() -> PathBuf {
 pub fn tools() -> &'static Path {
     static DIR: OnceLock<PathBuf> = OnceLock::new();
     DIR.get_or_init(|| {
-        let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("tools");
+        let dir = cache_directory().join("tools");
         std::fs::create_dir_all(&dir).expect("made");
         for name in ["quorate", "quoratectl", "quorateutl"] {
             let _ = std::fs::remove_file(dir.join(name));
-            std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_quorate"), dir.join(name))
-                .expect("linked");
+            std::os::unix::fs::symlink(quorate(), dir.join(name)).expect("linked");
         }
         dir
     })
@@ -486,5 +503,5 @@ impl Etcdctl {
 }
 
 pub fn repository() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("cli/ lies in it")
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("tests/support is in it")
 }

@@ -4,7 +4,7 @@ use super::chains::{Chain, Issued};
 use super::files::Files;
 use super::{Key, Signing, Spec, pem};
 use crate::harness::{
-    Cluster, CommandOutput, Member, TempDir, WAIT_TIMEOUT, channel, free_port, runtime,
+    Cluster, CommandOutput, Member, TempDir, WAIT_TIMEOUT, channel, free_port, quorate, runtime,
 };
 use quorate::api::proto::authpb::Permission;
 use quorate::api::proto::etcdserverpb::{self as pb, auth_client::AuthClient, kv_client::KvClient};
@@ -243,10 +243,6 @@ impl Server {
         };
         ["root", "alice", "zoé"].into_iter().find(may_write).unwrap_or_default().to_string()
     }
-}
-
-pub fn quorate() -> &'static Path {
-    Path::new(env!("CARGO_BIN_EXE_quorate"))
 }
 
 /// Returns a `quorate ctl` command that connects to `address` over TLS.

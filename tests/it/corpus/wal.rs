@@ -1,22 +1,18 @@
 //! Replays the fuzzing corpus of `wal_recover`, and generates its seed inputs.
 
+use super::{Seed, check_corpus, mutations};
 use bytes::Bytes;
 use quorate::kv::types::{
     ClusterId, Entry, EntryKind, GroupId, HardState, Incarnation, LogIndex, NodeId, Term,
 };
 use quorate_engine::io::MemDisk;
 use quorate_storage::wal::{Batch, Record, Wal, WalIdentity, WalOptions, fuzz_input, fuzz_recover};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 type Files = Vec<(String, Vec<u8>)>;
 
-fn corpus() -> PathBuf {
-    crate::harness::repository().join("fuzz/corpus/wal_recover")
-}
-
-/// Returns each seed input's name, whether it is a recoverable WAL, and its bytes.
-fn seeds() -> Vec<(&'static str, bool, Vec<u8>)> {
+fn seeds() -> Vec<Seed> {
     let short = log(4, 0, 40);
     let long = log(14, 0, 150);
     let trimmed = log(30, 25, 100);
@@ -108,43 +104,16 @@ fn log_in_format(has_mirrors: bool, batches: u64, trim: u64, data_bytes: usize) 
 }
 
 #[test]
-fn every_input_of_the_corpus_replays() {
-    if std::env::var_os("UPDATE_CORPUS").is_some() {
-        std::fs::create_dir_all(corpus()).expect("the corpus folder");
-        for (name, _, bytes) in seeds() {
-            std::fs::write(corpus().join(name), bytes).expect("the corpus folder is writable");
-        }
-    }
-    let mut replayed = 0;
-    for file in std::fs::read_dir(corpus()).expect("the corpus is committed").flatten() {
-        let bytes = std::fs::read(file.path()).expect("a readable input");
-        fuzz_recover(&bytes);
-        replayed += 1;
-    }
-    assert!(replayed >= 10, "{replayed} inputs only");
+fn the_corpus_replays_and_has_the_current_seeds() {
+    check_corpus("wal_recover", seeds(), fuzz_recover);
 }
 
-#[test]
-fn seed_inputs_match_their_names_and_are_committed() {
-    for (name, is_log, bytes) in seeds() {
-        assert_eq!(fuzz_recover(&bytes), is_log, "{name}");
-        let committed = std::fs::read(corpus().join(name)).unwrap_or_default();
-        let advice = "UPDATE_CORPUS=1 cargo test --features sim --test it wal_corpus";
-        assert!(committed == bytes, "{name} is not what the log writes today: {advice}");
-    }
-}
-
-/// Changes one byte at a time in every seed input of the fuzzing corpus, recomputes the checksums,
-/// and runs WAL recovery on the result. This is a weak fuzzer, but it is part of every test run.
 #[test]
 fn mutated_seeds_are_opened_or_refused() {
     let mut logs = 0;
     for (name, _, bytes) in seeds() {
         let step = if name.starts_with("one-segment") { 1 } else { 7 };
-        for at in (0..bytes.len()).step_by(step) {
-            let mut changed = bytes.clone();
-            changed[0] |= 1;
-            changed[at] = changed[at].wrapping_add([1, 0x80, 0xff][at % 3]);
+        for changed in mutations(&bytes, step) {
             logs += usize::from(fuzz_recover(&changed));
         }
     }

@@ -1,5 +1,6 @@
 //! Replays the fuzzing corpus of `store_open`, and generates its seed inputs.
 
+use super::{Seed, check_corpus, corpus, mutations};
 use bytes::Bytes;
 use quorate::kv::types::{ClusterId, GroupId, Incarnation, NodeId};
 use quorate_engine::io::MemDisk;
@@ -7,14 +8,10 @@ use quorate_storage::btree::{
     Store, StoreIdentity, StoreOptions, Tree, TreeKind, fuzz_input, fuzz_open,
 };
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 const PAGE: usize = 4096;
-
-fn corpus() -> PathBuf {
-    crate::harness::repository().join("fuzz/corpus/store_open")
-}
 
 /// Returns the contents of a store file after `rounds` calls of `change`, each followed by a
 /// checkpoint.
@@ -43,9 +40,7 @@ fn put(tree: &mut Tree, n: u32, bytes: usize) {
         .expect("healthy");
 }
 
-/// Returns the seed inputs of the fuzzing corpus, as (name, whether the input is an undamaged
-/// store, bytes).
-fn seeds() -> Vec<(&'static str, bool, Vec<u8>)> {
+fn seeds() -> Vec<Seed> {
     let empty = file(0, |_, _, _| {});
     let leaf = file(1, |_, store, trees| {
         trees.push(store.tree(GroupId(1), TreeKind(1)));
@@ -108,50 +103,26 @@ fn seeds() -> Vec<(&'static str, bool, Vec<u8>)> {
 }
 
 #[test]
-fn every_input_of_the_corpus_replays() {
-    if std::env::var_os("UPDATE_CORPUS").is_some() {
-        std::fs::create_dir_all(corpus()).expect("the corpus folder");
-        for (name, _, bytes) in seeds() {
-            std::fs::write(corpus().join(name), bytes).expect("the corpus folder is writable");
-        }
-    }
-    let mut replayed = 0;
-    for file in std::fs::read_dir(corpus()).expect("the corpus is committed").flatten() {
-        let bytes = std::fs::read(file.path()).expect("a readable input");
-        fuzz_open(&bytes);
-        replayed += 1;
-    }
-    assert!(replayed >= 10, "{replayed} inputs only");
-}
-
-#[test]
-fn seed_inputs_match_their_names_and_are_committed() {
-    for (name, is_clean, bytes) in seeds() {
-        assert_eq!(fuzz_open(&bytes), is_clean, "{name}");
-        let committed = std::fs::read(corpus().join(name)).unwrap_or_default();
-        let advice = "UPDATE_CORPUS=1 cargo test --features sim --test it store_corpus";
-        assert!(committed == bytes, "{name} is not what the store writes today: {advice}");
-    }
+fn the_corpus_replays_and_has_the_current_seeds() {
+    check_corpus("store_open", seeds(), fuzz_open);
 }
 
 #[test]
 fn a_store_of_an_earlier_format_is_whole() {
     for name in ["forest-of-format-2", "buffered-of-format-3"] {
-        assert!(fuzz_open(&std::fs::read(corpus().join(name)).expect("committed")), "{name}");
+        assert!(
+            fuzz_open(&std::fs::read(corpus("store_open").join(name)).expect("committed")),
+            "{name}"
+        );
     }
 }
 
-/// Changes one byte at a time in every seed input of the fuzzing corpus, and opens the result with
-/// its checksums recomputed. This is a weak fuzzer, but it is part of every test run.
 #[test]
 fn mutated_seeds_are_opened_or_refused() {
     let (mut clean, mut tried) = (0, 0);
     for (_, _, bytes) in seeds() {
         let step = (bytes.len() / 400).max(1);
-        for at in (0..bytes.len()).step_by(step) {
-            let mut changed = bytes.clone();
-            changed[0] |= 1;
-            changed[at] = changed[at].wrapping_add([1, 0x80, 0xff][at % 3]);
+        for changed in mutations(&bytes, step) {
             tried += 1;
             clean += usize::from(fuzz_open(&changed));
         }
@@ -161,7 +132,7 @@ fn mutated_seeds_are_opened_or_refused() {
 
 #[test]
 fn backups_of_the_corpus_are_read_to_their_end() {
-    let corpus = corpus().with_file_name("backup_read");
+    let corpus = corpus("backup_read");
     for name in ["by-etcd", "by-quorate"] {
         let bytes = std::fs::read(corpus.join(name)).expect("it is committed");
         assert!(quorate::bbolt::fuzz_read(&bytes), "{name} is whole");

@@ -1,0 +1,15 @@
+//! Helpers that several test programs and benchmarks share.
+
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "these helpers run real processes on real files and sockets"
+)]
+
+pub mod ca;
+#[cfg(feature = "server")]
+pub mod grpc;
+#[cfg(feature = "server")]
+pub mod harness;
+#[cfg(feature = "server")]
+pub mod pki;
