@@ -1,10 +1,11 @@
 //! Enforces the rules about the source code that neither Cargo nor `clippy.toml` can express: which
 //! modules may use async code or name the operating system, that the server has no unused public
 //! functions, and that nothing uses the paths of earlier releases.
+//! It also forbids import cycles.
 
 use crate::harness::repository;
 use quorate_requires::requires;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The source directories of the libraries, relative to the repository root.
 const LIBRARIES: [&str; 4] = ["crates/raft/src", "crates/storage/src", "crates/engine/src", "src"];
@@ -343,6 +344,71 @@ fn nothing_uses_the_paths_of_earlier_releases() {
         }
     }
     assert_none(&found, "These paths exist only for programs written against earlier releases:");
+}
+
+/// Returns the paths that `code` names from `crate` or `super`, and all their prefixes. Like `root`
+/// and `module`, they are written as file paths without an extension.
+fn named_paths(code: &str, root: &str, module: &str) -> BTreeSet<String> {
+    let mut spaced = String::new();
+    for c in code.chars() {
+        if c.is_alphanumeric() || c == '_' { spaced.push(c) } else { spaced.extend([' ', c, ' ']) }
+    }
+    let (mut found, mut braces) = (BTreeSet::new(), Vec::<String>::new());
+    let (mut path, mut continues) = (String::new(), false);
+    for token in spaced.replace(":  :", "::").split_whitespace() {
+        match (token, std::mem::take(&mut continues)) {
+            ("::", _) => continues = true,
+            ("{", true) => {
+                braces.push(path.clone());
+                continues = true;
+            }
+            (",", _) if !braces.is_empty() => {
+                (path, continues) = (braces[braces.len() - 1].clone(), true)
+            }
+            ("}", _) => drop(braces.pop()),
+            ("crate", _) => path = root.to_string(),
+            ("super", is_chained) => {
+                let child = if is_chained { &path } else { module };
+                path = child.rsplit_once('/').unwrap_or_default().0.to_string();
+            }
+            (name, true) if !path.is_empty() => {
+                path = format!("{path}/{name}");
+                found.insert(path.clone());
+            }
+            _ => path.clear(),
+        }
+    }
+    found
+}
+
+/// Imports between a module and its own submodules do not count.
+#[test]
+fn imports_form_no_cycle() {
+    let example = named_paths("use super::{a::B, c}; x::y(crate::d);", "src", "src/m/n");
+    assert_eq!(Vec::from_iter(example), ["src/d", "src/m/a", "src/m/a/B", "src/m/c"]);
+
+    let is_within = |a: &str, b: &str| std::path::Path::new(a).starts_with(b);
+    let mut imports = BTreeMap::new();
+    for source in sources(&[&LIBRARIES[..], &["cli/src"]].concat()) {
+        let Some(at) = source.path.find("src/") else { continue };
+        if !source.is_test() && !source.path.ends_with("/compat.rs") {
+            let module = source.path.trim_end_matches(".rs").trim_end_matches("/mod");
+            let code: Vec<_> = source.non_test_lines().map(|it| it.1).collect();
+            let mut named = named_paths(&code.join(" "), &source.path[..at + 3], module);
+            named.retain(|other| !is_within(module, other) && !is_within(other, module));
+            imports.insert(module.to_string(), named);
+        }
+    }
+    let mut cyclic = Vec::new();
+    for (module, named) in &imports {
+        let (mut reached, mut pending) = (BTreeSet::new(), Vec::from_iter(named));
+        while let Some(next) = pending.pop() {
+            pending
+                .extend(imports.get(next).filter(|_| reached.insert(next)).into_iter().flatten());
+        }
+        cyclic.extend(reached.take(module).cloned());
+    }
+    assert_none(&cyclic, "These modules import each other. Move what they share below them:");
 }
 
 #[test]
