@@ -1,6 +1,6 @@
 //! Aliases for the engine's generic types, with `Keyspace` as the state machine.
 
-use super::Committed;
+use super::Response;
 use super::mvcc::Keyspace;
 
 /// An input to the core, the state machine that makes a member's decisions.
@@ -24,4 +24,4 @@ pub type Effect = quorate_engine::core::effect::Effect<Keyspace>;
 /// A member's core and workers.
 pub type Engine = quorate_engine::boot::engine::Engine<Keyspace>;
 /// The outcome of a successful log entry.
-pub type Outcome = quorate_engine::apply::Outcome<Committed>;
+pub type Outcome = quorate_engine::apply::Outcome<Response>;

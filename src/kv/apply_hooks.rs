@@ -5,11 +5,11 @@ use super::action::Counting;
 use super::codec::command::{decode_proposal, encode_request};
 use super::effect::{Changes, KvEffect};
 use super::mvcc::{ApplyContext, BY_KEY_BUFFER, Keyspace, LeaseChange, event_bytes, quota_cost};
-use super::request::Committed;
+use super::request::Response;
 use super::types::auth::TokenChange;
 use super::types::command::CompactRequest;
 use super::types::{AnyCommand, ApiError, Command, LogIndex, RequestId, StorageError};
-use super::{AppliedBatch, Applier, Effect, KvExtension, Outcome, Output, Request};
+use super::{AppliedBatch, AppliedCommand, Applier, Effect, KvExtension, Outcome, Request};
 use bytes::Bytes;
 use quorate_engine::apply::BatchBuilder;
 use quorate_engine::apply::checkpoint::CheckpointPolicy;
@@ -21,7 +21,7 @@ use quorate_storage::btree::{TreeKind, View};
 use std::path::Path;
 
 impl ApplyHooks<Keyspace> for KvExtension {
-    type Response = Committed;
+    type Response = Response;
     type Error = ApiError;
     type Changes = Changes;
     type Job = Box<Counting>;
@@ -90,9 +90,9 @@ impl ApplyHooks<Keyspace> for KvExtension {
         Request { caller, command }: Request,
         at: ApplyContext,
         budget: usize,
-    ) -> Result<Option<Output>, StorageError> {
+    ) -> Result<Option<AppliedCommand>, StorageError> {
         let done = keyspace.apply_step(caller.as_ref(), &command, &at, budget)?;
-        Ok(done.map(|(applied, unreported)| Output { command, applied, unreported }))
+        Ok(done.map(|(applied, unreported)| AppliedCommand { command, applied, unreported }))
     }
 
     fn prefetch(keyspace: &Keyspace, request: &Request) {
@@ -100,7 +100,7 @@ impl ApplyHooks<Keyspace> for KvExtension {
     }
 
     fn collect(
-        Output { command, applied, unreported }: Output,
+        AppliedCommand { command, applied, unreported }: AppliedCommand,
         batch: &mut BatchBuilder<Keyspace>,
     ) -> Result<Outcome, ApiError> {
         batch.count(command.name(), applied.reply.is_ok());
@@ -130,17 +130,17 @@ impl ApplyHooks<Keyspace> for KvExtension {
         changes.events.has_leapt = has_leapt || unreported.is_some();
         changes.unreported = unreported.filter(|_| !has_leapt);
 
-        let committed =
-            Committed { reply: applied.reply?, late: applied.late, revision: applied.revision };
+        let response =
+            Response { reply: applied.reply?, late: applied.late, revision: applied.revision };
         Ok(match command {
             // The core keeps its own copy of the alarms, which it uses to refuse writes.
             // `Outcome::Followed` delays the reply until that copy is updated, so that the client's
             // next write already sees the alarm change.
-            Command::Alarm(_) => Outcome::Followed(committed),
+            Command::Alarm(_) => Outcome::Followed(response),
             Command::Compact(CompactRequest { physical: true, .. }) => {
-                Outcome::AfterCompaction(committed)
+                Outcome::AfterCompaction(response)
             }
-            _ => Outcome::Reply(committed),
+            _ => Outcome::Reply(response),
         })
     }
 

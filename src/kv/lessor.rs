@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_starts_anew_and_a_follower_expires_nothing() {
+    fn a_new_leader_restarts_the_timers_and_a_follower_expires_nothing() {
         let mut lessor = Lessor::default();
         granted(&mut lessor, 0);
         assert!(lessor.expired(1_000_000).is_empty());

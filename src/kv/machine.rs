@@ -2,7 +2,7 @@
 
 use super::KvExtension;
 use super::mvcc::{Keyspace, KeyspaceView, TREE_KINDS};
-use super::request::{Output, Request};
+use super::request::{AppliedCommand, Request};
 use super::types::limits::WATCHER_BUFFER_BYTES_MAX;
 use super::types::{GroupId, StorageError};
 use quorate_engine::{ApplyContext, StateMachine};
@@ -10,7 +10,7 @@ use quorate_storage::btree::{Tree, TreeKind};
 
 impl StateMachine for Keyspace {
     type Command = Request;
-    type Reply = Output;
+    type Reply = AppliedCommand;
     type View = KeyspaceView;
     type Extension = KvExtension;
 
@@ -24,10 +24,10 @@ impl StateMachine for Keyspace {
         &mut self,
         Request { caller, command }: Request,
         at: ApplyContext,
-    ) -> Result<Output, StorageError> {
+    ) -> Result<AppliedCommand, StorageError> {
         let (applied, unreported) =
             self.apply_at_once(caller.as_ref(), &command, &at, Some(WATCHER_BUFFER_BYTES_MAX))?;
-        Ok(Output { command, applied, unreported })
+        Ok(AppliedCommand { command, applied, unreported })
     }
 
     fn view(&self) -> KeyspaceView {

@@ -31,4 +31,8 @@ pub use aliases::{
 };
 pub use effect::{Changes, Events, KvEffect};
 pub use extension::{KvConfig, KvExtension, KvGroup};
-pub use request::{Committed, Output, Request};
+pub use request::{AppliedCommand, Request, Response};
+
+// The names in release 0.2.
+#[doc(hidden)]
+pub use request::{AppliedCommand as Output, Response as Committed};

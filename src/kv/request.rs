@@ -1,4 +1,11 @@
 //! A keyspace's command on its way through the engine, and its results.
+//!
+//! 1. A client's [`Request`] is proposed, committed and applied.
+//! 2. Every member gets an [`AppliedCommand`]: the reply, and the changes for watchers and leases.
+//! 3. Once those changes are taken out, the [`Response`] for the client remains.
+//!
+//! The engine passes the response on unchanged. Its `Outcome` says when to send it, and its `Answer`
+//! delivers it.
 
 use super::mvcc::{Applied, DeferredRange};
 use super::types::auth::Caller;
@@ -22,7 +29,7 @@ impl From<Command> for Request {
 
 /// An applied command and its results.
 #[derive(Debug)]
-pub struct Output {
+pub struct AppliedCommand {
     pub command: Command,
     pub applied: Applied,
     /// A range that includes every key that the command changed. Set only if the command had too
@@ -39,9 +46,9 @@ pub struct Unproposed {
     pub(super) request: Request,
 }
 
-/// The result of a command that was committed and applied on this member.
+/// What the client gets for a command that this member has applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Committed {
+pub struct Response {
     pub reply: Reply,
     /// Range reads that apply has deferred. `reply` is incomplete until their results are filled in
     /// (`TxnReply::fill`).

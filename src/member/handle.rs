@@ -18,7 +18,7 @@ use crate::kv::types::reply::ClusterReply;
 use crate::kv::types::{
     ApiError, ClusterCommand, ClusterId, Command, GroupId, LeaseId, Member, NodeId,
 };
-use crate::kv::{Action, Answer, Committed, KvAction, KvAnswer, Request};
+use crate::kv::{Action, Answer, KvAction, KvAnswer, Request, Response};
 use crate::telemetry::logger::EventLogger;
 use crate::telemetry::metrics::Page;
 use quorate_engine::cluster::membership::MembershipChange;
@@ -297,7 +297,7 @@ impl NodeHandle {
     }
 
     /// Proposes `command` and waits until this member has applied it.
-    pub async fn propose(&self, command: Command) -> Result<Committed, ApiError> {
+    pub async fn propose(&self, command: Command) -> Result<Response, ApiError> {
         self.propose_as(None, command).await
     }
 
@@ -307,7 +307,7 @@ impl NodeHandle {
         &self,
         caller: Option<Caller>,
         command: Command,
-    ) -> Result<Committed, ApiError> {
+    ) -> Result<Response, ApiError> {
         let _writing = match self.limiter() {
             Some(limiter) => {
                 Some(Box::pin(self.admit_command(limiter, caller.is_some(), &command)).await?)

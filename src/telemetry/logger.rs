@@ -99,8 +99,8 @@ impl EventLogger {
     }
 
     /// Logs a change of leader, membership, alarms, placement or cluster version.
-    pub fn cluster_event(&self, news: &Event) {
-        match news {
+    pub fn cluster_event(&self, event: &Event) {
+        match event {
             Event::LeaderChanged { group, term, leader, before } => {
                 self.leader(*group, term.0, *leader, *before);
             }

@@ -125,7 +125,7 @@ fn report_event(shared: &Shared, event: Event) {
             }
             logger.defragmented(&path, &done, took);
         }
-        news => logger.cluster_event(&news),
+        event => logger.cluster_event(&event),
     }
 }
 

@@ -117,8 +117,8 @@ fn unreachable(cluster: &Cluster<'_>, found: &mut Diagnosis) {
     }
     unasked.retain(|id, _| cluster.find(*id).is_none() && !cluster.unstarted.contains(id));
     // A member that is refused itself cannot know whether the others are reachable.
-    let can_judge = cluster.responding.iter().any(|it| !cluster.refused.contains_key(&it.id));
-    for &id in unasked.keys().filter(|id| can_judge && is_cut_off(**id)) {
+    let has_witness = cluster.responding.iter().any(|it| !cluster.refused.contains_key(&it.id));
+    for &id in unasked.keys().filter(|id| has_witness && is_cut_off(**id)) {
         found.add(
             "unreachable",
             format!("{} is unreachable from its peers", cluster.name(id)),

@@ -171,9 +171,9 @@ pub fn encode_command(command: &Command, out: &mut BytesMut) {
             }
         }
         Command::Alarm(alarm) => encode_alarm(alarm, out),
-        Command::Load(piece) => {
+        Command::Load(chunk) => {
             out.put_u8(LOAD);
-            encode_chunk(piece, out);
+            encode_chunk(chunk, out);
         }
         Command::Auth(auth) => {
             out.put_u8(AUTH);

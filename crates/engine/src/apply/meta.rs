@@ -40,9 +40,9 @@ impl GroupMeta {
         if !listed.placement.as_ref().map_or(&*listed.born, |it| &it.natives).contains(&node) {
             return GroupMeta::default();
         }
-        let birth = (BOOT_INDEX, BOOT_TERM);
+        let start = (BOOT_INDEX, BOOT_TERM);
         let conf = ConfState::of_voters(listed.born.iter().copied().collect());
-        GroupMeta { applied: birth.0, term: birth.1, conf, installed: birth }
+        GroupMeta { applied: start.0, term: start.1, conf, installed: start }
     }
 
     /// Returns whether the replica is still waiting for its first Raft snapshot.

@@ -26,8 +26,8 @@ impl<M: StateMachine> Core<M> {
     pub(super) fn report_leader(&mut self, before: NodeId, soft: SoftState) {
         let SoftState { group, leader, term, .. } = soft;
         if before != leader {
-            let news = Event::LeaderChanged { group, term, leader, before };
-            self.out.push(Effect::Report(news));
+            let event = Event::LeaderChanged { group, term, leader, before };
+            self.out.push(Effect::Report(event));
         }
         if !leader.is_none() {
             self.group_mut(group).leaderless = None;
@@ -54,7 +54,7 @@ impl<M: StateMachine> Core<M> {
             entry.conf.voters.iter().chain(&entry.conf.voters_outgoing).copied().collect();
         let is_unreachable = |id: &NodeId| *id != node && peers.connected_since(*id).is_none();
         let unreachable = voters.into_iter().filter(is_unreachable).collect();
-        let news = Event::NoLeader { group, term: entry.soft.term, for_ms, unreachable };
-        self.out.push(Effect::Report(news));
+        let event = Event::NoLeader { group, term: entry.soft.term, for_ms, unreachable };
+        self.out.push(Effect::Report(event));
     }
 }

@@ -83,11 +83,11 @@ mod tests {
 
     #[test]
     fn a_flood_becomes_a_few_lines_that_count_it() {
-        let seldom = LogThrottle::new();
+        let throttle = LogThrottle::new();
         let at = |millis: u64| Mono(millis * 1_000_000);
         let mut logged = Vec::new();
         for millis in (0..300_000).step_by(100) {
-            if let Some(LogPermit { left_out }) = seldom.record(at(millis)) {
+            if let Some(LogPermit { left_out }) = throttle.record(at(millis)) {
                 logged.push((millis / 1000, left_out));
             }
         }
@@ -96,10 +96,10 @@ mod tests {
         assert_eq!(logged, expected.map(|(second, count)| (second, (count > 0).then_some(count))));
         // The interval returns to its minimum after a `reset`, and after a long time without the
         // event.
-        assert_eq!(seldom.record(at(300_000)), None);
-        seldom.reset();
-        assert_eq!(seldom.record(at(300_100)), Some(LogPermit { left_out: None }));
-        assert!(seldom.record(at(500_000)).is_some());
-        assert!(seldom.record(at(505_000)).is_some(), "the interval begins anew");
+        assert_eq!(throttle.record(at(300_000)), None);
+        throttle.reset();
+        assert_eq!(throttle.record(at(300_100)), Some(LogPermit { left_out: None }));
+        assert!(throttle.record(at(500_000)).is_some());
+        assert!(throttle.record(at(505_000)).is_some(), "the interval begins again");
     }
 }

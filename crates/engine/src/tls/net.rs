@@ -134,9 +134,9 @@ impl Net for PeerNet {
         let side = if is_secure { self.side().map(Some) } else { Ok(None) };
         let http_channel = self.http_channel.clone();
         Box::pin(async move {
-            let door = PortAcceptor::new(Port::Peers, !is_secure, side?, HANDSHAKE_TIMEOUT);
+            let port = PortAcceptor::new(Port::Peers, !is_secure, side?, HANDSHAKE_TIMEOUT);
             let acceptor = bound?.watch(&PEERS)?;
-            let admission = Arc::new(Admission { door, http_channel, pending: Mutex::default() });
+            let admission = Arc::new(Admission { port, http_channel, pending: Mutex::default() });
             Ok(Box::new(PeerListener { acceptor, admission, arriving: JoinSet::new() })
                 as Box<dyn Listener>)
         })
@@ -208,7 +208,7 @@ impl Listener for PeerListener {
 }
 
 struct Admission {
-    door: PortAcceptor,
+    port: PortAcceptor,
     http_channel: Option<HttpSender>,
     /// For each IP address, the number of connections that have not yet sent their first frame. All
     /// Unix sockets share the key `None`.
@@ -230,7 +230,7 @@ impl Admission {
                 pending.remove(&ip);
             }
             drop(pending);
-            self.door.reject(
+            self.port.reject(
                 accepted.from,
                 "too many connections are waiting to complete the peer handshake",
             );
@@ -264,25 +264,25 @@ impl Drop for Pending {
 impl Pending {
     async fn receive(self, accepted: AcceptedSocket) -> Option<Connection> {
         let from = accepted.from;
-        let door = &self.admission.door;
-        let mut guest = door.receive(accepted).await?;
-        match tokio::time::timeout(HANDSHAKE_TIMEOUT, read_preamble(&mut guest.stream)).await {
-            Ok(Preamble::Frame) => Some(connection(guest.stream, from.to_string())),
+        let port = &self.admission.port;
+        let mut incoming = port.receive(accepted).await?;
+        match tokio::time::timeout(HANDSHAKE_TIMEOUT, read_preamble(&mut incoming.stream)).await {
+            Ok(Preamble::Frame) => Some(connection(incoming.stream, from.to_string())),
             Ok(Preamble::Http) => {
                 // Pass the connection to the API server. If there is no API server or its queue is
                 // full, the connection is dropped, which closes it.
                 if let Some(http_channel) = &self.admission.http_channel {
-                    let _ = http_channel.try_send(guest);
+                    let _ = http_channel.try_send(incoming);
                 }
                 None
             }
             Ok(Preamble::Nothing) => None,
             Ok(Preamble::Other) => {
-                door.reject(from, "the connection uses neither the peer protocol nor HTTP");
+                port.reject(from, "the connection uses neither the peer protocol nor HTTP");
                 None
             }
             Err(_) => {
-                door.reject(from, "timed out waiting for the peer handshake");
+                port.reject(from, "timed out waiting for the peer handshake");
                 None
             }
         }

@@ -352,8 +352,8 @@ impl<M: StateMachine> ApplyWorker<M> {
                 // turn of a defragmentation step that is due. There is no such assertion for
                 // compaction steps: whether one is due depends on the store's memory usage, which
                 // other threads may have changed since `next` checked it.
-                let is_its_turn = self.changes_first > 0 || self.is_stopping;
-                let waits = !is_its_turn && self.applier.has_defragment_step();
+                let has_priority = self.changes_first > 0 || self.is_stopping;
+                let waits = !has_priority && self.applier.has_defragment_step();
                 assert!(!waits, "upkeep gets its turn, however busy the writers are");
                 self.changes_first = self.changes_first.saturating_sub(1);
                 let job = self.changes.pop_front().expect("`next` has just returned this step");
@@ -473,8 +473,8 @@ impl<M: StateMachine> ApplyWorker<M> {
                 let is_own = |other: &ApplyWorkerJob| other.changes() == Some(job.group);
                 let had = if self.turn.0 == job.group { self.turn.1 } else { 0 };
                 let left = self.bounds.turn_entries.saturating_sub(had).max(1);
-                let ends_turn = job.entries.len() >= left && !self.changes.iter().all(is_own);
-                let now = if ends_turn { &job.entries[..left] } else { &job.entries };
+                let ends_time_slice = job.entries.len() >= left && !self.changes.iter().all(is_own);
+                let now = if ends_time_slice { &job.entries[..left] } else { &job.entries };
                 self.turn = (job.group, had.saturating_add(now.len()));
                 // `apply_within` returns no batch in three cases: the group was destroyed while the
                 // job was queued, the job met a damaged page, or the job's first entry is a large
@@ -487,8 +487,8 @@ impl<M: StateMachine> ApplyWorker<M> {
                         let rest = ApplyJob { group: job.group, entries };
                         self.changes.push_front(ApplyWorkerJob::Apply(rest));
                     }
-                    if ends_turn {
-                        self.end_turn(job.group);
+                    if ends_time_slice {
+                        self.end_time_slice(job.group);
                     }
                     self.publish(batch, effects);
                 } else if self.applier.is_quarantined(job.group) {
@@ -497,7 +497,7 @@ impl<M: StateMachine> ApplyWorker<M> {
                 } else if self.applier.has_unfinished_command(job.group) {
                     let group = job.group;
                     self.changes.push_front(ApplyWorkerJob::Apply(job));
-                    self.end_turn(group);
+                    self.end_time_slice(group);
                     if self.applier.awaits_space(group) {
                         self.spill_retry_ms = Some(now_ms + RETRY_MS);
                         self.requeue();
@@ -605,7 +605,7 @@ impl<M: StateMachine> ApplyWorker<M> {
     /// removed from this member and created again. The job that recreates a group is never queued
     /// while the group still exists, so the old replica's jobs cannot move behind the new
     /// replica's.
-    fn end_turn(&mut self, group: GroupId) {
+    fn end_time_slice(&mut self, group: GroupId) {
         let is_own = |job: &ApplyWorkerJob| job.changes() == Some(group);
         let (mut own, others) = self.changes.drain(..).partition(is_own);
         self.changes = others;

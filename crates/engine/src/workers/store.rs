@@ -32,7 +32,7 @@ pub struct StoreWorker {
     checkpoint: Option<Box<CheckpointJob>>,
     /// Whether the next step goes to the running checkpoint instead of a queued job. The two
     /// alternate, so that neither delays the other for long.
-    is_checkpoints_turn: bool,
+    is_checkpoint_next: bool,
     is_over: bool,
     scrub: StoreScrub,
 }
@@ -46,7 +46,7 @@ impl StoreWorker {
             installer,
             jobs,
             checkpoint,
-            is_checkpoints_turn: false,
+            is_checkpoint_next: false,
             is_over: false,
             scrub: StoreScrub::default(),
         }
@@ -97,7 +97,7 @@ impl StoreWorker {
     /// Returns the step that `step` would run, or `None` if there is nothing to do.
     pub fn next(&self) -> Option<StoreStep<'_>> {
         match self.jobs.front() {
-            Some(job) if self.checkpoint.is_none() || !self.is_checkpoints_turn => {
+            Some(job) if self.checkpoint.is_none() || !self.is_checkpoint_next => {
                 Some(StoreStep::Job(job))
             }
             _ => self.checkpoint.is_some().then_some(StoreStep::Checkpoint),
@@ -107,7 +107,7 @@ impl StoreWorker {
     /// Runs one job or one bounded step of the checkpoint, and returns its effects.
     pub fn step<M: StateMachine>(&mut self) -> Result<Vec<Effect<M>>, StorageError> {
         let is_checkpoint = matches!(self.next(), Some(StoreStep::Checkpoint));
-        self.is_checkpoints_turn = !is_checkpoint;
+        self.is_checkpoint_next = !is_checkpoint;
         let effect = if is_checkpoint {
             let job = self.checkpoint.as_mut().expect("`next` has just returned this step");
             match job.step()? {

@@ -107,17 +107,17 @@ fn an_evicted_follower_keeps_its_state_and_does_not_vote_twice() {
 
 #[test]
 fn a_follower_with_work_in_progress_is_neither_quiet_nor_evicted() {
-    let rests = |replica: &Replica| {
+    let idle_state = |replica: &Replica| {
         (replica.is_quiet(|_| true), replica.evict(&mut Vec::new().into()).is_some())
     };
     let after = |change: fn(&mut Replica, &mut Effects)| {
         let mut replica = follower(3, 3);
         change(&mut replica, &mut Effects::new());
-        rests(&replica)
+        idle_state(&replica)
     };
     const BUSY: (bool, bool) = (false, false);
-    assert_eq!(rests(&follower(3, 3)), (true, true));
-    assert_eq!(rests(&follower(2, 3)), BUSY, "an entry is not committed");
+    assert_eq!(idle_state(&follower(3, 3)), (true, true));
+    assert_eq!(idle_state(&follower(2, 3)), BUSY, "an entry is not committed");
     assert_eq!(after(|it, _| damage(it, 2)), BUSY, "an entry is damaged");
     assert_eq!(after(|it, fx| it.set_suspended(true, fx)), BUSY, "the state is damaged");
     assert_eq!(after(|it, fx| it.step(Input::ReadIndex { context: 1 }, fx)), BUSY, "a read waits");

@@ -314,7 +314,7 @@ impl Loaded {
             let dir = self.segment.path.parent().expect("a segment lies in a directory");
             return Err(missing_segment(dir, self.segment.sequence + 1));
         };
-        if !self.has_room_for_seal() {
+        if !self.has_space_for_seal() {
             let expected = "enough space in the WAL segment for its end-of-segment record";
             return Err(self.damaged(self.image.end, expected, "none"));
         }
@@ -350,7 +350,7 @@ impl Loaded {
         Ok(false)
     }
 
-    fn has_room_for_seal(&self) -> bool {
+    fn has_space_for_seal(&self) -> bool {
         let mirror = if self.segment.is_mirrored() { SEAL_MIRROR_BYTES } else { 0 };
         self.segment.end + SEAL_BATCH_BYTES + mirror <= self.segment.back
     }
@@ -513,7 +513,7 @@ impl Replay {
         segment.sequence + 1 == next.sequence
             && segment.end == next.previous_end
             && self.next_batch + 1 == next.first_batch
-            && loaded.has_room_for_seal()
+            && loaded.has_space_for_seal()
             && !tail.is_begun()
     }
 

@@ -155,8 +155,8 @@ async fn unknown_peers_are_admitted_only_while_there_is_no_way_to_learn_the_memb
 
     let asking = Local::start(members(&[]), vec![address(NodeId(2))]).await;
     assert_eq!(asking.handshake_with(first).await, unknown(first));
-    let founding = Local::start(members(&[1, 2]), Vec::new()).await;
-    assert_eq!(founding.handshake_with(first).await, unknown(first));
+    let initial = Local::start(members(&[1, 2]), Vec::new()).await;
+    assert_eq!(initial.handshake_with(first).await, unknown(first));
 }
 
 #[tokio::test]
