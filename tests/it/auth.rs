@@ -420,3 +420,27 @@ fn etcdctl_manages_users() {
     assert_eq!(ctl.ok(&[root, "auth", "disable"]), "Authentication Disabled\n");
     assert_eq!(ctl.ok(&["get", "p/x"]), "p/x\n1\n");
 }
+
+#[tokio::test]
+async fn automatic_compaction_continues_with_auth_enabled() {
+    let cluster = Cluster::start("auth-compactor", 1, &["--auto-compaction-retention=1s"]);
+    let channel = channel(&cluster.members[0].client());
+    enable(&channel).await;
+    let root = token(&channel, "root").await.expect("a token");
+    let mut kv = KvClient::new(channel);
+    for _ in 0..2 {
+        let put = pb::PutRequest { key: "a".into(), ..Default::default() };
+        kv.put(with_token(put, Some(&root))).await.expect("root may write");
+    }
+    let first = pb::RangeRequest { key: "a".into(), revision: 2, ..Default::default() };
+    for _ in 0..600 {
+        match kv.range(with_token(first.clone(), Some(&root))).await {
+            Ok(_) => tokio::time::sleep(Duration::from_millis(100)).await,
+            Err(status) => {
+                assert!(status.message().contains("has been compacted"), "{status}");
+                return;
+            }
+        }
+    }
+    panic!("the first put was never compacted");
+}

@@ -315,4 +315,13 @@ mod tests {
         p.snapshot_failed();
         assert_eq!((p.next, p.mode), (at(1), Mode::Probe { paused: true }));
     }
+
+    /// The follower may have learned the commit index from a heartbeat.
+    #[test]
+    fn a_follower_is_caught_up_although_no_append_carried_the_commit_index() {
+        let mut p = Progress::new(at(10), false);
+        p.accept(at(10));
+        p.replicate();
+        assert!(p.is_caught_up(at(10)) && !p.is_caught_up(at(11)));
+    }
 }

@@ -455,4 +455,17 @@ mod tests {
         }
         assert_eq!(decode_change(&Bytes::from_static(&[9, 9])), None);
     }
+
+    #[test]
+    fn the_refusal_to_demote_a_learner_has_a_wire_encoding() {
+        let member =
+            |id| (NodeId(id), Member { id: NodeId(id), is_learner: id == 2, ..Member::default() });
+        let root =
+            ClusterState { members: (1..=2).map(member).collect(), ..ClusterState::default() };
+        let changes = vec![MembershipChange::Demote { id: NodeId(2) }];
+        let change = MembershipChange::Joint { changes, auto_leave: true };
+        let refusal = check_change(&root, change, &Health::default()).unwrap_err();
+        assert_eq!(refusal, Error::NotSupportedForLearner);
+        assert!(crate::multiraft::wire::REFUSALS.contains(&refusal));
+    }
 }

@@ -222,3 +222,31 @@ impl WalWorker {
         Ok(Maintenance::Done)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{ClusterId, Incarnation, NodeId};
+    use quorate_storage::io::mem_disk::{Fault, FaultKind, FaultOp, MemDisk};
+    use quorate_storage::wal::{WalIdentity, WalOptions};
+    use std::sync::Arc;
+
+    #[test]
+    fn a_full_disk_during_maintenance_is_fatal_only_if_the_wal_is_unusable() {
+        let maintain = |failing: &[FaultOp]| {
+            let disk = Arc::new(MemDisk::new(1));
+            let identity =
+                WalIdentity { cluster: ClusterId(1), node: NodeId(2), incarnation: Incarnation(3) };
+            let options = WalOptions { segment_bytes: 4096, spare_segments: 1 };
+            let wal = Wal::create(disk.clone(), "/wal".as_ref(), identity, options).unwrap();
+            let mut worker = WalWorker::new(wal);
+            for op in failing {
+                disk.inject(Fault::next(*op, FaultKind::NoSpace));
+            }
+            (0..10).map(|_| worker.maintain()).find(|it| !matches!(it, Ok(Maintenance::More)))
+        };
+        assert!(matches!(maintain(&[FaultOp::Write]), Some(Ok(Maintenance::NoRoom(_)))));
+        // The half-written spare segment cannot be removed either.
+        assert!(matches!(maintain(&[FaultOp::Write, FaultOp::Unlink]), Some(Err(_))));
+    }
+}

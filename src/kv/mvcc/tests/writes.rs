@@ -194,3 +194,17 @@ fn an_entry_is_applied_once() {
     let error = fixture.keyspace.apply(&Command::Put(PutRequest::default()), &again).unwrap_err();
     assert!(error.to_string().contains("entry 1 already applied"), "{error}");
 }
+
+#[test]
+fn installing_a_snapshot_discards_all_tokens() {
+    use crate::kv::KvExtension;
+    use crate::kv::types::auth::TokenChange;
+    use quorate_engine::extension::ApplyHooks;
+
+    let fixture = Fixture::new();
+    let changes = |is_snapshot| {
+        KvExtension::describe(&fixture.keyspace, LogIndex(1), Path::new(PATH), is_snapshot)
+    };
+    assert_eq!(changes(true).unwrap().tokens, [TokenChange::AllGone]);
+    assert!(changes(false).unwrap().tokens.is_empty());
+}

@@ -151,3 +151,16 @@ fn a_quota_shows_as_a_full_disk_before_a_batch_needs_the_space() {
     wal.check_files().unwrap();
     assert!(wal.space().free_bytes > 0 && wal.try_write(&batch(5, 100_000)).unwrap());
 }
+
+#[test]
+fn a_bad_sector_between_two_empty_entries_does_not_fail_their_read() {
+    let disk = MemDisk::new(1);
+    let mut wal = create(&disk, OPTIONS);
+    put(&mut wal, batch(1, 0).records);
+    let between = wal.current().end;
+    put(&mut wal, batch(2, 0).records);
+    disk.make_unreadable(&wal.current().path, between, 1);
+    assert!(wal.current().file.read_exact_at(&mut [0], between).is_err());
+    let entries = wal.read(group(1), LogIndex(1), LogIndex(2), 1 << 20).unwrap();
+    assert_eq!(entries, [1, 2].map(|index| entry(1, index, Vec::new())));
+}
