@@ -1,76 +1,28 @@
 //! A world without clients or a nemesis, whose caller says what happens next.
 
-use crate::application::Application;
+pub mod applier;
+mod fixtures;
+mod members;
+mod requests;
+mod script;
+
+pub use members::{STEP_MS, TestCluster, Tune, dyn_disk, group_ids, new_config, url};
+pub use requests::KeyValue;
+pub use script::{Intercepted, Node, Script, carries};
+
 use crate::job::Job;
 use crate::kit::invariants::{EVERY_RULE, with_rule_disabled};
 use crate::kit::net::Delay;
 use crate::kit::raft::{Checked, Safety, Violation};
 use crate::plan::Plan;
-use crate::world::client::{CallId, ClientState};
 use crate::world::live_member::{Live, MemberSetup};
 use crate::world::{Slot, World};
 use crate::{ensure, rule};
 use quorate_engine::StateMachine;
 use quorate_engine::boot::BootConfig;
-use quorate_engine::core::action::{Action, RequestResult, StopReason, Token};
-use quorate_engine::core::effect::Effect;
+use quorate_engine::core::action::{Action, RequestResult, Token};
 use quorate_engine::io::MemDisk;
-use quorate_engine::types::{Entry, GroupId, Incarnation, NodeId};
-use std::collections::BTreeMap;
-use std::convert::Infallible;
-
-/// The application of a `Cluster`, which records what the members do.
-pub struct Script<M: StateMachine> {
-    tune: Tune<M>,
-    pub answers: BTreeMap<Token, RequestResult<M>>,
-    pub committed: Vec<(GroupId, Entry)>,
-    /// The members that have stopped by themselves.
-    pub stopped: BTreeMap<usize, StopReason>,
-    /// Sees each effect of a member, and may change or swallow it.
-    pub filter: Filter<M>,
-}
-
-type Tune<M> = Box<dyn Fn(&mut BootConfig<M>)>;
-type Filter<M> = Box<dyn FnMut(usize, Effect<M>) -> Option<Effect<M>>>;
-
-impl<M: StateMachine> Application for Script<M> {
-    type Machine = M;
-    type Client = Box<ClientState<Infallible>>;
-    type Call = Infallible;
-    type Answer = Infallible;
-    type Event = Infallible;
-
-    fn configure(&self, _: usize, config: &mut BootConfig<M>) {
-        (self.tune)(config);
-    }
-    fn needs_upkeep(&self) -> bool {
-        false
-    }
-    fn on_answer(
-        world: &mut World<Self>,
-        _: usize,
-        id: CallId,
-        result: RequestResult<M>,
-    ) -> Checked {
-        let before = world.app.answers.insert(Token(id), result);
-        assert!(before.is_none(), "request {id} is answered twice");
-        Ok(())
-    }
-    fn on_commit(world: &mut World<Self>, group: GroupId, entry: &Entry) -> Checked {
-        world.app.committed.push((group, entry.clone()));
-        Ok(())
-    }
-    fn on_effect(
-        world: &mut World<Self>,
-        m: usize,
-        effect: Effect<M>,
-    ) -> Result<Option<Effect<M>>, Violation> {
-        if let Effect::Stop(reason) = effect {
-            world.app.stopped.insert(m, reason);
-        }
-        Ok((world.app.filter)(m, effect))
-    }
-}
+use quorate_engine::types::{Incarnation, NodeId};
 
 pub struct Cluster<M: StateMachine> {
     pub world: World<Script<M>>,
@@ -86,20 +38,18 @@ impl<M: StateMachine> Cluster<M> {
         members: impl IntoIterator<Item = (MemberSetup, Incarnation, MemDisk)>,
         tune: impl Fn(&mut BootConfig<M>) + 'static,
     ) -> Result<Self, Violation> {
-        let (mut plan, mut slots) = (plan.clone(), Vec::new());
-        plan.faults.clear();
-        (plan.write_us, plan.sync_us, plan.apply_us, plan.turn_us) = (20, 100, 20, 0);
-        plan.delay = Delay { min_us: 50, mean_us: 100, tail_one_in: 0, tail_us: 1 };
+        Cluster::start(quiet(plan), members, Script::new(tune))
+    }
+
+    fn start(
+        mut plan: Plan,
+        members: impl IntoIterator<Item = (MemberSetup, Incarnation, MemDisk)>,
+        script: Script<M>,
+    ) -> Result<Self, Violation> {
+        let mut slots = Vec::new();
         for (setup, incarnation, disk) in members {
             slots.push(Slot { incarnation, disk, ..Slot::new(&plan, slots.len(), setup) });
         }
-        let script = Script {
-            tune: Box::new(tune),
-            answers: BTreeMap::new(),
-            committed: Vec::new(),
-            stopped: BTreeMap::new(),
-            filter: Box::new(|_, effect| Some(effect)),
-        };
         plan.members = slots.len();
         let mut world = World::new(script, Vec::new(), plan, &Job::default());
         let mut nodes: Vec<NodeId> = slots.iter().map(|it| it.node).collect();
@@ -141,14 +91,18 @@ impl<M: StateMachine> Cluster<M> {
         self.pass(self.world.plan.tick_us)
     }
 
+    fn next_token(&mut self) -> Token {
+        self.tokens += 1;
+        Token(self.tokens)
+    }
+
     /// Sends a request to the core of member `m`, and waits for the answer as long as a client would.
     pub fn request(
         &mut self,
         m: usize,
         action: impl FnOnce(Token) -> Action<M>,
     ) -> Result<RequestResult<M>, Violation> {
-        self.tokens += 1;
-        let token = Token(self.tokens);
+        let token = self.next_token();
         self.world.deliver(m, action(token));
         self.within(10, |it| it.app.answers.contains_key(&token))?;
         let silent = || Violation {
@@ -172,4 +126,13 @@ impl<M: StateMachine> Cluster<M> {
     pub fn live(&self, m: usize) -> &Live<M> {
         self.world.slots[m].live.as_ref().expect("the member is up")
     }
+}
+
+/// Returns `plan` without faults, on fast disks and a fast network.
+fn quiet(plan: &Plan) -> Plan {
+    let mut plan = plan.clone();
+    plan.faults.clear();
+    (plan.write_us, plan.sync_us, plan.apply_us, plan.turn_us) = (20, 100, 20, 0);
+    plan.delay = Delay { min_us: 50, mean_us: 100, tail_one_in: 0, tail_us: 1 };
+    plan
 }
