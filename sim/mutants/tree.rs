@@ -93,6 +93,7 @@ fn compile(root: &Path, work: &Path, mutants: &[Mutant]) -> Result<Compiled, Str
 fn cargo(work: &Path, places: &Places) -> Result<Compiled, String> {
     let out = Command::new(env!("CARGO"))
         .args(["test", "--features", "sim", "--lib", "--test", "sim", "--test", "node"])
+        .args(["--test", "members", "--test", "etcd_members"])
         .args(["--test", "dst", "--no-run", "--message-format", "json", "--target-dir"])
         .arg(work.join("target"))
         .env_remove("RUSTFLAGS")

@@ -43,9 +43,6 @@ mod status;
 mod summary;
 mod writer;
 
-#[cfg(test)]
-mod tests;
-
 pub use crate::member::restore::{MissingKeyspace, Timestamp, WalSource};
 pub use changes::{Change, Changes};
 pub use chunks::LoadChunks;

@@ -4,15 +4,12 @@ use super::*;
 use crate::api::connection::server::{ConnectionInfo, RequestHandler};
 use crate::api::routing::dispatch::{Front, Setup};
 use crate::api::routing::rpc_table::Counters;
-use crate::kv::BootConfig;
+use crate::kv::types::Command;
 use crate::kv::types::command::PutRequest;
-use crate::kv::types::{Command, Incarnation};
 use crate::member::handle::RequestLimits;
 use crate::member::start::{self, Running, StartConfig};
-use crate::member::tests::cluster::{group_ids, initial_members};
+use crate::member::tests::lone_config;
 use crate::telemetry::logger::SlowThresholds;
-use quorate_engine::boot::Bootstrap;
-use quorate_engine::core::config::CoreConfig;
 use quorate_engine::io::{BoxFuture, BoxFutureRef, Disk, Io, MemDisk, TaskKind, tokio_backend};
 use std::convert::Infallible;
 use std::future::pending;
@@ -44,12 +41,7 @@ struct Member {
 
 impl Member {
     async fn start(incarnation: u64) -> Member {
-        let (io, (cluster, members)) = (io(), initial_members(1));
-        let mut core = CoreConfig::new(cluster, members[0].id, Incarnation(incarnation), 1);
-        core.tick_ms = 10;
-        let bootstrap = Bootstrap::New { members, groups: group_ids(1) };
-        let mut boot = BootConfig::new("/data", core, bootstrap);
-        boot.wal.segment_bytes = 256 << 10;
+        let (io, boot) = (io(), lone_config(1, incarnation));
         let config = StartConfig {
             listen_peers: vec!["127.0.0.1:0".to_owned()],
             peer_urls: Vec::new(),

@@ -1,32 +1,25 @@
-//! Tests of whole members on in-memory disks, driven by a simple loop. The only faults are those
-//! that a test injects.
+//! Tests of a member that need private items. Those of whole clusters are in tests/members.
 
-mod applier;
-mod backpressure;
-mod boots;
-pub(crate) mod cluster;
-mod damage;
-mod divergence;
-mod eviction;
-mod file_age;
-mod full_disk;
-mod large_commands;
-mod leader_changes;
-mod neighbours;
-mod placement;
-mod quarantine;
-mod quiescence;
-mod range_repair;
-mod reconfiguration;
-pub mod restores;
-mod retention;
 mod runtime;
-mod salvage;
-mod scenarios;
-mod scrub;
-mod slow_snapshots;
-mod space;
-mod store_damage;
-mod torn_writes;
-mod unknown_trees;
-mod upgrade;
+
+use crate::kv::BootConfig;
+use crate::kv::types::{GroupId, Incarnation, Member};
+use quorate_engine::boot::Bootstrap;
+use quorate_engine::cluster::membership::{cluster_id, member_id};
+use quorate_engine::core::config::CoreConfig;
+
+pub fn lone_member(token: &str) -> Member {
+    let peer_urls = vec!["http://127.0.0.1:2".to_owned()];
+    Member { id: member_id(&peer_urls, token, None), peer_urls, ..Member::default() }
+}
+
+/// Returns the settings of the only member of a new cluster.
+pub fn lone_config(groups: u64, incarnation: u64) -> BootConfig {
+    let (member, groups) = (lone_member("t"), (1..=groups).map(GroupId).collect());
+    let mut core = CoreConfig::new(cluster_id([member.id]), member.id, Incarnation(incarnation), 1);
+    core.tick_ms = 10;
+    let mut config =
+        BootConfig::new("/data", core, Bootstrap::New { members: vec![member], groups });
+    config.wal.segment_bytes = 256 << 10;
+    config
+}

@@ -1,17 +1,14 @@
 //! Tests of the async runtime, on tokio with an in-memory disk.
 
-use super::cluster::{group_ids, initial_members};
+use super::lone_config;
 use crate::api::responses::range_reads::Paused;
-use crate::kv::BootConfig;
 use crate::kv::types::command::{PutRequest, RangeRequest};
-use crate::kv::types::{ApiError, ClusterCommand, Command, GroupId, Incarnation, KeyRange};
+use crate::kv::types::{ApiError, ClusterCommand, Command, GroupId, KeyRange};
 use crate::member::handle::RequestLimits;
 use crate::member::start;
 use crate::member::start::{Running, StartConfig};
 use crate::telemetry::logger::SlowThresholds;
 use bytes::Bytes;
-use quorate_engine::boot::Bootstrap;
-use quorate_engine::core::config::CoreConfig;
 use quorate_engine::io::{Io, MemDisk, tokio_backend, until};
 use quorate_engine::runtime::shared::ExitReason;
 use quorate_storage::io::mem_disk::{Fault, FaultKind, FaultOp};
@@ -22,12 +19,7 @@ use std::time::Duration;
 async fn started(disk: &MemDisk, groups: u64) -> (Io, Running) {
     let io =
         Io { disk: Arc::new(disk.clone()), ..tokio_backend::io(tokio::runtime::Handle::current()) };
-    let (cluster, rows) = initial_members(1);
-    let mut core = CoreConfig::new(cluster, rows[0].id, Incarnation(1), 1);
-    core.tick_ms = 10;
-    let mut boot =
-        BootConfig::new("/data", core, Bootstrap::New { members: rows, groups: group_ids(groups) });
-    boot.wal.segment_bytes = 256 << 10;
+    let boot = lone_config(groups, 1);
     let config = StartConfig {
         listen_peers: vec!["127.0.0.1:0".to_owned()],
         peer_urls: Vec::new(),

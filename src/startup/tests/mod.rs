@@ -13,21 +13,24 @@ use super::{
 use crate::backup;
 use crate::backup::{Contents, SnapshotWriter};
 use crate::kv::types::{ClusterId, Command, GroupId, Incarnation, LeaseId, NodeId};
-use crate::kv::{Action, BootConfig, Request};
+use crate::kv::{BootConfig, KvExtension};
 use crate::member::handle::RequestLimits;
-use crate::member::restore;
 use crate::member::start::{StartConfig, close};
-use crate::member::tests::cluster::Cluster;
-use crate::member::tests::restores::{dyn_disk, new_rows, restore_config};
+use crate::member::tests::{lone_config, lone_member};
+use crate::member::{RestoreConfig, restore};
 use crate::telemetry::logger::SlowThresholds;
 use prost::encoding::{bytes, uint64};
 use quorate_engine::boot::force_new_cluster::Tail;
 use quorate_engine::boot::{Bootstrap, force_new_cluster};
 use quorate_engine::core::config::CoreConfig;
+use quorate_engine::extension::ApplyHooks as _;
 use quorate_engine::io::{Disk, Io, MemDisk, OpenMode, tokio_backend};
 use quorate_engine::types::url::Url;
+use quorate_engine::types::{Entry, EntryKind, HardState, RequestId};
+use quorate_storage::wal::{Batch, Record};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 const DB: &str = "/data/member/snap/db";
 const DEFAULT_WAL: &str = "/data/member/wal";
@@ -78,41 +81,41 @@ struct Fixtures {
 
 impl Fixtures {
     fn new() -> Fixtures {
-        let small: fn(&mut BootConfig) = |config| config.wal.segment_bytes = 8 << 10;
-        let mut cluster = Cluster::settled(1, 1, small);
-        let id = cluster.ids()[0];
-        let empty_store = cluster.nodes[&id].disk.contents(DB).unwrap();
+        let bootstrap = |incarnation| {
+            let (disk, mut config) = (MemDisk::new(incarnation), lone_config(1, incarnation));
+            config.wal.segment_bytes = 8 << 10;
+            (quorate_engine::boot::boot(dyn_disk(&disk), config).unwrap(), disk)
+        };
+        let ((mut member, disk), group) = (bootstrap(0x1001), GroupId::ROOT);
+        let meta = member.state.applier.meta(group).unwrap();
+        let (index, term) = (meta.applied.next(), meta.term.next());
+        let hard = HardState { term, vote: member.core.config().node, commit: meta.applied };
         let command = Command::LeaseGrant { id: LeaseId(77), ttl_seconds: 600 };
-        cluster
-            .call(id, |token| Action::Propose {
-                group: GroupId::ROOT,
-                token,
-                command: Request::from(command),
-            })
-            .unwrap();
-        let crashed =
-            MemberFiles { db: empty_store, ..MemberFiles::of(&cluster.nodes[&id].disk, DB) };
+        let data = KvExtension::encode(RequestId { origin: 1, seq: 1 }, &command.into());
+        let entries = vec![Entry { index, term, kind: EntryKind::Command, data }];
+        member.state.applier.apply(group, &entries).unwrap();
+        let records = vec![Record::HardState { group, hard }, Record::Append { group, entries }];
+        member.log.wal.write(&Batch { records }).unwrap();
+        member.log.wal.sync().unwrap();
 
         let (backups, file) = (MemDisk::new(1), Path::new("/snapshot"));
-        let contents = Contents::from_applier(&cluster.member(id).state.applier);
+        let contents = Contents::from_applier(&member.state.applier);
         SnapshotWriter::new(contents).write_file(&backups, file).unwrap();
         let restored = |seed| {
-            let (disk, mut config) = (MemDisk::new(seed), restore_config(&new_rows(1), 0, seed));
+            let (disk, row) = (MemDisk::new(seed), lone_member("new"));
+            let mut config =
+                RestoreConfig::new("/data", vec![row.clone()], row.id, Incarnation(0x5000 + seed));
             config.wal.segment_bytes = 8 << 10;
             let mut source = backup::open(&dyn_disk(&backups), file).unwrap();
             restore(&dyn_disk(&disk), &mut source, &config).unwrap();
             MemberFiles::of(&disk, DB)
         };
 
-        let disk = MemDisk::new(4);
-        let mut config = cluster.nodes[&id].config.clone();
-        config.core.incarnation = Incarnation(0xb007);
-        drop(quorate_engine::boot::boot(dyn_disk(&disk), config).unwrap());
         Fixtures {
-            crashed,
+            crashed: MemberFiles::of(&disk, DB),
             restored: restored(2),
             etcd: MemberFiles { db: backups.contents(file).unwrap(), wal: etcd_wal() },
-            bootstrapping: MemberFiles::of(&disk, DB),
+            bootstrapping: MemberFiles::of(&bootstrap(0xb007).1, DB),
             foreign_wal: restored(3).wal,
         }
     }
@@ -193,6 +196,10 @@ pub(super) fn options(wal_dir: Option<&str>) -> Options {
             observer: None,
         },
     }
+}
+
+fn dyn_disk(disk: &MemDisk) -> Arc<dyn Disk> {
+    Arc::new(disk.clone())
 }
 
 fn io(disk: &MemDisk) -> Io {

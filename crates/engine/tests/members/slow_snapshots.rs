@@ -1,0 +1,127 @@
+//! A follower needs only one Raft snapshot, however many entries are written during the transfer.
+
+use super::*;
+use quorate_dst::cluster::applier::drop_page_cache;
+use quorate_dst::world::slot::initial_member_id;
+use quorate_engine::types::Message;
+
+fn follower() -> NodeId {
+    initial_member_id(2)
+}
+
+fn is_chunk(frame: &NodeMessage) -> bool {
+    matches!(frame, NodeMessage::SnapshotChunk(_))
+}
+
+fn is_append_to_follower(frame: &NodeMessage) -> bool {
+    carries(frame, |Message { to, body, .. }| {
+        *to == follower() && matches!(body, MessageBody::Append { .. })
+    })
+}
+
+/// Writes enough entries for several checkpoints, each of which trims the Raft log.
+fn write_and_trim(cluster: &mut Cluster) {
+    let writer = cluster.others(follower())[0];
+    for _ in 0..5 {
+        let now = cluster.now_ms();
+        cluster.write_many(writer, ROOT, 25, |n| format!("k{now}-{n}"), "value");
+        cluster.run(200);
+    }
+}
+
+/// Returns a cluster whose follower is fetching a snapshot, and whose chunks are intercepted.
+fn fetching() -> Cluster {
+    let mut cluster = Cluster::settled(3, 1, |config| {
+        short_log(config);
+        config.core.bounds.log_cache_bytes_max = 256;
+        config.chunk_bytes = 1;
+    });
+    cluster.crash(follower());
+    cluster.settle_at(cluster.others(follower())[0], 1);
+    write_and_trim(&mut cluster);
+    cluster.intercepts = is_chunk;
+    cluster.start(follower());
+    cluster.step_until("the first chunk", |cluster| !cluster.intercepted.is_empty());
+    cluster
+}
+
+fn deliver_intercepted(cluster: &mut Cluster) {
+    for held in std::mem::take(&mut cluster.intercepted) {
+        cluster.deliver(held.from, held.to, held.message);
+    }
+}
+
+/// Lets the follower install its snapshot, but withholds the entries after it.
+fn install_without_appends(cluster: &mut Cluster) {
+    write_and_trim(cluster);
+    cluster.intercepts = is_append_to_follower;
+    deliver_intercepted(cluster);
+    cluster.run_until("the installation", 10_000, |cluster| snapshots_fetched(cluster) == 1);
+}
+
+fn catch_up(cluster: &mut Cluster) {
+    cluster.intercepts = |_| false;
+    cluster.converge(1);
+    // A snapshot is counted only once it is in a checkpoint.
+    cluster.run(1_000);
+}
+
+fn snapshots_fetched(cluster: &Cluster) -> u64 {
+    cluster.member(follower()).core.counters().0.snapshots_fetched
+}
+
+fn leaders_log_length(cluster: &Cluster) -> u64 {
+    let status = cluster.member(cluster.leader(ROOT).unwrap()).core.status(ROOT).unwrap();
+    status.last.0 - status.start.0
+}
+
+#[test]
+fn entries_are_kept_until_the_follower_has_caught_up() {
+    let mut cluster = fetching();
+    install_without_appends(&mut cluster);
+    write_and_trim(&mut cluster);
+    catch_up(&mut cluster);
+    assert_eq!(snapshots_fetched(&cluster), 1);
+    write_and_trim(&mut cluster);
+    assert!(leaders_log_length(&cluster) < 100, "the entries are trimmed afterwards");
+}
+
+#[test]
+fn entries_are_not_kept_for_a_follower_that_stops_after_the_installation() {
+    let mut cluster = fetching();
+    install_without_appends(&mut cluster);
+    write_and_trim(&mut cluster);
+    assert!(leaders_log_length(&cluster) > 100);
+    cluster.crash(follower());
+    cluster.run(5_000);
+    write_and_trim(&mut cluster);
+    assert!(leaders_log_length(&cluster) < 100);
+}
+
+#[test]
+fn a_follower_gets_another_snapshot_if_an_entry_that_was_kept_for_it_is_damaged() {
+    let mut cluster = fetching();
+    install_without_appends(&mut cluster);
+    write_and_trim(&mut cluster);
+    let leader = cluster.leader(ROOT).unwrap();
+    let next = cluster.member(follower()).core.status(ROOT).unwrap().last.next();
+    let (path, data) = cluster.member(leader).log.wal.location_of(ROOT, next).unwrap();
+    cluster.disk_to_damage(leader).flip_bit(&path, data.start * 8);
+    drop_page_cache(&cluster.disk(leader));
+    catch_up(&mut cluster);
+    assert_eq!(snapshots_fetched(&cluster), 2);
+}
+
+#[test]
+fn entries_are_kept_after_a_transfer_of_more_than_ten_minutes() {
+    let mut cluster = fetching();
+    while cluster.now_ms() < 620_000 {
+        cluster.run(10_000);
+        deliver_intercepted(&mut cluster);
+    }
+    assert_eq!(snapshots_fetched(&cluster), 0);
+    install_without_appends(&mut cluster);
+    write_and_trim(&mut cluster);
+    catch_up(&mut cluster);
+    assert_eq!(snapshots_fetched(&cluster), 1);
+}

@@ -1,0 +1,95 @@
+//! The repair of a damaged store from the other members.
+
+use super::*;
+use quorate_dst::cluster::Intercepted;
+use quorate_engine::repair::{RepairAction, RepairMessage, RepairStatus};
+
+/// Returns three members that can repair each other, and one that does not lead.
+fn started() -> (Cluster, NodeId) {
+    let mut cluster = Cluster::settled(3, 1, |_| {});
+    // The tests measure intervals that are no multiples of the heartbeat interval.
+    cluster.plan().tick_us = 10_000;
+    cluster.run(1_000);
+    let follower = cluster.follower(ROOT);
+    (cluster, follower)
+}
+
+fn is_snapshot_request(frame: &NodeMessage) -> bool {
+    matches!(frame, NodeMessage::Repair(it) if matches!(**it, RepairMessage::SnapshotRequest { .. }))
+}
+
+/// Tells the member's core of damage that only a snapshot can repair.
+fn quarantine(cluster: &mut Cluster, id: NodeId) {
+    cluster.disk_to_damage(id);
+    cluster.tell(id, Action::Repair(RepairAction::Quarantined { group: ROOT, can_reopen: false }));
+}
+
+fn status(cluster: &Cluster, id: NodeId) -> RepairStatus {
+    cluster.member(id).core.repair_status()
+}
+
+#[test]
+fn the_peers_are_asked_for_a_snapshot_in_turn_four_times_per_election_timeout() {
+    let (mut cluster, id) = started();
+    cluster.intercepts = is_snapshot_request;
+    quarantine(&mut cluster, id);
+    cluster.run(2_000);
+    let asked: Vec<NodeId> = cluster.intercepted.iter().map(|it| it.to).collect();
+    assert_eq!(asked.len(), 8);
+    assert!(asked.windows(2).all(|pair| pair[0] != pair[1]), "{asked:?}");
+}
+
+#[test]
+fn a_failed_snapshot_fetch_is_retried_after_two_election_timeouts() {
+    let (mut cluster, id) = started();
+    cluster.intercepts = |frame| matches!(frame, NodeMessage::SnapshotFetch(_));
+    quarantine(&mut cluster, id);
+    cluster.run_until("a fetch", 2_000, |cluster| !cluster.intercepted.is_empty());
+    let Some(Intercepted { to: source, message: NodeMessage::SnapshotFetch(fetch), .. }) =
+        cluster.intercepted.pop()
+    else {
+        unreachable!("only fetches are intercepted")
+    };
+    let gone =
+        NodeMessage::SnapshotGone { group: ROOT, id: fetch.id, meta_index: fetch.meta_index };
+    // With a tick in every millisecond, the retry is not rounded up.
+    cluster.plan().tick_us = 1_000;
+    cluster.deliver(source, id, gone);
+    cluster.intercepts = is_snapshot_request;
+    let failed_ms = cluster.now_ms();
+    cluster.run_until("another request", 3_000, |cluster| !cluster.intercepted.is_empty());
+    assert_eq!(cluster.intercepted[0].at_ms - failed_ms, 2_000);
+    cluster.intercepts = |_| false;
+    cluster.run_until("the repair", 3_000, |cluster| status(cluster, id).snapshots_installed == 1);
+}
+
+/// Returns a cluster of one voter and one learner, and their IDs.
+pub fn voter_and_learner() -> (Cluster, NodeId, NodeId) {
+    let mut cluster = Cluster::settled(1, 1, |_| {});
+    let voter = cluster.ids()[0];
+    let change = MembershipChange::Add { peer_urls: url(2), learner: true, unix_seconds: 1 };
+    let added = cluster.reconfigure(voter, change);
+    let Ok(Answer::Members { member: Some(learner), .. }) = added else { panic!("{added:?}") };
+    cluster.join(learner.id);
+    cluster.converge(1);
+    (cluster, voter, learner.id)
+}
+
+#[test]
+fn the_only_voter_is_repaired_from_a_learner_under_writes() {
+    let (mut cluster, voter, _) = voter_and_learner();
+    quarantine(&mut cluster, voter);
+    let mut writes = Vec::new();
+    while status(&cluster, voter).snapshots_installed == 0 {
+        assert!(writes.len() < 500, "no snapshot was installed");
+        let key = format!("k{}", writes.len());
+        writes.push((cluster.put(voter, ROOT, &key, "v"), key));
+        cluster.run(10);
+    }
+    cluster.write(voter, ROOT, "after", "v").unwrap();
+    cluster.converge(1);
+    for (token, key) in writes {
+        let is_acknowledged = cluster.wait(token).is_ok();
+        assert!(!is_acknowledged || cluster.value(voter, ROOT, &key).is_some(), "{key} is lost");
+    }
+}

@@ -1,0 +1,33 @@
+//! What keeps a keyspace in memory.
+
+use super::*;
+use quorate::kv::types::auth::AuthCommand;
+use quorate_dst::cluster::applier::{apply, checkpoint, round};
+
+#[test]
+fn a_group_stays_loaded_until_its_compaction_is_finished_and_saved() {
+    let (mut cluster, id) = Cluster::idle_member(|_| {});
+    let applier = cluster.applier_mut(id);
+    (0..3).for_each(|_| _ = apply(applier, Etcd::put("a", "1")));
+    let revision = applier.view(GROUP).unwrap().revision();
+    apply(applier, Command::Compact(CompactRequest { revision, physical: false }));
+    checkpoint(applier);
+    assert!(!(0..3).any(|_| round(applier)));
+    while applier.compact_step(GROUP, 100).unwrap().0 {}
+    assert!(!(0..3).any(|_| round(applier)));
+    checkpoint(applier);
+    assert!(round(applier));
+}
+
+#[test]
+fn a_group_with_many_users_stays_loaded() {
+    let (mut cluster, id) = Cluster::idle_member(|_| {});
+    let applier = cluster.applier_mut(id);
+    for n in 0..500 {
+        // A bcrypt hash has 60 bytes.
+        let (user, password_hash) = (format!("user-{n}"), Some(format!("{n:060}").into()));
+        apply(applier, Command::Auth(AuthCommand::UserAdd { user, password_hash }));
+    }
+    checkpoint(applier);
+    assert!(!(0..3).any(|_| round(applier)));
+}

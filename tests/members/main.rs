@@ -1,0 +1,62 @@
+//! Tests of whole members that need etcd's state machine, in the simulated world. The others are in
+//! crates/engine/tests/members.
+
+mod backups;
+mod divergence;
+mod eviction;
+mod full_disk;
+mod large_commands;
+mod quarantine;
+mod range_repair;
+mod restores;
+mod retention;
+mod salvage;
+mod scenarios;
+mod space;
+mod store_damage;
+mod stores;
+mod unknown_trees;
+mod upgrade;
+
+use bytes::Bytes;
+use quorate::kv::mvcc::Keyspace;
+use quorate::kv::mvcc::{KeyspaceView, incompressible_text};
+use quorate::kv::types::command::{
+    AlarmKind, CompactRequest, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
+use quorate::kv::types::{ApiError, ClusterCommand, Command, GroupId, KeyRange, LeaseId, NodeId};
+use quorate::kv::{Action, BootConfig, Request};
+use quorate::member::restore::{RestoreError, StoreSource};
+use quorate_dst::cluster::applier::GROUP;
+use quorate_dst::cluster::{KeyValue, TestCluster, dyn_disk, group_ids};
+use quorate_dst::world::live_member::STORE;
+use quorate_engine::io::{Disk, MemDisk, OpenMode};
+use quorate_engine::multiraft::wire::NodeMessage;
+use std::path::Path;
+
+type Cluster = TestCluster<Etcd>;
+
+const ROOT: GroupId = GroupId::ROOT;
+
+struct Etcd;
+
+impl KeyValue for Etcd {
+    type Machine = Keyspace;
+
+    fn put(key: &str, value: &str) -> Request {
+        let (key, value) = (key.to_string().into(), value.to_string().into());
+        Command::Put(PutRequest { key, value, ..PutRequest::default() }).into()
+    }
+
+    fn get(view: &KeyspaceView, key: &str) -> Option<Bytes> {
+        let request =
+            RangeRequest { range: KeyRange::single(key.to_string()), ..Default::default() };
+        view.range(&request).unwrap().kvs.pop().map(|kv| kv.value)
+    }
+}
+
+/// Returns the members whose NOSPACE alarm member `id` has applied.
+fn alarmed(cluster: &Cluster, id: NodeId) -> Vec<NodeId> {
+    let alarms = cluster.view(id, ROOT).alarms(Some(AlarmKind::NoSpace));
+    alarms.into_iter().map(|(member, _)| member).collect()
+}
