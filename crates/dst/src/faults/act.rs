@@ -4,6 +4,15 @@ use super::Fault;
 use crate::kit::debug_parser::{Field, field, parts};
 use std::fmt::Debug;
 
+/// Only the indexes of members have the type `usize`.
+fn wrap(field: &mut dyn std::any::Any, members: usize) {
+    if let Some(Some(m)) = field.downcast_mut::<Option<usize>>() {
+        *m %= members;
+    } else if let Some(m) = field.downcast_mut::<usize>() {
+        *m %= members;
+    }
+}
+
 /// Defines the `Act` enum, and a parser that reads an `Act` back from a recorded run (a tape). The
 /// type of each field of each variant must implement `Field`.
 macro_rules! acts {
@@ -12,6 +21,16 @@ macro_rules! acts {
     }) => {
         $(#[$meta])*
         pub enum Act { $($(#[$about])* $variant $({ $($field: $type),* })?,)* }
+        impl Act {
+            /// Takes each member's index modulo `members`, because a shrunk tape may have fewer.
+            pub fn among(mut self, members: usize) -> Act {
+                match &mut self {
+                    $(Act::$variant $({ $($field),* })? => { $($(wrap($field, members);)*)? })*
+                }
+                self
+            }
+        }
+
         impl Field for Act {
             fn read(text: &str) -> Option<Act> {
                 let (name, _fields) = parts(text)?;

@@ -98,10 +98,9 @@ impl<M: Machine> User<'_, M> {
     }
 
     /// Draws a request of client `c`, and adds it to the history.
-    fn draw(&mut self, c: usize, group: GroupId, word: u64, may_read: bool) -> Attempt {
+    fn draw(&mut self, c: usize, group: GroupId, rng: Prng, may_read: bool) -> Attempt {
         self.clients[c].0 += 1;
-        let client =
-            &mut Client { id: c as u64, sequence: self.clients[c].0, group, rng: Prng::new(word) };
+        let client = &mut Client { id: c as u64, sequence: self.clients[c].0, group, rng };
         let is_read = client.rng.chance(self.plan.read_percent, 100) && may_read;
         let (requests, number) = (&self.spec.requests, self.calls.len());
         let request = match &requests.reads {
@@ -150,8 +149,8 @@ impl<M: Machine> Application for User<'_, M> {
         groups: &[GroupId],
         replayed: Option<GroupId>,
     ) -> (GroupId, Attempt) {
-        let rng = &mut world.clients[c].rng;
-        let (drawn, word) = (pick(rng, groups), rng.next_u64());
+        let (rng, nth) = (world.clients[c].rng.clone(), world.clients[c].nth);
+        let drawn = pick(&mut Prng::new(world.clients[c].rng.next_u64()), groups);
         if let Some(number) = world.app.clients[c].1
             && let group = world.app.calls[number].group
             && world.groups().contains(&group)
@@ -161,10 +160,13 @@ impl<M: Machine> Application for User<'_, M> {
         // After the faults every group must answer, and there may be many.
         let neglected =
             groups.iter().copied().min_by_key(|it| (world.service.acks.get(it), *it != drawn));
-        let group =
-            if world.chaos.is_on { replayed.filter(|it| groups.contains(it)) } else { neglected }
-                .unwrap_or(drawn);
-        (group, world.app.draw(c, group, word, world.chaos.is_on))
+        let mut group = neglected.unwrap_or(drawn);
+        if world.chaos.is_on {
+            group =
+                replayed.map_or(drawn, |it| if groups.contains(&it) { it } else { GroupId::ROOT });
+            world.app.clients[c].0 = world.app.clients[c].0.max(nth.saturating_sub(1));
+        }
+        (group, world.app.draw(c, group, rng, world.chaos.is_on))
     }
 
     /// A write comes from a new client, because a client has only one request open at a time.
@@ -173,7 +175,7 @@ impl<M: Machine> Application for User<'_, M> {
             return world.app.attempt(group, None);
         }
         world.app.clients.push((0, None));
-        world.app.draw(world.app.clients.len() - 1, group, world.now_us, false)
+        world.app.draw(world.app.clients.len() - 1, group, Prng::new(world.now_us), false)
     }
 
     fn failure(error: Error) -> Response {

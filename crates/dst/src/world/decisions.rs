@@ -48,7 +48,8 @@ impl<A: Application> World<A> {
     /// action's details, such as which links are cut.
     pub fn next_act(&mut self) -> Option<(u64, Act)> {
         if let Some(script) = &mut self.decisions.script {
-            let act = script.acts.pop_front().map(|(_, word, act)| (word, act));
+            let act =
+                script.acts.pop_front().map(|(_, word, act)| (word, act.among(self.slots.len())));
             self.schedule_act(0);
             return act;
         }
@@ -117,7 +118,7 @@ impl<A: Application> World<A> {
             };
             let client = &mut self.clients[c];
             client.reseed_for_next(Some((scripted.nth, scripted.word)), true);
-            client.member = scripted.to.min(self.slots.len() - 1);
+            client.member = scripted.to % self.slots.len();
             return Some(A::next_call(self, c, &groups, Some(GroupId(scripted.group))));
         }
         let acting = self.chaos.is_on;
