@@ -48,7 +48,6 @@ use quorate::kv::types::command::{AlarmKind, DeleteRangeRequest, PutRequest, Ran
 use quorate::kv::types::reply::Reply;
 use quorate::kv::types::{ClusterCommand, Command, Entry, EntryKind, GroupId, KeyRange};
 use quorate::kv::{Answer as CoreAnswer, AppliedBatch, BootConfig, Effect, KvEffect};
-use quorate_dst::application::{Application, CallKind, Ending, Probe, Stage};
 use quorate_dst::ensure;
 use quorate_dst::faults::Act;
 use quorate_dst::job::{Job, Outcome};
@@ -57,7 +56,7 @@ use quorate_dst::kit::tape::Decision;
 use quorate_dst::kit::trace::{CallRequest, CallResult, Describer};
 use quorate_dst::plan::pick;
 use quorate_dst::world::client::Open;
-use quorate_dst::world::{Checkers, Slot};
+use quorate_dst::world::{Application, CallKind, Checkers, Ending, Probe, Slot, Stage};
 use quorate_engine::core::action::RequestResult;
 use quorate_engine::io::MemDisk;
 use quorate_raft::types::prng::Prng;

@@ -31,11 +31,11 @@ mod report;
 mod simulation;
 #[cfg(test)]
 mod tests;
+mod value;
 mod workload;
 
 // For the simulator of the etcd server, and the tests of the engine.
-#[doc(hidden)]
-pub mod application;
+
 #[doc(hidden)]
 pub mod checkers;
 #[doc(hidden)]

@@ -3,8 +3,8 @@
 use crate::machine::history;
 use crate::machine::plan::Shape;
 use crate::machine::spec::Spec;
-use crate::machine::value::Value;
 use crate::plan::{GROUPS_MAX, MEMBERS_MAX};
+use crate::value::Value;
 use crate::{Failure, Fault, Machine, Summary, Workload, runner};
 use std::fmt::Debug;
 use std::hash::Hash;

@@ -1,6 +1,6 @@
 //! What the simulated clients ask for, and how they react to failures.
 
-use crate::machine::value::Value;
+use crate::value::Value;
 use quorate_engine::{GroupId, StateMachine};
 use quorate_raft::types::prng::Prng;
 use serde::Serialize;

@@ -1,13 +1,12 @@
 //! The final checks of a run. All faults are healed, all members catch up, and all data is read.
 //! Then every member loses power at once, and all data is read again.
 
-use crate::application::{Application, Probe, Stage};
 use crate::broken;
 use crate::faults::Fault;
 use crate::kit::raft::{Checked, Violation};
 use crate::plan::{MS, SECOND};
 use crate::world::live_member::{Live, STORE};
-use crate::world::{Condition, World};
+use crate::world::{Application, Condition, Probe, Stage, World};
 use quorate_engine::core::action::Action;
 use quorate_engine::types::GroupId;
 

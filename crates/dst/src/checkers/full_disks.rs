@@ -1,11 +1,10 @@
 //! Checks, at the end of a run, that members survive disks which another program has filled.
 
-use crate::application::{Application, Probe, Stage};
 use crate::ensure;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
 use crate::plan::SECOND;
-use crate::world::World;
+use crate::world::{Application, Probe, Stage, World};
 use quorate_engine::types::GroupId;
 
 /// The WAL space that a batch with one small entry can take, padding included.

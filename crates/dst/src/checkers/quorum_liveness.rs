@@ -10,11 +10,10 @@
 //! Within the time bound, every group must answer and every core member must apply all committed
 //! entries. The other members only have to keep the safety invariants.
 
-use crate::application::Application;
 use crate::broken;
 use crate::faults::Fault;
 use crate::kit::raft::{Checked, Violation};
-use crate::world::{Event, World};
+use crate::world::{Application, Event, World};
 use quorate_engine::types::GroupId;
 
 /// The `kind` of lasting fault in which a member can talk to only one peer, which belongs to the

@@ -2,11 +2,10 @@
 //! does not exist. No damage may remain at the end of a run, because the simulator either leaves
 //! one good copy of the data to repair from, or undoes the damage itself.
 
-use crate::application::Application;
 use crate::kit::raft::Checked;
-use crate::world::World;
 use crate::world::client::CallId;
 use crate::world::live_member::{Live, SCRUB_BYTES_PER_TICK, STORE, WAL_DIR};
+use crate::world::{Application, World};
 use crate::{broken, ensure};
 use quorate_engine::Error;
 use quorate_engine::boot::damage::discard_damaged_entries;

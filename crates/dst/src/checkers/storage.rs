@@ -9,11 +9,10 @@
 
 use super::invariants::is_corrupted;
 use super::older_checkpoint::without_newest_meta;
-use crate::application::Application;
 use crate::ensure;
 use crate::kit::raft::Checked;
-use crate::world::World;
 use crate::world::live_member::{STORE, WAL_DIR};
+use crate::world::{Application, World};
 use quorate_engine::apply::meta::GroupMeta;
 use quorate_engine::types::{GroupId, LogIndex};
 use quorate_storage::btree::StoreOptions;

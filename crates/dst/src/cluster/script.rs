@@ -1,6 +1,6 @@
 //! The hooks through which a `Cluster` configures and observes its members.
 
-use crate::application::Application;
+use crate::world::Application;
 use crate::kit::raft::{Checked, Violation};
 use crate::plan::MS;
 use crate::world::World;

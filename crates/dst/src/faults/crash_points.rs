@@ -16,8 +16,9 @@
 //! - the fault `crash-rare`, at a pair that has rarely occurred in this run;
 //! - a `Point` chosen by the crash-point enumerator (`runner::crash_points`).
 
-use crate::application::Application;
+use quorate_engine::StateMachine;
 use quorate_engine::core::effect::Effect;
+use quorate_engine::extension::EffectOf;
 use quorate_engine::io::MemDisk;
 use quorate_engine::workers::apply::ApplyWorkerJob;
 use quorate_engine::workers::store::StoreJob;
@@ -76,7 +77,10 @@ kinds! {
 impl Moment {
     /// Returns the `Moment` for an effect, or `None` if the effect is invisible outside the
     /// member's memory.
-    pub fn of<A: Application>(effect: &Effect<A::Machine>) -> Option<Moment> {
+    pub fn of<M: StateMachine>(
+        effect: &Effect<M>,
+        is_publication: fn(&EffectOf<M>) -> bool,
+    ) -> Option<Moment> {
         Some(match effect {
             Effect::Core(_) => Moment::Tell,
             Effect::Log(WalJob::Read(_)) => Moment::QueueLogRead,
@@ -87,7 +91,7 @@ impl Moment {
             Effect::Store(StoreJob::Install(_)) => Moment::QueueInstall,
             Effect::Send { .. } | Effect::SendChunk { .. } => Moment::Send,
             Effect::Answer { .. } => Moment::Answer,
-            Effect::Extension(effect) if A::is_publication(effect) => Moment::Publish,
+            Effect::Extension(effect) if is_publication(effect) => Moment::Publish,
             Effect::Root(_) => Moment::Root,
             _ => return None,
         })

@@ -7,7 +7,7 @@
 
 use crate::Machine;
 use crate::kit::linearizability::{Operation, SearchResult, search};
-use crate::machine::value::{Value, brief};
+use crate::value::{Value, brief};
 use quorate_engine::GroupId;
 use quorate_engine::types::LogIndex;
 use std::hash::Hash;

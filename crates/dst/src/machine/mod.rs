@@ -8,17 +8,16 @@ pub mod plan;
 mod reference;
 mod responses;
 pub mod spec;
-pub mod value;
 
-use crate::application::{Application, CallKind, Ending, Probe, Stage};
 use crate::job::{Job, Outcome};
 use crate::kit::raft::Checked;
 use crate::kit::tape::Decision;
 use crate::kit::trace::{CallRequest, CallResult};
 use crate::plan::pick;
+use crate::value::{Value, brief};
 use crate::workload::Client;
-use crate::world::World;
 use crate::world::client::{CallId, ClientState, Open};
+use crate::world::{Application, CallKind, Ending, Probe, Stage, World};
 use crate::{Machine, Retry};
 use history::{Call, Request};
 use plan::Plan;
@@ -35,7 +34,6 @@ use std::convert::Infallible;
 use std::fmt::Debug;
 use std::rc::Rc;
 use std::sync::Arc;
-use value::{Value, brief};
 
 /// A call's value and the log index at which it was produced, or an error.
 type Response = Result<(Value, LogIndex), Error>;

@@ -11,7 +11,7 @@
 
 use crate::kit::invariants::{Checked, Violation, catch_panic};
 use crate::machine::spec::Spec;
-use crate::machine::value::{Value, brief, contrast};
+use crate::value::{Value, brief, contrast};
 use crate::{Machine, ensure};
 use quorate_engine::apply::open_machine;
 use quorate_engine::types::LogIndex;

@@ -6,7 +6,7 @@ use crate::faults::Fault;
 use crate::kit::invariants::{Checked, Violation};
 use crate::kit::linearizability::SearchResult;
 use crate::machine::history::Request;
-use crate::machine::value::{Value, contrast};
+use crate::value::{Value, contrast};
 use crate::world::client::CallId;
 use crate::world::{Slot, World};
 use crate::{Machine, ensure};

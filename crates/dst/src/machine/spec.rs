@@ -4,7 +4,7 @@ use crate::Machine;
 use crate::kit::linearizability::SearchResult;
 use crate::machine::history::Call;
 use crate::machine::plan::Shape;
-use crate::machine::value::Value;
+use crate::value::Value;
 use crate::workload::Requests;
 use quorate_engine::StateMachine;
 use std::ops::Range;

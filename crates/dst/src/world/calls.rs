@@ -3,13 +3,13 @@
 use super::World;
 use super::event::Event;
 use super::slot::Condition;
-use crate::application::{Application, CallKind, Ending, Probe};
 use crate::checkers::invariants::is_corrupted;
 use crate::ensure;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
 use crate::world::client::{CallId, Open};
 use crate::world::inject::Phase as QuorumPhase;
+use crate::world::{Application, CallKind, Ending, Probe};
 use quorate_engine::Error;
 use quorate_engine::core::action::{Action, Token};
 use quorate_engine::types::{GroupId, Phase};

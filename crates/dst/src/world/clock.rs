@@ -7,9 +7,9 @@
 
 use super::World;
 use super::event::Event;
-use crate::application::Application;
 use crate::faults::Fault;
 use crate::plan::{Plan, SECOND};
+use crate::world::Application;
 use std::fmt::Debug;
 
 #[derive(Clone, Copy, Debug, Default)]

@@ -2,10 +2,10 @@
 //! a disk write and a send. `faults::crash_points` explains steps and effects.
 
 use super::World;
-use crate::application::Application;
 use crate::faults::Fault;
 use crate::faults::crash_points::Moment;
 use crate::plan::SECOND;
+use crate::world::Application;
 use quorate_storage::io::mem_disk::CrashPlan;
 
 impl<A: Application> World<A> {

@@ -3,12 +3,12 @@
 
 use super::World;
 use super::event::Event;
-use crate::application::Application;
 use crate::faults::Act;
 use crate::faults::crash_points::Point;
 use crate::kit::seed;
 use crate::kit::tape::{CallDecision, Decision, Script, Tape};
 use crate::plan::MS;
+use crate::world::Application;
 use crate::world::event::NEMESIS_CODE;
 use quorate_engine::types::GroupId;
 use quorate_raft::types::prng::Prng;

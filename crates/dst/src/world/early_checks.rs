@@ -5,10 +5,10 @@
 
 use super::live_member::Live;
 use super::{Checkers, Slot, World};
-use crate::application::Application;
 use crate::checkers::early::read_indexes::{Reader, Request};
 use crate::checkers::early::{EarlyCheckers, acknowledgements, kept_votes};
 use crate::kit::raft::Checked;
+use crate::world::Application;
 use quorate_engine::codec::raft::decode_conf_change;
 use quorate_engine::core::action::{Action, AnswerOf, RequestResult, Token};
 use quorate_engine::types::{Entry, GroupId, LogIndex, Message, MessageBody};

@@ -1,10 +1,9 @@
 //! Performs the effects of a member's core and workers, and shows them to the checkers.
 
-use crate::application::{Application, decode};
 use crate::faults::Fault;
 use crate::faults::crash_points::Moment;
 use crate::kit::raft::Checked;
-use crate::world::{Event, World};
+use crate::world::{Application, Event, World, decode};
 use crate::{broken, ensure};
 use quorate_engine::core::action::{Action, AnswerOf};
 use quorate_engine::core::effect::Effect;
@@ -19,7 +18,7 @@ impl<A: Application> World<A> {
     /// Performs the effects of the core or a worker in order, then schedules the workers.
     pub fn perform(&mut self, m: usize, effects: Vec<Effect<A::Machine>>) -> Checked {
         for effect in effects {
-            if let Some(kind) = Moment::of::<A>(&effect)
+            if let Some(kind) = Moment::of(&effect, A::is_publication)
                 && self.crashes_before(m, kind)
             {
                 return Ok(());

@@ -1,8 +1,8 @@
 //! The events of the simulation.
 
 use super::live_member::Work;
-use crate::application::Application;
 use crate::faults::{Act, Fault};
+use crate::world::Application;
 use crate::world::client::CallId;
 use quorate_engine::core::action::Action;
 use quorate_engine::multiraft::NodeMessage;

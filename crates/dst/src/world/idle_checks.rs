@@ -3,11 +3,11 @@
 //! and quiesce their groups.
 
 use super::World;
-use crate::application::Application;
 use crate::checkers::invariants::is_corrupted;
 use crate::ensure;
 use crate::kit::raft::Checked;
 use crate::plan::MS;
+use crate::world::Application;
 use quorate_engine::types::{GroupId, Term};
 use std::collections::BTreeMap;
 

@@ -2,11 +2,11 @@
 
 use super::event::{Envelope, Event, Process};
 use super::{SLOTS_MAX, World};
-use crate::application::Application;
 use crate::checkers::invariants::is_corrupted;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
 use crate::kit::trace::Delivery;
+use crate::world::Application;
 use crate::{broken, ensure};
 use bytes::BytesMut;
 use quorate_engine::core::action::Action;

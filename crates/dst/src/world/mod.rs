@@ -5,6 +5,7 @@
 //! can crash between any two events, and may then lose whatever it had not synced. The clock
 //! advances only between events, and is the only source of time.
 
+mod application;
 pub mod calls;
 pub mod client;
 pub mod clock;
@@ -26,13 +27,13 @@ mod tracing_hooks;
 pub mod workers;
 
 pub use crate::kit::net::SLOTS_MAX;
+pub use application::{Application, CallKind, Ending, Probe, Stage, decode};
 pub use event::{Event, Process};
 pub use lifecycle::UPKEEP_US;
 pub use messages::HeldDuplicate;
 
 pub use slot::{Condition, Gone, Slot};
 
-use crate::application::{Application, Stage};
 use crate::broken;
 use crate::checkers::early::EarlyCheckers;
 use crate::checkers::grace_periods::GracePeriods;

@@ -8,13 +8,13 @@
 
 use super::live_member::{Live, STORE};
 use super::{Slot, World};
-use crate::application::Application;
 use crate::checkers::invariants;
 use crate::checkers::invariants::control::control;
 use crate::faults::{Act, Fault};
 use crate::kit::invariants::catch_panic;
 use crate::kit::raft::Checked;
 use crate::plan::{MS, Plan, SECOND};
+use crate::world::Application;
 use crate::world::inject::Phase as QuorumPhase;
 use quorate_engine::core::action::{Action, AnswerOf, StopReason, Token};
 use quorate_engine::core::effect::Effect;

@@ -3,11 +3,11 @@
 use super::clock::Clock;
 use super::event::{Event, Process};
 use super::live_member::{CLUSTER, Live, MemberSetup, Origin};
-use crate::application::Application;
 use crate::faults::Fault;
 use crate::faults::crash_points::{EffectPairCounts, Pair};
 use crate::plan::releases::first_binary;
 use crate::plan::{MS, Plan};
+use crate::world::Application;
 use quorate_engine::io::MemDisk;
 use quorate_engine::types::{Incarnation, NodeId};
 use std::fmt::Debug;

@@ -1,12 +1,11 @@
 //! Runs a member's workers as events, one step at a time. In production they run on threads.
 
 use super::live_member::{Live, Work};
-use crate::application::Application;
 use crate::faults::Fault;
 use crate::faults::crash_points::Moment;
 use crate::kit::raft::{Checked, Violation};
 use crate::plan::MS;
-use crate::world::{Event, UPKEEP_US, World};
+use crate::world::{Application, Event, UPKEEP_US, World};
 use crate::{broken, ensure};
 use quorate_engine::apply::AppliedBatch;
 use quorate_engine::core::action::Action;

@@ -5,10 +5,9 @@
 //! *clogged* stream delivers nothing. Messages queue up until its outbox is full
 //! (`Net::filter_frame`), and the stream is closed when a ping times out.
 
-use crate::application::Application;
 use crate::faults::{Act, Fault};
 use crate::kit::net::SILENCE_US;
-use crate::world::{Event, World};
+use crate::world::{Application, Event, World};
 use quorate_engine::core::action::Action;
 use quorate_raft::types::prng::Prng;
 

@@ -1,9 +1,8 @@
 //! Process faults: crashes, restarts and leadership transfers.
 
-use crate::application::Application;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
-use crate::world::{Event, World};
+use crate::world::{Application, Event, World};
 use quorate_engine::core::action::{Action, Token};
 use quorate_engine::types::GroupId;
 

@@ -1,11 +1,10 @@
 //! Disk faults: power failures, I/O errors, full disks and slow disks.
 
-use crate::application::Application;
 use crate::ensure;
 use crate::faults::{Act, Fault};
 use crate::kit::raft::Checked;
 use crate::world::live_member::STORE;
-use crate::world::{Event, World};
+use crate::world::{Application, Event, World};
 use quorate_engine::core::action::{Action, Token};
 use quorate_engine::core::full_disk::DiskReport;
 use quorate_engine::io::MemDisk;

@@ -8,12 +8,11 @@
 //! offset. A single damaged sector never justifies that in a WAL segment that has mirrors (second
 //! copies of its metadata), even at the end of the WAL.
 
-use crate::application::Application;
 use crate::ensure;
 use crate::faults::{Act, Fault};
 use crate::kit::raft::Checked;
 use crate::world::live_member::{STORE, WAL_DIR};
-use crate::world::{Condition, Event, Gone, World};
+use crate::world::{Application, Condition, Event, Gone, World};
 use quorate_engine::boot::BootError;
 use quorate_engine::types::StorageError;
 use quorate_engine::types::version::ClusterVersion;

@@ -5,13 +5,12 @@
 //! The power may fail while the data directory is being converted. The operator then repeats the
 //! conversion.
 
-use crate::application::{Application, Stage};
 use crate::checkers::early::EarlyCheckers;
 use crate::checkers::invariants::is_corrupted;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
 use crate::world::live_member::Live;
-use crate::world::{Condition, Gone, World};
+use crate::world::{Application, Condition, Gone, Stage, World};
 use crate::{broken, ensure};
 use quorate_engine::boot::force_new_cluster::Tail;
 use quorate_engine::boot::{BootConfig, Bootstrap, force_new_cluster};

@@ -7,11 +7,10 @@
 //! have written. Half of the damage is hidden behind the page cache.
 
 use super::disk_corruption::has_mirrors;
-use crate::application::Application;
 use crate::ensure;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
-use crate::world::World;
+use crate::world::{Application, World};
 use quorate_engine::types::{GroupId, LogIndex};
 use quorate_raft::types::prng::Prng;
 use std::path::{Path, PathBuf};

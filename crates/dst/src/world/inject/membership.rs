@@ -6,13 +6,12 @@
 //! other change may be requested during any fault.
 
 use super::roster::RequestedChange;
-use crate::application::Application;
 use crate::ensure;
 use crate::faults::{Act, Fault};
 use crate::kit::raft::Checked;
 use crate::kit::raft::configurations::{changed, is_quorum};
 use crate::plan::SECOND;
-use crate::world::{Condition, Gone, SLOTS_MAX, World};
+use crate::world::{Application, Condition, Gone, SLOTS_MAX, World};
 use quorate_engine::Error;
 use quorate_engine::cluster::membership::{MembershipChange, member_id};
 use quorate_engine::core::action::{Action, RequestResult, Token};

@@ -3,10 +3,9 @@
 //! permanently lost.
 
 use super::Phase;
-use crate::application::Application;
 use crate::faults::{Act, Fault};
 use crate::kit::raft::configurations::is_quorum;
-use crate::world::{Event, World};
+use crate::world::{Application, Event, World};
 use quorate_engine::cluster::membership::MembershipChange;
 use quorate_engine::types::{ConfChangeKind, ConfState, GroupId, LogIndex, NodeId, Term};
 use quorate_raft::types::prng::Prng;

@@ -30,11 +30,11 @@ pub use foreign_cluster::Foreign;
 pub use roster::Roster;
 
 use super::{Event, HeldDuplicate, World};
-use crate::application::Application;
 use crate::faults::nemesis::Nemesis;
 use crate::faults::{Act, Fault};
 use crate::kit::raft::Checked;
 use crate::plan::Plan;
+use crate::world::Application;
 use crate::world::client::CallId;
 use quorate_engine::io::MemDisk;
 use quorate_engine::types::GroupId;

@@ -6,14 +6,13 @@
 //! leader can notice it. Otherwise all other members restart in turn, so that only their reports of
 //! each member's WAL position can reveal it.
 
-use crate::application::Application;
 use crate::checkers::invariants::is_corrupted;
 use crate::cluster::Cluster;
 use crate::ensure;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
 use crate::plan::{MS, Plan};
-use crate::world::{Slot, World};
+use crate::world::{Application, Slot, World};
 use quorate_engine::core::SCAN_MS;
 use quorate_engine::core::action::{Action, StopReason};
 use quorate_engine::types::version::ClusterVersion;

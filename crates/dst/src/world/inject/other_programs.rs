@@ -4,13 +4,12 @@
 //! The member must keep running, and must restart after a power failure with every write that it
 //! has acknowledged.
 
-use crate::application::{Application, Probe};
 use crate::ensure;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
 use crate::plan::SECOND;
-use crate::world::World;
 use crate::world::live_member::{STORE, WAL_DIR};
+use crate::world::{Application, Probe, World};
 use quorate_engine::io::Disk;
 use quorate_engine::types::GroupId;
 use quorate_raft::types::prng::Prng;

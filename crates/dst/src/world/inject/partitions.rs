@@ -1,9 +1,8 @@
 //! Link faults: slow links, random partitions, and partitions of specific shapes.
 
-use crate::application::Application;
 use crate::faults::Fault;
 use crate::kit::net::partitions;
-use crate::world::World;
+use crate::world::{Application, World};
 
 impl<A: Application> World<A> {
     pub(super) fn partition(&mut self, side: u64) {

@@ -6,13 +6,12 @@
 //! must serve every group.
 
 use super::Phase;
-use crate::application::Application;
 use crate::faults::Fault;
 use crate::faults::nemesis::log_uniform;
 use crate::kit::net::SILENCE_US;
 use crate::kit::seed;
 use crate::plan::{MS, SECOND};
-use crate::world::{Event, World};
+use crate::world::{Application, Event, World};
 use quorate_raft::types::prng::Prng;
 
 impl<A: Application> World<A> {

@@ -7,13 +7,12 @@
 //! keyspace must be on its intended members and have left no data on others. The replicas of a dead
 //! member must be rebuilt elsewhere.
 
-use crate::application::Application;
 use crate::checkers::invariants::is_corrupted;
 use crate::ensure;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
 use crate::plan::SECOND;
-use crate::world::World;
+use crate::world::{Application, World};
 use quorate_engine::types::placement::{Members, PlaceCommand, Placement};
 use quorate_engine::types::{ClusterCommand, GroupId};
 use quorate_raft::types::prng::Prng;

@@ -1,13 +1,12 @@
 //! Quorum faults: takes down as many members as the cluster can tolerate, or more.
 
 use super::Phase;
-use crate::application::Application;
 use crate::ensure;
 use crate::faults::{Act, Fault};
 use crate::kit::raft::Checked;
 use crate::kit::raft::configurations::is_quorum;
 use crate::plan::SECOND;
-use crate::world::{Condition, Event, World};
+use crate::world::{Application, Condition, Event, World};
 use quorate_engine::types::{ConfState, NodeId};
 use std::collections::BTreeSet;
 

@@ -2,14 +2,13 @@
 //! `membership` requests the changes.
 
 use super::Phase as QuorumPhase;
-use crate::application::Application;
 use crate::ensure;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
 use crate::plan::releases::first_binary;
 use crate::plan::{MS, Plan};
 use crate::world::live_member::{MemberSetup, Origin};
-use crate::world::{SLOTS_MAX, Slot, World};
+use crate::world::{Application, SLOTS_MAX, Slot, World};
 use quorate_engine::cluster::catalogue::CatalogueEntry;
 use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::core::action::Token;

@@ -9,11 +9,10 @@
 //! anything that is damaged. The simulator undoes such damage before the next liveness check, so
 //! that the final checks can prove that nothing else was lost.
 
-use crate::application::Application;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
-use crate::world::World;
 use crate::world::live_member::{STORE, WAL_DIR};
+use crate::world::{Application, World};
 use quorate_engine::cluster::state::ROOT_TREE;
 use quorate_engine::io::MemDisk;
 use quorate_engine::types::version::ClusterVersion;

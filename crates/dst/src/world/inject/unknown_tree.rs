@@ -3,13 +3,12 @@
 //!
 //! This uses copies of the disk, so the main run is not disturbed.
 
-use crate::application::Application;
 use crate::checkers::invariants::is_corrupted;
 use crate::ensure;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
-use crate::world::World;
 use crate::world::live_member::{Live, STORE};
+use crate::world::{Application, World};
 use quorate_engine::StateMachine;
 use quorate_engine::apply::Applier;
 use quorate_engine::apply::snapshots::InstallReady;

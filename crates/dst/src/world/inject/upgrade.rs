@@ -6,7 +6,6 @@
 //! refuses a newer store format, drops unknown peer messages, and must never apply an entry or a
 //! Raft snapshot of a newer version. The tests in tests/upgrade/ run the real old binary.
 
-use crate::application::{Application, decode};
 use crate::checkers::invariants::is_corrupted;
 use crate::ensure;
 use crate::faults::Fault;
@@ -14,7 +13,7 @@ use crate::kit::raft::{Checked, Violation};
 use crate::plan::Plan;
 use crate::plan::releases::{NEW, old_release};
 use crate::world::live_member::STORE;
-use crate::world::{Event, World};
+use crate::world::{Application, Event, World, decode};
 use bytes::Bytes;
 use quorate_engine::StateMachine;
 use quorate_engine::cluster::state::ClusterState;

@@ -1,13 +1,12 @@
 //! Member identity within the cluster: wiped disks, and the checks on handshakes.
 
-use crate::application::Application;
 use crate::checkers::invariants::is_corrupted;
 use crate::faults::Fault;
 use crate::kit::raft::configurations::is_quorum;
 use crate::kit::raft::{Checked, Violation};
 use crate::plan::MS;
 use crate::world::live_member::FOREIGN_CLUSTER;
-use crate::world::{Event, World, live_member};
+use crate::world::{Application, Event, World, live_member};
 use crate::{broken, ensure};
 use quorate_engine::core::action::Action;
 use quorate_engine::transport::Refusal;

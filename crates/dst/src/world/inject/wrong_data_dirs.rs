@@ -6,12 +6,11 @@
 //! have forgotten votes and acknowledgements, and nothing in the directory reveals this. See "Known
 //! gaps" in sim/findings.md.
 
-use crate::application::Application;
 use crate::checkers::invariants::is_corrupted;
 use crate::faults::Fault;
 use crate::kit::raft::{Checked, LogShape};
-use crate::world::World;
 use crate::world::live_member::{Live, STORE};
+use crate::world::{Application, World};
 use crate::{broken, ensure};
 use quorate_engine::boot::BootError;
 use quorate_engine::io::{Disk, MemDisk, OpenMode};

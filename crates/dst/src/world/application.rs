@@ -9,7 +9,7 @@ use crate::job::Outcome;
 use crate::kit::raft::{Checked, Violation};
 use crate::kit::tape::Decision;
 use crate::kit::trace::{CallRequest, CallResult, Describer};
-use crate::machine::value::brief;
+use crate::value::brief;
 use crate::world::client::{CallId, ClientState, Open};
 use crate::world::{Checkers, Slot, World};
 use bytes::Bytes;
