@@ -24,7 +24,7 @@ REQUIRED = {
 }
 OTHERS = {"other server code": "src/", "program": "cli/src/"}
 HARNESSES = ("/harness.rs", "/fuzz.rs")
-# The `seeds` of each tier in sim/runner/mod.rs.
+# The `seeds` of each tier in sim/main.rs.
 DEFAULT_SEEDS = {"members": range(1, 1001), "servers": range(1, 101)}
 
 FUNCTION = re.compile(r"( *)(?:pub(?:\([^)]*\))? )?(?:const |async |unsafe )*fn (\w+)")

@@ -13,7 +13,7 @@ use quorate::kv::mvcc::{DeferredRange, KeyspaceView, RangeRead, ReadError, TxnRe
 use quorate::kv::types::auth::Caller;
 use quorate::kv::types::reply::{KeyValue, RangeReply};
 use quorate::kv::types::{ApiError, GroupId, LogIndex};
-use quorate::kv::{Answer as CoreAnswer, Committed, KvAnswer};
+use quorate::kv::{Answer as CoreAnswer, KvAnswer, Response};
 use quorate_dst::ensure;
 use quorate_dst::kit::raft::Checked;
 use quorate_dst::world::Event;
@@ -142,9 +142,7 @@ pub(crate) impl World {
             }
             (
                 Ok(CoreAnswer::Applied {
-                    response: Committed { reply, late, revision },
-                    index,
-                    ..
+                    response: Response { reply, late, revision }, index, ..
                 }),
                 _,
             ) => {

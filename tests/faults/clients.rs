@@ -1,7 +1,5 @@
 //! Clients that put, get, delete and compare-and-swap a few keys, and record every call.
 
-use crate::checkers::call::{Answer, Call};
-use crate::checkers::linearizability::{Record, Verdict};
 use crate::cluster::{MEMBERS, connect, within_timeout};
 use crate::grpc::{Connection, Outcome};
 use quorate::api::convert::{
@@ -15,6 +13,8 @@ use quorate::kv::types::command::{
 use quorate::kv::types::reply::{DeleteRangeReply, PutReply, RangeReply, Reply, ReplyOp, TxnReply};
 use quorate::kv::types::{Command, GroupId, KeyRange, LogIndex};
 use quorate_dst::kit::raft::Violation;
+use quorate_model::checkers::call::{Answer, Call};
+use quorate_model::checkers::linearizability::{Record, Verdict};
 use quorate_raft::types::prng::Prng;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;

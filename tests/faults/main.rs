@@ -25,17 +25,6 @@ mod cluster;
 mod disks;
 mod watchers;
 
-#[allow(dead_code, unused_imports, reason = "shared with the simulator")]
-#[path = "../../sim/checkers"]
-mod checkers {
-    pub mod call;
-    #[path = "watch/expected_events.rs"]
-    pub mod expected_events;
-    pub mod invariants;
-    pub mod linearizability;
-    pub mod model;
-}
-
 use clients::History;
 use cluster::{Cluster, Fault, MEMBERS};
 use quorate_dst::kit::raft::{Checked, Violation};

@@ -1,8 +1,6 @@
 //! Watchers that resume at the next member whenever their stream ends or falls silent, and the
 //! check of their events.
 
-use crate::checkers::expected_events::WatchChecker;
-use crate::checkers::model::Model;
 use crate::clients::{History, PAUSE_AFTER_ERROR, all_keys, range};
 use crate::cluster::{MEMBERS, RECOVERY_TIMEOUT, connect, within_timeout};
 use crate::grpc::Outcome;
@@ -15,6 +13,8 @@ use quorate::kv::types::command::{DeleteRangeRequest, PutRequest, RangeRequest};
 use quorate::kv::types::reply::{Event, EventKind, KeyValue};
 use quorate::kv::types::{Command, KeyRange, Term};
 use quorate_dst::kit::raft::Checked;
+use quorate_model::Model;
+use quorate_model::checkers::expected_events::WatchChecker;
 use std::rc::Rc;
 use std::time::Instant;
 

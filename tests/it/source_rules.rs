@@ -389,7 +389,7 @@ fn imports_form_no_cycle() {
 
     let is_within = |a: &str, b: &str| std::path::Path::new(a).starts_with(b);
     let mut imports = BTreeMap::new();
-    for source in sources(&[&LIBRARIES[..], &["cli/src"]].concat()) {
+    for source in sources(&[&LIBRARIES[..], &["cli/src", "crates/dst/src"]].concat()) {
         let Some(at) = source.path.find("src/") else { continue };
         if !source.is_test() && !source.path.ends_with("/compat.rs") {
             let module = source.path.trim_end_matches(".rs").trim_end_matches("/mod");

@@ -9,9 +9,10 @@
 //! committed events, and `self_test` has the checker self-tests. `world::watches` delivers the
 //! messages.
 
-mod expected_events;
 mod self_test;
 mod watcher;
+
+use quorate_model::checkers::expected_events;
 
 pub use expected_events::check_committed;
 pub use self_test::self_check;

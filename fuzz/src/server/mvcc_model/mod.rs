@@ -2,18 +2,15 @@
 //! any point. The input is a sequence of choices.
 
 mod commands;
-#[allow(dead_code, unused_imports, reason = "shared with the simulator")]
-#[path = "../../../../sim/checkers/model/mod.rs"]
-mod model;
 
 use crate::input::{Draws, random};
 use crate::server::fixture::{TERM, all_keys, apply, create_store, open_store};
 use bytes::Bytes;
-use model::Model;
 use quorate::kv::mvcc::Keyspace;
 use quorate::kv::types::command::RangeRequest;
 use quorate_engine::GroupId;
 use quorate_engine::io::MemDisk;
+use quorate_model::Model;
 use quorate_storage::btree::Store;
 
 const GROUP: GroupId = GroupId::ROOT;

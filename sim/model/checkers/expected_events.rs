@@ -7,7 +7,7 @@
 //! A progress notification promises that no event up to its revision is missing. A watch may be
 //! cancelled as compacted only if a compaction really removed its next revision.
 
-use crate::checkers::model::Model;
+use crate::Model;
 use quorate::kv::mvcc::watch::{EventRefs, Filters, WatchOut};
 use quorate::kv::types::KeyRange;
 use quorate::kv::types::reply::{Event, EventKind};

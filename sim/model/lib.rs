@@ -6,6 +6,8 @@
 //! state at any revision can be queried at any time.
 
 mod apply;
+#[cfg(feature = "checkers")]
+pub mod checkers;
 mod permissions;
 mod restore;
 mod self_test;

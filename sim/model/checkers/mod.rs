@@ -1,0 +1,6 @@
+//! The checkers that need only what clients saw.
+
+pub mod call;
+pub mod expected_events;
+pub mod invariants;
+pub mod linearizability;
