@@ -18,3 +18,9 @@ pub mod telemetry;
 
 #[doc(hidden)]
 pub use crate::compat::paths::*;
+
+/// Returns the root of the source tree, whichever package builds the unit tests.
+#[cfg(test)]
+fn repository() -> &'static std::path::Path {
+    env!("CARGO_MANIFEST_DIR").trim_end_matches("/tests/unit").as_ref()
+}

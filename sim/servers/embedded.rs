@@ -5,7 +5,7 @@
 //! refused until it has been replaced. Every member must have each acknowledged deposit exactly once.
 
 #[allow(dead_code, reason = "only the example's state machine runs here")]
-#[allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::disallowed_macros)]
+#[allow(clippy::disallowed_methods, clippy::disallowed_types)]
 #[path = "../../examples/src/bin/bank.rs"]
 mod bank;
 

@@ -42,7 +42,7 @@ pub mod healthpb {
 mod tests {
     #[test]
     fn what_is_generated_is_as_new_as_its_sources() {
-        let folder = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/proto")).unwrap();
+        let folder = std::fs::read_dir(crate::repository().join("proto")).unwrap();
         let mut sources: Vec<_> = folder.map(|entry| entry.unwrap().path()).collect();
         sources.retain(|path| path.extension().is_some_and(|end| end == "proto"));
         sources.sort();

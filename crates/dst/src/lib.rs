@@ -29,8 +29,7 @@
 mod machine;
 mod report;
 mod simulation;
-#[cfg(test)]
-mod tests;
+
 mod value;
 mod workload;
 

@@ -1,9 +1,10 @@
 //! The `Simulation` builder, which combines a workload with the checks to run on it.
 
+use crate::job::Job;
 use crate::machine::history;
-use crate::machine::plan::Shape;
+use crate::machine::plan::{Plan, Shape};
 use crate::machine::spec::Spec;
-use crate::plan::{GROUPS_MAX, MEMBERS_MAX};
+use crate::plan::{GROUPS_MAX, MEMBERS_MAX, Seed};
 use crate::value::Value;
 use crate::{Failure, Fault, Machine, Summary, Workload, runner};
 use std::fmt::Debug;
@@ -146,6 +147,14 @@ where
     /// it reads no environment variables and writes no files.
     pub fn check(&self) -> Result<Summary, Box<Failure>> {
         runner::library::check(&self.spec, None)
+    }
+
+    /// Runs a seed, and returns its tape.
+    #[doc(hidden)]
+    pub fn record(&self, seed: u64) -> String {
+        let job = Job { record: true, ..Job::new(Seed::new(seed)) };
+        let outcome = crate::machine::run(&self.spec, Plan::of(&job.seed, &self.spec.shape), &job);
+        outcome.tape.expect("the run is recorded").to_string()
     }
 
     /// Replays a recorded run, such as [`Failure::tape`], without shrinking it. A tape that cannot

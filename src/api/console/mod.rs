@@ -65,14 +65,13 @@ pub fn file(path: &str) -> Option<Response<Body>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::path::Path;
 
     #[test]
     #[allow(clippy::disallowed_methods, reason = "it compares with the files of the source")]
     fn every_file_is_served_and_small() {
         let mut left: Vec<String> = vec!["console".into()];
         let mut bytes = 0;
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/api");
+        let root = crate::repository().join("src/api");
         while let Some(name) = left.pop() {
             let path = root.join(&name);
             if path.is_dir() {

@@ -293,7 +293,7 @@ fn each_failure_is_named_on_any_member_with_and_without_credentials() {
 #[test]
 #[allow(clippy::disallowed_methods, reason = "it compares with a page of the repository")]
 fn every_documented_failure_has_a_case() {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/failures.md"));
+    let page = std::fs::read_to_string(crate::repository().join("docs/failures.md"));
     let page = page.expect("the page");
     let tables = page.split_once("## After a start").expect("a heading").0;
     for row in tables

@@ -1,12 +1,12 @@
 //! Checks, at the end of a run, that members survive disks which another program has filled.
 
-use crate::{ensure};
-use crate::faults::{Fault};
-use crate::kit::raft::{Checked};
-use crate::plan::{SECOND};
+use crate::ensure;
+use crate::faults::Fault;
+use crate::kit::raft::Checked;
+use crate::plan::SECOND;
 use crate::world::{Application, Probe, Stage, World};
-use quorate_engine::types::{GroupId};
-use quorate_engine::types::version::{ClusterVersion};
+use quorate_engine::types::GroupId;
+use quorate_engine::types::version::ClusterVersion;
 
 /// The WAL space that a batch with one small entry can take, padding included.
 const SMALL_BATCH_BYTES: u64 = 1024;
@@ -76,9 +76,9 @@ impl<A: Application> World<A> {
             self.run_to(self.now_us + for_us, commits)?;
         }
         // Releases before cluster version 3 cannot tell a member that it is needed.
-let is_old = |m: &usize| self.runs(*m).is_some_and(|it| it < ClusterVersion::V3);
-let has_old_release = healthy.iter().chain([&full]).any(is_old);
-ensure!(
+        let is_old = |m: &usize| self.runs(*m).is_some_and(|it| it < ClusterVersion::V3);
+        let has_old_release = healthy.iter().chain([&full]).any(is_old);
+        ensure!(
             commits(self) || has_old_release || !self.can_store_backlog(full, healthy[0]),
             "no-service",
             "the root group commits nothing, although a quorum is up, and member {full}, whose disk \

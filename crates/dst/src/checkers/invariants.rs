@@ -147,7 +147,7 @@ pub const fn is_listed(id: &str) -> bool {
     is_in(ALL, id) || is_in(machine::ALL, id)
 }
 
-/// The invariants of a user's state machine, which `crate::tests` violates.
+/// The invariants of a user's state machine, which this crate's tests cover.
 mod machine {
     crate::rules! {
         "nondeterministic-apply": "the same commands give the same replies and states",

@@ -1,8 +1,8 @@
 //! The hooks through which a `Cluster` configures and observes its members.
 
-use crate::world::Application;
 use crate::kit::raft::{Checked, Violation};
 use crate::plan::MS;
+use crate::world::Application;
 use crate::world::World;
 use crate::world::client::{CallId, ClientState};
 use quorate_engine::StateMachine;

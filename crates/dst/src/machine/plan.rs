@@ -55,8 +55,13 @@ impl Plan {
             certain.extend([LostWrites, TornWrites]);
         }
         plan.faults.extend(certain.into_iter().map(|fault| (fault, true)));
-        if plan.on(AddMember) {
-            plan.faults.extend([(AddLearner, true), (Promote, true)]);
+        // These pairs are of little use alone.
+        for (fault, other) in
+            [(AddMember, AddLearner), (AddLearner, Promote), (RemovedReturns, RemoveMember)]
+        {
+            if plan.on(fault) {
+                plan.faults.insert(other, true);
+            }
         }
         // `Scenario::Moves` says why.
         if plan.on(MoveGroup) {

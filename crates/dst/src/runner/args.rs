@@ -204,7 +204,7 @@ impl<'a> Args<'a> {
     }
 }
 
-pub fn range(text: &str) -> Result<Seeds, String> {
+fn range(text: &str) -> Result<Seeds, String> {
     let Some((from, to)) = text.split_once("..") else {
         let list: Result<Vec<Seed>, String> = text.split(',').map(|s| s.trim().parse()).collect();
         return Ok(Seeds::List(list?));

@@ -2,13 +2,11 @@
 
 mod bank;
 
-use crate::job::Job;
-use crate::kit::invariants::Violation;
-use crate::kit::raft;
-use crate::kit::trace::html;
-use crate::plan::Seed;
-use crate::{Failure, Fault};
 use bank::{Bug, simulation};
+use quorate_dst::kit::invariants::Violation;
+use quorate_dst::kit::raft;
+use quorate_dst::kit::trace::html;
+use quorate_dst::{Failure, Fault};
 use std::time::Duration;
 
 /// Runs the default seeds with `bug` in the state machine. Asserts that they violate `invariant`,
@@ -34,11 +32,11 @@ fn a_correct_machine_passes() {
 }
 
 /// Checks that a correct state machine passes many seeds, and that every fault is injected. Run it
-/// with `QUORATE_SEEDS=0..5000 cargo test -p quorate-dst -- --ignored --nocapture`.
+/// with `QUORATE_SEEDS=0..5000 cargo test --release -p quorate-dst -- --ignored --nocapture`.
 #[test]
 #[ignore = "takes minutes"]
 fn many_seeds_pass_and_inject_every_fault() {
-    let summary = simulation(Bug::None).seeds(0..200).run();
+    let summary = simulation(Bug::None).seeds(0..2_000).run();
     // Skip `HeavyTail`, whose count is always 0. That fault changes the distribution of all message
     // delays, so it has no separate injections to count.
     for fault in Fault::ALL.iter().filter(|fault| **fault != Fault::HeavyTail) {
@@ -115,12 +113,9 @@ fn the_same_seed_gives_the_same_trace() {
 
 #[test]
 fn a_tape_reproduces_its_run() {
-    use crate::machine::{plan::Plan, run};
     for seed in 3..5 {
         let simulation = simulation(Bug::None).seeds(seed..seed + 1);
-        let job = Job { record: true, ..Job::new(Seed::new(seed)) };
-        let plan = Plan::of(&job.seed, &simulation.spec.shape);
-        let tape = run(&simulation.spec, plan, &job).tape.unwrap().to_string();
+        let tape = simulation.record(seed);
         let drawn = simulation.check().unwrap();
         assert_eq!(simulation.replay(&tape).unwrap().trace_hash, drawn.trace_hash);
     }
@@ -142,8 +137,8 @@ fn a_shrunk_failure_is_smaller_and_still_fails() {
 #[allow(clippy::disallowed_methods, reason = "the report names real files")]
 fn a_report_names_a_tape_that_fails_and_its_timeline() {
     let simulation = simulation(Bug::Overdraws);
-    let report =
-        crate::kit::invariants::catch_panic(|| simulation.run()).expect_err("the bug is found");
+    let report = quorate_dst::kit::invariants::catch_panic(|| simulation.run())
+        .expect_err("the bug is found");
     assert!(report.contains("QUORATE_SEED=0 cargo test"), "{report}");
     let read = |after: &str, before: &str| {
         let path = report.split_once(after).unwrap().1.split(before).next().unwrap();
@@ -164,7 +159,7 @@ fn only_the_allowed_faults_are_injected() {
 }
 
 #[test]
-fn invalid_tapes_and_ranges_are_rejected() {
+fn invalid_tapes_are_rejected() {
     for (tape, message) in [
         ("", "no line `plan name SEED`"),
         ("nonsense", "not a decision: nonsense"),
@@ -176,7 +171,6 @@ fn invalid_tapes_and_ranges_are_rejected() {
         assert_eq!(failure.invariant, "tape");
         assert!(failure.message.contains(message), "{failure}");
     }
-    assert!(["9..3", "a..b"].iter().all(|text| crate::runner::args::range(text).is_err()));
 }
 
 #[test]

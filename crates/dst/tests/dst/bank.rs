@@ -3,7 +3,7 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the planted bugs")]
 
-use crate::{Retry, Simulation, Workload};
+use quorate_dst::{Retry, Simulation, Workload};
 use quorate_engine::{InMemory, LoadError, MemoryMachine, decode, encode};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
