@@ -45,7 +45,7 @@ crate::faults! {
     TickStarvation "tick-starvation": "a member's core receives no ticks, but still receives all other input",
     ClockOffset "clock-offset": "each member's clock starts at a random offset of up to ten days",
     ClockStop "clock-stop": "a paused process's clock stops too, as on a suspended machine",
-    ClockDrift "clock-drift": "each member's clock runs up to 1 % faster or slower than true time; the lease invariants allow for this",
+    ClockDrift "clock-drift": "each member's clock runs up to 1 % faster or slower than true time",
     ClockDriftWide "clock-drift-wide": "each member's clock runs up to 5 % faster or slower than true time",
     CoreOnly "core-only": "a random quorum is healed while all other members stay faulty permanently; the quorum must serve requests",
     QuorumEdge "quorum-edge": "(N-1)/2 members are down and there is no other fault; every group must serve requests",

@@ -70,7 +70,7 @@ impl<C> ClientState<C> {
     /// Returns a random pause between two calls.
     pub fn think_us(&mut self, plan: &Plan) -> u64 {
         // Occasionally pause for a long time, so that the client's next calls use outdated
-        // revisions and leases.
+        // state.
         if self.rng.chance(1, 300) {
             return 3 * crate::plan::SECOND;
         }

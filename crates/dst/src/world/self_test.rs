@@ -33,7 +33,7 @@ use std::path::Path;
 use std::rc::Rc;
 
 const G: GroupId = GroupId::ROOT;
-/// The seed for the self-tests. It was chosen because its plan has watchers that start at past
+/// The seed for the self-tests. It was chosen because etcd's workload then watches past
 /// revisions. The tests disable the plan's faults.
 const SEED: u64 = 1;
 const PAGE: usize = 4096;

@@ -2,9 +2,7 @@
 //! store is older than its WAL. These starts use copies of the disks, so the main run is not
 //! disturbed.
 //!
-//! A directory in which both the WAL and the store are older is *not* tested here. The member would
-//! have forgotten votes and acknowledgements, and nothing in the directory reveals this. See "Known
-//! gaps" in sim/findings.md.
+//! `older_copy` tests a directory in which both the WAL and the store are older.
 
 use crate::checkers::invariants::is_corrupted;
 use crate::faults::Fault;
