@@ -10,6 +10,7 @@ mod quarantine;
 mod range_repair;
 mod restores;
 mod retention;
+mod runtime;
 mod salvage;
 mod scenarios;
 mod space;

@@ -4,11 +4,25 @@ use super::*;
 use quorate_dst::cluster::applier::{apply, checkpoint, damage, evict, finish, next_entry, round};
 use quorate_engine::apply::snapshots::InstallReady;
 use quorate_engine::apply::space::CheckpointAttempt;
+use quorate_engine::boot::boot;
 use quorate_engine::codec::raft::encode_conf_change;
 use quorate_engine::core::effect::Effect;
+use quorate_engine::repair::ApplyRepairJob;
 use quorate_engine::types::{ConfChange, ConfChangeKind};
+use quorate_engine::workers::apply::{ApplyWorker, ApplyWorkerStep};
 use quorate_engine::workers::store::StoreJob;
 use quorate_storage::btree::{Store, Tree, TreeKind};
+
+/// Runs the worker and its checkpoints until it has nothing left to do at `now_ms`.
+fn work(worker: &mut ApplyWorker<Map>, now_ms: u64) {
+    while worker.next(now_ms).is_some() {
+        for effect in worker.step(now_ms).unwrap() {
+            if let Effect::Store(StoreJob::Checkpoint(mut job)) = effect {
+                worker.add(ApplyWorkerJob::Saved(Box::new(job.run().unwrap())));
+            }
+        }
+    }
+}
 
 #[test]
 fn a_checkpoint_reports_how_much_it_wrote() {
@@ -102,6 +116,33 @@ fn a_postponed_checkpoint_keeps_the_reserve_file_and_reports_the_full_disk() {
 }
 
 #[test]
+fn the_worker_sleeps_until_a_held_back_checkpoint_may_be_retried() {
+    let (mut cluster, id) = Cluster::idle_member(|config| config.core.disk_reserve_bytes = 0);
+    let (disk, applied_ms) = (cluster.disk(id), cluster.now_ms());
+    cluster.fill(id, 0);
+    let worker = &mut cluster.member_mut(id).state;
+    let entries = vec![next_entry(&worker.applier, Map::put("k", &"x".repeat(500_000)))];
+    worker.add(ApplyWorkerJob::Apply(ApplyJob { group: GROUP, entries }));
+    work(worker, applied_ms);
+    let now_ms = applied_ms + 10_000;
+    work(worker, now_ms);
+    assert!(worker.applier.is_checkpoint_postponed());
+
+    // Remove the obstacle before the retry, as the repair of a damaged page does. The worker does
+    // not learn of this checkpoint, so its own is still overdue.
+    disk.set_capacity(None);
+    let Ok(CheckpointAttempt::Begun(job)) = worker.applier.try_begin_checkpoint() else {
+        panic!("the disk has space")
+    };
+    finish(&mut worker.applier, job);
+    work(worker, now_ms);
+    assert!(!worker.applier.is_checkpoint_postponed());
+    let wake_ms = worker.wake_at_ms();
+    assert!(wake_ms > now_ms && worker.next(wake_ms - 1).is_none());
+    assert!(matches!(worker.next(wake_ms), Some(ApplyWorkerStep::Save)));
+}
+
+#[test]
 fn a_store_file_is_too_long_once_it_exceeds_its_contents_by_a_quarter_and_the_slack() {
     let (mut cluster, id) =
         Cluster::idle_member(|config| config.checkpoint.slack_bytes = 256 << 10);
@@ -114,6 +155,25 @@ fn a_store_file_is_too_long_once_it_exceeds_its_contents_by_a_quarter_and_the_sl
     assert!(!is_too_long_after(40, &"x".repeat(50_000)));
     assert!(!is_too_long_after(8, ""));
     assert!(is_too_long_after(16, ""));
+}
+
+#[test]
+fn a_restarted_member_shrinks_its_store_file_although_it_has_nothing_to_checkpoint() {
+    let (mut cluster, id) = Cluster::idle_member(|_| {});
+    for value in ["x".repeat(50_000), String::new()] {
+        cluster.write_many(id, GROUP, 20, |n| format!("k{n}"), &value);
+        cluster.run(2_000);
+    }
+    cluster.crash(id);
+    cluster.config(id).checkpoint.slack_bytes = 256 << 10;
+    let mut worker = boot(dyn_disk(&cluster.disk(id)), cluster.config(id).clone()).unwrap().state;
+    work(&mut worker, 0);
+    worker.applier.request_checkpoint();
+    assert!(worker.applier.is_too_long() && !worker.applier.is_checkpoint_due());
+    let (before, idle_ms) = (worker.applier.pressure().file_bytes, worker.idle_at_ms());
+    work(&mut worker, idle_ms);
+    let after = worker.applier.pressure().file_bytes;
+    assert!(after < before / 2, "{after} of {before} bytes");
 }
 
 #[test]
@@ -166,6 +226,29 @@ fn a_checkpoint_keeps_an_evicted_group_that_could_not_be_loaded() {
     applier.reopen(GROUP, &[]).unwrap();
     assert!(!applier.is_quarantined(GROUP));
     assert_eq!(Map::get(&applier.view(GROUP).unwrap(), "a").unwrap(), text);
+}
+
+#[test]
+fn jobs_stay_in_order_if_a_quarantine_begins_between_two_steps() {
+    let (mut cluster, id) = Cluster::idle_member(|_| {});
+    let (disk, now_ms, text) = (cluster.disk(id), cluster.now_ms(), "x".repeat(300));
+    let worker = &mut cluster.member_mut(id).state;
+    apply(&mut worker.applier, Map::put("a", &text));
+    let [first, mut second] = ["1", "2"].map(|it| next_entry(&worker.applier, Map::put("b", it)));
+    second.index = first.index.next();
+    let job = |entry| ApplyWorkerJob::Apply(ApplyJob { group: GROUP, entries: vec![entry] });
+    evict(&mut worker.applier);
+    let repair = damage(&disk, text.as_bytes());
+    worker.add(job(first));
+    worker.applier.load(GROUP).unwrap();
+    assert!(worker.applier.is_quarantined(GROUP));
+    worker.add(job(second));
+    work(worker, now_ms);
+    repair();
+    worker.add(ApplyWorkerJob::Repair(ApplyRepairJob::Reopen(GROUP)));
+    work(worker, now_ms);
+    let view = worker.applier.view(GROUP).unwrap();
+    assert_eq!((view.writes, Map::get(&view, "b").unwrap()), (3, "2".into()));
 }
 
 const UNKNOWN: TreeKind = TreeKind(77);

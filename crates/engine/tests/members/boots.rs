@@ -96,6 +96,20 @@ fn what_belongs_to_somebody_else_is_refused() {
 }
 
 #[test]
+fn the_loss_of_the_only_checkpoint_is_blamed_on_the_store_file() {
+    let refusal = |meta_page: u64| {
+        let disk = MemDisk::new(1);
+        drop(boot(dyn_disk(&disk), config(1)).unwrap());
+        let file = disk.open(Path::new(STORE), quorate_engine::io::OpenMode::ReadWrite).unwrap();
+        file.write_at(&[&[0; 4096]], meta_page * 4096).unwrap();
+        boot(dyn_disk(&disk), config(1)).err()
+    };
+    let error = (0..2).find_map(refusal).expect("one of the two pages is the checkpoint's");
+    assert!(matches!(error, BootError::StoreEmpty { .. }), "{error}");
+    assert!(error.to_string().contains(STORE), "{error}");
+}
+
+#[test]
 fn a_log_that_was_lost_or_put_back_is_refused() {
     let mut cluster = Cluster::new(1, 1, keeps_little);
     let id = cluster.ids()[0];

@@ -3,8 +3,11 @@
 
 use super::*;
 use crate::store_damage::voter_and_learner;
+use quorate_engine::boot::boot;
 use quorate_engine::boot::damage::discard_damaged_entries;
 use quorate_engine::core::action::StopReason;
+use quorate_engine::core::effect::Effect;
+use quorate_engine::repair::RepairMessage;
 use quorate_storage::io::SECTOR_BYTES;
 use std::path::PathBuf;
 
@@ -295,4 +298,21 @@ fn a_member_on_an_older_copy_of_its_disk_ends_and_costs_its_leader_nothing() {
     assert!(messages < 10 * ticks, "{messages} messages in {ticks} heartbeats");
     assert_eq!(cluster.leader(ROOT), Some(leader), "and disturbs nobody");
     cluster.write(leader, ROOT, "c", "1").expect("the others serve");
+}
+
+#[test]
+fn a_damaged_entry_is_requested_before_any_handshake() {
+    let mut cluster = started();
+    let id = cluster.leader(ROOT).unwrap();
+    cluster.run_until("a checkpoint", 2_000, |it| it.applier(id).unsaved_entries() == 0);
+    let [index, _] = ["a", "later"].map(|key| write(&mut cluster, key));
+    let (path, bit) = bit_of(&cluster, id, index);
+    cluster.crash(id);
+    cluster.disk(id).flip_bit(&path, bit);
+    let mut core = boot(dyn_disk(&cluster.disk(id)), cluster.config(id).clone()).unwrap().core;
+    core.handle(Action::Tick { now_ms: 0 });
+    assert!(core.end_iteration().iter().any(|effect| {
+        let Effect::Send { message: NodeMessage::Repair(sent), .. } = effect else { return false };
+        matches!(**sent, RepairMessage::EntryRequest(_))
+    }));
 }

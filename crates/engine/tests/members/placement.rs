@@ -73,3 +73,22 @@ fn leadership_is_not_transferred_to_a_member_without_a_replica() {
     let answer = cluster.call(host, |token| Action::Transfer { group: GROUP, token, to });
     assert_eq!(answer, Err(Error::BadLeaderTransferee));
 }
+
+#[test]
+fn a_group_gets_its_preferred_leader_after_a_move_even_if_it_may_quiesce_at_once() {
+    let mut cluster = Cluster::settled(3, 1, |config| {
+        (config.core.quiescence.after_ticks, config.core.healthy_ms) = (0, 100);
+    });
+    let (id, all) = (create(&mut cluster, 1), cluster.ids());
+    let preferred = cluster.member(id).core.root().catalogue.leader_among(GROUP, &all).unwrap();
+    let other = cluster.others(preferred)[0];
+    for (hosts, leader) in [(vec![other], other), (all, preferred)] {
+        let (copies, pins) = (hosts.len() as u64, Members::from_iter(hosts));
+        propose(&mut cluster, id, PlaceCommand::Want { group: GROUP, copies, pins: pins.clone() });
+        cluster.run_until("the end of the move", 30_000, |it| {
+            placement(it, id).homes == pins && !placement(it, id).is_moving()
+        });
+        cluster.wait_until_quiesced();
+        assert_eq!(cluster.leader(GROUP), Some(leader));
+    }
+}

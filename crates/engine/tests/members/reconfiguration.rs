@@ -1,6 +1,7 @@
 //! Changes to the membership, and to the set of members that host a group.
 
 use super::*;
+use quorate_engine::core::effect::Effect;
 use quorate_engine::types::placement::Placement;
 use quorate_engine::types::{Message, Phase};
 use quorate_raft::Status;
@@ -151,6 +152,59 @@ fn a_host_of_a_placed_group_can_be_removed_while_the_others_are_up() {
     let change = MembershipChange::Remove { id: cluster.others(leader)[0] };
     cluster.reconfigure(leader, change).unwrap();
     assert_eq!(status(&cluster, leader).conf.members().len(), 2);
+}
+
+#[test]
+fn an_applied_removal_survives_a_power_failure() {
+    let (mut cluster, stays) = Cluster::led(2, 1, |config| config.core.healthy_ms = 100);
+    cluster.run(1_000);
+    let change = MembershipChange::Remove { id: cluster.others(stays)[0] };
+    cluster.ask(stays, |token| Action::Membership { token, change });
+    cluster.step_until("the removal", |it| it.applier(stays).root().members.len() == 1);
+    cluster.ids().into_iter().for_each(|id| cluster.crash(id));
+    cluster.start(stays);
+    cluster.write(stays, ROOT, "k", "v").unwrap();
+}
+
+#[test]
+fn the_root_leader_is_removed_although_it_never_learns_that_it_has_left_a_group() {
+    let (mut cluster, leaves) = Cluster::led(3, 2, |config| config.core.healthy_ms = 100);
+    cluster.run(1_000);
+    let stays = cluster.leader(GROUP).unwrap();
+    assert_ne!(stays, leaves);
+    cluster.filter = Box::new(move |_, mut effect| {
+        if let Effect::Send { message: NodeMessage::Raft(messages), .. } = &mut effect {
+            messages.retain(|it| (it.group, it.to) != (GROUP, leaves));
+            messages.first()?;
+        }
+        Some(effect)
+    });
+    cluster.reconfigure(stays, MembershipChange::Remove { id: leaves }).unwrap();
+    assert!(!cluster.member(stays).core.root().members.contains_key(&leaves));
+}
+
+/// Both halves of the joint configuration have a quorum. But in groups other than the root group,
+/// the old voter leaves before the new one is promoted.
+#[test]
+fn a_joint_replacement_is_refused_if_the_voters_that_stay_lack_a_quorum() {
+    for (groups, refusal) in [(1, None), (2, Some(Error::Unhealthy))] {
+        let (mut cluster, leader) = Cluster::led(3, groups, |config| config.core.healthy_ms = 100);
+        cluster.run(1_000);
+        let others = cluster.others(leader);
+        let add = MembershipChange::Add { peer_urls: url(4), learner: true, unix_seconds: 1 };
+        let added = cluster.reconfigure(leader, add);
+        let Ok(Answer::Members { member: Some(new), .. }) = added else { panic!("{added:?}") };
+        cluster.join(new.id);
+        cluster.converge(groups);
+        cluster.crash(others[0]);
+        cluster.run(3_000);
+        let changes = vec![
+            MembershipChange::Promote { id: new.id },
+            MembershipChange::Remove { id: others[1] },
+        ];
+        let change = MembershipChange::Joint { changes, auto_leave: true };
+        assert_eq!(cluster.reconfigure(leader, change).err(), refusal);
+    }
 }
 
 #[test]

@@ -125,3 +125,47 @@ fn entries_are_kept_after_a_transfer_of_more_than_ten_minutes() {
     catch_up(&mut cluster);
     assert_eq!(snapshots_fetched(&cluster), 1);
 }
+
+#[test]
+fn a_fetch_ends_when_another_leader_is_known() {
+    let mut cluster = fetching();
+    // An offer from the next leader would replace the fetch.
+    cluster.intercepts =
+        |frame| carries(frame, |it| matches!(it.body, MessageBody::Snapshot { .. }));
+    cluster.crash(cluster.leader(ROOT).unwrap());
+    cluster.step_until("another leader", |it| it.leader(ROOT).is_some());
+    assert!(cluster.member(follower()).core.is_fetching(ROOT));
+    cluster
+        .run_until("the end of the fetch", 500, |it| !it.member(follower()).core.is_fetching(ROOT));
+    catch_up(&mut cluster);
+}
+
+#[test]
+fn a_configuration_change_that_a_snapshot_has_overtaken_is_not_reported_as_refused() {
+    let (mut cluster, leader) = Cluster::led(3, 1, |config| {
+        short_log(config);
+        config.core.healthy_ms = 100;
+    });
+    let status = |it: &Cluster| it.member(follower()).core.status(ROOT).unwrap();
+    cluster.run(1_000);
+    let applied = status(&cluster).applied;
+    cluster.hold_applies(follower());
+    let change = MembershipChange::Add { peer_urls: url(4), learner: true, unix_seconds: 1 };
+    cluster.reconfigure(leader, change).unwrap();
+    cluster.run(200);
+    assert_eq!(cluster.hold_applies(follower())[0].entries[0].kind, EntryKind::ConfChange);
+    cluster.cut(leader, follower());
+    (0..2).for_each(|_| write_and_trim(&mut cluster));
+    cluster.heal();
+    cluster.step_until("the installation", |it| {
+        it.applier(follower()).meta(ROOT).unwrap().applied > applied
+    });
+
+    // The held job runs while the snapshot is not durable, and so unknown to Raft.
+    cluster.plan().sync_us = 200_000;
+    cluster.release_applies(follower());
+    cluster.run(20);
+    assert_eq!((cluster.member(follower()).state.waiting(), snapshots_fetched(&cluster)), (0, 0));
+    assert_eq!(status(&cluster).applied, applied);
+    cluster.run_until("the new configuration", 5_000, |it| status(it).conf.learners.len() == 1);
+}

@@ -63,6 +63,22 @@ fn a_failed_snapshot_fetch_is_retried_after_two_election_timeouts() {
     cluster.run_until("the repair", 3_000, |cluster| status(cluster, id).snapshots_installed == 1);
 }
 
+#[test]
+fn a_damaged_leader_transfers_its_leadership_as_soon_as_a_follower_is_active() {
+    let (mut cluster, _) = started();
+    let id = cluster.leader(ROOT).unwrap();
+    cluster.step_until("a quorum check", |it| {
+        it.member(id).core.status(ROOT).unwrap().progress.iter().all(|peer| !peer.active)
+    });
+    cluster.others(id).into_iter().for_each(|follower| cluster.cut(follower, id));
+    quarantine(&mut cluster, id);
+    cluster.run(200);
+    let raft = cluster.member(id).core.status(ROOT).unwrap();
+    assert!(cluster.leader(ROOT) == Some(id) && raft.transferee.is_none());
+    cluster.heal();
+    cluster.run_until("another leader", 500, |it| it.leader(ROOT).is_some_and(|new| new != id));
+}
+
 /// Returns a cluster of one voter and one learner, and their IDs.
 pub fn voter_and_learner() -> (Cluster, NodeId, NodeId) {
     let mut cluster = Cluster::settled(1, 1, |_| {});
