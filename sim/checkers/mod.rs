@@ -1,12 +1,8 @@
 //! The checkers, which verify invariants during and after a run. `invariants` lists them all.
 
 pub mod auto_compaction;
-pub mod expansion;
 pub mod history;
-pub mod leases;
 pub mod monotonic_reads;
-pub mod quota;
-pub mod salvage;
 pub mod watch;
 
 pub use quorate_model as model;

@@ -1,12 +1,11 @@
 //! A client for administrative requests, which sends each to one member after another until one
 //! answers.
 
-use super::rpc::Channel;
+use super::rpc::{Channel, is};
 use super::select::{First, race};
 use super::world::World;
 use crate::isolation::lock;
 use crate::plan::SECOND;
-use quorate::api::errors;
 use quorate::kv::types::ApiError;
 use quorate_raft::types::prng::Prng;
 use std::sync::{Arc, Mutex};
@@ -87,10 +86,6 @@ impl Client {
     ) -> (T, usize) {
         self.retry(what, &self.world.hosts().collect::<Vec<_>>(), request).await
     }
-}
-
-pub fn is(status: &Status, error: &ApiError) -> bool {
-    status.message() == errors::row(error).1
 }
 
 /// Treats `error` as success. Use it for an error that means an earlier attempt already succeeded.

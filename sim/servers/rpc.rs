@@ -5,13 +5,13 @@
 //! Every message is encoded and decoded as on the wire; only the HTTP/2 framing is missing.
 
 use super::process::SimProcess;
-use super::retry::is;
 use super::select::{First, race};
 use super::world::{Keyspace, World};
 use crate::isolation::lock;
 use bytes::Bytes;
 use http_body::{Body, Frame};
 use quorate::api::connection::server::{ConnectionInfo, RequestHandler as _};
+use quorate::api::errors;
 use quorate::api::proto::etcdserverpb::AuthenticateRequest;
 use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
 use quorate::api::routing::keyspace_selection::KEYSPACE_HEADER;
@@ -251,4 +251,8 @@ impl Body for ResponseBody {
         self.is_finished = true;
         Poll::Ready(frame)
     }
+}
+
+pub fn is(status: &Status, error: &ApiError) -> bool {
+    status.message() == errors::row(error).1
 }

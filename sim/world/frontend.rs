@@ -1,17 +1,16 @@
 //! Stand-ins for the state that the API keeps in a member's process, and reads of its replicas.
 
-use crate::checkers::call::{Answer, Call, CallId, LeaseRow};
+use crate::checkers::call::{Answer, CallId, LeaseRow};
 use crate::checkers::model::UserRows;
 use crate::checkers::monotonic_reads::MonotonicReads;
 use crate::plan::Plan;
-use crate::plan::auth::Credential;
 use crate::plan::watch::WatchPlan;
 use crate::world::Live;
-use crate::world::reads::Reading;
+use crate::world::reads::{Held, Reading};
 use quorate::kv::Events;
 use quorate::kv::auth::AuthState;
 use quorate::kv::mvcc::ReadError;
-use quorate::kv::types::auth::{Caller, TokenChange};
+use quorate::kv::types::auth::TokenChange;
 use quorate::kv::types::command::{AlarmKind, RangeRequest};
 use quorate::kv::types::reply::RangeReply;
 use quorate::kv::types::{ApiError, GroupId, KeyRange, LogIndex, NodeId, StorageError};
@@ -20,25 +19,6 @@ use quorate::member::tokens::Tokens;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::Arc;
-
-/// A call that waits for a read barrier.
-#[derive(Clone, Debug)]
-pub struct Held {
-    pub group: GroupId,
-    pub what: Arc<Call>,
-    pub step: Step,
-}
-
-/// What a call does once it has passed its read barrier.
-#[derive(Clone, Debug)]
-pub enum Step {
-    /// Repeat the call's authentication and permission checks, which may now give a different
-    /// result. For example, the member may only now have applied the entry that created the call's
-    /// token.
-    Authorize(Credential),
-    /// Serve the read on behalf of this caller.
-    Read(Option<Caller>),
-}
 
 pub struct Frontend {
     watch_hubs: BTreeMap<GroupId, WatchRegistry>,

@@ -2,26 +2,30 @@
 
 mod auth;
 mod diverged_replicas;
+mod expansion;
 mod frontend;
+pub mod leases;
+mod quota;
 mod range_damage;
 mod reads;
 mod restored_cluster;
 mod restored_start;
+mod salvage;
 mod sampled_checks;
 mod self_test;
 mod separate_cluster;
 mod watches;
 
 pub mod methods {
-    pub(crate) use crate::checkers::expansion::ExpansionExt as _;
-    pub(crate) use crate::checkers::quota::QuotaExt as _;
-    pub(crate) use crate::checkers::salvage::SalvageExt as _;
     pub(crate) use crate::world::auth::AuthExt as _;
+    pub(crate) use crate::world::expansion::ExpansionExt as _;
     pub(crate) use crate::world::frontend::ReplicaReadsExt as _;
+    pub(crate) use crate::world::quota::QuotaExt as _;
     pub(crate) use crate::world::range_damage::RangeDamageExt as _;
     pub(crate) use crate::world::reads::ReadsExt as _;
     pub(crate) use crate::world::restored_cluster::RestoredClusterExt as _;
     pub(crate) use crate::world::restored_start::RestoredStartExt as _;
+    pub(crate) use crate::world::salvage::SalvageExt as _;
     pub(crate) use crate::world::sampled_checks::SampledChecksExt as _;
     pub(crate) use crate::world::watches::WatchesExt as _;
 }
@@ -30,13 +34,13 @@ use crate::checkers::auto_compaction;
 use crate::checkers::auto_compaction::RevisionTimes;
 use crate::checkers::call::{Answer, Call, CallId, is_refusal};
 use crate::checkers::history::History;
-use crate::checkers::leases::LeaseCheckers;
 use crate::checkers::watch::WatchCounts;
 use crate::describe;
 use crate::plan::auth::Credential;
 use crate::plan::{OpKind, Plan, everything};
 use crate::workload::{Client, ProgramChecker};
 use crate::world::frontend::Frontend;
+use crate::world::leases::LeaseCheckers;
 use crate::world::methods::*;
 use crate::world::sampled_checks::HashKvs;
 use crate::world::watches::{Watchers, Watching};

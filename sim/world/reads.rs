@@ -6,8 +6,8 @@
 
 use super::World;
 use crate::checkers::call::{Answer, Call, CallId};
+use crate::plan::auth::Credential;
 use crate::world::EtcdEvent;
-use crate::world::frontend::{Held, Step};
 use crate::world::methods::*;
 use quorate::kv::mvcc::{DeferredRange, KeyspaceView, RangeRead, ReadError, TxnRead};
 use quorate::kv::types::auth::Caller;
@@ -18,9 +18,29 @@ use quorate_dst::ensure;
 use quorate_dst::kit::raft::Checked;
 use quorate_dst::world::Event;
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 /// Maximum number of keys read in one time slice.
 const STEPS_MAX: u64 = 24;
+
+/// A call that waits for a read barrier.
+#[derive(Clone, Debug)]
+pub struct Held {
+    pub group: GroupId,
+    pub what: Arc<Call>,
+    pub step: Step,
+}
+
+/// What a call does once it has passed its read barrier.
+#[derive(Clone, Debug)]
+pub enum Step {
+    /// Repeat the call's authentication and permission checks, which may now give a different
+    /// result. For example, the member may only now have applied the entry that created the call's
+    /// token.
+    Authorize(Credential),
+    /// Serve the read on behalf of this caller.
+    Read(Option<Caller>),
+}
 
 /// A read in progress on a member.
 pub struct Reading {

@@ -116,7 +116,7 @@ pub struct Watcher {
 impl Watcher {
     pub fn new(plan: &Plan, id: u64) -> Watcher {
         let mut rng = plan.stream(&format!("watcher-{id}"));
-        // Pick the group to watch. In runs with the `GroupMove` fault, add 1 to the ID. This brings
+        // Pick the group to watch. In runs with the `MoveGroup` fault, add 1 to the ID. This brings
         // into range the extra group that the fault creates and moves between members.
         let group = GroupId(1 + rng.below(plan.groups) + u64::from(plan.on(Fault::MoveGroup)));
         let member = rng.below(plan.members as u64) as usize;

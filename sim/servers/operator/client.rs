@@ -1,8 +1,8 @@
 //! The operator's requests.
 
 use super::model::{COUNT, Observed, keys_of};
-use crate::servers::retry::{Client, done_or, is};
-use crate::servers::rpc::Channel;
+use crate::servers::retry::{Client, done_or};
+use crate::servers::rpc::{Channel, is};
 use bytes::Bytes;
 use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;

@@ -4,8 +4,7 @@
 use super::{COUNT, KEYS, Tenant, authenticate, done_or, everything, read, watchers};
 use crate::checkers::invariants::control::control;
 use crate::plan::{MS, SECOND};
-use crate::servers::retry::is;
-use crate::servers::rpc::Channel;
+use crate::servers::rpc::{Channel, is};
 use crate::servers::tasks;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;

@@ -148,10 +148,14 @@ pub const fn is_listed(id: &str) -> bool {
 }
 
 /// The invariants of a user's state machine, which this crate's tests cover.
-mod machine {
+pub(crate) mod machine {
     crate::rules! {
         "nondeterministic-apply": "the same commands give the same replies and states",
         "incomplete-snapshot": "saving and reopening the state changes nothing",
+        "retry-applied-twice": "a command that its client sent again takes effect once",
+        "stale-read": "a read reflects every write that was acknowledged before it began",
+        "not-linearizable": "some order of the calls explains their responses in the user's model",
+        "command-encoding": "a command survives its encoding",
         "invariant": "the user's invariants hold after every command",
         "refused-but-committed": "a command that the engine has refused is never committed",
         "lost-write": "a read barrier covers every acknowledged write",

@@ -133,7 +133,7 @@ impl Fault {
     /// Returns whether the fault exists only in the `servers` tier. `servers::plan` draws these
     /// faults separately.
     pub fn is_servers_only(self) -> bool {
-        self >= Fault::GroupClone
+        (Fault::GroupClone..=Fault::Resize).contains(&self)
     }
 
     /// Returns the name of the random stream that decides whether a seed has this fault. Changing it

@@ -54,7 +54,7 @@ impl Swarm {
         for fault in Fault::LISTED.iter().copied().filter(|fault| !fault.is_servers_only()) {
             let draw = seed.stream(fault.stream()).next_u64();
             if fault == Fault::MoveGroup {
-                // Never choose `GroupMove` at random. Only `Scenario::Moves` enables it.
+                // Never choose `MoveGroup` at random. Only `Scenario::Moves` enables it.
                 faults.insert(fault, false);
             } else if fault.is_act() {
                 ranked.push((draw, fault));

@@ -94,6 +94,7 @@ pub fn main(tiers: &[Tier], rules: &[Rule], self_tests: fn(bool) -> usize) -> Ex
             println!("\nInvariants\n");
             invariants::ALL
                 .iter()
+                .chain(invariants::machine::ALL)
                 .chain(rules)
                 .for_each(|it| println!("{:<24}{}", it.id, it.meaning));
             ExitCode::SUCCESS

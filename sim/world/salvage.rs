@@ -2,7 +2,7 @@
 //! of one disk from before and after the damage, and the results are compared. On the damaged disk
 //! it must never return a wrong value, and must list whatever it leaves out.
 
-use super::invariants::is_corrupted;
+use crate::checkers::invariants::is_corrupted;
 use crate::plan::everything;
 use crate::world::World;
 use bytes::Bytes;

@@ -6,8 +6,8 @@
 //! In the final fault-free phase, all keys are deleted and compacted and the members are
 //! defragmented. The NOSPACE alarms must then clear by themselves, and writes must succeed.
 
-use super::call::Call;
-use super::invariants::is_corrupted;
+use crate::checkers::call::Call;
+use crate::checkers::invariants::is_corrupted;
 use crate::plan::SECOND;
 use crate::world::World;
 use bytes::Bytes;

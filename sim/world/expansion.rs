@@ -1,7 +1,7 @@
 //! Checks what small commands expand to: the memory of their results, and the count from which a
 //! keyspace's uncompressed size follows.
 
-use super::invariants::is_corrupted;
+use crate::checkers::invariants::is_corrupted;
 use crate::workload::FILLED_VALUE_BYTES;
 use crate::world::World;
 use quorate::kv::AppliedBatch;
