@@ -89,12 +89,12 @@ impl Fixtures {
         let ((mut member, disk), group) = (bootstrap(0x1001), GroupId::ROOT);
         let meta = member.state.applier.meta(group).unwrap();
         let (index, term) = (meta.applied.next(), meta.term.next());
-        let hard = HardState { term, vote: member.core.config().node, commit: meta.applied };
+        let hard = HardState { term, vote: member.core.config().node, commit: index };
         let command = Command::LeaseGrant { id: LeaseId(77), ttl_seconds: 600 };
         let data = KvExtension::encode(RequestId { origin: 1, seq: 1 }, &command.into());
         let entries = vec![Entry { index, term, kind: EntryKind::Command, data }];
         member.state.applier.apply(group, &entries).unwrap();
-        let records = vec![Record::HardState { group, hard }, Record::Append { group, entries }];
+        let records = vec![Record::Append { group, entries }, Record::HardState { group, hard }];
         member.log.wal.write(&Batch { records }).unwrap();
         member.log.wal.sync().unwrap();
 
