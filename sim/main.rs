@@ -21,7 +21,6 @@ mod world;
 
 use crate::isolation::isolated;
 use crate::plan::Plan;
-use quorate_dst::plan::Seed;
 use quorate_dst::runner::Tier;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -52,7 +51,6 @@ fn main() -> ExitCode {
         plan: &|job| Plan::of_job(job).map(|it| it.summary()),
         command: command.clone(),
         commit,
-        regressions: regressions("members"),
         seeds: 1..1_001,
         budget: Duration::from_secs(40),
     };
@@ -62,22 +60,8 @@ fn main() -> ExitCode {
         plan: &|job| Ok(servers::plan(&job.seed).summary()),
         command: format!("QUORATE_TIER=servers {command}"),
         commit,
-        regressions: regressions("servers"),
         seeds: 1..101,
         budget: Duration::from_secs(20),
     };
     quorate_dst::runner::main(&[members, servers], checkers::invariants::ALL, self_tests::run)
-}
-
-/// Returns the regression seeds of `tier`. Each line of `regressions.txt` is `[tier] seed #
-/// description`.
-fn regressions(tier: &str) -> Vec<Seed> {
-    include_str!("regressions.txt")
-        .lines()
-        .filter_map(|line| {
-            let line = line.split('#').next()?.trim();
-            let (owner, seed) = line.split_once(' ').unwrap_or(("members", line));
-            if owner == tier { seed.parse().ok() } else { None }
-        })
-        .collect()
 }

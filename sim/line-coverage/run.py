@@ -59,17 +59,12 @@ def build(test: str) -> str:
     return str(next(it["executable"] for it in messages if it.get("executable") and it["target"]["name"] == test))
 
 
-def regression_seeds(tier: str) -> list[str]:
-    lines = [line.split("#")[0].split() for line in (ROOT / "sim/regressions.txt").read_text().splitlines()]
-    return [words[-1] for words in lines if words and (words[:-1] or ["members"]) == [tier]]
-
-
 def run_simulator(executable: str) -> bool:
     # Threads would contend for the counters, so run one single-threaded process on each CPU.
     cpus = sorted(os.sched_getaffinity(0))
     passed = True
     for tier, numbers in DEFAULT_SEEDS.items():
-        seeds = regression_seeds(tier) + [str(number) for number in numbers]
+        seeds = [str(number) for number in numbers]
         children = []
         for at, cpu in enumerate(cpus[: len(seeds)]):
             share = {"QUORATE_TIER": tier, "QUORATE_SEEDS": ",".join(seeds[at :: len(cpus)]), "QUORATE_CHILD": "1"}

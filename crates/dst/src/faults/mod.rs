@@ -137,7 +137,7 @@ impl Fault {
     }
 
     /// Returns the name of the random stream that decides whether a seed has this fault. Changing it
-    /// would change what the recorded seeds of regressions and mutants do.
+    /// would change what the recorded seeds of mutants do.
     pub fn stream(self) -> &'static str {
         match self {
             Fault::Clog => "swizzle",

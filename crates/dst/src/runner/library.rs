@@ -24,7 +24,6 @@ fn with_tier<M: Machine, T>(spec: &Spec<M>, run: impl FnOnce(&[Tier]) -> T) -> T
         plan: &|job| plan(job).map(|it| it.summary()),
         command: format!("cargo test {}", test.unwrap_or_default()),
         commit: "",
-        regressions: Vec::new(),
         seeds: spec.seeds.clone(),
         budget: Duration::MAX,
     }])

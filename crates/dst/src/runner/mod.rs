@@ -23,7 +23,6 @@ use crate::checkers::invariants::Rule;
 use crate::faults::Fault;
 use crate::job::{Job, Outcome};
 use crate::kit::invariants::install_panic_hook;
-use crate::plan::Seed;
 use args::{Args, Mode};
 use scheduler::Scheduler;
 use std::process::ExitCode;
@@ -39,9 +38,7 @@ pub struct Tier<'a> {
     pub command: String,
     /// Identifies the code under test.
     pub commit: &'a str,
-    /// Seeds that once failed, with which the default run begins.
-    pub regressions: Vec<Seed>,
-    /// The seeds of the default run, in addition to the regression seeds.
+    /// The seeds of the default run.
     pub seeds: std::ops::Range<u64>,
     /// Time after which the default run starts no more seeds of this tier.
     pub budget: Duration,

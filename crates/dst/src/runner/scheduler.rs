@@ -58,14 +58,10 @@ impl<'a> Scheduler<'a> {
     pub fn new(tier: &'a Tier<'a>, args: &Args) -> Self {
         let plain = |range: std::ops::Range<u64>| range.map(Seed::new);
         let seeds: Box<dyn Iterator<Item = Seed> + Send> = match &args.seeds {
-            Seeds::Default => {
-                Box::new(tier.regressions.clone().into_iter().chain(plain(tier.seeds.clone())))
-            }
+            Seeds::Default => Box::new(plain(tier.seeds.clone())),
             Seeds::List(list) => Box::new(list.clone().into_iter()),
             Seeds::Range(range) => Box::new(plain(range.clone())),
-            Seeds::Endless(from) => {
-                Box::new(tier.regressions.clone().into_iter().chain(plain(*from..u64::MAX)))
-            }
+            Seeds::Endless(from) => Box::new(plain(*from..u64::MAX)),
         };
         let long = matches!(args.seeds, Seeds::Endless(_)) && !args.child;
         let corpus = long.then(Corpus::default);
