@@ -211,13 +211,13 @@ impl FinalChecks {
         let mut until = world.recorder.now_us() + self.bound_us();
         while !world.recorder.is_broken() {
             if world.with(host, |machine| machine.condition == Condition::Lost) {
-                world.recorder.fired(Fault::Remedy);
+                world.recorder.fired(Fault::ReplaceLost);
                 let replace = async {
                     membership::replace(world, host, 0).await;
                     Ok(())
                 };
                 self.await_task("the replacement of a damaged member", replace).await?;
-                world.recorder.mattered(Fault::Remedy);
+                world.recorder.mattered(Fault::ReplaceLost);
                 until = world.recorder.now_us() + self.bound_us();
             }
             if let Some(revision) = self.read(keyspace, host, range.clone()).await {

@@ -113,7 +113,7 @@ rules! {
     "removed-accepted": "a member that has applied a peer's removal refuses that peer's handshakes",
     "handshake-refused": "handshakes between valid members of the same cluster succeed",
     "foreign-heard": "members of different clusters refuse each other, on both sides of the connection",
-    "foreign-lab": "the single-member cluster that simulates a foreign peer starts and accepts writes",
+    "foreign-start": "the single-member cluster that simulates a foreign peer starts and accepts writes",
     "liar-heard": "a member rejects a peer that cannot prove its identity or that claims an impossible term",
     "older-copy": "a member that is started on an older copy of its disk stops",
     "cluster-id-untold": "the error for a cluster ID mismatch names both cluster IDs",

@@ -79,7 +79,7 @@ pub enum Act {
     SpaceBack { member: usize },
     /// Prepares to corrupt the disk of `member`. Takes a copy of the disk, from which stale pages
     /// can later be taken, and schedules `Act::Damage` for `wait_us` later.
-    LookAtDisk { member: usize, fault: Fault, draw: u64, wait_us: u64 },
+    PrepareDamage { member: usize, fault: Fault, draw: u64, wait_us: u64 },
     Damage { member: usize, fault: Fault, draw: u64 },
     Heal,
         PowerLoss { down_us: u64 },
@@ -113,7 +113,7 @@ pub enum Act {
     JointLoss { draw: u64, tries: u64, down_us: u64 },
     /// Repairs the cluster as an operator would: removes a member whose disk is permanently lost,
     /// and adds a new member in its place.
-    Remedy { draw: u64, tries: u64 },
+    ReplaceLost { draw: u64, tries: u64 },
     /// Crashes one member. `Act::Waves` schedules this for each member in turn.
     Wave { member: usize, down_us: u64 },
     /// Changes the cluster's members or its groups, for example by adding one

@@ -96,17 +96,17 @@ crate::faults! {
     AskedTwice "asked-twice": "the same membership change is requested from two members",
     LostInChange "leader-lost-in-change": "a leader is lost just after it has appended a configuration change",
     JointLoss "quorum-loss-in-joint": "one half of a joint configuration loses its quorum while the other keeps it; no call that needs a quorum may be answered",
-    Remedy "lost-member-replaced": "a member that has lost its disk is removed, and a new member is added in its place",
+    ReplaceLost "lost-member-replaced": "a member that has lost its disk is removed, and a new member is added in its place",
     MoveUrl "move-url": "a member's peer URLs are changed",
     RemovedReturns "removed-returns": "a removed member is restarted; its peers must refuse it, and it must stop",
     RollingRestart "rolling-restart": "the members are stopped gracefully and restarted, one at a time",
     Upgrade "upgrade": "the cluster starts on the previous release; members are upgraded and rolled back, and the upgrade is finalized",
     UnknownTree "unknown-tree": "a member's store, or a snapshot that it installs, has a tree that only a newer release knows",
-    CreateGroup "create-group": "a keyspace is created while clients use the other keyspaces",
-    GroupDestroy "group-destroy": "a keyspace is deleted while clients use it, or while its Raft snapshot is being transferred",
+    CreateGroup "create-group": "a group is created while clients use the other groups",
+    GroupDestroy "group-destroy": "a group is deleted while clients use it, or while its Raft snapshot is being transferred",
     #[doc(hidden)] GroupHistory "group-history": "a keyspace's history retention is set to differ from that of the other keyspaces",
-    GroupSuspend "group-suspend": "a keyspace is suspended for a while; it must reject its clients, and none of its leases may expire",
-    MoveGroup "move-group": "keyspaces with replicas on only some members are pinned, drained, rebalanced, and moved off unreachable members",
+    GroupSuspend "group-suspend": "a group is suspended for a while; it must reject its clients, and none of its leases may expire",
+    MoveGroup "move-group": "groups with replicas on only some members are pinned, drained, rebalanced, and moved off unreachable members",
     // Code paths.
     Buggify "buggify": "a random quarter of the product's BUGGIFY points use a small limit or take a rare branch",
     // Only in the `servers` tier.
@@ -161,7 +161,7 @@ impl Fault {
                 | Fault::Replace
                 | Fault::JointChange
                 | Fault::JointLoss
-                | Fault::Remedy
+                | Fault::ReplaceLost
         )
     }
 

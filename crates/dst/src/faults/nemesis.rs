@@ -114,7 +114,7 @@ impl Nemesis {
             | Fault::ZeroedPage
             | Fault::StalePage
             | Fault::ScatteredDamage
-            | Fault::Misdirected) => Act::LookAtDisk { member, fault, draw: c, wait_us: time },
+            | Fault::Misdirected) => Act::PrepareDamage { member, fault, draw: c, wait_us: time },
             Fault::TickStarvation => Act::StarveTicks { member, for_us: time },
             Fault::LeaderStall => Act::LeaderStall { for_us: log_uniform(c, SECOND, 60 * SECOND) },
             Fault::Crash => Act::Crash { member, down_us: time },
@@ -140,7 +140,7 @@ impl Nemesis {
             Fault::Restored => Act::Restored { survivor: member, draw: c },
             Fault::Waves => Act::Waves { first: member, down_us: time },
             Fault::JointLoss => Act::JointLoss { draw: c, tries: 12, down_us: time * 2 },
-            Fault::Remedy => Act::Remedy { draw: c, tries: 12 },
+            Fault::ReplaceLost => Act::ReplaceLost { draw: c, tries: 12 },
             about @ (Fault::AddMember
             | Fault::AddLearner
             | Fault::Promote

@@ -44,7 +44,7 @@ const MEMBERS: &[Fault] = &[
     Fault::JointChange,
     Fault::JointChange,
     Fault::JointLoss,
-    Fault::Remedy,
+    Fault::ReplaceLost,
 ];
 /// Faults that may interrupt a membership change.
 const DURING_MEMBER_CHANGES: &[Fault] = &[
@@ -185,9 +185,9 @@ impl Scenario {
             Scenario::Members => {
                 let mut chosen = take(&mut rng, MEMBERS, (1, 2));
                 chosen.extend(take(&mut rng, DURING_MEMBER_CHANGES, (1, 4)));
-                // `Fault::Remedy` replaces a member that has lost its disk, so usually enable wiped
+                // `Fault::ReplaceLost` replaces a member that has lost its disk, so usually enable wiped
                 // disks too.
-                if chosen.contains(&Fault::Remedy) && rng.chance(2, 3) {
+                if chosen.contains(&Fault::ReplaceLost) && rng.chance(2, 3) {
                     chosen.push(Fault::Wipe);
                 }
                 faults.insert(Fault::AskedTwice, rng.chance(1, 2));
@@ -219,9 +219,9 @@ impl Scenario {
                     false => chosen.extend(take(&mut rng, ON_ONE_MEMBER, (2, 3))),
                 }
                 chosen.extend([Fault::IdleDamage, Fault::RangeDamage]);
-                // Sometimes enable `Fault::Remedy`, which replaces a member whose damaged files
+                // Sometimes enable `Fault::ReplaceLost`, which replaces a member whose damaged files
                 // keep it from starting.
-                chosen.extend(take(&mut rng, &[Fault::Remedy], (1, 6)));
+                chosen.extend(take(&mut rng, &[Fault::ReplaceLost], (1, 6)));
                 chosen
             }
             Scenario::Timers => {

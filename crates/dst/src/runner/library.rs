@@ -2,6 +2,7 @@
 
 use super::args::{Args, Mode};
 use super::{failure, shrink};
+use crate::faults::Fault;
 use crate::job::{Job, Outcome};
 use crate::kit::raft::Violation;
 use crate::machine::plan::Plan;
@@ -50,7 +51,12 @@ fn run<M: Machine>(spec: &Spec<M>, args: &Args) -> Result<Summary, (Seed, Box<Fa
         }
         totals.add(&job, &outcome, None, false);
     }
-    totals.faults.0.retain(|fault, _| spec.shape.faults.contains(fault));
+    // The power failures at the end of a run are part of its checks, whichever faults are allowed.
+    let final_faults = [Fault::Crash, Fault::CrashRare, Fault::LostWrites, Fault::TornWrites];
+    totals
+        .faults
+        .0
+        .retain(|fault, _| spec.shape.faults.contains(fault) || !final_faults.contains(fault));
     Ok(Summary::of(totals))
 }
 

@@ -351,7 +351,7 @@ fn check_clusters_refuse_each_other<A: SelfTested>() {
         later(world, SECOND)
     };
     with_corrupted_observation::<A>("foreign-heard", foreign);
-    with_corrupted_observation::<A>("foreign-lab", foreign);
+    with_corrupted_observation::<A>("foreign-start", foreign);
     with_corrupted_observation::<A>("liar-heard", |world| {
         world.continue_act(Act::OldId { member: 0 })
     });

@@ -59,7 +59,7 @@ impl<A: Application> World<A> {
         let disk = MemDisk::new(draws.next_u64());
         let incarnation = Incarnation(draws.next_u64() | 1);
 
-        if is_corrupted("foreign-lab") {
+        if is_corrupted("foreign-start") {
             disk.set_crash_after(1);
         }
         let started =
@@ -70,7 +70,7 @@ impl<A: Application> World<A> {
             Ok(Some(live)) => live,
             failed => {
                 return broken!(
-                    "foreign-lab",
+                    "foreign-start",
                     format!("a foreign cluster did not start: {:?}", failed.err())
                 );
             }

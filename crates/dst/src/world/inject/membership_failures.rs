@@ -141,18 +141,18 @@ impl<A: Application> World<A> {
                 Some(id) => {
                     let change = MembershipChange::Remove { id };
                     self.request_single_change(
-                        Fault::Remedy,
+                        Fault::ReplaceLost,
                         draw,
                         change,
                         ConfChangeKind::Remove,
                         id,
                     );
                 }
-                None if fewer => self.add_newcomer(Fault::Remedy, draw),
+                None if fewer => self.add_newcomer(Fault::ReplaceLost, draw),
                 None => return,
             }
         }
-        let act = Act::Remedy { draw: draw.rotate_left(9), tries: tries - 1 };
+        let act = Act::ReplaceLost { draw: draw.rotate_left(9), tries: tries - 1 };
         self.after(self.plan.election_us() * 2, Event::Act { act });
     }
 }

@@ -218,7 +218,7 @@ impl<A: Application> World<A> {
             Act::IoError { member, draw, down_us } => self.io_error(member, draw, down_us),
             Act::NoSpace { member, slack, for_us } => self.fill_disk(member, slack, for_us),
             Act::SpaceBack { member } => self.empty_disk(member),
-            Act::LookAtDisk { member, fault, draw, wait_us } => {
+            Act::PrepareDamage { member, fault, draw, wait_us } => {
                 self.schedule_damage(member, fault, draw, wait_us);
             }
             Act::Damage { fault: Fault::ScatteredDamage, draw, .. } => {
@@ -274,7 +274,7 @@ impl<A: Application> World<A> {
             Act::JointLoss { draw, tries, down_us } => {
                 self.quorum_loss_in_joint(draw, tries, down_us)
             }
-            Act::Remedy { draw, tries } => self.replace_lost(draw, tries),
+            Act::ReplaceLost { draw, tries } => self.replace_lost(draw, tries),
             Act::Wave { member, down_us } => self.wave(member, down_us),
         }
         Ok(())
