@@ -17,7 +17,6 @@ use quorate::kv::types::{ApiError, GroupId, KeyRange, LogIndex, NodeId, StorageE
 use quorate::member::WatchRegistry;
 use quorate::member::tokens::Tokens;
 use std::collections::BTreeMap;
-use std::fmt::Debug;
 use std::sync::Arc;
 
 pub struct Frontend {
