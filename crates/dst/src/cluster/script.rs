@@ -1,10 +1,10 @@
 //! The hooks through which a `Cluster` configures and observes its members.
 
 use crate::kit::raft::{Checked, Violation};
+use crate::kit::trace::{CallRequest, CallResult};
 use crate::plan::MS;
-use crate::world::Application;
-use crate::world::World;
 use crate::world::client::{CallId, ClientState};
+use crate::world::{Application, Probe, World};
 use quorate_engine::StateMachine;
 use quorate_engine::boot::BootConfig;
 use quorate_engine::core::action::{RequestResult, StopReason, Token};
@@ -83,6 +83,27 @@ impl<M: StateMachine> Application for Script<M> {
     type Call = Infallible;
     type Answer = Infallible;
     type Event = Infallible;
+
+    fn next_call(
+        _: &mut World<Self>,
+        _: usize,
+        _: &[GroupId],
+        _: Option<GroupId>,
+    ) -> (GroupId, Infallible) {
+        unreachable!("a script has no clients")
+    }
+    fn probe(_: &mut World<Self>, _: GroupId, _: Probe) -> Infallible {
+        unreachable!("a script runs no final checks")
+    }
+    fn failure(_: quorate_engine::Error) -> Infallible {
+        unreachable!("a script has no calls")
+    }
+    fn describe_call(call: &Infallible) -> CallRequest {
+        match *call {}
+    }
+    fn describe_answer(answer: &Infallible) -> CallResult {
+        match *answer {}
+    }
 
     fn configure(&self, _: usize, config: &mut BootConfig<M>) {
         match self.nodes.get(&config.core.node) {

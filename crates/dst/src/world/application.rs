@@ -94,7 +94,7 @@ pub trait Application: Sized {
     /// Whether each command changes only a few pages, so that the limits on memory must hold.
     const HAS_SMALL_WRITES: bool = false;
 
-    // Clients. An application without clients needs none of these hooks.
+    // Clients.
 
     /// Returns how long the client waits before its next call.
     fn pause_us(world: &mut World<Self>, c: usize, now_us: u64) -> u64 {
@@ -106,21 +106,11 @@ pub trait Application: Sized {
         c: usize,
         groups: &[GroupId],
         replayed: Option<GroupId>,
-    ) -> (GroupId, Self::Call) {
-        unimplemented!("the application has clients")
-    }
-    fn probe(world: &mut World<Self>, group: GroupId, probe: Probe) -> Self::Call {
-        unimplemented!("the application has clients")
-    }
-    fn failure(error: Error) -> Self::Answer {
-        unimplemented!("the application has clients")
-    }
-    fn describe_call(call: &Self::Call) -> CallRequest {
-        unimplemented!("the application has clients")
-    }
-    fn describe_answer(answer: &Self::Answer) -> CallResult {
-        unimplemented!("the application has clients")
-    }
+    ) -> (GroupId, Self::Call);
+    fn probe(world: &mut World<Self>, group: GroupId, probe: Probe) -> Self::Call;
+    fn failure(error: Error) -> Self::Answer;
+    fn describe_call(call: &Self::Call) -> CallRequest;
+    fn describe_answer(answer: &Self::Answer) -> CallResult;
     fn kind(call: &Self::Call) -> CallKind {
         CallKind::Write
     }
