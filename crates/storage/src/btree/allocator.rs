@@ -119,6 +119,8 @@ pub(super) struct Allocator {
     dirty: BTreeSet<usize>,
     /// Whether `used` may include leaked pages: pages that nothing references (see `reclaim`).
     pub has_leaks: bool,
+    /// The lowest page that `discard` has freed since the search for free pages last went back.
+    first_discarded: u64,
 }
 
 /// The encoded free-space map of one checkpoint.
@@ -150,6 +152,7 @@ impl Allocator {
             index: None,
             dirty: BTreeSet::new(),
             has_leaks: false,
+            first_discarded: u64::MAX,
         }
     }
 
@@ -227,7 +230,18 @@ impl Allocator {
     /// Restarts the search for free pages at the beginning of the file. Preferring low pages lets
     /// the end of the file become free, so that it can be truncated.
     pub fn rewind(&mut self) {
-        self.next = META_PAGES;
+        (self.next, self.first_discarded) = (META_PAGES, u64::MAX);
+    }
+
+    /// Moves the search for free pages back to those that `discard` has freed. Returns its previous
+    /// position, for `resume_at`.
+    pub fn rewind_to_discarded(&mut self) -> u64 {
+        let first = std::mem::replace(&mut self.first_discarded, u64::MAX).min(self.next);
+        std::mem::replace(&mut self.next, first)
+    }
+
+    pub fn resume_at(&mut self, page: u64) {
+        self.next = page;
     }
 
     /// Starts shrinking the file to `page` pages, or stops with `None`. While data beyond `page` is
@@ -398,6 +412,7 @@ impl Allocator {
         for page in page..page + u64::from(pages) {
             if self.loose.get(page) {
                 self.free_now(page, 1);
+                self.first_discarded = self.first_discarded.min(page);
             }
         }
     }

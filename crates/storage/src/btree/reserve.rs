@@ -121,11 +121,17 @@ impl Store {
         extents.extend((0..small_bytes / PAGE_BYTES + LOADER_NODES).map(|_| NODE_PAGES));
         let mut reserved = self.0.reserved();
         let before = std::mem::replace(&mut reserved.load, extents);
+        // Reuse the pages of aborted loads, because an idle member takes no checkpoint that would. A
+        // running checkpoint, however, must allocate where its forecast said.
+        let position = reserved.checkpoint.is_empty().then(|| self.0.space().rewind_to_discarded());
         let missing = self.extend_for(&reserved)?;
         if missing > 0 {
             // The new reservation failed. Restore the previous one, since other loaders may still
             // need it to finish.
             reserved.load = before;
+            if let Some(page) = position {
+                self.0.space().resume_at(page);
+            }
         }
         Ok(missing)
     }

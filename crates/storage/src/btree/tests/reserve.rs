@@ -79,3 +79,16 @@ fn a_load_of_keys_with_a_long_common_prefix_fits_in_its_reservation() {
         load_on_full_disk(key_bytes, 10);
     }
 }
+
+#[test]
+fn aborted_loads_reuse_their_pages_without_a_checkpoint() {
+    let disk = MemDisk::new(1);
+    let store = create(&disk, Shape::DEFAULT);
+    let sizes = [(); 20].map(|()| {
+        assert_eq!(store.reserve_load((0..100).map(|_| (1, 3000))).unwrap(), 0);
+        let mut loader = store.bulk_loader(GROUP, KIND);
+        (0..100).for_each(|n| loader.push(&[n], &[7; 3000], true).unwrap());
+        disk.used_bytes()
+    });
+    assert_eq!(sizes, [sizes[0]; 20]);
+}
