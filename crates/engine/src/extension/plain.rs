@@ -40,7 +40,12 @@ where
     }
 
     fn growth(command: &M::Command) -> u64 {
-        u64::from(!M::frees_space(command))
+        if M::frees_space(command) {
+            return 0;
+        }
+        let bytes =
+            postcard::serialize_with_flavor(command, postcard::ser_flavors::Size::default());
+        bytes.unwrap_or(0).max(1) as u64
     }
 }
 

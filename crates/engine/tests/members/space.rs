@@ -66,3 +66,11 @@ fn a_long_apply_job_is_split_to_bound_memory() {
     assert_eq!(applied(&other), last);
     assert_eq!(other.applier(id).state_hash(ROOT), cluster.applier(id).state_hash(ROOT));
 }
+
+#[test]
+fn pending_commands_count_against_the_quota() {
+    let mut cluster = Cluster::settled(1, 1, |config| config.core.quota_bytes = 1_000_000);
+    let (id, value) = (cluster.ids()[0], "x".repeat(100_000));
+    let tokens: Vec<_> = (0..30).map(|n| cluster.put(id, ROOT, &format!("k{n}"), &value)).collect();
+    assert_eq!(tokens.into_iter().filter(|token| cluster.wait(*token).is_ok()).count(), 9);
+}
