@@ -18,6 +18,9 @@ const SWITCH_DIRECTORY: &str = "crates/raft/src";
 const SWITCH_DECLARATION: &str =
     "extern crate self as quorate_raft;\n#[allow(missing_docs)]\npub mod mutant;\n";
 
+/// The test targets that are tried, besides the libraries' unit tests.
+const TARGETS: [&str; 7] = ["sim", "server", "engine", "node", "members", "etcd_members", "dst"];
+
 /// The simulator, or an executable with tests.
 pub struct Program {
     pub path: PathBuf,
@@ -92,9 +95,16 @@ fn compile(root: &Path, work: &Path, mutants: &[Mutant]) -> Result<Compiled, Str
 
 fn cargo(work: &Path, places: &Places) -> Result<Compiled, String> {
     let out = Command::new(env!("CARGO"))
-        .args(["test", "--features", "sim", "--lib", "--test", "sim", "--test", "node"])
-        .args(["--test", "members", "--test", "etcd_members"])
-        .args(["--test", "dst", "--no-run", "--message-format", "json", "--target-dir"])
+        .args([
+            "test",
+            "--features",
+            "sim",
+            "--tests",
+            "--no-run",
+            "--message-format",
+            "json",
+            "--target-dir",
+        ])
         .arg(work.join("target"))
         .env_remove("RUSTFLAGS")
         .current_dir(work.join("tree"))
@@ -114,6 +124,10 @@ fn cargo(work: &Path, places: &Places) -> Result<Compiled, String> {
 
 fn program(message: &Value) -> Option<Program> {
     message["profile"]["test"].as_bool().filter(|is_test| *is_test)?;
+    let target = &message["target"];
+    if target["kind"][0] != "lib" && !TARGETS.contains(&target["name"].as_str()?) {
+        return None;
+    }
     Some(Program {
         path: message["executable"].as_str()?.into(),
         directory: Path::new(message["manifest_path"].as_str()?).parent()?.into(),
