@@ -13,7 +13,10 @@ fn key(n: usize) -> String {
 /// Starts one member for each of `places`, without the inner page of that number in the lowest level
 /// of its key index, and without one leaf below it. Also returns a key below each page.
 fn damaged(places: &[usize]) -> (Cluster, Vec<String>) {
-    let mut cluster = Cluster::settled(places.len(), 1, |it| it.chunk_bytes = 10_000);
+    let mut cluster = Cluster::settled(places.len(), 1, |it| {
+        it.chunk_bytes = 10_000;
+        (it.core.trim.keep_entries, it.core.trim.step_entries) = (2, 1);
+    });
     cluster.run(1_000);
     let (ids, mut keys) = (cluster.ids(), Vec::new());
     cluster.write_many(ids[0], ROOT, KEYS, key, "value");
@@ -88,4 +91,21 @@ fn replicas_keep_serving_if_a_range_has_no_good_copy() {
     assert_eq!(repaired(&cluster), 0);
     let attempts = cluster.intercepted.len() / 2;
     assert!((2..=10).contains(&attempts), "{attempts}");
+}
+
+#[test]
+fn damaged_replicas_keep_the_log_for_a_peer_that_has_the_only_good_copy() {
+    let (mut cluster, _) = damaged(&[0, 1, 1]);
+    let ids = cluster.ids();
+    cluster.run(500);
+    assert_eq!(repaired(&cluster), 0);
+    cluster.crash(ids[0]);
+    cluster.settle_at(ids[1], 1);
+    for _ in 0..20 {
+        cluster.write(ids[1], ROOT, "new", "value").unwrap();
+        cluster.run(500);
+    }
+    cluster.start(ids[0]);
+    cluster.tell(ids[0], Action::Repair(RepairAction::StartScrub(1)));
+    assert_is_repaired_under_writes(cluster);
 }

@@ -28,6 +28,7 @@ struct GroupDamage {
     pages: BTreeMap<u64, Page>,
     quarantine: Option<Quarantine>,
     remind_at_ms: Option<u64>,
+    since_ms: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -61,6 +62,11 @@ impl StoreRepair {
 
     pub fn is_damaged(&self, group: GroupId) -> bool {
         self.0.contains_key(&group)
+    }
+
+    /// Returns when the group's damage was found, or `None` if it has none.
+    pub fn damaged_since_ms(&self, group: GroupId) -> Option<u64> {
+        self.0.get(&group)?.since_ms
     }
 
     /// Returns when the group was quarantined, that is, stopped applying entries because of a
@@ -147,6 +153,7 @@ impl<M: StateMachine> Core<M> {
         if damage.pages.is_empty() && damage.quarantine.is_none() {
             return self.repair.store.forget(group);
         }
+        damage.since_ms.get_or_insert(now);
         let is_due = |page: &&mut Page| !page.is_writing && now >= page.ask_at_ms;
         let is_open = |page: &Page| page.leaf.is_some() && page.refused_by.len() < peers.len();
         // Ask last for the B-tree leaves that every peer has already failed to rebuild, so that

@@ -2,6 +2,7 @@
 
 use super::Core;
 use crate::StateMachine;
+use crate::apply::snapshots::PIN_AGE_MS;
 use crate::types::{GroupId, LogIndex};
 use std::collections::BTreeMap;
 /// Non-root groups whose Raft logs were not fully trimmed, because entries were kept for slow
@@ -29,13 +30,27 @@ impl<M: StateMachine> Core<M> {
             // snapshot instead.
             let is_short = !self.has_spare_disk();
             let keeps_nothing = is_short || self.is_quiesced_everywhere(group);
-            self.host.trim(group, index, keeps_nothing);
-            if keeps_nothing && self.groups[&group].sending.is_empty() {
+            let keeps_all = !is_short && self.keeps_log_for_repair(group);
+            if !keeps_all {
+                self.host.trim(group, index, keeps_nothing);
+            }
+            if keeps_nothing && !keeps_all && self.groups[&group].sending.is_empty() {
                 self.untrimmed.0.remove(&group);
             } else if group != GroupId::ROOT {
                 self.untrimmed.0.insert(group, held);
             }
         }
+    }
+
+    /// Returns whether the log must stay because this replica is too damaged to send a snapshot.
+    ///
+    /// A peer accepts no entries while it repairs itself. If it could not catch up from the log
+    /// afterwards, the only good copy would stay too old to repair the others. No repair takes
+    /// longer than a snapshot stays pinned, which bounds the log if the damage cannot be repaired.
+    fn keeps_log_for_repair(&self, group: GroupId) -> bool {
+        let since_ms = self.repair.store.damaged_since_ms(group);
+        since_ms.is_some_and(|since_ms| self.now_ms < since_ms + PIN_AGE_MS)
+            && !self.other_replicas(group).is_empty()
     }
 
     /// Lowers the trim index `held` to keep the entries that recipients of a snapshot still need,
