@@ -341,10 +341,14 @@ async fn run_stream(
     let why = biased_select! {
         why = read_pongs(ctx, peer, kind, addr, &mut stream.reader) => why,
         why = write_messages(ctx, peer, kind, framing, &mut *stream.writer) => why,
-        () = stream_queue.changed.notified() => StreamError::Ended("the peer's address has changed"),
+        () = stream_queue.changed.notified() => {
+            StreamError::Ended("the peer's address has changed, or its message stream has ended")
+        },
     };
     if kind == StreamKind::Messages {
         peer.up.store(false, Relaxed);
+        // The bulk stream is probably dead too, but would take much longer to notice.
+        peer.bulk.changed.notify_waiters();
         (ctx.sink)(PeerEvent::Down { peer: peer.id });
     }
     why

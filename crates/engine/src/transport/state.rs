@@ -51,7 +51,7 @@ impl Context {
 #[derive(Debug)]
 pub(super) struct StreamQueue {
     pub outbox: Outbox,
-    /// Notified when the peer's addresses change, to end the current stream or dial attempt.
+    /// Notified to end the current stream or dial attempt, as when the peer's addresses change.
     pub changed: Notify,
     /// Notified when the peer is known to be alive, to cut the backoff short.
     pub dial_now: Notify,

@@ -1,4 +1,4 @@
-//! Tests of the writing half of an outbound stream, with a manual clock.
+//! Tests of outbound streams, with a manual clock.
 
 use super::*;
 use crate::io::{BoxFuture, BoxFutureRef, Clock, Io, tokio_backend};
@@ -64,10 +64,8 @@ fn context(clock: ManualClock) -> Context {
     }
 }
 
-#[tokio::test]
-async fn the_memory_of_a_burst_is_released_at_the_next_ping() {
-    let (clock, writes) = (ManualClock::default(), Writes::default());
-    let peer = Peer {
+fn peer() -> Peer {
+    Peer {
         id: NodeId(2),
         addrs: Mutex::default(),
         messages: StreamQueue::new(1 << 20),
@@ -76,7 +74,28 @@ async fn the_memory_of_a_burst_is_released_at_the_next_ping() {
         up: true.into(),
         is_undialable: false.into(),
         tasks: Mutex::default(),
-    };
+    }
+}
+
+#[tokio::test]
+async fn a_silent_bulk_stream_ends_with_the_message_stream() {
+    let clock = ManualClock::default();
+    let (ctx, peer) = (context(clock.clone()), peer());
+    let silent = ctx.io.net.listen("127.0.0.1:0".into()).await.unwrap();
+    let (addr, mut streams) = (silent.local_addr(), Vec::new());
+    for kind in [StreamKind::Messages, StreamKind::Bulk] {
+        let stream = open(&ctx, &peer, &addr).await.unwrap();
+        streams.push(Box::pin(run_stream(&ctx, &peer, kind, &addr, Framing::Guarded, stream)));
+    }
+    assert!(streams.iter_mut().all(|it| it.now_or_never().is_none()));
+    *lock(&clock.0) = Mono(0) + silence_max(StreamKind::Messages);
+    assert!(streams.iter_mut().all(|it| it.now_or_never().is_some()));
+}
+
+#[tokio::test]
+async fn the_memory_of_a_burst_is_released_at_the_next_ping() {
+    let (clock, writes) = (ManualClock::default(), Writes::default());
+    let peer = peer();
     peer.messages.outbox.open();
     let (ctx, mut writer) = (context(clock.clone()), writes.clone());
     let mut writing =
