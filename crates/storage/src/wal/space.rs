@@ -13,14 +13,18 @@ use crate::types::StorageError;
 
 /// With less free space than this many segments, each write checks its own blocks for sharing.
 const TIGHT_SEGMENTS: u64 = 2;
+/// With less free space than this, each write measures the free space.
+const AMPLE_BYTES: u64 = 4 << 30;
 
 /// What the last `Wal::check_files` found.
 #[derive(Debug, Default)]
 pub(super) struct Hazards {
     /// Whether a segment was deleted, and the disk has no space to restore it.
     has_deleted_segment: bool,
-    /// Whether the disk may be too full to overwrite shared blocks.
-    is_tight: bool,
+    /// Whether the current segment has shared blocks that the disk has no space to copy.
+    has_shared_blocks: bool,
+    /// Whether a checkpoint could fill the disk before the next check.
+    may_fill: bool,
 }
 
 /// The disk space that is available to the WAL.
@@ -93,7 +97,16 @@ impl Wal {
 
     /// Returns whether `bytes` can be written at each end of the current segment's unused part.
     pub(super) fn can_overwrite(&self, bytes: u64) -> bool {
-        !self.hazards.is_tight || self.unshare_ends(bytes)
+        let is_tight = self.hazards.has_shared_blocks || self.hazards.may_fill && self.is_tight();
+        !is_tight || self.unshare_ends(bytes)
+    }
+
+    fn is_tight(&self) -> bool {
+        self.has_less_free_than(TIGHT_SEGMENTS * self.options.segment_bytes)
+    }
+
+    fn has_less_free_than(&self, bytes: u64) -> bool {
+        self.disk.free_bytes(&self.dir).is_ok_and(|free| free < bytes)
     }
 
     fn unshare_ends(&self, bytes: u64) -> bool {
@@ -125,11 +138,11 @@ impl Wal {
                 }
             }
             wal.spares.probe_quota(disk)?;
-            let tight_bytes = TIGHT_SEGMENTS * wal.options.segment_bytes;
+
             wal.hazards = Hazards {
                 has_deleted_segment: deleted.iter().any(|it| !it.is_restored),
-                is_tight: disk.free_bytes(&wal.dir).is_ok_and(|free| free < tight_bytes)
-                    || !wal.unshare_ends(u64::MAX),
+                has_shared_blocks: !wal.is_tight() && !wal.unshare_ends(u64::MAX),
+                may_fill: wal.has_less_free_than(AMPLE_BYTES),
             };
             Ok(deleted)
         })

@@ -139,6 +139,18 @@ fn shared_blocks_on_a_full_disk_make_a_batch_wait() {
 }
 
 #[test]
+fn a_batch_waits_if_a_checkpoint_fills_the_disk_between_two_checks() {
+    let (disk, mut wal) = filled(1, 10);
+    disk.set_capacity(Some(disk.used_bytes() + (1 << 30)));
+    wal.check_files().unwrap();
+    disk.set_capacity(Some(disk.used_bytes()));
+    disk.share_blocks(DIR);
+    assert!(!wal.try_write(&batch(2, 10)).unwrap());
+    disk.set_capacity(None);
+    assert!(wal.try_write(&batch(2, 10)).unwrap());
+}
+
+#[test]
 fn a_quota_shows_as_a_full_disk_before_a_batch_needs_the_space() {
     let (disk, mut wal) = filled(2, 100_000);
     disk.set_quota(disk.used_bytes());
