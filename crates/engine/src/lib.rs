@@ -97,6 +97,8 @@ pub use bytes::Bytes;
 pub use machine::{ApplyContext, StateMachine};
 pub use memory::{InMemory, LoadError, MemoryMachine, MemoryView, decode, encode};
 pub use node::{Config, ExitError, Group, Node, PeerTls, RequestError, StartError};
+#[doc(inline)]
+pub use quorate_raft::probes::probe;
 pub use quorate_storage::btree::{Cursor, Item, Tree, TreeKind, View};
 #[doc(inline)]
 pub use types::version::ClusterVersion;

@@ -209,6 +209,8 @@ pub mod conf_change;
 pub mod harness;
 mod log;
 mod note;
+#[doc(hidden)]
+pub mod probes;
 mod progress;
 pub mod quorum;
 mod read_index;
