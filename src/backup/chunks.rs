@@ -7,6 +7,7 @@ use crate::bbolt;
 use crate::kv::types::load::{End, LoadChunk, Version};
 use crate::kv::types::{GroupId, LeaseId};
 use crate::member::restore::RestoreError;
+use quorate_raft::buggify;
 use std::collections::BTreeMap;
 
 /// Target size of a chunk: large enough to amortize the WAL sync, and small enough that applying it
@@ -80,6 +81,7 @@ impl LoadChunks<'_> {
             self.version.take_if(|next| bytes == 0 || bytes + next.cost_bytes() <= CHUNK_BYTES)
         {
             bytes += version.cost_bytes();
+            bytes += buggify::limit("restore-chunk", 0, CHUNK_BYTES / 16);
             chunk.versions.push(version);
             self.read_version()?;
         }

@@ -13,6 +13,7 @@ use crate::kv::types::load::{End, LoadChunk, Version};
 use crate::kv::types::{GroupId, LeaseId};
 use crate::member::restore::RestoreError;
 use bytes::Bytes;
+use quorate_raft::buggify;
 use quorate_storage::btree::Store;
 use std::collections::BTreeMap;
 
@@ -171,6 +172,7 @@ impl Replay {
             && let Some(version) = self.next_version()?
         {
             bytes += version.cost_bytes();
+            bytes += buggify::limit("restore-chunk", 0, CHUNK_BYTES / 3);
             chunk.versions.push(version);
         }
         if chunk.versions.is_empty() {

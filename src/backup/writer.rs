@@ -8,6 +8,7 @@ use crate::bbolt;
 use crate::kv::types::StorageError;
 use bytes::Bytes;
 use quorate_engine::io::{Disk, OpenMode};
+use quorate_raft::buggify;
 use ring::digest::{Context, SHA256};
 use std::path::Path;
 use std::sync::Arc;
@@ -88,6 +89,7 @@ impl SnapshotWriter {
 
     /// Processes at most `steps` entries, and returns early when a chunk is ready.
     pub fn advance(&mut self, steps: usize) -> Result<Progress, StorageError> {
+        let steps = buggify::limit("backup-step", steps, steps.min(16));
         for _ in 0..steps {
             if self.is_finished && self.writer.ready_bytes() == 0 {
                 return Ok(Progress::End);

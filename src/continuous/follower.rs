@@ -29,6 +29,7 @@ use crate::api::proto::mvccpb::{Event, KeyValue};
 use crate::backup::KeyspaceMeta;
 use crate::kv::types::GroupId;
 use quorate_engine::io::{Mono, biased_select, until, yield_now};
+use quorate_raft::buggify;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
@@ -221,6 +222,9 @@ impl Follower<'_> {
     }
 
     fn has_many_keyspaces(&self) -> bool {
+        if buggify::limit("backup-many-keyspaces", false, true) {
+            return true;
+        }
         self.shared.journal(|journal, _| journal.liveness.len() > ALWAYS_WATCHED_MAX)
     }
 

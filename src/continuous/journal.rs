@@ -16,6 +16,7 @@ use super::{TOLERANCE, millis};
 use crate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use prost::Message as _;
 use quorate_engine::io::Mono;
+use quorate_raft::buggify;
 use std::collections::BTreeMap;
 
 /// Maximum number of segments between two checkpoints (full copies of the `State`), which limits
@@ -385,6 +386,7 @@ impl Journal {
         });
         let checkpoint = self.checkpoint.take();
         self.since_checkpoint = if checkpoint.is_some() { 1 } else { self.since_checkpoint + 1 };
+        self.since_checkpoint += buggify::limit("backup-checkpoints", 0, CHECKPOINT_SEGMENTS / 3);
         if has_base || self.since_checkpoint >= CHECKPOINT_SEGMENTS {
             self.checkpoint = Some(self.state.clone());
         }

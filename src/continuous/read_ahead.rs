@@ -9,6 +9,7 @@ use super::store::{Chunks, Location, Object, ObjectStore, REQUESTS_MAX, Sink};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_engine::io::BoxFutureRef;
+use quorate_raft::buggify;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
@@ -60,6 +61,11 @@ impl ReadAhead {
             let (mut requests, mut bytes) = (Vec::new(), 0_u64);
             for object in self.expected[first..].iter().take(REQUESTS_MAX) {
                 bytes = bytes.saturating_add(object.bytes);
+                bytes = bytes.saturating_add(buggify::limit(
+                    "backup-read-ahead",
+                    0,
+                    BATCH_BYTES_MAX / 4,
+                ));
                 if bytes > BATCH_BYTES_MAX {
                     break;
                 }

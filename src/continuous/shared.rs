@@ -7,6 +7,7 @@ use super::lock;
 use super::options::{Observer, Options};
 use super::store::Location;
 use quorate_engine::io::{Clock, Entropy, Mono};
+use quorate_raft::buggify;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -105,6 +106,8 @@ impl Shared {
     pub async fn wait_for_buffer_space(&self) {
         let buffered = |inner: &mut Inner, _| {
             let pending = inner.journal.as_ref().map_or(0, |journal| journal.pending_bytes);
+            let pending =
+                pending + buggify::limit("backup-buffer", 0, BUFFER_BYTES_MAX - (64 << 10));
             pending + inner.outbox.iter().map(|sealed| sealed.bytes).sum::<usize>()
         };
         while self.with(buffered) >= BUFFER_BYTES_MAX {

@@ -5,6 +5,7 @@ use super::{DETAILS_INTERVAL, Follower, PROBE_INTERVAL, Stop, WATCH_IDLE_TIMEOUT
 use crate::continuous::format::{Anchor, Change, DEFAULT, KeyspaceState};
 use crate::continuous::source::{Probe, Protocol, Watch};
 use quorate_engine::io::yield_now;
+use quorate_raft::buggify;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -153,6 +154,13 @@ impl Follower<'_> {
                     // revision, unless that is its newest revision. So once the hashed revision is
                     // compacted, replace the stored hash after the next write.
                     let is_unusable = anchor.revision <= progress.compact_revision;
+                    if buggify::limit(
+                        "backup-anchor",
+                        false,
+                        progress.revision - anchor.revision > 8,
+                    ) {
+                        return true;
+                    }
                     progress.revision - anchor.revision
                         > if is_unusable { 0 } else { ANCHOR_REVISIONS }
                 };

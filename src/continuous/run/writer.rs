@@ -8,6 +8,7 @@ use crate::continuous::journal::{KeyspaceStatus, Status};
 use crate::continuous::shared::{Shared, TICK};
 use crate::continuous::{Error, lock, millis, prune};
 use quorate_engine::io::until;
+use quorate_raft::buggify;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,6 +35,8 @@ impl Shared {
                 let is_due = journal.pending_bytes >= SEGMENT_BYTES
                     || is_ahead
                     || !inner.is_finishing && (journal.is_urgent || waited >= self.options.lag);
+                let is_due = is_due
+                    || buggify::limit("backup-segment", false, journal.pending_bytes >= 4 << 10);
                 if is_due && journal.has_pending() {
                     inner.outbox.push_back(Arc::new(journal.seal(now)));
                 } else if !is_ahead && is_due && waited >= self.options.lag.max(STATUS_INTERVAL) {

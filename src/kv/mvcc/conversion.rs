@@ -10,6 +10,7 @@ use super::Keyspace;
 use super::key::revision_key;
 use super::record::Record;
 use crate::kv::types::{Revision, StorageError};
+use quorate_raft::buggify;
 
 /// When old values are compressed, a record costs one unit of the step's budget, plus one more unit
 /// for every `BUDGET_UNIT_BYTES` bytes.
@@ -104,6 +105,7 @@ impl Keyspace {
                 break;
             }
             left = left.saturating_sub(1 + record.raw().len() / BUDGET_UNIT_BYTES);
+            left = buggify::limit("conversion-step", left, left / 4);
             let compressed = record.compressed();
             if let Some(saved) = &mut self.state.saved_bytes {
                 let newly = compressed.as_ref().map(|raw| (record.raw().len() - raw.len()) as u64);

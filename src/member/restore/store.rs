@@ -32,6 +32,7 @@ use quorate_engine::apply::meta::GroupMeta;
 use quorate_engine::cluster::catalogue::CatalogueEntry;
 use quorate_engine::io::{Disk, DiskLock, OpenMode, OverlayDisk};
 use quorate_engine::types::Entry;
+use quorate_raft::buggify;
 use quorate_storage::btree::{Store, StoreIdentity, StoreOptions};
 use quorate_storage::wal::{GroupLog, Wal, WalIdentity, WalOptions};
 use std::collections::BTreeMap;
@@ -151,6 +152,7 @@ impl StoreSource {
                     }));
                     while self.meta(group).applied < last {
                         let from = self.meta(group).applied.next();
+                        let last = buggify::limit("replay-batch", last, last.min(from.next()));
                         let batch = wal.read(group, from, last, REPLAY_BYTES);
                         let batch = batch.map_err(|error| unusable(error.to_string()))?;
                         self.applier.apply(group, &batch)?;

@@ -23,6 +23,7 @@ use crate::StateMachine;
 use crate::apply::Applier;
 use crate::io::Disk;
 use crate::types::{GroupId, HardState};
+use quorate_raft::buggify;
 use quorate_storage::wal::{Batch, Record};
 use std::sync::Arc;
 
@@ -75,6 +76,7 @@ pub fn caught_up<M: StateMachine>(
         }
         while let Some(meta) = member.state.applier.meta(group) {
             let applied = meta.applied;
+            let end = buggify::limit("replay-batch", end, end.min(applied.next().next()));
             let entries = member.log.wal.read(group, applied.next(), end, APPLY_BYTES)?;
             // The WAL may end before the index `end`. At boot, a group's only voter elects itself
             // and appends an entry for its new term. `end` may count that entry, which is not in

@@ -13,6 +13,7 @@ use crate::StateMachine;
 use crate::repair::{ApplyRepairJob, REMINDER_MS, RepairEvent, RepairMessage, StoreRepairJob};
 use crate::types::{GroupId, NodeId};
 use bytes::Bytes;
+use quorate_raft::buggify;
 use quorate_storage::btree::{DamagedPage, Examination, LostLeaf};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -164,6 +165,9 @@ impl<M: StateMachine> Core<M> {
         for page in open.into_iter().chain(refused).take(LEAVES_AT_ONCE).filter(is_due) {
             page.ask_at_ms = now + if is_open(page) { retry_ms } else { 4 * retry_ms };
             leaves.extend(page.leaf.clone());
+            if buggify::limit("one-leaf-per-request", false, true) {
+                break;
+            }
         }
         // Try to reopen a quarantined group even while some of its pages are still damaged, because
         // applying its entries may not need those pages.

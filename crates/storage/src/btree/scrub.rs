@@ -15,6 +15,7 @@ use super::store::Store;
 use crate::io::reread::{Source, is_medium_error};
 use crate::io::{DeletedFile, Link};
 use crate::types::{GroupId, StorageError};
+use quorate_raft::buggify;
 use std::sync::atomic::Ordering;
 
 /// How `StoreScrubStep::rebuilt` and the log output describe the pages that are stored twice
@@ -98,6 +99,7 @@ impl Walk<'_> {
         let leaves = || (first..parent.body.len()).map(|i| parent.body.record(i).page);
         let (start, mut length, mut count) = (parent.body.record(first).page.offset(), 0, 0);
         let limit = self.budget.saturating_sub(self.bytes).min(RUN_BYTES_MAX);
+        let limit = buggify::limit("scrub-run", limit, limit.min(8 << 10));
         for at in leaves() {
             if at.offset().checked_sub(start) != Some(length) || length + bytes_of(&at) > limit {
                 break;

@@ -7,6 +7,7 @@
 
 use crate::kv::types::StorageError;
 use quorate_engine::io::{Disk, File, OpenMode};
+use quorate_raft::buggify;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -53,6 +54,7 @@ impl Spool {
     /// reuses its space.
     pub fn reserve(&mut self, len: u64) -> Result<Section, String> {
         let path = self.dir.join(FILE_NAME);
+        self.memory_bytes = buggify::limit("snapshot-spool", self.memory_bytes, MEMORY_BYTES);
         if len <= MEMORY_BYTES - self.memory_bytes {
             let bytes = Vec::with_capacity(len as usize);
             return Ok(Section { path, backing: Backing::Memory(bytes), len, filled: 0 });

@@ -10,6 +10,7 @@
 use crate::cluster::state::ClusterState;
 use crate::types::placement::{Members, PlaceCommand, Placement, Reason};
 use crate::types::{GroupId, NodeId};
+use quorate_raft::buggify;
 use quorate_raft::types::prng::Prng;
 use std::collections::BTreeMap;
 
@@ -80,6 +81,7 @@ impl<'a> Planner<'a> {
         let mut under_way = with_quorum()
             .filter(|(_, placement)| placement.is_moving() && can_progress(placement))
             .count();
+        under_way += buggify::limit("concurrent-moves", 0, MOVES_MAX - 1);
         let mut commands = BTreeMap::new();
         for next in [Planner::required_move, Planner::balancing_move] {
             for (group, placement) in with_quorum() {
