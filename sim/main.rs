@@ -14,6 +14,7 @@ mod describe;
 mod isolation;
 
 mod plan;
+mod probes;
 mod self_tests;
 mod servers;
 mod workload;
@@ -21,9 +22,10 @@ mod world;
 
 use crate::isolation::isolated;
 use crate::plan::Plan;
-use quorate_dst::runner::Tier;
+use quorate_dst::Fault;
+use quorate_dst::runner::{SEARCH_SEED, Seeds, Tier};
+use quorate_dst::search::Space;
 use std::process::ExitCode;
-use std::time::Duration;
 
 fn repository() -> &'static std::path::Path {
     std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -51,8 +53,8 @@ fn main() -> ExitCode {
         plan: &|job| Plan::of_job(job).map(|it| it.summary()),
         command: command.clone(),
         commit,
-        seeds: 1..1_001,
-        budget: Duration::from_secs(40),
+        seeds: Seeds::Search { seed: SEARCH_SEED, runs: 150 },
+        space: Space::of(Fault::LISTED),
     };
     let servers = Tier {
         name: "servers",
@@ -60,8 +62,13 @@ fn main() -> ExitCode {
         plan: &|job| Ok(servers::plan(&job.seed).summary()),
         command: format!("QUORATE_TIER=servers {command}"),
         commit,
-        seeds: 1..101,
-        budget: Duration::from_secs(20),
+        seeds: Seeds::Search { seed: SEARCH_SEED, runs: 30 },
+        space: servers::space(),
     };
-    quorate_dst::runner::main(&[members, servers], checkers::invariants::ALL, self_tests::run)
+    quorate_dst::runner::main(
+        &[members, servers],
+        checkers::invariants::ALL,
+        probes::reachable,
+        self_tests::run,
+    )
 }

@@ -39,6 +39,7 @@ const SELF_TESTS: &[(&str, fn())] = &[
     ("determinism", quorate_dst::runner::scheduler::self_check),
     ("servers tier", servers::self_check),
     ("manual", manual),
+    ("probes", crate::probes::self_check),
     ("promises", promises::self_check),
     ("canary", canary),
 ];

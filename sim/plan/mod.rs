@@ -14,6 +14,7 @@ use quorate_dst::job::Job;
 use quorate_dst::kit::tape::Tape;
 use quorate_dst::plan::scenario::Scenario;
 use quorate_dst::plan::swarm::Swarm;
+use quorate_dst::plan::variation;
 use quorate_dst::{field_of, listed};
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -125,7 +126,7 @@ impl Plan {
             ops.insert(kind, if on { weight } else { 0 });
         }
         let (mut hot_keys, mut cold_keys) = (0, 0);
-        let cluster = quorate_dst::plan::Plan::of(seed, |plan| {
+        let mut cluster = quorate_dst::plan::Plan::of(seed, |plan| {
             plan.clients = load.between(2, 8) as usize;
             plan.think_us = pick(&mut load, &[2 * MS, 10 * MS, 50 * MS]);
             plan.timeout_us = pick(&mut load, &[SECOND, 3 * SECOND]);
@@ -133,6 +134,10 @@ impl Plan {
             plan.pipeline = pick(&mut load, &[1, 1, 1, 1, 2, 6]);
             plan.quota_bytes = pick(&mut load, &[0, 0, 0, 0, 0, 0, 0, 128 << 10, 512 << 10]);
         });
+        if variation::value(seed, variation::BRIEF).is_some() {
+            (cluster.members, cluster.groups) = (cluster.members.min(5), cluster.groups.min(2));
+        }
+        cluster.vary(&quorate_dst::plan::Plan::allows);
         let key_stem_bytes = pick(&mut seed.stream("plan-keys"), &[0, 0, 0, 0, 0, 60, 300, 900]);
         let (watch, auth, swarm) = (WatchPlan::new(seed), AuthPlan::new(seed), Swarm::new(seed));
         let mut plan = Plan { cluster, hot_keys, cold_keys, key_stem_bytes, ops, watch, auth };

@@ -48,7 +48,8 @@ mod unknown_peer;
 mod watch;
 mod world;
 
-pub use plan::plan;
+use plan::{Part, runs};
+pub use plan::{plan, space};
 
 use crate::checkers::invariants::is_corrupted;
 use crate::isolation::lock;
@@ -91,8 +92,11 @@ pub async fn run_seed(job: Job) -> Outcome {
     let _listening = tracing::subscriber::set_default(log);
     let world = World::new(plan(&job.seed), recorder.clone(), log_counts);
     world.plan.enable_buggify();
+    lock(&recorder.coverage).begin();
     let run_us_max = if is_corrupted("hang") { MS } else { RUN_US_MAX };
-    if let First::B(()) = race(run_phases(&world), wheel.sleep_us(run_us_max)).await {
+    if runs(&world.plan, Part::Main)
+        && let First::B(()) = race(run_phases(&world), wheel.sleep_us(run_us_max)).await
+    {
         recorder.check(broken!(
             "hang",
             "the seed did not finish within its virtual time limit".to_owned()
@@ -103,21 +107,21 @@ pub async fn run_seed(job: Job) -> Outcome {
         world.kill(host, false);
     }
     let mut worlds = vec![Arc::downgrade(&world)];
-    if world.plan.on(Fault::Operator) && !recorder.is_broken() {
+    if runs(&world.plan, Part::Operator) && !recorder.is_broken() {
         let world =
             World::new(operator::plan(&world.plan), recorder.clone(), world.log_counts.clone());
         worlds.push(Arc::downgrade(&world));
         recorder.check(operator::run(world.clone()).await);
         world.hosts().for_each(|host| world.kill(host, false));
     }
-    if world.plan.on(Fault::Wipe) && !recorder.is_broken() {
+    if runs(&world.plan, Part::LostDisk) && !recorder.is_broken() {
         let world =
             World::new(lost_disk::plan(&world.plan), recorder.clone(), world.log_counts.clone());
         worlds.push(Arc::downgrade(&world));
         recorder.check(lost_disk::run(&world).await);
         world.hosts().for_each(|host| world.kill(host, false));
     }
-    if world.plan.on(Fault::Wipe) && world.plan.on(Fault::Crash) && !recorder.is_broken() {
+    if runs(&world.plan, Part::Embedded) && !recorder.is_broken() {
         let world =
             World::new(lost_disk::plan(&world.plan), recorder.clone(), world.log_counts.clone());
         worlds.push(Arc::downgrade(&world));
@@ -128,7 +132,11 @@ pub async fn run_seed(job: Job) -> Outcome {
     let acked = lock(&world.checker).history.acked();
     let mut faults = recorder.counters();
     world.plan.finish_buggify(&mut faults);
+    let mut coverage = std::mem::take(&mut *lock(&recorder.coverage));
+    coverage.end(&faults);
     let outcome = Outcome {
+        features: coverage.features,
+        probes: coverage.probes,
         trace,
         events,
         virtual_us: recorder.now_us(),

@@ -14,6 +14,7 @@ use crate::isolation::lock;
 use crate::plan::{MS, SECOND};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use quorate_dst::coverage::Mark;
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::Checked;
 use quorate_dst::world::limits::is_replication_throttled;
@@ -40,11 +41,19 @@ pub async fn run(world: Arc<World>) {
     let choices: Vec<Fault> = FAULTS
         .iter()
         .copied()
-        .filter(|fault| plan.on(*fault) && !PERMANENT.contains(fault))
+        .filter(|fault| plan.draws(*fault) && !PERMANENT.contains(fault))
         .collect();
-    let end = world.recorder.now_us() + plan.chaos_us;
+    let end = world.recorder.now_us() + plan.faults_end_us();
+    let mut branches = plan.branches().filter(|it| !PERMANENT.contains(&it.fault)).peekable();
+    lock(&world.recorder.coverage).mark = Some(Mark { at_us: 0, member: None });
     while world.recorder.now_us() < end && !world.recorder.is_broken() {
-        world.sleep_us(rng.between(plan.fault_gap_us / 4, plan.fault_gap_us * 2)).await;
+        let (now_us, gap_us) =
+            (world.recorder.now_us(), rng.between(plan.fault_gap_us / 4, plan.fault_gap_us * 2));
+        let branch = branches.next_if(|it| it.at_us <= now_us + gap_us);
+        world.sleep_us(branch.map_or(gap_us, |it| it.at_us.saturating_sub(now_us))).await;
+        if let Some(branch) = branch {
+            rng = plan.stream(&format!("branch-{}", branch.word));
+        }
         let heal = rng.chance(1, 4);
         let draw = Draw {
             what: rng.next_u64(),
@@ -53,7 +62,9 @@ pub async fn run(world: Arc<World>) {
             number: rng.next_u64(),
             for_us: rng.between(plan.tick_us, plan.election_us() * 4),
         };
-        if heal {
+        if let Some(branch) = branch {
+            inject_fault(&world, branch.fault, Draw { host: branch.member % plan.members, ..draw });
+        } else if heal {
             world.recorder.note(|| "all links are healed".to_owned());
             for from in world.hosts() {
                 for to in world.hosts() {
@@ -66,6 +77,7 @@ pub async fn run(world: Arc<World>) {
             inject_fault(&world, fault, draw);
         }
     }
+    lock(&world.recorder.coverage).mark = None;
     // Wait for the faults in progress, each of which restores its machine. A membership change
     // needs a working network for that.
     if world.is_degraded.load(Ordering::Relaxed) {
@@ -98,6 +110,7 @@ struct Draw {
 fn inject_fault(world: &Arc<World>, fault: Fault, draw: Draw) {
     let members = world.plan.members;
     let (host, other) = (draw.host, (draw.host + draw.other) % members);
+    lock(&world.recorder.coverage).injected(fault.name(), world.recorder.now_us());
     world.recorder.event(0xf0, fault as u64, &draw.number.to_le_bytes());
     world.recorder.note(|| format!("fault {} on {host} ({other})", fault.name()));
     match fault {

@@ -2,6 +2,7 @@
 
 use crate::plan::{MS, OpKind, Plan, SECOND, Seed};
 use quorate_dst::faults::Fault;
+use quorate_dst::search::Space;
 use std::collections::BTreeMap;
 
 /// The faults that this tier supports.
@@ -115,12 +116,52 @@ pub fn plan(seed: &Seed) -> Plan {
         // Damage ends the other faults that replace a member's data, and many groups are slow.
         let is_rare = is_damage || *fault == Fault::ManyGroups;
         let on = draw.is_multiple_of(if few || is_rare { 6 } else { 2 });
-        let members_min = if is_damage { 3 } else { 1 + usize::from(NEEDS_PEER.contains(fault)) };
-        plan.cluster
-            .faults
-            .insert(*fault, on && !is_fault_free && plan.cluster.members >= members_min);
+        let on = on && !is_fault_free && allows(&plan, *fault);
+        plan.cluster.faults.insert(*fault, on);
     }
+    plan.vary(&allows);
     plan
+}
+
+fn allows(plan: &quorate_dst::plan::Plan, fault: Fault) -> bool {
+    let members_min =
+        if DAMAGES.contains(&fault) { 3 } else { 1 + usize::from(NEEDS_PEER.contains(&fault)) };
+    FAULTS.contains(&fault) && plan.members >= members_min
+}
+
+/// The clusters that a seed may run, one after another. With the suffix `/only:N`, it runs only the
+/// one at position `N`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Part {
+    Main,
+    Operator,
+    LostDisk,
+    Embedded,
+}
+
+const ONLY: &str = "only";
+
+pub fn runs(plan: &Plan, part: Part) -> bool {
+    match (quorate_dst::plan::variation::value(&plan.name, ONLY), part) {
+        (Some(only), _) if only <= Part::Embedded as u64 => only == part as u64,
+        (_, Part::Main) => true,
+        (_, Part::Operator) => plan.on(Fault::Operator),
+        (_, Part::LostDisk) => plan.on(Fault::Wipe),
+        (_, Part::Embedded) => plan.on(Fault::Wipe) && plan.on(Fault::Crash),
+    }
+}
+
+pub fn space() -> Space {
+    use Part::*;
+    let parts = [Main, Operator, LostDisk, Operator, Main, Operator, Embedded, Operator];
+    // The others would change the run before the branch.
+    let can_aim =
+        |it: &Fault| !PERMANENT.contains(it) && !DAMAGES.contains(it) && *it != Fault::RemoveMember;
+    Space {
+        faults: FAULTS.to_vec(),
+        aims: FAULTS.iter().copied().filter(can_aim).collect(),
+        parts: parts.map(|it| (ONLY, it as u64)).into(),
+    }
 }
 
 /// Returns whether members are removed or added during the run.

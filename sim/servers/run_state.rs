@@ -3,6 +3,7 @@
 
 use super::timer_wheel::Wheel;
 use crate::isolation::lock;
+use quorate_dst::coverage::Coverage;
 use quorate_dst::faults::{Counters, Fault};
 use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_dst::kit::trace::{EMPTY_HASH, fold, hash_bytes};
@@ -24,6 +25,7 @@ struct Trace {
 pub struct Recorder {
     pub wheel: Arc<Wheel>,
     trace: Mutex<Trace>,
+    pub coverage: Mutex<Coverage>,
     counters: Mutex<Counters>,
     broken: Mutex<Option<Violation>>,
 }
@@ -38,6 +40,7 @@ impl Recorder {
                 lines: verbose.then(VecDeque::new),
             }),
             counters: Mutex::default(),
+            coverage: Mutex::default(),
             broken: Mutex::new(None),
         })
     }
@@ -48,6 +51,9 @@ impl Recorder {
 
     /// Mixes an event into the trace hash: its time, kind, actor and payload.
     pub fn event(&self, kind: u64, who: u64, what: &[u8]) {
+        let (mut coverage, now_us) = (lock(&self.coverage), self.now_us());
+        coverage.mark.iter_mut().for_each(|mark| mark.at_us = now_us);
+        coverage.collect(now_us);
         let mut trace = lock(&self.trace);
         trace.events += 1;
         for word in [self.wheel.now(), kind, who, hash_bytes(what)] {

@@ -1,4 +1,7 @@
-//! Coverage of protocol states and of rare code paths.
+//! What a run has reached, for the search and for the final report.
+//!
+//! A *probe* names a branch, in the product or in the simulator. The events that Raft and the members
+//! log count as probes too.
 //!
 //! A group's *abstract state* leaves out absolute terms and indexes, so that states from different
 //! runs can be compared. It consists of the active faults and, for each member:
@@ -7,16 +10,15 @@
 //! - how its term and its log rank among the members, and whether its log is fully committed;
 //! - whether it is sending or receiving a snapshot, or transferring leadership;
 //! - the kind of its configuration.
-//!
-//! Each run collects the states that it reaches. A seed that reaches a rare state is worth
-//! exploring further (`runner::corpus`).
-//!
-//! A *probe* is a named marker on a rare code path (`Coverage::reached`). The events that Raft and
-//! the members log count as probes too. The final report lists the probes that no seed reached.
 
+use crate::faults::Counters;
+use crate::kit::SECOND;
+use crate::kit::seed::at;
+use crate::kit::trace::hash_bytes;
 use quorate_engine::types::{ConfState, GroupId, LogIndex, Term};
+use quorate_raft::probes::{self, probe};
 use quorate_raft::{PeerState, Role};
-use quorate_storage::types::map::Set;
+use quorate_storage::types::map::Map;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
@@ -123,7 +125,8 @@ const REPAIR_EVENTS: &[&str] = &[
     "watcher-waits-for-repair",
 ];
 
-fn names() -> impl Iterator<Item = &'static str> {
+/// Returns the probes that the simulator marks.
+pub fn names() -> impl Iterator<Item = &'static str> {
     PROBES.iter().chain(RAFT_EVENTS).chain(MEMBER_EVENTS).chain(REPAIR_EVENTS).copied()
 }
 
@@ -161,17 +164,115 @@ pub fn conf_kind(conf: &ConfState) -> u8 {
     u8::from(conf.is_joint()) | u8::from(!conf.learners.is_empty()) << 1
 }
 
+/// The product's probes begin with one of these. Any other is an application's.
+pub const AREAS: [&str; 8] =
+    ["raft/", "recovery/", "repair/", "scrub/", "upgrade/", "startup/", "restore/", "backup/"];
+/// For this long, what happens counts as part of the recovery from a fault.
+const RECOVERY_US: u64 = 3 * SECOND;
+
+/// The kinds of things that a run can be the first to reach.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Kind {
+    UserProbe,
+    /// A probe, or a fault that had an effect.
+    Probe,
+    /// A probe soon after a fault, or three faults in a row.
+    Order,
+    State,
+}
+
+/// A moment of a run at which another run can branch from it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Mark {
+    pub at_us: u64,
+    pub member: Option<usize>,
+}
+
+/// What a run has reached, as hashes. Each has one of the moments at which it did, unless all of them
+/// were outside the fault phase.
+pub type Features = Map<(Kind, u64), Option<Mark>>;
+
+/// Runs a checker that uses the product's code. Its probes say nothing about the members.
+pub fn unrecorded<T>(check: impl FnOnce() -> T) -> T {
+    let mut earlier = Vec::new();
+    probes::drain(&mut earlier);
+    let result = check();
+    probes::drain(&mut Vec::new());
+    earlier.into_iter().for_each(probe);
+    result
+}
+
 #[derive(Default)]
 pub struct Coverage {
     samples: BTreeMap<GroupId, Vec<CoverageSample>>,
-    pub states: Set<u64>,
+    pub features: Features,
     pub probes: BTreeMap<&'static str, u64>,
+    /// The current moment, if a fault could be injected now.
+    pub mark: Option<Mark>,
+    /// False for a cluster that runs inside another's run, which then collects its probes.
+    is_collecting: bool,
+    drained: Vec<&'static str>,
+    /// The hashes of the last two faults, and the end of the recovery from them.
+    last_faults: ([u64; 2], u64),
+    /// By the hash of a probe: its name, its kind and how often it was reached.
+    counts: Map<u64, (&'static str, Kind, u64)>,
 }
 
 impl Coverage {
+    /// Begins to collect the probes of this thread.
+    pub fn begin(&mut self) {
+        self.is_collecting = true;
+        probes::record(true);
+    }
+
+    pub fn end(&mut self, faults: &Counters) {
+        self.mark = None;
+        self.collect(u64::MAX);
+        probes::record(false);
+        self.probes = self.counts.values().map(|&(name, _, count)| (name, count)).collect();
+        for (fault, _) in faults.0.iter().filter(|it| it.1.mattered > 0) {
+            self.add(Kind::Probe, *fault as u64);
+        }
+    }
+
     pub fn reached(&mut self, name: &'static str) {
-        debug_assert!(names().any(|known| known == name), "{name} is not a known coverage probe");
-        *self.probes.entry(name).or_default() += 1;
+        probe(name);
+    }
+
+    /// Records the probes that were reached since the last call.
+    pub fn collect(&mut self, now_us: u64) {
+        if self.is_collecting {
+            probes::drain(&mut self.drained);
+        }
+        while let Some(name) = self.drained.pop() {
+            let hash = hash_bytes(name.as_bytes());
+            let (_, kind, count) = self.counts.entry(hash).or_insert_with(|| {
+                let is_ours =
+                    AREAS.iter().any(|it| name.starts_with(it)) || names().any(|it| it == name);
+                (name, if is_ours { Kind::Probe } else { Kind::UserProbe }, 0)
+            });
+            *count += 1;
+            let mark = self.features.entry((*kind, hash)).or_default();
+            // Reservoir sampling. A state machine repeats itself on each replica and at each replay,
+            // so its first time is kept.
+            if mark.is_none() || *kind == Kind::Probe && at(hash, now_us).is_multiple_of(*count) {
+                *mark = self.mark.or(*mark);
+            }
+            let ([_, fault], until_us) = self.last_faults;
+            if now_us < until_us {
+                self.add(Kind::Order, at(fault, hash));
+            }
+        }
+    }
+
+    pub fn injected(&mut self, fault: &str, now_us: u64) {
+        let ([first, second], third) = (self.last_faults.0, hash_bytes(fault.as_bytes()));
+        self.add(Kind::Order, at(at(first, second), third));
+        self.last_faults = ([second, third], now_us + RECOVERY_US);
+    }
+
+    fn add(&mut self, kind: Kind, hash: u64) {
+        self.features.entry((kind, hash)).or_insert(self.mark);
     }
 
     pub fn has_changed(&self, group: GroupId, m: usize, sample: CoverageSample) -> bool {
@@ -213,13 +314,8 @@ impl Coverage {
         words.sort_unstable();
         let mut hash = faults;
         for word in words {
-            hash = crate::kit::seed::at(hash, word);
+            hash = at(hash, word);
         }
-        self.states.insert(hash);
+        self.add(Kind::State, hash);
     }
-}
-
-/// Returns the names of the tracked code paths and events that no seed has reached.
-pub fn unreached(probes: &BTreeMap<&'static str, u64>) -> Vec<&'static str> {
-    names().filter(|name| !probes.contains_key(name)).collect()
 }

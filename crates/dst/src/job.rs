@@ -1,12 +1,12 @@
 //! The interface between the runner and the tiers: which seed to run, and the result.
 
+use crate::coverage::Features;
 use crate::faults::Counters;
 use crate::faults::crash_points::{CrashPosition, Pair, PairCount};
 use crate::kit::raft::Violation;
 use crate::kit::tape::Tape;
 use crate::kit::trace::Renderings;
 use crate::plan::Seed;
-use quorate_storage::types::map::Set;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -60,7 +60,6 @@ pub struct Outcome {
     pub places: Vec<CrashPosition>,
     /// Whether the run reached the requested crash point and crashed there.
     pub point_reached: bool,
-    /// The protocol states that the run reached, in the abstract form that `coverage` defines.
-    pub states: Set<u64>,
+    pub features: Features,
     pub probes: BTreeMap<&'static str, u64>,
 }

@@ -52,6 +52,8 @@ pub mod plan;
 #[doc(hidden)]
 pub mod runner;
 #[doc(hidden)]
+pub mod search;
+#[doc(hidden)]
 pub mod world;
 
 pub use faults::Fault;

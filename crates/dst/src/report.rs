@@ -36,12 +36,18 @@ pub struct Summary {
     /// without a result.
     pub undecided: u64,
     pub(crate) faults: Counters<Fault>,
+    probes: std::collections::BTreeMap<&'static str, u64>,
 }
 
 impl Summary {
     /// Returns how often `fault` was injected.
     pub fn injected(&self, fault: Fault) -> u64 {
         self.faults.0.get(&fault).map_or(0, |count| count.fired)
+    }
+
+    /// Returns how often the [probe](quorate_engine::probe) `name` was reached.
+    pub fn reached(&self, name: &str) -> u64 {
+        self.probes.get(name).copied().unwrap_or(0)
     }
 
     pub(crate) fn of(totals: Totals) -> Summary {
@@ -61,6 +67,7 @@ impl Summary {
             evictions: count("keyspace-folded"),
             undecided: count("undecided"),
             faults: totals.faults,
+            probes: totals.probes,
         }
     }
 }

@@ -42,7 +42,7 @@ where
             invariants: Vec::new(),
             model: None,
             shape: Shape::default(),
-            seeds: 0..20,
+            seeds: runner::Seeds::Range(0..20),
             shrink_for: Duration::from_secs(10),
         };
         Simulation { spec, types: PhantomData }
@@ -83,7 +83,20 @@ where
     /// Panics if the range is empty.
     pub fn seeds(mut self, seeds: Range<u64>) -> Self {
         assert!(!seeds.is_empty(), "the range of seeds {seeds:?} is empty");
-        self.spec.seeds = seeds;
+        self.spec.seeds = runner::Seeds::Range(seeds);
+        self
+    }
+
+    /// Makes `runs` runs of a guided search on all cores, instead of independent seeds. The search
+    /// continues from the runs that reached something rare, such as one of your
+    /// [probes](quorate_engine::probe). It makes the same runs every time.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `runs` is 0.
+    pub fn search(mut self, runs: u64) -> Self {
+        assert!(runs > 0, "a search needs at least one run");
+        self.spec.seeds = runner::Seeds::Search { seed: runner::SEARCH_SEED, runs };
         self
     }
 
@@ -128,6 +141,9 @@ where
     /// |---|---|
     /// | `QUORATE_SEED=7` | runs only this seed |
     /// | `QUORATE_SEEDS=0..1000` | runs these seeds |
+    /// | `QUORATE_RUNS=500`, `QUORATE_MINUTES=10` | searches with this budget |
+    /// | `QUORATE_SEARCH=2` | searches from another seed |
+    /// | `QUORATE_CORPUS=DIR` | continues the search that was saved in this directory |
     /// | `QUORATE_TAPE=FILE` | replays a tape instead of seeds |
     /// | `QUORATE_TRACE=FILE` | with a seed or tape, writes the timeline (`.html`) or the event log |
     ///

@@ -199,7 +199,9 @@ impl<A: Application> World<A> {
         }
         let there = slot.disk.fork_crashed(CrashPlan { mode: CrashMode::All, torn: false });
         let options = StoreOptions { cache_bytes: self.plan.cache_bytes };
-        let found = without_newest_meta(&there, Path::new(STORE), options, None);
+        let found = crate::coverage::unrecorded(|| {
+            without_newest_meta(&there, Path::new(STORE), options, None)
+        });
         ensure!(found.is_ok(), "older-checkpoint", "member {m}: {}", found.unwrap_err());
         Ok(())
     }

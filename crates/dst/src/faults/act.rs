@@ -22,6 +22,16 @@ macro_rules! acts {
         $(#[$meta])*
         pub enum Act { $($(#[$about])* $variant $({ $($field: $type),* })?,)* }
         impl Act {
+            /// Returns the name of the variant, or of its fault if it can inject several.
+            pub fn kind(&self) -> &'static str {
+                match self {
+                    Act::Members { fault, .. } | Act::PrepareDamage { fault, .. } if fault.is_act() => {
+                        fault.name()
+                    }
+                    $(Act::$variant { .. } => stringify!($variant),)*
+                }
+            }
+
             /// Takes each member's index modulo `members`, because a shrunk tape may have fewer.
             pub fn among(mut self, members: usize) -> Act {
                 match &mut self {

@@ -2,8 +2,10 @@
 
 use super::{Act, Fault};
 use crate::kit::seed;
+use crate::plan::variation::Branch;
 use crate::plan::{MS, Plan, SECOND};
 use quorate_raft::types::prng::Prng;
+use std::collections::VecDeque;
 
 /// Maps `draw` to a duration between `low` and `high`, where every doubling is equally likely.
 pub fn log_uniform(draw: u64, low: u64, high: u64) -> u64 {
@@ -19,13 +21,44 @@ pub struct Nemesis {
     turns: u64,
     rng: Prng,
     choices: Vec<Fault>,
+    /// The branches that are still to come, the earliest first.
+    branches: VecDeque<Branch>,
+    /// Whether it only heals, until the next branch.
+    is_resting: bool,
 }
 
 impl Nemesis {
     pub fn new(plan: &Plan) -> Nemesis {
         let choices =
-            Fault::LISTED.iter().copied().filter(|it| it.is_act() && plan.on(*it)).collect();
-        Nemesis { key: plan.name.key("nemesis"), turns: 0, rng: plan.stream("nemesis"), choices }
+            Fault::LISTED.iter().copied().filter(|it| it.is_act() && plan.draws(*it)).collect();
+        let (mut rng, branches) = (plan.stream("nemesis"), plan.branches().collect());
+        Nemesis { key: rng.next_u64(), turns: 0, rng, choices, branches, is_resting: false }
+    }
+
+    pub fn next_branch_us(&self) -> u64 {
+        self.branches.front().map_or(u64::MAX, |it| it.at_us)
+    }
+
+    /// Takes the next branch if it is due. All later draws then depend on it.
+    pub fn take_branch(&mut self, now_us: u64) -> Option<Branch> {
+        let branch = self.branches.pop_front_if(|it| it.at_us <= now_us)?;
+        (self.key, self.is_resting) = (seed::at(self.key, branch.word), branch.is_alone());
+        Some(branch)
+    }
+
+    /// Draws the action of a branch. Unlike a random action, it takes effect almost at once.
+    pub fn aim(&mut self, plan: &Plan, members: usize, branch: Branch) -> Option<Act> {
+        let (rng, times) = (&mut self.rng, (plan.tick_us, plan.election_us()));
+        let time = log_uniform(rng.next_u64(), plan.tick_us, plan.election_us() * 3);
+        let draws = [branch.member as u64, rng.next_u64(), rng.next_u64()];
+        let mut act = Nemesis::act(times, members, branch.fault, time, draws)?;
+        if let Act::CrashInWrite { after_ops: delay, .. }
+        | Act::CrashBetween { after: delay, .. }
+        | Act::PrepareDamage { wait_us: delay, .. } = &mut act
+        {
+            *delay = log_uniform(rng.next_u64(), 1, *delay);
+        }
+        Some(act)
     }
 
     /// Reseeds the nemesis for its next fault action. Returns the seed, which also determines that
@@ -57,7 +90,7 @@ impl Nemesis {
         if heal {
             return Some(Act::Heal);
         }
-        if self.choices.is_empty() {
+        if self.choices.is_empty() || self.is_resting {
             return None;
         }
         let fault = self.choices[(what % self.choices.len() as u64) as usize];

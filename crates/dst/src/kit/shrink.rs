@@ -365,7 +365,9 @@ pub fn simpler(field: &str, value: &str, end_us: u64) -> Vec<String> {
         // `chaos_us` is the time at which fault injection ends and the final checks begin. The
         // fixed values shorten a run that fails in the final checks. The last value is for a run
         // that fails earlier: it ends fault injection just after the failure.
-        "chaos_us" => texts(&[1_000_000, 2_000_000, 4_000_000, end_us.saturating_add(1)]),
+        "chaos_us" | "branch_end_us" => {
+            texts(&[1_000_000, 2_000_000, 4_000_000, end_us.saturating_add(1)])
+        }
         "faults" => {
             let on = value.match_indices(": true");
             on.map(|(at, _)| {

@@ -2,7 +2,6 @@
 
 use crate::faults::Fault;
 use crate::job::Job;
-use crate::plan::scenario::MOVES;
 use crate::plan::{MS, SECOND, Seed, pick};
 use Fault::*;
 use std::fmt::Debug;
@@ -63,14 +62,9 @@ impl Plan {
                 plan.faults.insert(other, true);
             }
         }
-        // `Scenario::Moves` says why.
-        if plan.on(MoveGroup) {
-            plan.faults.retain(|fault, _| match fault {
-                MoveGroup | ScatteredDamage => true,
-                CoreOnly | StandAlone => false,
-                _ => !fault.is_act() || MOVES.contains(fault),
-            });
-        }
+        let drawn = plan.clone();
+        plan.faults.retain(|fault, _| drawn.allows(*fault));
+        plan.vary(&|plan, fault| shape.faults.contains(&fault) && plan.allows(fault));
         Plan { cluster: plan, read_percent: pick(rng, &[10, 30, 60]) }
     }
 

@@ -4,10 +4,10 @@ use crate::Machine;
 use crate::kit::linearizability::SearchResult;
 use crate::machine::history::Call;
 use crate::machine::plan::Shape;
+use crate::runner::Seeds;
 use crate::value::Value;
 use crate::workload::Requests;
 use quorate_engine::StateMachine;
-use std::ops::Range;
 use std::time::Duration;
 
 type Observer<M> = Box<dyn Fn(&<M as StateMachine>::View) -> Value + Send + Sync>;
@@ -21,6 +21,6 @@ pub(crate) struct Spec<M: Machine> {
     pub invariants: Vec<(String, Predicate)>,
     pub model: Option<Model<M>>,
     pub shape: Shape,
-    pub seeds: Range<u64>,
+    pub seeds: Seeds,
     pub shrink_for: Duration,
 }

@@ -11,6 +11,7 @@
 pub mod releases;
 pub mod scenario;
 pub mod swarm;
+pub mod variation;
 
 use crate::faults::crash_points::Point;
 use crate::faults::{Act, Counters, Fault};
@@ -86,6 +87,10 @@ pub struct Plan {
     pub chaos_us: u64,
     pub faults: BTreeMap<Fault, bool>,
     pub fault_gap_us: u64,
+        /// The faults that only the seed's branches inject (see `variation`).
+        pub aimed: BTreeMap<Fault, bool>,
+        /// Unless it is 0, the faults end at this time instead of at `chaos_us`.
+        pub branch_end_us: u64,
 }
 }
 
@@ -151,6 +156,8 @@ impl Plan {
             chaos_us: chaos.between(6, 16) * SECOND,
             faults: swarm.faults,
             fault_gap_us: tick_us * swarm.gap_ticks,
+            aimed: BTreeMap::new(),
+            branch_end_us: 0,
         };
         load(&mut plan);
         // A few runs have values of several pages, which are stored and sent differently.
@@ -188,7 +195,9 @@ impl Plan {
 
     /// Activates this plan's points on the current thread. Call it before the run creates a member.
     pub fn enable_buggify(&self) {
-        buggify::enable(self.on(Fault::Buggify).then(|| self.stream("buggify-points").next_u64()));
+        buggify::enable(
+            self.on(Fault::Buggify).then(|| self.name.stream("buggify-points").next_u64()),
+        );
     }
 
     /// Adds the run's use of the points to `faults`, and deactivates them.
@@ -204,7 +213,8 @@ impl Plan {
 
     /// Returns the random stream for `purpose`.
     pub fn stream(&self, purpose: &str) -> Prng {
-        self.name.stream(purpose)
+        let again = variation::value(&self.name, variation::AGAIN).unwrap_or(0);
+        Prng::stream(self.name.word(purpose) ^ crate::kit::seed::at(0, again), purpose)
     }
     /// Returns the unused space that a store file may have before it is shrunk. This is usually
     /// more than a run writes.

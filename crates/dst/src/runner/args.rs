@@ -3,14 +3,16 @@
 use super::Tier;
 use crate::job::Job;
 use crate::kit::tape::Tape;
-use crate::plan::Seed;
+use crate::plan::{Seed, variation};
 use std::fmt::Debug;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// First seed of long runs, far above the seeds of the default run.
-const LONG_FROM: u64 = 1_000_000;
+/// The seed of a search, unless `QUORATE_SEARCH` gives another.
+pub const SEARCH_SEED: u64 = 1;
+/// The runs of a search that was given no budget.
+const SEARCH_RUNS: u64 = 1_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
@@ -32,21 +34,24 @@ pub enum Mode {
 
 #[derive(Clone, Debug)]
 pub enum Seeds {
-    /// Each tier's default seeds.
-    Default,
     List(Vec<Seed>),
     Range(Range<u64>),
-    /// All seeds from this one on, until the time budget is used up.
-    Endless(u64),
+    /// A guided search, with at most this many runs.
+    Search {
+        seed: u64,
+        runs: u64,
+    },
 }
 
 pub struct Args<'a> {
     pub mode: Mode,
     pub tiers: Vec<&'a Tier<'a>>,
-    pub seeds: Seeds,
-    /// Time budget for starting seeds, shared by all tiers. `None` selects each tier's default, and
-    /// explicitly listed seeds have no limit.
+    /// `None` selects each tier's default.
+    pub seeds: Option<Seeds>,
+    /// Time budget for starting seeds, shared by all tiers.
     pub budget: Option<Duration>,
+    /// The directory in which searches keep their corpus.
+    pub corpus: Option<String>,
     pub verbose: bool,
     /// Output file for the event log of the single seed, or of the first seed that fails.
     pub trace: Option<String>,
@@ -70,7 +75,8 @@ impl<'a> Args<'a> {
         Args {
             mode: Mode::Run,
             tiers: tiers.iter().collect(),
-            seeds: Seeds::Default,
+            seeds: None,
+            corpus: None,
             budget: None,
             verbose: false,
             trace: None,
@@ -82,8 +88,8 @@ impl<'a> Args<'a> {
     pub fn set_tape(&mut self, text: &str) -> Result<(), String> {
         let job = Job::of_tape(text)?;
         (self.tiers[0].plan)(&job)?;
-        (self.seeds, self.tape, self.verbose) = (Seeds::List(vec![job.seed]), job.tape, true);
-        self.budget = Some(Duration::MAX);
+        (self.seeds, self.tape, self.verbose) = (Some(Seeds::List(vec![job.seed])), job.tape, true);
+
         self.tiers.truncate(1);
         Ok(())
     }
@@ -99,10 +105,7 @@ impl<'a> Args<'a> {
         let child = var("QUORATE_CHILD").is_some();
         let trace = trace_path(std::env::args()).filter(|_| !child);
         let mut args = Args { mode, trace, child, ..Args::new(tiers) };
-        if mode == Mode::Nightly {
-            (args.seeds, args.budget) =
-                (Seeds::Endless(LONG_FROM), Some(Duration::from_secs(8 * 3600)));
-        }
+        args.corpus = var("QUORATE_CORPUS");
         if let Some(name) = var("QUORATE_TIER").filter(|_| tiers.len() > 1) {
             let numbered = name.parse().ok().and_then(|n: usize| tiers.get(n.checked_sub(1)?));
             args.tiers.retain(|tier| {
@@ -116,21 +119,22 @@ impl<'a> Args<'a> {
                 ));
             }
         }
-        if let Some(minutes) = var("QUORATE_MINUTES") {
-            let minutes = number("QUORATE_MINUTES", &minutes)?;
-            args.seeds = Seeds::Endless(LONG_FROM);
-            args.budget = Some(Duration::from_secs(minutes * 60));
+        let given = |name| var(name).map(|text| number(name, &text)).transpose();
+        let (search, runs) = (given("QUORATE_SEARCH")?, given("QUORATE_RUNS")?);
+        let minutes = given("QUORATE_MINUTES")?.or((mode == Mode::Nightly).then_some(8 * 60));
+        if [runs, minutes].contains(&Some(0)) {
+            return Err("QUORATE_RUNS and QUORATE_MINUTES must be at least 1".to_owned());
+        }
+        args.budget = minutes.map(|it| Duration::from_secs(it.saturating_mul(60)));
+        if search.or(runs).or(minutes).is_some() {
+            let runs = runs.unwrap_or(if minutes.is_some() { u64::MAX } else { SEARCH_RUNS });
+            args.seeds = Some(Seeds::Search { seed: search.unwrap_or(SEARCH_SEED), runs });
         }
         if let Some(text) = var("QUORATE_SEEDS") {
-            args.seeds = range(&text)?;
-            // Explicit seeds have no time limit unless `QUORATE_MINUTES` sets one.
-            if var("QUORATE_MINUTES").is_none() {
-                args.budget = Some(Duration::MAX);
-            }
+            args.seeds = Some(range(&text)?);
         }
         if let Some(text) = var("QUORATE_SEED") {
-            args.seeds = Seeds::List(vec![text.parse()?]);
-            args.budget = Some(Duration::MAX);
+            args.seeds = Some(Seeds::List(vec![variation::parse(&text)?]));
             args.verbose = !args.child;
             if var("QUORATE_TIER").is_none() {
                 args.tiers.truncate(1);
@@ -165,12 +169,17 @@ impl<'a> Args<'a> {
 
     /// Refuses options that would have no effect together.
     fn check_combination(&self, tiers: &[Tier]) -> Result<(), String> {
+        let is_search = matches!(self.seeds_of(self.tiers[0]), Seeds::Search { .. });
+        for name in ["QUORATE_SEARCH", "QUORATE_RUNS", "QUORATE_CORPUS"] {
+            if !is_search && var(name).is_some() {
+                return Err(format!("{name} applies to a search, but this run has fixed seeds"));
+            }
+        }
         let records = var("QUORATE_RECORD").is_some();
         if records && (var("QUORATE_SEED").is_none() || self.tape.is_some()) {
             return Err("QUORATE_RECORD needs QUORATE_SEED, and no QUORATE_TAPE".to_owned());
         }
-        let has_point =
-            matches!(&self.seeds, Seeds::List(list) if list.iter().any(|it| it.point.is_some()));
+        let has_point = matches!(&self.seeds, Some(Seeds::List(list)) if list.iter().any(|it| it.point.is_some()));
         let needs_members = records
             || has_point
             || self.tape.is_some()
@@ -181,36 +190,35 @@ impl<'a> Args<'a> {
         Ok(())
     }
 
-    /// Returns the time after which no more seeds of `tier` are started. An overall budget is split
-    /// equally among the tiers.
-    pub fn budget_of(&self, tier: &Tier) -> Duration {
-        match self.budget {
-            None => tier.budget,
-            Some(Duration::MAX) => Duration::MAX,
-            Some(whole) => whole / self.tiers.len().max(1) as u32,
-        }
-    }
-
-    /// Returns whether this is a full run (default or open-ended) instead of a run of selected
+    /// Returns whether this is a full run (a search) instead of a run of selected
     /// seeds.
     pub fn is_full_run(&self) -> bool {
-        matches!(self.seeds, Seeds::Default | Seeds::Endless(_))
+        matches!(self.seeds, None | Some(Seeds::Search { .. }))
+    }
+
+    pub fn seeds_of<'b>(&'b self, tier: &'b Tier) -> &'b Seeds {
+        self.seeds.as_ref().unwrap_or(&tier.seeds)
+    }
+
+    /// Returns the time after which a tier starts no more seeds.
+    pub fn budget_per_tier(&self) -> Duration {
+        self.budget.map_or(Duration::MAX, |whole| whole / self.tiers.len() as u32)
     }
 
     /// Returns the job for the first explicitly listed seed, for modes that run a single seed.
     pub fn first_job(&self) -> Option<Job> {
-        let Seeds::List(list) = &self.seeds else { return None };
+        let Some(Seeds::List(list)) = &self.seeds else { return None };
         Some(Job { tape: self.tape.clone(), ..Job::new(list.first()?.clone()) })
     }
 }
 
 fn range(text: &str) -> Result<Seeds, String> {
     let Some((from, to)) = text.split_once("..") else {
-        let list: Result<Vec<Seed>, String> = text.split(',').map(|s| s.trim().parse()).collect();
+        let list: Result<Vec<Seed>, String> = text.split(',').map(variation::parse).collect();
         return Ok(Seeds::List(list?));
     };
     match (from.trim().parse(), to.trim().parse()) {
-        (Ok(from), _) if to.is_empty() => Ok(Seeds::Endless(from)),
+        (Ok(from), _) if to.is_empty() => Ok(Seeds::Range(from..u64::MAX)),
         (Ok(from), Ok(to)) if from < to => Ok(Seeds::Range(from..to)),
         _ => Err(format!(
             "QUORATE_SEEDS={text}: expected FROM.. or FROM..TO, where TO is excluded and greater \

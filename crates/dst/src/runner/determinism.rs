@@ -89,7 +89,7 @@ pub fn compare_processes(scheduler: &Scheduler) {
 /// Runs one seed `times` times, half of them in child processes, and reports whether all traces
 /// agree.
 pub fn compare_many(args: &Args, times: u64) -> ExitCode {
-    let Seeds::List(list) = &args.seeds else {
+    let Some(Seeds::List(list)) = &args.seeds else {
         println!("QUORATE_SAME needs QUORATE_SEED");
         return ExitCode::FAILURE;
     };

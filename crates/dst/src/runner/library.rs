@@ -1,18 +1,23 @@
-//! Runs a `Simulation` inside an ordinary test: on the test's thread, and only until the first failure.
+//! Runs a `Simulation` inside an ordinary test, until the first failure. Fixed seeds run on the test's
+//! thread, and a search on all cores.
 
 use super::args::{Args, Mode};
+use super::lock;
+use super::source::Source;
 use super::{failure, shrink};
 use crate::faults::Fault;
 use crate::job::{Job, Outcome};
+use crate::kit::invariants::catch_panic;
 use crate::kit::raft::Violation;
 use crate::machine::plan::Plan;
 use crate::machine::spec::Spec;
 use crate::plan::Seed;
 use crate::runner::Tier;
-use crate::runner::scheduler::Scheduler;
 use crate::runner::totals::Totals;
+use crate::search::Space;
 use crate::{Failure, Machine, Summary, machine};
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::sync::Mutex;
 
 fn with_tier<M: Machine, T>(spec: &Spec<M>, run: impl FnOnce(&[Tier]) -> T) -> T {
     // The test harness names each thread after its test.
@@ -26,31 +31,61 @@ fn with_tier<M: Machine, T>(spec: &Spec<M>, run: impl FnOnce(&[Tier]) -> T) -> T
         command: format!("cargo test {}", test.unwrap_or_default()),
         commit: "",
         seeds: spec.seeds.clone(),
-        budget: Duration::MAX,
+        space: Space::of(&spec.shape.faults),
     }])
 }
 
-fn run<M: Machine>(spec: &Spec<M>, args: &Args) -> Result<Summary, (Seed, Box<Failure>)> {
-    let (tier, mut totals) = (args.tiers[0], Totals::default());
-    let scheduler = Scheduler::new(tier, args);
-    while let Some((_, seed)) = scheduler.take() {
-        let job =
-            Job { verbose: args.verbose, record: true, tape: args.tape.clone(), ..Job::new(seed) };
-        let outcome = (tier.run)(&job);
-        let violation = outcome.violation.as_ref();
-        if let Some(path) = &args.trace {
-            let written = failure::write_trace(path, tier, &job, &outcome, violation);
-            written.unwrap_or_else(|error| panic!("QUORATE_TRACE: {path}: {error}"));
+fn run<M: Machine>(
+    spec: &Spec<M>,
+    args: &Args,
+    source: &Source,
+) -> Result<Summary, (Seed, Box<Failure>)> {
+    let (tier, totals, failed) =
+        (args.tiers[0], Mutex::new(Totals::default()), Mutex::new(BTreeMap::new()));
+    let work = || {
+        while let Some((n, seed)) = source.take() {
+            let job = Job {
+                verbose: args.verbose,
+                record: true,
+                tape: args.tape.clone(),
+                ..Job::new(seed)
+            };
+            // Other threads may be waiting for this result.
+            let outcome = catch_panic(|| (tier.run)(&job)).unwrap_or_else(|detail| Outcome {
+                violation: Some(Violation { rule: "panic", detail }),
+                ..Outcome::default()
+            });
+            source.finish(n, &job.seed, &outcome);
+            if let Some(path) = &args.trace {
+                let written =
+                    failure::write_trace(path, tier, &job, &outcome, outcome.violation.as_ref());
+                written.unwrap_or_else(|error| panic!("QUORATE_TRACE: {path}: {error}"));
+            }
+            lock(&totals).add(&job, &outcome, None, false);
+            if outcome.violation.is_some() {
+                source.stop();
+                lock(&failed).insert(n, (job, outcome));
+            }
         }
+    };
+    std::thread::scope(|scope| {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        for _ in (1..cores).filter(|_| source.is_search()) {
+            scope.spawn(work);
+        }
+        work();
+    });
+    // All earlier runs have finished, so the first failure does not depend on the threads.
+    if let Some((_, (job, outcome))) = lock(&failed).pop_first() {
         let failure = match job.tape {
-            Some(_) => violation.map(|it| failure::describe(tier, &job, &outcome, it)),
+            Some(_) => {
+                outcome.violation.as_ref().map(|it| failure::describe(tier, &job, &outcome, it))
+            }
             None => shrink::shrink(tier, &job, &outcome, spec.shrink_for),
         };
-        if let Some(failure) = failure {
-            return Err((job.seed, failure));
-        }
-        totals.add(&job, &outcome, None, false);
+        return Err((job.seed, failure.expect("the run has failed")));
     }
+    let mut totals = std::mem::take(&mut *lock(&totals));
     // The power failures at the end of a run are part of its checks, whichever faults are allowed.
     let final_faults = [Fault::Crash, Fault::CrashRare, Fault::LostWrites, Fault::TornWrites];
     totals
@@ -72,7 +107,8 @@ pub fn check<M: Machine>(spec: &Spec<M>, tape: Option<&str>) -> Result<Summary, 
                 failure::describe(&tiers[0], &Job::default(), &Outcome::default(), &violation);
             return Err(Box::new(Failure { tape: tape.to_owned(), ..*failure }));
         }
-        run(spec, &args).map_err(|it| it.1)
+        let source = Source::new(&tiers[0], &args).expect("there is no corpus to read");
+        run(spec, &args, &source).map_err(|it| it.1)
     })
 }
 
@@ -83,9 +119,12 @@ pub fn run_from_environment<M: Machine>(spec: &Spec<M>) -> Result<Summary, Strin
         if args.trace.is_some() && !args.verbose {
             return Err("QUORATE_TRACE needs QUORATE_SEED or QUORATE_TAPE".to_owned());
         }
-        let summary =
-            run(spec, &args).map_err(|(seed, it)| shrink::report(&tiers[0], &seed, &it))?;
+        let source = Source::new(&tiers[0], &args)?;
+        let result = run(spec, &args, &source);
+        let ended = source.end();
+        let summary = result.map_err(|(seed, it)| shrink::report(&tiers[0], &seed, &it))?;
         println!("{summary}\n{}", crate::report::fault_counts(&summary.faults));
+        ended?.inspect(|line| println!("{line}"));
         Ok(summary)
     })
 }

@@ -9,13 +9,14 @@
 )]
 
 pub(crate) mod args;
-mod corpus;
+
 mod crash_points;
 mod determinism;
 mod failure;
 pub(crate) mod library;
 pub mod scheduler;
 mod shrink;
+mod source;
 pub(crate) mod totals;
 
 use crate::checkers::invariants;
@@ -23,8 +24,11 @@ use crate::checkers::invariants::Rule;
 use crate::faults::Fault;
 use crate::job::{Job, Outcome};
 use crate::kit::invariants::install_panic_hook;
+use crate::search::Space;
 use args::{Args, Mode};
+pub use args::{SEARCH_SEED, Seeds};
 use scheduler::Scheduler;
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -38,10 +42,9 @@ pub struct Tier<'a> {
     pub command: String,
     /// Identifies the code under test.
     pub commit: &'a str,
-    /// The seeds of the default run.
-    pub seeds: std::ops::Range<u64>,
-    /// Time after which the default run starts no more seeds of this tier.
-    pub budget: Duration,
+    /// What the default run does.
+    pub seeds: Seeds,
+    pub space: Space,
 }
 
 /// Time limit for the extra runs that close gaps in crash coverage. Each crashes a member at a kind
@@ -55,7 +58,13 @@ pub fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 
 /// Runs what the command line and the environment select. Only the first tier has tapes. `self_tests`
 /// is told whether to include the slow tests, and returns the number that failed.
-pub fn main(tiers: &[Tier], rules: &[Rule], self_tests: fn(bool) -> usize) -> ExitCode {
+/// `probes` lists the probes that a long search should reach.
+pub fn main(
+    tiers: &[Tier],
+    rules: &[Rule],
+    probes: fn() -> Vec<String>,
+    self_tests: fn(bool) -> usize,
+) -> ExitCode {
     let args = match Args::read(tiers) {
         Ok(Some(args)) => args,
         Ok(None) => {
@@ -96,31 +105,47 @@ pub fn main(tiers: &[Tier], rules: &[Rule], self_tests: fn(bool) -> usize) -> Ex
                 .for_each(|it| println!("{:<24}{}", it.id, it.meaning));
             ExitCode::SUCCESS
         }
-        Mode::Run | Mode::Nightly => run_tiers(&args, self_tests),
+        Mode::Run | Mode::Nightly => run_tiers(&args, probes, self_tests).unwrap_or_else(|text| {
+            println!("{text}");
+            ExitCode::FAILURE
+        }),
     }
 }
 
-fn run_tiers(args: &Args, self_tests: fn(bool) -> usize) -> ExitCode {
+fn run_tiers(
+    args: &Args,
+    probes: fn() -> Vec<String>,
+    self_tests: fn(bool) -> usize,
+) -> Result<ExitCode, String> {
     // Run the checker self-tests first: each checker must detect a deliberately wrong observation.
     let mut failed = if args.child { 0 } else { self_tests(args.is_full_run()) };
-    let mut passed = 0;
+    let (mut passed, mut reached) = (0, BTreeSet::<&str>::new());
     for tier in &args.tiers {
-        let scheduler = Scheduler::new(tier, args);
+        let scheduler = Scheduler::new(tier, args)?;
         scheduler.run();
         if !args.child {
             determinism::compare_processes(&scheduler);
         }
-        if scheduler.is_bulk_run() {
+        // These runs depend on the clock, so a search with a fixed budget does without them.
+        if scheduler.is_bulk_run() && (args.budget.is_some() || !args.is_full_run()) {
             crash_points::fill_coverage_gaps(
                 &scheduler,
-                (args.budget_of(tier).min(FILL_MAX * 10)) / 10,
+                (args.budget_per_tier().min(FILL_MAX * 10)) / 10,
             );
         }
         scheduler.summary();
+        scheduler.source.end()?.inspect(|line| println!("{line}"));
+        reached.extend(lock(&scheduler.totals).probes.keys());
 
         passed += scheduler.passed();
         failed += scheduler.failed();
     }
+    if passed > 1 {
+        let mut missed = probes();
+        let all = missed.len();
+        missed.retain(|name| !reached.contains(name.as_str()));
+        println!("{} of {all} probes not reached: {}", missed.len(), missed.join(" "));
+    }
     println!("{passed} passed, {failed} failed");
-    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -1,8 +1,8 @@
 //! The state that the worker threads share: the remaining seeds, the running seeds and the totals.
 
-use super::args::{Args, Seeds};
-use super::corpus::Corpus;
+use super::args::Args;
 use super::failure::Class;
+use super::source::Source;
 use super::totals::Totals;
 use super::{Tier, failure};
 use crate::checkers::invariants::control::control;
@@ -12,7 +12,7 @@ use crate::kit::raft::{Checked, Violation};
 use crate::kit::tape::Tape;
 use crate::plan::Seed;
 use crate::runner::lock;
-use crate::{coverage, ensure, rule};
+use crate::{ensure, rule};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -36,36 +36,15 @@ pub struct Scheduler<'a> {
     child: bool,
     started: Instant,
     cpu_s_before: f64,
-    budget: Duration,
-    source: Mutex<Source>,
+    pub source: Source,
     pub totals: Mutex<Totals>,
     /// The start of each running seed, in wall-clock time and in `cpu_seconds`.
     running: Mutex<BTreeMap<Seed, (Instant, f64)>>,
 }
 
-struct Source {
-    seeds: Box<dyn Iterator<Item = Seed> + Send>,
-    /// In long runs, the seeds that reached new protocol states. Each is rerun with one of its
-    /// random streams reseeded.
-    corpus: Option<Corpus>,
-    taken: u64,
-    /// Whether every requested seed has been handed to a worker. If this is false at the end, the
-    /// time budget ran out first.
-    exhausted: bool,
-}
-
 impl<'a> Scheduler<'a> {
-    pub fn new(tier: &'a Tier<'a>, args: &Args) -> Self {
-        let plain = |range: std::ops::Range<u64>| range.map(Seed::new);
-        let seeds: Box<dyn Iterator<Item = Seed> + Send> = match &args.seeds {
-            Seeds::Default => Box::new(plain(tier.seeds.clone())),
-            Seeds::List(list) => Box::new(list.clone().into_iter()),
-            Seeds::Range(range) => Box::new(plain(range.clone())),
-            Seeds::Endless(from) => Box::new(plain(*from..u64::MAX)),
-        };
-        let long = matches!(args.seeds, Seeds::Endless(_)) && !args.child;
-        let corpus = long.then(Corpus::default);
-        Scheduler {
+    pub fn new(tier: &'a Tier<'a>, args: &Args) -> Result<Self, String> {
+        Ok(Scheduler {
             tier,
             verbose: args.verbose,
             trace: args.trace.clone(),
@@ -73,11 +52,10 @@ impl<'a> Scheduler<'a> {
             child: args.child,
             started: Instant::now(),
             cpu_s_before: cpu_seconds(),
-            budget: args.budget_of(tier),
-            source: Mutex::new(Source { seeds, corpus, taken: 0, exhausted: false }),
+            source: Source::new(tier, args)?,
             totals: Mutex::new(Totals::default()),
             running: Mutex::new(BTreeMap::new()),
-        }
+        })
     }
 
     /// Runs all requested seeds, on all cores.
@@ -116,33 +94,18 @@ impl<'a> Scheduler<'a> {
         }
     }
 
-    pub fn take(&self) -> Option<(u64, Seed)> {
-        if self.started.elapsed() > self.budget {
-            return None;
-        }
-        let mut source = lock(&self.source);
-        if let Some(seed) = source.corpus.as_mut().and_then(Corpus::next) {
-            source.taken += 1;
-            return Some((source.taken, seed));
-        }
-        let Some(seed) = source.seeds.next() else {
-            source.exhausted = true;
-            return None;
-        };
-        source.taken += 1;
-        Some((source.taken, seed))
-    }
-
     fn work(&self) {
-        while let Some((nth, seed)) = self.take() {
+        while let Some((nth, seed)) = self.source.take() {
             lock(&self.running).insert(seed.clone(), (Instant::now(), cpu_seconds()));
             let tape = self.tape.clone();
-            let first = nth <= TWICE_FIRST;
-            let twice = first || self.verbose || seed.number.is_multiple_of(TWICE_ONE_IN);
+            let first = nth < TWICE_FIRST;
+            let twice = first || self.verbose || nth.is_multiple_of(TWICE_ONE_IN);
             let twice = (twice || seed.point.is_some()) && !self.child;
             let record = twice && tape.is_none();
             let job = Job { verbose: self.verbose, record, tape, ..Job::new(seed.clone()) };
+            let began = Instant::now();
             let mut outcome = (self.tier.run)(&job);
+            lock(&self.totals).add_duration(&seed, began.elapsed());
             let twice = twice && outcome.violation.is_none();
             if twice {
                 // The second run replays the first run's recorded decisions, which also checks that
@@ -152,6 +115,7 @@ impl<'a> Scheduler<'a> {
                 outcome.violation = check_same_trace(&outcome, again.trace, again.events).err();
             }
             lock(&self.running).remove(&seed);
+            self.source.finish(nth, &seed, &outcome);
             self.report(&job, outcome, twice);
         }
     }
@@ -162,10 +126,7 @@ impl<'a> Scheduler<'a> {
         let failures_before = {
             let mut totals = lock(&self.totals);
             let failures_before = totals.failures.len();
-            let fresh = totals.add(job, &outcome, violation.as_ref(), twice);
-            if let Some(corpus) = &mut lock(&self.source).corpus {
-                corpus.finished(&job.seed, fresh);
-            }
+            totals.add(job, &outcome, violation.as_ref(), twice);
             failures_before
         };
         println!(
@@ -255,28 +216,17 @@ impl<'a> Scheduler<'a> {
             totals.run_us as f64 / 1e6 / totals.cpu_s.max(1e-3),
             totals.run_events as f64 / totals.cpu_s.max(1e-3)
         );
-        if !lock(&self.source).exhausted {
+        println!("{}", totals.durations());
+        if self.source.is_out_of_time() && !self.source.is_search() {
             println!("the time budget ran out before all requested seeds had run");
         }
         println!("{}", crate::report::fault_counts(&totals.faults));
         // Only the `members` tier collects these figures.
-        if !totals.states.is_empty() {
+        if !totals.pairs.is_empty() {
             let counts: Vec<String> =
                 totals.counts.iter().map(|(what, n)| format!("{n} {what}")).collect();
             println!("checked: {}", counts.join(", "));
             println!("{}", crash_points::report(&totals.pairs));
-            println!(
-                "abstract states: {} reached, {} of them by only one seed; {} seeds reached new \
-                 states, and {} variants of those seeds were run",
-                totals.states.len(),
-                totals.states.values().filter(|n| **n == 1).count(),
-                totals.novel,
-                totals.derived
-            );
-            let unreached = coverage::unreached(&totals.probes);
-            if !unreached.is_empty() {
-                println!("code paths not reached: {}", unreached.join(" "));
-            }
         }
         let mut classes: BTreeMap<&Class, Vec<String>> = BTreeMap::new();
         for (seed, class) in &totals.failures {

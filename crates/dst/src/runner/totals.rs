@@ -1,13 +1,11 @@
-//! Adds up the results of a tier's seeds, for the final report .
+//! Adds up the results of a tier's seeds, for the final report.
 
 use super::failure::Class;
 use crate::faults::crash_points::{Pair, PairCount};
 use crate::faults::{Counters, crash_points};
 use crate::job::{Job, Outcome};
 use crate::kit::raft::Violation;
-use crate::kit::trace::fold;
 use crate::plan::Seed;
-use quorate_storage::types::map::Map;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -33,7 +31,7 @@ pub struct Totals {
     pub restarts: u64,
     pub snapshots: u64,
     pub counts: BTreeMap<&'static str, u64>,
-    /// A hash of the runs' traces, in the order in which they ended.
+    /// A hash of the runs' traces, whatever the order in which they ended.
     pub trace: u64,
     /// Trace hash and event count of the seeds that ran twice, for comparison with a child process.
     pub twice: BTreeMap<Seed, (u64, u64)>,
@@ -43,16 +41,14 @@ pub struct Totals {
     /// a few passing seeds in which that pair occurs. `crash_points::fill_coverage_gaps` reruns
     /// these seeds with a crash between the two effects.
     pub pair_seeds: BTreeMap<Pair, Vec<Seed>>,
-    /// Number of seeds that reached each protocol state (see `coverage`).
-    pub states: Map<u64, u32>,
+    /// The wall-clock time of each run, and the slowest run.
+    durations: Vec<Duration>,
+    slowest: (Duration, Seed),
     pub probes: BTreeMap<&'static str, u64>,
     pub failures: Vec<(Seed, Class)>,
     /// Number of requested traces and tapes that could not be written.
     pub unwritten_files: usize,
-    /// Number of seeds that reached a protocol state that no earlier seed had reached. Such seeds
-    /// are rerun with small random changes, and `derived` counts those reruns.
-    pub novel: u64,
-    pub derived: u64,
+
     /// The plain seeds that passed.
     pub clean: Vec<u64>,
 }
@@ -64,16 +60,9 @@ impl Totals {
         outcome: &Outcome,
         violation: Option<&Violation>,
         twice: bool,
-    ) -> u64 {
+    ) {
         self.seeds += 1;
-        let mut fresh = 0;
-        for state in &outcome.states {
-            let count = self.states.entry(*state).or_insert(0);
-            fresh += u64::from(*count == 0);
-            *count += 1;
-        }
-        self.novel += u64::from(fresh > 0);
-        self.derived += u64::from(!job.seed.is_plain());
+
         self.events += outcome.events;
         self.virtual_us += outcome.virtual_us;
         let plays = 1 + u64::from(twice);
@@ -83,7 +72,7 @@ impl Totals {
         self.elections += outcome.elections;
         self.restarts += outcome.restarts;
         self.snapshots += outcome.snapshots;
-        self.trace = fold(self.trace, outcome.trace);
+        self.trace = self.trace.wrapping_add(outcome.trace);
         outcome.counts.iter().for_each(|(what, n)| *self.counts.entry(what).or_default() += n);
         self.faults.merge(&outcome.faults);
         crash_points::merge(&mut self.pairs, &outcome.pairs);
@@ -103,6 +92,20 @@ impl Totals {
         }
         self.clean.extend((violation.is_none() && job.seed.is_plain()).then_some(job.seed.number));
         self.failures.extend(violation.map(|it| (job.seed.clone(), Class::of(it))));
-        fresh
+    }
+
+    pub fn add_duration(&mut self, seed: &Seed, took: Duration) {
+        self.durations.push(took);
+        if took > self.slowest.0 {
+            self.slowest = (took, seed.clone());
+        }
+    }
+
+    pub fn durations(&self) -> String {
+        let mut sorted = self.durations.clone();
+        sorted.sort_unstable();
+        let (median, (took, seed)) =
+            (sorted.get(sorted.len() / 2).copied().unwrap_or_default(), &self.slowest);
+        format!("the median run took {median:.2?}, and the slowest {took:.2?} ({seed})")
     }
 }

@@ -95,7 +95,8 @@ impl<A: Application> World<A> {
     /// Call this after a power failure has interrupted a member's start. It may arm a second power
     /// failure for the next start, which has to clean up after the first.
     pub(super) fn maybe_crash_next_start(&mut self, m: usize) {
-        let in_fault_phase = self.service.phase.is_none() && self.now_us < self.plan.chaos_us;
+        let in_fault_phase =
+            self.service.phase.is_none() && self.now_us < self.plan.faults_end_us();
         if in_fault_phase && self.chaos.details.chance(1, 2) {
             self.report.faults.fired(Fault::CrashInWrite);
             self.slots[m].armed_disk_fault = Some(Fault::CrashInWrite);

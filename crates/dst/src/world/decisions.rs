@@ -34,7 +34,10 @@ impl<A: Application> World<A> {
     /// Schedules the next fault action after `after_us`, or at its recorded time in a replay.
     pub(super) fn schedule_act(&mut self, after_us: u64) {
         match &self.decisions.script {
-            None => self.after(after_us, Event::Nemesis),
+            None => {
+                let at_us = self.chaos.nemesis.next_branch_us().min(self.now_us + after_us);
+                self.at(at_us, Event::Nemesis);
+            }
             Some(script) => {
                 if let Some((at, ..)) = script.acts.front() {
                     let at = *at;
@@ -54,10 +57,15 @@ impl<A: Application> World<A> {
             return act;
         }
         let plan = self.plan.clone();
+        let branch = self.chaos.nemesis.take_branch(self.now_us);
         let word = self.chaos.nemesis.reseed_for_next();
         let gap = self.chaos.nemesis.gap_us(&plan);
         self.schedule_act(gap);
-        self.chaos.nemesis.next(&plan, self.slots.len()).map(|act| (word, act))
+        let act = match branch {
+            Some(branch) => self.chaos.nemesis.aim(&plan, self.slots.len(), branch),
+            None => self.chaos.nemesis.next(&plan, self.slots.len()),
+        };
+        act.map(|act| (word, act))
     }
 
     /// Records a fault action that is being carried out. `word` seeds `Chaos::details`, the
@@ -84,8 +92,10 @@ impl<A: Application> World<A> {
                 match next {
                     Some(call) => call.at_us.max(self.now_us),
                     // A requested crash may end fault injection before the planned time.
-                    None if drawn > self.plan.chaos_us || self.plan.name.point.is_some() => drawn,
-                    None => self.plan.chaos_us + 1 + c as u64,
+                    None if drawn > self.plan.faults_end_us() || self.plan.name.point.is_some() => {
+                        drawn
+                    }
+                    None => self.plan.faults_end_us() + 1 + c as u64,
                 }
             }
             _ => drawn,

@@ -1,7 +1,7 @@
 //! One running member: its core, its workers, and a stand-in for its transport.
 
 use crate::checkers::older_checkpoint::without_newest_meta;
-use crate::coverage::{CoverageSample, conf_kind, peer_phase, role};
+use crate::coverage::{CoverageSample, conf_kind, peer_phase, role, unrecorded};
 use crate::kit::disk::is_checkpointed;
 use crate::kit::handshake;
 use crate::kit::handshake::Endpoint;
@@ -212,9 +212,11 @@ impl<M: StateMachine> Live<M> {
         // Read the state that would survive a power failure right now. The caller checks that the
         // member's in-memory state equals it, because a member must start only from durable state.
         let durable: Arc<dyn Disk> = Arc::new(disk.fork());
-        let checkpoint = durable_checkpoint(&durable, store_options);
-        let logs = LogShape::read_all(durable, Path::new(WAL_DIR))?;
-        let older = without_newest_meta(&disk.fork(), Path::new(STORE), store_options, Some(&logs));
+        let checkpoint = unrecorded(|| durable_checkpoint(&durable, store_options));
+        let logs = unrecorded(|| LogShape::read_all(durable, Path::new(WAL_DIR)))?;
+        let older = unrecorded(|| {
+            without_newest_meta(&disk.fork(), Path::new(STORE), store_options, Some(&logs))
+        });
         let found = DurableState { logs, checkpoint, older };
         let identity = LocalIdentity {
             cluster: setup.cluster,

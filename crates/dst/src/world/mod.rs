@@ -38,7 +38,7 @@ use crate::broken;
 use crate::checkers::early::EarlyCheckers;
 use crate::checkers::grace_periods::GracePeriods;
 use crate::checkers::invariants::is_corrupted;
-use crate::coverage::Coverage;
+use crate::coverage::{Coverage, Mark};
 use crate::faults::crash_points::EffectPairCounts;
 use crate::faults::{Counters, Fault};
 use crate::job::{Job, Outcome};
@@ -161,8 +161,10 @@ impl<A: Application> World<A> {
     /// Runs the seed to its end.
     pub fn play(mut self) -> Outcome {
         self.plan.enable_buggify();
+        self.report.coverage.begin();
         let end = catch_panic(|| self.run()).unwrap_or_else(|message| broken!("panic", message));
         self.plan.finish_buggify(&mut self.report.faults);
+        self.report.coverage.end(&self.report.faults);
         self.trace_active_faults();
         // After a panic, reading the final state may panic again.
         let last = catch_panic(|| self.last()).unwrap_or_default();
@@ -174,7 +176,7 @@ impl<A: Application> World<A> {
             pairs: effects.pairs.into_iter().collect(),
             places: effects.places.unwrap_or_default(),
             point_reached: self.decisions.point.is_none(),
-            states: coverage.states,
+            features: coverage.features,
             probes: coverage.probes,
             trace: trace.hash(),
             events: trace.events(),
@@ -249,7 +251,7 @@ impl<A: Application> World<A> {
         self.schedule_act(self.plan.election_us() * 3 + gap);
         self.chaos.is_on = true;
         self.start_upgrades();
-        let mut end_us = self.plan.chaos_us;
+        let mut end_us = self.plan.faults_end_us();
         while self.now_us < end_us.min(self.chaos.ends_us) {
             // A requested crash shortens the fault phase. End it at exactly that time, because the
             // time of the next event can differ in a replay.
@@ -335,7 +337,16 @@ impl<A: Application> World<A> {
         let place = target.map_or(0, |(m, _)| m as u64 + 1) << 8 | kind;
         self.decisions.latency_rng =
             Prng::new(seed::at(seed::at(self.decisions.latency_key, self.now_us), place));
+        let member = match event {
+            Event::Restart { m } => Some(m),
+            _ => event.member(),
+        };
+        let can_branch = self.chaos.is_on
+            && self.service.phase.is_none()
+            && self.now_us < self.plan.faults_end_us();
+        self.report.coverage.mark = can_branch.then_some(Mark { at_us: self.now_us, member });
         let done = self.event(event);
+        self.report.coverage.collect(self.now_us);
         self.trace_active_faults();
         done
     }

@@ -4,7 +4,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the planted bugs")]
 
 use quorate_dst::{Retry, Simulation, Workload};
-use quorate_engine::{InMemory, LoadError, MemoryMachine, decode, encode};
+use quorate_engine::{InMemory, LoadError, MemoryMachine, decode, encode, probe};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -25,6 +25,8 @@ pub enum Bug {
     Overdraws,
     WrongReply,
     Panics,
+    /// Forgets a command after two retries, so that only a third lost reply shows the bug.
+    ForgetsAfterRetries,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -53,6 +55,8 @@ pub struct Bank {
     /// Each client's latest sequence number and reply.
     sessions: BTreeMap<u64, (u64, i64)>,
     last_amounts: HashMap<u64, i64>,
+    /// How often each client has repeated its latest command.
+    retries: BTreeMap<u64, u8>,
 }
 
 impl MemoryMachine for Bank {
@@ -66,8 +70,18 @@ impl MemoryMachine for Bank {
             && sequence >= add.sequence
             && add.bug != Bug::NoDeduplication
         {
+            if add.bug == Bug::ForgetsAfterRetries {
+                let retries = self.retries.entry(add.client).or_default();
+                *retries += 1;
+                probe(if *retries == 1 { "first retry" } else { "second retry" });
+                if *retries == 2 {
+                    self.sessions.remove(&add.client);
+                }
+            }
             return reply;
         }
+        probe("new command");
+        self.retries.remove(&add.client);
         let balance = self.books.balances.entry(add.account).or_default();
         if *balance + add.amount >= 0 || add.bug == Bug::Overdraws {
             *balance += add.amount;

@@ -1,6 +1,7 @@
 //! Tests of the simulator through its public interface, with correct and buggy state machines.
 
 mod bank;
+mod search;
 
 use bank::{Bug, simulation};
 use quorate_dst::kit::invariants::Violation;

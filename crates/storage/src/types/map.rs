@@ -41,12 +41,14 @@ pub struct FixedHasher {
 const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 impl Default for FixedHasher {
+    #[inline]
     fn default() -> FixedHasher {
         FixedHasher { state: 0, multiplier: MULTIPLIER }
     }
 }
 
 impl FixedHasher {
+    #[inline]
     fn mix(&mut self, word: u64) {
         let wide = u128::from(self.state.rotate_left(5) ^ word) * u128::from(self.multiplier);
         self.state = (wide as u64) ^ ((wide >> 64) as u64);
@@ -54,9 +56,11 @@ impl FixedHasher {
 }
 
 impl Hasher for FixedHasher {
+    #[inline]
     fn finish(&self) -> u64 {
         self.state
     }
+    #[inline]
     fn write(&mut self, bytes: &[u8]) {
         let (words, tail) = bytes.as_chunks::<8>();
         for word in words {
@@ -67,15 +71,19 @@ impl Hasher for FixedHasher {
         // Mixing in the length distinguishes "a" from "a\0".
         self.mix(u64::from_le_bytes(last) ^ ((bytes.len() as u64) << 56));
     }
+    #[inline]
     fn write_u64(&mut self, value: u64) {
         self.mix(value);
     }
+    #[inline]
     fn write_u32(&mut self, value: u32) {
         self.mix(u64::from(value));
     }
+    #[inline]
     fn write_u8(&mut self, value: u8) {
         self.mix(u64::from(value));
     }
+    #[inline]
     fn write_usize(&mut self, value: usize) {
         self.mix(value as u64);
     }

@@ -15,9 +15,12 @@ impl<A: Application> World<A> {
     /// Arms a fault on the member's disk by calling `set`, unless one is already armed.
     fn arm_disk_fault(&mut self, m: usize, fault: Fault, down_us: u64, set: impl FnOnce(&MemDisk)) {
         let slot = &mut self.slots[m];
-        if slot.live.is_some() && slot.armed_disk_fault.is_none() && !slot.wiped {
+        // On a member that is down, the fault hits the recovery.
+        if !slot.is_gone() && slot.armed_disk_fault.is_none() && !slot.wiped {
             slot.armed_disk_fault = Some(fault);
-            slot.restart_at_us = self.now_us + down_us;
+            if slot.live.is_some() {
+                slot.restart_at_us = self.now_us + down_us;
+            }
             set(&slot.disk);
             self.report.faults.fired(fault);
         }

@@ -161,6 +161,7 @@ impl<A: Application> World<A> {
         }
         let Some((word, act)) = act else { return Ok(()) };
         self.decide_act(word, &act);
+        self.report.coverage.injected(act.kind(), self.now_us);
         self.note(|| format!("nemesis: {act:?}"));
         self.carry_out(act)
     }

@@ -63,7 +63,7 @@ impl<A: Application> World<A> {
             );
         }
         self.report.faults.mattered(Fault::OlderCopy);
-        cluster.world.report.coverage.probes.keys().for_each(|it| self.report.coverage.reached(it));
+
         Ok(())
     }
 }

@@ -1,0 +1,257 @@
+//! The guided search, which chooses each run from what the earlier runs have reached.
+//!
+//! A run is either a new plan, or repeats an earlier run up to a moment at which that reached
+//! something rare, and injects a fault there (`plan::variation`).
+//!
+//! Run number `n` depends only on the search's seed, its corpus, and the runs before `horizon(n)`.
+//! The runs in between can execute in parallel, and the number of cores changes nothing.
+
+mod archive;
+
+use crate::coverage::{Features, Kind, Mark};
+use crate::faults::Fault::{self, *};
+use crate::faults::nemesis::log_uniform;
+use crate::job::Outcome;
+use crate::kit::trace::hash_bytes;
+use crate::plan::variation::{AGAIN, BRIEF, Branch, WITH};
+use crate::plan::{MEMBERS_MAX, MS, SECOND, Seed, pick};
+use archive::Archive;
+use quorate_raft::types::prng::Prng;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt;
+
+/// The faults that interrupt what a member is doing. Most branches inject one of them.
+const INTERRUPTIONS: &[Fault] = &[
+    Crash,
+    Crash,
+    CrashBetween,
+    CrashInWrite,
+    CrashInWrite,
+    PowerLoss,
+    PowerLoss,
+    IsolateLeader,
+    Minority,
+    Pause,
+    SlowDisk,
+    Transfer,
+    IoError,
+    NoSpace,
+    ScatteredDamage,
+];
+/// The most suffixes of a seed, which must fit on a line.
+const SUFFIXES_MAX: usize = 12;
+const CORPUS_SEEDS_MAX: usize = 1_000;
+/// Starting a member takes about as long as this many events.
+const EVENTS_PER_START: u64 = 300;
+
+/// What the search may vary in a tier.
+#[derive(Clone, Default)]
+pub struct Space {
+    /// The faults that it may add to a plan.
+    pub faults: Vec<Fault>,
+    /// The faults that a branch may inject.
+    pub aims: Vec<Fault>,
+    /// Suffixes of the tier's own, which new plans get in turn.
+    pub parts: Vec<(&'static str, u64)>,
+}
+
+impl Space {
+    /// Returns the space of a tier that runs in `World`.
+    pub fn of(faults: &[Fault]) -> Space {
+        let faults = Vec::from_iter(faults.iter().copied().filter(|it| !it.is_servers_only()));
+        // These two change the plan, and thereby the run before the branch.
+        let can_aim = |it: &Fault| it.is_act() && !matches!(it, MoveGroup | Restored);
+        Space { aims: faults.iter().copied().filter(can_aim).collect(), faults, parts: Vec::new() }
+    }
+}
+
+/// The result of a run, as far as the search needs it.
+struct Finished {
+    seed: Seed,
+    /// `None` if the run failed. Runs derived from it would mostly fail in the same way.
+    features: Option<Features>,
+    cost: u64,
+    mattered: Vec<Fault>,
+}
+
+pub struct Search {
+    seed: u64,
+    space: Space,
+    rng: Prng,
+    archive: Archive,
+    /// The seeds of an earlier search that have not run yet.
+    inherited: VecDeque<Seed>,
+    failed: Vec<Seed>,
+    /// The results beyond the horizon, by the number of their run.
+    waiting: BTreeMap<u64, Finished>,
+    /// For each fault, the plans that it was added to plus the runs in which it had an effect.
+    uses: BTreeMap<Fault, u64>,
+    started: u64,
+    learned: u64,
+    plans: u64,
+    novel: u64,
+}
+
+/// Returns how many results run number `n` depends on. A young search needs its feedback soon, and
+/// an older one can keep many cores busy.
+fn horizon(n: u64) -> u64 {
+    n.saturating_sub((n / 8).clamp(4, 512))
+}
+
+impl Search {
+    pub fn new(seed: u64, space: Space, corpus: Vec<Seed>) -> Search {
+        Search {
+            // A search that continues another must not draw the same plans again.
+            rng: Prng::stream(seed ^ hash_bytes(format!("{corpus:?}").as_bytes()), "search"),
+            seed,
+            space,
+            archive: Archive::default(),
+            inherited: corpus.into(),
+            failed: Vec::new(),
+            waiting: BTreeMap::new(),
+            uses: BTreeMap::new(),
+            started: 0,
+            learned: 0,
+            plans: 0,
+            novel: 0,
+        }
+    }
+
+    /// Returns the seed of the next run, or `None` if an earlier run must finish first.
+    pub fn next_seed(&mut self) -> Option<Seed> {
+        while self.learned < horizon(self.started) {
+            self.learn_next()?;
+        }
+        self.started += 1;
+        if self.started % 2 == 1
+            && let Some(seed) = self.inherited.pop_front()
+        {
+            return Some(seed);
+        }
+        // At first, nearly every new plan reaches something new.
+        let is_new = self.rng.chance(if self.started < 32 { 9 } else { 4 }, 12);
+        let derived = if is_new { None } else { self.derive() };
+        Some(derived.unwrap_or_else(|| self.new_plan()))
+    }
+
+    /// Records the result of run number `n`, counted from 0.
+    pub fn finish(&mut self, n: u64, seed: &Seed, outcome: &Outcome) {
+        let mattered = outcome.faults.0.iter().filter(|it| it.1.mattered > 0).map(|it| *it.0);
+        let finished = Finished {
+            seed: seed.clone(),
+            features: outcome.violation.is_none().then(|| outcome.features.clone()),
+            cost: outcome.events + outcome.restarts * EVENTS_PER_START,
+            mattered: mattered.collect(),
+        };
+        self.waiting.insert(n, finished);
+    }
+
+    /// Takes in the remaining results. No run may start afterward.
+    pub fn end(&mut self) {
+        while self.learn_next().is_some() {}
+    }
+
+    fn learn_next(&mut self) -> Option<()> {
+        let Finished { seed, features, cost, mattered } = self.waiting.remove(&self.learned)?;
+        self.learned += 1;
+        mattered.into_iter().for_each(|fault| *self.uses.entry(fault).or_default() += 1);
+        match features {
+            Some(features) => self.novel += u64::from(self.archive.add(seed, &features, cost)),
+            None => self.failed.push(seed),
+        }
+        Some(())
+    }
+
+    fn new_plan(&mut self) -> Seed {
+        let mut seed = Seed::new(self.rng.below(1_000_000_000));
+        self.plans += 1;
+        // Some bugs need the full load.
+        if !self.plans.is_multiple_of(12) {
+            seed.reseeded.push((BRIEF.to_owned(), 1));
+        }
+        if !self.space.parts.is_empty() {
+            let (name, value) = self.space.parts[self.plans as usize % self.space.parts.len()];
+            seed.reseeded.push((name.to_owned(), value));
+        }
+        (0..3).for_each(|_| self.add_fault(&mut seed));
+        seed
+    }
+
+    /// Adds a fault that has had little use so far.
+    fn add_fault(&mut self, seed: &mut Seed) {
+        let Search { rng, space, uses, .. } = self;
+        let candidates = (0..space.faults.len().min(8)).map(|_| pick(rng, &space.faults));
+        let Some(fault) = candidates.min_by_key(|it| uses.get(it).copied()) else { return };
+        let suffix = (format!("{WITH}{}", fault.name()), 1);
+        if !seed.reseeded.contains(&suffix) && seed.reseeded.len() < SUFFIXES_MAX / 2 {
+            *uses.entry(fault).or_default() += 1;
+            seed.reseeded.push(suffix);
+        }
+    }
+
+    fn derive(&mut self) -> Option<Seed> {
+        let kind = match self.archive.count(Kind::UserProbe) > 0 && self.rng.chance(3, 4) {
+            true => Kind::UserProbe,
+            false => pick(
+                &mut self.rng,
+                &[Kind::Probe, Kind::Probe, Kind::Probe, Kind::Probe, Kind::Order, Kind::State],
+            ),
+        };
+        let entry = self.archive.choose(kind, &mut self.rng)?;
+        let (mut seed, mark) = (Seed::clone(&entry.seed), entry.mark);
+        match mark.filter(|_| !self.space.aims.is_empty() && seed.reseeded.len() < SUFFIXES_MAX) {
+            Some(mark) => {
+                let branch = self.aim_at(mark);
+                seed.reseeded
+                    .retain(|it| Branch::parse(it).is_none_or(|it| it.at_us <= branch.at_us));
+                seed.reseeded.push(branch.suffix());
+            }
+            None => {
+                seed.reseeded.retain(|it| it.0 != AGAIN && Branch::parse(it).is_none());
+                self.add_fault(&mut seed);
+                seed.reseeded.push((AGAIN.to_owned(), self.rng.between(1, 99_999)));
+            }
+        }
+        Some(seed)
+    }
+
+    fn aim_at(&mut self, mark: Mark) -> Branch {
+        let Search { rng, space, .. } = self;
+        let fault =
+            Some(pick(rng, INTERRUPTIONS)).filter(|it| space.aims.contains(it) && rng.chance(3, 4));
+        let fault = fault.unwrap_or_else(|| pick(rng, &space.aims));
+        // At the mark's own time, a fault comes just before the marked step. These then hit that step.
+        let is_armed = matches!(
+            fault,
+            CrashBetween | CrashInWrite | IoError | DiskError | NoSpace | ScatteredDamage
+        );
+        let delay_us = match rng.chance(2, 3) {
+            true => u64::from(!is_armed),
+            false => log_uniform(rng.next_u64(), MS, SECOND),
+        };
+        let member = mark.member.filter(|_| rng.chance(3, 4));
+        let member = member.unwrap_or_else(|| rng.below(MEMBERS_MAX as u64) as usize);
+        Branch { fault, member, at_us: mark.at_us + delay_us, word: rng.below(10_000) }
+    }
+
+    /// Returns the seeds with which a later search should begin, the failing ones first.
+    pub fn corpus(&self) -> Vec<&Seed> {
+        let mut seen = BTreeSet::new();
+        let own = self.failed.iter().chain(self.archive.seeds()).filter(|it| seen.insert(*it));
+        let room = CORPUS_SEEDS_MAX.saturating_sub(self.inherited.len()).max(self.failed.len());
+        own.take(room).chain(&self.inherited).collect()
+    }
+}
+
+impl fmt::Display for Search {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Search { seed, started, plans, novel, archive, .. } = self;
+        write!(
+            f,
+            "search QUORATE_SEARCH={seed} QUORATE_RUNS={started}: {plans} plans, {novel} runs that \
+             reached something new, {} orders of faults and probes, {} protocol states",
+            archive.count(Kind::Order),
+            archive.count(Kind::State)
+        )
+    }
+}

@@ -1,0 +1,75 @@
+//! Tests of the guided search.
+
+use crate::bank::{Bug, simulation};
+use quorate_dst::Fault;
+use quorate_dst::coverage::{Kind, Mark};
+use quorate_dst::job::Outcome;
+use quorate_dst::kit::trace::hash_bytes;
+use quorate_dst::plan::{Seed, variation};
+use quorate_dst::search::{Search, Space};
+
+#[test]
+fn a_bug_that_needs_three_faults_in_order_is_found_only_by_the_search() {
+    const RUNS: u64 = 100;
+    let faults = [Fault::Crash, Fault::PowerLoss, Fault::Transfer];
+    let bank = || simulation(Bug::ForgetsAfterRetries).faults(&faults).members(3).groups(1);
+    let failure = bank().search(RUNS).check().expect_err("the search finds the bug");
+    println!("{}", failure.tape.lines().find(|it| it.starts_with("plan name")).unwrap());
+    assert_eq!(failure.invariant, "retry-applied-twice");
+    assert_eq!(bank().replay(&failure.tape).expect_err("the tape fails").message, failure.message);
+    assert!(bank().seeds(0..RUNS).check().unwrap().reached("first retry") > 0);
+}
+
+/// Runs a search with made-up results. Up to `workers` runs are in progress, and the newest ends first.
+fn search(workers: usize, corpus: Vec<Seed>) -> (Vec<Seed>, Search) {
+    let mut search = Search::new(1, Space::of(Fault::ALL), corpus);
+    let (mut seeds, mut running) = (Vec::new(), Vec::new());
+    while seeds.len() < 300 || !running.is_empty() {
+        if seeds.len() < 300
+            && running.len() < workers
+            && let Some(seed) = search.next_seed()
+        {
+            running.push(seeds.len());
+            seeds.push(seed);
+            continue;
+        }
+        let n = running.pop().expect("the search waits only for a run in progress");
+        let hash = hash_bytes(seeds[n].to_string().as_bytes());
+        let mut outcome = Outcome { events: hash % 1_000, ..Outcome::default() };
+        let mark = Mark { at_us: hash % 9_000_000, member: Some(1) };
+        outcome
+            .features
+            .insert((Kind::Probe, hash % 50), (!hash.is_multiple_of(3)).then_some(mark));
+        search.finish(n as u64, &seeds[n], &outcome);
+    }
+    search.end();
+    (seeds, search)
+}
+
+#[test]
+fn a_search_makes_the_same_runs_on_any_number_of_cores() {
+    let seeds = search(1, Vec::new()).0;
+    assert_eq!(seeds, search(16, Vec::new()).0);
+    assert!(
+        seeds.iter().any(|it| it.reseeded.iter().filter_map(variation::Branch::parse).count() > 1)
+    );
+    for seed in seeds {
+        assert_eq!(variation::parse(&seed.to_string()), Ok(seed));
+    }
+}
+
+#[test]
+fn a_search_continues_from_its_corpus_with_new_plans() {
+    let (first, ended) = search(1, Vec::new());
+    let corpus: Vec<Seed> = ended.corpus().into_iter().cloned().collect();
+    let second = search(1, corpus.clone()).0;
+    assert!(!corpus.is_empty() && corpus.iter().all(|it| second.contains(it)));
+    assert!(second.iter().all(|it| corpus.contains(it) || !first.contains(it)));
+}
+
+#[test]
+fn a_mistyped_variation_is_refused() {
+    for text in ["1/with.meteor:1", "1/crash.1:5", "1/crash.1.18446744073709551615:5"] {
+        assert!(variation::parse(text).unwrap_err().contains("is not a seed"));
+    }
+}
