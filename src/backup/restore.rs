@@ -12,6 +12,7 @@ use crate::member::restore::{
 };
 use quorate_engine::io::Disk;
 use quorate_engine::types::version::ClusterVersion;
+use quorate_raft::probes::probe;
 use quorate_storage::btree::Store;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -88,7 +89,11 @@ pub fn restore_source(
 ) -> Result<RestoreReport, RestoreError> {
     let missing = source.missing()?;
     if !missing.is_empty() && !options.allow_incomplete {
+        probe("restore/incomplete-source-refused");
         return Err(RestoreError::Incomplete { missing });
+    }
+    if !missing.is_empty() {
+        probe("restore/incomplete-source-allowed");
     }
     let warnings = source.warnings()?;
     let member = config.data_dir.join("member");

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use flate2::Compression;
 use flate2::read::GzEncoder;
 use quorate_engine::io::OpenMode;
+use quorate_raft::probes::probe;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use std::io::Read;
 use std::sync::Arc;
@@ -119,6 +120,7 @@ impl Location {
         let mut file = SnapshotFile::create(&scratch)?;
         self.download(name, &mut |bytes| file.append(bytes)).await?;
         if !file.checksum_matches() {
+            probe("backup/base-checksum-refused");
             return Err(Error::damaged(name, "the snapshot's SHA-256 checksum does not match"));
         }
         let revisions = open(&scratch).and_then(|snapshot| {
@@ -128,6 +130,7 @@ impl Location {
             Ok([snapshot.keyspace_meta(GroupId::ROOT)?.revision, snapshot.revision()?])
         });
         if !revisions.map_err(|error| Error::damaged(name, error))?.contains(&revision) {
+            probe("backup/base-revision-refused");
             return Err(Error::damaged(
                 name,
                 "the snapshot's revision differs from the revision in its file name",

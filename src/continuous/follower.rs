@@ -30,6 +30,7 @@ use crate::backup::KeyspaceMeta;
 use crate::kv::types::GroupId;
 use quorate_engine::io::{Mono, biased_select, until, yield_now};
 use quorate_raft::buggify;
+use quorate_raft::probes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
@@ -84,8 +85,12 @@ pub async fn follow(shared: &Shared, client: &Arc<Client>, id: u64) -> Stop {
     loop {
         let Err(stop) = attempt(shared, client, id, resumes).await;
         resumes = !matches!(stop, Stop::Compacted);
+        if !resumes {
+            probes::probe("backup/next-revision-compacted");
+        }
         match stop {
             Stop::Failed(problem) if id != DEFAULT => {
+                probes::probe("backup/keyspace-retried");
                 let failures = shared.journal(|journal, _| {
                     journal.fail(id, &problem);
                     journal.liveness.get(&id).map_or(1, |liveness| liveness.failures)
@@ -119,6 +124,7 @@ async fn attempt(
     };
     follower.check_identity(&head)?;
     if head.revision < stored.revision {
+        probes::probe("backup/cluster-behind-backup");
         return Err(follower.diverged(
             &format!(
                 "the keyspace is at revision {} in the cluster, but at a later revision in the \
@@ -240,9 +246,11 @@ impl Follower<'_> {
             match until(clock, clock.now() + WATCH_IDLE_TIMEOUT, watch.next()).await {
                 Some(batch) => self.record(batch?.ok_or(Stop::Compacted)?).await?,
                 None if self.get(|progress| progress.revision) < expected => {
+                    probes::probe("backup/stuck-watch-given-up");
                     return Err(Stop::Failed("the watch stopped delivering events".to_string()));
                 }
                 None if self.may_go_idle() => {
+                    probes::probe("backup/idle-watch-closed");
                     drop(watch);
                     self.wait(|progress| progress.server_revision > progress.revision).await;
                     watch = self.source.watch(self.get(|progress| progress.revision) + 1).await?;
@@ -269,6 +277,7 @@ impl Follower<'_> {
         self.update(|progress| {
             for (revision, events) in batch {
                 if revision != progress.revision + 1 {
+                    probes::probe("backup/skipped-revision-refused");
                     // The watch skipped a revision. etcd does that if a compaction has removed all
                     // of the revision's events.
                     return Err(Stop::Compacted);
@@ -279,6 +288,7 @@ impl Follower<'_> {
                     if let Some((_, mentioned)) = progress.new_leases.get_mut(&id) {
                         *mentioned = revision;
                     } else if unknown.contains(&id) {
+                        probes::probe("backup/unlisted-lease-recorded");
                         // A lease that no longer exists gets a TTL of 1 s, so that it also expires
                         // promptly in a restored cluster.
                         let ttl = ttls.get(&id).copied().unwrap_or(1);
@@ -333,6 +343,7 @@ impl Follower<'_> {
             if self.source.protocol == Protocol::Frozen
                 && probe.revision != self.get(|it| it.server_revision)
             {
+                probes::probe("backup/frozen-keyspace-changed");
                 return Err(Stop::Compacted);
             }
             let server_revision = self.update(|progress| {
@@ -376,11 +387,17 @@ impl Follower<'_> {
         now: Now,
     ) {
         let ProbeResults { began, is_last, mut probe, catalogue, uploaded } = results;
+        debug_assert!(
+            progress.revision >= probe.revision,
+            "a write is covered before it is recorded"
+        );
         let id = self.id;
         let Some(stored) = journal.state.keyspaces.get(&id) else { return };
         let mut entries = Vec::new();
         let mut stored_anchor = stored.anchor;
         if let Some(Uploaded { base, meta, witness, users_version }) = uploaded {
+            probes::probe("backup/base-recorded");
+            debug_assert!(base.revision <= progress.revision, "a base is ahead of its chain");
             let (revision, digest) = (progress.revision, progress.digest);
             let new =
                 NewBase { base, revision, digest, witness, previous_revision: stored.revision };
@@ -416,6 +433,7 @@ impl Follower<'_> {
         if id == DEFAULT {
             journal.set_catalogue(catalogue.unwrap_or_default(), began, now);
         }
+        debug_assert!(progress.base.is_some(), "a chain without a base counts as covered");
         journal.confirm(id, began, now);
         let has_work =
             progress.is_taking_base || progress.is_anchor_due || self.is_base_due(progress);
@@ -457,6 +475,7 @@ impl Follower<'_> {
                 }
                 // Retry with backoff. The other loops keep recording changes in the meantime.
                 Err(Stop::Failed(why)) if !self.shared.options.once => {
+                    probes::probe("backup/base-retried");
                     if self.get(|progress| progress.base.is_some()) {
                         let name = &self.name;
                         self.shared.log(&format!(
@@ -483,11 +502,13 @@ impl Follower<'_> {
         self.liveness(|liveness| liveness.uploading_from = Some(sequence));
         let time_ms = shared.clock.wall_ms();
         let file = shared.location.scratch_file(&format!("base-{:x}", self.id));
+        probes::probe("backup/base-begun");
         self.source.snapshot(&file).await?;
         let (meta, witness) = base::open(&file)
             .and_then(|it| Ok((it.keyspace_meta(GroupId::ROOT)?, base::newest_put(&it)?)))
             .map_err(Error::from)?;
         if meta.revision < recorded {
+            probes::probe("backup/outdated-base-refused");
             return Err(Stop::Failed(
                 "the member that is being backed up sent an outdated snapshot: the backup already \
                  contains a newer revision"

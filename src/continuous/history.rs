@@ -7,6 +7,7 @@ use super::format::{
 use super::store::{Location, Object};
 use super::{Error, format1};
 use prost::Message as _;
+use quorate_raft::probes::probe;
 use std::collections::BTreeMap;
 
 /// More than the stored size of any heartbeat object.
@@ -206,6 +207,7 @@ impl History {
             let decode = |bytes| Heartbeat::decode(bytes).map_err(|it| Error::damaged(&name, it));
             let heartbeat = match location.read(&name).await.and_then(decode) {
                 Err(Error::Damaged(problem)) => {
+                    probe("backup/heartbeat-damaged");
                     run.problem = Some(problem);
                     continue;
                 }
@@ -215,6 +217,7 @@ impl History {
             if heartbeat.sequence == last {
                 run.until_ms = run.until_ms.max(heartbeat.until_ms.min(1 << 62));
             } else if heartbeat.sequence > last {
+                probe("backup/heartbeat-ahead-of-listing");
                 // The heartbeat refers to a segment that was not listed. Either the segment was
                 // written after the listing, or it is lost. List again to find out.
                 let again = histories(location).await?;
@@ -222,6 +225,7 @@ impl History {
                     again.iter().filter(|it| it.name == self.name).flat_map(|it| &it.runs);
                 let is_there = |it: &Run| it.segment(it.last()).sequence >= heartbeat.sequence;
                 if !runs.any(|it| it.id == run.id && is_there(it)) {
+                    probe("backup/newest-segment-missing");
                     run.problem = Some(missing_segment(&self.name, heartbeat.sequence).to_string());
                 }
             }
@@ -235,6 +239,7 @@ impl History {
         let segment = Segment::decode(location.read(&object).await?);
         let segment = segment.map_err(|error| Error::damaged(&object, error))?;
         if segment.format > FORMAT || segment.records.iter().any(|record| record.entry.is_none()) {
+            probe("backup/newer-format-refused");
             return Err(Error::Refused(format!(
                 "{object} was written by a newer version of quorate; use that version"
             )));
@@ -242,6 +247,7 @@ impl History {
         if segment.name != Name::Segment(name).file()
             || segment.checkpoint.is_some() != name.has_checkpoint
         {
+            probe("backup/renamed-segment-refused");
             return Err(Error::damaged(
                 &object,
                 "this backup file may have been renamed: its file name differs from the name \
@@ -256,6 +262,7 @@ impl History {
     pub fn checkpoint_before(&self, run: &Run, mut index: usize) -> Result<usize, Error> {
         while !run.segment(index).has_checkpoint {
             if !run.is_consecutive(index) {
+                probe("backup/segment-missing-before-state");
                 let missing = run.segment(index).sequence.saturating_sub(1);
                 return Err(missing_segment(&self.name, missing));
             }

@@ -17,6 +17,7 @@ use crate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use prost::Message as _;
 use quorate_engine::io::Mono;
 use quorate_raft::buggify;
+use quorate_raft::probes::probe;
 use std::collections::BTreeMap;
 
 /// Maximum number of segments between two checkpoints (full copies of the `State`), which limits
@@ -174,6 +175,7 @@ impl Journal {
     /// time, even if the clock has been set back since the previous run. There must be no pending
     /// records.
     pub fn restart(&mut self, run: u64, now: Now) {
+        probe("backup/clock-set-back");
         assert!(self.pending.is_empty(), "records of one run went into another");
         (self.run, self.checkpoint) = (run, Some(self.state.clone()));
         (self.from_ms, self.newest_ms) = (now.wall_ms, now.wall_ms);
@@ -188,6 +190,15 @@ impl Journal {
     }
 
     fn record_at(&mut self, time_ms: u64, keyspace: u64, entry: Entry, now: Now) {
+        if let (Entry::Change(change), Some(stored)) = (&entry, self.state.keyspaces.get(&keyspace))
+        {
+            debug_assert!(
+                stored.chain() != Some(change.chain) || change.revision == stored.revision + 1,
+                "revision {} follows {} in one chain",
+                change.revision,
+                stored.revision
+            );
+        }
         self.is_urgent |= matches!(entry, Entry::Base(_) | Entry::Covered(()));
         let events = if let Entry::Change(change) = &entry { change.events.len() } else { 0 };
         let record = Record { time_ms, keyspace, entry: Some(entry) };
@@ -204,6 +215,7 @@ impl Journal {
         let gone: Vec<u64> =
             known.filter(|id| *id != DEFAULT && !listed.contains_key(id)).collect();
         for id in gone {
+            probe("backup/keyspace-removed");
             self.liveness.remove(&id);
             self.record(id, Entry::Removed(()), now);
         }
@@ -228,6 +240,7 @@ impl Journal {
                 };
                 self.liveness.insert(id, new);
                 if !was_covered {
+                    probe("backup/new-keyspace-not-covered");
                     let reason = "the keyspace has no base snapshot yet".to_string();
                     self.record(id, Entry::Stalled(Stall { since_ms: 0, reason }), now);
                 }
@@ -242,6 +255,7 @@ impl Journal {
         let time_ms = self.stamp(now);
         let Some(liveness) = self.liveness.get_mut(&id) else { return };
         if now.mono - probed > TOLERANCE {
+            probe("backup/late-confirmation-refused");
             liveness.problem = Some("the backup is behind the cluster".to_string());
             return;
         }
@@ -338,6 +352,7 @@ impl Journal {
             }
             (Some(_), _) => return,
             (None, problem) => {
+                probe("backup/coverage-ended");
                 let reason = problem
                     .as_deref()
                     .unwrap_or("the keyspace did not respond in time")
@@ -414,6 +429,8 @@ impl Journal {
         if self.since_checkpoint == 0 || !self.is_any_covered() {
             return None;
         }
+        debug_assert!(self.pending.is_empty(), "a heartbeat covers records that are not written");
+        probe("backup/heartbeat-written");
         // A heartbeat does not advance `from_ms`, so the next segment will also span the time that
         // this heartbeat covers. That segment will not contradict the heartbeat, because its
         // records get timestamps after `until_ms`. The exception is a `Stalled` record, which may

@@ -10,6 +10,7 @@ use super::store::{Location, REQUESTS_MAX};
 use super::{Error, format1};
 use bytes::Bytes;
 use futures_util::future::join_all;
+use quorate_raft::probes::probe;
 
 /// Number of failed deletes after which the rest of a list of objects is left for the next pass.
 const FAILURES_MAX: usize = 8;
@@ -30,6 +31,7 @@ pub async fn prune(
     let mut history = all.remove(at);
     history.read_heartbeats(location).await?;
     let Some(latest) = history.latest(location).await?.filter(State::has_default_base) else {
+        probe("backup/pruning-waits-for-base");
         return Ok(());
     };
     let stored_horizons = history.horizons.clone();
@@ -37,12 +39,20 @@ pub async fn prune(
     history.horizons.push(horizon_ms);
     history.sort_and_mark_expired();
     let mut expired = expired_objects(location, &history, horizon_ms, pinned).await?;
+    debug_assert!(
+        needed_objects(&history, &latest, pinned).iter().all(|name| !expired.contains(name)),
+        "an object that the newest state or an upload needs has expired"
+    );
     if !expired.is_empty() && !stored_horizons.contains(&horizon_ms) {
+        probe("backup/pruning-begun");
         let name = |time_ms| Name::Horizon { time_ms }.object_name(current);
         location.put(&name(horizon_ms), Bytes::new()).await?;
         expired.extend(stored_horizons.into_iter().map(name));
     }
     let mut result = delete(location, expired).await;
+    if !all.is_empty() && !latest.is_covered(None) {
+        probe("backup/earlier-history-kept");
+    }
     // Delete earlier histories (backups of previous clusters) only once the current history is up
     // to date for all keyspaces. Until then, an earlier one may hold the only complete backup.
     if latest.is_covered(None) {
@@ -50,6 +60,7 @@ pub async fn prune(
         let began_ms = first_segment.unwrap_or(0).min(history.start_secs() * 1000 + 999);
         for mut other in all.into_iter().filter(|other| !other.name.contains('/')) {
             if other.is_being_deleted() {
+                probe("backup/history-deletion-resumed");
                 result = result.and(delete_history(location, &other).await);
                 continue;
             }
@@ -63,12 +74,27 @@ pub async fn prune(
                 true => other.start_secs() < history.start_secs(),
                 false => other.start_secs() <= history.start_secs() && other.until_ms() <= began_ms,
             };
+            if !is_predecessor {
+                probe("backup/concurrent-history-kept");
+            }
             if is_predecessor && other.until_ms() < horizon_ms {
+                probe("backup/history-deletion-begun");
                 result = result.and(delete_history(location, &other).await);
             }
         }
     }
     result
+}
+
+/// Returns the objects from which `state` is restored, and the segments from `pinned` on.
+fn needed_objects(history: &History, state: &State, pinned: u64) -> Vec<String> {
+    let ranges: Vec<_> = state.keyspaces.values().filter_map(|it| it.needed_segments()).collect();
+    let mut segments = history.segments();
+    segments.retain(|(it, _)| {
+        it.sequence >= pinned || ranges.iter().any(|range| range.contains(&it.sequence))
+    });
+    let bases = state.keyspaces.iter().filter_map(|(id, it)| history.base_object(*id, it.base?));
+    bases.chain(history.segment_objects(&segments)).map(|it| it.name).collect()
 }
 
 /// Deletes a whole history. A marker hides it from readers meanwhile, so that an interrupted
@@ -98,6 +124,7 @@ async fn delete(location: &Location, names: Vec<String>) -> Result<(), Error> {
             failures.extend(result.err().map(|why| format!("cannot delete {name}: {why}")));
         }
         if failures.len() >= FAILURES_MAX {
+            probe("backup/deletes-postponed");
             break;
         }
     }
@@ -166,8 +193,12 @@ async fn expired_objects(
             state.keyspaces.get(&keyspace).is_some_and(|state| state.base == Some(base))
         };
         if !oldest.iter().any(is_recorded) {
+            probe("backup/segments-kept-for-newer-base");
             needed.push(base.sequence..=u64::MAX);
         }
+    }
+    if pinned < first_sequence {
+        probe("backup/segments-kept-for-upload");
     }
     needed.push(first_sequence.min(pinned)..=u64::MAX);
     for run in &history.runs {

@@ -11,6 +11,7 @@ use crate::backup::KeyspaceMeta;
 use crate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use crate::kv::types::{GroupId, KeyspaceInfo, LeaseId, Phase};
 use crate::member::restore::RestoreSource as _;
+use quorate_raft::probes::probe;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -31,6 +32,7 @@ pub(super) async fn choose_history(
     let mut all = histories(location).await?;
     all.retain(History::has_base);
     if all.is_empty() {
+        probe("backup/empty-location-refused");
         return Err(no_backup_error());
     }
     let matches = |history: &History| {
@@ -46,6 +48,7 @@ pub(super) async fn choose_history(
             return Ok(history);
         }
         Some(_) => {
+            probe("backup/ambiguous-history-refused");
             format!(
                 "the backup contains {} histories (separate timelines of cluster data); choose \
                  one with --history:",
@@ -129,6 +132,7 @@ async fn latest(
 ) -> Result<Option<Point>, Error> {
     let Some(run) = history.runs.last() else { return Ok(None) };
     if let Some(problem) = &run.problem {
+        probe("backup/unknown-end-refused");
         let time = format_time(run.until_ms);
         return Err(Error::Damaged(format!(
             "{problem}; to restore earlier data, set --to-time to {time} or earlier"
@@ -138,6 +142,7 @@ async fn latest(
     match only {
         // The keyspace may have been deleted, so search for its last state.
         Some(name) if point.state.find(name).is_none() => {
+            probe("backup/deleted-keyspace-sought");
             history.last_point(location, (name, None), only).await
         }
         _ => Ok(Some(point).filter(|point| point.state.has_default_base())),
@@ -167,6 +172,7 @@ async fn at_time(
         let has_keyspace =
             selection.keyspace.as_ref().is_none_or(|it| point.state.find(it).is_some());
         if has_keyspace && point.state.keyspaces.values().any(KeyspaceState::is_covered) {
+            probe("backup/partly-covered-time-chosen");
             return Ok(Some(point));
         }
     }
@@ -204,6 +210,7 @@ async fn not_found(
     history: &History,
     selection: &Selection,
 ) -> Result<Error, Error> {
+    probe("backup/uncovered-target-refused");
     let only = selection.keyspace.as_deref();
     let name = only.unwrap_or(DEFAULT_KEYSPACE);
     let Some(last) = history.last_point(location, (name, None), only).await? else {
@@ -259,6 +266,7 @@ fn coverage_problems(point: &Point, selection: &Selection) -> Vec<(String, bool)
     for keyspace in keyspaces().filter(|it| only.is_none_or(|name| it.settings.name == name)) {
         let (name, Some(stall)) = (&keyspace.settings.name, &keyspace.stall) else { continue };
         if keyspace.base.is_none() {
+            probe("backup/keyspace-without-base-reported");
             found.push((format!("keyspace {name} is not in the backup: {}", stall.reason), true));
             continue;
         }
@@ -269,6 +277,7 @@ fn coverage_problems(point: &Point, selection: &Selection) -> Vec<(String, bool)
             Target::Latest
                 if !is_any_covered && newest_ms - stall.since_ms <= 2 * millis(TOLERANCE) =>
             {
+                probe("backup/common-end-accepted");
                 continue;
             }
             Target::Revision(_)
@@ -283,6 +292,7 @@ fn coverage_problems(point: &Point, selection: &Selection) -> Vec<(String, bool)
             Target::Revision(_) => subject.is_some_and(KeyspaceState::is_covered),
             Target::Latest | Target::Time { .. } => true,
         };
+        probe("backup/outdated-keyspace-reported");
         let (revision, since) = (keyspace.revision, format_time(stall.since_ms));
         let text = format!(
             "keyspace {name} is not covered by the backup after {since} (revision {revision}). Its \
@@ -308,6 +318,7 @@ async fn download(
     chosen.sort_by_key(|(id, keyspace)| (*id != DEFAULT, &keyspace.settings.name));
     let is_possible = chosen.first().is_some_and(|(id, _)| only.is_some() || *id == DEFAULT);
     if !is_possible || !selection.allow_incomplete && coverage_problems.iter().any(|it| it.1) {
+        probe("backup/incomplete-state-refused");
         let mut message = format!("the backup is incomplete at {}:", format_time(point.time_ms));
         message.extend(coverage_problems.iter().map(|(text, _)| format!("\n  {text}")));
         if let Ok(nearest) = nearest(location, history, only, point.time_ms).await {
@@ -332,6 +343,7 @@ async fn download(
         let (name, base) = (&keyspace.settings.name, keyspace.base.expect("filtered above"));
         let object = Name::Base { keyspace: id, base }.object_name(&history.name);
         if !history.bases.contains_key(&(id, base)) {
+            probe("backup/missing-base-refused");
             return Err(Error::Damaged(format!(
                 "the base snapshot of keyspace {name} is missing from the backup (file {object})"
             )));
@@ -385,6 +397,7 @@ async fn download(
         // A damaged segment is an error only if it held a revision that no other segment has.
         let segment = match history.read(location, name).await {
             Err(error @ Error::Damaged(_)) => {
+                probe("backup/damaged-segment-skipped");
                 unreadable.get_or_insert(error);
                 continue;
             }
@@ -409,6 +422,7 @@ async fn download(
     }
     for (part, reached) in wanted.into_values() {
         if reached < parts[part].target.revision {
+            probe("backup/missing-revision-refused");
             let cause = unreadable.map(|error| format!(": {error}")).unwrap_or_default();
             let (revision, name) = (reached + 1, &parts[part].info.name);
             return Err(Error::Damaged(format!(
@@ -425,6 +439,7 @@ pub(super) async fn download_format1(
     selection: &Selection,
     chain: &format1::Chain<'_>,
 ) -> Result<Prepared, Error> {
+    probe("backup/format-1-restored");
     let file = Arc::new(
         location.download_base(&chain.base.object_name(&history.name), chain.base.last).await?,
     );

@@ -18,6 +18,7 @@ use futures_util::StreamExt as _;
 use futures_util::future::{AbortHandle, abortable};
 use futures_util::stream::FuturesUnordered;
 use quorate_engine::io::{biased_select, until};
+use quorate_raft::probes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::future::Future;
@@ -121,6 +122,7 @@ impl Shared {
         });
         self.finishing.notify_waiters();
         if is_connected {
+            probes::probe("backup/catches-up-before-exit");
             until(&*self.clock, self.clock.now() + CATCH_UP_TIMEOUT, caught_up(1)).await;
         }
     }
@@ -179,6 +181,9 @@ impl Shared {
                 Stop::Diverged(why) => {
                     self.log(&format!("the cluster was re-created or restored: {why}"));
                     self.with(|inner, now| {
+                        if inner.verifying_until.is_some() {
+                            probes::probe("backup/unverified-records-discarded");
+                        }
                         // Keep the pending records only if the check after connecting had shown
                         // that the server matches the backup. If that check was still running, the
                         // records come from the re-created cluster, and must not be added to the
@@ -188,6 +193,7 @@ impl Shared {
                         }
                         inner.journal.iter_mut().for_each(Journal::discard);
                     });
+                    probes::probe("backup/history-diverged");
                     has_diverged = true;
                     self.sleep(TICK).await;
                     continue;
@@ -201,6 +207,7 @@ impl Shared {
                 inner.seal_pending(now);
                 inner.disconnected.replace(why.clone()).as_ref() != Some(&why)
             });
+            probes::probe("backup/reconnects");
             (attempt, failures) = (attempt + 1, failures + 1);
             if self.options.once && failures > endpoints {
                 return Error::Cluster(why);
@@ -295,6 +302,7 @@ impl Shared {
         let run = self.entropy.u64();
         Ok(self.with(|inner, now| {
             let Some((history, state)) = stored else {
+                probes::probe("backup/history-begun");
                 // The new history's name contains a start time, and must sort after all earlier
                 // names. The object store's listing can lag, and may lack the history that this
                 // process has been writing until now. So compare with that history's name too.
@@ -307,6 +315,7 @@ impl Shared {
                 journal.messages.push(format!("beginning history {}", journal.history));
                 return journal;
             };
+            probes::probe("backup/history-continued");
             let sequence = history.segments().last().map_or(0, |(name, _)| name.sequence) + 1;
             let until_ms = history.runs.last().map_or(history.until_ms(), |run| run.until_ms);
             Journal::new((history.name, cluster_id), (state, until_ms), (run, sequence), now)
@@ -324,6 +333,7 @@ impl Shared {
             let has_base = keyspace.base.is_none_or(|it| history.bases.contains_key(&(*id, it)));
             let mut needed = keyspace.needed_segments().into_iter().flatten();
             if !has_base || !needed.all(|sequence| sequences.contains(&sequence)) {
+                probes::probe("backup/lost-objects-need-new-base");
                 self.log(&format!(
                     "warning: some backup files of keyspace {} are missing; taking a new base \
                      snapshot of the keyspace",

@@ -18,6 +18,7 @@ use crate::kv::types::ApiError;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_engine::io::yield_now;
+use quorate_raft::probes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -128,6 +129,7 @@ impl Source {
             Err(status) if lacks_keyspaces(&status) => source.protocol = Protocol::Etcd,
             probe => return Ok((source, probe?)),
         }
+        probes::probe("backup/etcd-protocol-chosen");
         if settings.phase != pb::KeyspacePhase::Serving as i32 {
             source.protocol = Protocol::Frozen;
         } else if id != DEFAULT {
@@ -164,6 +166,7 @@ impl Source {
             Protocol::Frozen => self.probe_frozen().await?,
         };
         if self.id != DEFAULT && probe.cluster_id != self.id {
+            probes::probe("backup/recreated-keyspace-refused");
             return Err(ApiError::KeyspaceNotFound.into());
         }
         Ok(probe)
@@ -450,6 +453,7 @@ impl Watch {
                 }
                 self.partial_bytes += bytes;
                 if self.partial_bytes > REVISION_BYTES_MAX {
+                    probes::probe("backup/large-revision-needs-base");
                     revisions.pop();
                     self.compacted = true;
                     break;

@@ -5,6 +5,7 @@ use super::Error;
 use super::format::{Base, DEFAULT, Entry, State};
 use super::history::{History, Run};
 use super::store::Location;
+use quorate_raft::probes::probe;
 use std::collections::BTreeMap;
 
 /// A period in which the backup process was running, but one keyspace's backup was not up to date.
@@ -84,6 +85,7 @@ impl History {
             for at in run.retained() {
                 let name = run.segment(at);
                 if state.is_some() && !run.is_consecutive(at) {
+                    probe("backup/coverage-ends-at-missing-segment");
                     builder.close(run.segment(at - 1).until_ms);
                     state = None;
                 }
@@ -129,6 +131,7 @@ impl History {
     ) -> Result<Point, Error> {
         let index = run.segments.partition_point(|(name, _)| name.from_ms <= time_ms).max(1) - 1;
         if index < run.last() && time_ms > run.segment(index).until_ms {
+            probe("backup/time-in-missing-segment-refused");
             return Err(super::history::missing_segment(
                 &self.name,
                 run.segment(index).sequence + 1,

@@ -55,6 +55,7 @@ use quorate_engine::cluster::membership::cluster_id;
 use quorate_engine::io::Disk;
 use quorate_engine::multiraft::output::{BOOT_INDEX, BOOT_TERM, hard_state_at};
 use quorate_engine::types::version::ClusterVersion;
+use quorate_raft::probes::probe;
 use quorate_storage::btree::{Store, StoreIdentity, StoreOptions};
 use quorate_storage::wal::{Batch, Record, Wal, WalIdentity, WalOptions};
 use std::collections::BTreeMap;
@@ -268,6 +269,7 @@ pub fn restore_for(
     config: &RestoreConfig,
 ) -> Result<Restored, RestoreError> {
     if !config.members.iter().any(|member| member.id == config.node) {
+        probe("restore/non-member-refused");
         return Err(RestoreError::NotAMember { node: config.node });
     }
     let member_dir = config.data_dir.join("member");
@@ -278,19 +280,24 @@ pub fn restore_for(
     let _lock = disk.lock(&member_dir.join("lock"))?;
     let begun = disk.exists(&unfinished)?;
     if disk.exists(&store_path)? {
+        probe("restore/existing-store-refused");
         return Err(RestoreError::Exists { path: member_dir });
     }
     if Wal::exists(&**disk, &wal_path)? && !(begun && is_wal_of(disk, &wal_path, &unfinished)) {
+        probe("restore/existing-wal-refused");
         return Err(RestoreError::Exists { path: wal_path });
     }
     if begun {
+        probe("restore/unfinished-restore-removed");
         clear(disk, &unfinished, &wal_path)?;
     }
+    probe("restore/begun");
     let built = build(version, disk, source, config, &unfinished, &wal_path);
     // If `build` failed and the source is also damaged, report the damage, because it is the likely
     // cause.
     let done = source.confirm().and(built);
     if done.is_err() {
+        probe("restore/failed-restore-removed");
         // Remove the unfinished files, and ignore a failure to do so. Any leftovers make `boot`
         // refuse the directory until the next restore removes them.
         let _ = clear(disk, &unfinished, &wal_path);
@@ -345,6 +352,7 @@ fn build(
     let initial = (BOOT_INDEX, BOOT_TERM);
     let mut keyspaces = source.fill(&store)?;
     if version < ClusterVersion::V2 && keyspaces.iter().any(Keyspace::is_compressed) {
+        probe("restore/compressed-store-refused-for-hold");
         return Err(RestoreError::NoSource(
             "the store file has compressed values, which release 0.1 cannot read. Restore a \
              snapshot instead, or omit --hold-cluster-version"
@@ -354,6 +362,7 @@ fn build(
     for keyspace in &mut keyspaces {
         keyspace.rebase(initial.0, initial.1)?;
         if config.skip_revisions > 0 {
+            probe("restore/revisions-skipped");
             keyspace.skip_revisions(config.skip_revisions)?;
         }
     }

@@ -5,6 +5,7 @@
 //! `quorate_engine::boot` does that later, but still before anything is written.
 
 use super::inspect::{Defaults, EtcdMember, Found, Occupant, QuorateWal, StoreFile, WalDir};
+use quorate_raft::probes::probe;
 use quorate_storage::btree;
 use std::path::Path;
 
@@ -64,6 +65,19 @@ const MIGRATE: &str = "take a snapshot of the etcd cluster (etcdctl snapshot sav
                        restored directories";
 
 fn refuse<T>(kind: RefusalKind, cause: String, remedy: impl Into<String>) -> Result<T, Refusal> {
+    match kind {
+        RefusalKind::InUse => probe("startup/files-in-use"),
+        RefusalKind::TwoDataDirs => probe("startup/files-in-two-directories"),
+        RefusalKind::WrongLevel => probe("startup/files-at-wrong-level"),
+        RefusalKind::NewerFormat => probe("startup/files-of-newer-format"),
+        RefusalKind::Damaged => probe("startup/files-damaged"),
+        RefusalKind::RestoreUnfinished => probe("startup/files-of-unfinished-restore"),
+        RefusalKind::StoreMissing => probe("startup/files-lack-store"),
+        RefusalKind::WalMissing => probe("startup/files-lack-wal"),
+        RefusalKind::WalElsewhere => probe("startup/files-have-wal-elsewhere"),
+        RefusalKind::WalForeign => probe("startup/files-have-foreign-wal"),
+        RefusalKind::Etcd => probe("startup/files-of-etcd-unusable"),
+    }
     Err(Refusal { kind, cause, remedy: remedy.into() })
 }
 
@@ -99,6 +113,7 @@ pub(super) fn decide(found: &Found) -> Result<Action, Refusal> {
         (StoreFile::Etcd, Some(etcd)) => with_etcd(found, etcd).map(|()| Action::TakeOver),
         (StoreFile::Etcd, None) => unreachable!("etcd's files are inspected with its database"),
         (StoreFile::Absent | StoreFile::Restoring, Some(etcd)) => {
+            probe("startup/takeover-resumed");
             // A conversion of etcd's files was interrupted. Accept a Quorate WAL only if that
             // conversion created it.
             if !matches!(found.wal.quorate, QuorateWal::Own { .. }) {

@@ -15,6 +15,7 @@ use quorate_engine::boot::force_new_cluster::Tail;
 use quorate_engine::io::{Io, OverlayDisk, TaskKind};
 use quorate_engine::transport::roster;
 use quorate_engine::types::url::Url;
+use quorate_raft::probes::probe;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -40,6 +41,7 @@ pub async fn force_new_cluster(io: &Io, config: &BootConfig) -> Result<(), Start
     members.remove(&identity.node);
     let others: Vec<Member> = members.into_values().collect();
     if others.is_empty() {
+        probe("startup/force-ignored-when-alone");
         tracing::info!(
             "--force-new-cluster has no effect: this member is already the only member of its \
              cluster"
@@ -48,6 +50,7 @@ pub async fn force_new_cluster(io: &Io, config: &BootConfig) -> Result<(), Start
     }
     let alive = reachable(io, &others, identity.cluster).await;
     if !alive.is_empty() {
+        probe("startup/force-ignored-for-live-peer");
         tracing::error!(
             members = alive.join(", "),
             "--force-new-cluster is ignored: other members of this cluster are running. If the \
@@ -57,6 +60,7 @@ pub async fn force_new_cluster(io: &Io, config: &BootConfig) -> Result<(), Start
         return Ok(());
     }
     if !replayed.members.contains_key(&identity.node) {
+        probe("startup/force-refused-for-non-member");
         return Err(failed(BootError::NotAMember {
             path: config.store_path(),
             node: identity.node,

@@ -40,6 +40,7 @@ use quorate_engine::boot::{BootError, Bootstrap};
 use quorate_engine::io::{BoxFutureRef, Disk, Io};
 use quorate_engine::runtime::OpenError;
 use quorate_engine::runtime::startup::{self, Decision, Settings, set_aside};
+use quorate_raft::probes::probe;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -145,6 +146,7 @@ pub fn plan(disk: &Arc<dyn Disk>, location: &Location) -> Result<Plan, StartErro
     // and WAL have the same formats as ours, so only this marker file distinguishes it.
     let marker = data_dir.join(quorate_engine::boot::CLUSTER_NAME_FILE);
     if disk.exists(&marker).map_err(|error| StartError::boot(error, &data_dir))? {
+        probe("startup/other-application-refused");
         return Err(StartError::Identity(format!(
             "the data directory {} belongs to another application that is built on the Quorate \
              engine, and does not hold an etcd keyspace; choose another --data-dir",

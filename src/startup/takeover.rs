@@ -24,6 +24,7 @@ use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::io::{Disk, Io};
 use quorate_engine::runtime::startup;
 use quorate_engine::types::version::ClusterVersion;
+use quorate_raft::probes::probe;
 use std::path::{Path, PathBuf};
 
 /// The name under which etcd's `member` directory is kept after a takeover.
@@ -65,10 +66,12 @@ fn convert(
         _ => None,
     };
     if !is_resumed {
+        probe("startup/takeover-begun");
         // If `converting` exists, an earlier takeover was interrupted, and the operator has since
         // put new etcd files in `member/`. Move the earlier files aside instead of overwriting
         // them.
         if disk.exists(&converting)? {
+            probe("startup/earlier-takeover-kept");
             keep(&**disk, data_dir)?;
         }
         disk.rename(&data_dir.join("member"), &converting)?;
@@ -104,6 +107,7 @@ fn convert(
 
 /// Moves etcd's files back to `member/` after a failed restore, which has removed its own files.
 fn undo(disk: &dyn Disk, data_dir: &Path) -> Result<(), StorageError> {
+    probe("startup/takeover-undone");
     let member_dir = data_dir.join("member");
     for dir in ["snap", "wal"].map(|name| member_dir.join(name)) {
         if disk.exists(&dir)? {
@@ -139,6 +143,7 @@ pub(super) fn finish_interrupted(disk: &dyn Disk, data_dir: &Path) {
     if !disk.exists(&data_dir.join(CONVERTING)).unwrap_or(false) {
         return;
     }
+    probe("startup/takeover-completed-late");
     match keep(disk, data_dir) {
         Ok(kept) => tracing::info!(
             "took over an etcd data directory; the original etcd files are in {} and can be \

@@ -10,6 +10,7 @@
 //! WAL.
 
 use crate::log::{Found, Log};
+use crate::probes::probe;
 use crate::progress::Window;
 use crate::types::{Entry, LogIndex};
 use crate::{Bounds, Effect, Effects, ReadFor};
@@ -82,6 +83,9 @@ impl Apply {
         let wanted = from == self.handed_out.next()
             && entries.last().is_some_and(|entry| entry.index <= commit)
             && log.contains_entries(from, &entries);
+        if !wanted {
+            probe("raft/apply-read-discarded");
+        }
         if wanted {
             self.hand_out(entries, fx);
         }

@@ -7,6 +7,7 @@
 //! only once it is durable.
 
 use crate::common::Common;
+use crate::probes::probe;
 use crate::quorum::{self, Tally};
 use crate::types::{ConfState, LogIndex, MessageBody, NodeId, Term};
 use crate::{Effect, Effects, Note};
@@ -73,6 +74,9 @@ pub fn on_pre_vote(
     // A grant carries the requested term, and a rejection carries our own.
     let answer_term = if granted { term } else { common.term() };
     let body = MessageBody::PreVoteReply { granted };
+    if free && !granted {
+        probe("raft/pre-vote-refused-for-log");
+    }
     if answer_term.0 == 0 {
         // This is a rejection, and our term is still 0. Send nothing, because peers drop a reply
         // with term 0.
@@ -105,7 +109,17 @@ pub fn on_vote(common: &mut Common, from: NodeId, last: (LogIndex, Term), fx: &m
     let free = common.vote() == from || common.vote().is_none() && common.leader.is_none();
     let granted = free && common.log.is_up_to_date(last.0, last.1);
     note_vote(granted, from, common.term(), false, fx);
+    if !free {
+        probe("raft/vote-refused-as-cast");
+    }
+    if free && !granted {
+        probe("raft/vote-refused-for-log");
+    }
+    if common.log.first_damaged_after(common.commit()).is_some() {
+        probe("raft/vote-with-damaged-log");
+    }
     if granted {
+        probe("raft/vote-granted");
         common.vote_for(from, fx);
         common.reset_election_timer();
     }

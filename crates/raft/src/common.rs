@@ -3,6 +3,7 @@
 
 use crate::apply::Apply;
 use crate::log::Log;
+use crate::probes::probe;
 use crate::types::message::SnapshotMeta;
 use crate::types::prng::Prng;
 use crate::types::{ConfState, Entry, HardState, LogIndex, Message, MessageBody, NodeId, Term};
@@ -177,6 +178,7 @@ impl Common {
 
     /// Appends entries to the log and emits them for the WAL.
     pub fn append(&mut self, entries: Vec<Entry>, fx: &mut Effects) {
+        debug_assert!(self.installing.is_none(), "the log changes while a snapshot is installed");
         if !entries.is_empty() {
             fx.push(Effect::Append(entries.clone()));
             self.log.append(entries);
@@ -210,10 +212,13 @@ impl Common {
         if !self.is_voter(self.id()) {
             Some("not a voter")
         } else if self.installing.is_some() {
+            probe("raft/campaign-waits-for-snapshot");
             Some("a snapshot is being installed")
         } else if self.log.first_damaged_after(self.apply.applied()).is_some() {
+            probe("raft/campaign-waits-for-repair");
             Some("its log has a damaged entry")
         } else if self.log.has_conf_change(self.apply.applied(), self.commit()) {
+            probe("raft/campaign-waits-for-conf-change");
             Some("a committed configuration change has not been applied yet")
         } else {
             None

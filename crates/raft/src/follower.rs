@@ -6,6 +6,7 @@
 
 use crate::common::Common;
 use crate::log::LogSlice;
+use crate::probes::probe;
 use crate::read_index::Forwarded;
 use crate::types::message::{RejectHint, SnapshotMeta};
 use crate::types::{Entry, LogIndex, MessageBody, NodeId, Term};
@@ -34,6 +35,7 @@ impl Follower {
         if common.is_voter(common.id()) {
             fx.push(Effect::Note(Note::NoCampaign { why }));
         }
+        probe("raft/silent-leader-forgotten");
         common.reset_election_timer();
         common.leader = NodeId::NONE;
         self.forwarded.give_up_all(|context| fx.push(Effect::ReadDropped { context }));
@@ -51,6 +53,7 @@ impl Follower {
     pub fn read_index(&mut self, common: &Common, context: u64, fx: &mut Effects) {
         let has_capacity = self.forwarded.len() < common.config.bounds.reads_pending_max;
         if common.leader.is_none() || !has_capacity {
+            probe("raft/read-dropped-by-follower");
             fx.push(Effect::ReadDropped { context });
         } else {
             self.forwarded.add(context);
@@ -80,16 +83,19 @@ pub fn on_append(
         Err(why) => return fx.push(common.bad_message(leader, "Append", why)),
     };
     if common.installing.is_some() {
+        probe("raft/append-ignored-while-installing");
         return;
     }
     let (prev, prev_term) = slice.prev();
     if prev < common.commit() {
+        probe("raft/append-before-commit");
         // The append starts before our commit index: it is stale, or the leader does not know our
         // progress. The leader has every committed entry, so our log matches its log up to our
         // commit index. Acknowledge that index.
         return accept(common, leader, common.commit(), fx);
     }
     if !common.log.matches(prev, prev_term) {
+        probe("raft/append-refused");
         fx.push(Effect::Note(Note::AppendRefused { leader, prev }));
         let (index, term) = common.log.find_conflict_by_term(prev, prev_term);
         let reject = Some(RejectHint { index, term });
@@ -98,6 +104,7 @@ pub fn on_append(
     let last = slice.last();
     let (new, truncated) = common.log.merge(slice, common.commit());
     if let Some((from, last)) = truncated {
+        probe("raft/conflicting-entries-discarded");
         fx.push(Effect::Note(Note::Truncated { from, last }));
     }
     common.append(new, fx);
@@ -111,6 +118,7 @@ fn accept(common: &Common, leader: NodeId, index: LogIndex, fx: &mut Effects) {
     // The leader keeps sending empty appends, so this follower can acknowledge the entry once it is
     // repaired.
     if common.log.first_damaged_after(common.commit()).is_some_and(|damaged| damaged <= index) {
+        probe("raft/damaged-entry-not-acknowledged");
         return;
     }
     common.send_once_persisted(leader, MessageBody::AppendReply { index, reject: None }, fx);
@@ -126,6 +134,7 @@ pub fn on_heartbeat(
     if common.installing.is_none() {
         let last = common.log.last();
         if commit > last {
+            probe("raft/heartbeat-reveals-lost-entries");
             // The commit index in a heartbeat never exceeds what we acknowledged as durable, so our
             // disk has lost entries. Even a heartbeat reply would be unsafe now, because it would
             // count toward a quorum.
@@ -150,25 +159,30 @@ pub fn on_snapshot(common: &mut Common, leader: NodeId, meta: SnapshotMeta, fx: 
     let index = meta.index;
     let ignored = |why| Effect::Note(Note::SnapshotIgnored { from: leader, index, why });
     if common.installing.is_some() {
+        probe("raft/second-snapshot-ignored");
         // A snapshot is already being installed, so this offer is a repeat or comes from a new
         // leader. It needs no reply, because we reply to the current leader when the installation
         // ends.
         return fx.push(ignored("another is being installed"));
     }
     if index <= common.commit() {
+        probe("raft/old-snapshot-ignored");
         fx.push(ignored("not news"));
         return accept(common, leader, common.commit(), fx);
     }
     if common.log.matches(index, meta.term) {
+        probe("raft/snapshot-already-in-log");
         // The log already has the snapshot's last entry, so only the commit index must advance.
         fx.push(Effect::Note(Note::FastForward { index }));
         common.commit_to(index);
         return accept(common, leader, index, fx);
     }
     if !meta.conf.members().contains(&common.id()) {
+        probe("raft/snapshot-without-member-refused");
         fx.push(ignored("this member is not in the snapshot's member list"));
         return common.send(leader, MessageBody::SnapshotRefused { index }, fx);
     }
+    probe("raft/snapshot-accepted");
     common.installing = Some((leader, meta.clone()));
     fx.push(Effect::InstallSnapshot { from: leader, meta });
 }
@@ -179,11 +193,14 @@ pub fn on_snapshot_installed(common: &mut Common, meta: SnapshotMeta, fx: &mut E
     assert_eq!(requested, meta, "another snapshot was asked for");
     let SnapshotMeta { index, term, conf } = meta;
     if common.log.matches(index, term) {
+        probe("raft/log-kept-after-snapshot");
         // The snapshot has replaced a damaged state machine (`Replica::restore_from`). Keep the log
         // entries after the snapshot, because this replica may have acknowledged them.
         common.log.conf_change_decided(index);
     } else {
+        probe("raft/log-discarded-after-snapshot");
         assert!(index > common.commit(), "a snapshot contradicts a committed entry");
+        assert_ne!(common.log.term(index), Some(term), "acknowledged entries would be discarded");
         common.log.restart(index, term);
         fx.push(Effect::LogStart { index, term });
     }
@@ -203,6 +220,7 @@ pub fn on_snapshot_refused(common: &mut Common, index: LogIndex, fx: &mut Effect
     let Some((from, _)) = common.installing.take_if(|(_, meta)| meta.index == index) else {
         return;
     };
+    probe("raft/snapshot-not-installed");
     fx.push(Effect::Note(Note::SnapshotIgnored { from, index, why: "it could not be installed" }));
     let leader = if common.leader.is_none() { from } else { common.leader };
     if leader != common.id() {

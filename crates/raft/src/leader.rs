@@ -6,6 +6,7 @@
 //! `Leadership`, and `replica` then steps down.
 
 use crate::common::Common;
+use crate::probes::probe;
 use crate::progress::{Mode, Progress, Window};
 use crate::read_index::{Read, ReadQueue};
 use crate::types::{ConfChange, Entry, EntryKind, LogIndex, MessageBody, NodeId};
@@ -107,6 +108,7 @@ impl Leader {
 
     pub fn propose(&mut self, common: &mut Common, data: Vec<Bytes>, fx: &mut Effects) {
         if self.transfer.is_some() {
+            probe("raft/proposal-dropped-for-transfer");
             let reason = Dropped::Transferring;
             return fx.push(Effect::ProposalsDropped { data, reason });
         }
@@ -129,6 +131,7 @@ impl Leader {
             self.append(common, entries, fx);
         }
         if !rest.is_empty() {
+            probe("raft/proposal-dropped-for-backlog");
             let data = rest.into_iter().map(|entry| entry.data).collect();
             fx.push(Effect::ProposalsDropped { data, reason: Dropped::TooMany });
         }
@@ -141,10 +144,13 @@ impl Leader {
         fx: &mut Effects,
     ) {
         let reason = if self.transfer.is_some() {
+            probe("raft/conf-change-dropped-for-transfer");
             Dropped::Transferring
         } else if self.pending_conf > common.apply.applied() {
+            probe("raft/conf-change-dropped-as-second");
             Dropped::ConfPending
         } else if conf_change::changed(&common.conf, &change).is_err() {
+            probe("raft/conf-change-dropped-as-invalid");
             Dropped::ConfInvalid
         } else {
             return self.append_conf_change(common, &change, fx);
@@ -153,6 +159,7 @@ impl Leader {
     }
 
     fn append_conf_change(&mut self, common: &mut Common, change: &ConfChange, fx: &mut Effects) {
+        probe("raft/conf-change-appended");
         let data = (common.config.encode_conf_change)(change);
         let (term, index) = (common.term(), common.log.last().next());
         self.pending_conf = index;
@@ -165,6 +172,7 @@ impl Leader {
     pub fn leave_joint_if_due(&mut self, common: &mut Common, fx: &mut Effects) {
         let due = common.conf.auto_leave && self.pending_conf <= common.apply.applied();
         if due && self.transfer.is_none() {
+            probe("raft/joint-conf-left");
             fx.push(Effect::Note(Note::AutoLeave));
             self.append_conf_change(common, &ConfChange::default(), fx);
         }
@@ -182,6 +190,7 @@ impl Leader {
             }
         }
         if self.transfer.as_ref().is_some_and(|transfer| !common.is_voter(transfer.to)) {
+            probe("raft/transfer-target-removed");
             self.abort_transfer(fx);
         }
         // Recompute the commit index, because a quorum of the new configuration may already hold
@@ -189,6 +198,7 @@ impl Leader {
         self.maybe_commit(common, fx);
         self.replicate_to_all(common, SendEmpty::ForCommit, fx);
         if !common.is_voter(common.id()) {
+            probe("raft/leader-removed");
             return Leadership::Ended("no longer a voter");
         }
         self.serve_reads(common, fx);
@@ -201,6 +211,7 @@ impl Leader {
         if let Some(transfer) = &mut self.transfer {
             transfer.elapsed += 1;
             if transfer.elapsed >= common.config.election_ticks {
+                probe("raft/transfer-timed-out");
                 // The transfer has timed out. Whether or not the target has won by now, accept
                 // proposals again.
                 self.abort_transfer(fx);
@@ -209,6 +220,7 @@ impl Leader {
         if common.election_elapsed >= common.config.election_ticks {
             common.election_elapsed = 0;
             if common.config.check_quorum && !self.is_quorum_active(common) {
+                probe("raft/leader-lost-quorum");
                 return Leadership::Ended("no quorum responded within an election timeout");
             }
             self.is_first_overdue = common.commit() < self.first;
@@ -275,8 +287,12 @@ impl Leader {
             None => 0,
         }));
         if reached <= common.commit() || common.log.term(reached) != Some(common.term()) {
+            if reached > common.commit() {
+                probe("raft/earlier-term-not-committed");
+            }
             return false;
         }
+        debug_assert!(reached >= self.first, "an earlier term's entry is committed by counting");
         common.commit_to(reached);
         self.uncommitted.free(reached);
         self.serve_reads(common, fx);
@@ -305,8 +321,10 @@ impl Leader {
             self.reads.add(read);
             self.serve_reads(common, fx);
         } else if read.from == common.id() {
+            probe("raft/own-read-dropped-for-backlog");
             fx.push(Effect::ReadDropped { context: read.context });
         } else {
+            probe("raft/forwarded-read-dropped-for-backlog");
             fx.push(Effect::Note(Note::Unserved { from: read.from, name: "ReadIndex" }));
         }
     }
@@ -338,7 +356,11 @@ impl Leader {
         while !self.reads.is_empty() {
             if !self.reads.is_round_in_flight() {
                 if !self.knows_all_commits(common) {
+                    probe("raft/read-waits-for-first-commit");
                     return;
+                }
+                if common.commit() < self.first {
+                    probe("raft/read-before-first-commit");
                 }
                 self.reads.begin_round(common.commit());
                 if common.conf.voters != [me] || common.conf.is_joint() {
@@ -372,6 +394,7 @@ impl Leader {
         } else if self.transfer.as_ref().is_some_and(|transfer| transfer.to == to) {
             "under way already"
         } else {
+            probe("raft/transfer-begun");
             self.abort_transfer(fx);
             fx.push(Effect::Note(Note::TransferStarted { to }));
             self.transfer = Some(Transfer { to, elapsed: 0, timeout_now_sent: false });
@@ -397,6 +420,7 @@ impl Leader {
             return;
         };
         if self.peers.get(&to).is_some_and(|peer| peer.matched == common.log.last()) {
+            probe("raft/transfer-target-ready");
             transfer.timeout_now_sent = true;
             common.send(to, MessageBody::TimeoutNow, fx);
         }

@@ -17,6 +17,7 @@
 //! - The log does not track the commit or applied index. The caller must not truncate committed
 //!   entries.
 
+use crate::probes::probe;
 use crate::types::{Entry, EntryKind, LogIndex, Term};
 use std::collections::{BTreeMap, VecDeque};
 
@@ -331,6 +332,9 @@ impl Log {
             self.conf_changes.pop_back();
         }
         self.unloaded_through = self.unloaded_through.min(from.prev());
+        if self.first_damaged_after(from.prev()).is_some() {
+            probe("raft/damaged-entry-truncated");
+        }
         self.damaged.retain(|index, _| *index < from);
         self.last = from.prev();
         self.persisted = self.persisted.min(self.last);
@@ -374,6 +378,9 @@ impl Log {
         }
         let replaced = self.writes.iter().map(|w| w.from.prev()).min();
         let through = replaced.map_or(index, |bound| bound.min(index)).min(self.last);
+        if through < index {
+            probe("raft/replaced-write-not-counted");
+        }
         self.persisted = self.persisted.max(through);
         self.evict(self.cache_bytes_max);
         true
@@ -499,6 +506,7 @@ impl Log {
 
     fn pop_oldest(&mut self) {
         if let Some(entry) = self.cache.pop_front() {
+            debug_assert!(entry.index <= self.persisted, "an entry's only copy leaves the cache");
             self.cache_bytes -= entry.cost();
         }
     }

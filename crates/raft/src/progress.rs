@@ -12,6 +12,7 @@
 //! reply to it or to a heartbeat. *Replicate* streams entries: `next` runs ahead of `matched` as
 //! far as the window allows. *Snapshot* sends no entries until the follower reports its position.
 
+use crate::probes::probe;
 use crate::types::LogIndex;
 use crate::types::message::SnapshotMeta;
 use crate::{Bounds, PeerState};
@@ -85,6 +86,9 @@ impl Progress {
     /// the match index, or confirms it again after `mark_suspect`.
     pub fn accept(&mut self, index: LogIndex) -> bool {
         let again = self.is_suspect && !self.has_lost_log && index == self.matched;
+        if again {
+            probe("raft/suspect-follower-cleared");
+        }
         let advanced = index > self.matched || again;
         if advanced {
             self.is_suspect = self.has_lost_log;
@@ -124,6 +128,7 @@ impl Progress {
             Mode::Snapshot(_) => true,
         };
         if stale {
+            probe("raft/stale-rejection-ignored");
             return false;
         }
         let next = refused.min(hint.next()).max(self.matched.next());

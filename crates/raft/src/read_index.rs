@@ -17,6 +17,7 @@
 //! the leader can return its commit index immediately. It does not matter how long the request was
 //! in transit, because the read need not see what was committed meanwhile.
 
+use crate::probes::probe;
 use crate::types::{LogIndex, NodeId};
 use std::collections::VecDeque;
 
@@ -143,6 +144,7 @@ impl Forwarded {
         while let Some(&(context, waited)) = self.reads.front()
             && waited >= timeout_ticks
         {
+            probe("raft/forwarded-read-timed-out");
             self.reads.pop_front();
             give_up(context);
         }

@@ -20,6 +20,7 @@ use crate::candidate::{self, Candidate};
 use crate::common::Common;
 use crate::follower::{self, Follower};
 use crate::leader::{Leader, Leadership};
+use crate::probes::probe;
 use crate::read_index::Read;
 use crate::types::{ConfChange, LogIndex, Message, MessageBody, NodeId, Term};
 use crate::validate;
@@ -78,6 +79,7 @@ impl Replica {
         if self.common.is_older_copy
             && matches!(input, Input::Tick | Input::Message(_) | Input::Campaign)
         {
+            probe("raft/outdated-replica-abstains");
             // This replica's disk has lost acknowledged entries, so it takes no part in the group.
             // It only answers each message from the leader by reporting the loss, in case an
             // earlier report did not arrive.
@@ -108,6 +110,9 @@ impl Replica {
                 // Do not apply the entries if a snapshot is about to replace the state. They are
                 // read from the log again if no snapshot is installed after all.
                 let is_paused = self.common.is_suspended || self.common.installing.is_some();
+                if is_paused {
+                    probe("raft/apply-read-paused");
+                }
                 let entries = if is_paused { Vec::new() } else { entries };
                 let commit = self.common.commit();
                 let commit = self.common.apply_limit.map_or(commit, |limit| limit.min(commit));
@@ -271,9 +276,11 @@ impl Replica {
             | MessageBody::Snapshot { .. }
                 if common.config.check_quorum || common.config.pre_vote =>
             {
+                probe("raft/stale-leader-answered");
                 common.send(from, term_only_reply(), fx);
             }
             MessageBody::PreVote { last_index, .. } => {
+                probe("raft/stale-pre-vote-refused");
                 common.send(from, MessageBody::PreVoteReply { granted: false }, fx);
                 candidate::send_commit(common, from, *last_index, fx);
             }
@@ -284,6 +291,7 @@ impl Replica {
             // Do not reply with a vote rejection. The rejection would carry our term, so if the
             // candidate later campaigned in that term, it could take the rejection as our answer.
             MessageBody::Vote { last_index, .. } => {
+                probe("raft/stale-vote-refused");
                 common.send(from, term_only_reply(), fx);
                 candidate::send_commit(common, from, *last_index, fx);
             }
@@ -304,6 +312,7 @@ impl Replica {
             MessageBody::PreVote { .. } | MessageBody::Vote { forced: false, .. }
                 if self.common.is_leader_alive() =>
             {
+                probe("raft/vote-ignored-for-live-leader");
                 fx.push(Effect::Note(Note::VoteIgnored { from, term }));
                 return false;
             }
@@ -319,6 +328,7 @@ impl Replica {
         };
         fx.push(Effect::Note(Note::NewerTerm { from, term }));
         if validate::ahead(self.common.term(), term) == Ahead::Leap {
+            probe("raft/term-leap-accepted");
             self.common.leap_wait = self.common.config.election_ticks;
         }
         self.become_follower(term, leader, fx);
@@ -449,12 +459,14 @@ impl Replica {
             State::Follower(follower)
                 if !self.common.leader.is_none() && self.common.leader != from =>
             {
+                probe("raft/proposal-forwarded-again");
                 follower.propose(&self.common, data, fx);
                 true
             }
             _ => false,
         };
         if !served {
+            probe("raft/forwarded-proposal-dropped");
             fx.push(Effect::Note(Note::Unserved { from, name: "Propose" }));
         }
     }
@@ -487,6 +499,9 @@ impl Replica {
         match &mut self.state {
             State::Leader(leader) => {
                 let follows = term == self.common.term();
+                if !follows {
+                    probe("raft/read-from-other-term");
+                }
                 if !follows || !leader.answer_follower(&self.common, from, context, fx) {
                     leader.read_index(&mut self.common, Read { from, context }, fx);
                 }
@@ -534,18 +549,21 @@ impl Replica {
         if let State::Leader(leader) = &mut self.state {
             leader.leave_joint_if_due(&mut self.common, fx);
         } else if self.common.campaign_wanted && self.common.campaign_obstacle().is_none() {
+            probe("raft/postponed-campaign-begun");
             self.campaign(Campaign::Usual, fx);
         }
     }
 
     fn on_conf_applied(&mut self, index: LogIndex, change: Option<ConfChange>, fx: &mut Effects) {
         if index <= self.common.apply.applied() {
+            probe("raft/conf-change-covered-by-snapshot");
             // An installed snapshot already covers this entry, and has set the configuration.
             return;
         }
         self.common.log.conf_change_decided(index);
         match change.map(|change| conf_change::changed(&self.common.conf, &change)) {
             Some(Ok(conf)) => {
+                probe("raft/conf-change-applied");
                 self.common.conf = conf;
                 fx.push(Effect::Conf(self.common.conf.clone()));
                 if let State::Leader(leader) = &mut self.state
@@ -564,6 +582,9 @@ impl Replica {
         let mut bound = common.apply.applied().min(common.log.persisted());
         if let State::Leader(leader) = &self.state {
             bound = bound.min(leader.trim_bound());
+        }
+        if common.installing.is_some() {
+            probe("raft/trim-waits-for-snapshot");
         }
         if common.installing.is_none() && common.log.trim(index.min(bound)) {
             let (index, term) = common.log.start();

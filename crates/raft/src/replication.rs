@@ -4,6 +4,7 @@
 use crate::common::Common;
 use crate::leader::{Leader, SendEmpty};
 use crate::log::Found;
+use crate::probes::probe;
 use crate::progress::{Mode, Progress};
 use crate::types::message::{RejectHint, SnapshotMeta};
 use crate::types::{Entry, LogIndex, MessageBody, NodeId};
@@ -34,6 +35,7 @@ impl Leader {
                 // The follower's next entry is trimmed, so it needs a snapshot. Ask the host for
                 // one only if the follower is responding.
                 if peer.active {
+                    probe("raft/follower-needs-snapshot");
                     fx.push(Effect::Note(Note::SnapshotNeeded { peer: id, next: peer.next }));
                     peer.wait_for_snapshot();
                     fx.push(Effect::MakeSnapshot { to: id });
@@ -50,6 +52,7 @@ impl Leader {
                 {
                     Found::Entries(entries) => entries,
                     Found::Older { to } => {
+                        probe("raft/entries-read-for-follower");
                         peer.reading = Some(from);
                         let purpose = ReadFor::Follower(id);
                         let bytes_max = bounds.append_bytes_max;
@@ -119,6 +122,7 @@ impl Leader {
                     fx.push(Effect::Note(Note::Probing { peer: from, next: peer.next }));
                     return Leader::replicate(peer, from, common, SendEmpty::Always, fx);
                 }
+                probe("raft/follower-suspected");
                 peer.mark_suspect();
             }
         }
@@ -130,6 +134,7 @@ impl Leader {
     pub fn on_forgotten(&mut self, from: NodeId, last: LogIndex, fx: &mut Effects) {
         let Some(peer) = self.peers.get_mut(&from) else { return };
         if !peer.has_lost_log {
+            probe("raft/follower-excluded");
             peer.has_lost_log = true;
             peer.mark_suspect();
             fx.push(Effect::Note(Note::LogLost { peer: from, acked: peer.matched, last }));
@@ -212,9 +217,11 @@ impl Leader {
     ) {
         let Some(peer) = self.peers.get_mut(&id) else { return };
         if peer.reading.take_if(|requested| *requested == from).is_none() {
+            probe("raft/stale-log-read-ignored");
             return;
         }
         if entries.is_empty() {
+            probe("raft/empty-log-read-ignored");
             // The WAL read failed, or the entries were trimmed meanwhile. The leader tries again
             // when the follower next replies to a heartbeat.
             return;
@@ -236,6 +243,7 @@ impl Leader {
         assert!(meta.index <= common.commit(), "a snapshot of what is not committed");
         let Some(peer) = self.peers.get_mut(&to) else { return };
         if let Mode::Snapshot(_) = peer.mode {
+            probe("raft/snapshot-offered");
             peer.sent_snapshot(meta.clone());
             common.send(to, MessageBody::Snapshot { meta }, fx);
         }
@@ -244,6 +252,7 @@ impl Leader {
     pub fn on_snapshot_failed(&mut self, to: NodeId, fx: &mut Effects) {
         let Some(peer) = self.peers.get_mut(&to) else { return };
         if let Mode::Snapshot(_) = peer.mode {
+            probe("raft/snapshot-failed");
             peer.snapshot_failed();
             fx.push(Effect::Note(Note::Probing { peer: to, next: peer.next }));
         }
@@ -258,9 +267,11 @@ impl Leader {
         for (&id, peer) in &mut self.peers {
             match &peer.mode {
                 Mode::Snapshot(Some(meta)) if peer.active => {
+                    probe("raft/snapshot-offered-again");
                     common.send(id, MessageBody::Snapshot { meta: meta.clone() }, fx);
                 }
                 Mode::Snapshot(_) if !peer.active => {
+                    probe("raft/snapshot-offer-withdrawn");
                     peer.snapshot_failed();
                     fx.push(Effect::Note(Note::Probing { peer: id, next: peer.next }));
                 }

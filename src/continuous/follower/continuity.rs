@@ -6,6 +6,7 @@ use crate::continuous::format::{Anchor, Change, DEFAULT, KeyspaceState};
 use crate::continuous::source::{Probe, Protocol, Watch};
 use quorate_engine::io::yield_now;
 use quorate_raft::buggify;
+use quorate_raft::probes;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +27,7 @@ impl Follower<'_> {
     pub(super) fn check_identity(&self, probe: &Probe) -> Result<(), Stop> {
         self.shared.journal(|journal, _| {
             if self.id == DEFAULT && probe.cluster_id != journal.cluster_id {
+                probes::probe("backup/other-cluster-id-refused");
                 return Err(Stop::Failed(
                     "the endpoint that is being backed up now reports a different cluster ID than \
                      the one recorded in the backup"
@@ -35,6 +37,7 @@ impl Follower<'_> {
             let (known, found) = (&journal.state.members, &probe.members);
             if !known.is_empty() && !found.is_empty() && !found.iter().any(|it| known.contains(it))
             {
+                probes::probe("backup/all-directories-new");
                 return Err(Stop::Diverged("all members have new data directories".to_string()));
             }
             Ok(())
@@ -58,9 +61,11 @@ impl Follower<'_> {
                     || compacted < anchor.compact_revision
                         && self.source.protocol == Protocol::Etcd =>
             {
+                probes::probe("backup/anchor-not-comparable");
                 return Ok(None);
             }
             Some(_) => {
+                probes::probe("backup/anchor-differs");
                 return Err(self.diverged(
                     "the cluster and the backup have different hashes (HashKV) for the same \
                      revision",
@@ -74,6 +79,7 @@ impl Follower<'_> {
             let Some(batch) =
                 self.source.client.with_timeout(WATCH_IDLE_TIMEOUT, watch.next()).await?
             else {
+                probes::probe("backup/comparison-compacted");
                 return Ok(None);
             };
             for (next, events) in batch {
@@ -83,17 +89,20 @@ impl Follower<'_> {
                     digest = digest.wrapping_add(Change { events, ..Change::default() }.digest());
                     revision = next;
                 } else {
+                    probes::probe("backup/comparison-skips-revision");
                     return Ok(None);
                 }
             }
             yield_now().await;
         }
         if digest != stored.digest {
+            probes::probe("backup/writes-differ");
             return Err(self.diverged(
                 "the cluster and the backup have different writes at the same revisions",
                 stored,
             ));
         }
+        probes::probe("backup/chain-resumed");
         self.update(|progress| {
             (progress.chain, progress.revision, progress.digest) = (base.chain, revision, digest);
             (progress.base, progress.anchor) = (Some(base), Some(anchor));
@@ -116,9 +125,11 @@ impl Follower<'_> {
         if let Some(witness) = &stored.witness
             && self.source.contradicts(witness).await?
         {
+            probes::probe("backup/witness-missing");
             return Err(self.diverged("the cluster is missing a write that the backup has", stored));
         }
         if stored.base.is_some() {
+            probes::probe("backup/chain-replaced");
             self.shared.log(&format!(
                 "keyspace {}: cannot compare the cluster with the backup at revision {} (probably \
                  compacted, or followed by a very large revision); taking a new base snapshot",

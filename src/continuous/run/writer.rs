@@ -9,6 +9,7 @@ use crate::continuous::shared::{Shared, TICK};
 use crate::continuous::{Error, lock, millis, prune};
 use quorate_engine::io::until;
 use quorate_raft::buggify;
+use quorate_raft::probes::probe;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,6 +41,7 @@ impl Shared {
                 if is_due && journal.has_pending() {
                     inner.outbox.push_back(Arc::new(journal.seal(now)));
                 } else if !is_ahead && is_due && waited >= self.options.lag.max(STATUS_INTERVAL) {
+                    debug_assert!(inner.outbox.is_empty(), "a heartbeat overtakes a segment");
                     return journal.heartbeat(now);
                 }
                 if is_ahead {
@@ -69,6 +71,7 @@ impl Shared {
             };
             failures = if result.is_ok() { 0 } else { failures + 1 };
             if let Err(error) = result {
+                probe("backup/write-retried");
                 if self.options.once && failures >= ATTEMPTS {
                     return error;
                 }
@@ -99,6 +102,7 @@ impl Shared {
             if self.write_outbox().await.is_ok() {
                 return Ok(());
             }
+            probe("backup/last-write-retried");
             self.sleep(RETRY_INTERVAL).await;
         }
         self.write_outbox().await

@@ -11,6 +11,7 @@ use super::key::revision_key;
 use super::record::Record;
 use crate::kv::types::{Revision, StorageError};
 use quorate_raft::buggify;
+use quorate_raft::probes::probe;
 
 /// When old values are compressed, a record costs one unit of the step's budget, plus one more unit
 /// for every `BUDGET_UNIT_BYTES` bytes.
@@ -35,6 +36,9 @@ impl Keyspace {
     /// Compresses values from now on. This cannot be undone.
     pub fn enable_compression(&mut self) {
         if self.state.compression == Compression::Off {
+            if !self.by_rev.is_empty() {
+                probe("upgrade/conversion-begun");
+            }
             self.state.compression = match self.by_rev.is_empty() {
                 true => Compression::On,
                 false => Compression::Converting(Revision::new(0, 0)),
@@ -101,6 +105,7 @@ impl Keyspace {
         while let Some((key, stored, live)) = cursor.next()? {
             let record = Record::decode_at(&key, stored)?;
             if left == 0 {
+                probe("upgrade/conversion-paused");
                 next = Compression::Converting(record.revision);
                 break;
             }

@@ -23,6 +23,7 @@ use super::record::{NewRecord, Record};
 use crate::kv::auth::AuthState;
 use crate::kv::types::{GroupId, LeaseId, Revision, StorageError};
 use bytes::Bytes;
+use quorate_raft::probes::probe;
 use quorate_storage::btree::{LostRange, Store, TreeKind};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -82,6 +83,7 @@ impl<'a> Replicas<'a> {
                 && let Some((index, _)) = (ours.hashes.pairs().into_iter())
                     .find(|(index, hash)| theirs.hashes.at(*index).is_some_and(|it| it != *hash))
             {
+                probe("restore/salvage-refuses-other-history");
                 return Err(StorageError::Mismatch {
                     path: store.path().into(),
                     what: "history",
@@ -127,6 +129,7 @@ impl<'a> Replicas<'a> {
                 && let record = Record::decode_at(&key, stored)?
                 && record.key_value(Bytes::new()) == entry.key_value(Bytes::new())
             {
+                probe("restore/salvage-takes-value-from-peer");
                 *entry = record;
             }
         }
@@ -198,6 +201,7 @@ impl Keyspace {
         let compact_revision = match counters.filter(|_| gaps[&BY_REV].is_empty()) {
             Some(counters) => counters.compact_revision,
             None => {
+                probe("restore/salvage-drops-history");
                 losses.push(Loss::History(state.revision));
                 state.revision
             }
@@ -215,6 +219,7 @@ impl Keyspace {
         })?;
         let mut keyspace = import.finish(state)?;
         if !gaps[&LEASES].is_empty() {
+            probe("restore/salvage-recreates-leases");
             losses.push(Loss::Leases(gaps[&LEASES].iter().map(|it| it.entries).sum()));
             keyspace.recreate_leases(&mut losses)?;
         }
@@ -260,6 +265,9 @@ fn read_meta(replicas: &Replicas<'_>, losses: &mut Vec<Loss>) -> Result<Meta, St
     // Users and roles are the last rows of the META tree. Keep all of them or none: an incomplete
     // set could grant access that nobody intended, or lock the root user out.
     let is_whole = gaps.iter().all(|it| it.to.as_ref().is_some_and(|to| to[..] <= [META_AUTH][..]));
+    if !is_whole {
+        probe("restore/salvage-drops-users");
+    }
     match AuthState::load(auth).ok().filter(|_| is_whole) {
         Some(auth) => meta.state.auth = auth,
         None => losses.push(Loss::Auth),
@@ -316,6 +324,9 @@ fn import_history(
         if lost.contains_key(record.key()) { Ok(()) } else { push(&record) }
     })?;
     recovered.values().try_for_each(push)?;
+    if !lost.is_empty() {
+        probe("restore/salvage-drops-keys");
+    }
     losses.extend(lost.into_iter().map(|(key, record)| Loss::Key(key, record.revision.main)));
     Ok(())
 }

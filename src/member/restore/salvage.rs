@@ -15,6 +15,7 @@ use quorate_engine::apply::{check_stored_trees, flushed_trees};
 use quorate_engine::cluster::catalogue::{Catalogue, unnamed};
 use quorate_engine::cluster::state::{ClusterState, ROOT_TREE};
 use quorate_engine::io::{Disk, DiskLock, OpenMode, OverlayDisk};
+use quorate_raft::probes::probe;
 use quorate_storage::btree::{Store, StoreOptions, TreeKind};
 use quorate_storage::wal::Wal;
 use std::collections::BTreeMap;
@@ -171,6 +172,7 @@ pub fn salvage_all(
     let dirs = paths.iter().map(open).collect::<Result<Vec<_>, _>>()?;
     let cluster = |dir: &Directory| dir.store.identity().cluster;
     if let Some(other) = dirs.iter().find(|dir| cluster(dir) != cluster(&dirs[0])) {
+        probe("restore/salvage-refuses-two-clusters");
         let [first, other] = [&dirs[0], other].map(|dir| dir.store.path().display());
         let why = format!("{first} and {other} belong to different clusters");
         return Err(RestoreError::NoSource(why));
@@ -180,6 +182,7 @@ pub fn salvage_all(
     for (at, SalvagePaths { store, wal_dir, scratch }) in paths.iter().enumerate() {
         let mut others: Vec<&Store> = dirs.iter().map(|dir| &dir.store).collect();
         let (own, mut missing) = (others.remove(at), Vec::new());
+        probe("restore/salvage-begun");
         let losses = copy_intact(disk, own, &others, scratch, &mut missing)?;
         let mut source = StoreSource::open(disk, scratch)?;
         source.check_initialized()?;
@@ -230,6 +233,7 @@ impl Directory {
             is_intact = store.verify()?.is_clean();
         }
         if !Wal::exists(&**disk, wal_dir).unwrap_or(true) && disk.list(wal_dir).is_err() {
+            probe("restore/salvage-refuses-missing-wal");
             return Err(RestoreError::NoSource(format!(
                 "there is no directory {}; pass the member's --wal-dir, or an empty directory if the WAL is lost",
                 wal_dir.display()
@@ -237,6 +241,7 @@ impl Directory {
         }
         let wal = OpenWal::open(disk, wal_dir);
         if wal.as_ref().is_ok_and(|it| !it.belongs_to(&store)) {
+            probe("restore/salvage-refuses-foreign-wal");
             return Err(RestoreError::NoSource(format!(
                 "the WAL in {} does not belong to {}; pass that member's --wal-dir, or an empty directory if its WAL is lost",
                 wal_dir.display(),
@@ -252,6 +257,7 @@ impl Directory {
             && older.verify()?.is_clean()
             && wal.as_ref().is_ok_and(|it| it.bridges(&older, &store))
         {
+            probe("restore/salvage-uses-older-checkpoint");
             store = older;
         }
         Ok(Directory { store, wal, _lock })
@@ -312,6 +318,7 @@ fn copy_intact(
     let (metas, kind) = (from.group_metas(), TreeKind(ROOT_TREE));
     let cluster = match ClusterState::load(&from.tree(GroupId::ROOT, kind)) {
         Err(error) if error.is_damaged_page() => {
+            probe("restore/salvage-drops-names");
             missing.push((GroupId::ROOT, Missing::KeyspaceNames));
             let groups = metas.keys().map(|group| (*group, unnamed(*group)));
             let mut cluster = ClusterState::founded([]);

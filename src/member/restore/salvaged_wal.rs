@@ -9,6 +9,7 @@ use bytes::Bytes;
 use quorate_engine::apply::meta::GroupMeta;
 use quorate_engine::io::{Disk, OverlayDisk};
 use quorate_engine::types::{Entry, EntryKind};
+use quorate_raft::probes::probe;
 use quorate_storage::btree::{Store, StoreIdentity};
 use quorate_storage::wal::{DamagedEntry, GroupLog, Wal, WalIdentity, WalOptions};
 use std::collections::BTreeMap;
@@ -105,9 +106,11 @@ pub(super) fn replay_logs(
                 source.apply(group, &wal.wal.read(group, from, end, REPLAY_BYTES)?)?;
             }
             let Some(damage @ &DamagedEntry { index, term, .. }) = damage else { break };
+            probe("restore/salvage-meets-damaged-entry");
             let entry = match wals.iter().find_map(|other| other.copy_of(damage)) {
                 Some(copy) => copy,
                 None if skips_damage => {
+                    probe("restore/salvage-skips-entry");
                     match lost.last_mut().filter(|range| range.1.next() == index) {
                         Some(range) => range.1 = index,
                         None => lost.push((index, index)),
@@ -122,6 +125,7 @@ pub(super) fn replay_logs(
     let meta = source.meta(group);
     // A replica that still waits for its first snapshot is reported as missing altogether.
     if (meta.term, meta.applied) < position(newest) && !meta.is_empty() {
+        probe("restore/salvage-drops-entries");
         lost.push((meta.applied.next().min(newest.last), newest.last));
     }
     Ok(lost)

@@ -33,6 +33,7 @@ use quorate_engine::cluster::catalogue::CatalogueEntry;
 use quorate_engine::io::{Disk, DiskLock, OpenMode, OverlayDisk};
 use quorate_engine::types::Entry;
 use quorate_raft::buggify;
+use quorate_raft::probes::probe;
 use quorate_storage::btree::{Store, StoreIdentity, StoreOptions};
 use quorate_storage::wal::{GroupLog, Wal, WalIdentity, WalOptions};
 use std::collections::BTreeMap;
@@ -115,6 +116,7 @@ impl StoreSource {
         let wal = scan.open().map_err(|error| unusable(error.to_string()))?;
         let StoreIdentity { cluster, node, incarnation } = self.applier.store().identity();
         if *wal.identity() != (WalIdentity { cluster, node, incarnation }) {
+            probe("restore/foreign-wal-refused");
             return Err(unusable(
                 "the WAL and the store file belong to different data directories, so they cannot \
                  be restored together"
@@ -140,6 +142,9 @@ impl StoreSource {
                     let torn = damaged.iter().find(|it| {
                         it.group == group && !it.was_synced && it.index > before.applied
                     });
+                    if torn.is_some() {
+                        probe("restore/torn-entry-skipped");
+                    }
                     let last = torn.map_or(log.last, |it| it.index.prev());
                     self.warnings.extend(torn.map(|it| {
                         format!(
@@ -164,6 +169,7 @@ impl StoreSource {
                     }
                 }
                 Some(log) if before.applied < log.start.0 && !before.is_empty() => {
+                    probe("restore/gap-before-wal-refused");
                     return Err(unusable(format!(
                         "writes are missing from one keyspace (internal ID {group}): the store \
                          file ends at log entry {}, but the WAL starts after entry {}",
@@ -181,6 +187,7 @@ impl StoreSource {
             next = self.applier.groups().find(|other| *other > group);
         }
         if undecided > 0 {
+            probe("restore/uncommitted-entries-kept");
             self.warnings.push(format!(
                 "the restore includes {undecided} WAL entries that may not have been committed. \
                  They are kept because they may hold acknowledged writes; no action is needed"
@@ -266,6 +273,7 @@ impl StoreSource {
         if !self.meta(GroupId::ROOT).is_empty() {
             return Ok(());
         }
+        probe("restore/empty-store-refused");
         Err(RestoreError::NoSource(format!(
             "{} is empty, because the member that wrote the file had not yet received the \
              cluster's data; use the store file of another member",
@@ -393,6 +401,7 @@ fn open_checkpoint(disk: &Arc<dyn Disk>, path: &Path) -> Result<Applier, Restore
     let store = Store::open_to_read(disk.clone(), path, options).map_err(unsound)?;
     let report = store.verify()?;
     if let Some(problem) = report.problems.first() {
+        probe("restore/damaged-store-refused");
         let hint = "if the file was copied from a running member, it may have changed during the copy: copy the file again. If the disk has damaged it, run `quorate utl salvage`";
         return Err(damaged(problem.offset, format!("{} ({hint})", problem.what)));
     }

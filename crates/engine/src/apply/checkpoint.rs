@@ -16,8 +16,10 @@ pub use super::reports::Causes;
 use super::{Applier, GroupState, Pressure, adopt_checkpoint};
 use crate::StateMachine;
 use crate::cluster::state::ROOT_TREE;
+use crate::extension::ApplyHooks;
 use crate::types::version::ClusterVersion;
 use crate::types::{ConfState, GroupId, LogIndex, NodeId, StorageError, Term};
+use quorate_raft::probes::probe;
 use quorate_raft::types::message::SnapshotMeta;
 use quorate_storage::btree::{CheckpointDone, CheckpointJob, TreeKind, View};
 use std::collections::{BTreeMap, BTreeSet};
@@ -256,6 +258,15 @@ impl<M: StateMachine> Applier<M> {
         &mut self,
         trees: Vec<(GroupId, TreeKind, View)>,
     ) -> CheckpointJob {
+        debug_assert!(!self.is_frozen(), "groups are created or dropped without the root group");
+        debug_assert!(
+            self.groups
+                .values()
+                .map(|it| M::Extension::data_version(&it.machine))
+                .chain([self.root.version])
+                .all(|version| version.store_format() <= self.store.format()),
+            "a release that cannot read this checkpoint could open it"
+        );
         let metas: BTreeMap<_, _> =
             self.groups.iter().map(|(&group, state)| (group, state.meta.encode())).collect();
         let left = std::mem::take(&mut self.eviction.left);
@@ -277,6 +288,14 @@ impl<M: StateMachine> Applier<M> {
         self.checkpoint_wanted = false;
         self.eviction.rounds = 0;
         self.quarantines.has_unsaved_groups = false;
+        debug_assert!(
+            self.quarantines.groups().all(|group| !BTreeSet::contains(&part, group)),
+            "a quarantined group loses its last checkpoint"
+        );
+        probe("recovery/checkpoint-begun");
+        if self.quarantines.groups().next().is_some() {
+            probe("repair/checkpoint-skips-quarantined-group");
+        }
         self.store.begin_checkpoint_of(part, trees, metas)
     }
 
@@ -294,7 +313,18 @@ impl<M: StateMachine> Applier<M> {
         self.unsaved_entries -= running.entries;
         self.pending_background_steps -= running.background_steps;
         self.checkpoints += 1;
+        debug_assert!(
+            self.pending_snapshots[..running.pending_snapshots].iter().all(|(group, snapshot)| {
+                let stored = self.store.metas_of(*group).0;
+                let stored = stored.and_then(|it| GroupMeta::decode(&it, &self.path).ok());
+                stored.is_some_and(|it| it.applied >= snapshot.index)
+            }),
+            "a snapshot is reported as durable, but is not in the checkpoint"
+        );
         let durable = self.pending_snapshots.drain(..running.pending_snapshots).collect();
+        if !self.pending_snapshots.is_empty() {
+            probe("raft/snapshot-waits-for-next-checkpoint");
+        }
         // If a Raft snapshot was installed while this checkpoint was running, another checkpoint is
         // needed to make that snapshot durable.
         self.checkpoint_wanted |= !self.pending_snapshots.is_empty();
@@ -342,6 +372,7 @@ impl<M: StateMachine> Applier<M> {
     /// waiting to be checkpointed. Does nothing if the group is not listed.
     pub(super) fn forget_pending_snapshot(&mut self, group: GroupId) {
         if let Some(at) = self.pending_snapshots.iter().position(|(other, _)| *other == group) {
+            probe("raft/unsaved-snapshot-forgotten");
             self.pending_snapshots.remove(at);
             if let Some(running) = &mut self.running
                 && at < running.pending_snapshots

@@ -10,6 +10,7 @@
 use crate::StateMachine;
 use crate::cluster::state::ROOT_TREE;
 use crate::types::{GroupId, StorageError};
+use quorate_raft::probes::probe;
 use quorate_storage::btree::{Store, Tree, TreeKind};
 use std::path::Path;
 
@@ -30,6 +31,7 @@ pub(super) fn check_tree<M: StateMachine>(
     if M::TREES.contains(&kind) || (group, kind.0) == (GroupId::ROOT, ROOT_TREE) {
         return Ok(());
     }
+    probe("startup/unknown-tree-refused");
     let found = format!(
         "tree {} in {place} of Raft group {group}. This release would lose that tree's data. Start \
          the member with a release that knows the tree",

@@ -46,6 +46,7 @@ use meta::GroupMeta;
 use policy::CheckpointPolicy;
 use quarantine::Quarantines;
 use quorate_raft::buggify;
+use quorate_raft::probes::probe;
 use quorate_raft::types::message::SnapshotMeta;
 use quorate_storage::btree::{CheckpointDone, Store, Tree, TreeKind, View, cold_reads};
 use reports::Causes;
@@ -520,7 +521,17 @@ impl<M: StateMachine> Applier<M> {
         let applied = self.groups.get(&group).map(|state| state.meta.applied);
         if applied.or(self.quarantines.published(group)).is_none_or(|applied| meta.index < applied)
         {
+            probe("raft/snapshot-refused-by-applier");
             return Ok(None);
+        }
+        debug_assert!(
+            self.meta(group).map(|it| it.applied).max(self.quarantines.published(group))
+                <= Some(meta.index),
+            "a snapshot takes group {group} back"
+        );
+        probe("raft/snapshot-installation-begun");
+        if self.is_quarantined(group) {
+            probe("repair/snapshot-ends-quarantine");
         }
         for kind in trees.keys() {
             known_trees::check_tree::<M>(&self.path, group, *kind, "a peer's snapshot")?;

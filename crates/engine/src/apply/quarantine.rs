@@ -20,6 +20,7 @@ use crate::StateMachine;
 use crate::cluster::state::{ClusterState, ROOT_TREE};
 use crate::extension::ApplyHooks;
 use crate::types::{Entry, GroupId, LogIndex, StorageError};
+use quorate_raft::probes::probe;
 use quorate_raft::types::message::SnapshotMeta;
 use quorate_storage::btree::{Tree, TreeKind};
 use std::collections::BTreeMap;
@@ -166,6 +167,7 @@ impl<M: StateMachine> Applier<M> {
     ) -> Result<Option<T>, StorageError> {
         let result = self.unless_damaged(result)?;
         if result.is_none() {
+            probe("repair/quarantine-begun");
             self.quarantine(group, published, None);
         }
         Ok(result)
@@ -177,6 +179,7 @@ impl<M: StateMachine> Applier<M> {
         group: GroupId,
         meta: &GroupMeta,
     ) -> Result<(), StorageError> {
+        probe("repair/quarantined-at-start");
         let trees = M::TREES.iter().map(|kind| self.store.empty_tree(group, *kind)).collect();
         let placeholder = GroupState::new(group, M::open(group, trees)?, GroupMeta::default());
         self.quarantine(group, meta.applied, Some(placeholder));
@@ -198,6 +201,12 @@ impl<M: StateMachine> Applier<M> {
         // group needs another snapshot.
         let lost = self.take_unsaved_snapshot(group);
         let can_reopen = lost.is_none();
+        if !can_reopen {
+            probe("repair/unsaved-snapshot-lost");
+        }
+        if self.running.is_some() {
+            probe("repair/quarantined-during-checkpoint");
+        }
         let reopen_after = self.checkpoints + u64::from(self.running.is_some());
         let Quarantines { groups, changes, .. } = &mut self.quarantines;
         groups.insert(
@@ -213,6 +222,9 @@ impl<M: StateMachine> Applier<M> {
         );
         changes.extend(lost.map(|meta| QuarantineChange::SnapshotLost(group, meta)));
         changes.push(QuarantineChange::Began { group, can_reopen });
+        if self.is_frozen() {
+            probe("repair/all-groups-wait-for-root");
+        }
     }
 
     /// Restores a quarantined group. The first call opens the group from its last checkpoint, and
@@ -229,6 +241,7 @@ impl<M: StateMachine> Applier<M> {
         let is_possible =
             |it: &&mut Quarantined<M>| it.can_reopen && self.checkpoints >= it.reopen_after;
         let Some(quarantined) = self.quarantines.groups.get_mut(&group).filter(is_possible) else {
+            probe("repair/reopening-refused");
             return Ok(None);
         };
         let (replay, published) = (quarantined.replay.take(), quarantined.published);
@@ -243,11 +256,13 @@ impl<M: StateMachine> Applier<M> {
             Ok((replay, changes))
         });
         let Some((replay, changes)) = self.unless_damaged(result)? else {
+            probe("repair/reopening-meets-damage");
             self.quarantines.changes.push(QuarantineChange::Began { group, can_reopen: true });
             return Ok(None);
         };
         let applied = replay.state.meta.applied;
         if applied < published {
+            probe("repair/replay-requested");
             self.quarantines.changes.push(QuarantineChange::ReplayWanted(
                 group,
                 applied.next(),
@@ -256,6 +271,11 @@ impl<M: StateMachine> Applier<M> {
             self.quarantines.groups.entry(group).and_modify(|it| it.replay = Some(replay));
             return Ok(None);
         }
+        debug_assert_eq!(
+            applied, published,
+            "group {group} reopens at another index than readers saw"
+        );
+        probe("repair/group-reopened");
         let Replay { mut state, root } = replay;
         if let Some((_, tree)) = root {
             self.root_tree = tree;

@@ -9,6 +9,7 @@ use crate::extension::ApplyHooks;
 use crate::multiraft::wire::SnapshotItem;
 use crate::repair::RangeOffer;
 use crate::types::{GroupId, StorageError};
+use quorate_raft::probes::probe;
 
 impl<M: StateMachine> Applier<M> {
     /// Like `pin`, but returns `None` while background work makes the group's trees differ from
@@ -22,6 +23,7 @@ impl<M: StateMachine> Applier<M> {
         let compaction = M::Extension::compaction(machine);
         if !M::Extension::HAS_IDENTICAL_TREES || compaction.is_pending() || compaction.is_converting
         {
+            probe("repair/ranges-withheld-during-compaction");
             return Ok(None);
         }
         let state = [machine.state_hash(), M::Extension::data_version(machine).0.into()];

@@ -41,6 +41,7 @@ use crate::multiraft::wire::{NodeMessage, SnapshotChunk, SnapshotFetch, Snapshot
 use crate::types::{GroupId, StorageError};
 use bytes::{Bytes, BytesMut};
 use quorate_raft::buggify;
+use quorate_raft::probes::probe;
 use quorate_raft::types::message::SnapshotMeta;
 use quorate_storage::btree::{BulkLoader, Store, Tree, TreeKind};
 use std::collections::BTreeMap;
@@ -88,6 +89,7 @@ impl SnapshotServer {
         if of_group.len() >= PINS_PER_GROUP_MAX
             && let Some((_, id)) = of_group.iter().min()
         {
+            probe("raft/oldest-pin-released");
             self.offered.remove(id);
         }
         let now = self.now_ms;
@@ -132,6 +134,7 @@ impl SnapshotServer {
             // A page of the snapshot is damaged. Reply that the snapshot is gone, so that the peer
             // asks for a new snapshot. The page may have been repaired by then.
             Err(error) if error.is_damaged_page() => {
+                probe("repair/snapshot-meets-damaged-page");
                 return Ok(NodeMessage::SnapshotGone { group, id, meta_index });
             }
             read => read?,

@@ -20,6 +20,7 @@ use crate::apply::open_machine;
 use crate::io::Disk;
 use crate::multiraft::output::{BOOT_INDEX, BOOT_TERM};
 use crate::types::{GroupId, LogIndex, StorageError, Term};
+use quorate_raft::probes::probe;
 use quorate_storage::btree::{Store, StoreIdentity, StoreOptions};
 use quorate_storage::wal::{Wal, WalIdentity, WalOptions};
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,6 +52,7 @@ pub fn is_leftover_wal(
     if Wal::owner(&**disk, wal_dir)?.is_none_or(|wal| wal.incarnation != store.incarnation) {
         return Ok(false);
     }
+    probe("startup/leftover-wal-examined");
     Ok(Wal::scan(disk.clone(), wal_dir, WalOptions::default())?.0.batches() <= 1)
 }
 
@@ -67,10 +69,12 @@ pub(super) fn run<M: StateMachine>(
         Bootstrap::Join => (Vec::new(), Vec::new(), (LogIndex::ZERO, Term::ZERO)),
         Bootstrap::Never => return Err(BootError::NoData { path: config.store_path() }),
     };
+    probe("startup/bootstrap-begun");
     let (path, wal_path) = (store_path(&config.data_dir), config.wal_path());
     let snap_dir = path.parent().expect("the store is in a directory");
     disk.create_dir_all(snap_dir)?;
     if disk.exists(&path)? {
+        probe("startup/unfinished-bootstrap-removed");
         // Clean up after an incomplete bootstrap. Remove its WAL first, and durably: only the file
         // `db.bootstrapping` proves that the WAL may be removed, so that file must outlive it.
         if disk.exists(&wal_path)? {

@@ -8,6 +8,7 @@ use super::{BootConfig, BootError, Recovery, examine, lock_existing};
 use crate::StateMachine;
 use crate::io::Disk;
 use crate::types::{GroupId, HardState, LogIndex};
+use quorate_raft::probes::probe;
 use quorate_storage::wal::{Batch, DamagedEntry, Record};
 use std::sync::Arc;
 
@@ -57,6 +58,7 @@ impl Recovery {
             |it: &Discarded| it.first.was_synced && !root.catalogue.is_destroyed(it.first.group);
         match self.unapplied_damage().into_iter().find(is_needed) {
             Some(Discarded { first, last, .. }) => {
+                probe("startup/lost-entry-refused");
                 Err(BootError::EntryLost { entry: Box::new(first), last })
             }
             None => Ok(()),
@@ -90,6 +92,7 @@ pub fn discard_damaged_entries<M: StateMachine>(
         Some(Record::HardState { group, hard: HardState { commit, ..hard } })
     };
     let records = discarded.iter().filter_map(lowered).collect();
+    probe("repair/operator-discards-entries");
     let mut wal = recovery.wal.open()?;
     wal.write(&Batch { records })?;
     for Discarded { first, .. } in &discarded {

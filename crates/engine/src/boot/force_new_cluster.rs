@@ -24,6 +24,7 @@ use crate::apply::Applier;
 use crate::io::Disk;
 use crate::types::{GroupId, HardState};
 use quorate_raft::buggify;
+use quorate_raft::probes::probe;
 use quorate_storage::wal::{Batch, Record};
 use std::sync::Arc;
 
@@ -65,6 +66,7 @@ pub fn caught_up<M: StateMachine>(
             damaged.iter().find(|it| it.group == group && !it.was_synced && it.index <= end)
             && member.state.applier.meta(group).is_some_and(|meta| meta.applied < torn.index)
         {
+            probe("restore/forced-cluster-skips-torn-entry");
             let (file, entry) = (torn.path.display(), torn.index.0);
             tracing::warn!(
                 %file,
@@ -119,8 +121,10 @@ pub fn stand_alone_reporting<M: StateMachine>(
     let mut member = caught_up(disk, config, tail)?;
     let node = member.core.config().node;
     if !member.state.applier.root().members.contains_key(&node) {
+        probe("restore/forced-cluster-refuses-non-member");
         return Err(BootError::NotAMember { path, node });
     }
+    probe("restore/forced-cluster-begun");
     // `caught_up` may have applied membership changes from the log. They have no lasting effect,
     // because `Applier::stand_alone` below replaces the membership.
     report_dropped_groups(&member.state.applier, on_dropped);
@@ -153,6 +157,7 @@ fn report_dropped_groups<M: StateMachine>(applier: &Applier<M>, on_dropped: fn(&
         let holders = root.members.values().filter(|member| listed.is_on(member.id));
         let holders: Vec<String> =
             holders.map(|member| format!("{} ({})", member.id, member.name)).collect();
+        probe("restore/forced-cluster-drops-group");
         on_dropped(&listed.keyspace.name, &holders.join(", "));
     }
 }

@@ -38,6 +38,7 @@ use crate::types::{
     ConfState, GroupId, GroupInfo, LogIndex, Member as MemberRow, StorageError, Term, limits,
 };
 use engine::Engine;
+use quorate_raft::probes::probe;
 use quorate_storage::btree::{Store, StoreIdentity, StoreOptions, TreeKind};
 use quorate_storage::wal::{Batch, DamagedEntry, Record, TornTail, Wal, WalOptions};
 use recovery::Recovery;
@@ -254,6 +255,7 @@ fn examine<M: StateMachine>(
     let (store_path, wal_path) = (config.store_path(), config.wal_path());
     let unfinished = restoring_path(&store_path);
     if disk.exists(&unfinished)? {
+        probe("startup/unfinished-restore-refused");
         return Err(BootError::RestoreUnfinished { path: unfinished });
     }
     if disk.exists(&store_path)? {
@@ -264,6 +266,9 @@ fn examine<M: StateMachine>(
     // that the WAL belongs to another member.
     let is_vacant = !Wal::exists(&**disk, &wal_path)?
         || bootstrap::is_leftover_wal(disk, &config.data_dir, &wal_path)?;
+    if !is_vacant {
+        probe("startup/wal-without-store-refused");
+    }
     match is_vacant && !matches!(config.bootstrap, Bootstrap::Never) {
         true => Ok(None),
         false => Err(BootError::NoData { path: store_path }),

@@ -31,6 +31,7 @@ use crate::workers::apply::ApplyWorker;
 use crate::workers::store::StoreWorker;
 use crate::workers::wal::WalWorker;
 use quorate_raft::buggify;
+use quorate_raft::probes::probe;
 use quorate_storage::btree::{ESSENTIAL_PAGE, Store, TreeKind};
 use quorate_storage::wal::{Batch, GroupLog, Record, Scan, Wal};
 use std::collections::BTreeMap;
@@ -63,21 +64,25 @@ impl Recovery {
         check_owner(config, &path, ours.cluster, ours.node)?;
         check_stored_trees::<M>(&store)?;
         if !Wal::exists(&**disk, &wal_path)? {
+            probe("startup/missing-wal-refused");
             return Err(BootError::LogMissing { path: wal_path });
         }
         let (wal, mut logs) = Wal::scan_with_damage(disk.clone(), &wal_path, config.wal)?;
         let theirs = *wal.identity();
         check_owner(config, &wal_path, theirs.cluster, theirs.node)?;
         if ours.incarnation != theirs.incarnation {
+            probe("startup/mixed-directories-refused");
             return Err(BootError::Mixed { store: ours.incarnation, wal: theirs.incarnation });
         }
         // A bootstrap renames the store file to `db` only after it has synced the first records of
         // the WAL. `db` exists here, so an empty WAL means that data was lost.
         if logs.is_empty() {
+            probe("startup/empty-wal-refused");
             return Err(BootError::LogMissing { path: wal_path });
         }
         let metas = store.group_metas();
         if !metas.contains_key(&GroupId::ROOT) {
+            probe("startup/empty-store-refused");
             return Err(BootError::StoreEmpty { path });
         }
         let mut repair_records = Vec::new();
@@ -91,6 +96,7 @@ impl Recovery {
                 // none of its log had been synced yet. Starting a new log is safe, because a
                 // replica that has synced nothing has neither voted nor acknowledged entries.
                 None if meta.is_as_installed() => {
+                    probe("recovery/log-created-for-stored-group");
                     let (hard, (index, term)) = (HardState::default(), meta.installed);
                     repair_records.push(Record::HardState { group, hard });
                     repair_records.push(Record::LogStart { group, index, term });
@@ -99,6 +105,11 @@ impl Recovery {
                 None => return Err(BootError::GroupMissing { group }),
             };
             reconcile(group, &meta, &mut log, &mut repair_records)?;
+            debug_assert_eq!(
+                term_at(&log, meta.applied),
+                Some(meta.term),
+                "group {group}: the log does not continue the store"
+            );
             let boot = quorate_raft::Boot { conf: meta.conf, applied: meta.applied, ..logged(log) };
             replicas.push((group, boot));
         }
@@ -116,7 +127,11 @@ impl Recovery {
                 // created when the group moved back to this member.
                 it.left.contains_key(&config.core.node) && log.start.0 <= it.cleared.0
             });
+            if has_moved {
+                probe("recovery/log-of-moved-group-kept");
+            }
             if log.start.0 > BOOT_INDEX && !root.catalogue.is_destroyed(group) && !has_moved {
+                probe("recovery/log-of-unknown-group-refused");
                 let applied = LogIndex::ZERO;
                 return Err(BootError::Gap { group, applied, log_start: log.start.0 });
             }
@@ -133,17 +148,20 @@ impl Recovery {
     ) -> Result<Engine<M>, BootError> {
         let Recovery { mut wal, replicas, orphans, repair_records, .. } = self;
         let path = config.store_path();
+        probe("recovery/begun");
         // Sync the store's directory. A bootstrap or restore ends by renaming the store file to
         // `db`, and may have been killed before that rename was durable. If a later power failure
         // undid the rename, this member's data would be mistaken for an unfinished bootstrap or
         // restore.
         disk.sync_dir(path.parent().expect("the store is in a directory"))?;
         if !wal.reserve_space()? || buggify::sometimes("release-space-at-start", 4) {
+            probe("recovery/store-space-released");
             Store::release_unused_space(&*disk, &path)?;
         }
         let store = Store::open_or_older(disk.clone(), &path, config.store, OpenMode::ReadWrite)?;
         config.core.incarnation = store.identity().incarnation;
         if store.had_one_checkpoint() {
+            probe("recovery/store-has-one-checkpoint");
             tracing::warn!(
                 file = %path.display(),
                 "the store file has only one valid checkpoint instead of two. This member recovers \
@@ -163,6 +181,7 @@ impl Recovery {
             has_peers,
         )?;
         if is_of_new_cluster(&applier.root(), &replicas) && !config.core.upgrade.hold {
+            probe("upgrade/new-cluster-prepared");
             applier.prepare_version(config.core.upgrade.supported);
         }
         let mut starts = Vec::new();
@@ -174,6 +193,7 @@ impl Recovery {
             });
         }
         if let Some(tail) = wal.torn_tail() {
+            probe("recovery/wal-tail-discarded");
             tracing::warn!(
                 file = %tail.path.display(),
                 offset = tail.offset,
@@ -268,12 +288,15 @@ fn reconcile(
 ) -> Result<(), BootError> {
     let applied = meta.applied;
     if applied < log.start.0 {
+        probe("recovery/gap-before-log-refused");
         return Err(BootError::Gap { group, applied, log_start: log.start.0 });
     }
     if term_at(log, applied) != Some(meta.term) {
         if meta.installed != (applied, meta.term) {
+            probe("recovery/log-behind-store-refused");
             return Err(BootError::LogLost { group, applied, log_last: log.last });
         }
+        probe("recovery/log-restarted-at-snapshot");
         // The store holds an installed Raft snapshot, but the log has no entry with that snapshot's
         // index and term. Discard the whole log. The snapshot replaces the entries up to its index.
         // Any later entries conflict with the snapshot, so they were never committed.
@@ -283,6 +306,7 @@ fn reconcile(
     }
     let mut hard = log.hard;
     if hard.term < meta.term {
+        probe("recovery/term-raised-to-store");
         hard = HardState { term: meta.term, vote: NodeId::NONE, commit: hard.commit };
     }
     // Applied entries are committed, even if the commit index in the WAL lags behind.
@@ -313,9 +337,11 @@ fn check_owner<M: StateMachine>(
 ) -> Result<(), BootError> {
     let (path, core) = (path.to_path_buf(), &config.core);
     if cluster != core.cluster {
+        probe("startup/other-cluster-refused");
         return Err(BootError::OtherCluster { path, expected: core.cluster, found: cluster });
     }
     if node != core.node {
+        probe("startup/other-member-refused");
         return Err(BootError::OtherMember { path, expected: core.node, found: node });
     }
     Ok(())

@@ -27,6 +27,7 @@ use crate::types::{
     Phase, RequestId, StorageError,
 };
 use bytes::{Bytes, BytesMut};
+use quorate_raft::probes::probe;
 use quorate_storage::btree::Tree;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -290,6 +291,7 @@ impl ClusterState {
         let id = change.id();
         match change {
             RootChange::Add(member) => {
+                debug_assert!(!self.removed.contains(&id), "the ID of a removed member is reused");
                 self.members.insert(id, unpublished(member));
             }
             RootChange::Remove(_) => {
@@ -367,6 +369,7 @@ impl ClusterState {
         // not support the version. In this order it refuses the command like all other members,
         // instead of stopping with `UnknownEntry` below.
         if self.members.keys().any(|id| !prepared.contains(id)) {
+            probe("upgrade/version-refused-for-new-member");
             return Ok(Err(Error::Unhealthy));
         }
         if version > ClusterVersion::LATEST {
@@ -378,6 +381,7 @@ impl ClusterState {
             return Err(StorageError::UnknownEntry { group: GroupId::ROOT, index: at, cause });
         }
         if version > self.version {
+            probe("upgrade/version-raised");
             tree.put(&row(VERSION, 0), Bytes::copy_from_slice(&version.0.to_le_bytes()), true)?;
             self.version = version;
         }

@@ -26,6 +26,7 @@ use crate::types::{
     ClusterCommand, ConfChange, ConfChangeKind, ConfState, Error, GroupId, LogIndex, NodeId, Phase,
 };
 use crate::workers::jobs::{ApplyWorkerJob, WalJob};
+use quorate_raft::probes::probe;
 use quorate_raft::{Input, quorum};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -127,6 +128,7 @@ impl<M: StateMachine> Core<M> {
         if is_new {
             self.host.create(config, boot);
         } else {
+            probe("recovery/orphan-log-adopted");
             self.host.add(config, boot);
             self.mark_recovered_damage(group);
         }
@@ -169,6 +171,7 @@ impl<M: StateMachine> Core<M> {
             self.reply(token, Err(Error::Stopped));
         }
         if entry.fetch.is_some() {
+            probe("raft/fetch-of-departed-group-aborted");
             self.install(InstallStep::Abort { group });
             self.start_fetches();
         }
@@ -273,6 +276,7 @@ impl<M: StateMachine> Core<M> {
             MembershipRead::UnderWay => return false,
             _ => self.lifecycle.membership_read = MembershipRead::UnderWay,
         }
+        probe("raft/conf-change-waits-for-membership");
         let (start_ms, deadline_ms) = (self.now_ms, self.now_ms + self.config.request_ms());
         let waiting = Waiting { reader: Reader::Membership, start_ms, deadline_ms };
         self.group_mut(GroupId::ROOT).reads.push(waiting);

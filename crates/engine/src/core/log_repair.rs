@@ -44,9 +44,10 @@ use crate::repair::{
     ApplyRepairJob, EntryRequest, Holding, REMINDER_MS, RepairEvent, RepairMessage, WalRepairJob,
 };
 use crate::types::{Entry, GroupId, LogIndex, Message, MessageBody, NodeId, Term, limits};
+use quorate_raft::probes::probe;
 use quorate_raft::{Damage, Replica};
 use quorate_storage::wal::DamagedEntry;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug)]
 pub(super) struct LogRepair {
@@ -72,6 +73,31 @@ struct Search {
     remind_at_ms: u64,
     /// Until this time, a learner that may have a good copy delays discarding the entry.
     awaits_learners_until_ms: u64,
+}
+
+impl Search {
+    /// Asserts the conditions of "Why discarding is safe" in the module documentation.
+    fn assert_allows_discarding(
+        &self,
+        damage: Damage,
+        status: &quorate_raft::Status,
+        removed: &BTreeSet<NodeId>,
+    ) {
+        assert!([NodeId::NONE, status.id].contains(&status.leader), "a leader may count the entry");
+        assert_eq!(status.applied, status.commit, "the voters may have changed");
+        assert!(!status.conf.voters.is_empty(), "the voters are unknown");
+        let voters = status.conf.voters.iter().chain(&status.conf.voters_outgoing);
+        let mut others = voters.filter(|id| **id != status.id && !removed.contains(id)).peekable();
+        assert!(others.peek().is_some() || !damage.was_synced, "a sole voter committed the entry");
+        for id in others {
+            assert!(self.is_second_round, "voter {id} was asked only once");
+            match self.answers.get(id) {
+                Some(Holding::Absent) => {}
+                Some(Holding::Unconfirmed) if !damage.was_synced => {}
+                answer => panic!("{damage:?} is discarded, but voter {id} answered {answer:?}"),
+            }
+        }
+    }
 }
 
 impl LogRepair {
@@ -121,6 +147,7 @@ impl<M: StateMachine> Core<M> {
         for of_group in entries.chunk_by(|a, b| a.group == b.group) {
             let group = of_group[0].group;
             if !self.groups.contains_key(&group) {
+                probe("repair/damage-kept-for-unstarted-replica");
                 self.repair.log.unstarted.retain(|entry| entry.group != group);
                 self.repair.log.unstarted.extend_from_slice(of_group);
                 continue;
@@ -177,11 +204,14 @@ impl<M: StateMachine> Core<M> {
             search.ask_at_ms = now + retry_ms;
             let request = search.request;
             if cached.is_empty() {
+                probe("repair/entry-requested");
                 self.ask_for_entries(request);
             } else {
+                probe("repair/entry-taken-from-memory");
                 self.on_wal_worker(WalRepairJob::Replace(group, cached));
             }
             if is_applied {
+                probe("repair/applied-entry-awaits-checkpoint");
                 // The entry is already applied. Once both of the store's checkpoints include it, it
                 // is trimmed from the log, and no good copy is needed.
                 self.on_apply_worker(ApplyRepairJob::Checkpoint(group));
@@ -225,13 +255,32 @@ impl<M: StateMachine> Core<M> {
         let awaits_learner = !is_only_here
             && now < search.awaits_learners_until_ms
             && replicas.iter().any(may_have_copy);
+        if !is_undisputed && (is_only_here || is_torn) {
+            probe("repair/discard-disputed");
+        }
         if is_undisputed && (is_only_here || is_torn) {
+            if awaits_learner {
+                probe("repair/discard-waits-for-learner");
+            }
+            if is_busy {
+                probe("repair/discard-waits-for-writes");
+            }
             if !search.is_second_round && !voters.is_empty() {
+                probe("repair/second-round-begun");
                 (search.request.round, search.is_second_round) = (round, true);
                 search.answers.clear();
                 let request = search.request;
                 self.ask_for_entries(request);
             } else if !is_busy && !awaits_learner {
+                search.assert_allows_discarding(damage, &status, &self.root.removed);
+                if damage.was_synced {
+                    probe("repair/unreplicated-entry-discarded");
+                } else {
+                    probe("repair/torn-entry-discarded");
+                }
+                if voters.is_empty() {
+                    probe("repair/sole-voter-discards");
+                }
                 self.host.discard_damaged(group, damage.index);
                 self.on_wal_worker(WalRepairJob::Discard(group, damage.index));
                 self.repair.totals.entries_discarded += status.last.0 - damage.index.0 + 1;
@@ -241,8 +290,12 @@ impl<M: StateMachine> Core<M> {
             return;
         }
         let is_round_open = is_undisputed && !all_answered(|_| true);
+        if search.is_second_round && !is_round_open {
+            probe("repair/second-round-contradicts-first");
+        }
         search.is_second_round &= is_round_open;
         if now >= search.remind_at_ms && damage.index > status.applied && !is_busy {
+            probe("repair/entry-awaited");
             search.remind_at_ms = now + REMINDER_MS;
             let mut silent = voters.clone();
             silent.retain(|id| !search.answers.contains_key(id) || self.peers.is_down(*id));
@@ -252,6 +305,9 @@ impl<M: StateMachine> Core<M> {
 
     pub(super) fn entries_requested(&mut self, peer: NodeId, request: EntryRequest) {
         let EntryRequest { group, from, to, term, .. } = request;
+        if self.lifecycle.orphan(group).is_some() {
+            probe("repair/entry-requested-of-unstarted-replica");
+        }
         let holding = match self.host.replica(group) {
             // This member has the group's Raft log, but the replica starts only after the root
             // group's log is replayed. Do not answer yet: `Absent` could be false.
@@ -279,6 +335,9 @@ impl<M: StateMachine> Core<M> {
         request: EntryRequest,
         entries: Vec<Entry>,
     ) {
+        if entries.is_empty() {
+            probe("repair/requested-entry-unreadable");
+        }
         // If no entries were read, the entry is damaged or gone on this member too. Send no reply
         // now. The peer will ask again, and the reply to that request says which is the case.
         if !entries.is_empty() {
@@ -286,7 +345,29 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
+    /// Returns whether the requested entry is, or may have been, in this member's log, other than
+    /// as a torn write.
+    fn may_have_acknowledged(&self, EntryRequest { group, from, term, .. }: EntryRequest) -> bool {
+        let Some(replica) = self.host.replica(group) else {
+            return self.logged(group).is_some_and(|(_, last)| from <= last);
+        };
+        let is_torn = replica.damaged_from(from).any(|it| it.index == from && !it.was_synced);
+        replica.log_start().0 >= from || replica.log_term(from) == Some(term) && !is_torn
+    }
+
     fn reply_with(&mut self, peer: NodeId, request: EntryRequest, holding: Holding) {
+        match holding {
+            Holding::Intact(_) => probe("repair/answered-intact"),
+            Holding::Absent => probe("repair/answered-absent"),
+            Holding::Trimmed => probe("repair/answered-trimmed"),
+            Holding::Damaged => probe("repair/answered-damaged"),
+            Holding::Unconfirmed => probe("repair/answered-unconfirmed"),
+        }
+        debug_assert!(
+            !matches!(holding, Holding::Absent | Holding::Unconfirmed)
+                || !self.may_have_acknowledged(request),
+            "{holding:?} lets a peer discard an entry that this member may have acknowledged"
+        );
         let committed = self.host.replica(request.group).and_then(|replica| {
             let index = replica.commit().min(request.from);
             Some((index, replica.log_term(index)?))
@@ -305,18 +386,21 @@ impl<M: StateMachine> Core<M> {
         let group = request.group;
         let Some(Some(search)) = self.repair.log.searches.get_mut(&group) else { return };
         if search.request != request {
+            probe("repair/stale-answer-ignored");
             return;
         }
         let (holding, entries) = match holding {
             Holding::Intact(entries) => (Holding::Intact(Vec::new()), entries),
             holding => (holding, Vec::new()),
         };
+        debug_assert_eq!(request.round, search.request.round, "an earlier round's answer counts");
         search.answers.insert(peer, holding);
         if term > Term::ZERO {
             let (to, body) = (self.config.node, MessageBody::Committed { index, term });
             self.host.receive(Message { group, from: peer, to, term: Term::ZERO, body });
         }
         if !entries.is_empty() {
+            probe("repair/entry-copy-arrived");
             self.on_wal_worker(WalRepairJob::Replace(group, entries));
         }
         self.review_log(group);

@@ -15,6 +15,7 @@ use crate::StateMachine;
 use crate::repair::{RepairEvent, RepairMessage, WalPosition, WalRepairJob};
 use crate::types::version::ClusterVersion;
 use crate::types::{LogIndex, NodeId};
+use quorate_raft::probes::probe;
 use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]
@@ -127,6 +128,7 @@ impl<M: StateMachine> Core<M> {
     fn check_own_position(&mut self, reported: WalPosition) {
         let Some(own) = self.positions.own_count(reported) else { return };
         if reported.batches > own && !self.positions.is_outdated {
+            probe("startup/outdated-copy-detected");
             self.positions.is_outdated = true;
             let (acked, last) = (LogIndex(reported.batches), LogIndex(own));
             let at_ms = self.now_ms + self.config.election_ms();

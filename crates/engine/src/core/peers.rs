@@ -9,6 +9,7 @@ use crate::multiraft::wire::{EXTENSION_TAGS, NodeMessage};
 use crate::types::{Incarnation, MessageBody, NodeId};
 use bytes::Bytes;
 use quorate_raft::Input;
+use quorate_raft::probes::probe;
 use std::collections::BTreeMap;
 #[derive(Clone, Copy, Debug)]
 struct Peer {
@@ -70,6 +71,7 @@ impl<M: StateMachine> Core<M> {
             return;
         }
         if self.positions.is_outdated() {
+            probe("startup/outdated-copy-ignores-peer");
             return;
         }
         self.heard_from(from);

@@ -10,6 +10,7 @@ use super::Core;
 use crate::StateMachine;
 use crate::repair::{ApplyRepairJob, RangeOffer, RepairMessage};
 use crate::types::{GroupId, LogIndex, NodeId};
+use quorate_raft::probes::probe;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Default)]
@@ -40,6 +41,7 @@ impl<M: StateMachine> Core<M> {
         let pause = pauses.entry(group).or_insert(Pause { until_ms, ..Pause::default() });
         pause.owes_offer |= pause.requesters.insert(from) || index > pause.index;
         pause.index = pause.index.max(index);
+        probe("repair/paused-for-ranges");
         let limit = Some(pause.index);
         self.host.with_replica(group, |replica, fx| replica.set_apply_limit(limit, fx));
         self.review_pause(group);
@@ -73,6 +75,9 @@ impl<M: StateMachine> Core<M> {
         self.repair.pauses.0.retain(|group, pause| {
             let is_over = pause.requesters.is_empty() || now >= pause.until_ms;
             if is_over {
+                if !pause.requesters.is_empty() {
+                    probe("repair/pause-expired");
+                }
                 host.with_replica(*group, |replica, fx| replica.set_apply_limit(None, fx));
             }
             !is_over

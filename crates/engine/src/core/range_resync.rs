@@ -13,6 +13,7 @@ use crate::extension::ApplyHooks;
 use crate::multiraft::wire::{NodeMessage, SnapshotChunk, SnapshotFetch};
 use crate::repair::{RangeFetch, RangeOffer, RepairMessage};
 use crate::types::{GroupId, LogIndex, NodeId};
+use quorate_raft::probes::probe;
 use std::collections::{BTreeMap, VecDeque};
 
 /// The wait after an attempt starts at two election timeouts, and doubles this many times. Attempts
@@ -126,6 +127,7 @@ impl<M: StateMachine> Core<M> {
     /// replica accepts no entries while it fetches, so two fetches could cost the group its quorum.
     pub(super) fn postpone_range_resync(&mut self, group: GroupId) {
         if let Some(Stage::Waiting { until_ms }) = self.repair.ranges.stage(group) {
+            probe("repair/range-round-postponed");
             *until_ms = (self.now_ms + 2 * self.config.election_ms()).max(*until_ms);
         }
     }
@@ -137,8 +139,10 @@ impl<M: StateMachine> Core<M> {
         let mut replicas = peers.to_vec();
         replicas.retain(|peer| self.may_send(*peer, &message));
         if replicas.is_empty() {
+            probe("repair/ranges-unsupported-by-peers");
             return;
         }
+        probe("repair/range-round-begun");
         replicas.push(self.config.node);
         // End the round before this replica's own pause ends, or it could pass the chosen index.
         let until_ms = self.now_ms + self.config.election_ms() * 3 / 4;
@@ -151,9 +155,11 @@ impl<M: StateMachine> Core<M> {
         let (group, index) = (offer.group, offer.meta.index);
         let Some(Stage::Collecting(round)) = self.repair.ranges.stage(group) else { return };
         if index < round.index || !round.replicas.contains(&from) {
+            probe("repair/stale-range-offer-ignored");
             return;
         }
         if index > round.index {
+            probe("repair/range-round-advanced");
             (round.index, round.offers) = (index, BTreeMap::from([(from, offer)]));
             for replica in round.replicas.clone() {
                 self.send_repair(replica, RepairMessage::RangeRequest { group, at_least: index });
@@ -182,11 +188,25 @@ impl<M: StateMachine> Core<M> {
             same.map(|(source, other)| (*source, other.id)).collect()
         };
         let sources = offers.values().map(matching).max_by_key(VecDeque::len).unwrap_or_default();
+        if sources.len() < offers.len() {
+            probe("repair/range-offers-differ");
+        }
         if let Some(&(sender, _)) = sources.iter().find(|(source, _)| *source != node)
             && sources.len() > 1
             && self.snapshot_offered(sender, group, offers[&sender].meta.clone())
             && let Some(stage) = self.repair.ranges.stage(group)
         {
+            probe("repair/range-fetch-begun");
+            debug_assert!(
+                sources.iter().map(|(source, _)| &offers[source]).all(|it| (
+                    it.meta.index,
+                    it.digest
+                ) == (
+                    index,
+                    offers[&sender].digest
+                )),
+                "ranges of different states are combined"
+            );
             let (position, unanswered, refusals) = (0, None, 0);
             *stage = Stage::Fetching(Transfer {
                 sender,
@@ -216,6 +236,7 @@ impl<M: StateMachine> Core<M> {
         }
         // A request is repeated if its source has refused it or is silent.
         if transfer.unanswered.replace(fetch.clone()).is_some() {
+            probe("repair/range-source-changed");
             transfer.sources.rotate_left(1);
         }
         let ((source, id), position) = (transfer.sources[0], transfer.position);
@@ -249,6 +270,7 @@ impl<M: StateMachine> Core<M> {
         transfer.refusals += 1;
         // Ask each source twice, because a refusal may be the late reply to an earlier request.
         if transfer.refusals >= 2 * transfer.sources.len() {
+            probe("repair/range-has-no-good-copy");
             return self.refuse_fetch(group, index);
         }
         let sender = transfer.sender;

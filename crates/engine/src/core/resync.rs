@@ -15,6 +15,7 @@ use crate::multiraft::wire::NodeMessage;
 use crate::repair::{RepairEvent, RepairMessage, StoreRepairJob};
 use crate::types::{GroupId, LogIndex, NodeId};
 use crate::workers::jobs::ApplyWorkerJob;
+use quorate_raft::probes::probe;
 use quorate_raft::types::message::SnapshotMeta;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -72,6 +73,9 @@ impl<M: StateMachine> Core<M> {
         let trimmed = self.repair.log.trimmed_by_peer(group);
         let lacks_entry =
             trimmed.is_some_and(|index| is_quarantined || index > self.groups[&group].applied);
+        if lacks_entry {
+            probe("repair/trimmed-entry-needs-snapshot");
+        }
         if lacks_entry || self.repair.store.needs_snapshot(group, &peers) {
             peers
         } else {
@@ -97,6 +101,7 @@ impl<M: StateMachine> Core<M> {
         let has_fetch = self.groups[&group].fetch.is_some();
         let resync = self.repair.resyncs.own.entry(group).or_default();
         if resync.source.take_if(|(_, until)| now >= *until || sources.is_empty()).is_some() {
+            probe("repair/snapshot-source-given-up");
             // No usable snapshot was offered in time, or the group no longer needs a snapshot. Let
             // the replica apply entries for a while before it asks for a snapshot again.
             resync.ask_at_ms = now + 2 * election_ms;
@@ -123,9 +128,13 @@ impl<M: StateMachine> Core<M> {
             self.repair.resyncs.own.remove(&group);
         }
         if was_suspended != should_suspend {
+            if should_suspend {
+                probe("repair/replica-suspended");
+            }
             self.host.with_replica(group, |replica, fx| replica.set_suspended(should_suspend, fx));
         }
         if should_transfer {
+            probe("repair/damaged-leader-transfers");
             self.transfer_to_best(group, |id| source.is_none_or(|source| id == source));
             // The leadership transfer may not have begun: it needs an active follower, and a quorum
             // check briefly marks all followers as inactive. Delay the next attempt only if the
@@ -136,6 +145,7 @@ impl<M: StateMachine> Core<M> {
             }
         }
         if let Some(peer) = asked {
+            probe("repair/snapshot-requested");
             let at_least = self.resync_index(group);
             self.send_repair(peer, RepairMessage::SnapshotRequest { group, at_least });
         }
@@ -145,6 +155,12 @@ impl<M: StateMachine> Core<M> {
     pub(super) fn snapshot_requested(&mut self, peer: NodeId, group: GroupId, at_least: LogIndex) {
         let has_state =
             self.groups.get(&group).is_some_and(|it| it.applied >= at_least.max(LogIndex(1)));
+        if !has_state {
+            probe("repair/snapshot-withheld-as-old");
+        }
+        if self.repair.store.is_damaged(group) {
+            probe("repair/snapshot-withheld-as-damaged");
+        }
         if has_state
             && !self.repair.store.is_damaged(group)
             && self.repair.resyncs.pinning.insert((group, peer))
@@ -181,6 +197,7 @@ impl<M: StateMachine> Core<M> {
             && !self.repair.resyncs.is_fetching(group)
             && !self.resync_sources(group).is_empty();
         if !is_wanted {
+            probe("repair/unwanted-snapshot-ignored");
             return false;
         }
         let is_accepted = meta.index >= self.resync_index(group)
@@ -189,9 +206,11 @@ impl<M: StateMachine> Core<M> {
         let resync = self.repair.resyncs.own.get_mut(&group).expect("it was just looked up");
         resync.source.get_or_insert((peer, until));
         if is_accepted {
+            probe("repair/snapshot-accepted");
             resync.is_fetching = true;
             self.report_repair(RepairEvent::Resyncing(group, peer));
         } else {
+            probe("repair/newer-snapshot-awaited");
             self.review_resync(group);
         }
         is_accepted
@@ -208,6 +227,7 @@ impl<M: StateMachine> Core<M> {
         }
         self.range_fetch_ended(group);
         if is_installed && self.repair.store.is_damaged(group) {
+            probe("repair/trees-replaced");
             self.repair.store.trees_replaced(group);
             self.on_store_worker(StoreRepairJob::Examine);
         }

@@ -7,6 +7,7 @@ use crate::StateMachine;
 use crate::repair::{
     REMINDER_MS, RepairEvent, ScrubConfig, ScrubStatus, StoreRepairJob, WalRepairJob,
 };
+use quorate_raft::probes::probe;
 use quorate_storage::io::DeletedFile;
 
 /// Maximum time from a member's start until the scrubber's first pass over the store and the WAL.
@@ -72,9 +73,11 @@ impl<M: StateMachine> Core<M> {
     pub(super) fn files_deleted(&mut self, files: Vec<DeletedFile>) {
         for DeletedFile { path, is_restored, .. } in files {
             if is_restored {
+                probe("repair/deleted-file-restored");
                 self.repair.totals.structures_rebuilt += 1;
                 self.report_repair(RepairEvent::FileRestored(path));
             } else if self.now_ms >= self.repair.scrubber.remind_at_ms {
+                probe("repair/deleted-file-lacks-space");
                 self.repair.scrubber.remind_at_ms = self.now_ms + REMINDER_MS;
                 self.report_repair(RepairEvent::FileDeleted(path));
             }
@@ -97,6 +100,10 @@ impl<M: StateMachine> Core<M> {
         // past the data that the requester wants checked.
         let served = scrubber.pass.as_ref().map_or(scrubber.status.request_done, |it| it.request);
         if is_due || scrubber.requested > served {
+            probe("scrub/pass-begun");
+            if scrubber.pass.is_some() {
+                probe("scrub/pass-restarted");
+            }
             let request = scrubber.requested;
             scrubber.pass =
                 Some(Pass { request, is_in_wal: false, is_first_step: true, step_at_ms: now });
@@ -135,6 +142,7 @@ impl<M: StateMachine> Core<M> {
         let pause_ms = bytes.saturating_mul(1000) / config.bytes_per_second.max(1);
         running.step_at_ms += pause_ms - pause_ms % self.config.tick_ms;
         if is_done && !running.is_in_wal {
+            probe("scrub/wal-begun");
             (running.is_in_wal, running.is_first_step) = (true, true);
         } else if is_done {
             (status.request_done, status.completed_ms) = (running.request, Some(self.now_ms));

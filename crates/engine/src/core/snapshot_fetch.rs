@@ -13,6 +13,7 @@ use crate::workers::jobs::StoreJob;
 use bytes::Bytes;
 use quorate_raft::Input;
 use quorate_raft::buggify;
+use quorate_raft::probes::probe;
 use quorate_raft::types::message::SnapshotMeta;
 
 /// Time after which a chunk that has not arrived is requested again.
@@ -81,6 +82,7 @@ impl<M: StateMachine> Core<M> {
 
     pub(super) fn start_fetches(&mut self) {
         if self.now_ms < self.disk.fetch_at_ms {
+            probe("raft/fetch-waits-for-space");
             return;
         }
         let fetches = self.groups.loaded().filter_map(|(group, entry)| {
@@ -92,10 +94,17 @@ impl<M: StateMachine> Core<M> {
         // root group comes first in `queued`.
         let is_urgent =
             self.repair.store.is_damaged(GroupId::ROOT) && queued.contains(&(GroupId::ROOT, true));
+        if is_urgent {
+            probe("repair/root-fetch-goes-first");
+        }
         let free = buggify::limit("snapshot-fetches", FETCHES_MAX, 1)
             .saturating_sub(busy.len())
             .max(usize::from(is_urgent));
+        if queued.len() > free {
+            probe("raft/fetch-queued");
+        }
         for (group, _) in queued.into_iter().take(free) {
+            probe("raft/fetch-begun");
             self.disk.fetch_free_bytes = self.store_free_bytes();
             let now = self.now_ms;
             let fetch = self.group_mut(group).fetch.as_mut().expect("it was just looked up");
@@ -131,6 +140,7 @@ impl<M: StateMachine> Core<M> {
             && (fetch.id == 0 || fetch.id == chunk.id)
             && fetch.cursor == chunk.after;
         if !expected {
+            probe("raft/unexpected-chunk-ignored");
             return;
         }
         fetch.id = chunk.id;
@@ -145,10 +155,12 @@ impl<M: StateMachine> Core<M> {
             return;
         };
         if fetch.id != id || fetch.state != State::Loading {
+            probe("raft/chunk-of-earlier-fetch-ignored");
             return;
         }
         let index = fetch.meta.index;
         if !ok {
+            probe("raft/chunk-refused");
             return self.refuse_fetch(group, index);
         }
         fetch.cursor = cursor;
@@ -159,8 +171,10 @@ impl<M: StateMachine> Core<M> {
         // The snapshot is obsolete if the Raft log has caught up to its index in the meantime.
         let commit = self.host.replica(group).map(|replica| replica.commit());
         if commit.is_none_or(|commit| commit >= index) && !self.repair.resyncs.is_fetching(group) {
+            probe("raft/fetched-snapshot-obsolete");
             return self.refuse_fetch(group, index);
         }
+        probe("raft/fetch-complete");
         self.group_mut(group).fetch.as_mut().expect("it was just looked up").state =
             State::Finishing;
         self.install(InstallStep::Finish { group });
@@ -169,6 +183,7 @@ impl<M: StateMachine> Core<M> {
     /// Notifies Raft that the snapshot is in a durable checkpoint, so that the log may start at its
     /// index.
     pub(super) fn snapshot_durable(&mut self, group: GroupId, meta: SnapshotMeta) {
+        probe("raft/snapshot-durable");
         self.counters.snapshots_fetched += 1;
         self.snapshot_fitted(group);
         if let Some(entry) = self.groups.get_mut(&group) {
@@ -185,6 +200,7 @@ impl<M: StateMachine> Core<M> {
         let Some(fetch) = fetch else { return };
         let this = fetch.from == from && fetch.meta.index == index && fetch.id == id;
         if this && fetch.state == State::Asking {
+            probe("raft/snapshot-gone");
             self.refuse_fetch(group, index);
         }
     }
@@ -192,6 +208,7 @@ impl<M: StateMachine> Core<M> {
     pub(super) fn snapshot_too_large(&mut self, group: GroupId, index: LogIndex) {
         let fetch = self.groups.get(&group).and_then(|entry| entry.fetch.as_ref());
         if fetch.is_some_and(|fetch| fetch.meta.index == index && fetch.state == State::Loading) {
+            probe("raft/snapshot-lacks-space");
             self.out.push(Effect::Report(Event::SnapshotTooLarge(group)));
             self.pause_fetches();
             self.refuse_fetch(group, index);
@@ -228,6 +245,7 @@ impl<M: StateMachine> Core<M> {
             false => !leader.is_none() && leader != fetch.from,
         };
         if fetch.state != State::Finishing && is_obsolete {
+            probe("raft/fetch-loses-its-source");
             let index = fetch.meta.index;
             return self.refuse_fetch(group, index);
         }
@@ -235,9 +253,11 @@ impl<M: StateMachine> Core<M> {
             return;
         }
         if now >= fetch.progress_ms + FETCH_IDLE_MS {
+            probe("raft/fetch-timed-out");
             let index = fetch.meta.index;
             self.refuse_fetch(group, index);
         } else if now >= fetch.asked_ms + CHUNK_RETRY_MS {
+            probe("raft/chunk-requested-again");
             self.request_chunk(group);
         }
     }

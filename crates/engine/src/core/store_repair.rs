@@ -14,6 +14,7 @@ use crate::repair::{ApplyRepairJob, REMINDER_MS, RepairEvent, RepairMessage, Sto
 use crate::types::{GroupId, NodeId};
 use bytes::Bytes;
 use quorate_raft::buggify;
+use quorate_raft::probes::probe;
 use quorate_storage::btree::{DamagedPage, Examination, LostLeaf};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -109,6 +110,7 @@ impl<M: StateMachine> Core<M> {
         let mut before: BTreeMap<_, _> = self.repair.store.0.iter_mut().map(take_pages).collect();
         for DamagedPage { group, offset, leaf, .. } in damaged {
             if !self.groups.contains_key(&group) {
+                probe("repair/page-of-departed-group-ignored");
                 continue;
             }
             let known = before.get_mut(&group).and_then(|pages| pages.remove(&offset));
@@ -185,9 +187,11 @@ impl<M: StateMachine> Core<M> {
             self.on_store_worker(StoreRepairJob::Examine);
         }
         if reopens.is_some() {
+            probe("repair/reopening-requested");
             self.on_apply_worker(ApplyRepairJob::Reopen(group));
         }
         for leaf in leaves {
+            probe("repair/leaf-requested");
             for &peer in &peers {
                 self.send_repair(peer, RepairMessage::LeafRequest(leaf.clone()));
             }
@@ -199,10 +203,12 @@ impl<M: StateMachine> Core<M> {
         match image {
             Some(_) if page.is_writing => {}
             Some(image) => {
+                probe("repair/leaf-arrived");
                 page.is_writing = true;
                 self.on_store_worker(StoreRepairJob::Replace(leaf, image));
             }
             None => {
+                probe("repair/leaf-refused-by-peer");
                 page.refused_by.insert(from);
                 self.review_resync(leaf.group);
             }
@@ -214,6 +220,7 @@ impl<M: StateMachine> Core<M> {
         let Some((offset, page)) = self.repair.store.page_of(leaf) else { return };
         page.is_writing = false;
         if !is_written {
+            probe("repair/leaf-not-written");
             return self.on_store_worker(StoreRepairJob::Examine);
         }
         let damage = self.repair.store.0.get_mut(&group).expect("the page was just found");

@@ -4,6 +4,7 @@ use super::Core;
 use crate::StateMachine;
 use crate::apply::snapshots::PIN_AGE_MS;
 use crate::types::{GroupId, LogIndex};
+use quorate_raft::probes::probe;
 use std::collections::BTreeMap;
 /// Non-root groups whose Raft logs were not fully trimmed, because entries were kept for slow
 /// followers. Each maps to its checkpointed index, up to which the log can be trimmed once those
@@ -31,6 +32,9 @@ impl<M: StateMachine> Core<M> {
             let is_short = !self.has_spare_disk();
             let keeps_nothing = is_short || self.is_quiesced_everywhere(group);
             let keeps_all = !is_short && self.keeps_log_for_repair(group);
+            if keeps_all {
+                probe("repair/log-kept-for-peers");
+            }
             if !keeps_all {
                 self.host.trim(group, index, keeps_nothing);
             }
@@ -76,8 +80,12 @@ impl<M: StateMachine> Core<M> {
                 && !is_blocked
                 && self.is_present(*peer)
                 && self.has_spare_disk();
+            if is_blocked {
+                probe("repair/damaged-entry-blocks-recipient");
+            }
             let is_needed = self.now_ms < *until && (is_fetching || is_catching_up);
             if is_needed {
+                probe("raft/log-kept-for-recipient");
                 limit = limit.min(progress.matched.max(*snapshot));
             }
             is_needed

@@ -36,6 +36,7 @@ use crate::multiraft::wire::{NodeMessage, VersionReport};
 use crate::types::version::ClusterVersion;
 use crate::types::{ClusterCommand, Error, GroupId, NodeId};
 use crate::workers::jobs::ApplyWorkerJob;
+use quorate_raft::probes::probe;
 use std::collections::BTreeMap;
 
 /// Maximum number of pending requests to finalize.
@@ -159,6 +160,7 @@ impl<M: StateMachine> Core<M> {
         if needed <= self.root.version {
             return Ok(());
         }
+        probe("upgrade/newer-request-refused");
         let held_back_by = self.holding_back(needed).join(", ");
         Err(Error::ClusterVersionTooLow { needed, held_back_by })
     }
@@ -195,6 +197,9 @@ impl<M: StateMachine> Core<M> {
         known.supported = Some(supported);
         known.report = known.report.filter(|report| report.prepared <= supported);
         if supported < self.config.upgrade.supported {
+            if self.upgrade.all_upgraded_since_ms.is_some() {
+                probe("upgrade/countdown-reset-by-rollback");
+            }
             self.upgrade.all_upgraded_since_ms = None;
         }
         if self.upgrade_target().is_some() {
@@ -215,12 +220,17 @@ impl<M: StateMachine> Core<M> {
     pub(super) fn prepare_version(&mut self, version: ClusterVersion, is_automatic: bool) {
         let config = self.config.upgrade;
         let is_held = is_automatic && config.hold;
+        if is_held {
+            probe("upgrade/preparation-refused-for-hold");
+        }
         if version > self.upgrade.prepared && version <= config.supported && !is_held {
+            probe("upgrade/preparation-begun");
             self.out.push(Effect::State(ApplyWorkerJob::PrepareVersion(version)));
         }
     }
 
     pub(super) fn version_prepared(&mut self, version: ClusterVersion) {
+        probe("upgrade/prepared");
         self.upgrade.prepared = self.upgrade.prepared.max(version);
         if self.upgrade_target().is_some() {
             self.send_reports();
@@ -238,13 +248,16 @@ impl<M: StateMachine> Core<M> {
         let refusal = if let Err(error) = self.check_open(GroupId::ROOT) {
             error
         } else if !held_back_by.is_empty() {
+            probe("upgrade/finalize-refused-for-member");
             Error::ClusterVersionTooLow { needed: target, held_back_by }
         } else if self.groups[&GroupId::ROOT].soft.leader.is_none() || self.root.members.is_empty()
         {
+            probe("upgrade/finalize-refused-without-leader");
             Error::NoLeader
         } else if self.upgrade.waiting.len() >= WAITING_MAX {
             Error::TooManyRequests
         } else {
+            probe("upgrade/finalize-begun");
             if self.upgrade.waiting.is_empty() {
                 self.upgrade.probing_since_ms = Some(self.now_ms);
             }
@@ -269,9 +282,11 @@ impl<M: StateMachine> Core<M> {
         let (Some(since_ms), Some(target)) = (since_ms, self.upgrade_target()) else { return };
         let silent = self.silent_since(since_ms);
         if silent.is_empty() && self.holding_back(target).is_empty() {
+            probe("upgrade/all-members-responded");
             self.upgrade.probing_since_ms = None;
             self.ask_all_to_prepare(target, false);
         } else if self.now_ms >= since_ms + SILENT_ELECTIONS * self.config.election_ms() {
+            probe("upgrade/finalize-refused-for-silence");
             let mut reasons = self.holding_back(target);
             if reasons.is_empty() {
                 let name = |id| format!("{} (not responding)", self.root.names_of(&[id].into()));
@@ -300,6 +315,7 @@ impl<M: StateMachine> Core<M> {
         self.end_probe();
         let late: Vec<_> = self.upgrade.waiting.extract_if(.., |(_, at)| now >= *at).collect();
         for (token, _) in late {
+            probe("upgrade/finalize-timed-out");
             self.reply(token, Err(Error::Timeout));
         }
         if now >= self.upgrade.resend_at_ms {
@@ -307,8 +323,10 @@ impl<M: StateMachine> Core<M> {
             self.send_reports();
             if self.holding_back(target).is_empty() {
                 if !self.upgrade.waiting.is_empty() && self.upgrade.probing_since_ms.is_none() {
+                    probe("upgrade/preparation-requested-again");
                     self.ask_all_to_prepare(target, false);
                 } else if self.is_automatic_due() {
+                    probe("upgrade/automatic-finalize-begun");
                     self.ask_all_to_prepare(target, true);
                 }
             }
@@ -325,6 +343,10 @@ impl<M: StateMachine> Core<M> {
     }
 
     fn ask_all_to_prepare(&mut self, version: ClusterVersion, is_automatic: bool) {
+        debug_assert!(
+            self.member_versions().all(|(_, it)| it.is_connected && it.supported >= Some(version)),
+            "rollback is ruled out while a member may run an older release"
+        );
         self.prepare_version(version, is_automatic);
         for peer in self.other_members() {
             if !self.member_version(peer).has_prepared(version) {
@@ -364,6 +386,10 @@ impl<M: StateMachine> Core<M> {
         let is_pending = self.upgrade.proposal.is_some_and(|seq| self.is_pending(seq));
         if is_pending || self.is_leaving() || !self.groups[&GroupId::ROOT].leads() {
             return;
+        }
+        probe("upgrade/version-proposed");
+        if version < target {
+            probe("upgrade/lower-version-proposed");
         }
         let members = self.root.members.keys().copied().collect();
         let command = ClusterCommand::SetClusterVersion { version, members };

@@ -27,6 +27,7 @@ use super::trim::LogSizes;
 use crate::types::{
     ConfChange, Entry, EntryKind, GroupId, HardState, LogIndex, Message, MessageBody, NodeId, Term,
 };
+use quorate_raft::probes::probe;
 use quorate_raft::{Config, Effect, Effects, EvictedReplica, Input, Replica};
 use quorate_storage::types::map::Map;
 use quorate_storage::wal::{Batch, Record};
@@ -233,6 +234,7 @@ impl Host {
     /// Drops the log of a removed group from the WAL. The group must no longer be in any
     /// checkpoint.
     pub fn drop_log(&mut self, group: GroupId) {
+        probe("raft/log-dropped");
         assert!(!self.slots.contains_key(&group), "group {group} still has a replica");
         self.forming.records.push(Record::DropGroup { group });
         self.forming.urgent = true;
@@ -465,6 +467,9 @@ impl Host {
         // checkpoints allow, even if the trim policy would keep it.
         let damaged = slot.replica.damaged_from(LogIndex::ZERO).map(|damage| damage.index);
         let damaged = damaged.take_while(|index| *index <= held.min(applied)).last();
+        if damaged.is_some() {
+            probe("repair/damaged-entry-trimmed");
+        }
         let index =
             held.min(by_entries.max(by_bytes)).min(applied).max(damaged.unwrap_or_default());
         let first = slot.replica.log_start().0;
@@ -486,6 +491,7 @@ impl Host {
                 entry.kind == EntryKind::ConfChange && entry.index > slot.durable_commit
             };
             if let Some(at) = slot.waiting.iter().take(ready).position(unsure) {
+                probe("raft/conf-change-waits-for-durable-commit");
                 // A configuration change may be applied only once a commit index that covers it is
                 // durable. That commit index may be in the batch that is still forming, so mark the
                 // batch as urgent instead of letting it wait for the timer.
@@ -493,6 +499,13 @@ impl Host {
                 ready = at;
             }
             if ready > 0 {
+                debug_assert!(
+                    slot.waiting
+                        .range(..ready)
+                        .all(|it| it.index <= slot.durable_commit
+                            || it.kind != EntryKind::ConfChange),
+                    "group {group}: a configuration change is applied before its commit is durable"
+                );
                 turn.applies
                     .push(ApplyJob { group, entries: slot.waiting.drain(..ready).collect() });
             }

@@ -19,6 +19,7 @@ use crate::core::Core;
 use crate::io::{Disk, OpenMode};
 use crate::types::{GroupId, Incarnation, LogIndex, StorageError};
 use bytes::{BufMut, Bytes, BytesMut};
+use quorate_raft::probes::probe;
 use std::path::{Path, PathBuf};
 
 /// Maximum size of the file, far more than the largest number of groups needs.
@@ -60,6 +61,7 @@ impl CleanShutdownFile {
         if !disk.exists(&self.path)? {
             return Ok(Vec::new());
         }
+        probe("startup/clean-shutdown-found");
         let file = disk.open(&self.path, OpenMode::Read)?;
         let mut bytes = BytesMut::zeroed(file.len()?.min(FILE_BYTES_MAX as u64) as usize);
         file.read_exact_at(&mut bytes, 0)?;

@@ -7,6 +7,7 @@ use crate::boot::side_file;
 use crate::io::Disk;
 use crate::transport::DirectoryMark;
 use crate::types::{Incarnation, LogIndex, StorageError};
+use quorate_raft::probes::probe;
 use std::path::{Path, PathBuf};
 
 #[derive(Debug)]
@@ -33,6 +34,7 @@ impl OutdatedFile {
         let parse = |line: String| {
             let (acked, last) = line.strip_prefix(&format!("{} ", self.mark))?.split_once(' ')?;
             let (acked, last) = (LogIndex(acked.parse().ok()?), LogIndex(last.parse().ok()?));
+            probe("startup/outdated-copy-refused");
             Some(ExitReason::OlderCopy { acked, last })
         };
         Ok(side_file::read(disk, &self.path)?.and_then(parse))

@@ -21,6 +21,7 @@ use crate::io::{LogThrottle, Mono, biased_select};
 use crate::transport::{Hello, UnknownCaller, roster};
 use crate::types::url::address_of;
 use crate::types::{GroupId, Incarnation, Member, StorageError};
+use quorate_raft::probes::probe;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -80,6 +81,7 @@ impl<F: Frontend> CallerCheck<F> {
             peers = self.other_cluster(callers) => peers,
         };
         let Some(peers) = peers else { return };
+        probe("startup/second-cluster-stopped");
         shared.end(ExitReason::IncarnationRefused);
         tracing::error!(
             peers = ?peers,
@@ -111,6 +113,7 @@ impl<F: Frontend> CallerCheck<F> {
             let addrs: Vec<String> =
                 hello.peer_urls.iter().take(URLS_MAX).map(|url| address_of(url)).collect();
             if is_proven || io.net.authenticates_callers() {
+                probe("startup/proven-caller-believed");
                 return Some(addrs);
             }
             if io.clock.now() < ends_at && F::authenticates_clients(shared) != Some(true) {
@@ -118,6 +121,7 @@ impl<F: Frontend> CallerCheck<F> {
                     return self.sole_member().map(|_| peers);
                 }
             } else if throttle.record(io.clock.now()).is_some() {
+                probe("startup/late-caller-not-believed");
                 tracing::error!(
                     peers = ?addrs,
                     "an unauthenticated caller claims to belong to another cluster with this \

@@ -19,6 +19,7 @@
 
 use super::lock;
 use crate::types::{GroupId, LogIndex};
+use quorate_raft::probes::probe;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -113,6 +114,7 @@ impl Readiness {
         if group != GroupId::ROOT && has_state && self.is_current(GroupId::ROOT) {
             return;
         }
+        probe("startup/replica-waits-to-catch-up");
         let cause = if has_state { Cause::UncleanShutdown } else { Cause::NewReplica };
         let mut state = lock(&self.state);
         state.generations += 1;

@@ -44,6 +44,7 @@ use crate::codec::{DecodeError, Reader};
 use crate::types::version::ClusterVersion;
 use crate::types::{ClusterId, Incarnation, NodeId};
 use bytes::{BufMut, BytesMut};
+use quorate_raft::probes::probe;
 
 /// The newest cluster version that this build supports.
 pub const PROTOCOL_VERSION: u32 = ClusterVersion::LATEST.0;
@@ -247,10 +248,12 @@ pub enum Refusal {
 /// operators search for.
 pub fn precheck_hello(local: &LocalIdentity, hello: &Hello) -> Verdict {
     Verdict::Refuse(if hello.cluster != local.cluster {
+        probe("startup/peer-refused-for-cluster");
         Refusal::ClusterIdMismatch { local: local.cluster, remote: hello.cluster }
     } else if hello.protocol_version < PROTOCOL_VERSION_MIN {
         Refusal::Version { local: PROTOCOL_VERSION_MIN, remote: hello.protocol_version }
     } else if hello.to != local.node {
+        probe("startup/peer-refused-for-address");
         Refusal::WrongMember { wanted: hello.to, local: local.node }
     } else if hello.from == local.node || hello.from.is_none() {
         Refusal::OwnId { id: hello.from }
@@ -277,20 +280,26 @@ fn check_peer(
     let (id, found) = (hello.from, hello.directory);
     let proves = |secret, known, claimed| proof(secret, known, side, hello, nonce) == claimed;
     Verdict::Refuse(if book.is_removed(id) {
+        probe("startup/peer-refused-as-removed");
         Refusal::RemovedMember { id }
     } else if hello.protocol_version < book.cluster_version().0 {
+        probe("upgrade/older-peer-refused");
         Refusal::Version { local: book.cluster_version().0, remote: hello.protocol_version }
     } else if !book.is_known(id) {
         if book.admits_unknown() || proves(local.incarnation, Known::Yours, hello.proofs.yours) {
+            probe("startup/unknown-peer-accepted");
             return Verdict::Accept;
         }
+        probe("startup/peer-refused-as-unknown");
         Refusal::UnknownMember { id }
     } else {
         match (book.expected(id), book.published(id)) {
             (Some(expected), _) if expected != found => {
+                probe("startup/peer-refused-for-directory");
                 Refusal::IncarnationMismatch { id, expected, found }
             }
             (_, Some(secret)) if !proves(secret, Known::Own, hello.proofs.own) => {
+                probe("startup/peer-refused-as-unproven");
                 Refusal::Unproven { id }
             }
             _ if let Some(mismatch) = initial_state_mismatch(local, hello) => mismatch,
@@ -305,6 +314,9 @@ fn check_peer(
 fn initial_state_mismatch(local: &LocalIdentity, hello: &Hello) -> Option<Refusal> {
     let local = Fingerprint::in_version(&local.server_version)?;
     let remote = Fingerprint::in_version(&hello.server_version)?;
+    if local != remote {
+        probe("restore/other-initial-state-refused");
+    }
     (local != remote).then_some(Refusal::InitialStateMismatch { id: hello.from, local, remote })
 }
 

@@ -510,6 +510,14 @@ impl<M: StateMachine> ApplyWorker<M> {
                 let (group, meta) = (ready.group, ready.meta.clone());
                 match self.applier.install(*ready)? {
                     Some(batch) => {
+                        debug_assert!(
+                            !self.parked.iter().any(|job| match job {
+                                ApplyWorkerJob::Apply(job) if job.group == group =>
+                                    job.entries.iter().any(|entry| entry.index > meta.index),
+                                _ => false,
+                            }),
+                            "entries after the snapshot are dropped"
+                        );
                         // Drop the group's jobs that were waiting for its repair, because the
                         // installed snapshot already includes their entries.
                         self.parked.retain(|job| job.changes() != Some(group));

@@ -8,6 +8,7 @@ use crate::core::action::Action;
 use crate::multiraft::output::LogRead;
 use crate::repair::{RepairAction, WalRepairJob};
 use crate::types::{StorageError, limits};
+use quorate_raft::probes::probe;
 use quorate_storage::wal::{Wal, WalScrub, WalScrubStep};
 use std::collections::VecDeque;
 
@@ -89,6 +90,7 @@ impl WalWorker {
             None => None,
             Some(WalJob::Write(batch)) => {
                 if !self.wal.try_write(&batch.batch)? {
+                    probe("raft/wal-write-waits-for-space");
                     return Ok(Some(self.block(WalJob::Write(batch))));
                 }
                 self.jobs.push_front(WalJob::Sync(batch.id));
@@ -136,6 +138,10 @@ impl WalWorker {
     /// If the WAL has found new damage, queues a report of it ahead of all other jobs. Must not be
     /// called while a batch is waiting for its sync.
     fn queue_damage_report(&mut self) {
+        debug_assert!(
+            !matches!(self.jobs.front(), Some(WalJob::Sync(_))),
+            "a report comes between a write and its sync"
+        );
         let damaged = self.wal.take_new_damage();
         if !damaged.is_empty() {
             self.jobs.push_front(WalJob::Repair(WalRepairJob::Report(damaged)));
@@ -170,6 +176,7 @@ impl WalWorker {
             WalRepairJob::ReadForReplay { group, from, to } => {
                 let entries = self.wal.read_intact(group, from, to, bytes_max)?;
                 if entries.is_empty() {
+                    probe("repair/replay-waits-for-entry");
                     return Ok(None);
                 }
                 RepairAction::ReadForReplay(group, entries)
@@ -181,6 +188,9 @@ impl WalWorker {
             WalRepairJob::Discard(group, from) => {
                 self.needs_upkeep = true;
                 let is_done = self.wal.truncate(group, from)?;
+                if !is_done {
+                    probe("repair/discard-lacks-space");
+                }
                 return Ok((!is_done)
                     .then(|| self.block(WalJob::Repair(WalRepairJob::Discard(group, from)))));
             }

@@ -4,6 +4,7 @@ use super::{Replica, State};
 use crate::candidate::{self, Candidate};
 use crate::follower::Follower;
 use crate::leader::Leader;
+use crate::probes::probe;
 use crate::quorum::Tally;
 use crate::types::{NodeId, Term};
 use crate::{Effect, Effects, Note, Role};
@@ -113,7 +114,18 @@ impl Replica {
         }
     }
 
+    /// A candidate counts votes by its configuration, which must be the latest committed one.
+    fn assert_may_campaign(&self) {
+        let (common, applied) = (&self.common, self.common.apply.applied());
+        assert!(common.is_voter(common.id()), "a candidate is no voter");
+        assert!(!common.log.has_conf_change(applied, common.commit()), "outdated voters");
+        assert_eq!(common.log.first_damaged_after(applied), None, "a candidate's log is damaged");
+        assert!(common.installing.is_none(), "a candidate is installing a snapshot");
+    }
+
     fn start_election(&mut self, forced: bool, fx: &mut Effects) {
+        probe("raft/election-begun");
+        self.assert_may_campaign();
         let term = self.common.term().next();
         fx.push(Effect::Note(Note::Campaign { term, pre: false }));
         self.switch_role(State::Candidate(Candidate::default()), NodeId::NONE, fx);
@@ -135,6 +147,7 @@ impl Replica {
         // A granted pre-vote carries the term that we asked about, which is our next term. A
         // rejection carries our current term. Any other reply is stale.
         if granted != (term == own.next()) {
+            probe("raft/stale-pre-vote-reply-ignored");
             return;
         }
         match candidate.record(&self.common, from, granted) {
@@ -153,6 +166,7 @@ impl Replica {
         match candidate.record(&self.common, from, granted) {
             Tally::Won => self.become_leader(fx),
             Tally::Lost => {
+                probe("raft/election-lost");
                 fx.push(Effect::Note(Note::CampaignLost { term, pre: false }));
                 self.become_follower(term, NodeId::NONE, fx);
             }
@@ -161,8 +175,12 @@ impl Replica {
     }
 
     fn become_leader(&mut self, fx: &mut Effects) {
+        probe("raft/elected");
         let common = &mut self.common;
         assert!(common.installing.is_none(), "a leader has its own state");
+        if common.conf.is_joint() {
+            probe("raft/elected-in-joint-conf");
+        }
         fx.push(Effect::Note(Note::Elected { term: common.term(), last: common.log.last() }));
         common.reset_election_timer();
         common.leader = common.id();

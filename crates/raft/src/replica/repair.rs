@@ -12,6 +12,7 @@
 //! because the entries after that one may have been acknowledged.
 
 use super::{Replica, State};
+use crate::probes::probe;
 use crate::types::message::SnapshotMeta;
 use crate::types::{Entry, LogIndex, Message, MessageBody, NodeId, Term};
 use crate::validate::{self, Ahead};
@@ -64,6 +65,7 @@ impl Replica {
     pub fn discard_damaged(&mut self, from: LogIndex, fx: &mut Effects) {
         assert!(from > self.common.commit(), "a committed entry would be discarded");
         if !matches!(self.state, State::Follower(_)) {
+            probe("repair/role-given-up-to-discard");
             self.step_down("its log has a damaged entry", fx);
         }
         self.common.log.truncate(from);
@@ -121,9 +123,11 @@ impl Replica {
         let leads_voters = matches!(self.state, State::Leader(_)) && !self.leads_alone();
         let is_free = common.installing.is_none() && !leads_voters;
         if !is_valid || !is_free || meta.index < self.handed_out() {
+            probe("repair/snapshot-offer-unusable");
             return false;
         }
         if term > common.term() || !matches!(self.state, State::Follower(_)) {
+            probe("repair/role-given-up-for-snapshot");
             self.become_follower(term, NodeId::NONE, fx);
         }
         self.common.installing = Some((from, meta.clone()));
@@ -136,6 +140,7 @@ impl Replica {
     fn resume(&mut self, fx: &mut Effects) {
         let is_alone = self.common.other_voters().is_empty();
         if (self.common.campaign_wanted || is_alone) && self.common.campaign_obstacle().is_none() {
+            probe("repair/campaign-resumed");
             self.campaign_soon(fx);
         }
         self.finish(fx);

@@ -25,6 +25,7 @@ use super::pager::{Pager, unless_damaged};
 use crate::io::reread::Source;
 use crate::types::StorageError;
 use quorate_raft::buggify;
+use quorate_raft::probes::probe;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::atomic::Ordering;
@@ -164,6 +165,7 @@ impl Allocator {
         self.has_leaks |= stored.is_none();
         let index = newest.space.filter(|_| stored.is_some());
         let mut map = stored.unwrap_or_else(|| {
+            probe("recovery/store-free-space-map-assumed-full");
             self.dirty.extend(0..newest.high.div_ceil(chunk_pages()) as usize);
             StoredMap::full(newest)
         });
@@ -175,6 +177,9 @@ impl Allocator {
         let mut freed: Vec<(u64, u32)> = Vec::new();
         if let Some(older) = older {
             let before = unless_damaged(StoredMap::read(pager, older))?;
+            if before.is_none() {
+                probe("recovery/store-older-map-assumed-full");
+            }
             let before = before.unwrap_or_else(|| StoredMap::full(older));
             for index in 0..before.used.0.len() {
                 let gone = before.used.word(index) & !map.used.word(index);

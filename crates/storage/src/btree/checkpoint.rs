@@ -39,6 +39,7 @@ use crate::types::map::Set;
 use crate::types::{GroupId, StorageError};
 use bytes::Bytes;
 use quorate_raft::buggify;
+use quorate_raft::probes::probe;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -381,7 +382,11 @@ impl CheckpointJob {
                 Ok((Phase::WriteMeta(meta), true))
             }
             Phase::WriteMeta(meta) => {
+                let newest = store.state().meta.clone();
+                assert_ne!(meta.page(), newest.page(), "the newest meta page is overwritten");
+                assert!(meta.format >= newest.format, "the store's format is lowered");
                 let offset = meta.page() * PAGE_BYTES as u64;
+                probe("recovery/store-meta-written");
                 store.pager.file.write_at(&[&meta.encode()], offset)?;
                 Ok((Phase::SyncMeta(meta), true))
             }
@@ -391,6 +396,7 @@ impl CheckpointJob {
                 Ok((Phase::Trim, true))
             }
             Phase::Trim => {
+                let high = store.state().meta.high;
                 let mut reserved = store.reserved();
                 reserved.checkpoint = Vec::new();
                 let mut space = store.space();
@@ -399,6 +405,8 @@ impl CheckpointJob {
                 if reserved.load.is_empty()
                     && let Some(pages) = space.trim()
                 {
+                    debug_assert!(pages >= high, "pages of the newest checkpoint are cut off");
+                    probe("recovery/store-truncated");
                     // Truncate under the allocator's lock, so that a bulk loader cannot allocate
                     // pages that are being cut off.
                     store.set_file_pages(pages);
@@ -449,6 +457,7 @@ impl CheckpointJob {
         }
         let is_damaged = std::mem::take(&mut store.state().is_catalogue_damaged);
         if is_damaged {
+            probe("repair/catalogue-rebuilt");
             self.rebuild_catalogue(store)?;
         }
         Ok(Phase::Catalogue(
@@ -474,6 +483,7 @@ impl CheckpointJob {
         change: Result<T, StorageError>,
     ) -> Result<(), StorageError> {
         if unless_damaged(change)?.is_none() {
+            probe("repair/checkpoint-meets-damaged-catalogue");
             self.catalogue.root = Root::default();
             store.state().is_catalogue_damaged = true;
         }
@@ -509,10 +519,12 @@ impl CheckpointJob {
         if !std::mem::take(&mut store.space().has_leaks) {
             return Ok(false);
         }
+        probe("repair/leaked-pages-sought");
         self.writer.flush(store)?;
         let whole = self.whole_catalogue(store);
         let roots = whole.trees.values().chain([&whole.root]);
         if let Some(referenced) = reclaim::referenced(&store.pager, roots)? {
+            probe("repair/leaked-pages-freed");
             store.space().free_unreferenced(self.checkpoint, referenced);
         }
         Ok(true)
@@ -714,6 +726,9 @@ impl Diff {
         freed.iter().for_each(|at| store.pager.cache.remove(at));
         let mut space = store.space();
         space.ensure_read(&store.pager)?;
+        if matches!(inner, Some(None)) {
+            probe("repair/children-of-damaged-node-kept");
+        }
         // The children of a damaged node are unknown, so they cannot be freed here.
         space.has_leaks |= matches!(inner, Some(None));
         for page in freed {

@@ -20,6 +20,7 @@ use super::store::{Copies, Store, StoreInner};
 use crate::io::reread::Source;
 use crate::io::{File, OpenMode};
 use crate::types::{GroupId, StorageError};
+use quorate_raft::probes::probe;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -99,9 +100,15 @@ impl Copies {
         }
         let Some(file) = self.open(store)? else { return Ok(()) };
         if extend(&*store.disk, &*file, end)? > 0 || !file.unshare(0..end) {
+            probe("repair/second-copies-lack-space");
             return Ok(());
         }
         for (at, offset, image) in writes {
+            debug_assert!(
+                self.offsets.iter().all(|(other, start)| offset + image.len() as u64 <= *start
+                    || start + u64::from(other.pages) * PAGE <= offset),
+                "a copy that is still needed is overwritten"
+            );
             file.write_at(&[&image], offset)?;
             self.offsets.insert(at, offset);
         }
@@ -140,11 +147,15 @@ impl Store {
         for_each_node(pager, roots, |at| {
             needed.push(at);
             let Some((offset, image)) = images.find(&at) else {
+                if copies.offsets.contains_key(&at) {
+                    probe("repair/second-copy-damaged");
+                }
                 was_damaged |= copies.offsets.remove(&at).is_some();
                 return Ok(());
             };
             copies.offsets.insert(at, offset);
             if pager.is_damaged(&at)? {
+                probe("repair/essential-page-rewritten");
                 was_damaged |= self.rewrite(&at, &image)?;
             }
             Ok(())
@@ -158,6 +169,7 @@ impl Store {
         let copies = self.0.copies();
         let place = copies.as_ref().and_then(|it| it.file.as_ref().zip(it.offsets.get(at)));
         let Some((file, &offset)) = place else { return Ok(false) };
+        probe("repair/page-taken-from-second-copy");
         let mut image = vec![0; at.pages as usize * PAGE_BYTES];
         Source::Cache.read_around_errors(&**file, &mut image, offset)?;
         self.rewrite(at, &image)

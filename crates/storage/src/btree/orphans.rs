@@ -18,6 +18,7 @@ use super::store::Store;
 use crate::io::reread::{Source, is_medium_error};
 use crate::types::StorageError;
 use bytes::Bytes;
+use quorate_raft::probes::probe;
 
 /// A node, as its parent describes it.
 #[derive(Clone)]
@@ -44,6 +45,7 @@ impl Orphans {
     pub fn find(store: &Store) -> Result<Orphans, StorageError> {
         let (pager, meta) = (store.pager(), store.0.state().meta.clone());
         let Some(map) = unless_damaged(StoredMap::read(pager, &meta))? else {
+            probe("repair/orphans-need-free-space-map");
             return Ok(Orphans(Vec::new()));
         };
         let mut unclaimed = map.used;

@@ -20,6 +20,7 @@ use super::view::View;
 use crate::io::reread::Source;
 use crate::types::{GroupId, StorageError};
 use bytes::Bytes;
+use quorate_raft::probes::probe;
 use std::collections::BTreeMap;
 
 /// Maximum size of a leaf that can be rebuilt, in pages. A peer must be able to send the rebuilt
@@ -112,6 +113,7 @@ impl Store {
                     && (pager.is_damaged(&at)? || unless_damaged(pager.read_extent(&at))?.is_none())
                 {
                     if !self.rewrite_from_cache(&at)? && !self.rewrite_from_copy(&at)? {
+                        probe("repair/page-has-no-local-copy");
                         found.damaged.push(describe());
                         inner.extend((level > 0).then_some(subtree));
                         continue;
@@ -124,6 +126,7 @@ impl Store {
                     continue;
                 }
                 let Some(node) = unless_damaged(pager.load_once(&at, level))? else {
+                    probe("repair/inner-node-blocks-examination");
                     found.damaged.push(describe());
                     inner.push(subtree);
                     continue;
@@ -157,13 +160,16 @@ impl Store {
         {
             return Ok(());
         }
+        probe("repair/orphans-sought");
         let orphans = Orphans::find(self)?;
         for node in lost {
             let Some(image) = orphans.rebuild(pager, node)? else { continue };
             if self.rewrite(&node.at, &image)? {
+                probe("repair/inner-node-rebuilt");
                 let is_node = |it: &mut DamagedPage| it.offset == node.at.offset();
                 found.repaired.extend(found.damaged.extract_if(.., is_node));
             } else {
+                probe("repair/inner-node-lacks-space");
                 // The disk is full, so the next examination has to try again.
                 pager.damage.note_inner_nodes(Vec::new());
             }
@@ -175,10 +181,12 @@ impl Store {
         // The damage may be only on the device, or only in the page cache.
         for source in [Source::Cache, Source::Device] {
             if let Some(image) = unless_damaged(self.pager().read_extent_from(source, at))? {
+                probe("repair/page-taken-from-other-read");
                 return self.rewrite(at, &image);
             }
         }
         let Some(node) = self.pager().cache.get(at) else { return Ok(false) };
+        probe("repair/page-taken-from-node-cache");
         // The rewritten page must have its original checksum. Try the cached node's buffer first:
         // if the node was read from the file, that buffer is the original page. Encoding the node
         // again is only the fallback, because earlier releases did not store entries in key order,
@@ -191,9 +199,11 @@ impl Store {
     pub(super) fn rewrite(&self, at: &PageRef, image: &[u8]) -> Result<bool, StorageError> {
         let range = at.offset()..at.offset() + image.len() as u64;
         if !is_image_of(at, image) || !self.pager().file.unshare(range) {
+            probe("repair/page-image-not-written");
             return Ok(false);
         }
         let pager = self.pager();
+        debug_assert_eq!(crc32fast::hash(image), at.crc, "a page is replaced with other data");
         pager.file.write_at(&[image], at.offset())?;
         pager.file.sync_data().inspect_err(|_| self.0.mark_unsynced())?;
         pager.damage.forget(at);
@@ -231,13 +241,18 @@ impl Store {
     pub fn repair_leaf(&self, leaf: &LostLeaf, image: &[u8]) -> Result<bool, StorageError> {
         let root = self.0.state().catalogue.trees.get(&(leaf.group, leaf.kind)).cloned();
         let Some((mut at, top)) = root.and_then(|root| Some((root.page()?, root.level))) else {
+            probe("repair/leaf-of-deleted-tree-dropped");
             return Ok(false);
         };
         for level in (1..=top).rev() {
             let Some(node) = unless_damaged(self.pager().load_once(&at, level))? else {
+                probe("repair/leaf-below-damaged-node-dropped");
                 return Ok(false);
             };
             at = node.body.record(node.body.child_for(&leaf.from)).page;
+        }
+        if at != leaf.reference() {
+            probe("repair/replaced-leaf-dropped");
         }
         Ok(at == leaf.reference() && self.rewrite(&at, image)?)
     }

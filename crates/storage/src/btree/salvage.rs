@@ -5,6 +5,7 @@ use super::pager::unless_damaged;
 use super::view::View;
 use crate::types::StorageError;
 use bytes::Bytes;
+use quorate_raft::probes::probe;
 
 /// A range of keys whose entries were in a damaged node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -105,6 +106,7 @@ fn fill(
     visit: &mut Visitor<'_>,
 ) -> Result<Vec<LostRange>, StorageError> {
     if let [copy, others @ ..] = copies {
+        probe("restore/salvage-fills-range");
         copy.scan_range(gap.clone(), others, &mut |key, value| {
             gap.entries = gap.entries.saturating_sub(1);
             visit(key, value)

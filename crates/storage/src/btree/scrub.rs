@@ -16,6 +16,7 @@ use crate::io::reread::{Source, is_medium_error};
 use crate::io::{DeletedFile, Link};
 use crate::types::{GroupId, StorageError};
 use quorate_raft::buggify;
+use quorate_raft::probes::probe;
 use std::sync::atomic::Ordering;
 
 /// How `StoreScrubStep::rebuilt` and the log output describe the pages that are stored twice
@@ -65,6 +66,9 @@ impl Walk<'_> {
     ) -> Result<Option<Vec<u8>>, StorageError> {
         self.bytes += bytes_of(at);
         let read = unless_damaged(self.pager.read_from(Source::Device, at, level))?;
+        if read.is_none() {
+            probe("scrub/page-damaged");
+        }
         self.has_damage |= read.is_none();
         let Some(node) = read.filter(|_| level > 0) else { return Ok(None) };
         let first = from.map_or(0, |from| node.body.child_for(from));
@@ -111,6 +115,7 @@ impl Walk<'_> {
         }
         let mut run = vec![0; length as usize];
         if Source::Device.read(&*self.pager.file, &mut run, start).is_err() {
+            probe("scrub/leaves-unreadable");
             return 0;
         }
         let image = |at: &PageRef| &run[(at.offset() - start) as usize..][..bytes_of(at) as usize];
@@ -146,6 +151,7 @@ impl Store {
         budget: u64,
     ) -> Result<StoreScrubStep, StorageError> {
         if self.pager().file.link() != Link::Intact {
+            probe("scrub/waits-for-deleted-store");
             return Ok(StoreScrubStep::default());
         }
         let mut walk =
@@ -179,11 +185,13 @@ impl Store {
         let (pager, meta, mut rebuilt) = (self.pager(), self.0.state().meta.clone(), Vec::new());
         let mut walk = Walk { budget: u64::MAX, has_damage: false, ..walk };
         if self.compare_copies()? {
+            probe("scrub/essential-page-damaged");
             rebuilt.push(ESSENTIAL_PAGE);
         }
         let (root, bytes_before) = (catalogue::root_of(&meta), walk.bytes);
         root.page().map(|at| walk.node(&at, root.level, None)).transpose()?;
         if walk.has_damage {
+            probe("scrub/catalogue-damaged");
             self.0.state().is_catalogue_damaged = true;
             rebuilt.push("catalogue");
         }
@@ -192,6 +200,7 @@ impl Store {
         let map_pages: u64 = space.map_pages().map(|at| u64::from(at.pages)).sum();
         drop(space);
         if unless_damaged(StoredMap::read_from(Source::Device, pager, &meta))?.is_none() {
+            probe("scrub/free-space-map-damaged");
             self.0.space().rewrite_map();
             rebuilt.push("free-space map");
         }
@@ -201,6 +210,7 @@ impl Store {
             if self.read_meta(meta.page())?.as_ref() != Some(&meta)
                 && self.reserve_meta_pages() == 0
             {
+                probe("scrub/newest-meta-rewritten");
                 // The newest meta page is damaged. Repair it now, because the next checkpoint
                 // overwrites the other one, and a crash then could leave neither valid.
                 pager.file.write_at(&[&meta.encode()], meta.page() * PAGE_BYTES as u64)?;
@@ -211,10 +221,12 @@ impl Store {
                 .read_meta(1 - meta.page())?
                 .is_none_or(|older| older.checkpoint + 1 != meta.checkpoint)
             {
+                probe("scrub/older-meta-damaged");
                 rebuilt.push("older meta page");
             }
             let catalogue_pages = (walk.bytes - bytes_before) / PAGE_BYTES as u64;
             if rebuilt.is_empty() && self.find_leaks(&meta, map_pages, catalogue_pages)? {
+                probe("scrub/leaked-pages-found");
                 rebuilt.push("free-space map");
             }
         }

@@ -18,6 +18,7 @@ use crate::io::{Disk, File, OpenMode};
 use crate::types::StorageError;
 use crate::types::{GroupId, limits};
 use bytes::Bytes;
+use quorate_raft::probes::probe;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -236,12 +237,14 @@ impl Store {
             Err(error) if error.is_damaged_page() => error,
             opened => return opened,
         };
+        probe("recovery/store-catalogue-unreadable");
         let file = disk.open(path, mode)?;
         let pages = file.len()? / PAGE_BYTES as u64;
         let (newest, Some(older)) = read_metas(&*file, pages)? else { return Err(error) };
         let (metas, copies) = ((older, None), copies());
         let store = Store::open_at(disk, file.clone(), metas, options, shape, copies)?;
         if mode != OpenMode::Read {
+            probe("recovery/store-newest-checkpoint-abandoned");
             // The abandoned newest checkpoint's pages are about to be reused. Erase its meta page,
             // so that it can never be opened again.
             file.write_at(&[&[0; PAGE_BYTES]], newest.page() * PAGE_BYTES as u64)?;
@@ -287,6 +290,7 @@ impl Store {
         file.sync_data().inspect_err(|_| mark_unsynced(&disk, path))?;
         let store = Store::open_file(disk, file, options, shape, copies)?;
         if has_marker {
+            probe("recovery/store-unsynced-meta-rewritten");
             store.rewrite_unsynced_meta()?;
         }
         Ok(store)
@@ -553,10 +557,12 @@ pub(super) fn read_metas(
     valid.sort_by_key(|meta| std::cmp::Reverse(meta.checkpoint));
     let mut valid = valid.into_iter();
     let Some(newest) = valid.next() else {
+        probe("recovery/store-without-meta-refused");
         let found = wrong.join("; ");
         return Err(StorageError::corrupt(file.path(), 0, "a valid meta page", found));
     };
     if newest.high > pages {
+        probe("recovery/store-truncated-refused");
         let expected = format!(
             "a store file of at least {} pages (as recorded by checkpoint {})",
             newest.high, newest.checkpoint

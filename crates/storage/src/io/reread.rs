@@ -6,6 +6,7 @@
 
 use super::{File, SECTOR_BYTES};
 use crate::types::StorageError;
+use quorate_raft::probes::probe;
 use rustix::io::Errno;
 use std::ops::Range;
 
@@ -91,6 +92,7 @@ fn bisect(
     if units <= 1 {
         return match retry(file, buf, offset) {
             Err(error) if is_medium_error(&error) => {
+                probe("recovery/unreadable-sector-skipped");
                 buf.fill(0);
                 unreadable.push(offset..offset + buf.len() as u64);
                 Ok(())

@@ -15,6 +15,7 @@ use super::segment::Segment;
 use super::writer::Copies;
 use crate::types::{Entry, GroupId, LogIndex, StorageError};
 use quorate_raft::buggify;
+use quorate_raft::probes::probe;
 use std::collections::VecDeque;
 
 /// Entries are copied out of old segments only when the WAL has more than this many segments.
@@ -90,6 +91,7 @@ impl Wal {
     /// Starts a job to copy the live entries out of segment `sequence`. It scans the location of
     /// every entry of every group, which is acceptable because a segment is emptied only once.
     fn begin_copying(&self, sequence: u64) -> CopyJob {
+        probe("recovery/wal-copy-forward-begun");
         let mut left = VecDeque::new();
         for (group, index) in &self.groups {
             let ranges = index.ranges_in(sequence, &self.live);
@@ -121,6 +123,7 @@ impl Wal {
             let until = remaining.last().unwrap_or(first);
             let entries = self.read_intact(group, first, until, left)?;
             if entries.is_empty() {
+                probe("repair/copy-forward-waits-for-entry");
                 // The next entry is damaged and cannot be copied, so abandon this job. Once the
                 // entry is repaired, a new job copies the remaining entries.
                 job.left.clear();

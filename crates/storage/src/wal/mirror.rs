@@ -11,6 +11,7 @@ use super::batch::{
     marker, marker_at,
 };
 use super::record::{Kind, RECORD_HEAD_BYTES, run_covered_bytes, u32_at, u64_at};
+use quorate_raft::probes::probe;
 use quorate_raft::types::variants::Numbered as _;
 
 /// Size of the mirror of a seal, the batch that ends a segment.
@@ -54,7 +55,11 @@ pub(super) fn restore(
     let restored = scatter(metadata, &mut front[at..end])
         .and_then(|()| ValidBatch::check(front, segment_seed, at, number).ok());
     if restored.is_none() {
+        probe("recovery/wal-mirror-rejected");
         front[at..end].copy_from_slice(&before);
+    }
+    if restored.is_some() {
+        probe("recovery/wal-mirror-used");
     }
     restored
 }

@@ -9,6 +9,7 @@ use crate::types::limits::LOG_CACHE_BYTES_MAX;
 use crate::types::{Entry, GroupId, LogIndex, StorageError};
 use bytes::Bytes;
 use quorate_raft::buggify;
+use quorate_raft::probes::probe;
 
 /// Maximum bytes of the WAL that are read with one call. Entries that are close together in a
 /// segment are fetched with a single read, and share its buffer.
@@ -98,6 +99,7 @@ impl Wal {
                 // A sector is unreadable, but it may lie in a gap between the entries. Read the
                 // entries one by one to avoid the gaps.
                 Err(error) if is_medium_error(&error) && span.len() > 1 => {
+                    probe("repair/wal-read-avoids-bad-sector");
                     let mut each = (from.0..).map(LogIndex).zip(span);
                     return each
                         .try_for_each(|(at, it)| self.read_span(index, at, &[*it], entries));

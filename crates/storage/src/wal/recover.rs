@@ -27,6 +27,7 @@ use super::{GroupLog, Wal, WalIdentity, WalOptions};
 use crate::io::reread::{BLOCK_BYTES, Source, is_medium_error};
 use crate::io::{Disk, OpenMode};
 use crate::types::{GroupId, LogIndex, StorageError};
+use quorate_raft::probes::probe;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -115,6 +116,7 @@ impl Scan {
         wal.disk.sync_dir(&wal.dir)?;
         let segment = wal.segments.pop_back().expect("a log has at least one segment");
         if let Some(number) = reseal {
+            probe("recovery/wal-seal-rewritten");
             write_seal(wal.current_mut(), number)?;
         }
         image.erase_tail(keeps_trace);
@@ -193,6 +195,7 @@ fn read(
     check_none_missing(dir, oldest, needed)?;
     let mut spares = Spares::discover(disk, dir, &names, options)?;
     for sequence in unneeded {
+        probe("recovery/wal-obsolete-segment-released");
         let length = check_unneeded(disk, dir, *sequence, &tail.header.identity)?;
         spares.release(dir.join(segment_name(*sequence)), length);
     }
@@ -216,6 +219,7 @@ fn check_none_missing(dir: &Path, oldest: u64, needed: &[u64]) -> Result<(), Sto
 }
 
 fn missing_segment(dir: &Path, sequence: u64) -> StorageError {
+    probe("recovery/wal-segment-missing");
     damage(&dir.join(segment_name(sequence)), 0, "a WAL segment", "no such file")
 }
 
@@ -291,6 +295,7 @@ impl Loaded {
             }
         }
         if may_hide_batch(&unreadable, &image, segment.seed, invalid.is_none()) {
+            probe("recovery/wal-unreadable-batch-refused");
             let expected =
                 "a readable batch of WAL records, or a readable backup of the batch's metadata";
             return Err(damage(&segment.path, image.end as u64, expected, "unreadable sectors"));
@@ -320,6 +325,7 @@ impl Loaded {
         }
         let image = &mut self.image;
         if let Some(later) = image.find_begun(image.number + 1) {
+            probe("recovery/wal-hole-refused");
             let expected = format!(
                 "a valid batch of WAL records (this is not the end of the WAL: another \
                  batch follows at offset {later})"
@@ -335,9 +341,11 @@ impl Loaded {
             );
         };
         if image.find_begun(image.number).is_some() {
+            probe("recovery/wal-last-batch-proven-synced");
             return Ok(true);
         }
         if !image.is_mirrored {
+            probe("recovery/wal-unmirrored-batch-discarded");
             // Format 1 cannot mark a batch as unconfirmed, so the batch counts as torn.
             image.rewind(last);
             self.batches.pop();
@@ -345,7 +353,11 @@ impl Loaded {
             return Ok(self.batches.last().is_some_and(|it| !it.damaged.is_empty()));
         }
         if !torn::was_written_in_full(&image.bytes, last) {
+            probe("recovery/wal-last-batch-unconfirmed");
             image.mark_unconfirmed(last);
+        }
+        if !last.batch.is_unconfirmed {
+            probe("recovery/wal-last-batch-proven-written");
         }
         Ok(false)
     }
@@ -419,6 +431,7 @@ fn replace_with_copy(
         if !error.is_no_space() {
             return error;
         }
+        probe("recovery/wal-copy-lacks-space");
         let text = format!(
             "startup needs {} free bytes to copy the newest WAL segment; free that much disk \
              space and start the member again",
@@ -478,10 +491,12 @@ impl Replay {
         let (seal_at, seal_back) = match (loaded.invalid, loaded.batches.last()) {
             (None, Some(seal)) => (seal.batch.at as u64, seal.back as u64),
             _ if self.rotation_was_interrupted(&loaded, tail) => {
+                probe("recovery/wal-rotation-resumed");
                 self.next_batch += 1;
                 (loaded.segment.end, loaded.segment.back)
             }
             (invalid, _) => {
+                probe("recovery/wal-older-segment-refused");
                 let invalid = invalid.expect("the batches end with a seal or with invalid data");
                 let what = "a valid batch of WAL records, or the record that ends the WAL segment";
                 return Err(loaded.damaged(invalid.offset, what, invalid.what));
@@ -499,6 +514,7 @@ impl Replay {
             self.reseal = Some(self.next_batch - 1);
         }
         if loaded.image.first_healed.is_some_and(|number| Some(number) != self.reseal) {
+            probe("recovery/wal-older-metadata-damaged");
             self.healed.push(loaded.segment.path.clone());
         }
         self.segments.push_back(loaded.segment);
@@ -523,6 +539,7 @@ impl Replay {
         // A crash can leave one of the two copies of the last batch's metadata invalid. So report
         // the segment as damaged only if an earlier batch or the header is affected.
         if tail.image.first_healed.is_some_and(|number| number + 1 < self.next_batch) {
+            probe("recovery/wal-newest-metadata-damaged");
             self.healed.push(tail.segment.path.clone());
         }
         for (group, index) in &mut self.groups {
@@ -602,6 +619,7 @@ impl Replay {
                 if !found.damaged.is_empty() {
                     let entries = run.slots(sequence).zip((run.first.0..).map(LogIndex));
                     for (slot, index) in entries.filter(|(slot, _)| found.is_damaged(*slot)) {
+                        probe("recovery/wal-damaged-entry-kept");
                         self.damaged.insert((group, index), (slot, was_synced));
                     }
                 }
@@ -613,8 +631,10 @@ impl Replay {
                         // This copy of the entry is damaged. Keep using the original if its segment
                         // still exists.
                         if log.is_located(index) {
+                            probe("recovery/wal-original-kept-for-damaged-copy");
                             continue;
                         }
+                        probe("recovery/wal-damaged-copy-kept");
                         self.damaged.insert((group, index), (slot, true));
                     }
                     log.copy_forward(index, run.term, slot, live)?;

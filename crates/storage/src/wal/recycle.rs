@@ -8,6 +8,7 @@ use super::{Wal, WalOptions};
 use crate::io::{Disk, File, Link, OpenMode, undelete};
 use crate::types::StorageError;
 use quorate_raft::buggify;
+use quorate_raft::probes::probe;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -402,9 +403,13 @@ impl Wal {
     /// Queues the segments before `oldest` for recycling. The WAL must already record durably that
     /// they are no longer needed.
     pub(super) fn release_before(&mut self, oldest: u64) {
+        assert!(self.unsynced.is_none(), "segments are released before that is durable");
         while self.live.oldest() < oldest {
             let gone: Segment = self.segments.pop_front().expect("older than the newest");
             self.live.pop();
+            if gone.is_damaged {
+                probe("repair/damaged-segment-deleted");
+            }
             // A damaged segment may have bad sectors, so it must not be reused. Pass a length of 0,
             // because a spare file with the wrong length is deleted.
             self.spares.release(gone.path, if gone.is_damaged { 0 } else { gone.length });

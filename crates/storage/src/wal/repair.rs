@@ -10,6 +10,7 @@ use super::writer::{Copies, Need, segment_length};
 use super::{Wal, Write};
 use crate::io::reread::is_medium_error;
 use crate::types::{Entry, GroupId, LogIndex, StorageError, Term};
+use quorate_raft::probes::probe;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
@@ -109,6 +110,7 @@ impl Wal {
                 Some(entry) if is_contiguous => entries.extend(entry),
                 Some(_) => {}
                 None => {
+                    probe("repair/wal-read-stops-at-damage");
                     is_contiguous = false;
                     self.record_damage(group, index, at);
                 }
@@ -160,6 +162,7 @@ impl Wal {
         let replaced: Vec<_> = entries.iter().map(|entry| (entry.index, entry.term)).collect();
         let copies = [Copies { group, entries }];
         if replaced.is_empty() || !self.write_now(Write { copies: &copies, ..Write::default() })? {
+            probe("repair/entry-copy-not-written");
             return Ok(Vec::new());
         }
         replaced.iter().for_each(|(index, _)| _ = self.damaged.remove(&(group, *index)));
@@ -179,6 +182,7 @@ impl Wal {
         self.guarded(|wal| {
             wal.try_sync()?;
             if !wal.ensure_space(Need::of(write))? {
+                probe("repair/wal-write-lacks-space");
                 return Ok(false);
             }
             wal.append(write)?;
@@ -190,6 +194,7 @@ impl Wal {
     /// format 1 cannot open the WAL afterwards. If the disk is too full for a new segment, the
     /// switch happens with the next one.
     pub fn raise_format(&mut self) -> Result<(), StorageError> {
+        probe("upgrade/wal-format-raised");
         self.format = FORMAT;
         self.guarded(Wal::replace_current).map(drop)
     }
@@ -221,8 +226,10 @@ impl Wal {
         let length = segment_length(options, self.format, self.groups.len(), Need::default());
         self.try_sync()?;
         if !self.reserve_rotation(length)? {
+            probe("repair/segment-replacement-lacks-space");
             return Ok(false);
         }
+        probe("repair/current-segment-replaced");
         self.rotate(length).map(|()| true)
     }
 }

@@ -8,6 +8,7 @@ use super::segment::Header;
 use crate::io::reread::{Source, is_medium_error};
 use crate::io::{Link, SECTOR_BYTES};
 use crate::types::{LogIndex, StorageError};
+use quorate_raft::probes::probe;
 use std::path::PathBuf;
 
 /// The progress of one pass over the WAL. It holds at most one segment in memory.
@@ -57,11 +58,17 @@ impl Wal {
     ) -> Result<WalScrubStep, StorageError> {
         self.check_usable()?;
         if scrub.sequence < self.live.oldest() {
+            if scrub.state.is_some() {
+                probe("scrub/released-segment-skipped");
+            }
             (scrub.sequence, scrub.state) = (self.live.oldest(), None);
         }
         let mut step = WalScrubStep::default();
         if scrub.sequence > *scrub.last.get_or_insert(self.live.newest()) {
             step.is_done = self.segments.iter().all(|it| it.file.link() == Link::Intact);
+            if !step.is_done {
+                probe("scrub/waits-for-deleted-segment");
+            }
             return Ok(step);
         }
         let segment = self.segment(scrub.sequence);
@@ -82,6 +89,7 @@ impl Wal {
                     at as u64,
                 ) {
                     Err(error) if is_medium_error(&error) => {
+                        probe("scrub/segment-unreadable");
                         is_damaged = true;
                         None
                     }
@@ -97,6 +105,7 @@ impl Wal {
                         Some(Phase::Checking(Image::new(&header, bytes)))
                     }
                     _ => {
+                        probe("scrub/segment-header-damaged");
                         is_damaged = true;
                         None
                     }
@@ -113,6 +122,9 @@ impl Wal {
                         Err(_) => is_valid = false,
                     }
                 }
+                if !is_valid {
+                    probe("scrub/batch-unreadable");
+                }
                 is_damaged |= !is_valid || image.first_healed.is_some();
                 (is_valid && image.end < unused.0).then_some(Phase::Checking(image))
             }
@@ -120,6 +132,7 @@ impl Wal {
         // Copying a retired segment forward reads every entry that is still needed, so it finds any
         // damaged entries that this pass could not reach.
         if is_damaged && !self.segment(scrub.sequence).is_damaged {
+            probe("scrub/segment-retired");
             self.retire(scrub.sequence);
             step.retired = Some(self.segment(scrub.sequence).path.clone());
         }
@@ -147,12 +160,16 @@ impl Wal {
                 let is_live =
                     self.groups.get(&group).is_some_and(|log| log.slot(index) == Some(at));
                 if is_live && found.is_damaged(at) {
+                    probe("scrub/entry-damaged");
                     match self.read(group, index, index, 0) {
                         Ok(_) => is_cached = true,
                         Err(_) => self.record_damage(group, index, at),
                     }
                 }
             }
+        }
+        if is_cached {
+            probe("scrub/entry-intact-in-cache");
         }
         is_cached
     }

@@ -15,6 +15,7 @@ use super::batch::{HEAD_BYTES, confirmation};
 use super::image::Found;
 use crate::io::SECTOR_BYTES;
 use crate::types::StorageError;
+use quorate_raft::probes::probe;
 
 /// Number of correct, nonzero bytes that must lie on each side of a damaged spot to rule out a torn
 /// write. Zeros prove nothing, because the sector may have held zeros before the write.
@@ -39,6 +40,7 @@ impl Wal {
         {
             return Ok(());
         }
+        assert!(self.unsynced.is_none(), "a batch is confirmed before its sync");
         let segment = self.current();
         let head = confirmation(segment.seed, segment.end as usize, self.next_batch);
         segment.file.write_at(&[&head], segment.end)
@@ -50,6 +52,7 @@ impl Wal {
 pub(super) fn was_written_in_full(bytes: &[u8], found: &Found) -> bool {
     let ([entry], false) = (&found.damaged[..], found.was_restored) else { return false };
     if is_large(entry.bytes()) {
+        probe("recovery/wal-large-entry-may-be-torn");
         return false;
     }
     let (start, end) = (entry.offset() as usize, entry.end() as usize);

@@ -15,6 +15,7 @@ use super::{Batch, Record, Wal, WalIdentity, WalOptions};
 use crate::io::{Disk, OpenMode, SECTOR_BYTES};
 use crate::types::{Entry, GroupId, LogIndex, StorageError};
 use quorate_raft::buggify;
+use quorate_raft::probes::probe;
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
@@ -247,6 +248,8 @@ impl Wal {
     }
 
     pub(super) fn append(&mut self, write: Write<'_>) -> Result<(), StorageError> {
+        debug_assert!(!self.poisoned, "the WAL is written after a failed write or sync");
+        debug_assert!(self.unsynced.is_none(), "a second batch is written before a sync");
         let need = Need::of(write);
         assert!(need.batch + need.mirror <= BATCH_BYTES_MAX, "a batch that needs {need:?}");
         if let Some(length) = self.next_length(need) {
@@ -281,6 +284,12 @@ impl Wal {
         assert!(batch.bytes <= need.batch, "a batch of {} bytes exceeds {need:?}", batch.bytes);
         let number = self.next_batch;
         write_batch(self.current_mut(), &batch, number)?;
+        debug_assert!(
+            !self.has_mirrors()
+                || self.current().back - self.current().end
+                    >= (self.options.segment_bytes / 8).min(4096),
+            "one disk block could hold both a batch and its mirror"
+        );
         self.next_batch += 1;
         self.appended_bytes += batch.bytes;
         self.unsynced = Some(oldest);
@@ -299,6 +308,7 @@ impl Wal {
     /// Ends the current segment with its final batch (the seal), and starts a new segment of
     /// `length` bytes.
     pub(super) fn rotate(&mut self, length: u64) -> Result<(), StorageError> {
+        probe("recovery/wal-rotation-begun");
         self.try_sync()?;
         self.recycle_released()?;
         let current = self.current();
@@ -428,6 +438,11 @@ impl Sink<'_> {
         for run in copied.entries.chunk_by(same_run) {
             let slots = self.out.put_run(Kind::Copied, copied.group, run);
             for (entry, slot) in run.iter().zip(slots) {
+                debug_assert!(
+                    log.slot(entry.index).is_none_or(|original| original.crc == slot.crc),
+                    "entry {} is replaced with other data",
+                    entry.index
+                );
                 expect_valid(
                     copied.group,
                     log.copy_forward(entry.index, entry.term, *slot, self.live),

@@ -19,6 +19,7 @@ use crate::member::watches::WatchOutput;
 use crate::member::{NodeHandle, WatchStream};
 use bytes::Bytes;
 use quorate_engine::io::biased_select;
+use quorate_raft::probes::probe;
 use ring::digest::{Context, SHA256};
 use std::time::Duration;
 use tonic::codegen::BoxStream;
@@ -196,6 +197,7 @@ impl Feed {
     async fn next(&mut self) -> Result<WatchResponse, Status> {
         loop {
             if !self.node.has_state() || self.node.host_of(self.node.group()).is_some() {
+                probe("backup/feed-ends-for-moved-keyspace");
                 return Err(ApiError::KeyspaceElsewhere.into());
             }
             if let Some(large) = &mut self.large {
@@ -273,6 +275,7 @@ impl Feed {
                 () = self.node.sleep_until(self.node.now() + CLOSED_POLL) => Ok(message),
             };
         }
+        probe("backup/feed-reads-closed-keyspace");
         let limits =
             FeedLimits { records: BATCH_RECORDS, bytes: BATCH_BYTES, revision_bytes: BATCH_BYTES };
         match view.feed_within(self.next, i64::MAX, limits, false, &mut |key, _| !key.is_empty()) {

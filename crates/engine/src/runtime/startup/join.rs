@@ -9,6 +9,7 @@ use crate::io::Io;
 use crate::transport::handshake::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
 use crate::transport::roster::{self, Roster};
 use crate::types::{Member, NodeId, Url};
+use quorate_raft::probes::probe;
 use std::time::Duration;
 
 /// Number of attempts to fetch a matching member list. A peer may not have applied the addition of
@@ -17,12 +18,14 @@ const ATTEMPTS: u32 = 5;
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 pub(super) async fn run(io: &Io, settings: &Settings) -> Result<Decision, Refusal> {
+    probe("startup/join-begun");
     let own_urls = urls_of(settings.own.as_ref().ok_or(Refusal::NotListed)?);
     let mut urls = settings.peers.clone();
     urls.sort();
     let (mut names, mut failures, mut refusal) = (Names::default(), Vec::new(), None);
     for attempt in 0..ATTEMPTS {
         if attempt > 0 {
+            probe("startup/join-retried");
             io.clock.sleep_until(io.clock.now() + RETRY_DELAY).await;
         }
         for url in std::mem::take(&mut urls) {
@@ -50,16 +53,21 @@ pub(super) async fn run(io: &Io, settings: &Settings) -> Result<Decision, Refusa
             break;
         }
     }
+    if refusal.is_none() {
+        probe("startup/join-refused-without-peers");
+    }
     Err(refusal.unwrap_or(Refusal::Unreachable(failures)))
 }
 
 /// Checks that this member's release and settings allow it to join the cluster.
 pub(super) fn check_cluster(settings: &Settings, roster: &Roster) -> Result<(), Refusal> {
     if !(PROTOCOL_VERSION_MIN..=PROTOCOL_VERSION).contains(&roster.protocol_version) {
+        probe("startup/join-refused-for-version");
         return Err(Refusal::Incompatible(roster.clone()));
     }
     let count = roster.members.iter().filter(|member| member.is_learner).count();
     if count > settings.learners_max {
+        probe("startup/join-refused-for-learners");
         return Err(Refusal::TooManyLearners { count, max: settings.learners_max });
     }
     Ok(())
@@ -68,6 +76,7 @@ pub(super) fn check_cluster(settings: &Settings, roster: &Roster) -> Result<(), 
 /// Like `check_cluster`, for a configured peer, which must also report the cluster's name.
 pub(super) fn check_peer(settings: &Settings, peer: &Url, roster: &Roster) -> Result<(), Refusal> {
     if !settings.has_cluster_name(roster) {
+        probe("startup/join-refused-for-name");
         return Err(Refusal::WrongPeer(peer.clone(), WrongPeer::Name));
     }
     check_cluster(settings, roster)
@@ -85,6 +94,7 @@ pub fn assign(
     let find =
         |entry: &Member| roster.members.iter().find(|it| names.same(&urls_of(it), &urls_of(entry)));
     let Some(listed) = find(own) else {
+        probe("startup/join-refused-as-not-added");
         let has_others = settings.members.iter().all(|it| it == own || find(it).is_some());
         return Err(Refusal::NotAdded { roster: roster.clone(), has_others });
     };
@@ -92,8 +102,10 @@ pub fn assign(
     // peer's list shows that it has started.
     let is_initial = settings.name.is_none() && listed.id == own.id;
     if !listed.name.is_empty() || is_initial && roster.cluster == settings.cluster_id() {
+        probe("startup/join-refused-as-started");
         Err(Refusal::AlreadyStarted(listed.id))
     } else if is_initial {
+        probe("startup/join-refused-for-initial-members");
         Err(Refusal::WrongPeer(peer.clone(), WrongPeer::InitialMembers))
     } else {
         Ok(listed.id)

@@ -24,6 +24,7 @@ use crate::io::Io;
 use crate::transport::handshake::Fingerprint;
 use crate::transport::{self, Roster, roster};
 use crate::types::{ClusterId, Member, NodeId, StorageError, Url};
+use quorate_raft::probes::probe;
 use std::path::PathBuf;
 
 /// What the configuration says about a member. An existing data directory takes precedence.
@@ -160,6 +161,7 @@ impl From<StorageError> for Refusal {
 /// Makes the decision. May replace `io` with one that already listens for peers.
 pub async fn decide(io: &mut Io, settings: &Settings) -> Result<Decision, Refusal> {
     if set_aside::is_interrupted(&*io.disk, &settings.data_dir) {
+        probe("startup/setting-aside-resumed");
         set_aside::finish(&*io.disk, &settings.data_dir, &settings.wal_dir)?;
     }
     if !settings.is_imported
@@ -179,6 +181,7 @@ pub async fn identify(io: &Io, settings: &Settings) -> Result<Decision, Refusal>
         None => {
             let own = settings.own.as_ref().ok_or(Refusal::NotListed)?;
             if !is_at(io, own, &settings.advertised).await {
+                probe("startup/unlisted-url-refused");
                 return Err(Refusal::NotListed);
             }
             let new = Bootstrap::New { members: settings.members.clone(), groups: Vec::new() };
@@ -217,6 +220,7 @@ fn check_member(
     };
     match (root.members.get(&node), root.members.values().find(|it| is_meant(it))) {
         (Some(owner), Some(other)) if !is_meant(owner) => {
+            probe("startup/other-name-refused");
             Err(Refusal::OtherMember { cluster, owner: Box::new(owner.clone()), other: other.id })
         }
         _ => Ok(()),
@@ -241,8 +245,10 @@ async fn check_peers(
             continue;
         };
         if other == cluster {
+            probe("startup/outdated-settings-accepted");
             return Ok(());
         }
+        probe("startup/peer-of-other-cluster-found");
         checked = Err(Refusal::OtherCluster { cluster, node, peer: peer.clone(), other });
         // A named cluster's peers are asked even if the settings are merely outdated, so one reused
         // address must not decide.

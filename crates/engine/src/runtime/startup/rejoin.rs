@@ -25,6 +25,7 @@ use crate::types::url::address_of;
 use crate::types::{ClusterId, Incarnation, Member, NodeId};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use quorate_raft::probes::probe;
 use std::time::Duration;
 
 /// How long a first start waits for the member lists of silent hosts.
@@ -84,6 +85,7 @@ pub(super) async fn run(io: &mut Io, settings: &Settings) -> Result<Option<Decis
     peers.dedup();
 
     if let Some((roster, added)) = replacement(settings, node, &rosters) {
+        probe("startup/joins-as-replacement");
         join::check_cluster(settings, roster)?;
         match found {
             Some(_) => set_aside::run(&*disk, data_dir, &settings.wal_dir),
@@ -99,12 +101,14 @@ pub(super) async fn run(io: &mut Io, settings: &Settings) -> Result<Option<Decis
     }
     let is_taken = found.is_none() && has_run(settings, cluster, node, &rosters);
     if peers_decide && (is_taken || rosters.iter().any(|it| it.cluster != cluster)) {
+        probe("startup/joins-instead-of-bootstrap");
         // The member cannot bootstrap, but its peers may be about to apply its addition.
         return join::run(io, settings).await.map(Some);
     }
     if superseded_by.is_none() && !is_taken {
         return Ok(None);
     }
+    probe("startup/second-bootstrap-refused");
     if is_alone && is_taken {
         // Later starts must not depend on a call: none comes while the member is being replaced.
         Probation::Superseded(peers.clone()).write(&*disk, data_dir, incarnation)?;
@@ -132,6 +136,7 @@ async fn member_lists(
     if addrs.is_empty() && settings.expects_calls {
         let deadline = io.clock.now() + CALL_EXPECTED_WITHIN;
         if let Some(hello) = until(&*io.clock, deadline, contact.next_hello()).await {
+            probe("startup/caller-asked-for-members");
             addrs.extend(hello.peer_urls.iter().take(URLS_MAX).map(|url| address_of(url)));
             timeout = KNOWN_CLUSTER_TIMEOUT;
         }
@@ -167,6 +172,7 @@ fn check_agreement(settings: &Settings, answers: &[(String, Roster)]) -> Result<
         let Some((_, roster)) = answers.iter().find(|it| it.0 == peer.address()) else { continue };
         join::check_peer(settings, peer, roster)?;
         if *first.get_or_insert(roster.cluster) != roster.cluster {
+            probe("startup/disagreeing-peers-refused");
             return Err(Refusal::WrongPeer(peer.clone(), WrongPeer::Cluster));
         }
     }

@@ -11,6 +11,7 @@
 use crate::boot;
 use crate::io::Disk;
 use crate::types::StorageError;
+use quorate_raft::probes::probe;
 use quorate_storage::wal::Wal;
 use std::path::Path;
 
@@ -19,6 +20,7 @@ pub const KEPT: &str = "superseded";
 const MOVING: &str = "superseded.moving";
 
 pub(super) fn run(disk: &dyn Disk, data_dir: &Path, wal_dir: &Path) -> Result<(), StorageError> {
+    probe("startup/setting-aside-begun");
     let moving = data_dir.join(MOVING);
     let _lock = boot::lock_existing(disk, data_dir)?;
     disk.create_dir_all(&moving)?;
@@ -42,6 +44,7 @@ pub(super) fn finish(disk: &dyn Disk, data_dir: &Path, wal_dir: &Path) -> Result
     let kept = data_dir.join(&name);
     let mut kept_wal = kept.join("member/wal");
     if disk.exists(wal_dir)? {
+        probe("startup/separate-wal-set-aside");
         kept_wal = wal_dir.join(&name);
         disk.create_dir_all(&kept_wal)?;
         for segment in disk.list(wal_dir)?.iter().filter(|it| it.ends_with(".wal")) {
