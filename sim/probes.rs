@@ -12,7 +12,7 @@ fn scan(path: &Path, names: &mut Vec<String>) {
         entries.flatten().for_each(|entry| scan(&entry.path(), names));
     } else if path.extension().is_some_and(|it| it == "rs") {
         let text = std::fs::read_to_string(path).expect("a source file is readable");
-        let calls = text.split(" probe(\"").skip(1);
+        let calls = text.split("probe(\"").skip(1);
         names.extend(calls.filter_map(|rest| Some(rest.split_once('"')?.0.to_owned())));
     }
 }
@@ -27,7 +27,7 @@ fn in_product() -> Vec<String> {
 /// Returns the probes that `unreached-probes.txt` explains.
 fn explained() -> Vec<String> {
     let text = std::fs::read_to_string(crate::repository().join("sim/unreached-probes.txt"))
-        .unwrap_or_default();
+        .expect("the list is readable");
     let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     lines.map(|line| line.split_once(' ').expect("a probe has a reason").0.to_owned()).collect()
 }
