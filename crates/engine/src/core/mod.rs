@@ -44,6 +44,7 @@ mod requests;
 mod resync;
 mod scrub;
 mod shutdown;
+mod snapshot_backoff;
 mod snapshot_fetch;
 mod store_repair;
 mod tick;

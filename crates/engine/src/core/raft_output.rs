@@ -68,6 +68,9 @@ impl<M: StateMachine> Core<M> {
             self.soft_state(soft);
         }
         for (group, to) in output.snapshots_wanted {
+            if self.postpones_snapshot(group, to) {
+                continue;
+            }
             self.out.push(Effect::State(ApplyWorkerJob::Pin { group, to }));
         }
         for wanted in output.installs_wanted {

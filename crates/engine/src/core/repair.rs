@@ -9,6 +9,7 @@ use super::range_offers::Pauses;
 use super::range_resync::RangeResyncs;
 use super::resync::Resyncs;
 use super::scrub::Scrubber;
+use super::snapshot_backoff::SnapshotBackoffs;
 use super::store_repair::StoreRepair;
 use crate::StateMachine;
 use crate::multiraft::wire::NodeMessage;
@@ -31,6 +32,7 @@ pub(super) struct Repair {
     pub resyncs: Resyncs,
     pub ranges: RangeResyncs,
     pub pauses: Pauses,
+    pub backoffs: SnapshotBackoffs,
     pub scrubber: Scrubber,
     /// The counts of repairs since the member started. `repair_status` fills in the other fields.
     pub totals: RepairStatus,
@@ -49,6 +51,7 @@ impl Repair {
             resyncs: Resyncs::default(),
             ranges: RangeResyncs::default(),
             pauses: Pauses::default(),
+            backoffs: SnapshotBackoffs::default(),
             scrubber: Scrubber::default(),
             totals: RepairStatus::default(),
             reported: RepairStatus::default(),
@@ -166,6 +169,7 @@ impl<M: StateMachine> Core<M> {
         groups.extend(self.repair.log.groups().into_iter().chain(self.repair.store.groups()));
         groups.into_iter().for_each(|group| self.review_resync(group));
         self.end_pauses();
+        self.offer_postponed_snapshots();
         self.tick_scrub();
         let status = self.repair_status();
         if status != self.repair.reported {

@@ -3,6 +3,7 @@
 use super::*;
 use quorate_dst::cluster::applier::drop_page_cache;
 use quorate_dst::world::slot::initial_member_id;
+use quorate_engine::repair::RepairAction;
 use quorate_engine::types::Message;
 
 fn follower() -> NodeId {
@@ -168,4 +169,34 @@ fn a_configuration_change_that_a_snapshot_has_overtaken_is_not_reported_as_refus
     assert_eq!((cluster.member(follower()).state.waiting(), snapshots_fetched(&cluster)), (0, 0));
     assert_eq!(status(&cluster).applied, applied);
     cluster.run_until("the new configuration", 5_000, |it| status(it).conf.learners.len() == 1);
+}
+
+#[test]
+fn a_damaged_leader_backs_off_between_snapshots_until_it_is_repaired() {
+    let mut cluster = fetching();
+    let leader = cluster.leader(ROOT).unwrap();
+    // The leader can neither be repaired nor transfer its leadership.
+    cluster.intercepts = |frame| {
+        is_chunk(frame)
+            || matches!(frame, NodeMessage::Repair(_))
+            || carries(frame, |it| matches!(it.body, MessageBody::TimeoutNow))
+    };
+    cluster.disk_to_damage(leader);
+    let damage = RepairAction::Quarantined { group: ROOT, can_reopen: false };
+    cluster.tell(leader, Action::Repair(damage));
+    let mut failed_transfers = 0;
+    for _ in 0..100 {
+        cluster.run(100);
+        for held in std::mem::take(&mut cluster.intercepted) {
+            if let NodeMessage::SnapshotChunk(chunk) = held.message {
+                let meta_index = chunk.meta_index;
+                let gone = NodeMessage::SnapshotGone { group: ROOT, id: 0, meta_index };
+                cluster.deliver(held.from, held.to, gone);
+                failed_transfers += 1;
+            }
+        }
+    }
+    assert_eq!(failed_transfers, 4, "the delays are 1, 2, 4 and 8 s");
+    cluster.tell(leader, Action::Repair(RepairAction::Released(ROOT)));
+    cluster.run_until("an offer", 500, |it| it.member(follower()).core.is_fetching(ROOT));
 }
