@@ -23,9 +23,11 @@ use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate::kv::types::GroupId;
 use quorate::kv::types::command::RangeRequest;
 use quorate_dst::ensure;
+use quorate_dst::kit::progress::CALL_INTERVAL_US;
 use quorate_dst::kit::raft::Checked;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// One in this many successful calls is followed by an administrative RPC.
 const ADMIN_ONE_IN: u64 = 12;
@@ -38,7 +40,11 @@ pub async fn run(world: Arc<World>, id: u64) {
     let session = Session::new(world.clone(), user_of(id), &format!("session-{id}"));
     loop {
         client.reseed_for_next(None, true);
-        world.sleep_us(client.think_us(plan)).await;
+        let pause_us = match world.liveness.is_required.load(Ordering::Relaxed) {
+            true => session.draw(2 * CALL_INTERVAL_US * plan.clients as u64),
+            false => client.think_us(plan),
+        };
+        world.sleep_us(pause_us).await;
         if world.is_quiet() {
             return;
         }

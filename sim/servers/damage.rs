@@ -9,8 +9,10 @@ use crate::checkers::invariants::control::control;
 use crate::plan::SECOND;
 use quorate::kv::BootConfig;
 use quorate::kv::types::NodeId;
+use quorate::member::NodeHandle;
 use quorate_dst::ensure;
 use quorate_dst::faults::Fault;
+use quorate_dst::kit::progress::ELECTIONS;
 use quorate_dst::kit::raft::Checked;
 use quorate_dst::world::live_member::{STORE, WAL_DIR};
 use quorate_engine::boot;
@@ -120,14 +122,35 @@ fn discard(disk: &Arc<dyn Disk>) -> Result<Vec<Discarded>, BootError> {
     discard_damaged_entries(disk, &BootConfig::new(data_dir, core, Bootstrap::Never), false)
 }
 
-/// Returns whether a member that refuses to start holds one of only two replicas of a keyspace. That
-/// keyspace has no quorum until an operator restores it. A keyspace starts with two replicas if the
-/// third member is unreachable when it is created.
-pub fn has_lost_a_quorum(world: &World) -> bool {
-    let Some(node) = world.hosts().find_map(|host| world.node(host)) else { return false };
-    let (lost, state) = (lost_members(world), node.cluster_state());
-    let mut placements = state.catalogue.groups.values().filter_map(|it| it.placement.as_ref());
-    placements.any(|it| it.homes.len() == 2 && lost.iter().any(|id| it.homes.contains(id)))
+/// Returns the name of a keyspace that has no leader, because a member that refuses to start holds
+/// one of its only two replicas. A keyspace starts with two replicas if the third member is
+/// unreachable when it is created.
+fn keyspace_without_quorum(world: &World) -> Option<String> {
+    let nodes: Vec<_> = world.hosts().filter_map(|host| world.node(host)).collect();
+    let state = nodes.iter().max_by_key(|node| node.status().applied_index)?.cluster_state();
+    let lost = lost_members(world);
+    let (group, _) = state.catalogue.placements().find(|(group, it)| {
+        let leads =
+            |node: &NodeHandle| node.stats(*group).is_some_and(|it| it.leader == node.member_id());
+        it.homes.len() == 2
+            && lost.iter().any(|id| it.homes.contains(id))
+            && !nodes.iter().any(leads)
+    })?;
+    Some(state.catalogue.groups[&group].keyspace.name.clone())
+}
+
+/// Returns the name of a keyspace once it has lost its quorum permanently. Its list of replicas may
+/// be outdated, so it gets the time for an election first.
+pub async fn until_quorum_is_lost(world: &World) -> String {
+    let mut rounds = 0;
+    loop {
+        world.sleep_us(world.plan.election_us()).await;
+        match keyspace_without_quorum(world) {
+            Some(name) if rounds == ELECTIONS => return name,
+            Some(_) => rounds += 1,
+            None => rounds = 0,
+        }
+    }
 }
 
 /// Checks the error with which a damaged member has refused to start.

@@ -1,20 +1,23 @@
-//! The final checks of a `servers` seed. All faults are healed, every member must serve reads, and
-//! all replicas and watchers must agree with the Raft log. Then every machine loses power and the
+//! The final checks of a `servers` seed. All faults are healed. While the clients keep running, every
+//! member must serve reads, and moves and repairs must finish. The clients then stop, and all
+//! replicas and watchers must agree with the Raft log. Then every machine loses power and the
 //! checks are repeated. Finally, every member must stop gracefully.
 
 use super::nemesis::run_foreign_member;
+use super::retry::Client;
 use super::select::{First, race};
 use super::session::Session;
 use super::tenants::Tenant;
 use super::watch::Watcher;
 use super::world::{Condition, Keyspace, Role, World};
-use super::{idle_keyspaces, locks, membership, unknown_peer};
+use super::{damage, idle_keyspaces, locks, membership, unknown_peer};
 use crate::checkers::call::{Answer, Call};
 use crate::checkers::invariants::is_corrupted;
 use crate::isolation::lock;
-use crate::plan::{MS, SECOND, everything};
+use crate::plan::{SECOND, everything};
 use madsim::task::JoinHandle;
 use quorate::api::proto::etcdserverpb as pb;
+use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate::kv::types::auth::ROOT;
@@ -22,11 +25,9 @@ use quorate::kv::types::command::RangeRequest;
 use quorate::kv::types::{GroupId, LeaseId};
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::{Checked, Violation};
-use quorate_dst::{broken, ensure};
+use quorate_dst::{broken, ensure, rule};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-
-const POLL_US: u64 = 20 * MS;
 
 /// Runs the final checks, after fault injection has ended.
 pub struct FinalChecks {
@@ -46,21 +47,52 @@ impl FinalChecks {
         FinalChecks { world, watchers, clients, session }
     }
 
-    /// Returns the timeout for recovery. It allows for elections, a client waiting on a dead
-    /// member, backoffs and a Raft snapshot.
-    fn bound_us(&self) -> u64 {
-        let plan = &self.world.plan;
-        // Allow 30 s more in runs with half-open connections. A member needs that long to detect a
-        // dead bulk stream (`transport::dial`), and only then restarts the Raft snapshot transfer
-        // that used it.
-        let dead_bulk = if plan.on(Fault::HalfOpen) { 30 * SECOND } else { 0 };
-        plan.election_us() * 10 + plan.timeout_us * 2 + 15 * SECOND + dead_bulk
-    }
-
     pub async fn run(
         mut self,
-        administrators: Vec<JoinHandle<()>>,
-        tenant_tasks: Vec<JoinHandle<Result<Tenant, Violation>>>,
+        mut administrators: Vec<JoinHandle<()>>,
+        mut tenants: Vec<JoinHandle<Result<Tenant, Violation>>>,
+    ) -> Checked {
+        let world = self.world.clone();
+        let checks = async {
+            let all = Box::pin(self.check_all(&mut administrators, &mut tenants));
+            let name = match race(all, damage::until_quorum_is_lost(&world)).await {
+                First::A(checked) => return checked,
+                First::B(name) => name,
+            };
+            administrators.iter().for_each(JoinHandle::abort);
+            tenants.iter().for_each(JoinHandle::abort);
+            self.check_lost_quorum(&name).await
+        };
+        match race(checks, world.until_broken()).await {
+            First::A(checked) => checked,
+            First::B(()) => Ok(()),
+        }
+    }
+
+    /// Checks the documented outcome for a keyspace that has lost its quorum: it refuses linearizable
+    /// reads until an operator restores it, and the remaining members still serve the default keyspace.
+    async fn check_lost_quorum(&self, name: &str) -> Checked {
+        let world = &self.world;
+        world.recorder.note(|| format!("keyspace {name} has lost its quorum"));
+        let client = Client::impatient(world.clone(), "lost-quorum");
+        for host in world.hosts().filter(|host| world.node(*host).is_some()) {
+            self.await_read(&Keyspace::default(), host, everything()).await;
+            let mut kv = KvClient::new(client.channel(host).within(name));
+            let read = kv.range(pb::RangeRequest { key: "key".into(), ..Default::default() });
+            ensure!(
+                client.attempt(read).await.is_err(),
+                "answer-without-quorum",
+                "member {host} served a read of keyspace {name}, which has lost its quorum"
+            );
+        }
+        world.quiet.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    async fn check_all(
+        &mut self,
+        administrators: &mut [JoinHandle<()>],
+        tenant_tasks: &mut [JoinHandle<Result<Tenant, Violation>>],
     ) -> Checked {
         let world = self.world.clone();
         world.recorder.note(|| "all faults are healed".to_owned());
@@ -76,22 +108,24 @@ impl FinalChecks {
                 world.start(host, Role::Member);
             }
         }
-        // While the clients are still running, require only one member to serve. Some runs trim
-        // Raft logs to two entries and send snapshots in 512-byte chunks, so a lagging member may
-        // need one snapshot after another until the load ends.
-        self.serve_somewhere().await?;
+        world.liveness.is_required.store(true, Ordering::Relaxed);
+        // The administrator may still delete the workload's keyspace, so that one is read later.
+        for host in world.hosts() {
+            self.await_read(&Keyspace::default(), host, everything()).await;
+        }
+        for administrator in administrators {
+            administrator.await.expect("the task was not aborted");
+        }
+        self.serve_everywhere().await;
+        let mut tenants = Vec::new();
+        for tenant in tenant_tasks {
+            tenants.push(tenant.await.expect("the task was not aborted")?);
+        }
+        self.finish_moves_and_repairs().await?;
         world.quiet.store(true, Ordering::Relaxed);
         for client in self.clients.drain(..) {
             let _ = client.await;
         }
-        self.await_task("the administration of keyspaces", async {
-            for administrator in administrators {
-                administrator.await.expect("the task is never aborted");
-            }
-            Ok(())
-        })
-        .await?;
-        self.serve_everywhere().await?;
         if let Some(keyspace) = world.keyspace().filter(|_| world.plan.on(Fault::Locks)) {
             // The waiter must get the lock well before the holder's lease would expire.
             let handed_over =
@@ -101,16 +135,10 @@ impl FinalChecks {
                 First::B(()) => broken!("no-service", "a released lock was not passed on")?,
             }
         }
-        let mut tenants = Vec::new();
-        self.await_task("a tenant's scenario", async {
-            for tenant in tenant_tasks {
-                tenants.push(tenant.await.expect("tenant tasks are never aborted")?);
-            }
-            let [one, other] = &mut tenants[..] else { return Ok(()) };
-            one.flood(other).await?;
-            other.fill(one).await
-        })
-        .await?;
+        if let [one, other] = &mut tenants[..] {
+            world.finish("a tenant's flood of requests", one.flood(other)).await?;
+            world.finish("a tenant to reach its limits", other.fill(one)).await?;
+        }
         if world.plan.on(Fault::ForeignPeer) {
             self.check_foreign_is_refused().await?;
         }
@@ -128,58 +156,29 @@ impl FinalChecks {
         for host in world.hosts() {
             world.start(host, Role::Member);
         }
-        self.serve_everywhere().await?;
-        self.await_task("a read of idle keyspaces", idle_keyspaces::check(&world)).await?;
+        self.serve_everywhere().await;
+        world.finish("a read of idle keyspaces", idle_keyspaces::check(&world)).await?;
         for tenant in &tenants {
-            self.await_task("a tenant's read", tenant.check_content()).await?;
+            world.finish("a tenant's read", tenant.check_content()).await?;
         }
         self.settle().await?;
         self.compare().await?;
         self.stop_all().await
     }
 
-    /// Waits for `work`, which retries until it succeeds. The timeout is generous, because the work
-    /// may have many steps.
-    async fn await_task(&self, what: &str, work: impl Future<Output = Checked>) -> Checked {
-        match race(work, self.world.sleep_us(3 * self.bound_us())).await {
-            First::A(checked) => checked,
-            First::B(()) => {
-                broken!(
-                    "no-service",
-                    format!(
-                        "{what} makes no progress in the fault-free phase\n  {}",
-                        self.world.states()
-                    )
-                )
-            }
-        }
-    }
-
-    async fn wait(&self, what: impl Fn() -> bool) -> bool {
-        let until = self.world.recorder.now_us() + self.bound_us();
-        while !what() {
-            if self.world.recorder.now_us() > until || self.world.recorder.is_broken() {
-                return false;
-            }
-            self.world.sleep_us(POLL_US).await;
-        }
-        true
-    }
-
-    /// Checks that at least one member serves a linearizable read of all keys in time.
-    async fn serve_somewhere(&self) -> Checked {
-        let until = self.world.recorder.now_us() + self.bound_us();
-        for host in self.world.hosts().cycle() {
-            let served = self.read(&Keyspace::default(), host, everything()).await;
-            if self.world.recorder.is_broken() || served.is_some() {
-                return Ok(());
-            }
-            if self.world.recorder.now_us() >= until {
-                let what = "no member served a read in time after all faults were healed";
-                return broken!("no-service", format!("{what}\n  {}", self.world.states()));
-            }
-        }
-        Ok(())
+    async fn finish_moves_and_repairs(&self) -> Checked {
+        let world = &self.world;
+        let nodes = || world.hosts().filter_map(|host| world.node(host));
+        let is_repaired = || nodes().all(|node| node.repair_status().damaged_groups.is_empty());
+        world
+            .wait_for(rule!("damage-unrepaired"), "the repair of all known damage", is_repaired)
+            .await?;
+        let is_placed = || {
+            nodes().all(|node| {
+                !node.cluster_state().catalogue.placements().any(|(_, it)| it.is_moving())
+            })
+        };
+        world.wait_for(rule!("misplaced"), "the moves to end", is_placed).await
     }
 
     /// Returns the default keyspace, and the workload's if that is another one.
@@ -189,47 +188,36 @@ impl FinalChecks {
         keyspaces
     }
 
-    /// Checks that every member serves a linearizable read of all keys in time.
-    async fn serve_everywhere(&self) -> Checked {
+    /// Checks that every member serves a linearizable read of all keys.
+    async fn serve_everywhere(&self) {
         for keyspace in self.keyspaces() {
             for host in self.world.hosts() {
-                self.await_read(&keyspace, host, everything()).await?;
+                self.await_read(&keyspace, host, everything()).await;
             }
         }
-        Ok(())
     }
 
     /// Repeats a read at `host` until it is served, and returns its revision. Replaces the member
     /// if it cannot start because of damage.
-    async fn await_read(
-        &self,
-        keyspace: &Keyspace,
-        host: usize,
-        range: RangeRequest,
-    ) -> Result<i64, Violation> {
+    async fn await_read(&self, keyspace: &Keyspace, host: usize, range: RangeRequest) -> i64 {
         let world = &self.world;
-        let mut until = world.recorder.now_us() + self.bound_us();
-        while !world.recorder.is_broken() {
-            if world.with(host, |machine| machine.condition == Condition::Lost) {
-                world.recorder.fired(Fault::ReplaceLost);
-                let replace = async {
-                    membership::replace(world, host, 0).await;
-                    Ok(())
-                };
-                self.await_task("the replacement of a damaged member", replace).await?;
-                world.recorder.mattered(Fault::ReplaceLost);
-                until = world.recorder.now_us() + self.bound_us();
+        let goal = format!("member {host} to answer a read of group {}", keyspace.group);
+        loop {
+            let read = async {
+                while world.with(host, |machine| machine.condition != Condition::Lost) {
+                    if let Some(revision) = self.read(keyspace, host, range.clone()).await {
+                        return Some(revision);
+                    }
+                }
+                None
+            };
+            if let Some(revision) = world.finish(&goal, read).await {
+                return revision;
             }
-            if let Some(revision) = self.read(keyspace, host, range.clone()).await {
-                return Ok(revision);
-            }
-            if world.recorder.now_us() >= until {
-                let what = "did not serve a read in time after all faults were healed";
-                let detail = format!("member {host} {what}: {keyspace:?}\n  {}", world.states());
-                return broken!("no-service", detail);
-            }
+            world.recorder.fired(Fault::ReplaceLost);
+            Box::pin(membership::replace(world, host, 0)).await;
+            world.recorder.mattered(Fault::ReplaceLost);
         }
-        Ok(0)
     }
 
     /// Sends one read to `host`, and returns its revision if it is served.
@@ -261,7 +249,8 @@ impl FinalChecks {
              sides"
         );
         world.start(host, Role::Member);
-        self.serve_everywhere().await
+        self.serve_everywhere().await;
+        Ok(())
     }
 
     /// Waits until every member has applied all committed entries, no proposal is pending, and the
@@ -282,38 +271,21 @@ impl FinalChecks {
                     })
                 })
         };
-        // Wait twice, because an expiring lease or a new leader may add an entry just after the
-        // members first agree.
-        let settled = self.wait(is_converged).await && self.wait(is_converged).await;
-        if world.recorder.is_broken() {
-            return Ok(());
-        }
-        if !settled {
-            return broken!(
-                "not-converged",
-                format!(
-                    "the members did not converge on commit index {}\n  {}",
-                    lock(&world.checker).committed(GroupId::ROOT),
-                    self.world.states()
-                ),
-            );
-        }
+        world
+            .wait_for(rule!("not-converged"), "all members to apply every entry", is_converged)
+            .await?;
         let is_delivered = || {
             let revision = lock(&world.checker).revision(keyspace.group);
             self.watchers.iter().all(|watcher| watcher.has_reached(&keyspace, revision))
         };
-        if !self.wait(is_delivered).await && !world.recorder.is_broken() {
+        let waited = world.wait_for(rule!("watch-silent"), "the watchers", is_delivered).await;
+        waited.map_err(|mut violation| {
             let done: Vec<i64> = self.watchers.iter().map(|watcher| watcher.done()).collect();
-            return broken!(
-                "watch-silent",
-                format!(
-                    "the watchers reached only revisions {done:?}, but the committed revision is \
-                     {}",
-                    lock(&world.checker).revision(keyspace.group)
-                ),
-            );
-        }
-        Ok(())
+            let revision = lock(&world.checker).revision(keyspace.group);
+            violation.detail +=
+                &format!("\n  the watchers are at {done:?} of {revision} revisions");
+            violation
+        })
     }
 
     /// Returns whether every replica of `group` has applied all committed entries.
@@ -339,7 +311,7 @@ impl FinalChecks {
         // A lease may have just expired, and some member may not have applied the revoke yet.
         let is_caught_up = self.is_applied_everywhere(group);
         let range = RangeRequest { serializable: true, ..everything() };
-        let revision = self.await_read(keyspace, host, range).await?;
+        let revision = self.await_read(keyspace, host, range).await;
         let channel = self.session.channel(keyspace, host);
         let leases =
             LeaseClient::new(channel.clone()).lease_leases(pb::LeaseLeasesRequest {}).await;
@@ -381,12 +353,6 @@ impl FinalChecks {
             }
         }
         let gone = || self.world.hosts().all(|host| self.world.with(host, |m| m.process.is_none()));
-        if !self.wait(gone).await && !self.world.recorder.is_broken() {
-            return broken!(
-                "stop-hangs",
-                "members were asked to stop, but did not exit in time".to_owned()
-            );
-        }
-        Ok(())
+        self.world.wait_for(rule!("stop-hangs"), "the members to exit as requested", gone).await
     }
 }

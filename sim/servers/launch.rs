@@ -25,6 +25,7 @@ use quorate_cli::{server, server_config};
 use quorate_dst::faults::Fault;
 use quorate_dst::world::limits::with_small_limits;
 use quorate_dst::{broken, rule};
+use quorate_engine::apply::snapshots::InstallStep;
 use quorate_engine::io::{Io, TaskKind};
 use quorate_engine::runtime::shared::ExitReason;
 use std::collections::BTreeMap;
@@ -246,6 +247,12 @@ struct ApplyObserver {
 }
 
 impl Observer for ApplyObserver {
+    fn installing(&self, step: &InstallStep) {
+        if let Some(world) = self.world.upgrade() {
+            lock(&world.liveness.transfers).record(self.host, step);
+        }
+    }
+
     fn applying(&self, group: GroupId, entries: &[Entry]) {
         let Some(world) = self.world.upgrade() else { return };
         if self.role != Role::Member {

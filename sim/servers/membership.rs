@@ -1,7 +1,7 @@
 //! Removes, adds and promotes members through the Cluster service, while other faults go on.
 //!
 //! One machine at a time is out of the cluster, and it always comes back with an empty disk. Every
-//! step is retried until it has taken effect, so the caller must enforce a timeout.
+//! step is retried until it has taken effect.
 
 use super::launch::{initial_cluster, peer_url};
 use super::retry::{Client, done_or};
@@ -35,7 +35,7 @@ pub fn start_cluster(world: &Arc<World>) {
         tasks::spawn(async move {
             let world = &change.client.world;
             world.sleep_us(change.client.draw(world.plan.chaos_us / 2)).await;
-            change.add(None).await;
+            world.finish("the addition of a member", change.add(None)).await;
             world.with(initial, |machine| machine.busy = false);
         });
     }
@@ -45,9 +45,9 @@ pub fn start_cluster(world: &Arc<World>) {
 pub async fn replace(world: &Arc<World>, host: usize, out_us: u64) {
     let id = world.with(host, |machine| machine.member).expect("the member has run");
     let change = Change::new(world, host);
-    change.remove(id).await;
+    world.finish(&format!("the removal of member {host}"), change.remove(id)).await;
     world.sleep_us(out_us).await;
-    change.add(Some(id)).await;
+    world.finish(&format!("the replacement of member {host}"), change.add(Some(id))).await;
 }
 
 struct Change {

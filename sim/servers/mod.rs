@@ -45,6 +45,7 @@ mod tasks;
 mod tenants;
 mod timer_wheel;
 mod unknown_peer;
+mod wait;
 mod watch;
 mod world;
 
@@ -102,7 +103,6 @@ pub async fn run_seed(job: Job) -> Outcome {
             "the seed did not finish within its virtual time limit".to_owned()
         ));
     }
-    let has_lost_a_quorum = recorder.is_broken() && damage::has_lost_a_quorum(&world);
     for host in world.hosts() {
         world.kill(host, false);
     }
@@ -145,9 +145,7 @@ pub async fn run_seed(job: Job) -> Outcome {
         restarts: world.restarts(),
         snapshots: world.log_counts.installs(),
         faults,
-        violation: recorder
-            .take_violation()
-            .filter(|it| !has_lost_a_quorum || it.rule != "no-service"),
+        violation: recorder.take_violation(),
         lines: recorder.take_lines(),
         ..Outcome::default()
     };
@@ -164,8 +162,10 @@ async fn run_phases(world: &Arc<World>) {
     membership::start_cluster(world);
     let (administration, recorder) = (keyspaces::run(world.clone()), world.recorder.clone());
     let administrators = vec![
-        tasks::spawn(async move { recorder.check(administration.await) }),
-        tasks::spawn(idle_keyspaces::create(world.clone())),
+        wait::spawn(world, "the administration of keyspaces", async move {
+            recorder.check(administration.await)
+        }),
+        wait::spawn(world, "the creation of idle keyspaces", idle_keyspaces::create(world.clone())),
     ];
     if world.plan.on(Fault::Locks) {
         locks::spawn(world);
@@ -179,8 +179,11 @@ async fn run_phases(world: &Arc<World>) {
         tasks::spawn(watcher.clone().run(world.clone(), number));
     }
     let tenants = (0..tenants::TENANTS).filter(|_| world.plan.on(Fault::CreateGroup));
-    let tenants =
-        tenants.map(|number| tasks::spawn(tenants::Tenant::run(world.clone(), number))).collect();
+    let tenants = tenants
+        .map(|number| {
+            wait::spawn(world, "a tenant's scenario", tenants::Tenant::run(world.clone(), number))
+        })
+        .collect();
     nemesis::run(world.clone()).await;
     if world.recorder.is_broken() {
         return;

@@ -7,7 +7,7 @@
 use super::plan::{DAMAGES, FAULTS, PERMANENT};
 use super::retry::Client;
 use super::rpc::Channel;
-use super::world::{Role, World};
+use super::world::{Condition, Role, World};
 use super::{damage, membership, tasks, unknown_peer};
 use crate::checkers::invariants::control::control;
 use crate::isolation::lock;
@@ -17,7 +17,6 @@ use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_dst::coverage::Mark;
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::Checked;
-use quorate_dst::world::limits::is_replication_throttled;
 use quorate_dst::{ensure, rule};
 use quorate_engine::io::MemDisk;
 use quorate_storage::io::mem_disk::{Fault as DiskFault, FaultKind, FaultOp};
@@ -26,11 +25,6 @@ use std::sync::{Arc, Mutex};
 
 /// Time allowed for a process that is expected to exit by itself.
 const STOP_US: u64 = 20 * SECOND;
-/// Time allowed for the faults in progress to finish. A membership change takes longest, because it
-/// waits for the members to be healthy, and for Raft snapshots.
-const FINISH_US: u64 = 120 * SECOND;
-/// Time after the fault phase at which the clients stop, if they may be outrunning replication.
-const THROTTLED_US: u64 = 20 * SECOND;
 /// Interval at which a condition is polled.
 const POLL_US: u64 = 20 * MS;
 
@@ -83,15 +77,16 @@ pub async fn run(world: Arc<World>) {
     if world.is_degraded.load(Ordering::Relaxed) {
         world.fabric.heal_all();
     }
-    let until = world.recorder.now_us() + FINISH_US;
-    while world.hosts().any(|host| world.with(host, |m| m.busy)) && !world.recorder.is_broken() {
-        // A new replica must catch up, which a throttled one may do only once the load has ended.
-        if world.recorder.now_us() > end + THROTTLED_US && is_replication_throttled(&plan) {
-            world.quiet.store(true, Ordering::Relaxed);
-        }
-        if world.recorder.now_us() > until {
-            let what = "a membership change did not finish after all links were healed";
-            world.violated(rule!("no-service"), format!("{what}\n  {}", world.states()));
+    let busy = || world.hosts().filter(|host| world.with(*host, |it| it.busy)).count();
+    let is_damaged =
+        |host| world.with(host, |it| matches!(it.condition, Condition::Damaged | Condition::Lost));
+    while busy() > 0 && !world.recorder.is_broken() {
+        // The other faults end by themselves. A membership change must advance once they have.
+        if world.is_degraded.load(Ordering::Relaxed)
+            && busy() == 1
+            && !world.hosts().any(is_damaged)
+        {
+            world.liveness.is_required.store(true, Ordering::Relaxed);
         }
         world.sleep_us(POLL_US).await;
     }
@@ -136,6 +131,7 @@ fn inject_fault(world: &Arc<World>, fault: Fault, draw: Draw) {
             let done = if fault == Fault::Reset {
                 world.fabric.reset(draw.number)
             } else {
+                *lock(&world.liveness.half_open_us) = Some(world.recorder.now_us());
                 world.fabric.black_hole(draw.number)
             };
             if done {

@@ -70,7 +70,10 @@ impl Client {
             let answer = self.attempt(request(self.channel(host))).await;
             self.world.recorder.event(0xe0, u64::from(answer.is_ok()), what.as_bytes());
             match answer {
-                Ok(answer) => return (answer, host),
+                Ok(answer) => {
+                    self.world.liveness.step_done();
+                    return (answer, host);
+                }
                 Err(status) => {
                     self.world.recorder.note(|| format!("{what} at {host}: {}", status.message()));
                     self.world.sleep_us(self.world.plan.tick_us).await;

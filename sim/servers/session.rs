@@ -100,7 +100,10 @@ impl Session {
         loop {
             match self.call(keyspace, self.any_host(), call.clone()).await {
                 Answer::Failed { .. } => self.world.sleep_us(self.world.plan.tick_us).await,
-                answer => return answer,
+                answer => {
+                    self.world.liveness.step_done();
+                    return answer;
+                }
             }
         }
     }

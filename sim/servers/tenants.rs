@@ -106,7 +106,10 @@ impl Tenant {
                 .recorder
                 .note(|| format!("{} {what}: {:?}", self.name, response.as_ref().err()));
             match response {
-                Ok(response) => return response,
+                Ok(response) => {
+                    self.world.liveness.step_done();
+                    return response;
+                }
                 Err(_) => self.world.sleep_us(self.world.plan.tick_us).await,
             }
         }

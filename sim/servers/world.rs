@@ -5,6 +5,7 @@ use super::log_capture::LogCounts;
 use super::net::Fabric;
 use super::process::SimProcess;
 use super::run_state::Recorder;
+use super::wait::Liveness;
 use crate::checkers::invariants;
 use crate::isolation::lock;
 use crate::plan::Plan;
@@ -114,6 +115,7 @@ pub struct World {
     pub process_count: AtomicU64,
     /// Whether clients should stop sending requests.
     pub quiet: AtomicBool,
+    pub liveness: Liveness,
     /// Whether the membership is changing or a disk is damaged. No second fault that removes or
     /// replaces a member's data may begin then, because a quorum could be lost permanently.
     pub is_degraded: AtomicBool,
@@ -143,6 +145,7 @@ impl World {
             log_counts,
             machines: Mutex::new((0..plan.members).map(machine).collect()),
             process_count: AtomicU64::new(0),
+            liveness: Liveness::default(),
             quiet: AtomicBool::new(false),
             is_degraded: AtomicBool::new(false),
             keyspace: Mutex::default(),

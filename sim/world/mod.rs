@@ -439,20 +439,20 @@ impl Application for Etcd {
     }
 
     fn at(world: &mut World, stage: Stage) -> Checked {
-        let (root, bound_us) = (GroupId::ROOT, world.bound_us());
+        let root = GroupId::ROOT;
         match stage {
             Stage::BeforeStart => world.inherit()?,
             Stage::Started => world.start_watching(),
             Stage::NewCluster => world.app.leases = LeaseCheckers::default(),
             Stage::DisksFull => world.delete_everything(root)?,
             Stage::SpaceFreed => {
-                world.check_alarms_clear(root, bound_us)?;
-                world.check_accepts_put(root, bound_us)?;
+                world.check_alarms_clear(root)?;
+                world.check_accepts_put(root)?;
             }
             Stage::Settled => world.free_space()?,
-            Stage::Compared => world.watchers_catch_up(bound_us)?,
+            Stage::Compared => world.watchers_catch_up()?,
             Stage::AfterPowerLoss => {
-                world.watchers_catch_up(bound_us)?;
+                world.watchers_catch_up()?;
                 world.check_lease_expiry()?;
                 world.check_history_compacted()?;
             }
@@ -469,9 +469,6 @@ impl Application for Etcd {
     }
     fn accepts_probes(&self) -> bool {
         !self.plan.auth.on && !self.history.model(GroupId::ROOT).has_alarm(AlarmKind::Corrupt)
-    }
-    fn command_bytes(&self) -> usize {
-        self.plan.value_bytes_max + self.plan.key_stem_bytes
     }
     fn timers_left(&self, group: GroupId) -> (usize, i64) {
         self.history.model(group).leases_left()

@@ -8,17 +8,17 @@
 
 use crate::checkers::call::Call;
 use crate::checkers::invariants::is_corrupted;
-use crate::plan::SECOND;
 use crate::world::World;
 use bytes::Bytes;
 use quorate::kv::types::command::{
     AlarmKind, CompactRequest, DeleteRangeRequest, PutRequest, RangeRequest,
 };
 use quorate::kv::types::{Command, GroupId, KeyRange};
-use quorate_dst::ensure;
 use quorate_dst::faults::Fault;
+use quorate_dst::kit::progress::Work;
 use quorate_dst::kit::raft::Checked;
 use quorate_dst::world::live_member::CLUSTER;
+use quorate_dst::{ensure, rule};
 
 /// Allowance, in bytes, for the B-trees of an empty group and for the store's own overhead.
 const EMPTY_BYTES: u64 = 12 * 4096;
@@ -87,15 +87,18 @@ pub(crate) impl World {
         for m in 0..self.slots.len() {
             self.defragment(m);
         }
-        let bound_us = self.bound_us();
-        if !self.run_to(self.now_us + bound_us, World::has_free_space)? {
+        let waited = self.wait(None, &mut |w, progress| {
+            progress.remaining(Work("bytes in use", None, None), w.held_bytes().sum());
+            Ok(w.has_free_space())
+        })?;
+        if !waited.is_reached() {
             // Skip the remaining checks. The quota is so small that the groups use most of it even
             // with all keys deleted.
             return Ok(());
         }
         for group in groups {
-            self.check_alarms_clear(group, bound_us)?;
-            self.check_accepts_put(group, bound_us)?;
+            self.check_alarms_clear(group)?;
+            self.check_accepts_put(group)?;
         }
         self.settle()
     }
@@ -114,7 +117,7 @@ pub(crate) impl World {
 
     /// Checks that the group's NOSPACE alarms clear by themselves. Alarms of members that are
     /// unknown or permanently down are ignored, because only an operator can clear those.
-    fn check_alarms_clear(&mut self, group: GroupId, bound_us: u64) -> Checked {
+    fn check_alarms_clear(&mut self, group: GroupId) -> Checked {
         let members = self.chaos.roster.root.members.clone();
         let done = |w: &World| {
             if !w.groups().contains(&group) {
@@ -126,44 +129,42 @@ pub(crate) impl World {
                 *kind == AlarmKind::NoSpace && members.contains_key(id) && lives(*id)
             })
         };
+        let waited = self.wait(Some(group), &mut |w, _| Ok(done(w)))?;
         // Writes to the groups checked earlier may have used up the space again.
-        ensure!(
-            self.run_to(self.now_us + bound_us + 10 * SECOND, done)? || !self.has_free_space(),
-            "alarm-stays",
-            "group {group}: the alarms {:?} remain although there is free space; the quota is {} \
-             bytes, and the members hold {:?}",
+        if !self.has_free_space() {
+            return Ok(());
+        }
+        let goal = format!(
+            "the alarms {:?} of group {group} to clear, with {:?} of {} bytes in use",
             self.app.history.model(group).alarms(),
-            self.plan.quota_bytes,
-            self.held_bytes().collect::<Vec<_>>()
+            self.held_bytes().collect::<Vec<_>>(),
+            self.plan.quota_bytes
         );
-        Ok(())
+        waited.or_fail(rule!("alarm-stays"), &goal)
     }
 
-    /// Checks that the group accepts a put within `bound_us`. Does nothing if the group still has
-    /// an alarm.
-    fn check_accepts_put(&mut self, group: GroupId, bound_us: u64) -> Checked {
+    /// Checks that the group accepts a put. Does nothing if the group still has an alarm.
+    fn check_accepts_put(&mut self, group: GroupId) -> Checked {
         if !self.app.history.model(group).alarms().is_empty() {
             return Ok(());
         }
         let key = Bytes::from_static(b"room");
         let value = Bytes::from(format!("room-{}", self.now_us));
         let put = PutRequest { key: key.clone(), value: value.clone(), ..PutRequest::default() };
-        let end = self.now_us + bound_us;
         let there = |w: &World| {
             let range = RangeRequest { range: KeyRange::single(key.clone()), ..Default::default() };
             let model = w.app.history.model(group);
             model.range_at(&range, model.revision()).kvs.iter().any(|kv| kv.value == value)
         };
         // The group may disappear meanwhile, if an earlier request to destroy it commits.
-        while !there(self) && self.groups().contains(&group) && self.now_us < end {
-            self.write_and_wait(group, Command::Put(put.clone()))?;
-            self.run_until(self.now_us + self.plan.tick_us)?;
-        }
-        ensure!(
-            there(self) || !self.groups().contains(&group),
-            "room-refused",
-            "group {group} accepts no put although there is free space and no alarm"
-        );
-        Ok(())
+        let is_done = |w: &World| there(w) || !w.groups().contains(&group);
+        let waited = self.wait(Some(group), &mut |w, _| {
+            if !is_done(w) {
+                w.write_and_wait(group, Command::Put(put.clone()))?;
+            }
+            Ok(is_done(w))
+        })?;
+        let goal = format!("group {group} to accept a put, with free space and no alarm");
+        waited.or_fail(rule!("room-refused"), &goal)
     }
 }

@@ -47,7 +47,7 @@ pub(crate) impl World {
             let mut lives = members.iter().map(|m| world.slots[*m].live.as_ref());
             lives.all(|live| live.is_some_and(|it| it.is_checkpointed(group, index)))
         };
-        if !self.run_to(self.now_us + self.bound_us(), is_saved)? {
+        if !self.wait(Some(group), &mut |world, _| Ok(is_saved(world)))?.is_reached() {
             return Ok(());
         }
         let places: Vec<_> =

@@ -12,9 +12,9 @@ use crate::world::methods::*;
 use quorate::kv::compactor::Progress;
 use quorate::kv::types::command::AlarmKind;
 use quorate::kv::types::{GroupId, LogIndex};
+use quorate_dst::kit::progress::Work;
 use quorate_dst::kit::raft::{Checked, Violation};
-use quorate_dst::{broken, ensure};
-use quorate_raft::buggify;
+use quorate_dst::{ensure, rule};
 use std::collections::BTreeMap;
 
 /// A replica is compared with the reference model once per this many applied log entries.
@@ -161,7 +161,7 @@ pub(crate) impl World {
         self.run_until(self.now_us + SECOND)?;
         self.settle()?;
         self.compare_with_model()?;
-        self.watchers_catch_up(self.bound_us())
+        self.watchers_catch_up()
     }
 
     fn wait_for_lease_expiry(&mut self) -> Checked {
@@ -179,28 +179,18 @@ pub(crate) impl World {
         let had = left(self);
         let ttl_us = LEASE_EXPIRY_TTL_MAX as u64 * SECOND;
         let drift_us = ttl_us / 1_000_000 * self.plan.drift_ppm();
-        // At this BUGGIFY point, a leader revokes only two leases every half second.
-        let leases = groups.iter().flat_map(|it| self.app.history.model(*it).lease_ttls());
-        let backlog_us = buggify::limit("lease-revocations", 0, leases.count() as u64 * SECOND / 3);
-        let wait_us = ttl_us + drift_us + backlog_us + self.bound_us();
-        let (mut end, mut restarts) = (self.now_us + wait_us, self.report.restarts);
-        while left(self) > 0 {
-            // Start the wait over if a member has restarted, because a new leader resets the
-            // leases' TTLs. A member may still crash at this stage, at the crash point requested
-            // for this run.
-            if std::mem::replace(&mut restarts, self.report.restarts) != restarts {
-                end = self.now_us + wait_us;
+        let mut restarts = None;
+        let waited = self.wait(None, &mut |world, progress| {
+            // A new leader resets the leases' TTLs. A member may still crash at this stage, at the
+            // crash point requested for this run.
+            if restarts.replace(world.report.restarts) != Some(world.report.restarts) {
+                progress.await_timer(world.now_us + ttl_us + drift_us);
             }
-            if self.now_us >= end {
-                let leases: Vec<_> =
-                    groups.iter().map(|group| self.app.history.model(*group).leases()).collect();
-                return broken!(
-                    "lease-late",
-                    format!("leases still exist long after their TTL elapsed: {leases:?}")
-                );
-            }
-            self.run_until((self.now_us + SECOND / 2).min(end))?;
-        }
+            progress.remaining(Work("leases to expire", None, None), left(world));
+            Ok(left(world) == 0)
+        })?;
+        let leases: Vec<_> = groups.iter().map(|it| self.app.history.model(*it).leases()).collect();
+        waited.or_fail(rule!("lease-late"), &format!("the expiry of the leases {leases:?}"))?;
         self.report.count("expired leases", had);
         Ok(())
     }

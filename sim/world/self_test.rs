@@ -85,13 +85,13 @@ impl SelfTested for Etcd {
             // the alarm, so the alarm stays.
             let until_us = if corrupt { u64::MAX } else { 0 };
             world.slots.iter_mut().for_each(|slot| slot.starved_until_us = until_us);
-            world.check_alarms_clear(G, SECOND)
+            world.check_alarms_clear(G)
         });
         with_corrupted_world::<Etcd>("room-refused", |world, corrupt| {
             for m in 0..if corrupt { 2 } else { 0 } {
                 world.slots[m].paused_until_us = u64::MAX;
             }
-            world.check_accepts_put(G, 3 * SECOND)
+            world.check_accepts_put(G)
         });
         with_corrupted_world::<Etcd>("lease-late", |world, corrupt| {
             let grant = Command::LeaseGrant { id: LeaseId(5), ttl_seconds: 2 };
@@ -107,7 +107,7 @@ impl SelfTested for Etcd {
         with_corrupted_observation::<Etcd>("watch-stalled", |world| {
             later(world, SECOND)?;
             world.calls.are_stopped = true;
-            world.watchers_catch_up(3 * SECOND)
+            world.watchers_catch_up()
         });
     }
 }

@@ -20,10 +20,11 @@ use crate::world::{Etcd, EtcdEvent};
 use quorate::kv::mvcc::watch::{CreateRequest, StreamId, WatchOut};
 use quorate::kv::mvcc::{KeyspaceView, ReadError};
 use quorate::kv::types::{ApiError, GroupId, StorageError};
+use quorate_dst::kit::progress::Work;
 use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_dst::world::slot::Condition;
 use quorate_dst::world::{Event, Process};
-use quorate_dst::{broken, ensure};
+use quorate_dst::{broken, ensure, rule};
 use quorate_raft::types::prng::Prng;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
@@ -552,10 +553,8 @@ pub(crate) impl World {
         self.app.watching.streams.remove(&stream);
     }
 
-    /// Waits until every watch has received all committed events. This is slow with the smallest
-    /// buffers, so it fails only if no watcher makes progress for `time_limit_us`.
-    fn watchers_catch_up(&mut self, time_limit_us: u64) -> Checked {
-        let (mut end_us, mut last_heard) = (self.now_us + time_limit_us, self.app.watching.heard);
+    /// Waits until every watch has received all committed events.
+    fn watchers_catch_up(&mut self) -> Checked {
         let all = |world: &mut World| {
             let (groups, history) = (world.groups(), &world.app.history);
             // Watchers of a destroyed group receive nothing more.
@@ -563,25 +562,20 @@ pub(crate) impl World {
                 world.app.watching.watchers.iter_mut().filter(|w| groups.contains(&w.group));
             living.all(|w| w.is_current(history.model(w.group))) && !is_corrupted("watch-stalled")
         };
-        while !all(self) {
-            if self.now_us >= end_us {
-                let history = &self.app.history;
-                let undelivered: Vec<String> = self
-                    .app
-                    .watching
-                    .watchers
-                    .iter_mut()
-                    .map(|w| w.undelivered(history.model(w.group)))
-                    .collect();
-                return broken!("watch-stalled", undelivered.join("\n  "));
+        let count = |it: WatchCounts| (it.events, it.compacted);
+        let mut heard = count(self.app.watching.heard);
+        let waited = self.wait(None, &mut |world, progress| {
+            if std::mem::replace(&mut heard, count(world.app.watching.heard)) != heard {
+                progress.advance(Work("watch events", None, None));
             }
-            self.run_until((self.now_us + 20 * MS).min(end_us))?;
-            if last_heard.events != self.app.watching.heard.events
-                || last_heard.compacted != self.app.watching.heard.compacted
-            {
-                (end_us, last_heard) = (self.now_us + time_limit_us, self.app.watching.heard);
-            }
+            Ok(all(world))
+        })?;
+        if waited.is_reached() {
+            return Ok(());
         }
-        Ok(())
+        let (history, watchers) = (&self.app.history, self.app.watching.watchers.iter_mut());
+        let undelivered: Vec<_> = watchers.map(|w| w.undelivered(history.model(w.group))).collect();
+        waited
+            .or_fail(rule!("watch-stalled"), &format!("the watchers ({})", undelivered.join("; ")))
     }
 }

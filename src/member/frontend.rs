@@ -17,6 +17,7 @@ use crate::telemetry::logger::EventLogger;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::observer;
 use quorate_engine::apply::checkpoint::CheckpointPolicy;
+use quorate_engine::apply::snapshots::InstallStep;
 use quorate_engine::io::{Mono, TaskHandle, TaskKind};
 use quorate_engine::multiraft::output::ApplyJob;
 use quorate_engine::repair::RepairEvent;
@@ -31,6 +32,10 @@ pub trait Observer: Send + Sync {
     /// Called with committed entries just before they are applied, so before any client or reader
     /// can see their results.
     fn applying(&self, group: GroupId, entries: &[Entry]);
+
+    /// Called with each step of receiving a Raft snapshot.
+    #[doc(hidden)]
+    fn installing(&self, _step: &InstallStep) {}
 }
 
 /// Maximum number of concurrent CPU-heavy computations. Password checks are slow by design, and a

@@ -131,6 +131,9 @@ fn report_event(shared: &Shared, event: Event) {
 
 /// Records a step of receiving a Raft snapshot.
 fn record_install_step(shared: &Shared, step: &InstallStep) {
+    if let Some(observer) = &shared.frontend.observer {
+        observer.installing(step);
+    }
     let (metrics, now) = (&shared.frontend.metrics, shared.io.clock.now());
     match step {
         InstallStep::Begin { group, .. } => {

@@ -1,9 +1,9 @@
 //! Checks, at the end of a run, that members survive disks which another program has filled.
 
-use crate::ensure;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
 use crate::plan::SECOND;
+use crate::rule;
 use crate::world::{Application, Probe, Stage, World};
 use quorate_engine::types::GroupId;
 use quorate_engine::types::version::ClusterVersion;
@@ -21,7 +21,8 @@ impl<A: Application> World<A> {
         }
         self.commits_with_a_full_member()?;
 
-        let for_us = 4 * self.plan.timeout_us + 6 * self.plan.election_us();
+        // The disks stay full until `clear_member_faults`.
+        let for_us = u64::MAX / 2;
         let first = self.plan.seed as usize % self.slots.len();
         self.fill_disk(first, 0, for_us);
         self.probe_and_wait(GroupId::ROOT, Probe::Write("full"))?;
@@ -29,9 +30,11 @@ impl<A: Application> World<A> {
         for m in 0..self.slots.len() {
             self.fill_disk(m, 0, for_us);
         }
-        let until_us = self.now_us + for_us;
         A::at(self, Stage::DisksFull)?;
-        self.run_until(until_us + 2 * SECOND)?;
+        // A member measures its free space once a second.
+        self.run_until(self.now_us + SECOND + 3 * self.plan.election_us())?;
+        self.clear_member_faults();
+        self.run_until(self.now_us + SECOND)?;
         self.settle()?;
         // Expect writes to succeed only in runs without a quota. With one, the store may still be
         // at its quota although the disk has space again.
@@ -56,7 +59,7 @@ impl<A: Application> World<A> {
         up.rotate_left(first);
         let full = up.remove(usize::from(up[0] == leader));
         let (healthy, stopped) = up.split_at(quorum - 1);
-        let (for_us, bound_us) = (SECOND + self.plan.election_us(), self.bound_us());
+        let for_us = SECOND + self.plan.election_us();
         let disk = self.slots[full].disk.clone();
         disk.set_capacity(Some(disk.used_bytes()));
         self.chaos.has_filled_disk = true;
@@ -69,21 +72,23 @@ impl<A: Application> World<A> {
         stopped.iter().for_each(|m| self.power_off(*m));
         let before = self.checkers.safety.committed_index(group);
         let commits = |w: &World<A>| w.checkers.safety.committed_index(group) > before;
-        let end_us = self.now_us + bound_us;
-        while !commits(self) && self.now_us < end_us {
-            self.clients[0].member = healthy[0];
-            self.probe_and_wait(group, Probe::Free)?;
-            self.run_to(self.now_us + for_us, commits)?;
-        }
+        let mut send_at_us = 0;
+        let waited = self.wait(Some(group), &mut |w, _| {
+            if !commits(w) && w.now_us >= send_at_us {
+                w.clients[0].member = healthy[0];
+                w.probe_and_wait(group, Probe::Free)?;
+                send_at_us = w.now_us + for_us;
+            }
+            Ok(commits(w))
+        })?;
         // Releases before cluster version 3 cannot tell a member that it is needed.
         let is_old = |m: &usize| self.runs(*m).is_some_and(|it| it < ClusterVersion::V3);
         let has_old_release = healthy.iter().chain([&full]).any(is_old);
-        ensure!(
-            commits(self) || has_old_release || !self.can_store_backlog(full, healthy[0]),
-            "no-service",
-            "the root group commits nothing, although a quorum is up, and member {full}, whose disk \
-             is full, has WAL space for the entries that it lacks"
-        );
+        if !waited.is_reached() && !has_old_release && self.can_store_backlog(full, healthy[0]) {
+            let goal =
+                format!("a commit with member {full}, whose disk is full but whose WAL has space");
+            waited.or_fail(rule!("no-service"), &goal)?;
+        }
         disk.set_capacity(None);
         stopped.iter().for_each(|m| self.schedule_restart(*m, self.now_us + 1));
         self.settle()

@@ -10,4 +10,6 @@ pub mod invariants;
 pub mod older_checkpoint;
 mod quorum_liveness;
 mod repair;
+mod service;
 mod storage;
+mod wait;

@@ -7,14 +7,12 @@
 //! member. Healing everything first, as the final checks do, would hide a cluster that livelocks
 //! because of one bad link.
 //!
-//! Within the time bound, every group must answer and every core member must apply all committed
+//! While the clients run, every group must answer and every core member must apply the committed
 //! entries. The other members only have to keep the safety invariants.
 
-use crate::broken;
 use crate::faults::Fault;
 use crate::kit::raft::{Checked, Violation};
 use crate::world::{Application, Event, World};
-use quorate_engine::types::GroupId;
 
 /// The `kind` of lasting fault in which a member can talk to only one peer, which belongs to the
 /// healed quorum.
@@ -74,15 +72,14 @@ impl<A: Application> World<A> {
         }
         let lost = rest.iter().map(|m| self.slots[*m].node).collect();
         self.transfer_to_lost(&lost);
-        self.core_serves()?;
+        self.check_service()?;
         if !may_lead {
-            self.core_converges(core)?;
+            self.wait_for_replicas(core)?;
         }
         for m in rest {
             self.slots[*m].paused_until_us = self.slots[*m].paused_until_us.min(self.now_us);
             self.wake(*m);
         }
-        self.resume_clients();
         Ok(())
     }
 
@@ -94,7 +91,7 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// Waits until no membership change is in flight, and returns false on timeout.
+    /// Waits until no membership change is in flight, and returns false if one has stalled.
     ///
     /// Call this before choosing which members to heal. Otherwise a pending change might remove one
     /// of the healed members, and leave too few for a quorum. That would be the simulator's fault,
@@ -122,8 +119,7 @@ impl<A: Application> World<A> {
                     })
                 })
         };
-        let end = self.now_us + self.bound_us();
-        let is_quiet = self.run_to(end, no_change_pending)?;
+        let is_quiet = self.wait(None, &mut |w, _| Ok(no_change_pending(w)))?.is_reached();
         self.resume_clients();
         Ok(is_quiet)
     }
@@ -157,69 +153,5 @@ impl<A: Application> World<A> {
                 self.net.cut(m, other, Fault::CoreOnly);
             }
         }
-    }
-
-    fn core_serves(&mut self) -> Checked {
-        // A client may time out on each faulty member in turn before it reaches a healed one.
-        let bound_us = self.catch_up_us() + 4 * self.plan.timeout_us;
-        self.resume_keyspaces(bound_us)?;
-        if !self.all_groups_answer(bound_us)? {
-            // A group may have answered too few calls only because all clients were waiting on
-            // faulty members. Before reporting a violation, send such a group a read of its own.
-            let acks = self.service.acks.clone();
-            for group in self.groups() {
-                let enough = acks.get(&group).is_some_and(|n| *n >= 3);
-                if !enough && !self.answers(group, bound_us)? {
-                    return broken!(
-                        "no-service",
-                        format!(
-                            "the healthy quorum does not serve every group; answered calls: \
-                             {acks:?}"
-                        )
-                    );
-                }
-            }
-        }
-        self.check_accepts_writes(bound_us)
-    }
-
-    fn core_converges(&mut self, core: &[usize]) -> Checked {
-        self.calls.are_stopped = true;
-        let end = self.now_us + self.catch_up_us();
-        let converged = |w: &World<A>| {
-            w.clients.iter().all(|c| c.open.is_empty())
-                && core.iter().filter(|m| !w.is_removed(**m)).all(|m| {
-                    let node = w.slots[*m].node;
-                    // Skip the groups that the member has already left, because it gets no more of
-                    // their entries. A departing member leaves the non-root groups first, and may
-                    // stay in the root group for as long as that group's configuration is joint.
-                    let is_in_group =
-                        |g: &GroupId| w.checkers.safety.confs.newest(*g).members().contains(&node);
-                    w.slots[*m].live.as_ref().is_some_and(|live| {
-                        w.groups().into_iter().filter(is_in_group).all(|group| {
-                            live.applied(group) == w.checkers.safety.committed_index(group)
-                                && live.raft_state(group).is_some_and(|s| s.commit == s.last)
-                        })
-                    })
-                })
-        };
-        if !self.run_to(end, converged)? {
-            let state: Vec<String> = core
-                .iter()
-                .flat_map(|m| self.groups().into_iter().map(move |group| (*m, group)))
-                .map(|(m, group)| {
-                    let live = self.slots[m].live.as_ref();
-                    let raft_state = live.and_then(|l| l.raft_state(group));
-                    let applied = live.map(|l| l.applied(group));
-                    format!("{m} g{group} applied {applied:?} {raft_state:?}")
-                })
-                .collect();
-            let detail = format!(
-                "the members of the healthy quorum did not converge:\n  {}",
-                state.join("\n  ")
-            );
-            return broken!("not-converged", detail);
-        }
-        Ok(())
     }
 }

@@ -2,11 +2,12 @@
 //! does not exist. No damage may remain at the end of a run, because the simulator either leaves
 //! one good copy of the data to repair from, or undoes the damage itself.
 
+use crate::kit::progress::{REPEATS_MAX, Work};
 use crate::kit::raft::Checked;
 use crate::world::client::CallId;
-use crate::world::live_member::{Live, SCRUB_BYTES_PER_TICK, STORE, WAL_DIR};
+use crate::world::live_member::{Live, WAL_DIR};
 use crate::world::{Application, World};
-use crate::{broken, ensure};
+use crate::{broken, ensure, rule};
 use quorate_engine::Error;
 use quorate_engine::boot::damage::discard_damaged_entries;
 use quorate_engine::core::action::Action;
@@ -20,9 +21,6 @@ use std::sync::Arc;
 /// Number of passes of the scrubber after which no damage may remain. One is not always enough: a
 /// pass skips the meta pages while a checkpoint runs, and stops at a damaged inner node.
 const PASSES_MAX: u64 = 4;
-/// Number of ticks allowed for scrubbing one WAL segment, in addition to those for its bytes. The
-/// scrubber takes one step per tick and needs several steps even for a small segment.
-const SCRUB_TICKS_PER_SEGMENT: u64 = 6;
 
 impl<A: Application> World<A> {
     /// Handles a storage error that member `m` hit while it read for a client's `call` or for a
@@ -108,7 +106,9 @@ impl<A: Application> World<A> {
     /// Returns whether the member knows of no damage.
     fn is_repaired(&self, m: usize) -> bool {
         self.slots[m].live.as_ref().map_or(self.slots[m].is_gone(), |live| {
-            self.is_removed(m) || live.member.core.repair_status().damaged_groups.is_empty()
+            self.is_removed(m)
+                || self.may_stay_damaged(m)
+                || live.member.core.repair_status().damaged_groups.is_empty()
         })
     }
 
@@ -116,7 +116,7 @@ impl<A: Application> World<A> {
     /// written.
     pub fn wait_for_torn_entries(&mut self) -> Checked {
         let all_repaired = |world: &World<A>| (0..world.slots.len()).all(|m| world.is_repaired(m));
-        self.run_to(self.now_us + self.bound_us(), all_repaired).map(drop)
+        self.wait_for(rule!("damage-unrepaired"), "the repair of all known damage", all_repaired)
     }
 
     /// Scrubs every damaged member, and checks that no damage remains.
@@ -136,17 +136,6 @@ impl<A: Application> World<A> {
         Ok(())
     }
 
-    /// Estimates how long the scrubber needs to check member `m`'s store and WAL for damage. The
-    /// store may be large, and the WAL may have hundreds of segments.
-    pub fn scrub_us(&self, m: usize) -> u64 {
-        let (segments, wal_bytes) = self.slots[m].disk.used_below(WAL_DIR);
-        let (_, store_bytes) = self.slots[m].disk.used_below(STORE);
-        // The scrubber goes through each segment twice: it reads the bytes, and then checks them.
-        let bytes = store_bytes + 2 * wal_bytes;
-        let ticks = segments as u64 * SCRUB_TICKS_PER_SEGMENT + bytes / SCRUB_BYTES_PER_TICK;
-        ticks * self.plan.tick_us
-    }
-
     /// Requests a checkpoint if the store file still has the B-trees of a deleted group. A member
     /// does not repair damage in those B-trees, because its next checkpoint frees them anyway.
     /// Without this request, that checkpoint might not come for a long time.
@@ -158,7 +147,7 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// Runs one pass of the scrubber on `members`, and gives them time to repair what it finds.
+    /// Runs one pass of the scrubber on `members`, and waits until they have repaired what it finds.
     pub fn scrub(&mut self, members: &[usize]) -> Checked {
         // Use the current time as the scrub request's number, which must be higher than that of any
         // earlier request to the same process.
@@ -167,18 +156,41 @@ impl<A: Application> World<A> {
             self.checkpoint_deletions(m);
             self.deliver(m, Action::Repair(RepairAction::StartScrub(request)));
         }
-        let is_done = |world: &World<A>| {
-            members.iter().all(|&m| {
-                let live = world.slots[m].live.as_ref();
-                live.is_none_or(|it| it.member.core.repair_status().scrub.request_done >= request)
-                    && world.is_repaired(m)
-            })
-        };
-        let pass_us = members.iter().map(|m| self.scrub_us(*m)).max().unwrap_or(0);
-        self.run_to(self.now_us + pass_us + self.catch_up_us(), is_done)?;
-        // Allow time for the last steps of the repairs. The next checkpoint has to write the store
-        // structures that the scrubber has rebuilt, and WAL segments are retired in the background.
-        self.run_until(self.now_us + 3 * self.plan.election_us())
+        // A pass that reads the member's files many times over will never end.
+        let begin =
+            |m: usize| (m, self.slots[m].process, REPEATS_MAX * self.slots[m].disk.used_bytes());
+        let passes: Vec<_> = members.iter().copied().map(begin).collect();
+        let waited = self.wait(None, &mut |world, progress| {
+            let mut is_done = true;
+            for &(m, process, bytes_max) in &passes {
+                // A restart forgets the request.
+                let live = world.slots[m]
+                    .live
+                    .as_ref()
+                    .filter(|_| world.slots[m].process == process && !world.is_removed(m));
+                let scrub = live.map(|it| it.member.core.repair_status().scrub);
+                if let Some(scrub) = scrub.filter(|it| it.request_done < request) {
+                    let bytes = bytes_max.saturating_sub(scrub.pass_bytes);
+                    progress.remaining(Work("bytes that a scrub may read", Some(m), None), bytes);
+                    is_done = false;
+                }
+                is_done &= world.is_repaired(m);
+            }
+            Ok(is_done)
+        })?;
+        let goal = format!("the members {members:?} to scrub and repair their files");
+        waited.or_fail(rule!("damage-unrepaired"), &goal)?;
+        // The next checkpoint has to write the store structures that the scrubber has rebuilt, and
+        // WAL segments are retired in the background. The caller judges any damage that remains.
+        self.run_until(self.now_us + 2 * self.plan.tick_us)?;
+        let mut left = members.to_vec();
+        let waited = self.wait(None, &mut |world, progress| {
+            if progress.is_new_round() {
+                left.retain(|m| world.remaining_damage(*m).is_some());
+            }
+            Ok(left.is_empty())
+        });
+        waited.map(drop)
     }
 
     /// Checks member `m`'s reply to a peer that has asked for a copy of a log entry. If `m`'s own

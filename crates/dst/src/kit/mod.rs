@@ -9,6 +9,7 @@ pub mod handshake;
 pub mod invariants;
 pub mod linearizability;
 pub mod net;
+pub mod progress;
 pub mod raft;
 pub mod seed;
 pub mod shrink;

@@ -69,7 +69,6 @@ pub struct User<'a, M: Machine> {
     acknowledged: BTreeMap<GroupId, (LogIndex, usize)>,
     /// A logical clock, which orders the beginnings, commits and ends of all calls.
     time: u64,
-    command_bytes: usize,
 }
 
 pub fn run<M: Machine>(spec: &Spec<M>, plan: Plan, job: &Job) -> Outcome {
@@ -84,7 +83,6 @@ pub fn run<M: Machine>(spec: &Spec<M>, plan: Plan, job: &Job) -> Outcome {
         clients: vec![(0, None); plan.clients],
         acknowledged: BTreeMap::new(),
         time: 0,
-        command_bytes: 0,
     };
     World::new(user, clients, plan.cluster, job).play()
 }
@@ -273,7 +271,6 @@ impl<M: Machine> Application for User<'_, M> {
     }
 
     fn on_commit(world: &mut World<Self>, group: GroupId, entry: &Entry) -> Checked {
-        world.app.command_bytes = world.app.command_bytes.max(entry.data.len());
         world.check_commit(group, entry)
     }
 
@@ -295,15 +292,12 @@ impl<M: Machine> Application for User<'_, M> {
                 (1..=world.plan.groups).try_for_each(|it| world.app.add_group(GroupId(it)))
             }
             Stage::DisksFull => world.probe_and_wait(GroupId::ROOT, Probe::Free),
-            Stage::SpaceFreed => world.check_accepts_writes(world.bound_us()),
+            Stage::SpaceFreed => world.check_accepts_writes(),
             Stage::End => world.check_histories(),
             _ => Ok(()),
         }
     }
 
-    fn command_bytes(&self) -> usize {
-        self.command_bytes
-    }
     fn plan_fields(&self) -> Vec<Decision> {
         self.plan.decisions()
     }

@@ -237,10 +237,6 @@ pub trait Application: Sized {
     fn accepts_probes(&self) -> bool {
         true
     }
-    /// Returns the size of a large command.
-    fn command_bytes(&self) -> usize {
-        0
-    }
     /// Returns the number of timers that keep an idle group busy, and a measure of their remaining time.
     fn timers_left(&self, group: GroupId) -> (usize, i64) {
         (0, 0)

@@ -6,6 +6,7 @@ use super::slot::Condition;
 use crate::checkers::invariants::is_corrupted;
 use crate::ensure;
 use crate::faults::Fault;
+use crate::kit::progress::CALL_INTERVAL_US;
 use crate::kit::raft::Checked;
 use crate::world::client::{CallId, Open};
 use crate::world::inject::Phase as QuorumPhase;
@@ -28,6 +29,8 @@ pub struct Calls {
     pub(super) of: BTreeMap<CallId, usize>,
     /// Whether clients have stopped starting new calls.
     pub are_stopped: bool,
+    /// Whether the clients together send one call per `CALL_INTERVAL_US`, whatever the plan says.
+    pub are_paced: bool,
     /// Number of calls that succeeded.
     pub acked: u64,
 }
@@ -70,12 +73,8 @@ impl<A: Application> World<A> {
         self.calls.of.insert(id, c);
         let open = Open { group, member: m, began_us: self.now_us, call: what.clone() };
         self.clients[c].open.insert(id, open);
-        let due = self.service.began_us + self.plan.election_us() * 9;
-        let in_time = self.now_us + self.plan.timeout_us < self.service.ends_us;
-
         if self.service.phase.is_some()
-            && self.now_us >= due
-            && in_time
+            && self.decisive_calls_us().contains(&self.now_us)
             && demand != CallKind::Local
         {
             self.service.asked.insert(group);
@@ -256,6 +255,11 @@ impl<A: Application> World<A> {
     }
 
     fn think_and_call(&mut self, c: usize) {
+        if self.calls.are_paced {
+            let interval_us = CALL_INTERVAL_US * self.clients.len() as u64;
+            let pause_us = self.decisions.latency_rng.between(1, 2 * interval_us);
+            return self.after(pause_us, Event::Ask { c });
+        }
         let think = A::pause_us(self, c, self.now_us);
         self.schedule_call(c, think);
     }

@@ -10,6 +10,7 @@ use quorate_engine::core::effect::Effect;
 use quorate_engine::multiraft::ApplyJob;
 use quorate_engine::types::{Entry, EntryKind, GroupId, LogIndex, NodeId, Payload, Term};
 use quorate_engine::workers::apply::ApplyWorkerJob;
+use quorate_engine::workers::store::StoreJob;
 use quorate_engine::workers::wal::WalJob;
 use quorate_raft::{Note, Role};
 use quorate_storage::wal::Record;
@@ -54,6 +55,7 @@ impl<A: Application> World<A> {
                 }
             }
             Effect::State(ApplyWorkerJob::Apply(job)) => self.on_apply_job(m, job)?,
+            Effect::Store(StoreJob::Install(step)) => self.service.transfers.record(m, step),
             Effect::State(ApplyWorkerJob::Defragment) => ensure!(
                 !self.live(m).applier().is_asked_to_defragment(),
                 "defragments-twice",

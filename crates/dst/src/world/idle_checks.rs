@@ -4,10 +4,11 @@
 
 use super::World;
 use crate::checkers::invariants::is_corrupted;
-use crate::ensure;
+use crate::kit::progress::Work;
 use crate::kit::raft::Checked;
 use crate::plan::MS;
 use crate::world::Application;
+use crate::{ensure, rule};
 use quorate_engine::types::{GroupId, Term};
 use std::collections::BTreeMap;
 
@@ -38,7 +39,7 @@ impl<A: Application> World<A> {
         // pre-vote is off and the quorum needs every remaining member.
         let is_led =
             |world: &World<A>| world.groups().iter().all(|g| world.leader_of(*g).is_some());
-        self.run_to(self.now_us + self.bound_us(), is_led)?;
+        self.wait_for(rule!("no-service"), "a leader in every group", is_led)?;
         // Count how often members have stopped, because a stop excuses an election. A member may
         // stop even while the cluster is idle: at the crash point requested for this run (`Point`),
         // or when it finds injected damage.
@@ -62,27 +63,18 @@ impl<A: Application> World<A> {
         let members: Vec<usize> = (0..self.slots.len())
             .filter(|m| idle_ms(self, *m).is_some_and(|ms| ms <= IDLE_MS_MAX))
             .collect();
-        self.run_until(self.now_us + 2 * IDLE_MS_MAX * MS)?;
-        let rested = |world: &World<A>| members.iter().all(|m| world.pending_work(*m).is_none());
-        let mut left = u64::MAX;
-        let is_done = loop {
-            // Keep waiting as long as compaction keeps removing versions. It can be slow, because
-            // with a tiny cache it needs a checkpoint after every few versions.
-            let before = std::mem::replace(&mut left, self.versions_held(&members));
-            if left >= before {
-                break false;
-            }
-            if self.run_to(self.now_us + self.bound_us(), rested)? {
-                break true;
-            }
-        };
-        let pending_work = members.iter().find_map(|m| self.pending_work(*m));
-        ensure!(
-            is_done || pending_work.is_none(),
-            "restless",
-            "{}",
-            pending_work.unwrap_or_default()
-        );
+        // Stay idle until an election or a checkpoint would have begun.
+        let longest_ms = members.iter().filter_map(|m| idle_ms(self, *m)).max();
+        let idle_us = longest_ms.map_or(0, |ms| (ms + IDLE_MS_MAX) * MS);
+        self.run_until(self.now_us + idle_us.max(2 * self.plan.election_us()))?;
+        let mut pending = None;
+        let waited = self.wait(None, &mut |world, progress| {
+            progress.remaining(Work("stored versions", None, None), world.versions_held(&members));
+            pending = members.iter().find_map(|m| world.pending_work(*m));
+            Ok(pending.is_none())
+        })?;
+        let goal = format!("background work ({})", pending.unwrap_or_default());
+        waited.or_fail(rule!("restless"), &goal)?;
         for &m in &members {
             // Check the WAL's size only if the WAL is idle. A busy one is checked when it finishes
             // its work.
@@ -122,22 +114,15 @@ impl<A: Application> World<A> {
 
     fn check_groups_quiesce(&mut self) -> Checked {
         for group in self.groups().into_iter().skip(1) {
-            let is_quiescent = |world: &World<A>| {
-                world.awake(group).is_empty() || !world.groups().contains(&group)
-            };
-            // The group stays busy while the application's timers run out.
-            let timers = |world: &World<A>| world.app.timers_left(group);
-            let mut left = timers(self);
-            while !self.run_to(self.now_us + self.bound_us(), is_quiescent)? && timers(self) < left
-            {
-                left = timers(self);
-            }
-            ensure!(
-                is_quiescent(self),
-                "sleepless",
-                "idle group {group} did not quiesce on {:?}",
-                self.awake(group)
-            );
+            let waited = self.wait(Some(group), &mut |world, progress| {
+                // The group stays busy while the application's timers run out.
+                let (timers, time) = world.app.timers_left(group);
+                progress.remaining(Work("timers", None, Some(group)), timers as u64);
+                progress.remaining(Work("time left on timers", None, Some(group)), time as u64);
+                Ok(world.awake(group).is_empty() || !world.groups().contains(&group))
+            })?;
+            let goal = format!("idle group {group} to quiesce on {:?}", self.awake(group));
+            waited.or_fail(rule!("sleepless"), &goal)?;
         }
         Ok(())
     }
@@ -156,13 +141,10 @@ impl<A: Application> World<A> {
         self.power_off(m);
         let is_led =
             |world: &World<A>| world.leader_of(group).is_some() || !world.groups().contains(&group);
-        let is_led = self.run_to(self.now_us + self.bound_us(), is_led)?;
-        ensure!(
-            is_led,
-            "overslept",
-            "quiescent group {group} did not elect a new leader; it is awake on {:?}",
-            self.awake(group)
-        );
+        let waited = self.wait(Some(group), &mut |world, _| Ok(is_led(world)))?;
+        let goal =
+            format!("a new leader of group {group}, which is awake on {:?}", self.awake(group));
+        waited.or_fail(rule!("overslept"), &goal)?;
         self.schedule_restart(m, self.now_us + 1);
         Ok(())
     }

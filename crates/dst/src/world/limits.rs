@@ -43,11 +43,3 @@ pub fn with_small_limits<M: StateMachine>(plan: &Plan, mut boot: BootConfig<M>) 
     core.waiting_bytes_max = buggify::limit("waiting-writes", core.waiting_bytes_max, 4 << 10);
     boot
 }
-
-/// Returns whether `with_small_limits` lets so few entries be in flight that clients can write
-/// faster than a replica outside the quorum receives their entries.
-pub fn is_replication_throttled(plan: &Plan) -> bool {
-    plan.append_bytes * plan.inflight_appends <= 8 << 10
-        || buggify::limit("inflight-bytes", false, true)
-        || buggify::limit("append-entries", false, true) && plan.inflight_appends == 1
-}

@@ -453,7 +453,7 @@ fn service<A: SelfTested>() {
     };
     with_corrupted_world::<A>("no-service", |world, corrupt| {
         still(world, 0..if corrupt { 2 } else { 0 });
-        world.check_accepts_writes(world.bound_us())
+        world.check_accepts_writes()
     });
     with_corrupted_world::<A>("answer-without-quorum", |world, corrupt| {
         world.service.phase = corrupt.then_some(QuorumPhase::Loss);

@@ -67,8 +67,6 @@ pub struct Slot<A: Application> {
     pub full_until_us: u64,
     /// Whether a copy has taken space that the member counted on, so that a full disk may stop it.
     pub has_raced_with_copy: bool,
-    /// When the member last refused a Raft snapshot that did not fit on its disk.
-    pub snapshot_too_large_us: Option<u64>,
     /// The fault that corrupted data already on the member's disk, if any.
     pub damaged: Option<Fault>,
     /// Whether the injected damage is of a kind that must not keep the member from starting.
@@ -154,7 +152,6 @@ impl<A: Application> Slot<A> {
             slow_until_us: 0,
             full_until_us: 0,
             has_raced_with_copy: false,
-            snapshot_too_large_us: None,
             damaged: None,
             must_restart: false,
             earlier: None,

@@ -359,7 +359,6 @@ impl<A: Application> World<A> {
             }
             EngineEvent::DiskChanged(report) => self.disk_reported(m, report),
             EngineEvent::SnapshotTooLarge(group) => {
-                self.slots[m].snapshot_too_large_us = Some(self.now_us);
                 self.note(|| format!("{m} has no free space for group {group}"))
             }
             EngineEvent::Repair(event) => self.on_repair_event(m, event)?,

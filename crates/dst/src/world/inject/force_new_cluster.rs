@@ -11,7 +11,7 @@ use crate::faults::Fault;
 use crate::kit::raft::Checked;
 use crate::world::live_member::Live;
 use crate::world::{Application, Condition, Gone, Stage, World};
-use crate::{broken, ensure};
+use crate::{broken, ensure, rule};
 use quorate_engine::boot::force_new_cluster::Tail;
 use quorate_engine::boot::{BootConfig, Bootstrap, force_new_cluster};
 use quorate_engine::core::config::CoreConfig;
@@ -89,13 +89,8 @@ impl<A: Application> World<A> {
         self.boot(survivor)?;
         // An injected power failure may have interrupted the start, so wait until the survivor
         // runs.
-        let end_us = self.now_us + self.bound_us();
-        let is_back = self.run_to(end_us, |world| world.slots[survivor].live.is_some())?;
-        ensure!(
-            is_back,
-            "stand-alone",
-            "member {survivor} did not start after it was forced to form a new cluster"
-        );
+        let goal = format!("member {survivor} to start as a new cluster");
+        self.wait_for(rule!("stand-alone"), &goal, |world| world.slots[survivor].live.is_some())?;
         let root = self.live(survivor).root();
         ensure!(
             root.members.len() + usize::from(is_corrupted("not-alone")) == 1,

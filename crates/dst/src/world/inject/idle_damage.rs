@@ -7,9 +7,9 @@
 //! have written. Half of the damage is hidden behind the page cache.
 
 use super::disk_corruption::has_mirrors;
-use crate::ensure;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
+use crate::rule;
 use crate::world::{Application, World};
 use quorate_engine::types::{GroupId, LogIndex};
 use quorate_raft::types::prng::Prng;
@@ -88,15 +88,9 @@ impl<A: Application> World<A> {
         if let Some(DamagedByte { path, offset, value }) = mirror {
             let disk = self.slots[m].disk.clone();
             let is_gone = || disk.contents(&path).is_none_or(|it| it.get(offset) != Some(&value));
-            if !is_gone() {
-                self.run_until(self.now_us + self.bound_us() + self.scrub_us(m))?;
-            }
-            ensure!(
-                is_gone(),
-                "damage-unrepaired",
-                "member {m} keeps the damaged mirror in {} at {offset}",
-                path.display()
-            );
+            let goal =
+                format!("member {m} to replace the mirror in {} at {offset}", path.display());
+            self.wait_for(rule!("damage-unrepaired"), &goal, |_| is_gone())?;
         }
         self.check_repaired()
     }

@@ -6,11 +6,11 @@
 //! other change may be requested during any fault.
 
 use super::roster::RequestedChange;
-use crate::ensure;
 use crate::faults::{Act, Fault};
 use crate::kit::raft::Checked;
 use crate::kit::raft::configurations::{changed, is_quorum};
 use crate::plan::SECOND;
+use crate::rule;
 use crate::world::{Application, Condition, Gone, SLOTS_MAX, World};
 use quorate_engine::Error;
 use quorate_engine::cluster::membership::{MembershipChange, member_id};
@@ -438,7 +438,7 @@ impl<A: Application> World<A> {
     /// Resumes all suspended keyspaces once the faults are healed, and waits until each keyspace is
     /// serving. A keyspace may end up destroyed instead, because an earlier request to destroy it
     /// can still commit.
-    pub fn resume_keyspaces(&mut self, bound_us: u64) -> Checked {
+    pub fn resume_keyspaces(&mut self) -> Checked {
         let fired = &self.report.faults.0;
         if ![Fault::GroupSuspend, Fault::GroupDestroy].iter().any(|fault| fired.contains_key(fault))
         {
@@ -446,24 +446,19 @@ impl<A: Application> World<A> {
         }
         // First wait until no request to suspend or destroy a keyspace can still be in flight.
         self.run_until(self.now_us + 5 * SECOND + 2 * self.plan.election_us())?;
-        let end = self.now_us + bound_us + self.plan.deleted_grace_us();
-        loop {
-            let listed = &self.chaos.roster.root.catalogue.groups;
+        let mut away = Vec::new();
+        let waited = self.wait(None, &mut |w, progress| {
+            let listed = &w.chaos.roster.root.catalogue.groups;
             let phases = listed.iter().map(|(group, listed)| (*group, listed.keyspace.phase));
-            let away: Vec<_> = phases.filter(|(_, phase)| *phase != Phase::Serving).collect();
-            if away.is_empty() {
-                return Ok(());
+            away = phases.filter(|(_, phase)| *phase != Phase::Serving).collect();
+            for &(group, phase) in &away {
+                if phase == Phase::Suspended && progress.is_new_round() {
+                    w.propose_root_after(1, Fault::GroupSuspend, in_phase(group, Phase::Serving));
+                }
             }
-            ensure!(
-                self.now_us < end,
-                "no-service",
-                "keyspaces did not return to the serving phase in time: {away:?}"
-            );
-            for (group, _) in away.into_iter().filter(|(_, phase)| *phase == Phase::Suspended) {
-                self.propose_root_after(1, Fault::GroupSuspend, in_phase(group, Phase::Serving));
-            }
-            self.run_until(self.now_us + self.plan.election_us())?;
-        }
+            Ok(away.is_empty())
+        })?;
+        waited.or_fail(rule!("no-service"), &format!("the keyspaces {away:?} to serve again"))
     }
 
     pub fn propose_root_after(&mut self, delay: u64, fault: Fault, command: ClusterCommand) {

@@ -32,6 +32,7 @@ pub use roster::Roster;
 use super::{Event, HeldDuplicate, World};
 use crate::faults::nemesis::Nemesis;
 use crate::faults::{Act, Fault};
+use crate::kit::progress::{Progress, Transfers};
 use crate::kit::raft::Checked;
 use crate::plan::Plan;
 use crate::world::Application;
@@ -121,6 +122,7 @@ pub struct LivenessCheck {
     /// Calls that reached a member that knew their keyspace to be suspended.
     pub closed: BTreeSet<CallId>,
     pub began_us: u64,
+    /// The earliest end of the phase.
     pub ends_us: u64,
     /// Number of answered calls per group. Only calls that began after this liveness check started
     /// (`began_us`) count.
@@ -134,16 +136,16 @@ pub struct LivenessCheck {
     pub probes: BTreeMap<(GroupId, CallId), (bool, bool)>,
     pub groups: Vec<GroupId>,
     /// The groups that must answer at least one call during this liveness check. A group is added
-    /// when a client sends it a call that it has enough time to answer. That means that the call
-    /// begins after the time allowed for recovery, and more than one call timeout before the check
-    /// ends.
+    /// when a client sends it a call during `World::decisive_calls_us`.
     pub asked: BTreeSet<GroupId>,
     /// The groups that must also accept a write during this liveness check, because a client has
     /// sent them a plain write. This is a subset of `asked`.
     pub asked_write: BTreeSet<GroupId>,
-    /// Number of Raft snapshots that had been installed when this liveness check began. If the
-    /// number has grown, the check may be extended once, which sets this field to `None`.
-    pub snapshots_before: Option<u64>,
+    /// The members that stay down until the phase ends.
+    down: Vec<usize>,
+    /// The phase's wait for service.
+    progress: Progress,
+    pub transfers: Transfers,
 }
 
 impl<A: Application> World<A> {

@@ -8,17 +8,14 @@
 //! member must be rebuilt elsewhere.
 
 use crate::checkers::invariants::is_corrupted;
-use crate::ensure;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
 use crate::plan::SECOND;
 use crate::world::{Application, World};
+use crate::{ensure, rule};
 use quorate_engine::types::placement::{Members, PlaceCommand, Placement};
 use quorate_engine::types::{ClusterCommand, GroupId};
 use quorate_raft::types::prng::Prng;
-
-/// Maximum number of successive moves that one keyspace may need after the fault phase.
-const MOVES_MAX: u64 = 8;
 
 impl<A: Application> World<A> {
     pub(super) fn change_placement(&mut self, draw: u64) {
@@ -87,26 +84,38 @@ impl<A: Application> World<A> {
         Ok(())
     }
 
-    /// Waits until all keyspaces are placed correctly and the placement is stable.
+    /// Waits until all keyspaces are placed correctly.
     pub fn wait_for_placement(&mut self) -> Checked {
-        let end = self.now_us + MOVES_MAX * (self.bound_with_backlog_us() / 2 + self.fetch_us());
-        while self.plan.on(Fault::MoveGroup) && self.now_us < end {
-            let before = self.chaos.roster.root.clone();
-            self.leave_joint();
-            self.run_until(self.now_us + SECOND + 2 * self.plan.election_us())?;
-            let root = &self.chaos.roster.root;
-            let wrong = root.catalogue.placements().find(|(group, it)| !self.is_placed(*group, it));
-            if wrong.is_none() && before == *root {
-                break;
-            }
-            ensure!(
-                self.now_us < end,
-                "misplaced",
-                "placement did not settle in time; misplaced keyspace: {wrong:?}, members: {:?}",
-                root.catalogue.sites
-            );
+        self.wait_until_placed_for(0)
+    }
+
+    /// Also waits until the move planner, which runs twice a second, has nothing more to do.
+    pub fn wait_for_stable_placement(&mut self) -> Checked {
+        self.wait_until_placed_for(SECOND + 2 * self.plan.election_us())
+    }
+
+    fn wait_until_placed_for(&mut self, stable_us: u64) -> Checked {
+        if self.chaos.roster.root.catalogue.placements().next().is_none() {
+            return Ok(());
         }
-        Ok(())
+        let (mut root, mut changed_us) = (self.chaos.roster.root.clone(), self.now_us);
+        let mut wrong = None;
+        let waited = self.wait(None, &mut |w, progress| {
+            if progress.is_new_round() {
+                w.leave_joint();
+            }
+            if root != w.chaos.roster.root {
+                (root, changed_us) = (w.chaos.roster.root.clone(), w.now_us);
+            }
+            let mut placements = root.catalogue.placements();
+            wrong = placements.find(|(group, it)| !w.is_placed(*group, it)).map(|it| it.0);
+            Ok(wrong.is_none() && w.now_us >= changed_us + stable_us)
+        })?;
+        let goal = wrong.map_or("the moves to end".to_owned(), |group| {
+            let (placement, sites) = (root.catalogue.placement(group), &root.catalogue.sites);
+            format!("the placement of group {group} ({placement:?} on {sites:?})")
+        });
+        waited.or_fail(rule!("misplaced"), &goal)
     }
 
     fn is_placed(&self, group: GroupId, it: &Placement) -> bool {
@@ -142,6 +151,7 @@ impl<A: Application> World<A> {
         self.power_off(m);
         self.wait_for_placement()?;
         self.schedule_restart(m, self.now_us + 1);
+        self.run_until(self.now_us + 1)?;
         self.wait_for_placement()
     }
 }

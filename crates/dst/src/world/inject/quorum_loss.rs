@@ -1,13 +1,14 @@
 //! Quorum faults: takes down as many members as the cluster can tolerate, or more.
 
 use super::Phase;
-use crate::ensure;
 use crate::faults::{Act, Fault};
-use crate::kit::raft::Checked;
+use crate::kit::progress::{ELECTIONS, Progress, Waited};
 use crate::kit::raft::configurations::is_quorum;
+use crate::kit::raft::{Checked, Violation};
 use crate::plan::SECOND;
+use crate::rule;
 use crate::world::{Application, Condition, Event, World};
-use quorate_engine::types::{ConfState, NodeId};
+use quorate_engine::types::{ConfState, GroupId, NodeId};
 use std::collections::BTreeSet;
 
 impl<A: Application> World<A> {
@@ -119,7 +120,7 @@ impl<A: Application> World<A> {
         self.service.phase = Some(phase);
         self.clear_member_faults();
         self.undo_damage();
-        let for_us = self.phase_us(phase, down_us);
+        self.service.down.clear();
         for m in 0..self.slots.len() {
             if self.slots[m].wiped || self.slots[m].is_gone() {
                 continue;
@@ -130,45 +131,34 @@ impl<A: Application> World<A> {
                 self.report.faults.mattered(fault);
                 self.power_off(m);
                 // The member stays down until the phase is over.
-                self.schedule_restart(m, self.now_us + for_us + 1);
+                self.schedule_restart(m, u64::MAX / 2);
+                self.service.down.push(m);
             } else if self.slots[m].live.is_none() {
                 self.schedule_restart(m, self.now_us);
             }
         }
-        self.start_phase_clock(for_us);
+        self.start_phase_clock(down_us);
     }
 
-    fn phase_us(&self, phase: Phase, down_us: u64) -> u64 {
-        // Allow ten election timeouts to serve again, plus one call timeout for a client that is
-        // still waiting for a dead member.
-        let serve = self.plan.election_us() * 10 + self.plan.timeout_us + SECOND;
-        if phase == Phase::Loss { down_us } else { serve + self.snapshot_retry_us() }
-    }
-
+    /// Starts to count the calls of a phase that lasts for at least `for_us`.
     fn start_phase_clock(&mut self, for_us: u64) {
         self.service.began_us = self.now_us;
+        self.service.ends_us = self.now_us + for_us;
         self.service.acks.clear();
         self.service.wrote.clear();
         self.service.groups = self.chaos.roster.served();
         self.service.asked.clear();
         self.service.asked_write.clear();
-        self.service.snapshots_before = Some(self.report.snapshots);
-        self.end_phase_after(for_us);
+        self.service.progress = Progress::new(self.now_us, self.plan.election_us());
+        let is_loss = self.service.phase == Some(Phase::Loss);
+        self.after(if is_loss { for_us } else { self.plan.election_us() }, Event::EndOfPhase);
     }
 
-    fn end_phase_after(&mut self, for_us: u64) {
-        self.service.ends_us = self.now_us + for_us;
-        self.after(for_us, Event::EndOfPhase);
-    }
-
-    /// Returns whether this liveness check should be extended, because some writes are still
-    /// waiting and a Raft snapshot was installed during the check. The quorum may have needed that
-    /// snapshot before it could commit, and with small chunks a transfer can take most of the
-    /// check's time. Returns true at most once per check.
-    fn was_held_up_by_snapshot(&mut self) -> bool {
-        let service = &mut self.service;
-        !service.asked_write.is_subset(&service.wrote)
-            && service.snapshots_before.take().is_some_and(|it| self.report.snapshots > it)
+    /// Returns the period in which a call that begins must succeed, if nothing advances any more. By
+    /// then, the quorum has had time for its elections.
+    pub(crate) fn decisive_calls_us(&self) -> std::ops::Range<u64> {
+        let elected_us = self.service.progress.advanced_us() + ELECTIONS * self.plan.election_us();
+        elected_us - self.plan.election_us()..elected_us + SECOND
     }
 
     /// Clears every process and disk fault that would keep a healthy member from serving.
@@ -201,52 +191,76 @@ impl<A: Application> World<A> {
         }
     }
 
+    /// Ends the phase, unless it is still waiting for service.
     pub fn end_phase(&mut self) -> Checked {
         let Some(phase) = self.service.phase else { return Ok(()) };
-        if phase != Phase::Loss && !self.may_refuse_writes() && self.was_held_up_by_snapshot() {
-            self.end_phase_after(self.phase_us(phase, 0));
+        if phase != Phase::Loss
+            && (self.awaits_service(phase)? || self.now_us < self.service.ends_us)
+        {
+            self.after(self.plan.election_us(), Event::EndOfPhase);
             return Ok(());
         }
         self.service.phase = None;
         let acks = self.service.acks.clone();
         self.note(|| format!("phase {phase:?} ends; answered calls: {acks:?}"));
-        if phase == Phase::Loss {
-            if self.chaos.is_on {
-                self.service.phase = Some(Phase::Resume);
-                for m in 0..self.slots.len() {
-                    if self.slots[m].condition == Condition::Down {
-                        self.schedule_restart(m, self.now_us + 1);
-                    }
+        for m in std::mem::take(&mut self.service.down) {
+            self.schedule_restart(m, self.now_us + 1);
+        }
+        if phase != Phase::Loss {
+            self.net.set_fault_free(false);
+        } else if self.chaos.is_on {
+            self.service.phase = Some(Phase::Resume);
+            for m in 0..self.slots.len() {
+                if self.slots[m].condition == Condition::Down {
+                    self.schedule_restart(m, self.now_us + 1);
                 }
-                self.start_phase_clock(self.phase_us(Phase::Resume, 0));
             }
-            return Ok(());
+            self.start_phase_clock(0);
         }
-        // Check only the groups that existed throughout the phase.
-        let groups = self.groups();
-        for group in self.service.groups.clone().into_iter().filter(|g| groups.contains(g)) {
-            // Skip a group to which no client sent a call. This happens with slow clients and many
-            // groups, or in the replay of a recorded run.
-            if !self.service.asked.contains(&group) {
-                continue;
-            }
-            ensure!(
-                self.service.acks.get(&group).is_some_and(|n| *n > 0),
-                "no-service",
-                "group {group} answered no call that began within ten election timeouts, although \
-                 a quorum is up and connected (phase {phase:?})"
-            );
-            ensure!(
-                self.may_refuse_writes()
-                    || !self.service.asked_write.contains(&group)
-                    || self.service.wrote.contains(&group),
-                "no-service",
-                "group {group} answers reads, but accepted no write that began within ten \
-                 election timeouts, although a quorum is up and connected (phase {phase:?})"
-            );
-        }
-        self.net.set_fault_free(false);
         Ok(())
+    }
+
+    /// Returns whether a group has yet to serve the clients, and fails if it has stalled. The check
+    /// sends no calls of its own, so that a tape holds all the calls of the fault phase.
+    fn awaits_service(&mut self, phase: Phase) -> Result<bool, Violation> {
+        let has_written = |w: &World<A>, group: &GroupId| {
+            w.may_refuse_writes() || w.service.wrote.contains(group)
+        };
+        // Check only the groups that existed throughout the phase.
+        let mut waiting = self.groups();
+        waiting.retain(|it| self.service.groups.contains(it));
+        waiting.retain(|it| !self.service.acks.contains_key(it) || !has_written(self, it));
+        let only = match waiting[..] {
+            [] => return Ok(false),
+            [group] => Some(group),
+            _ => None,
+        };
+        let mut progress = std::mem::take(&mut self.service.progress);
+        progress.at(self.now_us);
+        self.observe_progress(only, &mut progress);
+        if progress.advanced_us() == self.now_us {
+            self.service.asked.clear();
+            self.service.asked_write.clear();
+        }
+        self.service.progress = progress;
+        if self.now_us < self.decisive_calls_us().end + self.plan.timeout_us {
+            return Ok(true);
+        }
+        for group in waiting {
+            let service = &self.service;
+            let what = if service.asked.contains(&group) && !service.acks.contains_key(&group) {
+                "answer a call"
+            } else if service.asked_write.contains(&group) && !has_written(self, &group) {
+                "accept a write"
+            } else {
+                // No client sent such a call. This happens with slow clients and many groups.
+                continue;
+            };
+            let goal = format!("group {group} to {what} with a connected quorum (phase {phase:?})");
+            Waited::Stalled(self.describe_stall(Some(group), &service.progress))
+                .or_fail(rule!("no-service"), &goal)?;
+        }
+        Ok(false)
     }
 }
 

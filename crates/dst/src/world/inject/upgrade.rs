@@ -7,13 +7,13 @@
 //! Raft snapshot of a newer version. The tests in tests/upgrade/ run the real old binary.
 
 use crate::checkers::invariants::is_corrupted;
-use crate::ensure;
 use crate::faults::Fault;
 use crate::kit::raft::{Checked, Violation};
 use crate::plan::Plan;
 use crate::plan::releases::{NEW, old_release};
 use crate::world::live_member::STORE;
 use crate::world::{Application, Event, World, decode};
+use crate::{ensure, rule};
 use bytes::Bytes;
 use quorate_engine::StateMachine;
 use quorate_engine::cluster::state::ClusterState;
@@ -338,19 +338,17 @@ impl<A: Application> World<A> {
             world.chaos.roster.root.members.keys().all(|id| runs(*id) == Some(NEW))
         };
         let is_final = |world: &World<A>| world.chaos.roster.root.version == NEW;
-        let end_us = self.now_us + self.bound_us();
-        while can_finalize(self) && !is_final(self) && self.now_us < end_us {
-            if let Some(m) = self.up().into_iter().find(|m| !self.is_removed(*m)) {
-                self.ask_to_finalize(m)?;
+        let waited = self.wait(Some(GroupId::ROOT), &mut |w, progress| {
+            if is_final(w) || !can_finalize(w) {
+                return Ok(!is_corrupted("not-finalized"));
             }
-            self.run_to(self.now_us + self.plan.election_us(), is_final)?;
-        }
-        ensure!(
-            (is_final(self) || !can_finalize(self)) && !is_corrupted("not-finalized"),
-            "not-finalized",
-            "all members run the new release, but the cluster version is still {}",
-            self.chaos.roster.root.version
-        );
-        Ok(())
+            if progress.is_new_round()
+                && let Some(m) = w.up().into_iter().find(|m| !w.is_removed(*m))
+            {
+                w.ask_to_finalize(m)?;
+            }
+            Ok(false)
+        })?;
+        waited.or_fail(rule!("not-finalized"), "the cluster version of the release that all run")
     }
 }
