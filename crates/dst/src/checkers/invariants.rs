@@ -89,6 +89,7 @@ rules! {
     "damage-unrepaired": "a running member never stops because of damage, and repairs all of it while a good copy exists",
     "state-dropped": "a member keeps or refuses a tree that its state machine does not know, and never drops it",
     "false-damage": "a member reports no damage on an undamaged disk; in particular, it never takes a torn write for damage",
+    "loss-unnoticed": "a member whose files have lost a vote, an entry or its state refuses to start",
     "damage-unnamed": "a member that stops because of corruption names one of its own files in the error",
     "unbounded": "memory, queues, open files and the WAL stay within their limits",
     // Responses, checked against the committed log.

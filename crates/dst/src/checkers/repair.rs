@@ -2,6 +2,7 @@
 //! does not exist. No damage may remain at the end of a run, because the simulator either leaves
 //! one good copy of the data to repair from, or undoes the damage itself.
 
+use crate::faults::Fault;
 use crate::kit::progress::{REPEATS_MAX, Work};
 use crate::kit::raft::Checked;
 use crate::world::client::CallId;
@@ -61,7 +62,9 @@ impl<A: Application> World<A> {
         );
         match (self.slots[m].damaged, event) {
             (Some(fault), _) if is_damage => self.report.faults.mattered(fault),
-            (None, RepairEvent::EntryMissing { silent, .. }) => return self.accept_loss(m, silent),
+            (None | Some(Fault::UnreplicatedDamage), RepairEvent::EntryMissing { silent, .. }) => {
+                return self.accept_loss(m, silent);
+            }
             (damaged, _) => {
                 ensure!(
                     damaged.is_some() || !is_damage,

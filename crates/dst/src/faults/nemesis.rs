@@ -148,6 +148,12 @@ impl Nemesis {
             | Fault::StalePage
             | Fault::ScatteredDamage
             | Fault::Misdirected) => Act::PrepareDamage { member, fault, draw: c, wait_us: time },
+            Fault::AimedDamage | Fault::LostFiles => {
+                Act::PrepareDamage { member, fault, draw: c, wait_us: 1 }
+            }
+            Fault::UnreplicatedDamage => {
+                Act::PrepareDamage { member, fault, draw: c, wait_us: 1 + time / 4 }
+            }
             Fault::TickStarvation => Act::StarveTicks { member, for_us: time },
             Fault::LeaderStall => Act::LeaderStall { for_us: log_uniform(c, SECOND, 60 * SECOND) },
             Fault::Crash => Act::Crash { member, down_us: time },

@@ -222,6 +222,11 @@ impl Scenario {
                 // Sometimes enable `Fault::ReplaceLost`, which replaces a member whose damaged files
                 // keep it from starting.
                 chosen.extend(take(&mut rng, &[Fault::ReplaceLost], (1, 6)));
+                chosen.extend(take(
+                    &mut rng,
+                    &[Fault::AimedDamage, Fault::UnreplicatedDamage, Fault::LostFiles],
+                    (1, 4),
+                ));
                 chosen
             }
             Scenario::Timers => {

@@ -37,6 +37,7 @@ const INTERRUPTIONS: &[Fault] = &[
     IoError,
     NoSpace,
     ScatteredDamage,
+    AimedDamage,
 ];
 /// The most suffixes of a seed, which must fit on a line.
 const SUFFIXES_MAX: usize = 12;

@@ -37,7 +37,10 @@ impl<A: Application> World<A> {
     /// The copy is a source of stale pages. Comparing it with the disk also shows where the WAL has
     /// grown in the meantime (see `safe_end`).
     pub(super) fn schedule_damage(&mut self, member: usize, fault: Fault, draw: u64, wait_us: u64) {
-        if fault == Fault::ScatteredDamage {
+        if fault == Fault::UnreplicatedDamage {
+            self.isolate_leader();
+        }
+        if !DAMAGES.contains(&fault) {
             self.after(wait_us, Event::Act { act: Act::Damage { member, fault, draw } });
         } else if self.may_damage(member) {
             let old = self.slots[member].disk.fork();
@@ -46,7 +49,7 @@ impl<A: Application> World<A> {
         }
     }
 
-    fn may_damage(&self, m: usize) -> bool {
+    pub(super) fn may_damage(&self, m: usize) -> bool {
         let slot = &self.slots[m];
         let mut lost = self.lost_voters();
         let fresh = lost.insert(slot.node);

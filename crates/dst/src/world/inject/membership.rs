@@ -143,9 +143,11 @@ impl<A: Application> World<A> {
             self.chaos.roster.root.members.get(&id).is_none_or(|_| {
                 self.index_of(self.cluster, id).is_none_or(|m| {
                     let slot = &self.slots[m];
-                    // A member hit by `Fault::ScatteredDamage` still counts toward a quorum,
+                    // A member hit by one of these faults still counts toward a quorum,
                     // because that damage is always repaired or undone.
-                    let will_serve = slot.damaged.is_none_or(|it| it == Fault::ScatteredDamage);
+                    let will_serve = slot.damaged.is_none_or(|it| {
+                        matches!(it, Fault::ScatteredDamage | Fault::UnreplicatedDamage)
+                    });
                     !slot.wiped && !slot.is_gone() && will_serve
                 })
             })
@@ -271,6 +273,7 @@ impl<A: Application> World<A> {
                 if !groups.is_empty() {
                     let at = self.chaos.roster.rng.below(groups.len() as u64) as usize;
                     let group = groups[at];
+                    self.stall_fetchers(group);
                     let delay = 1 + self.maybe_crash_follower(group);
                     // Destroy the keyspace immediately, or delete it so that it is destroyed after
                     // the grace period.

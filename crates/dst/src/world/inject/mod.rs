@@ -4,6 +4,7 @@
 //! Each file implements one kind of fault, and begins by saying what the fault does and which
 //! invariants must hold during it.
 
+mod aimed_damage;
 mod connections;
 mod crashes;
 mod disk;
@@ -11,6 +12,7 @@ mod disk_corruption;
 mod force_new_cluster;
 mod foreign_cluster;
 mod idle_damage;
+mod lost_files;
 mod membership;
 mod membership_failures;
 mod older_copy;
@@ -226,6 +228,15 @@ impl<A: Application> World<A> {
             }
             Act::Damage { fault: Fault::ScatteredDamage, draw, .. } => {
                 return self.scatter_damage(draw);
+            }
+            Act::Damage { member, fault: Fault::AimedDamage, draw } => {
+                self.aim_damage(member, draw)
+            }
+            Act::Damage { fault: Fault::UnreplicatedDamage, draw, .. } => {
+                self.damage_unreplicated_entry(draw)
+            }
+            Act::Damage { member, fault: Fault::LostFiles, draw } => {
+                return self.lose_files(member, draw);
             }
             Act::Damage { member, fault, draw } => self.damage(member, fault, draw),
             Act::LeaderStall { for_us } => self.leader_stall(for_us),

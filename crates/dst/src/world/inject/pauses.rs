@@ -12,6 +12,7 @@ use crate::kit::net::SILENCE_US;
 use crate::kit::seed;
 use crate::plan::{MS, SECOND};
 use crate::world::{Application, Event, World};
+use quorate_engine::types::GroupId;
 use quorate_raft::types::prng::Prng;
 
 impl<A: Application> World<A> {
@@ -101,6 +102,18 @@ impl<A: Application> World<A> {
                 )
             });
             self.slots[m].apply_stalled_until_us = self.now_us + for_us;
+        }
+    }
+
+    /// Stalls the apply workers of the members that fetch a snapshot of `group`, so that the
+    /// snapshot waits behind the entry that destroys the group.
+    pub(super) fn stall_fetchers(&mut self, group: GroupId) {
+        let until_us = self.now_us + 2 * self.plan.election_us();
+        for m in self.up() {
+            if self.plan.on(Fault::ApplyStall) && self.live(m).member.core.is_fetching(group) {
+                self.report.faults.fired(Fault::ApplyStall);
+                self.slots[m].apply_stalled_until_us = until_us;
+            }
         }
     }
 

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 /// Returns every file with its contents, except the lock file.
-fn contents(disk: &MemDisk) -> Vec<(PathBuf, Vec<u8>)> {
+pub(super) fn contents(disk: &MemDisk) -> Vec<(PathBuf, Vec<u8>)> {
     let named = |path: PathBuf| Some((path.clone(), disk.contents(&path)?));
     disk.files().into_iter().filter(|path| !path.ends_with("lock")).filter_map(named).collect()
 }
