@@ -20,6 +20,12 @@ pub fn retention_ms(plan: &Plan) -> Option<u64> {
     (draw.below(3) == 0).then(|| draw_retention_ms(plan, &mut draw))
 }
 
+/// Returns the retention period of one process, which is at most the run's.
+pub fn retention_ms_of(plan: &Plan, process: u64) -> Option<u64> {
+    let divisor = plan.setting_of(process, "retention").map_or(1, |mut rng| rng.between(1, 3));
+    retention_ms(plan).map(|ms| ms / divisor)
+}
+
 fn draw_retention_ms(plan: &Plan, draw: &mut Prng) -> u64 {
     draw.between(10, 60) * plan.tick_us / MS
 }
@@ -36,16 +42,16 @@ pub fn draw_limits(plan: &Plan, draw: &mut Prng) -> Vec<(Limit, u64)> {
 }
 
 /// Returns how many milliseconds of history `group` keeps, given the limits in the root group's
-/// state `root`. `None` means forever.
-pub fn kept_ms(plan: &Plan, root: &ClusterState, group: GroupId) -> Option<u64> {
-    let Some(listed) = root.catalogue.groups.get(&group) else { return retention_ms(plan) };
+/// state `root`. `default_ms` is the member's own retention. `None` means forever.
+pub fn kept_ms(default_ms: Option<u64>, root: &ClusterState, group: GroupId) -> Option<u64> {
+    let Some(listed) = root.catalogue.groups.get(&group) else { return default_ms };
     let (limits, is_served) = (&listed.keyspace.limits, listed.keyspace.phase == Phase::Serving);
     let is_shortened = is_served && limits.of(Limit::HistoryRevisions).is_none();
-    limits.of(Limit::HistoryMs).or(retention_ms(plan)).filter(|_| is_shortened)
+    limits.of(Limit::HistoryMs).or(default_ms).filter(|_| is_shortened)
 }
 
-pub fn retention(plan: &Plan) -> Option<Retention> {
-    retention_ms(plan).map(|ms| Retention::Time { ms })
+pub fn retention(plan: &Plan, process: u64) -> Option<Retention> {
+    retention_ms_of(plan, process).map(|ms| Retention::Time { ms })
 }
 
 /// The simulated time at which each revision of each group was committed.

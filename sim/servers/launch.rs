@@ -11,7 +11,7 @@ use super::rpc::Tunnel;
 use super::world::{Condition, Process, Role, World};
 use super::{damage, early_clients};
 use crate::isolation::lock;
-use crate::plan::{MS, Plan};
+use crate::plan::{MS, Plan, pick};
 use madsim::runtime::Handle;
 use quorate::api::admission::tokens::AuthOptions;
 use quorate::api::connection::server::RequestHandler as _;
@@ -150,13 +150,19 @@ enum End {
 /// in the CLI crate.
 async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) -> End {
     let Some((config, plan)) = world.upgrade().map(|w| {
-        let config = flags(&w.plan, host, role, w.with(host, |machine| machine.flags.clone()));
+        let mut extra = w.with(host, |machine| machine.flags.clone());
+        if let Some(mut rng) = w.plan.setting_of(number, "scrub") {
+            w.recorder.fired(Fault::Settings);
+            w.recorder.mattered(Fault::Settings);
+            extra.insert("scrub-interval", pick(&mut rng, &["0s", "5s", "24h"]).to_owned());
+        }
+        let config = flags(&w.plan, host, role, extra);
         (config, w.plan.clone())
     }) else {
         return End::Member(ExitReason::Asked);
     };
     let mut options = server::startup_options(&config);
-    options.boot = with_small_limits(&plan, options.boot);
+    options.boot = with_small_limits(&plan.of_process(number), options.boot);
     // A write that exceeds this limit is never accepted, and restores send large chunks.
     options.boot.core.waiting_bytes_max = options.boot.core.waiting_bytes_max.max(1 << 20);
     // Such a member is a cluster of its own until a peer reaches it (`lost_disk` checks that part). The

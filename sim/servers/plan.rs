@@ -48,6 +48,7 @@ pub const FAULTS: &[Fault] = &[
     Fault::Auth,
     Fault::Locks,
     Fault::Buggify,
+    Fault::Settings,
 ];
 
 /// The faults that need a second member.
@@ -86,6 +87,7 @@ pub const PERMANENT: &[Fault] = &[
     Fault::Auth,
     Fault::Locks,
     Fault::Buggify,
+    Fault::Settings,
 ];
 
 /// Returns the plan for `seed`. It has only the root group; `keyspaces` and `tenants` create the

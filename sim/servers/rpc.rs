@@ -22,6 +22,7 @@ use quorate_raft::types::prng::Prng;
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll};
 use tokio::sync::{mpsc, oneshot};
@@ -93,7 +94,9 @@ impl Channel {
     /// enabled or the login fails.
     async fn token(&self) -> Option<String> {
         let login @ (group, user) = self.login?;
-        if !lock(&self.world.checker).history.model(group).users().is_enabled() {
+        if !self.world.needs_login.load(Ordering::Relaxed)
+            && !lock(&self.world.checker).history.model(group).users().is_enabled()
+        {
             return None;
         }
         if let Some(token) = lock(&self.world.tokens).get(&login) {

@@ -119,6 +119,8 @@ pub struct World {
     /// Whether the membership is changing or a disk is damaged. No second fault that removes or
     /// replaces a member's data may begin then, because a quorum could be lost permanently.
     pub is_degraded: AtomicBool,
+    /// Whether the operator has enabled auth in the default keyspace, which no model follows.
+    pub needs_login: AtomicBool,
     /// The keyspace that the workload uses, once it exists.
     keyspace: Mutex<Option<Keyspace>>,
     /// The token that each user last received in each keyspace.
@@ -148,6 +150,7 @@ impl World {
             liveness: Liveness::default(),
             quiet: AtomicBool::new(false),
             is_degraded: AtomicBool::new(false),
+            needs_login: AtomicBool::new(false),
             keyspace: Mutex::default(),
             tokens: Mutex::default(),
             plan,

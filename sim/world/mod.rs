@@ -307,7 +307,8 @@ impl Application for Etcd {
         let draw = Prng::stream(self.plan.seed, "lease-checkpoints").next_u64();
         config.extension.lease_checkpoint_ms =
             draw.is_multiple_of(3).then_some(10 * config.core.tick_ms);
-        config.extension.auto_compaction = auto_compaction::retention(&self.plan);
+        config.extension.auto_compaction =
+            auto_compaction::retention(&self.plan, config.core.origin);
     }
 
     fn on_start(world: &mut World, m: usize) {

@@ -146,7 +146,7 @@ fn run_old_cluster(plan: &Plan, from: From, draws: &mut Prng) -> Result<OldClust
 
     let disk = MemDisk::new(draws.next_u64());
     let incarnation = Incarnation(draws.next_u64() | 1);
-    let retention = auto_compaction::retention(&plan);
+    let retention = auto_compaction::retention(&plan, 0);
     let started = SideCluster::beside(&plan, [(setup.clone(), incarnation, disk)], move |it| {
         it.extension.auto_compaction = retention
     });

@@ -104,10 +104,10 @@ pub(crate) impl World {
             return Ok(());
         }
         let roots = self.live(m).roots.clone();
-        let kept = roots
-            .iter()
-            .filter_map(|root| auto_compaction::kept_ms(&self.app.plan, root, group))
-            .min();
+        let process = self.live(m).member.core.config().origin;
+        let default_ms = auto_compaction::retention_ms_of(&self.app.plan, process);
+        let kept =
+            roots.iter().filter_map(|root| auto_compaction::kept_ms(default_ms, root, group)).min();
         // Allow 1 ms less than the retention, because the member's clock rounds down to whole
         // milliseconds.
         let keep_us = kept.map_or(u64::MAX, |ms| self.slots[m].clock.true_us((ms - 1) * MS));
@@ -201,7 +201,11 @@ pub(crate) impl World {
         let kept = |group| {
             Some((
                 group,
-                auto_compaction::kept_ms(&self.app.plan, self.chaos.roster.root(), group)?,
+                auto_compaction::kept_ms(
+                    auto_compaction::retention_ms(&self.app.plan),
+                    self.chaos.roster.root(),
+                    group,
+                )?,
             ))
         };
         let kept: Vec<(GroupId, u64)> = self.groups().into_iter().filter_map(kept).collect();

@@ -95,6 +95,7 @@ quorate_dst::rules! {
     "restore-no-service": "a restored cluster elects a leader and serves requests",
     "operator-state": "a start or a restore yields exactly the state that it reports, including every keyspace that it does not report as missing",
     "operator-refused": "a valid data directory, a valid backup file, a point in time that the backup covers, or a snapshot of a surviving replica is never refused",
+    "mistake-accepted": "a start or a restore that is documented to be refused is refused, with its cause",
     "refusal-destroys": "a failed start or restore leaves every file unchanged",
     "silent-stop": "a server that stops because of a disk failure reports the I/O error",
     // Service.

@@ -1,39 +1,46 @@
 //! The operator's requests.
 
-use super::model::{COUNT, Observed, keys_of};
+use super::model::{COUNT, Observed, keys_of, lease_of, ttl_of};
 use crate::servers::retry::{Client, done_or};
 use crate::servers::rpc::{Channel, is};
 use bytes::Bytes;
 use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
+use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use quorate::api::proto::{etcdserverpb as pb, quorate as own};
 use quorate::kv::types::ApiError;
 use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
+use std::collections::BTreeMap;
 use tonic::Status;
 
 const ROOT: &str = "root";
 
 impl Client {
-    /// Reads every keyspace linearizably through `host`.
-    pub async fn observe(&self, host: usize) -> Vec<Observed> {
+    pub async fn list(&self, host: usize) -> Vec<own::Keyspace> {
         let list = |channel: Channel| async move {
             // A member lists keyspaces from its local state, which may lag. A linearizable read
             // first makes it catch up.
             read(channel.clone(), false).await?;
             KeyspacesClient::new(channel).list(own::KeyspaceListRequest::default()).await
         };
-        let listed = self.retry("list", &[host], list).await.0.into_inner().keyspaces;
+        self.retry("list", &[host], list).await.0.into_inner().keyspaces
+    }
+
+    /// Reads every keyspace linearizably through `host`.
+    pub async fn observe(&self, host: usize) -> Vec<Observed> {
+        let listed = self.list(host).await;
         let default = own::Keyspace { name: DEFAULT_KEYSPACE.to_string(), ..Default::default() };
         let named = listed.into_iter().filter(|it| it.name != DEFAULT_KEYSPACE);
         let mut observed = Vec::new();
         for keyspace in [default].into_iter().chain(named) {
-            let content = |channel: Channel| read(channel.within(&keyspace.name), false);
+            let content = |channel: Channel| read_with_leases(channel.within(&keyspace.name));
             observed.push(Observed {
                 quota_bytes: keyspace.quota_bytes,
                 replicas: keyspace.placement.as_ref().map_or(0, |placement| placement.copies),
                 name: keyspace.name.clone(),
+                keys_max: keyspace.limits.as_ref().and_then(|it| it.keys).filter(|keys| *keys > 0),
                 ..self.retry("read", &[host], content).await.0
             });
         }
@@ -73,8 +80,30 @@ pub async fn read(channel: Channel, serializable: bool) -> Result<Observed, Stat
         replicas: 0,
         has_auth,
         revision: header.unwrap_or_default().revision,
-        rows: kvs.into_iter().map(|kv| (kv.key, kv.value, kv.mod_revision)).collect(),
+        rows: kvs.into_iter().map(|kv| (kv.key, kv.value, kv.mod_revision, kv.lease)).collect(),
+        keys_max: None,
+        leases: BTreeMap::new(),
+        compacted: None,
     })
+}
+
+async fn read_with_leases(channel: Channel) -> Result<Observed, Status> {
+    let mut observed = read(channel.clone(), false).await?;
+    observed.leases.extend(observed.rows.iter().filter(|row| row.3 != 0).map(|row| (row.3, 0)));
+    for (&id, ttl) in &mut observed.leases {
+        let request = pb::LeaseTimeToLiveRequest { id, keys: false };
+        let send =
+            |channel| async move { LeaseClient::new(channel).lease_time_to_live(request).await };
+        *ttl = as_root(channel.clone(), send).await?.0.into_inner().granted_ttl;
+    }
+    Ok(observed)
+}
+
+/// Grants the lease `id`, unless it exists. With 0, the member chooses an ID.
+pub async fn grant(channel: Channel, id: i64) -> Result<(), Status> {
+    let request = pb::LeaseGrantRequest { id, ttl: ttl_of(id) };
+    let send = |channel| async move { LeaseClient::new(channel).lease_grant(request).await };
+    done_or(as_root(channel, send).await, &ApiError::LeaseExists)
 }
 
 /// Sends write number `number` of a keyspace, and returns the revision after it. The write is a txn
@@ -82,7 +111,12 @@ pub async fn read(channel: Channel, serializable: bool) -> Result<Observed, Stat
 pub async fn write(channel: Channel, number: usize, value: Bytes) -> Result<i64, Status> {
     use pb::request_op::Request::{RequestDeleteRange, RequestPut};
     let (key, deleted) = keys_of(number);
-    let put = |key| RequestPut(pb::PutRequest { key, value: value.clone(), ..Default::default() });
+    let lease = lease_of(number);
+    if lease != 0 {
+        grant(channel.clone(), lease).await?;
+    }
+    let put =
+        |key| RequestPut(pb::PutRequest { key, value: value.clone(), lease, ..Default::default() });
     let delete = |key| RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() });
     let operations = [put(COUNT.into()), put(key)].into_iter().chain(deleted.map(delete));
     let target_union = Some(pb::compare::TargetUnion::Version(number as i64));

@@ -1,14 +1,18 @@
 //! Steps that save backup files: snapshots, and copies of a member's files.
 
 use super::model::Window;
-use super::{Operator, WAL_DIR, client};
+use super::refusals::is_usable;
+use super::{Operator, client};
 use crate::plan::{MS, SECOND};
+use quorate::backup::{Image, SnapshotWriter, WalSource};
+use quorate::member::StoreSource;
 use quorate_dst::kit::raft::Checked;
 use quorate_engine::io::{Disk, MemDisk, OpenMode};
 use std::fmt::Debug;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-const STORE: &str = "/data/member/snap/db";
+pub const STORE: &str = "/data/member/snap/db";
 /// Maximum age of the data in a member's store file. It is the checkpoint interval (one second)
 /// plus the time by which a replica may lag behind the leader.
 const STORE_AGE_US_MAX: u64 = SECOND + REPLICA_LAG_US_MAX;
@@ -23,6 +27,8 @@ pub enum Kind {
     StoreCopy,
     /// A copy of the store and the WAL from a member that lost power.
     DirectoryCopy,
+    /// A snapshot that was built from the disks of all members, taken at different moments.
+    MachineImages,
 }
 
 #[derive(Clone)]
@@ -93,14 +99,52 @@ impl Operator {
         self.keep(Kind::StoreCopy, from_us, vec![("/backup/db".into(), copy)]);
     }
 
+    /// Builds a snapshot from disk images, as `utl snapshot save` does. It must take each keyspace
+    /// from the newest image that has it.
+    pub(super) async fn save_machine_images(&mut self) -> Checked {
+        let is_everywhere = self.with_history(|it| {
+            it.keyspaces.iter().all(|it| it.replicas == 0 || it.deleted.is_some())
+        });
+        let (mut stores, mut times_us) = (Vec::new(), Vec::new());
+        for host in self.world.hosts() {
+            self.pause(REPLICA_LAG_US_MAX, 2 * SECOND).await;
+            times_us.push(self.now_us() - REPLICA_LAG_US_MAX);
+            let disk: Arc<dyn Disk> = Arc::new(self.disk(host).fork());
+            let store = StoreSource::open_with(
+                &disk,
+                Path::new(STORE),
+                &WalSource::At(self.wal_dir(host).into()),
+            );
+            is_usable(
+                &format!("the disk image of member {host}"),
+                store.is_ok(),
+                &store.as_ref().err(),
+            )?;
+            stores.extend(store);
+        }
+        stores.rotate_left(self.client.any_host());
+        let (disk, path) = (MemDisk::new(1), Path::new("/backup/snapshot.db"));
+        let saved = Image::newest_of(&stores).and_then(|(image, _)| {
+            disk.create_dir_all(Path::new("/backup"))?;
+            Ok(SnapshotWriter::of_image(image).write_file(&disk, path)?)
+        });
+        is_usable("a snapshot of disk images", saved.is_ok(), &saved)?;
+        let from_us = times_us[if is_everywhere { times_us.len() - 1 } else { 0 }];
+        self.keep(
+            Kind::MachineImages,
+            from_us,
+            vec![(path.into(), disk.contents(path).unwrap_or_default())],
+        );
+        Ok(())
+    }
+
     /// Saves the store and WAL of a member that was up to date when it lost power just now.
     pub(super) fn copy_directory(&mut self, host: usize) {
         let disk = self.disk(host);
         let contents = |path: &Path| disk.contents(path).expect("the file was listed");
         let mut copy = vec![("/backup/member/snap/db".into(), contents(Path::new(STORE)))];
         for path in disk.files() {
-            let name =
-                path.strip_prefix("/data/member/wal").or_else(|_| path.strip_prefix(WAL_DIR));
+            let name = path.strip_prefix(self.wal_dir(host));
             copy.extend(
                 name.map(|name| (Path::new("/backup/member/wal").join(name), contents(&path))),
             );
@@ -118,4 +162,28 @@ pub fn put_file(disk: &MemDisk, path: &Path, contents: &[u8]) {
         disk.sync_dir(directory)
     });
     written.expect("this disk has no faults");
+}
+
+/// Deletes the file `path`, or all files below it.
+pub fn remove_files(disk: &MemDisk, path: &str) {
+    for file in disk.files().into_iter().filter(|file| file.starts_with(path)) {
+        let directory = file.parent().expect("the path is absolute");
+        disk.unlink(&file)
+            .and_then(|()| disk.sync_dir(directory))
+            .expect("this disk has no faults");
+    }
+}
+
+/// Replaces the files below `to_dir` with those below `from_dir`.
+pub fn copy_dir(from: &MemDisk, from_dir: &str, to: &MemDisk, to_dir: &str) {
+    remove_files(to, to_dir);
+    for path in from.files() {
+        if let Ok(name) = path.strip_prefix(from_dir) {
+            put_file(
+                to,
+                &Path::new(to_dir).join(name),
+                &from.contents(&path).expect("the file was listed"),
+            );
+        }
+    }
 }

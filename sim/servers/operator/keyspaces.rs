@@ -1,7 +1,7 @@
 //! The operator's steps that create, change and delete keyspaces. Also the background client that
 //! keeps writing to each keyspace.
 
-use super::model::{History, Keyspace, Span};
+use super::model::{History, KEYS_MAX, Keyspace, Span};
 use super::{Operator, client};
 use crate::isolation::lock;
 use crate::plan::MS;
@@ -12,6 +12,7 @@ use bytes::Bytes;
 use madsim::task::JoinHandle;
 use quorate::api::proto::quorate as own;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
+use quorate::kv::mvcc::incompressible_text;
 use quorate_dst::ensure;
 use quorate_dst::kit::raft::Checked;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -42,7 +43,13 @@ async fn write_steadily(
             return Ok(());
         }
         let sent_us = world.recorder.now_us();
-        let value = Bytes::from(format!("{name} at {sent_us};").repeat(1 << client.draw(4)));
+        let unique = format!("{name} at {sent_us};");
+        // Some values are compressed, some look random, and a few take several pages.
+        let value = Bytes::from(match client.draw(16) {
+            0 => unique + &incompressible_text(300 << client.draw(6)),
+            1 | 2 => unique.repeat(24 << client.draw(4)),
+            _ => unique.repeat(1 << client.draw(4)),
+        });
         let number = {
             let writes = &mut lock(&histories)[history].keyspaces[index].writes;
             writes.push((value.clone(), Span::sent(sent_us)));
@@ -141,13 +148,28 @@ impl Operator {
         }
     }
 
-    /// Enables auth in a named keyspace, and then crashes the member that acknowledged the change.
+    pub(super) async fn limit_keyspace(&mut self) {
+        let Some((index, Keyspace { name, limited: None, .. })) = self.any_keyspace(false) else {
+            return;
+        };
+        let sent_us = self.now_us();
+        let limits = Some(own::KeyspaceLimits { keys: Some(KEYS_MAX), ..Default::default() });
+        let request = &own::KeyspaceChangeRequest { name, limits, ..Default::default() };
+        let limit =
+            |channel| async move { KeyspacesClient::new(channel).change(request.clone()).await };
+        self.client.retry_anywhere("limit", limit).await;
+        let limited = Span { sent_us, acked_us: Some(self.now_us()) };
+        self.with_history(|history| history.keyspaces[index].limited = Some(limited));
+    }
+
+    /// Enables auth in a keyspace, and then crashes the member that acknowledged the change.
     pub(super) async fn enable_auth(&mut self) -> Checked {
         let unlocked = |(_, it): &(usize, Keyspace)| it.auth_enabled.is_none();
-        let Some((index, keyspace)) = self.any_keyspace(false).filter(unlocked) else {
+        let Some((index, keyspace)) = self.any_keyspace(true).filter(unlocked) else {
             return Ok(());
         };
         let sent_us = self.now_us();
+        self.world.needs_login.fetch_or(index == 0, Ordering::Relaxed);
         let enable = |channel: Channel| client::enable_auth(channel.within(&keyspace.name));
         let ((), host) = self.client.retry_anywhere("enable auth", enable).await;
         let enabled = Span { sent_us, acked_us: Some(self.now_us()) };
@@ -159,8 +181,12 @@ impl Operator {
     }
 
     pub(super) async fn compact(&mut self) {
-        let Some((_, Keyspace { name, writes, .. })) = self.any_keyspace(true) else { return };
+        let Some((index, Keyspace { name, writes, .. })) = self.any_keyspace(true) else { return };
         let revision = 1 + writes.iter().filter(|(_, span)| span.acked_us.is_some()).count() as i64;
+        self.with_history(|history| {
+            let compacted = &mut history.keyspaces[index].compacted;
+            *compacted = revision.max(*compacted);
+        });
         let compact = |channel: Channel| client::compact(channel.within(&name), revision);
         self.client.retry_anywhere("compact", compact).await;
         // Do not require a point-in-time restore to work for the time around the compaction. The

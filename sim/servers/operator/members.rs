@@ -1,21 +1,27 @@
 //! Steps that crash, stop, start and replace members.
 
-use super::refusals::{Files, is_unchanged, is_usable};
+use super::refusals::{Files, is_refused, is_unchanged, is_usable};
 use super::{Operator, WAL_DIR, client};
 use crate::plan::{MS, SECOND};
 use crate::servers::net::address;
 use crate::servers::retry::done_or;
 use crate::servers::rpc::Channel;
+use crate::servers::select::race;
 use crate::servers::world::Role;
 use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
+use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use quorate::api::proto::{etcdserverpb as pb, quorate as own};
 use quorate::kv::types::ApiError;
+use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
+use quorate_dst::ensure;
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_engine::io::MemDisk;
 
 const POLL_US: u64 = 5 * MS;
+/// The longest time that a removed member keeps running (docs/members.md), and its shutdown.
+const REMOVED_EXIT_US: u64 = 62 * SECOND;
 
 impl Operator {
     pub(super) fn disk(&self, host: usize) -> MemDisk {
@@ -36,6 +42,43 @@ impl Operator {
         while self.world.with(host, |machine| machine.process.is_some()) {
             self.world.sleep_us(POLL_US).await;
         }
+    }
+
+    /// Returns why the machine's latest process has exited, if it has.
+    pub(super) fn exit_of(&self, host: usize) -> Option<String> {
+        self.world.with(host, |machine| machine.end.clone()).map(|(_, reason)| reason)
+    }
+
+    pub(super) async fn exit_within(&self, host: usize, us: u64) -> Option<String> {
+        race(self.wait_for_exit(host), self.world.sleep_us(us)).await;
+        self.exit_of(host)
+    }
+
+    pub(super) fn check_member_count(&self, step: &str, host: usize, count: usize) -> Checked {
+        let members = self.world.node(host).map(|node| node.members()).unwrap_or_default();
+        ensure!(
+            members.len() == count,
+            "operator-state",
+            "member {host} must list {count} members after {step}, but lists {members:?}"
+        );
+        Ok(())
+    }
+
+    pub(super) fn cut_off(&self, host: usize) {
+        for other in self.world.hosts().filter(|other| *other != host) {
+            self.world.fabric.cut(host, other, Fault::Partition);
+            self.world.fabric.cut(other, host, Fault::Partition);
+        }
+    }
+
+    /// Cuts a member off from its peers for a while. Clients and the backup process still reach it.
+    pub(super) async fn isolate_member(&mut self) -> Checked {
+        self.backup.end_coverage();
+        self.world.recorder.fired(Fault::Partition);
+        self.cut_off(self.client.any_host());
+        self.pause(SECOND, 6 * SECOND).await;
+        self.world.fabric.heal_all();
+        self.recover("a partition").await
     }
 
     /// Starts the member, and returns whether it accepts requests. A refused start must leave the
@@ -142,7 +185,10 @@ impl Operator {
         }
         let first = self.client.any_host();
         self.start(first).await?;
-        let read = client::read(self.client.channel(first), true).await;
+        // A login needs a quorum, so with auth the member can only ask for one.
+        let channel = self.client.channel(first).within(DEFAULT_KEYSPACE);
+        let range = pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
+        let read = done_or(KvClient::new(channel).range(range).await, &ApiError::UserEmpty);
         is_usable(&format!("member {first} after a graceful stop"), read.is_ok(), &read.err())?;
         for host in self.world.hosts().filter(|host| *host != first) {
             self.start(host).await?;
@@ -180,8 +226,7 @@ impl Operator {
         };
         self.client.retry("remove", &others, remove).await;
         self.world.kill(host, false);
-        let served = self.world.with(host, |machine| machine.served.clone());
-        self.wipe(host);
+        let served = self.world.with(host, |machine| std::mem::take(&mut machine.served));
         let add = |channel| async move {
             let peer_ur_ls = vec![format!("http://{}", address(host))];
             let request = pb::MemberAddRequest { peer_ur_ls, is_learner: false };
@@ -191,6 +236,16 @@ impl Operator {
         for &other in &others {
             self.client.retry("read", &[other], |channel| client::read(channel, false)).await;
         }
+        if self.chance(2) {
+            self.world.start(host, Role::Operated);
+            let exit = self.exit_within(host, REMOVED_EXIT_US).await;
+            is_refused(
+                "the start of a removed member on its old files",
+                exit.map(|it| it.to_lowercase()),
+                "removed",
+            )?;
+        }
+        self.wipe(host);
         self.world.with(host, |machine| {
             machine.flags.insert("initial-cluster-state", "existing".to_string());
             // Keep the record of what the removed member served. The new member on this machine

@@ -7,8 +7,8 @@
 //! seed's main cluster has ended.
 //!
 //! `model` records what was written when, and `client` sends the requests. The steps are in
-//! `members`, `keyspaces`, `files`, `continuous`, `restore` and `survivor`. `refusals` checks the
-//! steps that fail.
+//! `members`, `keyspaces`, `files`, `continuous`, `restore`, `survivor`, `wrong_starts` and
+//! `wrong_restores`. `refusals` checks the steps that fail.
 
 mod client;
 mod continuous;
@@ -20,6 +20,8 @@ mod model;
 mod refusals;
 mod restore;
 mod survivor;
+mod wrong_restores;
+mod wrong_starts;
 
 use super::retry::Client;
 use super::select::{First, race};
@@ -50,6 +52,11 @@ enum Step {
     Crash,
     StopAllAndStartOne,
     StartWithWrongFlags,
+    StartOnWrongFiles,
+    RestoreWrongly,
+    IsolateMember,
+    LimitKeyspace,
+    SaveMachineImages,
     ReplaceMember,
     SaveSnapshot,
     SaveSnapshotWithMemberDown,
@@ -57,10 +64,12 @@ enum Step {
     InterruptBackup,
     LoseAllAndRestore,
     LoseAllAndRecreate,
-    /// Always the last step but one.
+    /// This step and the following ones end every run.
     SaveSnapshotWithoutQuorum,
-    /// Restores every backup into a scratch directory. Always the last step.
+    /// Restores every backup into a scratch directory. It stops the writers and the backup process.
     TestBackups,
+    StartOnOldCopy,
+    ForceNewCluster,
 }
 
 const WEIGHTS: &[(Step, usize)] = &[
@@ -72,6 +81,11 @@ const WEIGHTS: &[(Step, usize)] = &[
     (Step::Crash, 2),
     (Step::StopAllAndStartOne, 1),
     (Step::StartWithWrongFlags, 1),
+    (Step::StartOnWrongFiles, 1),
+    (Step::RestoreWrongly, 1),
+    (Step::IsolateMember, 1),
+    (Step::LimitKeyspace, 1),
+    (Step::SaveMachineImages, 1),
     (Step::ReplaceMember, 1),
     (Step::SaveSnapshot, 2),
     (Step::SaveSnapshotWithMemberDown, 1),
@@ -82,11 +96,12 @@ const WEIGHTS: &[(Step, usize)] = &[
 ];
 
 /// Returns the plan for the operator's cluster. It keeps most settings of `seed_plan`, but has one
-/// or three members and no random faults.
+/// or three members and no nemesis.
 pub fn plan(seed_plan: &Plan) -> Plan {
     let mut plan = seed_plan.clone();
     plan.members = if plan.stream("operator-size").chance(1, 3) { 1 } else { 3 };
-    plan.faults.clear();
+    plan.faults
+        .retain(|fault, _| matches!(fault, Fault::Settings | Fault::ClockOffset | Fault::Buggify));
     plan.tick_us = 100 * MS;
     plan.delay.tail_one_in = 0;
     plan.sync_us = plan.sync_us.min(MS);
@@ -125,7 +140,12 @@ pub async fn run(world: Arc<World>) -> Checked {
         WEIGHTS.iter().flat_map(|&(step, weight)| std::iter::repeat_n(step, weight)).collect();
     let drawn = (0..STEPS).map(|_| deck[operator.client.draw(deck.len() as u64) as usize]);
     let first = [Step::LoseAllAndRecreate, Step::CreateGroup];
-    let last = [Step::SaveSnapshotWithoutQuorum, Step::TestBackups];
+    let last = [
+        Step::SaveSnapshotWithoutQuorum,
+        Step::TestBackups,
+        Step::StartOnOldCopy,
+        Step::ForceNewCluster,
+    ];
     let steps: Vec<Step> = first.into_iter().chain(drawn).chain(last).collect();
     let mut checked = Ok(());
     for step in steps {
@@ -170,6 +190,13 @@ impl Operator {
             Step::LoseAllAndRecreate => self.lose_all_and_recreate().await?,
             Step::SaveSnapshotWithoutQuorum => self.save_snapshot_without_quorum().await?,
             Step::TestBackups => self.test_backups().await?,
+            Step::StartOnWrongFiles => self.start_on_wrong_files().await?,
+            Step::RestoreWrongly => self.restore_wrongly().await?,
+            Step::IsolateMember => self.isolate_member().await?,
+            Step::LimitKeyspace => self.limit_keyspace().await,
+            Step::SaveMachineImages => self.save_machine_images().await?,
+            Step::StartOnOldCopy => self.start_on_old_copy().await?,
+            Step::ForceNewCluster => self.force_new_cluster().await?,
         }
         Ok(())
     }
@@ -199,6 +226,7 @@ impl Operator {
             let histories = lock(&self.histories);
             let running = &histories[histories.len() - 1..];
             check_state(&format!("member {host} after {step}"), running, window, &observed, &[])?;
+            self.check_member_count(step, host, self.world.plan.members)?;
         }
         Ok(())
     }

@@ -15,6 +15,18 @@ use std::fmt::Debug;
 
 /// A key that every write puts, so that its version is the number of writes to the keyspace.
 pub const COUNT: &str = "count";
+/// The limit that the operator sets on some keyspaces. No writer reaches it.
+pub const KEYS_MAX: u64 = 100_000;
+
+/// Returns the lease to which a keyspace's `number`-th write attaches its keys, or 0 for none.
+pub fn lease_of(number: usize) -> i64 {
+    if number % 4 == 1 { 1 + i64::from(number.ilog2() / 2) } else { 0 }
+}
+
+/// Returns the TTL of a lease, which is longer than any run.
+pub fn ttl_of(lease: i64) -> i64 {
+    100_000 + lease
+}
 
 /// A period of time in which a cluster must have had a given state. The state must include every
 /// write that was acknowledged before `from_us`, and no write that was sent after `to_us`.
@@ -48,8 +60,8 @@ impl Span {
     }
 }
 
-/// A key, its value and its mod revision.
-pub type Row = (Bytes, Bytes, i64);
+/// A key, its value, its mod revision and its lease.
+pub type Row = (Bytes, Bytes, i64, i64);
 
 /// A keyspace as a client has read it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,6 +73,11 @@ pub struct Observed {
     pub has_auth: bool,
     pub revision: i64,
     pub rows: Vec<Row>,
+    pub keys_max: Option<u64>,
+    /// The granted TTL of each lease, by its ID. It may omit leases without keys.
+    pub leases: BTreeMap<i64, i64>,
+    /// The compact revision, if the store was read directly.
+    pub compacted: Option<i64>,
 }
 
 /// One keyspace from its creation to its deletion. Its name may be used again.
@@ -72,6 +89,10 @@ pub struct Keyspace {
     pub created: Span,
     pub deleted: Option<Span>,
     pub auth_enabled: Option<Span>,
+    /// When the limit `KEYS_MAX` was set.
+    pub limited: Option<Span>,
+    /// The highest revision at which a compaction was requested.
+    pub compacted: i64,
     /// Each write's value, and when it was sent and acknowledged. The first write creates revision
     /// 2.
     pub writes: Vec<(Bytes, Span)>,
@@ -93,6 +114,8 @@ impl Keyspace {
             created,
             deleted: None,
             auth_enabled: None,
+            limited: None,
+            compacted: 0,
             writes: Vec::new(),
         }
     }
@@ -102,7 +125,7 @@ impl Keyspace {
         for (number, (value, _)) in self.writes[..writes].iter().enumerate() {
             let (put, deleted) = keys_of(number);
             for key in [put, COUNT.into()] {
-                rows.insert(key.clone(), (key, value.clone(), number as i64 + 2));
+                rows.insert(key.clone(), (key, value.clone(), number as i64 + 2, lease_of(number)));
             }
             deleted.and_then(|key| rows.remove(&key));
         }
@@ -141,18 +164,35 @@ impl Keyspace {
                 self.quota_bytes, self.replicas
             ));
         }
-        let has_auth = |holds: fn(&Span, Window) -> bool| {
-            self.auth_enabled.is_some_and(|span| holds(&span, window))
+        let fits = |change: Option<Span>, is_seen: bool| match is_seen {
+            true => change.is_some_and(|span| span.is_possible(window)),
+            false => !change.is_some_and(|span| span.is_certain(window)),
         };
-        if !(has_auth(Span::is_certain)..=has_auth(Span::is_possible)).contains(&observed.has_auth)
-        {
+        if !fits(self.auth_enabled, observed.has_auth) {
             return Err(format!("auth was enabled at {:?}", self.auth_enabled));
+        }
+        if !fits(self.limited, observed.keys_max.is_some())
+            || observed.keys_max.is_some_and(|it| it != KEYS_MAX)
+        {
+            return Err(format!("the keys were limited to {KEYS_MAX} at {:?}", self.limited));
+        }
+        let mut leases = observed.rows.iter().map(|row| row.3).filter(|lease| *lease != 0);
+        if let Some(lease) = leases.find(|it| observed.leases.get(it) != Some(&ttl_of(*it))) {
+            return Err(format!("lease {lease} had a TTL of {} s", ttl_of(lease)));
+        }
+        if observed.compacted > Some(self.compacted) {
+            return Err(format!(
+                "the history was compacted at most at revision {}",
+                self.compacted
+            ));
         }
         let initial = |(value, _): &(Bytes, Span)| (value.clone(), Span::INITIAL);
         Ok(Keyspace {
             quota_bytes: self.quota_bytes,
             replicas: self.replicas,
             auth_enabled: observed.has_auth.then_some(Span::INITIAL),
+            limited: observed.keys_max.map(|_| Span::INITIAL),
+            compacted: self.compacted,
             writes: self.writes[..writes].iter().map(initial).collect(),
             ..Keyspace::new(&self.name, Span::INITIAL)
         })
@@ -256,6 +296,9 @@ pub fn self_check() {
         has_auth: false,
         revision: writes as i64 + 1,
         rows: keyspace.rows(writes),
+        keys_max: None,
+        leases: [(1, ttl_of(1))].into(),
+        compacted: None,
     };
     let history = [History { began_us: 0, ended_us: None, keyspaces: vec![keyspace.clone()] }];
     let check = |observed: &[Observed]| -> Checked {
@@ -269,6 +312,9 @@ pub fn self_check() {
         vec![Observed { rows: at(2).rows, ..at(3) }],
         vec![Observed { quota_bytes: 1, ..at(3) }],
         vec![Observed { has_auth: true, ..at(3) }],
+        vec![Observed { keys_max: Some(KEYS_MAX), ..at(3) }],
+        vec![Observed { leases: [(1, 60)].into(), ..at(3) }],
+        vec![Observed { compacted: Some(2), ..at(3) }],
     ] {
         control("operator-state", |corrupt| if corrupt { check(&wrong) } else { check(&[at(3)]) });
     }

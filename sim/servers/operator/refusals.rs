@@ -1,4 +1,4 @@
-//! Checks refused starts and restores: valid input is never refused, and a refusal changes no file.
+//! Checks refused starts and restores: exactly the invalid input is refused, and a refusal changes no file.
 
 use super::files::put_file;
 use crate::checkers::invariants::control::control;
@@ -32,8 +32,24 @@ pub fn is_usable(what: &str, is_accepted: bool, error: &dyn Debug) -> Checked {
     Ok(())
 }
 
+/// Checks that there is an `error`, and that it contains `cause`.
+pub fn is_refused(what: &str, error: Option<String>, cause: &str) -> Checked {
+    ensure!(
+        error.as_ref().is_some_and(|error| error.contains(cause)),
+        "mistake-accepted",
+        "{what} must fail with {cause:?}, but its error is {error:?}"
+    );
+    Ok(())
+}
+
 /// Checker self-tests.
 pub fn self_check() {
+    for wrong in [None, Some("no store")] {
+        control("mistake-accepted", |corrupt| {
+            let error = if corrupt { wrong } else { Some("there is no WAL") };
+            is_refused("a start", error.map(str::to_owned), "no WAL")
+        });
+    }
     control("operator-refused", |corrupt| is_usable("a snapshot", !corrupt, &()));
     control("refusal-destroys", |corrupt| {
         let disk = MemDisk::new(1);

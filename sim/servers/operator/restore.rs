@@ -10,7 +10,7 @@ use crate::plan::{MS, SECOND, everything};
 use crate::servers::net::address;
 use quorate::backup;
 use quorate::backup::RestoreOptions;
-use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
+use quorate::kv::types::keyspace::{DEFAULT_KEYSPACE, Limit};
 use quorate::kv::types::{GroupId, Incarnation, Member};
 use quorate::member::{RestoreConfig, RestoreError};
 use quorate_dst::ensure;
@@ -22,6 +22,7 @@ use quorate_engine::io::{Disk, MemDisk};
 use quorate_storage::btree::{Store, StoreOptions, TreeKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// How long to monitor a member that was restored from a different backup than its peers.
 const ODD_MEMBER_US: u64 = 8 * SECOND;
@@ -47,6 +48,7 @@ pub(super) fn observe_store(disk: &MemDisk) -> Vec<Observed> {
             .expect("a listed keyspace opens")
             .view();
         let rows = view.range(&everything()).expect("a restored keyspace can be read").kvs;
+        let leases = view.leases().expect("a restored keyspace can be read");
         let listed = root.catalogue.groups.get(&group);
         Observed {
             name: listed.map_or(DEFAULT_KEYSPACE, |it| &it.keyspace.name).to_string(),
@@ -54,7 +56,13 @@ pub(super) fn observe_store(disk: &MemDisk) -> Vec<Observed> {
             replicas: root.catalogue.placement(group).map_or(0, |it| it.copies),
             has_auth: view.auth().is_enabled(),
             revision: view.revision(),
-            rows: rows.into_iter().map(|kv| (kv.key, kv.value, kv.mod_revision)).collect(),
+            rows: rows
+                .into_iter()
+                .map(|kv| (kv.key, kv.value, kv.mod_revision, kv.lease.0))
+                .collect(),
+            keys_max: listed.and_then(|it| it.keyspace.limits.of(Limit::Keys)),
+            leases: leases.iter().map(|it| (it.id.0, it.ttl_seconds)).collect(),
+            compacted: Some(view.compact_revision()),
         }
     };
     [GroupId::ROOT].into_iter().chain(root.catalogue.groups.keys().copied()).map(observe).collect()
@@ -86,10 +94,16 @@ impl Operator {
         let what = format!("a restore from {:?}", file.kind);
         file.contents.iter().for_each(|(path, contents)| put_file(disk, path, contents));
         let (before, shared): (_, Arc<dyn Disk>) = (Files::of(disk), Arc::new(disk.clone()));
+        // Members must accept each other whichever format each was restored in.
+        let hold_cluster_version = self.chance(4);
         let restore = |allow_incomplete| {
             let skip_hash_check = matches!(file.kind, Kind::StoreCopy | Kind::DirectoryCopy);
-            let options =
-                RestoreOptions { skip_hash_check, allow_incomplete, ..Default::default() };
+            let options = RestoreOptions {
+                skip_hash_check,
+                allow_incomplete,
+                hold_cluster_version,
+                ..Default::default()
+            };
             backup::restore_file(&shared, &file.contents[0].0, &options, config)
         };
         let mut outcome = restore(false);
@@ -179,6 +193,8 @@ impl Operator {
     }
 
     fn begin_history(&mut self, keyspaces: Vec<Keyspace>) {
+        self.world.needs_login.store(keyspaces[0].auth_enabled.is_some(), Ordering::Relaxed);
+        lock(&self.world.tokens).clear();
         lock(&self.histories).push(History { began_us: self.now_us(), ended_us: None, keyspaces });
     }
 
@@ -246,8 +262,13 @@ impl Operator {
         }
         let Some(keyspaces) = keyspaces else { return self.recreate().await };
         let is_backup_late = self.maybe_kill_backup();
-        if let Some((odd, other)) = odd.zip(other) {
-            self.restore_member(&other, odd).await?;
+        let mut must_refuse = false;
+        match (odd, other, &source) {
+            (Some(odd), Some(other), _) => drop(self.restore_member(&other, odd).await?),
+            (Some(odd), None, Source::File(file)) if !self.chance(3) => {
+                must_refuse = self.restore_with_other_flags(file, odd)?;
+            }
+            _ => {}
         }
         self.begin_history(keyspaces);
         for &host in &hosts {
@@ -258,7 +279,7 @@ impl Operator {
             }
         }
         if let Some(odd) = odd
-            && !self.is_accepted_by_its_peers(odd).await?
+            && !self.is_accepted_by_its_peers(odd, must_refuse).await?
         {
             self.world.kill(odd, false);
             self.wipe(odd);
@@ -304,14 +325,36 @@ impl Operator {
         Ok(restored)
     }
 
+    /// Restores a member with another `--bump-revision` or member list than its peers. Returns
+    /// whether the file was usable.
+    fn restore_with_other_flags(&self, file: &SavedFile, host: usize) -> Result<bool, Violation> {
+        let mut config = self.restore_config(host, None);
+        if self.chance(2) {
+            config.skip_revisions = 1;
+        } else {
+            config.members.remove((host + 1) % self.world.plan.members);
+            config.cluster = membership::cluster_id(config.members.iter().map(|it| it.id));
+        }
+        Ok(self.restore_file(file, &self.disk(host), &config)?.is_some())
+    }
+
     /// Monitors a member that was restored incorrectly: its disk was left empty, or was restored
     /// from a different backup than its peers' disks. Returns whether the member serves a read
     /// anyway. If it does, checks that it has the same state as its peers.
-    async fn is_accepted_by_its_peers(&self, host: usize) -> Result<bool, Violation> {
+    async fn is_accepted_by_its_peers(
+        &self,
+        host: usize,
+        must_refuse: bool,
+    ) -> Result<bool, Violation> {
         self.world.recorder.fired(Fault::MixedRestore);
         let from_us = self.now_us();
         while self.now_us() < from_us + ODD_MEMBER_US {
             if client::read(self.client.channel(host), true).await.is_ok() {
+                ensure!(
+                    !must_refuse,
+                    "mistake-accepted",
+                    "member {host} serves, although it was restored with other flags than its peers"
+                );
                 return self.check_cluster("a restore from two backups").await.map(|()| true);
             }
             self.world.sleep_us(100 * MS).await;

@@ -1,7 +1,7 @@
-//! The step that saves a keyspace from its last running replica, after it has lost its quorum.
+//! Steps that rescue the data of the last member, after the quorum is lost.
 
 use super::files::{Kind, SavedFile};
-use super::model::{Keyspace, Observed, Window, check_state};
+use super::model::{KEYS_MAX, Keyspace, Observed, Window, check_state};
 use super::refusals::is_usable;
 use super::restore::observe_store;
 use super::{Operator, client};
@@ -12,6 +12,34 @@ use quorate_dst::kit::raft::Checked;
 use quorate_engine::io::MemDisk;
 
 impl Operator {
+    /// Loses all members but one, and starts that with `--force-new-cluster`. It must serve every
+    /// keyspace of which it has a replica, also after a restart.
+    pub(super) async fn force_new_cluster(&mut self) -> Checked {
+        let (host, from_us) = (self.client.any_host(), self.now_us());
+        self.check_cluster("the previous step").await?;
+        let id = self.world.with(host, |machine| machine.member).expect("the member has run").0;
+        let listed = self.client.list(host).await.into_iter();
+        let elsewhere = listed.filter(|it| {
+            it.placement.as_ref().is_some_and(|it| it.copies > 0 && !it.homes.contains(&id))
+        });
+        let dropped: Vec<String> = elsewhere.map(|it| it.name).collect();
+        self.world
+            .with(host, |machine| machine.flags.insert("force-new-cluster", "true".to_owned()));
+        for step in ["--force-new-cluster", "the restart of a forced cluster"] {
+            self.world.hosts().for_each(|host| self.world.kill(host, self.chance(2)));
+            self.start_and_maybe_lose_power(host).await?;
+            let observed = self.client.observe(host).await;
+            let (window, histories) =
+                (Window { from_us, to_us: self.now_us() }, lock(&self.histories));
+            check_state(step, &histories[histories.len() - 1..], window, &observed, &dropped)?;
+            self.check_member_count(step, host, 1)?;
+            if self.chance(2) {
+                self.world.with(host, |machine| machine.flags.remove("force-new-cluster"));
+            }
+        }
+        Ok(())
+    }
+
     pub(super) async fn save_snapshot_without_quorum(&mut self) -> Checked {
         // Any member can be the survivor if all have a replica. A login would need a quorum.
         let is_suitable = |it: &&Keyspace| {
@@ -60,10 +88,11 @@ impl Operator {
         if self.restore_file(&file, &disk, &self.restore_config(0, None))?.is_none() {
             return Ok(());
         }
-        // The keyspace has become the default keyspace, which has no name or quota of its own.
+        // The keyspace has become the default keyspace, which has no name, quota or limits of its own.
         let restored = Observed {
             name: keyspace.name.clone(),
             quota_bytes: keyspace.quota_bytes,
+            keys_max: keyspace.limited.map(|_| KEYS_MAX),
             ..observe_store(&disk).remove(0)
         };
         let others: Vec<String> = self

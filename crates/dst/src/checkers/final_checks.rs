@@ -55,6 +55,9 @@ impl<A: Application> World<A> {
         if self.plan.on(Fault::OlderCopy) {
             self.start_on_older_copy()?;
         }
+        if self.plan.on(Fault::KnownLimit) {
+            self.reach_known_limit()?;
+        }
         A::at(self, Stage::End)
     }
 

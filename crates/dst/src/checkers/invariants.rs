@@ -117,6 +117,7 @@ rules! {
     "foreign-start": "the single-member cluster that simulates a foreign peer starts and accepts writes",
     "liar-heard": "a member rejects a peer that cannot prove its identity or that claims an impossible term",
     "older-copy": "a member that is started on an older copy of its disk stops",
+    "known-limit": "after a failure that is documented to risk a write, the members wait, refuse, keep it or lose it exactly as documented",
     "cluster-id-untold": "the error for a cluster ID mismatch names both cluster IDs",
     "other-cluster-dir": "a member refuses to start on another cluster's data directory",
     "other-member-dir": "a member refuses to start on another member's data directory",

@@ -89,7 +89,7 @@ impl<A: Application> World<A> {
         if !A::HAS_SMALL_WRITES {
             return Ok(());
         }
-        let (sizes, most) = (live.applier().store().sizes(), self.plan.cache_bytes);
+        let (sizes, most) = (live.applier().store().sizes(), live.cache_bytes);
         let dirty = sizes.dirty_bytes as usize;
         ensure!(
             dirty <= most * 2 + DIRTY_SLACK_BYTES
@@ -126,7 +126,7 @@ impl<A: Application> World<A> {
     /// cache. At that limit, compaction must wait for a checkpoint, however large the store is. The
     /// check is waived while checkpoints are postponed.
     pub fn check_compaction_waits(&mut self, m: usize) -> Checked {
-        let (limit, live) = (self.plan.cache_bytes as u64 / 4, self.live(m));
+        let (limit, live) = (self.live(m).cache_bytes as u64 / 4, self.live(m));
         ensure!(
             live.dirtied_by_compaction < limit || live.applier().is_checkpoint_postponed(),
             "unbounded",

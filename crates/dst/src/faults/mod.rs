@@ -86,6 +86,7 @@ crate::faults! {
     OtherMemberDir "other-member-dir": "a member is started on another member's data directory; it must refuse and change nothing",
     OlderStore "older-store": "the store file, but not the WAL, is replaced by an older copy; the member must recover the same state or refuse to start",
     OlderCopy "older-copy": "in a separate cluster, a member starts on an old copy of its data directory",
+    KnownLimit "known-limit": "a separate cluster suffers a failure that is documented to make it wait or lose a write",
     #[doc(hidden)] Restored "restored-cluster": "a separate new cluster is restored from a copy of one member's data, as if all other disks were lost",
     #[doc(hidden)] Inherited "inherited-state": "the run begins with a cluster that was restored from another cluster's backup",
     StandAlone "stand-alone": "all members but one are lost permanently, and the survivor is forced to form a new cluster",
@@ -103,6 +104,7 @@ crate::faults! {
     MoveUrl "move-url": "a member's peer URLs are changed",
     RemovedReturns "removed-returns": "a removed member is restarted; its peers must refuse it, and it must stop",
     RollingRestart "rolling-restart": "the members are stopped gracefully and restarted, one at a time",
+    Settings "settings": "the members have different cache sizes, WAL segment sizes, checkpoint and scrub settings, which change at every restart",
     Upgrade "upgrade": "the cluster starts on the previous release; members are upgraded and rolled back, and the upgrade is finalized",
     UnknownTree "unknown-tree": "a member's store, or a snapshot that it installs, has a tree that only a newer release knows",
     CreateGroup "create-group": "a group is created while clients use the other groups",
@@ -176,6 +178,7 @@ impl Fault {
             self,
             LostReply
                 | OlderCopy
+                | KnownLimit
                 | TurnReplay
                 | LogStall
                 | ApplyStall

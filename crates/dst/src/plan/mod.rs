@@ -10,6 +10,7 @@
 
 pub mod releases;
 pub mod scenario;
+mod settings;
 pub mod swarm;
 pub mod variation;
 
@@ -62,6 +63,8 @@ pub struct Plan {
     pub inflight_appends: usize,
     pub snapshot_chunk_bytes: usize,
     pub value_bytes_max: usize,
+    /// Lowers `Plan::buffer_bytes` for one process.
+    pub buffer_bytes_max: u64,
     // Disk.
     pub sync_us: u64,
     pub write_us: u64,
@@ -136,6 +139,7 @@ impl Plan {
             inflight_appends: pick(&mut limits, &[1, 4, 256]),
             snapshot_chunk_bytes: pick(&mut limits, &[512, 4 << 10, 64 << 10]),
             value_bytes_max: pick(&mut limits, &[16, 64, 1_000]),
+            buffer_bytes_max: u64::MAX,
             sync_us: pick(&mut limits, &[100, 1_000, 8_000]),
             write_us: pick(&mut limits, &[20, 200]),
             apply_us: pick(&mut limits, &[20, 300, 3_000]),
@@ -228,7 +232,7 @@ impl Plan {
     /// Returns the size of the buffer in which the store collects overwrites before it merges them
     /// into a B-tree: zero, a few pages, or more than any run needs.
     pub fn buffer_bytes(&self) -> u64 {
-        pick(&mut self.stream("buffer"), &[0, 0, 8 << 10, 32 << 20])
+        pick(&mut self.stream("buffer"), &[0, 0, 8 << 10, 32 << 20]).min(self.buffer_bytes_max)
     }
     /// Returns the apply worker's batch sizes and checkpoint triggers.
     pub fn state_bounds(&self) -> ApplyWorkerLimits {

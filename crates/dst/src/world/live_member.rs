@@ -7,7 +7,7 @@ use crate::kit::handshake;
 use crate::kit::handshake::Endpoint;
 use crate::kit::raft::{LogShape, RaftState};
 use crate::kit::trace::hash_bytes;
-use crate::plan::Plan;
+use crate::plan::{Plan, pick};
 use crate::world::limits::with_small_limits;
 use quorate_engine::apply::meta::GroupMeta;
 use quorate_engine::apply::{Applier, open_machine};
@@ -110,6 +110,8 @@ impl Work {
 pub struct Live<M: StateMachine> {
     pub member: Engine<M>,
     endpoint: Endpoint,
+    /// The size of this process's cache.
+    pub cache_bytes: usize,
     /// The latest term of each group that was written to the WAL.
     pub terms: BTreeMap<GroupId, Term>,
     /// The index of the latest Raft snapshot that the member offered for each group.
@@ -168,6 +170,7 @@ impl<M: StateMachine> Live<M> {
         incarnation: Incarnation,
         process: u64,
     ) -> BootConfig<M> {
+        let plan = &*plan.of_process(process);
         let origin =
             quorate_raft::types::prng::Prng::stream(plan.seed ^ process, "origin").next_u64();
         let mut core = CoreConfig::new(setup.cluster, setup.node, incarnation, origin);
@@ -208,6 +211,11 @@ impl<M: StateMachine> Live<M> {
             scrub.interval_ms = 5 * plan.election_us() / 1000;
         }
         scrub.bytes_per_second = SCRUB_BYTES_PER_TICK * 1_000_000 / plan.tick_us;
+        if let Some(mut rng) = plan.setting_of(member.core.config().origin, "scrub") {
+            scrub.interval_ms =
+                pick(&mut rng, &[0, scrub.interval_ms, 8 * plan.election_us() / 1000]);
+            scrub.bytes_per_second = scrub.bytes_per_second * pick(&mut rng, &[1, 3, 100]) / 3;
+        }
         member.core.configure_scrub(scrub);
         // Read the state that would survive a power failure right now. The caller checks that the
         // member's in-memory state equals it, because a member must start only from durable state.
@@ -230,6 +238,7 @@ impl<M: StateMachine> Live<M> {
             damaged_at_start: damaged_entries(&member),
             member,
             endpoint: Endpoint::new(identity, setup.binary.supported),
+            cache_bytes: store_options.cache_bytes,
             terms: BTreeMap::new(),
             pinned: BTreeMap::new(),
             busy: [false; 3],

@@ -388,6 +388,7 @@ fn directories<A: SelfTested>() {
 fn restores<A: SelfTested>() {
     with_corrupted_observation::<A>("loss-unnoticed", |world| world.lose_files(0, 1));
     with_corrupted_observation::<A>("older-copy", World::start_on_older_copy);
+    with_corrupted_observation::<A>("known-limit", World::reach_all_known_limits);
     with_corrupted_world::<A>("stand-alone", |world, corrupt| {
         world.power_off(0);
         if corrupt {

@@ -12,6 +12,7 @@ mod disk_corruption;
 mod force_new_cluster;
 mod foreign_cluster;
 mod idle_damage;
+mod known_limits;
 mod lost_files;
 mod membership;
 mod membership_failures;

@@ -1,0 +1,212 @@
+//! The rows of docs/startup.md's decision table, and the other mistakes with a member's files.
+
+use super::files::{STORE, copy_dir, put_file, remove_files};
+use super::refusals::is_refused;
+use super::{Operator, client, etcd_tool};
+use crate::plan::SECOND;
+use crate::servers::world::Role;
+use quorate_dst::faults::Fault;
+use quorate_dst::kit::raft::Checked;
+use quorate_engine::io::{Disk, MemDisk};
+use quorate_storage::io::mem_disk::{CrashMode, CrashPlan};
+use std::path::Path;
+
+const OTHER_WAL_DIR: &str = "/other/wal";
+const PAGE_BYTES: u64 = 4096;
+/// Offset of the format number in a meta page.
+const FORMAT_AT: u64 = 8;
+
+#[derive(Clone, Copy, Debug)]
+enum Mistake {
+    SecondProcess,
+    StoreDeleted,
+    StoreDeletedAndOtherWalDir,
+    StoreEmptied,
+    MetaPagesLost,
+    NewerFormat,
+    MemberDirAsDataDir,
+    OtherWalDir,
+    WalDeleted,
+    PeersWal,
+    OldWalBesideCurrent,
+    OldWal,
+    OnlyEtcdSnapFiles,
+    OnlyEtcdWal,
+    EtcdStoreWithoutWal,
+    EtcdStoreOnOurWal,
+    EtcdWalElsewhere,
+}
+
+/// Each mistake, with the words of the refusal that name its cause.
+const MISTAKES: &[(Mistake, &str)] = &[
+    (Mistake::SecondProcess, "is in use by another process"),
+    (Mistake::StoreDeleted, "there is no store"),
+    (Mistake::StoreDeletedAndOtherWalDir, "there is no store"),
+    (Mistake::StoreEmptied, STORE),
+    (Mistake::MetaPagesLost, STORE),
+    (Mistake::NewerFormat, "this release supports only up to format"),
+    (Mistake::MemberDirAsDataDir, "one level too deep"),
+    (Mistake::OtherWalDir, "not in /other/wal"),
+    (Mistake::WalDeleted, "there is no WAL"),
+    (Mistake::PeersWal, "does not belong to the store"),
+    (Mistake::OldWalBesideCurrent, "two copies of this member's WAL"),
+    (Mistake::OldWal, "the WAL has lost entries"),
+    (Mistake::OnlyEtcdSnapFiles, "without member/snap/db"),
+    (Mistake::OnlyEtcdWal, "there is no store"),
+    (Mistake::EtcdStoreWithoutWal, "there is no WAL"),
+    (Mistake::EtcdStoreOnOurWal, "does not belong to the store"),
+    (Mistake::EtcdWalElsewhere, "not in /other/wal"),
+];
+
+impl Operator {
+    pub(super) fn wal_dir(&self, host: usize) -> String {
+        let flag = self.world.with(host, |machine| machine.flags.get("wal-dir").cloned());
+        flag.unwrap_or_else(|| "/data/member/wal".to_owned())
+    }
+
+    /// Starts the stopped member on `disk` with one more flag. It must refuse, give `cause`, and
+    /// change nothing.
+    pub(super) async fn check_refused_start(
+        &self,
+        what: &str,
+        host: usize,
+        disk: MemDisk,
+        flag: Option<(&'static str, &str)>,
+        cause: &str,
+    ) -> Checked {
+        let right = self.world.with(host, |machine| {
+            let right = (std::mem::replace(&mut machine.disk, disk), machine.flags.clone());
+            machine.flags.extend(flag.map(|(name, value)| (name, value.to_owned())));
+            right
+        });
+        self.world.recorder.fired(Fault::WrongFlags);
+        self.try_start(host).await?;
+        is_refused(&format!("the start of member {host} with {what}"), self.exit_of(host), cause)?;
+        self.world.recorder.mattered(Fault::WrongFlags);
+        self.world.with(host, |machine| (machine.disk, machine.flags) = right);
+        Ok(())
+    }
+
+    /// Returns a copy of the member's disk, once the member has checkpointed a later write and has
+    /// reported it to its peers.
+    async fn outdated_copy(&self, host: usize) -> MemDisk {
+        let copy = self.disk(host).fork();
+        self.client.retry("grant", &[host], |channel| client::grant(channel, 0)).await;
+        self.world.sleep_us(2 * SECOND).await;
+        copy
+    }
+
+    /// Makes every mistake on a copy of one member's disk.
+    pub(super) async fn start_on_wrong_files(&mut self) -> Checked {
+        use Mistake::*;
+        let host = self.client.any_host();
+        let peer = (host + 1) % self.world.plan.members;
+        let (snapshot, _) = self.client.retry_anywhere("snapshot", client::snapshot).await;
+        let (old, wal) = (self.outdated_copy(host).await, self.wal_dir(host));
+        let etcd = MemDisk::new(1);
+        etcd_tool::restore(&snapshot, &etcd, &self.restore_config(host, None));
+        self.backup.end_coverage();
+        self.world.kill(host, self.chance(2));
+        for &(mistake, cause) in MISTAKES {
+            let disk = match mistake {
+                OnlyEtcdSnapFiles => MemDisk::new(1),
+                OnlyEtcdWal | EtcdStoreWithoutWal | EtcdWalElsewhere => etcd.fork(),
+                _ => self.disk(host).fork_crashed(CrashPlan { mode: CrashMode::All, torn: false }),
+            };
+            let mut _lock = None;
+            match mistake {
+                SecondProcess => _lock = disk.lock(Path::new("/data/member/lock")).ok(),
+                StoreDeleted | StoreDeletedAndOtherWalDir | OnlyEtcdWal => {
+                    remove_files(&disk, STORE)
+                }
+                StoreEmptied => disk.resize(STORE, 0),
+                MetaPagesLost => disk.overwrite(STORE, 0, &[0; 2 * PAGE_BYTES as usize]),
+                NewerFormat => {
+                    let format = (quorate_storage::btree::FORMAT + 1).to_le_bytes();
+                    disk.overwrite(STORE, FORMAT_AT, &format);
+                    disk.overwrite(STORE, PAGE_BYTES + FORMAT_AT, &format);
+                }
+                WalDeleted => remove_files(&disk, &wal),
+                PeersWal if peer == host => continue,
+                PeersWal => copy_dir(&self.disk(peer).fork(), &self.wal_dir(peer), &disk, &wal),
+                OldWalBesideCurrent => copy_dir(&old, &wal, &disk, OTHER_WAL_DIR),
+                OldWal => copy_dir(&old, &wal, &disk, &wal),
+                OnlyEtcdSnapFiles => {
+                    put_file(&disk, Path::new("/data/member/snap/1-1.snap"), b"etcd")
+                }
+                EtcdStoreWithoutWal => remove_files(&disk, "/data/member/wal"),
+                EtcdStoreOnOurWal => {
+                    copy_dir(&etcd, "/data/member/snap", &disk, "/data/member/snap")
+                }
+                MemberDirAsDataDir | OtherWalDir | EtcdWalElsewhere => {}
+            }
+            let flag = match mistake {
+                MemberDirAsDataDir => Some(("data-dir", "/data/member")),
+                StoreDeletedAndOtherWalDir
+                | OtherWalDir
+                | OldWalBesideCurrent
+                | EtcdWalElsewhere => Some(("wal-dir", OTHER_WAL_DIR)),
+                _ => None,
+            };
+            self.check_refused_start(&format!("{mistake:?}"), host, disk, flag, cause).await?;
+        }
+        if peer != host {
+            let cause = "has already been bootstrapped";
+            self.check_refused_start("an empty disk", host, MemDisk::new(1), None, cause).await?;
+        }
+        self.start_with_harmless_changes(host).await?;
+        self.recover("starts on wrong files").await
+    }
+
+    /// Starts the member with its WAL moved, an unrelated file beside the WAL, or a forgotten
+    /// `--force-new-cluster`. Its peers run, so it must ignore that flag.
+    async fn start_with_harmless_changes(&self, host: usize) -> Checked {
+        let (disk, wal) = (self.disk(host), self.wal_dir(host));
+        let flag = match self.client.draw(3) {
+            0 => {
+                let moved = format!("/moved/{}", self.now_us());
+                copy_dir(&disk, &wal, &disk, &moved);
+                remove_files(&disk, &wal);
+                Some(("wal-dir", moved))
+            }
+            1 => Some(("force-new-cluster", "true".to_owned())),
+            _ => {
+                put_file(
+                    &disk,
+                    &Path::new(&wal).join(format!("notes-{}", self.now_us())),
+                    b"notes",
+                );
+                None
+            }
+        };
+        self.world.with(host, |machine| machine.flags.extend(flag));
+        self.start(host).await?;
+        self.world.with(host, |machine| machine.flags.remove("force-new-cluster"));
+        Ok(())
+    }
+
+    /// Starts a member on an old copy of its disk. It must exit, and from then on do so even if it
+    /// reaches no peer.
+    pub(super) async fn start_on_old_copy(&mut self) -> Checked {
+        if self.world.plan.members == 1 {
+            return Ok(());
+        }
+        let host = self.client.any_host();
+        let copy = self.outdated_copy(host).await;
+        self.world.kill(host, false);
+        let current = self.world.with(host, |machine| {
+            machine.served.clear();
+            std::mem::replace(&mut machine.disk, copy)
+        });
+        for what in ["an old copy", "an old copy that was detected before"] {
+            self.world.start(host, Role::Operated);
+            let exit = self.exit_within(host, 10 * self.world.plan.election_us()).await;
+            is_refused(&format!("the start of member {host} on {what}"), exit, "OlderCopy")?;
+            self.cut_off(host);
+        }
+        self.world.fabric.heal_all();
+        self.world.with(host, |machine| machine.disk = current);
+        self.start(host).await?;
+        self.check_cluster("a start on an old copy").await
+    }
+}
