@@ -25,9 +25,10 @@ pub enum Scenario {
     /// Raft logs are trimmed aggressively, so a member that was down fetches snapshots of all
     /// groups at once, from changing leaders.
     Fetches,
-    /// Keyspaces move between members. No member may fail permanently, because the cluster might be
-    /// moving a keyspace's only replica to it. For the same reason, this scenario skips the
-    /// `quorum_liveness` check, which leaves some members broken.
+    /// Keyspaces move between members. A member fails permanently only in runs that keep three
+    /// replicas of each (`Plan::loses_member_in_moves`). The cluster might otherwise be moving a
+    /// keyspace's only replica to it. For the same reason, this scenario skips the `quorum_liveness`
+    /// check, which leaves several members broken.
     Moves,
     /// Data is damaged at rest, on one member or on several, while members crash and leaders change.
     Damage,
@@ -123,6 +124,17 @@ pub const MOVES: &[Fault] = &[
     Fault::GroupDestroy,
 ];
 
+/// The faults by which `Scenario::Moves` loses a member.
+const LOSSES: [Fault; 2] = [Fault::Wipe, Fault::BitRot];
+
+impl Plan {
+    /// Returns whether a member may be lost while keyspaces move. Such a run has four members, so
+    /// that it loses at most one.
+    pub fn loses_member_in_moves(&self) -> bool {
+        self.on(Fault::MoveGroup) && LOSSES.iter().any(|fault| self.on(*fault))
+    }
+}
+
 const ON_ONE_MEMBER: &[Fault] =
     &[Fault::BitRot, Fault::LatentSector, Fault::ZeroedPage, Fault::StalePage, Fault::Misdirected];
 /// Faults that may interrupt a repair.
@@ -210,6 +222,10 @@ impl Scenario {
                 faults.extend([(Fault::MoveGroup, true), (Fault::LateReplay, rng.chance(1, 2))]);
                 let mut chosen = take(&mut rng, MOVES, (1, 7));
                 chosen.extend(take(&mut rng, &[Fault::ScatteredDamage], (1, 5)));
+                if rng.chance(1, 4) {
+                    chosen.retain(|fault| !fault.changes_members());
+                    chosen.push(super::pick(&mut rng, &LOSSES));
+                }
                 chosen
             }
             Scenario::Damage => {
@@ -284,6 +300,9 @@ impl Scenario {
             }
             Scenario::Moves => {
                 plan.members = pick(&[3, 4, 4, 5]) as usize;
+                if plan.loses_member_in_moves() {
+                    plan.members = 4;
+                }
                 (plan.groups, plan.quota_bytes) = (1, 0);
                 plan.tick_us = 20 * MS;
                 plan.think_us = pick(&[10, 40]) * MS;

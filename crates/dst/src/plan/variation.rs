@@ -102,6 +102,7 @@ impl Plan {
             _ if !self.on(Fault::MoveGroup) => true,
             Fault::ScatteredDamage => true,
             Fault::CoreOnly | Fault::StandAlone => false,
+            _ if fault.changes_members() && self.loses_member_in_moves() => false,
             _ => !fault.is_act() || MOVES.contains(&fault),
         }
     }

@@ -115,6 +115,10 @@ impl<A: Application> World<A> {
         }
         self.chaos.foreign.remove(&m);
         self.report.restarts += 1;
+        if self.plan.on(Fault::Settings) {
+            self.report.faults.fired(Fault::Settings);
+            self.report.faults.mattered(Fault::Settings);
+        }
         self.report.trace.word(m as u64);
         self.boot(m)?;
         if let Some(draw) = self.slots[m].rare_again.take()

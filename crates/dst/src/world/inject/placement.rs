@@ -30,7 +30,7 @@ impl<A: Application> World<A> {
         let mark =
             |zone, is_drained| PlaceCommand::Mark { member, zone, is_drained, is_full: None };
         let group = placed.get(rng.below(placed.len().max(1) as u64) as usize);
-        let command = match (group, rng.below(11)) {
+        let mut command = match (group, rng.below(11)) {
             (None, _) | (_, 0) => creation(rng.below(3), copies),
             (_, 1 | 2) => mark(None, Some(!root.catalogue.is_drained(member) && rng.chance(1, 2))),
             (_, 3) => mark(Some(rng.below(2).to_string()), None),
@@ -44,6 +44,18 @@ impl<A: Application> World<A> {
                 PlaceCommand::Want { group, copies: some.len() as u64, pins: some }
             }
         };
+        if self.plan.loses_member_in_moves() {
+            match &mut command {
+                PlaceCommand::Create { copies, .. } => *copies = 3,
+                PlaceCommand::Want { copies, pins, .. } => {
+                    *copies = 3;
+                    if !pins.is_empty() {
+                        *pins = voters.iter().copied().filter(|id| *id != member).collect();
+                    }
+                }
+                _ => {}
+            }
+        }
         self.propose_root_after(1, Fault::MoveGroup, ClusterCommand::Place(command));
     }
 
@@ -142,6 +154,9 @@ impl<A: Application> World<A> {
     /// Cuts the power of a member that holds replicas, and restarts it only after other members
     /// have rebuilt them.
     pub fn crash_replica_holder(&mut self) -> Checked {
+        if self.plan.loses_member_in_moves() && !self.lost_voters().is_empty() {
+            return Ok(());
+        }
         let catalogue = &self.chaos.roster.root.catalogue;
         let mut holders = catalogue.placements().flat_map(|(_, it)| &it.homes);
         let dies = holders.find(|id| self.has_quorum_without(&[**id].into())).copied();
