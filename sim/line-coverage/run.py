@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures which lines the simulator's default seeds and the fuzzers' inputs reach. See README.md."""
+"""Measures which lines the simulator's first seeds and the fuzzers' inputs reach. See README.md."""
 
 import argparse
 import json
@@ -24,7 +24,6 @@ REQUIRED = {
 }
 OTHERS = {"other server code": "src/", "program": "cli/src/"}
 HARNESSES = ("/harness.rs", "/fuzz.rs")
-# The `seeds` of each tier in sim/main.rs.
 DEFAULT_SEEDS = {"members": range(1, 1001), "servers": range(1, 101)}
 
 FUNCTION = re.compile(r"( *)(?:pub(?:\([^)]*\))? )?(?:const |async |unsafe )*fn (\w+)")

@@ -224,7 +224,13 @@ impl Search {
         // At the mark's own time, a fault comes just before the marked step. These then hit that step.
         let is_armed = matches!(
             fault,
-            CrashBetween | CrashInWrite | IoError | DiskError | NoSpace | ScatteredDamage
+            CrashBetween
+                | CrashInWrite
+                | IoError
+                | DiskError
+                | NoSpace
+                | ScatteredDamage
+                | AimedDamage
         );
         let delay_us = match rng.chance(2, 3) {
             true => u64::from(!is_armed),
