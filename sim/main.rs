@@ -9,7 +9,6 @@ compile_error!("the simulator needs `--cfg madsim`: unset RUSTFLAGS, run from th
 
 mod checkers;
 mod commit;
-mod describe;
 
 mod isolation;
 
@@ -25,6 +24,7 @@ use crate::plan::Plan;
 use quorate_dst::Fault;
 use quorate_dst::runner::{SEARCH_SEED, Seeds, Tier};
 use quorate_dst::search::Space;
+use quorate_model::checkers::describe;
 use std::process::ExitCode;
 
 fn repository() -> &'static std::path::Path {

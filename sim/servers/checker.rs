@@ -13,6 +13,7 @@
 use crate::checkers::call::{Answer, Call, CallId, is_refusal};
 use crate::checkers::history::History;
 use crate::checkers::model::{Model, Outcome};
+use crate::describe;
 use crate::plan::Plan;
 use crate::workload::ProgramChecker;
 use quorate::api::proto::etcdserverpb as pb;
@@ -24,6 +25,7 @@ use quorate::kv::types::{
     AnyCommand, ApiError, Command, Entry, EntryKind, GroupId, LogIndex, Term,
 };
 use quorate_dst::ensure;
+use quorate_dst::kit::difference::contrast;
 use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_engine::multiraft::output::BOOT_INDEX;
 use std::collections::BTreeMap;
@@ -174,6 +176,23 @@ impl Checker {
         model
     }
 
+    /// Describes an entry for the event log, if `host` was the first to apply it, at `now_us`.
+    pub fn describe_commit(
+        &self,
+        now_us: u64,
+        host: usize,
+        group: GroupId,
+        index: LogIndex,
+    ) -> Option<String> {
+        let first = self.logs.get(&group)?.get(&index);
+        let entry = &first.filter(|it| (it.host, it.applied_us) == (host, now_us))?.entry;
+        let mut text = describe::DESCRIBER.entry(entry);
+        if self.initial.contains_key(&group) {
+            text += &format!(" (rev {})", self.history.model(group).revision());
+        }
+        Some(format!("{host} group {group}: first to apply {index}@{}: {text}", entry.term))
+    }
+
     /// Checks an entry that `host` is about to apply, and adds it to the history if it is new.
     pub fn applying(&mut self, now_us: u64, host: usize, group: GroupId, entry: &Entry) -> Checked {
         let log = self.logs.entry(group).or_default();
@@ -181,11 +200,10 @@ impl Checker {
             ensure!(
                 (first.entry.term, &first.entry.data) == (entry.term, &entry.data),
                 "state-machine-safety",
-                "group {group} index {}: member {host} applies {entry:?}, but member {} applied \
-                 {:?}",
+                "group {group} index {}: member {host} applies another entry than member {} did{}",
                 entry.index,
                 first.host,
-                first.entry
+                contrast(("first", &first.entry), ("second", entry))
             );
             return Ok(());
         }
@@ -220,7 +238,7 @@ impl Checker {
         let header = response.header().copied().unwrap_or_default();
         let revision = header.revision;
         let answer = match (call, response) {
-            (Call::Write(command), _) => {
+            (Call::Write(_), _) => {
                 let fits = |outcome: &Outcome| {
                     expected_response(outcome, &header).as_ref() == Some(response)
                 };
@@ -230,8 +248,10 @@ impl Checker {
                         ensure!(
                             false,
                             "wrong-reply",
-                            "no committed entry explains the response to {command:?}\n  \
-                             got        {response:?}\n  candidates {near:?}"
+                            "group {group}: no committed entry explains the response to `{}` at \
+                             revision {revision}{}",
+                            describe::call(call),
+                            contrast_with_nearest(response, &near)
                         );
                         return Ok(self.abandon_call(id));
                     }
@@ -250,7 +270,9 @@ impl Checker {
                 ensure!(
                     expected.as_ref() == Some(response),
                     "wrong-read",
-                    "{request:?}\n  got      {response:?}\n  expected {expected:?}"
+                    "group {group}: wrong response to `{}` at revision {revision}{}",
+                    describe::call(call),
+                    contrast(("answered", &Some(response)), ("expected", &expected))
                 );
                 Answer::ReadTxn { reply, revision }
             }
@@ -340,4 +362,16 @@ fn is_never(error: &ApiError) -> bool {
             | TooManyRequests
             | InvalidAuthToken
     )
+}
+
+/// Shows how `response` differs from that of the candidate entry with the nearest revision.
+fn contrast_with_nearest(response: &Response, candidates: &[(LogIndex, Outcome)]) -> String {
+    let header = response.header().copied().unwrap_or_default();
+    let nearest = candidates.iter().min_by_key(|it| it.1.revision.abs_diff(header.revision));
+    let Some((index, outcome)) = nearest else { return format!(": {response:?}") };
+    let difference = match expected_response(outcome, &header) {
+        Some(expected) => contrast(("answered", response), ("expected", &expected)),
+        None => contrast(("answered", response), ("expected", outcome)),
+    };
+    format!("; the nearest of {} is at index {index}{difference}", candidates.len())
 }

@@ -251,6 +251,7 @@ impl Scenario<'_> {
         process.spawn(async move {
             drop(sender.send(Node::start_on(io, config, SEGMENT_BYTES).await));
         });
-        started.await.expect("no process is killed while it starts")
+        let started = started.await.expect("no process is killed while it starts");
+        started.inspect(|node| world.recorder.name(node.id(), host))
     }
 }

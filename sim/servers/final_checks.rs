@@ -24,6 +24,7 @@ use quorate::kv::types::auth::ROOT;
 use quorate::kv::types::command::RangeRequest;
 use quorate::kv::types::{GroupId, LeaseId};
 use quorate_dst::faults::Fault;
+use quorate_dst::kit::difference::contrast;
 use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_dst::{broken, ensure, rule};
 use std::sync::Arc;
@@ -327,7 +328,8 @@ impl FinalChecks {
                 ensure!(
                     leases == expected,
                     "replica-leases",
-                    "member {host} has the leases {leases:?}, expected {expected:?}"
+                    "member {host} has the wrong leases{}",
+                    contrast(("found", &leases), ("expected", &expected))
                 );
             }
             let now = checker.revision(group);

@@ -195,6 +195,7 @@ async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) 
                 process.running = Some(running.clone());
                 if role.is_member() {
                     machine.member = Some(running.handle.member_id());
+                    world.recorder.name(running.handle.member_id(), host);
                 }
             }
         });
@@ -276,6 +277,12 @@ impl Observer for ApplyObserver {
         let now_us = world.recorder.now_us();
         for entry in entries {
             let checked = lock(&world.checker).applying(now_us, self.host, group, entry);
+            if world.recorder.is_verbose
+                && let Some(line) =
+                    lock(&world.checker).describe_commit(now_us, self.host, group, entry.index)
+            {
+                world.recorder.note(|| line);
+            }
             world.recorder.check(checked);
         }
     }

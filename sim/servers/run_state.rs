@@ -3,10 +3,12 @@
 
 use super::timer_wheel::Wheel;
 use crate::isolation::lock;
+use quorate::kv::types::NodeId;
 use quorate_dst::coverage::Coverage;
 use quorate_dst::faults::{Counters, Fault};
 use quorate_dst::kit::raft::{Checked, Violation};
-use quorate_dst::kit::trace::{EMPTY_HASH, fold, hash_bytes};
+use quorate_dst::kit::trace::names::MemberNames;
+use quorate_dst::kit::trace::{EMPTY_HASH, fold, hash_bytes, text};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
@@ -24,6 +26,9 @@ struct Trace {
 
 pub struct Recorder {
     pub wheel: Arc<Wheel>,
+    /// Whether the event log is recorded.
+    pub is_verbose: bool,
+    names: Mutex<MemberNames>,
     trace: Mutex<Trace>,
     pub coverage: Mutex<Coverage>,
     counters: Mutex<Counters>,
@@ -34,6 +39,8 @@ impl Recorder {
     pub fn new(wheel: Arc<Wheel>, verbose: bool) -> Arc<Recorder> {
         Arc::new(Recorder {
             wheel,
+            is_verbose: verbose,
+            names: Mutex::default(),
             trace: Mutex::new(Trace {
                 hash: EMPTY_HASH,
                 events: 0,
@@ -62,12 +69,21 @@ impl Recorder {
     }
 
     pub fn note(&self, line: impl FnOnce() -> String) {
-        if let Some(lines) = &mut lock(&self.trace).lines {
+        // The run continues briefly after a violation, which would push its cause out of the report.
+        if self.is_verbose
+            && !self.is_broken()
+            && let Some(lines) = &mut lock(&self.trace).lines
+        {
             if lines.len() == LINES_MAX {
                 lines.pop_front();
             }
-            lines.push_back(format!("{:>12.6} {}", self.now_us() as f64 / 1e6, line()));
+            lines.push_back(text::note_line(self.now_us(), &line()));
         }
+    }
+
+    /// Makes reports name the member `id` after its machine.
+    pub fn name(&self, id: NodeId, host: usize) {
+        lock(&self.names).add(id, host);
     }
 
     pub fn fired(&self, fault: Fault) {
@@ -88,7 +104,8 @@ impl Recorder {
         lock(&self.broken).is_some()
     }
     pub fn take_violation(&self) -> Option<Violation> {
-        lock(&self.broken).take()
+        let violation = lock(&self.broken).take()?;
+        Some(Violation { detail: lock(&self.names).apply(&violation.detail), ..violation })
     }
 
     pub fn counters(&self) -> Counters {
@@ -99,6 +116,7 @@ impl Recorder {
         (trace.hash, trace.events)
     }
     pub fn take_lines(&self) -> Vec<String> {
-        lock(&self.trace).lines.take().map(Vec::from).unwrap_or_default()
+        let (lines, names) = (lock(&self.trace).lines.take(), lock(&self.names));
+        lines.iter().flatten().map(|it| names.apply(it)).collect()
     }
 }

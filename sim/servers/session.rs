@@ -5,6 +5,7 @@ use super::rpc::Channel;
 use super::select::{First, race};
 use super::world::{Keyspace, World};
 use crate::checkers::call::{Answer, Call};
+use crate::describe;
 use crate::isolation::lock;
 use quorate::api::convert;
 use quorate::api::proto::etcdserverpb as pb;
@@ -56,7 +57,10 @@ impl Session {
         let recorder = &world.recorder;
         let id = lock(&world.checker).history.begin(recorder.now_us(), group, call.clone());
         recorder.event(0xc0, id, &[host as u8]);
-        recorder.note(|| format!("call {id} of {user} to {host} in {}: {call:?}", keyspace.name));
+        recorder.note(|| {
+            let (name, call) = (&keyspace.name, describe::call(&call));
+            format!("group {group}: call {id} of {user} to {host} in {name}: {call}")
+        });
         let is_lost = self.draw(LOST_ANSWER_ONE_IN) == 0 && world.plan.on(Fault::LostReply);
         let request = perform(self.channel(keyspace, host), call.clone());
         let result = match race(request, world.sleep_us(world.plan.timeout_us)).await {
@@ -66,13 +70,13 @@ impl Session {
                     recorder.fired(Fault::LostReply);
                     recorder.mattered(Fault::LostReply);
                 }
-                recorder.note(|| format!("call {id} is abandoned"));
+                recorder.note(|| format!("group {group}: call {id} is abandoned"));
                 return lock(&world.checker).abandon_call(id);
             }
         };
         let (now_us, sent) = (recorder.now_us(), Sent { id, group, user, call });
-        recorder.note(|| format!("call {id}: {result:?}"));
-        let answer = match result {
+
+        let answer = match &result {
             Ok(response) => {
                 recorder.event(0xc1, id, format!("{response:?}").as_bytes());
                 let revision = response.header().map_or(0, |header| header.revision);
@@ -82,14 +86,25 @@ impl Session {
                         it.revision = it.revision.max(revision);
                     });
                 }
-                lock(&world.checker).check_response(now_us, &sent, &response)
+                lock(&world.checker).check_response(now_us, &sent, response)
             }
             Err(status) => {
                 recorder.event(0xc2, id, status.message().as_bytes());
-                lock(&world.checker).check_error(now_us, &sent, &status)
+                lock(&world.checker).check_error(now_us, &sent, status)
             }
         };
-        answer.unwrap_or_else(|violation| {
+        recorder.note(|| {
+            let text = match (&result, &answer) {
+                (Err(status), _) => format!("{:?}: {}", status.code(), status.message()),
+                (_, Ok(answer)) => describe::answer(answer),
+                (Ok(response), Err(_)) => format!("{response:?}"),
+            };
+            format!("group {group}: call {id}: {text}")
+        });
+        answer.unwrap_or_else(|mut violation| {
+            if !recorder.is_broken() {
+                lock(&world.checker).history.add_counterexample(&mut violation);
+            }
             recorder.check(Err(violation));
             lock(&world.checker).abandon_call(id)
         })

@@ -29,6 +29,7 @@ use quorate::api::proto::{etcdserverpb as pb, mvccpb, quorate as own};
 use quorate::kv::types::ApiError;
 use quorate_dst::ensure;
 use quorate_dst::faults::Fault;
+use quorate_dst::kit::difference::contrast;
 use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_raft::types::prng::Prng;
 use std::collections::BTreeMap;
@@ -361,7 +362,8 @@ fn check_equal<T: PartialEq + std::fmt::Debug>(name: &str, response: &T, expecte
     ensure!(
         response == expected,
         "tenant-content",
-        "tenant {name} received {response:?}\n  expected {expected:?}"
+        "tenant {name} received a wrong response{}",
+        contrast(("found", &response), ("expected", &expected))
     );
     Ok(())
 }

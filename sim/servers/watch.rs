@@ -25,6 +25,7 @@ use quorate::api::proto::etcdserverpb::watch_request::RequestUnion;
 use quorate::kv::types::KeyRange;
 use quorate::kv::types::auth::ROOT;
 use quorate_dst::ensure;
+use quorate_dst::kit::difference::contrast;
 use quorate_dst::kit::raft::{Checked, Violation};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -279,8 +280,8 @@ impl Watcher {
         ensure!(
             got == expected,
             "watch-events",
-            "member {host} sent the wrong events between revisions {done} and {last}:\n  got      \
-             {got:?}\n  expected {expected:?}"
+            "member {host} sent the wrong events between revisions {done} and {last}{}",
+            contrast(("sent", &got), ("expected", &expected))
         );
         self.done.store(last, Ordering::Relaxed);
         Ok(true)

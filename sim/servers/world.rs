@@ -141,9 +141,13 @@ impl World {
             flags: BTreeMap::new(),
             served: BTreeMap::new(),
         };
+        let mut checker = Checker::new(&plan);
+        if recorder.is_verbose {
+            checker.history.keep_record();
+        }
         Arc::new(World {
             fabric: Fabric::new(&plan, recorder.clone()),
-            checker: Mutex::new(Checker::new(&plan)),
+            checker: Mutex::new(checker),
             log_counts,
             machines: Mutex::new((0..plan.members).map(machine).collect()),
             process_count: AtomicU64::new(0),

@@ -496,6 +496,6 @@ impl Application for Etcd {
             ("bookmarks", bookmarks),
             ("compacted watches", compacted),
         ]);
-        outcome.violation.iter_mut().for_each(|it| self.add_black_box_verdict(it));
+        outcome.violation.iter_mut().for_each(|it| self.history.add_counterexample(it));
     }
 }

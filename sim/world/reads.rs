@@ -15,6 +15,7 @@ use quorate::kv::types::reply::{KeyValue, RangeReply};
 use quorate::kv::types::{ApiError, GroupId, LogIndex};
 use quorate::kv::{Answer as CoreAnswer, KvAnswer, Response};
 use quorate_dst::ensure;
+use quorate_dst::kit::difference::contrast;
 use quorate_dst::kit::raft::Checked;
 use quorate_dst::world::Event;
 use std::collections::VecDeque;
@@ -206,7 +207,8 @@ pub(crate) impl World {
         ensure!(
             *leases == expected,
             "replica-leases",
-            "member {m} group {group} at {applied}: leases {leases:?}, expected {expected:?}"
+            "member {m} group {group} has the wrong leases at index {applied}{}",
+            contrast(("found", &leases), ("expected", &expected))
         );
         Ok(())
     }

@@ -21,6 +21,7 @@ use quorate::kv::{Applier, BootConfig};
 use quorate::member::{RestoreConfig, RestoreError, RestoreSource, StoreSource, restore};
 use quorate_dst::checkers::handshake::check_clusters_refuse_each_other;
 use quorate_dst::faults::Fault;
+use quorate_dst::kit::difference::contrast;
 use quorate_dst::kit::raft::Checked;
 use quorate_dst::world::live_member::{MemberSetup, Origin, STORE};
 use quorate_dst::{broken, ensure};
@@ -238,8 +239,8 @@ pub(crate) impl World {
                         found.0 == expected,
                         "restored-content",
                         "restore from {from:?}: member {m} group {group} at revision {revision} \
-                         has {:?}\n  expected {expected:?}",
-                        found.0
+                         has the wrong keys{}",
+                        contrast(("found", &found.0), ("expected", &expected))
                     );
                 }
                 ensure!(

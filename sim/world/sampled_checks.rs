@@ -7,13 +7,13 @@ use crate::checkers::auto_compaction;
 use crate::checkers::invariants::is_corrupted;
 use crate::checkers::model::Model;
 use crate::plan::{MS, SECOND, everything};
-use crate::world::Etcd;
 use crate::world::methods::*;
 use quorate::kv::compactor::Progress;
 use quorate::kv::types::command::AlarmKind;
 use quorate::kv::types::{GroupId, LogIndex};
+use quorate_dst::kit::difference::contrast;
 use quorate_dst::kit::progress::Work;
-use quorate_dst::kit::raft::{Checked, Violation};
+use quorate_dst::kit::raft::Checked;
 use quorate_dst::{ensure, rule};
 use std::collections::BTreeMap;
 
@@ -56,8 +56,8 @@ pub(crate) impl World {
         ensure!(
             leases == model.leases(),
             "replica-leases",
-            "member {m} group {group} at {index}: leases {leases:?}, expected {:?}",
-            model.leases()
+            "member {m} group {group} has the wrong leases at index {index}{}",
+            contrast(("found", &leases), ("expected", &model.leases()))
         );
         let numbers = live.revisions_and_alarms(group);
         let expected = (model.revision(), model.compacted(), model.alarms());
@@ -71,7 +71,8 @@ pub(crate) impl World {
         ensure!(
             users == expected,
             "replica-content",
-            "member {m} group {group} at {index}: users and roles {users:?}, expected {expected:?}"
+            "member {m} group {group} has the wrong users or roles at index {index}{}",
+            contrast(("found", &users), ("expected", &expected))
         );
         Ok(())
     }
@@ -128,18 +129,17 @@ pub(crate) impl World {
         ensure!(
             found.1 == model.revision() && found.0 == expected,
             "replica-content",
-            "member {m} group {group} is at revision {}, and the committed revision is \
-                     {}\n  has      {:?}\n  expected {expected:?}",
+            "member {m} group {group} is at revision {}, and the committed revision is {}{}",
             found.1,
             model.revision(),
-            found.0
+            contrast(("found", &found.0), ("expected", &expected))
         );
         let leases = live.leases(group);
         ensure!(
             leases == model.leases(),
             "replica-leases",
-            "member {m} group {group}: leases {leases:?}, expected {:?}",
-            model.leases()
+            "member {m} group {group} has the wrong leases{}",
+            contrast(("found", &leases), ("expected", &model.leases()))
         );
         let (found, compacted) =
             (live.view(group).map(|it| it.compact_revision()), model.compacted());
@@ -236,25 +236,5 @@ pub(crate) impl World {
         self.report.count("updates", self.app.promises.updated);
         self.report.count("locks", self.app.promises.locked);
         Ok(())
-    }
-}
-
-impl Etcd {
-    /// Adds a second opinion to the report of a linearizability violation. It comes from the
-    /// black-box checker, which uses only the clients' history and not the Raft log.
-    pub fn add_black_box_verdict(&self, violation: &mut Violation) {
-        const BLACK_BOX_RULES: [&str; 4] =
-            ["linearizable-read", "wrong-read", "wrong-reply", "real-time-order"];
-        if BLACK_BOX_RULES.contains(&violation.rule) {
-            let opinion = match self.history.black_box() {
-                Ok(verdict) if verdict.keys == 0 => return,
-                Ok(verdict) => format!("finds no violation ({verdict:?})"),
-                Err(other) => format!("also finds a violation: {}", other.detail),
-            };
-            violation
-                .detail
-                .push_str("\n  the black-box check, which uses only the clients' history, ");
-            violation.detail.push_str(&opinion);
-        }
     }
 }

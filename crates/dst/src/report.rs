@@ -111,7 +111,8 @@ pub struct Failure {
     pub original_decisions: usize,
     /// The number of injected faults and client requests that remain after shrinking.
     pub decisions: usize,
-    /// The last important events before the violation, such as commits and role changes, as text.
+    /// The events that touched the entries and members that `message` names, and the last important
+    /// events before the violation, such as commits and role changes, as text.
     pub last_events: String,
     /// An interactive timeline of the run, as one self-contained HTML page.
     pub timeline: String,

@@ -68,10 +68,10 @@ where
         apply: impl Fn(&mut T, &M::Command) -> M::Reply + Send + Sync + 'static,
         read: impl Fn(&T, &Q) -> A + Send + Sync + 'static,
     ) -> Self {
-        self.spec.model = Some(Box::new(move |calls| {
+        self.spec.model = Some(Box::new(move |calls, explains| {
             let apply = |state: &mut T, command: &M::Command| Value::new(apply(state, command));
             let read = |state: &T, query: &Value| Value::new(read(state, query.get()));
-            history::linearize(calls, initial.clone(), &apply, &read)
+            history::linearize(calls, initial.clone(), &apply, &read, explains)
         }));
         self
     }

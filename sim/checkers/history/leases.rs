@@ -14,6 +14,7 @@ use crate::checkers::model::Model;
 use quorate::kv::types::command::LeaseLeader;
 use quorate::kv::types::{Command, Entry, GroupId, LeaseId, LogIndex};
 use quorate_dst::ensure;
+use quorate_dst::kit::difference::contrast;
 use quorate_dst::kit::raft::Checked;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -223,8 +224,8 @@ impl Leases {
         ensure!(
             ids.iter().eq(&expected),
             "lease-list",
-            "group {group}: the leases at log position {applied} were listed as {ids:?}, \
-             expected {expected:?}"
+            "group {group}: the leases at index {applied} were listed wrongly{}",
+            contrast(("listed", &ids), ("expected", &expected))
         );
         Ok(())
     }

@@ -136,10 +136,10 @@ impl History {
         keyspace.users.insert(LogIndex::ZERO, Arc::new(model.users().clone()));
         keyspace.floor =
             Floor { revision: model.revision(), compacted: model.compacted(), ..keyspace.floor };
+        if let Some(record) = self.record.as_mut().filter(|_| model.revision() > 1) {
+            record.inherit(group);
+        }
         keyspace.model = model;
-        // Skip the black-box check. It assumes an empty initial state, and the calls that produced
-        // the inherited state were not recorded.
-        self.record = None;
     }
 
     /// Sets the grace period for leases: the time that a newly elected leader may add to a lease's
@@ -157,6 +157,18 @@ impl History {
     /// empty result if nothing was recorded.
     pub fn black_box(&self) -> Result<Verdict, Violation> {
         self.record.as_ref().map_or(Ok(Verdict::default()), Record::check_linearizable)
+    }
+    /// Adds the calls that prove a violation of linearizability to its report, if the black-box
+    /// checker finds any.
+    pub fn add_counterexample(&self, violation: &mut Violation) {
+        const RULES: [&str; 4] =
+            ["linearizable-read", "wrong-read", "wrong-reply", "real-time-order"];
+        if RULES.contains(&violation.rule)
+            && let Err(found) = self.black_box()
+        {
+            violation.detail += "\n  The clients' history alone shows a violation: ";
+            violation.detail += &found.detail;
+        }
     }
 
     pub fn model(&self, group: GroupId) -> &Model {

@@ -3,10 +3,12 @@
 
 use super::{Applied, Keyspace, Open, unique_value};
 use crate::checkers::call::{Answer, Call, is_refusal};
+use crate::describe;
 use quorate::kv::mvcc::quota_cost;
 use quorate::kv::types::command::AlarmKind;
 use quorate::kv::types::reply::Reply;
 use quorate::kv::types::{ApiError, Command};
+use quorate_dst::kit::difference::contrast;
 use quorate_dst::kit::raft::Checked;
 use quorate_dst::{broken, ensure};
 
@@ -145,10 +147,11 @@ impl Keyspace {
                 ensure!(
                     outcome.reply == reply && outcome.revision == revision,
                     "wrong-reply",
-                    "group {group} index {index}: wrong response to {sent:?} at revision \
-                     {revision}\n  answered {reply:?}\n  expected {:?} at {}",
-                    outcome.reply,
-                    outcome.revision
+                    "group {group} index {index}: wrong response to `{}` at revision {revision}, expected at \
+                     revision {}{}",
+                    describe::call(&open.call),
+                    outcome.revision,
+                    contrast(("answered", &reply), ("expected", &outcome.reply))
                 );
                 if let Ok(Reply::LeaseGrant { id, ttl_seconds }) = &reply {
                     self.leases.record_renewal(now_us, *id, open.started_us, *ttl_seconds)?;
@@ -183,8 +186,9 @@ impl Keyspace {
                 ensure!(
                     reply == expected,
                     "wrong-read",
-                    "group {group}: {request:?} at revision {revision}\n  answered {reply:?}\n  \
-                     expected {expected:?}"
+                    "group {group}: wrong response to `{}` at revision {revision}{}",
+                    describe::call(&open.call),
+                    contrast(("answered", &reply), ("expected", &expected))
                 );
                 Ok(())
             }
@@ -194,8 +198,9 @@ impl Keyspace {
                 ensure!(
                     reply == expected,
                     "wrong-read",
-                    "group {group}: {request:?} at revision {revision}\n  answered {reply:?}\n  \
-                     expected {expected:?}"
+                    "group {group}: wrong response to `{}` at revision {revision}{}",
+                    describe::call(&open.call),
+                    contrast(("answered", &reply), ("expected", &expected))
                 );
                 Ok(())
             }
@@ -248,10 +253,10 @@ impl Keyspace {
             ensure!(
                 revision >= open.floor.revision,
                 "linearizable-read",
-                "group {}: {:?} read revision {revision}, but revision {} had been answered \
+                "group {}: `{}` read revision {revision}, but revision {} had been answered \
                  before the call began",
                 open.group,
-                open.call,
+                describe::call(&open.call),
                 open.floor.revision
             );
             // Only a linearizable read sets a lower bound for later calls.

@@ -11,6 +11,7 @@ use crate::Model;
 use quorate::kv::mvcc::watch::{EventRefs, Filters, WatchOut};
 use quorate::kv::types::KeyRange;
 use quorate::kv::types::reply::{Event, EventKind};
+use quorate_dst::kit::difference::contrast;
 use quorate_dst::kit::raft::Checked;
 use quorate_dst::{broken, ensure};
 use std::collections::BTreeSet;
@@ -144,9 +145,9 @@ impl WatchChecker {
         ensure!(
             same(&expected),
             "watch-atomic",
-            "the watch on {:?} received the wrong events for revision {revision}\n  received \
-             {received:?}\n  expected {expected:?}",
-            self.range
+            "the watch on {:?} received the wrong events for revision {revision}{}",
+            self.range,
+            contrast(("received", &received), ("expected", &expected))
         );
         for (expected, received) in expected.iter().zip(&received) {
             // The event may lack `prev_kv` if the previous revision was compacted. If `prev_kv` is
@@ -156,10 +157,10 @@ impl WatchChecker {
                 received.prev_kv == expected.prev_kv
                     || received.prev_kv.is_none() && (gone || !self.prev_kv),
                 "watch-prev-kv",
-                "the watch on {:?} at revision {revision} received {received:?}, but the previous \
-                 key-value pair was {:?}",
+                "the watch on {:?} at revision {revision} received the wrong previous pair of key {:?}{}",
                 self.range,
-                expected.prev_kv
+                received.kv.key,
+                contrast(("received", &received.prev_kv), ("expected", &expected.prev_kv))
             );
         }
         self.begin_at(revision + 1);

@@ -114,19 +114,46 @@ pub fn field<T: Field>(fields: &[(&str, &str)], name: &str) -> Option<T> {
     T::read(text)
 }
 
-/// Splits `text` at the commas that are outside all brackets.
-fn split(text: &str) -> Vec<&str> {
-    let (mut out, mut depth, mut from) = (Vec::new(), 0_i32, 0);
-    for (at, byte) in text.bytes().enumerate() {
-        match byte {
-            b'{' | b'[' | b'(' => depth += 1,
-            b'}' | b']' | b')' => depth -= 1,
-            b',' if depth == 0 => {
-                out.push(text[from..at].trim());
-                from = at + 1;
+/// Splits a struct, tuple, list or map into its opening, such as `Some(` or `[`, and its items.
+pub(crate) fn compound(text: &str) -> Option<(&str, Vec<&str>)> {
+    let mut brackets = top_level(text).into_iter().filter(|it| b"{[()]}".contains(&it.1));
+    let ((open, _), (close, _)) = (brackets.next()?, brackets.next()?);
+    (close + 1 == text.len()).then(|| (&text[..=open], split(&text[open + 1..close])))
+}
+
+/// Splits a field or a map's entry into its name and its value.
+pub(crate) fn named(item: &str) -> Option<(&str, &str)> {
+    let mut colons = top_level(item).into_iter().filter(|it| it.1 == b':');
+    colons.find_map(|(at, _)| Some((&item[..at], item[at..].strip_prefix(": ")?)))
+}
+
+/// Returns the position and value of each byte that is not inside brackets or quotes.
+fn top_level(text: &str) -> Vec<(usize, u8)> {
+    let (mut out, mut depth, mut quote) = (Vec::new(), 0_i32, None);
+    let mut bytes = text.bytes().enumerate();
+    while let Some((at, byte)) = bytes.next() {
+        match (quote, byte) {
+            (Some(_), b'\\') => _ = bytes.next(),
+            (Some(_), _) => quote = quote.filter(|it| *it != byte),
+            (None, b'"' | b'\'') => quote = Some(byte),
+            (None, _) => {
+                depth -= i32::from(matches!(byte, b'}' | b']' | b')'));
+                if depth == 0 {
+                    out.push((at, byte));
+                }
+                depth += i32::from(matches!(byte, b'{' | b'[' | b'('));
             }
-            _ => {}
         }
+    }
+    out
+}
+
+/// Splits `text` at the commas that are outside all brackets and quotes.
+fn split(text: &str) -> Vec<&str> {
+    let (mut out, mut from) = (Vec::new(), 0);
+    for (at, _) in top_level(text).into_iter().filter(|it| it.1 == b',') {
+        out.push(text[from..at].trim());
+        from = at + 1;
     }
     let last = text[from..].trim();
     if !last.is_empty() {

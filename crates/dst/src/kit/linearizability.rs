@@ -119,7 +119,7 @@ pub fn search<O: Operation>(ops: &[O], mut state: O::State, steps_max: u64) -> S
     let mut done = vec![0_u64; ops.len().div_ceil(64)];
     let mut known: Set<(Box<[u64]>, O::State)> = Set::default();
     let mut stack: Vec<(usize, usize, O::State)> = Vec::new();
-    let (mut longest, mut stuck) = (0, String::new());
+    let (mut longest, mut stuck) = (0, None);
     let mut steps = 0;
     let (mut at, mut way) = (list.entries[HEAD].next, 0);
     while open > 0 {
@@ -158,10 +158,12 @@ pub fn search<O: Operation>(ops: &[O], mut state: O::State, steps_max: u64) -> S
         // later may precede that call, so the search is stuck and must backtrack.
         if stack.len() >= longest {
             longest = stack.len();
-            stuck = candidates(ops, &list, at, &state);
+            stuck = Some((candidates(&list, at), state.clone()));
         }
         let Some((begin, tried, before)) = stack.pop() else {
-            return SearchResult::None { longest, stuck };
+            let (calls, state) = stuck.expect("the search has been stuck");
+            let each: Vec<String> = calls.iter().map(|op| ops[*op].describe(&state)).collect();
+            return SearchResult::None { longest, stuck: each.join(" or ") };
         };
         let op = list.entries[begin].op;
         list.unlift(begin);
@@ -173,18 +175,18 @@ pub fn search<O: Operation>(ops: &[O], mut state: O::State, steps_max: u64) -> S
     SearchResult::Order
 }
 
-/// Describes, for a failure report, the calls at which the search got stuck. These are the answered
+/// Returns, for a failure report, the calls at which the search got stuck. These are the answered
 /// calls in `list` that begin before position `end`. A valid linearization would have to continue
 /// with one of them.
-fn candidates<O: Operation>(ops: &[O], list: &List, end: usize, state: &O::State) -> String {
-    let mut names = Vec::new();
+fn candidates(list: &List, end: usize) -> Vec<usize> {
+    let mut calls = Vec::new();
     let mut at = list.entries[HEAD].next;
-    while at != end && at != NONE && names.len() < 4 {
-        let op = &ops[list.entries[at].op];
-        if op.interval().1.is_some() {
-            names.push(op.describe(state));
+    while at != end && at != NONE && calls.len() < 4 {
+        let Entry { op, next, .. } = list.entries[at];
+        if list.ends[op] != NONE {
+            calls.push(op);
         }
-        at = list.entries[at].next;
+        at = next;
     }
-    names.join(" or ")
+    calls
 }

@@ -1,7 +1,9 @@
 //! The parts of the simulator that know nothing of its world: the network, Raft's safety checkers,
 //! tapes, shrinking and traces. They are not a stable interface.
 
+pub mod counterexample;
 pub mod debug_parser;
+pub mod difference;
 pub mod disk;
 pub mod event_queue;
 pub mod faults;

@@ -6,8 +6,10 @@
 //! moment as the end of the call.
 
 use crate::Machine;
+use crate::kit::counterexample::Counterexample;
+use crate::kit::difference::brief;
 use crate::kit::linearizability::{Operation, SearchResult, search};
-use crate::value::{Value, brief};
+use crate::value::Value;
 use quorate_engine::GroupId;
 use quorate_engine::types::LogIndex;
 use std::hash::Hash;
@@ -109,12 +111,14 @@ impl<M: Machine, T: Clone + Eq + Hash> Operation for Modeled<'_, M, T> {
 }
 
 /// Searches for a linearization of one group's calls. That is an order of the calls in which the
-/// user's model gives the same responses that the clients got.
+/// user's model gives the same responses that the clients got. If there is none and `explains` is
+/// set, the result also lists the calls that prove it, which takes many more searches.
 pub fn linearize<M: Machine, T: Clone + Eq + Hash>(
     calls: &[&Call<M>],
     initial: T,
     apply: Apply<'_, T, M::Command>,
     read: Read<'_, T>,
+    explains: bool,
 ) -> SearchResult {
     let operations: Vec<Modeled<'_, M, T>> = calls
         .iter()
@@ -123,5 +127,14 @@ pub fn linearize<M: Machine, T: Clone + Eq + Hash>(
             Some(Modeled { call, ended, apply, read })
         })
         .collect();
-    search(&operations, initial, STEPS_MAX)
+    let mut result = search(&operations, initial.clone(), STEPS_MAX);
+    if explains && let SearchResult::None { stuck, .. } = &mut result {
+        *stuck += &Counterexample::of(&operations, &initial).describe(&|at| {
+            let call = operations[at].call;
+            let response = call.end.as_ref().map_or("no response".to_owned(), |it| brief(&it.1));
+            let text = format!("client {}: {} -> {response}", call.client, call.describe());
+            (operations[at].interval(), text)
+        });
+    }
+    result
 }

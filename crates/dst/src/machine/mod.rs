@@ -10,11 +10,12 @@ mod responses;
 pub mod spec;
 
 use crate::job::{Job, Outcome};
+use crate::kit::difference::brief;
 use crate::kit::raft::Checked;
 use crate::kit::tape::Decision;
 use crate::kit::trace::{CallRequest, CallResult};
 use crate::plan::pick;
-use crate::value::{Value, brief};
+use crate::value::Value;
 use crate::workload::Client;
 use crate::world::client::{CallId, ClientState, Open};
 use crate::world::{Application, CallKind, Ending, Probe, Stage, World};

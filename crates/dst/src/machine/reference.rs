@@ -9,9 +9,10 @@
 //! reference, `apply` is not deterministic. If all replays agree with the reference, saving and
 //! reopening must have lost some state.
 
+use crate::kit::difference::{brief, contrast, differing_paths, path_text};
 use crate::kit::invariants::{Checked, Violation, catch_panic};
 use crate::machine::spec::Spec;
-use crate::value::{Value, brief, contrast};
+use crate::value::Value;
 use crate::{Machine, ensure};
 use quorate_engine::apply::open_machine;
 use quorate_engine::types::LogIndex;
@@ -23,6 +24,8 @@ use std::rc::Rc;
 /// `apply` counts as deterministic. Many replays are needed, because an `apply` that iterates over
 /// a hash map with two keys still gives the same results half of the time.
 const DIAGNOSIS_REPLAYS: usize = 24;
+/// Number of earlier commands that a report shows for the part of the state that is wrong.
+const SHOWN_COMMANDS_MAX: usize = 5;
 
 /// A committed command, with the reply and the resulting state that every replica must have.
 struct Step<M: Machine> {
@@ -85,6 +88,27 @@ impl<'a, M: Machine> Reference<'a, M> {
         self.steps[..applied].last().map_or(&self.initial, |step| &step.state)
     }
 
+    /// Shows how two states differ, and the last commands up to `index` that changed the first part
+    /// in which they do.
+    fn contrast_states(&self, index: LogIndex, a: (&str, &Value), b: (&str, &Value)) -> String {
+        let mut text = contrast((a.0, a.1), (b.0, b.1));
+        let Some(part) = differing_paths(a.1, b.1).into_iter().next() else { return text };
+        let changes_part = |step: &&Step<M>| {
+            let changed = differing_paths(self.state_at(step.at.index.prev()), &step.state);
+            changed.iter().any(|it| it.starts_with(&part) || part.starts_with(it))
+        };
+        let earlier = self.steps.iter().rev().skip_while(|step| step.at.index > index);
+        let steps: Vec<_> = earlier.filter(changes_part).take(SHOWN_COMMANDS_MAX).collect();
+        if !steps.is_empty() {
+            let name = if part.is_empty() { "the state".to_owned() } else { path_text(&part) };
+            text += &format!("\n  The last commands that changed {name}:");
+        }
+        for step in steps.iter().rev() {
+            text += &format!("\n    index {}: {}", step.at.index, brief(&step.command));
+        }
+        text
+    }
+
     /// Applies the next committed command. Returns the states before and after it.
     pub fn commit(
         &mut self,
@@ -105,7 +129,11 @@ impl<'a, M: Machine> Reference<'a, M> {
             return Err(self.diagnose(format!(
                 "after the command {}, saving and reopening changes the state{}",
                 brief(&command),
-                contrast(("before saving", &state), ("after reopening", &reopened))
+                self.contrast_states(
+                    at.index,
+                    ("before saving", &state),
+                    ("after reopening", &reopened)
+                )
             )));
         }
         for (name, holds) in &self.spec.invariants {
@@ -116,7 +144,7 @@ impl<'a, M: Machine> Reference<'a, M> {
                 self.group,
                 brief(&command),
                 at.index,
-                contrast(("before", &before), ("after", &state))
+                self.contrast_states(at.index, ("before", &before), ("after", &state))
             );
         }
         Ok((before, state))
@@ -172,7 +200,7 @@ impl<'a, M: Machine> Reference<'a, M> {
                 "the command {}",
                 brief(&it.command)
             )),
-            contrast(("expected", expected), ("found", &found))
+            self.contrast_states(index, ("expected", expected), ("found", &found))
         )))
     }
 

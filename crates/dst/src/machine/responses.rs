@@ -3,10 +3,11 @@
 
 use super::User;
 use crate::faults::Fault;
+use crate::kit::difference::contrast;
 use crate::kit::invariants::{Checked, Violation};
 use crate::kit::linearizability::SearchResult;
 use crate::machine::history::Request;
-use crate::value::{Value, contrast};
+use crate::value::Value;
 use crate::world::client::CallId;
 use crate::world::{Slot, World};
 use crate::{Machine, ensure};
@@ -121,7 +122,7 @@ impl<M: Machine> World<User<'_, M>> {
         let Some(model) = &self.app.spec.model else { return Ok(()) };
         for &group in self.app.references.keys() {
             let calls: Vec<_> = self.app.calls.iter().filter(|call| call.group == group).collect();
-            match model(&calls) {
+            match model(&calls, self.report.trace.is_on()) {
                 SearchResult::Order => {}
                 SearchResult::Undecided => self.report.count("undecided", 1),
                 SearchResult::None { longest, stuck } => {

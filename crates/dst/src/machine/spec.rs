@@ -12,7 +12,7 @@ use std::time::Duration;
 
 type Observer<M> = Box<dyn Fn(&<M as StateMachine>::View) -> Value + Send + Sync>;
 type Predicate = Box<dyn Fn(&Value) -> bool + Send + Sync>;
-type Model<M> = Box<dyn Fn(&[&Call<M>]) -> SearchResult + Send + Sync>;
+type Model<M> = Box<dyn Fn(&[&Call<M>], bool) -> SearchResult + Send + Sync>;
 
 /// The settings of a `Simulation`, with its state, query and answer types erased.
 pub(crate) struct Spec<M: Machine> {

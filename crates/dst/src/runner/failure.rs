@@ -3,8 +3,10 @@
 use super::Tier;
 use crate::Failure;
 use crate::job::{Job, Outcome};
+use crate::kit::difference::abbreviate;
 use crate::kit::raft::Violation;
 use crate::kit::tape::Tape;
+use crate::kit::trace::related::related;
 use crate::kit::trace::{hash_bytes, html, text};
 use crate::plan::Seed;
 use std::fmt;
@@ -38,16 +40,33 @@ impl fmt::Display for Class {
 
 /// Number of key events, such as commits and role changes, that a failure report shows.
 const LAST_EVENTS: usize = 25;
+const WIDTH_MAX: usize = 240;
 
 pub fn replay_command(tier: &Tier, seed: &Seed) -> String {
     format!("QUORATE_SEED={seed} {}", tier.command)
 }
 
-pub fn describe(tier: &Tier, job: &Job, outcome: &Outcome, violation: &Violation) -> Box<Failure> {
+/// Lists the events that touched what `message` is about, and then the run's last key events.
+fn events(outcome: &Outcome, message: &str) -> String {
+    if outcome.lines.is_empty() {
+        return String::new();
+    }
     let key_lines = &outcome.renderings.key_lines;
     let lines = if key_lines.is_empty() { &outcome.lines } else { key_lines };
-    let last = text::tail(lines, &violation.detail, LAST_EVENTS);
-    let last: Vec<String> = last.iter().map(|it| it.chars().take(200).collect()).collect();
+    let mut sections = related(&outcome.lines, message);
+    sections.push(("last events".to_owned(), text::tail(lines, message, LAST_EVENTS)));
+    let mut out = text::HEAD.to_owned();
+    for (heading, lines) in sections {
+        out += &format!("\n{heading}:");
+        for line in lines {
+            out += &format!("\n{line:.WIDTH_MAX$}");
+        }
+    }
+    out
+}
+
+pub fn describe(tier: &Tier, job: &Job, outcome: &Outcome, violation: &Violation) -> Box<Failure> {
+    let violation = &Violation { rule: violation.rule, detail: abbreviate(&violation.detail) };
     let tape = job.tape.as_deref().or(outcome.tape.as_ref());
     let decisions = tape.map_or(0, Tape::events);
     Box::new(Failure {
@@ -57,11 +76,7 @@ pub fn describe(tier: &Tier, job: &Job, outcome: &Outcome, violation: &Violation
         tape: tape.map(Tape::to_string).unwrap_or_default(),
         original_decisions: decisions,
         decisions,
-        last_events: if last.is_empty() {
-            String::new()
-        } else {
-            format!("{}\n{}", text::HEAD, last.join("\n"))
-        },
+        last_events: events(outcome, &violation.detail),
         timeline: timeline(tier, job, outcome, Some(violation)).unwrap_or_default(),
     })
 }

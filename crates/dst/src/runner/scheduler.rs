@@ -121,7 +121,7 @@ impl<'a> Scheduler<'a> {
     }
 
     pub fn report(&self, job: &Job, mut outcome: Outcome, twice: bool) {
-        let violation = outcome.violation.take();
+        let mut violation = outcome.violation.take();
         let failed = violation.is_some();
         let failures_before = {
             let mut totals = lock(&self.totals);
@@ -154,6 +154,9 @@ impl<'a> Scheduler<'a> {
             // same way.
             let again = (self.tier.run)(&Job { verbose: true, ..job.clone() });
             (outcome.lines, outcome.renderings) = (again.lines, again.renderings);
+            // Only a traced run lists the calls that are not linearizable.
+            let rule = violation.as_ref().map(|it| it.rule);
+            violation = again.violation.filter(|it| Some(it.rule) == rule).or(violation);
         }
         // In a run of many seeds, write the event log of the first failure only.
         if let Some(path) = &self.trace

@@ -6,10 +6,10 @@
 
 use crate::faults::Act;
 use crate::job::Outcome;
+use crate::kit::difference::brief;
 use crate::kit::raft::{Checked, Violation};
 use crate::kit::tape::Decision;
 use crate::kit::trace::{CallRequest, CallResult, Describer};
-use crate::value::brief;
 use crate::world::client::{CallId, ClientState, Open};
 use crate::world::{Checkers, Slot, World};
 use bytes::Bytes;

@@ -49,6 +49,7 @@ use crate::kit::raft::{Checked, Safety, Violation};
 use crate::kit::seed;
 use crate::kit::tape::{MessageFaults, Script};
 use crate::kit::trace::Trace;
+use crate::kit::trace::names::MemberNames;
 use crate::plan::Plan;
 use crate::world::event::NEMESIS_CODE;
 use crate::world::live_member::CLUSTER;
@@ -168,6 +169,10 @@ impl<A: Application> World<A> {
         self.trace_active_faults();
         // After a panic, reading the final state may panic again.
         let last = catch_panic(|| self.last()).unwrap_or_default();
+        let end = end.map_err(|it| Violation {
+            detail: MemberNames::of(&last.nodes).apply(&it.detail),
+            ..it
+        });
         let (lines, renderings) = self.report.trace.take_event_log(self.now_us, last, A::DESCRIBER);
         let tape = self.take_tape();
         let Report { faults, trace, coverage, effects, restarts, snapshots, counts } = self.report;

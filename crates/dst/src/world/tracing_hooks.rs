@@ -7,6 +7,7 @@ use super::live_member::Work;
 use super::slot::{Condition, Gone};
 use super::{World, clock};
 use crate::faults::Fault;
+use crate::kit::difference::brief;
 use crate::kit::trace::{ActiveFault, FinalState, RaftStatus};
 use crate::world::Application;
 use quorate_engine::boot::engine::Engine;
@@ -94,7 +95,7 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// Describes a worker's next step.
+    /// Describes a worker's next step. The text is empty if only the step's effects are of interest.
     pub fn describe_work(&self, m: usize, work: Work) -> String {
         let Some(live) = &self.slots[m].live else { return String::new() };
         let Engine { log, state, store, .. } = &live.member;
@@ -104,8 +105,9 @@ impl<A: Application> World<A> {
                 Some(WalJob::Sync(id)) => format!("sync batch {}", id.0),
                 Some(WalJob::Read(r)) => format!("read g{} {}..{}", r.group, r.from, r.to),
                 Some(WalJob::Measure { .. }) => "measure free space".to_owned(),
-                Some(WalJob::Repair(_)) => "repair or scrub".to_owned(),
-                None => "upkeep".to_owned(),
+                Some(WalJob::Repair(job)) => brief(job),
+                None if !log.needs_upkeep() => String::new(),
+                None => "prepare or reclaim a segment".to_owned(),
             },
             Work::State => match state.next(self.slots[m].now_ms(self.now_us)) {
                 Some(ApplyWorkerStep::Job(ApplyWorkerJob::Apply(job))) => {
@@ -118,7 +120,7 @@ impl<A: Application> World<A> {
                     format!("apply g{} {} ({})", job.group, each.join("; "), job.entries.len())
                 }
                 Some(ApplyWorkerStep::Job(ApplyWorkerJob::Pin { group, to })) => {
-                    format!("pin a snapshot of g{group} for {to}")
+                    format!("pin a snapshot of g{group} for {to:?}")
                 }
                 Some(ApplyWorkerStep::Job(ApplyWorkerJob::Install(ready))) => {
                     format!("install g{} snapshot at {}", ready.group, ready.meta.index)
@@ -129,16 +131,26 @@ impl<A: Application> World<A> {
                 Some(ApplyWorkerStep::Save) => "begin checkpoint".to_owned(),
                 Some(ApplyWorkerStep::Compact(group)) => format!("compact g{group}"),
                 Some(ApplyWorkerStep::Defragment) => "defragment".to_owned(),
+                Some(ApplyWorkerStep::Job(ApplyWorkerJob::Unfold(group))) => {
+                    format!("load g{group}")
+                }
+                Some(ApplyWorkerStep::Job(ApplyWorkerJob::PrepareVersion(it))) => {
+                    format!("prepare {it:?}")
+                }
+                Some(ApplyWorkerStep::Job(ApplyWorkerJob::Repair(job))) => brief(job),
                 _ => String::new(),
             },
             Work::Store => match store.next() {
                 Some(StoreStep::Checkpoint) => "checkpoint step".to_owned(),
                 Some(StoreStep::Job(StoreJob::Serve { to, .. })) => {
-                    format!("send a snapshot to {to}")
+                    format!("send a snapshot to {to:?}")
                 }
                 Some(StoreStep::Job(StoreJob::Install(_))) => "receive a snapshot chunk".to_owned(),
+                Some(StoreStep::Job(StoreJob::Offer(_))) => "offer a snapshot".to_owned(),
+                Some(StoreStep::Job(StoreJob::Repair(job))) => brief(job),
                 _ => String::new(),
             },
+
             _ => String::new(),
         }
     }

@@ -1,6 +1,7 @@
 //! Tests of the simulator through its public interface, with correct and buggy state machines.
 
 mod bank;
+mod reports;
 mod search;
 
 use bank::{Bug, simulation};
@@ -91,12 +92,20 @@ fn a_stale_read_is_found_and_has_a_timeline() {
 
 #[test]
 fn a_violated_invariant_is_found() {
-    assert_found(Bug::Overdraws, "invariant", &["\"no overdraft\" does not hold", "amount: -"]);
+    assert_found(
+        Bug::Overdraws,
+        "invariant",
+        &["\"no overdraft\" does not hold", "amount: -", "commands that changed balances["],
+    );
 }
 
 #[test]
 fn a_reply_that_contradicts_the_model_is_found() {
-    assert_found(Bug::WrongReply, "not-linearizable", &["returned 20, and the model returns 2"]);
+    assert_found(
+        Bug::WrongReply,
+        "not-linearizable",
+        &["returned 20, and the model returns 2", "set of calls that no order explains"],
+    );
 }
 
 #[test]

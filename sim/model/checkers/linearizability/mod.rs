@@ -11,8 +11,9 @@
 //! skipped, because no client observes when they are deleted.
 //!
 //! `per_key` extracts the calls of each key, and `register` models a key for the search in
-//! `quorate_dst`.
+//! `quorate_dst`. `counterexample` selects the calls that a failure report shows.
 
+mod counterexample;
 mod per_key;
 mod register;
 mod self_test;
@@ -20,6 +21,7 @@ mod self_test;
 pub use self_test::self_check;
 
 use super::call::{Answer, Call, is_refusal};
+use super::describe;
 use bytes::Bytes;
 use quorate::kv::types::command::Compare;
 use quorate::kv::types::reply::{KeyValue, Reply};
@@ -39,10 +41,19 @@ const UNKNOWN_MAX: usize = 40;
 /// events.
 #[derive(Clone, Debug)]
 struct RecordedCall {
+    id: u64,
     group: GroupId,
     call: Call,
     began: u64,
     end: Option<(u64, Answer)>,
+}
+
+impl RecordedCall {
+    fn describe(&self) -> String {
+        let answer =
+            self.end.as_ref().map_or("no response".to_owned(), |it| describe::answer(&it.1));
+        format!("call {}: {} -> {answer}", self.id, describe::call(&self.call))
+    }
 }
 
 /// The recorded calls of all clients.
@@ -51,6 +62,8 @@ pub struct Record {
     calls: Vec<RecordedCall>,
     by_id: BTreeMap<u64, usize>,
     now: u64,
+    /// The groups that had keys before the first recorded call.
+    inherited: Vec<GroupId>,
 }
 
 /// Statistics of a check that found no violation.
@@ -68,6 +81,9 @@ struct Register {
     create: i64,
     modified: i64,
     version: i64,
+    /// Only a write that is left out of a counterexample makes the version or the value unknown.
+    is_version_unknown: bool,
+    is_value_unknown: bool,
 }
 
 /// The search state. A missing key has version 0.
@@ -102,6 +118,8 @@ enum Step {
 /// One call, projected onto one key.
 #[derive(Clone, Debug)]
 struct Op {
+    /// The call's position in `Record::calls`.
+    call: usize,
     began: u64,
     /// When the response arrived, or `None` if the outcome is unknown.
     ended: Option<u64>,
@@ -113,7 +131,12 @@ impl Record {
     pub fn begin(&mut self, id: u64, group: GroupId, call: &Call) {
         self.now += 1;
         self.by_id.insert(id, self.calls.len());
-        self.calls.push(RecordedCall { group, call: call.clone(), began: self.now, end: None });
+        self.calls.push(RecordedCall { id, group, call: call.clone(), began: self.now, end: None });
+    }
+
+    /// Limits the check of `group` to its revisions, because no recorded call wrote its first keys.
+    pub fn inherit(&mut self, group: GroupId) {
+        self.inherited.push(group);
     }
 
     pub fn end(&mut self, id: u64, answer: &Answer) {
@@ -127,20 +150,25 @@ impl Record {
         self.revisions_in_order()?;
         let mut verdict = Verdict::default();
         for ((group, key), ops) in per_key::keys(&self.calls) {
+            if self.inherited.contains(&group) {
+                continue;
+            }
             verdict.keys += 1;
             verdict.calls += ops.len() as u64;
             match search(&ops, State::default(), STEPS_MAX) {
                 SearchResult::Order => {}
                 SearchResult::Undecided => verdict.undecided += 1,
-                SearchResult::None { longest, stuck } => {
+                SearchResult::None { .. } => {
+                    let proof = counterexample::reduce(&ops).describe(&|at| {
+                        let Op { call, began, ended, .. } = ops[at];
+                        ((began, ended), self.calls[call].describe())
+                    });
                     return broken!(
                         "black-box",
                         format!(
-                            "group {group} key {key:?}: its {} calls are not linearizable; the \
-                             longest valid order has {longest} calls, and none of these can \
-                             follow it: {stuck}",
+                            "group {group} key {key:?}: its {} calls are not linearizable{proof}",
                             ops.len()
-                        ),
+                        )
                     );
                 }
             }
@@ -151,32 +179,37 @@ impl Record {
     /// Checks that no response has a lower header revision than one that arrived before its call
     /// began, and that each write has a new revision.
     fn revisions_in_order(&self) -> Checked {
-        let mut ends: Vec<(u64, GroupId, i64)> = Vec::new();
-        for recorded in &self.calls {
+        let mut ends: Vec<(u64, GroupId, i64, usize)> = Vec::new();
+        for (at, recorded) in self.calls.iter().enumerate() {
             if let Some((ended, answer)) = &recorded.end
                 && let Some((revision, _)) = header(&recorded.call, answer)
             {
-                ends.push((*ended, recorded.group, revision));
+                ends.push((*ended, recorded.group, revision, at));
             }
         }
         ends.sort_unstable();
-        let mut newest: BTreeMap<GroupId, i64> = BTreeMap::new();
+        let mut newest: BTreeMap<GroupId, (i64, usize)> = BTreeMap::new();
         let mut ends = ends.into_iter().peekable();
         for recorded in &self.calls {
-            while let Some((_, group, revision)) = ends.next_if(|(at, ..)| *at < recorded.began) {
+            while let Some((_, group, revision, at)) = ends.next_if(|(at, ..)| *at < recorded.began)
+            {
                 let newest = newest.entry(group).or_default();
-                *newest = revision.max(*newest);
+                if revision > newest.0 {
+                    *newest = (revision, at);
+                }
             }
             let Some((_, answer)) = &recorded.end else { continue };
             let Some((revision, wrote)) = header(&recorded.call, answer) else { continue };
-            let before = newest.get(&recorded.group).copied().unwrap_or(0);
+            let witness = newest.get(&recorded.group);
+            let before = witness.map_or(0, |it| it.0);
             ensure!(
                 revision > before || revision == before && !wrote,
                 "black-box",
-                "group {}: {:?} was answered at revision {revision}, but revision {before} had \
-                 been answered before the call began",
+                "group {}: a call was answered at revision {revision}, but revision {before} had \
+                 been answered before the call began\n    {}\n    {}",
                 recorded.group,
-                recorded.call
+                witness.map_or("no call".to_owned(), |it| self.calls[it.1].describe()),
+                recorded.describe()
             );
         }
         Ok(())

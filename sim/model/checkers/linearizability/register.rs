@@ -50,7 +50,7 @@ fn run(execution: &[Step], state: &State) -> Option<State> {
                 state.modified = *revision;
                 state.version += 1;
                 if let Some(value) = value {
-                    state.value = value.clone();
+                    (state.value, state.is_value_unknown) = (value.clone(), false);
                 }
             }
             Step::Delete => state = State::default(),
@@ -59,28 +59,51 @@ fn run(execution: &[Step], state: &State) -> Option<State> {
     Some(state)
 }
 
+/// Returns what is known about the state after `execution`, whatever the state before it. Returns
+/// `None` if it writes nothing.
+pub fn after_write(execution: &[Step]) -> Option<State> {
+    execution.iter().rev().find_map(|step| match step {
+        Step::Delete => Some(State::default()),
+        Step::Put { value, revision } => Some(State {
+            value: value.clone().unwrap_or_default(),
+            create: 0,
+            modified: *revision,
+            version: 1,
+            is_version_unknown: true,
+            is_value_unknown: value.is_none(),
+        }),
+        _ => None,
+    })
+}
+
 /// Checks that the observed `kv` matches `state`, and returns `None` if not. The key's value is
 /// compared only if `value` is true. On a match, any revisions that are still unknown (0) in
 /// `state` are filled in from `kv`.
 fn learn(state: &mut State, kv: &KeyValue, value: bool) -> Option<()> {
     let fits = |known: i64, seen: i64| known == 0 || known == seen;
-    let same = state.version == kv.version
+    let same = (state.version == kv.version || state.is_version_unknown)
         && state.version > 0
-        && (!value || state.value == kv.value)
+        && (!value || state.is_value_unknown || state.value == kv.value)
         && fits(state.create, kv.create_revision)
         && fits(state.modified, kv.mod_revision);
     if !same {
         return None;
     }
     (state.create, state.modified) = (kv.create_revision, kv.mod_revision);
+    (state.version, state.is_version_unknown) = (kv.version, false);
+    if value && std::mem::take(&mut state.is_value_unknown) {
+        state.value = kv.value.clone();
+    }
     Some(())
 }
 
-/// Evaluates a compare. Returns `None` if the result depends on an unknown revision.
+/// Evaluates a compare. Returns `None` if the result depends on something unknown.
 fn compares(compare: &Compare, state: &State) -> Option<bool> {
     let number =
         |known: i64, with: i64| (known != 0 || state.version == 0).then(|| known.cmp(&with));
     let order = match &compare.target {
+        CompareTarget::Version(_) if state.is_version_unknown => return None,
+        CompareTarget::Value(_) if state.is_value_unknown => return None,
         CompareTarget::Version(with) => state.version.cmp(with),
         CompareTarget::Create(with) => number(state.create, *with)?,
         CompareTarget::Mod(with) => number(state.modified, *with)?,

@@ -1,7 +1,7 @@
 //! Checker self-tests: valid histories that the search must accept, and invalid ones that it must
 //! reject.
 
-use super::Record;
+use super::{Record, counterexample, per_key};
 use crate::checkers::call::{Answer, Call};
 use crate::checkers::invariants::control::assert_detected;
 use Do::{Begin, End};
@@ -14,6 +14,7 @@ use quorate::kv::types::reply::{
     DeleteRangeReply, KeyValue, PutReply, RangeReply, Reply, ReplyOp, TxnReply,
 };
 use quorate::kv::types::{ApiError, Command, GroupId, KeyRange, LogIndex};
+use quorate_dst::kit::linearizability::SearchResult;
 
 const G: GroupId = GroupId(1);
 
@@ -83,9 +84,7 @@ enum Do {
     End(u64, Answer),
 }
 
-fn check_linearizable(
-    scenario: Vec<Do>,
-) -> Result<super::Verdict, quorate_dst::kit::raft::Violation> {
+fn record(scenario: Vec<Do>) -> Record {
     let mut record = Record::default();
     for step in scenario {
         match step {
@@ -93,7 +92,7 @@ fn check_linearizable(
             End(id, answer) => record.end(id, &answer),
         }
     }
-    record.check_linearizable()
+    record
 }
 
 pub fn self_check() {
@@ -145,12 +144,24 @@ pub fn self_check() {
         ),
     ];
     for (name, scenario) in good {
-        let verdict = check_linearizable(scenario);
+        let record = record(scenario);
+        // The reduction is sound only if leaving calls out never makes a valid history invalid.
+        for ops in per_key::keys(&record.calls).values() {
+            for mask in 0..1_u32 << ops.len() {
+                let subset: Vec<usize> =
+                    (0..ops.len()).filter(|at| mask & (1 << at) != 0).collect();
+                let found = counterexample::search_subset(ops, &subset);
+                assert_eq!(found, SearchResult::Order, "{name}: {subset:?}");
+            }
+        }
+        let verdict = record.check_linearizable();
         assert!(verdict.as_ref().is_ok_and(|v| v.undecided == 0), "{name}: {verdict:?}");
     }
+    // Each invalid history, with the calls that its report must show.
     let bad = vec![
         (
             "a stale read",
+            vec![2, 3],
             sequence(vec![
                 one(1, put("a"), put_at(2)),
                 one(2, put("b"), put_at(3)),
@@ -159,15 +170,22 @@ pub fn self_check() {
         ),
         (
             "a header revision that decreases",
+            vec![1, 2],
             sequence(vec![one(1, put("a"), put_at(3)), one(2, get(), read("a", 2, 2, 1, 2))]),
         ),
         (
             "a read of a value that was never written",
+            vec![2],
             sequence(vec![one(1, put("a"), put_at(2)), one(2, get(), read("x", 2, 2, 1, 2))]),
         ),
-        ("a lost write", sequence(vec![one(1, put("a"), put_at(2)), one(2, get(), nothing(2))])),
+        (
+            "a lost write",
+            vec![1, 2],
+            sequence(vec![one(1, put("a"), put_at(2)), one(2, get(), nothing(2))]),
+        ),
         (
             "two successful updates of the same revision",
+            vec![2, 3],
             vec![
                 Begin(1, put("a")),
                 End(1, put_at(2)),
@@ -179,6 +197,7 @@ pub fn self_check() {
         ),
         (
             "two readers that disagree on the order",
+            vec![1, 4, 5],
             vec![
                 Begin(1, put("a")),
                 Begin(2, put("b")),
@@ -194,10 +213,12 @@ pub fn self_check() {
         ),
         (
             "a delete that misses an existing key",
+            vec![1, 2],
             sequence(vec![one(1, put("a"), put_at(2)), one(2, delete(), deleted(0, 2))]),
         ),
         (
             "a read of a write that had not begun",
+            vec![1],
             vec![
                 Begin(1, get()),
                 End(1, read("a", 2, 2, 1, 2)),
@@ -207,6 +228,7 @@ pub fn self_check() {
         ),
         (
             "a definitely rejected write that takes effect",
+            vec![3],
             sequence(vec![
                 one(1, put("a"), put_at(2)),
                 one(2, put("b"), Answer::Failed { error: ApiError::TooManyRequests, never: true }),
@@ -214,7 +236,11 @@ pub fn self_check() {
             ]),
         ),
     ];
-    for (_, scenario) in bad {
-        assert_detected("black-box", || check_linearizable(scenario.clone()).map(drop));
+    for (name, proof, scenario) in bad {
+        let record = record(scenario);
+        assert_detected("black-box", || record.check_linearizable().map(drop));
+        let detail = record.check_linearizable().expect_err(name).detail;
+        let shown: Vec<u64> = (1..9).filter(|id| detail.contains(&format!("call {id}:"))).collect();
+        assert_eq!(shown, proof, "{name}: {detail}");
     }
 }

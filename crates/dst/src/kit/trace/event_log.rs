@@ -1,6 +1,6 @@
 //! The event log of a run. The newest events are in a ring buffer. Of the older events only the
-//! *landmarks* are kept: lines of text from `Trace::note` and `Trace::client`, and changes of role,
-//! term, leader or configuration.
+//! *landmarks* are kept: lines of text from `Trace::note` and `Trace::client`, calls, commits, WAL
+//! writes of entries, and changes of role, term, leader or configuration.
 //!
 //! Events are stored as values and formatted at the end, because most are never read. Memory use is
 //! bounded for any run.
@@ -15,7 +15,7 @@ use std::rc::Rc;
 const EVENTS_MAX: usize = 50_000;
 /// Maximum number of important events, such as role changes, that are kept after they leave the
 /// ring buffer. `EventKind::is_landmark` selects them.
-const LANDMARKS_MAX: usize = 20_000;
+const LANDMARKS_MAX: usize = 200_000;
 const BARS_MAX: usize = 5_000;
 
 /// The delivery outcome of a frame.
@@ -189,12 +189,12 @@ pub enum EventKind {
 
 impl EventKind {
     fn is_landmark(&self) -> bool {
-        matches!(
-            self,
-            EventKind::Note(_)
-                | EventKind::Client { .. }
-                | EventKind::State { is_key_event: true, .. }
-        )
+        match self {
+            EventKind::Message { .. } => false,
+            EventKind::Work { work, text, .. } => *work == "log" && text.contains('@'),
+            EventKind::State { is_key_event, .. } => *is_key_event,
+            _ => true,
+        }
     }
 }
 
@@ -283,12 +283,17 @@ pub struct EventLog {
 impl EventLog {
     pub fn push(&mut self, at_us: u64, what: EventKind) -> u64 {
         if self.ring.len() == EVENTS_MAX
-            && let Some(old) = self.ring.pop_front()
+            && let Some(mut old) = self.ring.pop_front()
         {
             self.dropped += 1;
             if old.what.is_landmark() {
                 if self.landmarks.len() == LANDMARKS_MAX {
                     self.landmarks.pop_front();
+                }
+                if let EventKind::Call(call) = &mut old.what {
+                    // The full texts can be large.
+                    call.request.debug = String::new();
+                    call.end.iter_mut().for_each(|end| end.1.debug = String::new());
                 }
                 self.landmarks.push_back(old);
             }
@@ -372,6 +377,10 @@ impl EventLog {
     /// Returns the retained events, oldest first.
     pub fn events(&self) -> impl DoubleEndedIterator<Item = &Event> {
         self.landmarks.iter().chain(&self.ring)
+    }
+    /// Returns the time from which no event is missing.
+    pub fn complete_from_us(&self) -> u64 {
+        self.ring.front().map_or(0, |event| event.at_us)
     }
     pub fn dropped(&self) -> u64 {
         self.dropped - self.landmarks.len() as u64

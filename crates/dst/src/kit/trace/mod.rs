@@ -15,6 +15,8 @@
 mod describe;
 mod event_log;
 pub mod html;
+pub mod names;
+pub mod related;
 pub mod text;
 mod timeline_data;
 
@@ -113,11 +115,13 @@ impl Trace {
             event_log.begin_work(now_us, m, work);
         }
     }
-    /// Records that the oldest scheduled job of a worker has run.
+    /// Records that the oldest scheduled job of a worker has run. A job without a `text` is left out.
     pub fn work_ends(&mut self, now_us: u64, m: usize, work: &'static str, text: String) {
         if let Some(event_log) = &mut self.event_log {
             let began_us = event_log.end_work(m, work).unwrap_or(now_us);
-            event_log.push(now_us, EventKind::Work { m, work, began_us, text });
+            if !text.is_empty() {
+                event_log.push(now_us, EventKind::Work { m, work, began_us, text });
+            }
         }
     }
 
@@ -213,6 +217,9 @@ impl Trace {
     ) -> (Vec<String>, Renderings) {
         let Some(event_log) = self.event_log.take() else { return Default::default() };
         let (lines, key_lines) = text::lines(&event_log, describer);
+        let names = names::MemberNames::of(&last.nodes);
+        let [lines, key_lines] =
+            [lines, key_lines].map(|all| all.iter().map(|it| names.apply(it)).collect());
         (
             lines,
             Renderings {

@@ -9,14 +9,13 @@
 
 use super::Describer;
 use super::event_log::{CallRecord, Delivery, EventKind, EventLog, RaftStatus};
+use crate::kit::difference::abbreviate;
 use quorate_engine::multiraft::NodeMessage;
 use quorate_engine::types::GroupId;
 use quorate_raft::Role;
 use std::collections::BTreeMap;
 
-/// Maximum number of lines in the text of one run.
-const LINES_MAX: usize = 20_000;
-const WIDTH_MAX: usize = 400;
+const WIDTH_MAX: usize = 2_000;
 
 #[derive(Default)]
 struct Line {
@@ -54,12 +53,16 @@ fn note(at_us: u64, text: &str) -> Line {
     let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
     let (who, rest) = text.split_at(digits);
     let rest = rest.trim_start_matches([' ', ':']);
-    let (group, rest) = match rest.strip_prefix("group ").and_then(|r| r.split_once(": ")) {
-        Some((number, rest)) => (number.parse().ok().map(GroupId), rest),
-        None => (None, rest),
-    };
+    let named = rest.strip_prefix("group ").and_then(|it| it.split_once(": "));
+    let named = named.and_then(|(number, rest)| Some((Some(GroupId(number.parse().ok()?)), rest)));
+    let (group, rest) = named.unwrap_or((None, rest));
     let (who, what) = (who.to_owned(), rest.to_owned());
     Line { at_us, who, group, what, is_key_event: true, ..Line::default() }
+}
+
+/// Formats a note as a line of the event log, for a tier that records only text.
+pub fn note_line(at_us: u64, text: &str) -> String {
+    columns(&note(at_us, text), None, false)
 }
 
 fn frame(
@@ -138,9 +141,12 @@ pub fn lines(event_log: &EventLog, describer: Describer) -> (Vec<String>, Vec<St
                 if *is_key_event {
                     let leader = match row.leader.is_none() {
                         true => "no leader".to_owned(),
-                        false => format!("leader {}", row.leader),
+                        false => format!("leader {:?}", row.leader),
                     };
-                    let what = format!("{}, {leader}", role_name(row.role));
+                    let what = match row.role {
+                        Role::Leader => "leader".to_owned(),
+                        role => format!("{}, {leader}", role_name(role)),
+                    };
                     let (who, group) = (m.to_string(), Some(*group));
                     all.push(Line {
                         at_us,
@@ -155,36 +161,42 @@ pub fn lines(event_log: &EventLog, describer: Describer) -> (Vec<String>, Vec<St
         }
     }
     all.sort_by_key(|line| line.at_us);
-    let mut now: BTreeMap<(usize, GroupId), &RaftStatus> = BTreeMap::new();
+    let mut now: BTreeMap<(usize, GroupId), (u64, &RaftStatus)> = BTreeMap::new();
     let mut rows = rows.into_iter().peekable();
     let mut out = Vec::new();
     let mut key_lines = Vec::new();
     for line in &all {
-        while let Some((_, m, group, row)) = rows.next_if(|r| r.0 <= line.at_us) {
-            now.insert((m, group), row);
+        while let Some((at_us, m, group, row)) = rows.next_if(|r| r.0 <= line.at_us) {
+            now.insert((m, group), (at_us, row));
         }
         let member = line.who.parse().ok();
         let row = member.zip(line.group).and_then(|at| now.get(&at).copied());
-        let text = columns(line, row);
+        // Of old statuses only the transitions are kept, so the indexes between them are unknown.
+        let is_current = row.is_some_and(|it| it.0 >= line.at_us.min(event_log.complete_from_us()));
+        let text = columns(line, row.map(|it| it.1), is_current);
         if line.is_key_event {
             key_lines.push(text.clone());
         }
         out.push(text);
     }
-    out.drain(..out.len().saturating_sub(LINES_MAX));
+
     (out, key_lines)
 }
 
-fn columns(line: &Line, row: Option<&RaftStatus>) -> String {
+fn columns(line: &Line, row: Option<&RaftStatus>, shows_indexes: bool) -> String {
     let (role, term, indexes) = match row {
         Some(row) => {
             let indexes = format!("{}/{}/{}", row.last, row.commit, row.applied);
-            (role(row.role), format!("t{}", row.term), indexes)
+            (
+                role(row.role),
+                format!("t{}", row.term),
+                if shows_indexes { indexes } else { String::new() },
+            )
         }
         None => ("", line.term.clone(), String::new()),
     };
     let group = line.group.map_or(String::new(), |g| format!("g{g}"));
-    let what: String = line.what.chars().take(WIDTH_MAX).collect();
+    let what: String = abbreviate(&line.what).chars().take(WIDTH_MAX).collect();
     format!(
         "{:>11.6}  {:<4} {role:<2} {group:<3} {term:<5} {indexes:>14}  {}",
         line.at_us as f64 / 1e6,
@@ -195,23 +207,53 @@ fn columns(line: &Line, row: Option<&RaftStatus>) -> String {
     .to_owned()
 }
 
+/// The parts of a finished line.
+pub(super) struct Columns<'a> {
+    pub who: &'a str,
+    group: Option<u64>,
+    pub what: &'a str,
+}
+
+impl Columns<'_> {
+    /// The inverse of `columns`.
+    pub fn of(line: &str) -> Option<Columns<'_>> {
+        let mut rest = line.trim_start().split_once("  ")?.1;
+        // A value that is too wide for its column shifts the later ones.
+        let mut cell = |width: usize| {
+            let (cell, after) = rest.split_at(width + rest.get(width..)?.find(' ')?);
+            rest = &after[1..];
+            Some(cell.trim())
+        };
+        let (who, _, group, _, _) = (cell(4)?, cell(2)?, cell(3)?, cell(5)?, cell(14)?);
+        let group = group.strip_prefix('g').and_then(|it| it.parse().ok());
+        Some(Columns { who, group, what: rest.trim_start() })
+    }
+
+    /// Returns false if the line is only about other groups than `group`.
+    pub fn is_about(&self, group: Option<u64>) -> bool {
+        match (group, self.group) {
+            (Some(wanted), Some(own)) => wanted == own,
+            (Some(wanted), None) if self.what.starts_with("log: g") => {
+                self.what.contains(&format!(" g{wanted} "))
+            }
+            _ => true,
+        }
+    }
+}
+
+/// Returns the first group that the description of a violation names.
+pub(super) fn group_named(detail: &str) -> Option<u64> {
+    detail.split_once("group ")?.1.split(|it: char| !it.is_ascii_digit()).next()?.parse().ok()
+}
+
 /// The column headings.
 pub const HEAD: &str = "       time  who  role  group term  last/commit/applied  what (F follower, P/C candidate, L leader)";
 
 /// Returns the newest `lines_max` of `lines`. If `detail`, the description of a violation, names a
 /// group, the lines of other groups are omitted.
 pub fn tail<'a>(lines: &'a [String], detail: &str, lines_max: usize) -> Vec<&'a str> {
-    let group: String = match detail.split_once("group ") {
-        Some((_, rest)) => rest.chars().take_while(char::is_ascii_digit).collect(),
-        None => String::new(),
-    };
-    let about = |line: &&str| {
-        let named = line.split_whitespace().skip(1).take(3).find_map(|w| w.strip_prefix('g'));
-        match named.filter(|g| !g.is_empty() && g.bytes().all(|b| b.is_ascii_digit())) {
-            Some(named) => group.is_empty() || named == group,
-            None => true,
-        }
-    };
+    let group = group_named(detail);
+    let about = |line: &&str| Columns::of(line).is_none_or(|it| it.is_about(group));
     let mut newest: Vec<&str> =
         lines.iter().map(String::as_str).rev().filter(about).take(lines_max).collect();
     newest.reverse();

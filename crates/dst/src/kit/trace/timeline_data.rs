@@ -9,9 +9,10 @@
 use super::event_log::{
     CallRecord, Event, EventKind, EventLog, FinalState, FrameCopy, LogTerms, RaftStatus,
 };
+use super::names::MemberNames;
 use super::{Describer, describe, text};
 use quorate_engine::multiraft::NodeMessage;
-use quorate_engine::types::ConfState;
+use quorate_engine::types::{ConfState, NodeId};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
@@ -43,12 +44,14 @@ impl StringTable {
 
 struct Encoder {
     describer: Describer,
+    names: MemberNames,
     texts: StringTable,
     debug_left: usize,
 }
 
 impl Encoder {
     fn text(&mut self, text: &str) -> usize {
+        let text = &self.names.apply(text);
         match text.char_indices().nth(TEXT_ONE_MAX) {
             None => self.texts.number(text),
             Some((cut, _)) => self.texts.number(&format!("{}…", &text[..cut])),
@@ -64,7 +67,7 @@ impl Encoder {
         let whole = make();
         let text: String = whole.chars().take(DEBUG_ONE_MAX).collect();
         self.debug_left = self.debug_left.saturating_sub(text.len());
-        self.texts.number(&text) as i64
+        self.texts.number(&self.names.apply(&text)) as i64
     }
 
     fn event(&mut self, event: &Event) -> String {
@@ -144,8 +147,9 @@ impl Encoder {
     /// applied, configuration.
     fn row(&mut self, row: &RaftStatus) -> String {
         let role = self.text(text::role_name(row.role));
-        let (vote, leader) = (self.text(&id(row.vote)), self.text(&id(row.leader)));
-        let conf = self.text(&conf(&row.conf));
+        let vote = self.text(&id(&self.names, row.vote));
+        let leader = self.text(&id(&self.names, row.leader));
+        let conf = self.text(&conf(&self.names, &row.conf));
         format!(
             "[{role},{},{vote},{leader},{},{},{},{},{},{conf}]",
             row.term, row.start, row.last, row.persisted, row.commit, row.applied
@@ -153,14 +157,16 @@ impl Encoder {
     }
 }
 
-fn id(node: quorate_engine::types::NodeId) -> String {
-    if node.is_none() { String::new() } else { node.to_string() }
+fn id(names: &MemberNames, node: NodeId) -> String {
+    if node.is_none() {
+        String::new()
+    } else {
+        names.number(node).unwrap_or_else(|| node.to_string())
+    }
 }
 
-fn conf(conf: &ConfState) -> String {
-    let list = |ids: &[quorate_engine::types::NodeId]| {
-        ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
-    };
+fn conf(names: &MemberNames, conf: &ConfState) -> String {
+    let list = |ids: &[NodeId]| ids.iter().map(|it| id(names, *it)).collect::<Vec<_>>().join(" ");
     let mut text = list(&conf.voters);
     if conf.is_joint() {
         text = format!("{text} & {}", list(&conf.voters_outgoing));
@@ -184,8 +190,12 @@ pub fn quoted(text: &str) -> String {
 }
 
 pub fn data(event_log: &EventLog, now_us: u64, last: &FinalState, describer: Describer) -> String {
-    let mut encoder =
-        Encoder { describer, texts: StringTable::default(), debug_left: DEBUG_BYTES_MAX };
+    let mut encoder = Encoder {
+        describer,
+        names: MemberNames::of(&last.nodes),
+        texts: StringTable::default(),
+        debug_left: DEBUG_BYTES_MAX,
+    };
     let mut events = Vec::new();
     let mut bytes = 0;
     let mut left_out = event_log.dropped();

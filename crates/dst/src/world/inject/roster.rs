@@ -4,6 +4,7 @@
 use super::Phase as QuorumPhase;
 use crate::ensure;
 use crate::faults::Fault;
+use crate::kit::difference::contrast;
 use crate::kit::raft::Checked;
 use crate::plan::releases::first_binary;
 use crate::plan::{MS, Plan};
@@ -137,7 +138,7 @@ impl<A: Application> World<A> {
             ensure!(
                 !is_backwards,
                 "membership-backwards",
-                "group {group} at {index}: the change {kind:?} of {id} contradicts the root \
+                "group {group} at {index}: the change {kind:?} of {id:?} contradicts the root \
                  group's membership"
             );
         }
@@ -177,7 +178,8 @@ impl<A: Application> World<A> {
         ensure!(
             old == *root,
             "membership-equality",
-            "the root group's state at {index} differs: {node} has {root:?}, but {who} has {old:?}"
+            "the root group's state at index {index} differs between member {who} and member {node}{}",
+            contrast(("first", &old), ("second", root))
         );
         self.check_version(m, root)?;
         if index <= self.chaos.roster.index {
@@ -249,7 +251,7 @@ impl<A: Application> World<A> {
                 Some(QuorumPhase::Resume) => self.now_us + MS,
                 Some(QuorumPhase::Edge) | None => self.now_us + delay,
             };
-            self.note(|| format!("{m} will join as {id}"));
+            self.note(|| format!("{m} will join"));
             self.schedule_restart(m, at);
         }
         Ok(())

@@ -174,7 +174,7 @@ if (head.violation) {
   about.g = number(/\bgroup (\d+)/);
   about.index = number(/\bindex (\d+)/) || number(/\bapplied (\d+)/) || number(/\bentry (\d+)/)
     || number(/\backnowledges (\d+)/) || number(/\bcommitted is (\d+)/);
-  about.key = (/\bkey: b"([^"\\]+)"/.exec(d) || [, ""])[1];
+  about.key = (/(?:\bkey:? |\[)b"([^"\\]+)"/.exec(d) || /`(?:put|get|del) ([^\s`[]+)/.exec(d) || [, ""])[1];
   about.call = calls.find((c) => !c.open && c.u === END && c.ok) || null;
   if (!about.g && about.call) about.g = about.call.g;
   // The call whose answer the new one contradicts.

@@ -76,7 +76,7 @@ function drawBands() {
         target(first, x, y, x + w, y + BAND - 2);
         const left = Math.max(x, GUTTER) + 3, right = Math.min(x + w, width);
         const ink = first.row.role === "leader" ? colours["leader-ink"] : colours["band-ink"];
-        const said = `t${first.row.term} ${first.row.role}${first.row.role === "follower" && first.row.leader ? " of " + nameOf(first.row.leader) : ""}`;
+        const said = `t${first.row.term} ${first.row.role}${first.row.role === "follower" && first.row.leader ? " of " + first.row.leader : ""}`;
         fitted(view.groups.size > 1 ? `g${g} ${said}` : said, left, y + 10, right - left - 2, ink, first.row.role === "leader");
         at = next;
       }
@@ -106,7 +106,7 @@ function drawConfs(rows, y) {
     ctx.fillStyle = colours.vote;
     ctx.fillRect(x - 1, y - 1, 2.5, BAND);
     target(e, x - 3, y - 1, x + 3, y + BAND);
-    write(`members ${confWords(e.row.conf)}`, x + 4, y + 10, colours.vote, true);
+    write(`members ${e.row.conf}`, x + 4, y + 10, colours.vote, true);
   }
 }
 
@@ -124,11 +124,6 @@ function drawCommitTicks(rows, y) {
     ctx.fillStyle = colours["band-ink"];
     ctx.fillRect(x - 0.5, y + BAND - 6, 1, 4);
   }
-}
-
-function nameOf(node) {
-  const m = NODES.indexOf(node);
-  return m < 0 ? node : String(m);
 }
 
 const WORK_COLOUR = {

@@ -103,10 +103,7 @@ function drawGutter() {
     ctx.font = "600 12px system-ui, sans-serif";
     ctx.fillStyle = colours.ink;
     ctx.fillText(`member ${m}`, 6, lane.top + 13);
-    const left = 11 + ctx.measureText(`member ${m}`).width;
     ctx.font = "10px ui-monospace, monospace";
-    ctx.fillStyle = colours.dim;
-    ctx.fillText(NODES[m].slice(0, 4), left, lane.top + 13);
     for (const [g, y] of lane.bands) {
       const row = rowAt(m, g, Math.min(view.cursor, END));
       if (y > lane.top + 12 && row) words(`g${g} ${row.last}/${row.commit}/${row.applied}`, y + 10, false, colours.dim);

@@ -32,7 +32,7 @@ function wordsOf(e) {
     case "work": return `${e.work}${e.text ? ": " + e.text : ""}${e.u > e.t ? ` (${span(e.u - e.t)})` : ""}`;
     case "call": return `${e.text}${e.heard ? " → " + e.heard : ""}`;
     case "commit": return `first to apply ${e.index}@${e.term}: ${e.text}`;
-    case "state": return `t${e.row.term} ${e.row.role}${e.row.leader ? ", leader " + nameOf(e.row.leader) : ""}  ${e.row.last}/${e.row.commit}/${e.row.applied}`;
+    case "state": return `t${e.row.term} ${e.row.role}${e.row.leader ? ", leader " + e.row.leader : ""}  ${e.row.last}/${e.row.commit}/${e.row.applied}`;
     case "fault": return `${e.text}, for ${span(e.u - e.t)}${e.standing ? " (still active)" : ""}`;
     default: return e.text;
   }
@@ -74,11 +74,11 @@ function storyLines() {
   for (const e of events) {
     const rows = e.k === "state" && e.turn && rowsOf.get(e.m + "/" + e.g);
     const old = rows && rows[rows.indexOf(e) - 1];
-    if (old && old.row.conf !== e.row.conf && shows(e)) add(e.t, e, `configuration ${confWords(old.row.conf)} → ${confWords(e.row.conf)}`);
+    if (old && old.row.conf !== e.row.conf && shows(e)) add(e.t, e, `configuration ${old.row.conf} → ${e.row.conf}`);
     if (e.k === "state" && e.turn && shows(e) && e.row.role !== "follower") add(e.t, e, `${e.row.role} in term ${e.row.term}: last index ${e.row.last}, commit ${e.row.commit}`);
-    else if (e.k === "note" && e.m >= 0 && shows(e) && /^vote for \w+ in term \d+ granted/.test(e.text)) {
+    else if (e.k === "note" && e.m >= 0 && shows(e) && /^vote for member \w+ in term \d+ granted/.test(e.text)) {
       const own = rowAt(e.m, e.g, e.t);
-      add(e.t, e, `VOTES for ${nameOf(e.text.split(" ")[2])} in term ${e.text.split(" ")[5]}${own ? `: own last index ${own.last}` : ""}`);
+      add(e.t, e, `VOTES for ${e.text.split(" ")[3]} in term ${e.text.split(" ")[6]}${own ? `: own last index ${own.last}` : ""}`);
     } else if (e.k === "note" && shows(e) && /elected|stepped down|truncat|snapshot|crash|stops|boots|loses|refuses|configuration|power|heals|phase/.test(e.text)) add(e.t, e, e.text);
     else if (follows()) {
       if (e.k === "work" && e.work === "write") {
@@ -217,15 +217,15 @@ function showState() {
     for (const r of rows) {
       const tr = make("tr");
       const cell = (words, mark) => tr.append(make("td", mark || "", String(words)));
-      cell("g" + g); cell(`${r.m} (${NODES[r.m]})`); cell(r.condition, r.condition === "up" ? "" : "odd");
+      cell("g" + g); cell(r.m); cell(r.condition, r.condition === "up" ? "" : "odd");
       if (!r.row) { const td = make("td", "dim", "unknown"); td.colSpan = 9; tr.append(td); table.append(tr); continue; }
       const w = r.row, rival = leaders.some((o) => o.m !== r.m && o.row.term === w.term);
       cell(w.role, w.role === "leader" && !r.down && rival ? "wrong" : w.role === "leader" && leaders.length > 1 ? "odd" : "");
       cell(w.term, w.term < most("term") ? "odd" : "");
-      cell(w.vote ? nameOf(w.vote) : "-");
+      cell(w.vote || "-");
       cell(w.start); cell(w.last, w.last < most("last") ? "odd" : ""); cell(w.synced, w.synced < w.last ? "odd" : "");
       cell(w.commit, w.commit < most("commit") ? "odd" : ""); cell(w.applied, w.applied < w.commit ? "odd" : "");
-      cell(confWords(w.conf), w.conf !== commonConf ? "wrong" : "");
+      cell(w.conf, w.conf !== commonConf ? "wrong" : "");
       if (atEnd) {
         const other = r.hash && rows.some((o) => o.hash && o.hash[0] === r.hash[0] && o.hash[1] !== r.hash[1]);
         cell(r.hash ? `${r.hash[1].slice(0, 10)} @ ${r.hash[0]}` : "-", other ? "wrong" : "");
@@ -235,7 +235,6 @@ function showState() {
   }
   box.append(table);
 }
-const confWords = (conf) => conf.replace(/[0-9a-f]+/g, (id) => (NODES.includes(id) ? nameOf(id) : id));
 function mode2(all) {
   const n = new Map();
   for (const a of all) n.set(a, (n.get(a) || 0) + 1);
@@ -285,32 +284,8 @@ function showLogs() {
   box.append(table);
 }
 
-/** Where two texts differ: the same beginning and end, and the middles. */
-function middles(a, b) {
-  let from = 0;
-  while (from < a.length && from < b.length && a[from] === b[from]) from++;
-  let end = 0;
-  while (end < a.length - from && end < b.length - from && a[a.length - 1 - end] === b[b.length - 1 - end]) end++;
-  return [from, end];
-}
+/** Shows what follows the violation's first line, such as differences or a set of calls. */
 function showAnswer() {
-  const box = element("answer");
-  if (!head.violation) return;
-  const d = head.violation.detail;
-  const m = /\n\s*(?:with|answered|has)\s+([\s\S]*?)\n\s*expected ([\s\S]*)$/.exec(d);
-  if (!m) return;
-  const [from, end] = middles(m[1], m[2]);
-  box.append(make("h3", "", "Actual and expected response"));
-  for (const [name, t] of [["answered", m[1]], ["expected", m[2]]]) {
-    const pre = make("pre", "", name + "  ");
-    const start = Math.max(0, from - 160);
-    pre.append((start ? "…" : "") + t.slice(start, from), make("mark", "", t.slice(from, t.length - end) || "∅"), t.slice(t.length - end, t.length - end + 200));
-    box.append(pre);
-  }
-  const at = /at revision (-?\d+)\n[\s\S]* at (-?\d+)$/.exec(d);
-  if (at && at[1] !== at[2]) {
-    const pre = make("pre", "", "revision  answered ");
-    pre.append(make("mark", "", at[1]), ", expected ", make("mark", "", at[2]));
-    box.append(pre);
-  }
+  const evidence = head.violation ? head.violation.detail.split("\n").slice(1).join("\n") : "";
+  if (evidence) element("answer").append(make("h3", "", "Evidence"), make("pre", "", evidence));
 }

@@ -12,6 +12,7 @@ use quorate::kv::types::command::{
 };
 use quorate::kv::types::reply::{EventKind, KeyValue, RangeReply, Reply, ReplyOp, TxnReply};
 use quorate::kv::types::{AnyCommand, Command, KeyRange, LeaseId, LogIndex};
+use quorate_dst::kit::difference::abbreviate;
 use quorate_dst::kit::trace::{CallRequest, CallResult, Describer};
 
 /// Formats Raft entries and messages, decoding the etcd commands that they carry.
@@ -50,12 +51,12 @@ pub fn bytes(bytes: &[u8]) -> String {
         Ok(text) if !text.chars().any(char::is_control) => text.to_owned(),
         _ => format!("0x{}", bytes.iter().map(|b| format!("{b:02x}")).collect::<String>()),
     };
-    let short = text.trim_end_matches('.');
+    let short = abbreviate(text.trim_end_matches('.'));
     if short.chars().count() > 40 {
         let head: String = short.chars().take(40).collect();
         format!("{head}…")
     } else {
-        short.to_owned()
+        short
     }
 }
 
