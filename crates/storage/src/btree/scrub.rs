@@ -17,6 +17,7 @@ use crate::io::{DeletedFile, Link};
 use crate::types::{GroupId, StorageError};
 use quorate_raft::buggify;
 use quorate_raft::probes::probe;
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 /// How `StoreScrubStep::rebuilt` and the log output describe the pages that are stored twice
@@ -32,6 +33,8 @@ const RUN_BYTES_MAX: u64 = 256 << 10;
 pub struct StoreScrub {
     /// The tree and the key at which to continue.
     position: Option<((GroupId, TreeKind), Vec<u8>)>,
+    /// The damaged inner nodes at which a step of this pass has ended.
+    paused_at: BTreeSet<PageRef>,
 }
 
 /// The result of `Store::scrub_step`.
@@ -53,6 +56,7 @@ struct Walk<'a> {
     bytes: u64,
     budget: u64,
     has_damage: bool,
+    paused_at: &'a mut BTreeSet<PageRef>,
 }
 
 impl Walk<'_> {
@@ -70,6 +74,12 @@ impl Walk<'_> {
             probe("scrub/page-damaged");
         }
         self.has_damage |= read.is_none();
+        // End the step once at a damaged inner node. If `examine_damage` repairs it before the next
+        // step, the pass reads the nodes below it too.
+        if read.is_none() && level > 0 && self.paused_at.insert(*at) {
+            self.budget = 0;
+            return Ok(Some(from.unwrap_or_default().to_vec()));
+        }
         let Some(node) = read.filter(|_| level > 0) else { return Ok(None) };
         let first = from.map_or(0, |from| node.body.child_for(from));
         let mut intact_until = first;
@@ -90,6 +100,8 @@ impl Walk<'_> {
             }
             let rest =
                 self.node(&node.body.record(i).page, level - 1, from.filter(|_| i == first))?;
+            // An empty key stands for the start of the child.
+            let rest = rest.map(|key| if key.is_empty() { node.body.key(i).to_vec() } else { key });
             if rest.is_some() {
                 return Ok(rest);
             }
@@ -154,8 +166,13 @@ impl Store {
             probe("scrub/waits-for-deleted-store");
             return Ok(StoreScrubStep::default());
         }
-        let mut walk =
-            Walk { pager: self.pager(), bytes: 0, budget: budget.max(1), has_damage: false };
+        let mut walk = Walk {
+            pager: self.pager(),
+            bytes: 0,
+            budget: budget.max(1),
+            has_damage: false,
+            paused_at: &mut scrub.paused_at,
+        };
         let (mut tree, mut from) =
             scrub.position.take().unwrap_or(((GroupId(0), TreeKind(0)), Vec::new()));
         while walk.bytes < walk.budget {

@@ -80,6 +80,23 @@ fn an_inner_node_is_not_rebuilt_over_a_damaged_child() {
 }
 
 #[test]
+fn one_pass_finds_the_damage_below_an_inner_node_that_it_repairs() {
+    let disk = MemDisk::new(1);
+    disk.set_folio_bytes(4096);
+    let (store, _) = filled(&disk, 7);
+    assert!(store.verify().unwrap().is_clean(), "this fills the page cache");
+    for (_, offset) in store.nodes_of(GROUP) {
+        disk.on_device(|| disk.flip_bit(PATH, (offset + 100) * 8));
+    }
+    let (mut scrub, mut is_done) = (StoreScrub::default(), false);
+    while !is_done {
+        is_done = store.scrub_step(&mut scrub, 20_000).unwrap().is_done;
+        assert_eq!(store.examine_damage().unwrap().damaged, []);
+    }
+    assert_eq!(disk.on_device(|| store.verify().unwrap()).problems, []);
+}
+
+#[test]
 fn any_leaf_is_rebuilt_from_a_store_with_another_layout() {
     let (disk, peer_disk) = (MemDisk::new(1), MemDisk::new(2));
     let ((store, tree), (peer, _)) = (filled(&disk, 7), filled(&peer_disk, 11));
