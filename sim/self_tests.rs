@@ -32,6 +32,7 @@ const SELF_TESTS: &[(&str, fn())] = &[
     ("Raft safety", raft::self_check),
     ("committed", committed_log::self_check),
     ("early checks", quorate_dst::checkers::early::self_check),
+    ("core monitors", quorate_dst::checkers::monitors::self_check),
     ("leases", crate::world::leases::self_check),
     ("automatic compaction", auto_compaction::self_check),
     ("grace periods", quorate_dst::checkers::grace_periods::self_check),

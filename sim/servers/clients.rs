@@ -176,18 +176,23 @@ async fn check_admin_call(
         }
         _ => {
             let count = RangeRequest { count_only: true, ..everything() };
-            let response = perform(channel, Call::Range(count)).await;
+            let response = perform(channel, Call::Range(count.clone())).await;
             if let Ok(Response::Range(response)) = response {
                 let revision = response.header.map_or(0, |header| header.revision);
-                // Check only that the response's revision is committed. It may be lower than
-                // `before`, the newest committed revision when the call began, because possibly no
-                // client has seen that revision yet. Linearizability then allows an older one.
-                let now = lock(&world.checker).revision(group);
+                let checker = lock(&world.checker);
+                let now = checker.revision(group);
+                // A member has applied revision `before`, so every later read index includes it.
                 ensure!(
-                    revision <= now,
-                    "read-uncommitted",
-                    "member {host} returned revision {revision}, but the committed revision is \
-                     {now}, and was {before} before the call"
+                    (before..=now).contains(&revision),
+                    "linearizable-read",
+                    "member {host} returned revision {revision}, but the committed revision is {now}, and was {before} before the call"
+                );
+                let expected = checker.history.model(group).range_at(&count, revision).count;
+                ensure!(
+                    response.count == expected,
+                    "wrong-read",
+                    "member {host} counts {} keys at revision {revision}, not {expected}",
+                    response.count
                 );
             }
             Ok(())

@@ -1,8 +1,8 @@
 //! Damages one member's store file or WAL.
 //!
-//! The member must repair what it finds while it runs. It may refuse to start, and must then name
-//! the file; the final checks replace such a member. The other checkers ensure that no client ever
-//! receives the damaged data.
+//! The member must repair the damage, at the latest after one scrub. It may refuse to start only in
+//! the cases that docs/failures.md lists, and must then name the file; the final checks replace such
+//! a member. The other checkers ensure that no client ever receives the damaged data.
 
 use super::world::{Condition, Machine, Role, World};
 use crate::checkers::invariants::control::control;
@@ -10,23 +10,28 @@ use crate::plan::SECOND;
 use quorate::kv::BootConfig;
 use quorate::kv::types::NodeId;
 use quorate::member::NodeHandle;
-use quorate_dst::ensure;
+use quorate_dst::coverage::unrecorded;
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::progress::ELECTIONS;
 use quorate_dst::kit::raft::Checked;
 use quorate_dst::world::live_member::{STORE, WAL_DIR};
+use quorate_dst::{ensure, rule};
 use quorate_engine::boot;
 use quorate_engine::boot::damage::{Discarded, discard_damaged_entries};
 use quorate_engine::boot::{BootError, Bootstrap};
 use quorate_engine::core::config::CoreConfig;
 use quorate_engine::io::{Disk, MemDisk};
 use quorate_raft::types::prng::Prng;
+use quorate_storage::btree::{Store, StoreOptions};
+use quorate_storage::wal::{Wal, WalOptions};
 use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Arc;
 
 const PAGE_BYTES: usize = 4096;
 const SECTOR_BYTES: usize = 512;
+/// Offset of the format number in a WAL segment.
+const WAL_FORMAT_AT: usize = 8;
 /// Maximum number of damaged pages or sectors.
 const PLACES_MAX: u64 = 8;
 
@@ -41,26 +46,94 @@ pub async fn inject(world: &Arc<World>, host: usize, fault: Fault, seed: u64) {
         machine.condition = Condition::Damaged;
         machine.disk.clone()
     });
-    if rng.chance(1, 2) {
-        damage_file(&disk, Path::new(STORE), PAGE_BYTES, fault, &mut rng);
+    let must_start = if rng.chance(1, 2) {
+        let lowest = damage_file(&disk, Path::new(STORE), PAGE_BYTES, fault, &mut rng);
+        // A full disk may have had no space for the second copies of pages.
+        lowest >= 2 * PAGE_BYTES as u64 && !world.plan.on(Fault::NoSpace)
     } else {
         let mut segments = disk.files();
         segments.retain(|path| path.starts_with(WAL_DIR));
         let path = &segments[rng.below(segments.len() as u64) as usize];
+        let is_mirrored = disk.contents(path).is_some_and(|it| it.get(WAL_FORMAT_AT) == Some(&2));
         damage_file(&disk, path, SECTOR_BYTES, fault, &mut rng);
-    }
+        is_mirrored
+    };
     if restarts {
         world.recorder.mattered(fault);
         world.sleep_us(world.plan.tick_us).await;
         world.start(host, Role::Member);
+        if must_start {
+            world.recorder.check(check_starts(world, host).await);
+        }
     }
 }
 
-fn damage_file(disk: &MemDisk, path: &Path, unit_bytes: usize, fault: Fault, rng: &mut Prng) {
-    let Some(synced) = disk.fork().contents(path) else { return };
+async fn check_starts(world: &World, host: usize) -> Checked {
+    while world.node(host).is_none() && world.with(host, |it| it.process.is_some()) {
+        world.sleep_us(world.plan.tick_us).await;
+    }
+    let (condition, end) = world.with(host, |it| (it.condition, it.end.clone()));
+    ensure!(
+        condition != Condition::Lost,
+        "damage-unrepaired",
+        "member {host} refuses to start, although its damage can be repaired: {end:?}"
+    );
+    Ok(())
+}
+
+/// Scrubs each damaged member once, and checks that its files are then intact.
+pub async fn check_repaired(world: &Arc<World>) -> Checked {
+    for host in world.hosts().filter(|it| world.with(*it, |it| it.condition == Condition::Damaged))
+    {
+        // A keyspace with one replica has no good copy elsewhere.
+        let Some(node) = world.node(host).filter(|it| {
+            it.cluster_state().catalogue.placements().all(|(_, it)| it.homes.len() > 1)
+        }) else {
+            continue;
+        };
+        let (request, goal) =
+            (node.start_scrub(), format!("member {host} to scrub and repair its files"));
+        while let scrub = node.repair_status().scrub
+            && scrub.request_done < request
+            && !world.recorder.is_broken()
+        {
+            world
+                .wait_for(rule!("damage-unrepaired"), &goal, || node.repair_status().scrub != scrub)
+                .await?;
+        }
+        let is_repaired = || {
+            node.repair_status().damaged_groups.is_empty()
+                && unrecorded(|| is_intact(world.with(host, |it| it.disk.fork())))
+        };
+        world.wait_for(rule!("damage-unrepaired"), &goal, is_repaired).await?;
+    }
+    Ok(())
+}
+
+fn is_intact(disk: MemDisk) -> bool {
+    let disk: Arc<dyn Disk> = Arc::new(disk);
+    let store = Store::open_to_read(disk.clone(), Path::new(STORE), StoreOptions::default());
+    let wal = Wal::scan(disk, Path::new(WAL_DIR), WalOptions::default());
+    // Unused pages that were below a lost inner page are freed by the following pass.
+    store
+        .and_then(|it| it.verify())
+        .is_ok_and(|it| it.problems.iter().all(|it| it.what.contains("nothing in the store file")))
+        && wal.is_ok_and(|(scan, _)| scan.segments_with_damaged_metadata().is_empty())
+}
+
+/// Returns the lowest offset that it has damaged.
+fn damage_file(
+    disk: &MemDisk,
+    path: &Path,
+    unit_bytes: usize,
+    fault: Fault,
+    rng: &mut Prng,
+) -> u64 {
+    let mut lowest = u64::MAX;
+    let Some(synced) = disk.fork().contents(path) else { return lowest };
     // Unsynced writes would hide the damage, or overwrite it.
     if disk.contents(path).as_ref() != Some(&synced) {
-        return;
+        return lowest;
     }
     let units = synced.chunks_exact(unit_bytes).enumerate();
     let written: Vec<u64> = units
@@ -72,12 +145,14 @@ fn damage_file(disk: &MemDisk, path: &Path, unit_bytes: usize, fault: Fault, rng
     let places = if unit_bytes == PAGE_BYTES { rng.between(1, PLACES_MAX) } else { 1 };
     for _ in 0..places.min(written.len() as u64) {
         let offset = written[rng.below(written.len() as u64) as usize];
+        lowest = lowest.min(offset);
         match fault {
             Fault::BitRot => disk.flip_bit(path, offset * 8 + rng.below(unit_bytes as u64 * 8)),
             Fault::LatentSector => disk.make_unreadable(path, offset, 1),
             _ => disk.overwrite(path, offset, &vec![0; unit_bytes]),
         }
     }
+    lowest
 }
 
 /// Returns the members that refuse to start because of damage.

@@ -162,6 +162,7 @@ impl FinalChecks {
         for tenant in &tenants {
             world.finish("a tenant's read", tenant.check_content()).await?;
         }
+        super::damage::check_repaired(&world).await?;
         self.settle().await?;
         self.compare().await?;
         self.stop_all().await
@@ -316,6 +317,7 @@ impl FinalChecks {
         let channel = self.session.channel(keyspace, host);
         let leases =
             LeaseClient::new(channel.clone()).lease_leases(pb::LeaseLeasesRequest {}).await;
+        let lease_error = leases.as_ref().err().cloned();
         // Compare the responses with the model only if nothing was committed during the calls. A
         // commit, such as a lease's expiry, could leave the responses older than the model.
         if is_caught_up && lock(&world.checker).committed(group) == before {
@@ -340,6 +342,14 @@ impl FinalChecks {
             );
         }
         let hash = MaintenanceClient::new(channel).hash_kv(pb::HashKvRequest { revision: 0 }).await;
+        // A move or damage may fail these calls, and nothing else.
+        let may_fail =
+            keyspace.is_placed || world.with(host, |it| it.condition == Condition::Damaged);
+        ensure!(
+            may_fail || hash.is_ok() && lease_error.is_none(),
+            "no-service",
+            "member {host} fails in a settled cluster: {lease_error:?}, {hash:?}"
+        );
         hash.map_or(Ok(()), |hash| lock(&world.checker).hash_kv(group, host, hash.get_ref()))
     }
 

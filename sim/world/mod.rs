@@ -1,6 +1,7 @@
 //! The etcd server as an application of the simulated world. The other files add methods to that world.
 
 mod auth;
+mod compression;
 mod diverged_replicas;
 mod expansion;
 mod frontend;
@@ -18,6 +19,7 @@ mod watches;
 
 pub mod methods {
     pub(crate) use crate::world::auth::AuthExt as _;
+    pub(crate) use crate::world::compression::CompressionExt as _;
     pub(crate) use crate::world::expansion::ExpansionExt as _;
     pub(crate) use crate::world::frontend::ReplicaReadsExt as _;
     pub(crate) use crate::world::quota::QuotaExt as _;
@@ -37,7 +39,7 @@ use crate::checkers::history::History;
 use crate::checkers::watch::WatchCounts;
 use crate::describe;
 use crate::plan::auth::Credential;
-use crate::plan::{OpKind, Plan, everything};
+use crate::plan::{Plan, everything};
 use crate::workload::{Client, ProgramChecker};
 use crate::world::frontend::Frontend;
 use crate::world::leases::LeaseCheckers;
@@ -50,7 +52,7 @@ use quorate::kv::lease_messages::LeaseMessage;
 use quorate::kv::mvcc::Keyspace;
 use quorate::kv::types::command::{AlarmKind, DeleteRangeRequest, PutRequest, RangeRequest};
 use quorate::kv::types::reply::Reply;
-use quorate::kv::types::{ClusterCommand, Command, Entry, EntryKind, GroupId, KeyRange};
+use quorate::kv::types::{ApiError, ClusterCommand, Command, Entry, EntryKind, GroupId, KeyRange};
 use quorate::kv::{Answer as CoreAnswer, AppliedBatch, BootConfig, Effect, KvEffect};
 use quorate_dst::ensure;
 use quorate_dst::faults::Act;
@@ -276,6 +278,10 @@ impl Application for Etcd {
         open: &Open<Call>,
         answer: Answer,
     ) -> Checked {
+        // A write that a quota or an alarm refuses counts as served. `wrong-alarm` checks the reason.
+        if matches!(answer, Answer::Failed { error: ApiError::NoSpace | ApiError::Corrupt, .. }) {
+            world.service.wrote.insert(open.group);
+        }
         let (client, etcd) = (&mut world.clients[c], &mut world.app);
         client.record_answer(open.group, &answer);
         client.update_auth_state(&etcd.plan, open.group, &open.call, &answer);
@@ -418,6 +424,7 @@ impl Application for Etcd {
         }
         world.compare_replica(m, group, index)?;
         world.check_quota(m)?;
+        world.check_data_version(m, group)?;
         world.check_expansion(m, batch, took_steps)
     }
 
@@ -454,6 +461,7 @@ impl Application for Etcd {
             Stage::Compared => world.watchers_catch_up()?,
             Stage::AfterPowerLoss => {
                 world.watchers_catch_up()?;
+                world.check_converted()?;
                 world.check_lease_expiry()?;
                 world.check_history_compacted()?;
             }
@@ -465,9 +473,6 @@ impl Application for Etcd {
         Ok(())
     }
 
-    fn may_refuse_writes(&self) -> bool {
-        self.plan.ops[&OpKind::Alarm] > 0
-    }
     fn accepts_probes(&self) -> bool {
         !self.plan.auth.on && !self.history.model(GroupId::ROOT).has_alarm(AlarmKind::Corrupt)
     }

@@ -5,6 +5,7 @@
 //! themselves by key range, in some runs while a client writes other keys.
 
 use crate::checkers::call::Call;
+use crate::plan::OpKind;
 use crate::world::World;
 use crate::world::methods::*;
 use bytes::Bytes;
@@ -30,7 +31,8 @@ fn key(n: usize) -> Bytes {
 #[easy_ext::ext(RangeDamageExt)]
 pub(crate) impl World {
     fn damage_every_replica(&mut self) -> Checked {
-        if !self.plan.on(Fault::RangeDamage) || self.may_refuse_writes() {
+        let may_refuse_writes = self.plan.quota_bytes > 0 || self.app.plan.ops[&OpKind::Alarm] > 0;
+        if !self.plan.on(Fault::RangeDamage) || may_refuse_writes {
             return Ok(());
         }
         let (mut rng, groups) = (self.plan.stream("range-damage-places"), self.groups());

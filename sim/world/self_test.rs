@@ -39,6 +39,7 @@ impl SelfTested for Etcd {
             world.check_salvage(0, &intact)
         });
         with_corrupted_observation::<Etcd>("command-memory", |world| later(world, 500 * MS));
+        with_corrupted_observation::<Etcd>("compression", |world| world.check_compression(0, G));
         with_corrupted_observation::<Etcd>("uncompressed-size", |world| {
             world.check_saved_bytes(0, G)
         });

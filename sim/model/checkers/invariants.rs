@@ -11,6 +11,7 @@ quorate_dst::rules! {
     // The disk.
     "salvage": "salvaging a damaged data directory never returns a wrong value, and lists every key that it leaves out",
     "command-memory": "the results that a member holds for applied commands stay within a fixed size, whatever the commands expand to",
+    "compression": "from cluster version 2 on, every replica compresses exactly the values that are worth it, including the old ones",
     "uncompressed-size": "a keyspace's count of the bytes that compression saves matches its stored history",
     // Responses, checked against the committed log.
     "wrong-reply": "the response to a write equals the model's response at the write's log index",
@@ -96,6 +97,9 @@ quorate_dst::rules! {
     "operator-state": "a start or a restore yields exactly the state that it reports, including every keyspace that it does not report as missing",
     "operator-refused": "a valid data directory, a valid backup file, a point in time that the backup covers, or a snapshot of a surviving replica is never refused",
     "mistake-accepted": "a start or a restore that is documented to be refused is refused, with its cause",
+    "backup-coverage": "a continuous backup covers every time at which it ran undisturbed, up to its lag, and keeps that time for the retention period",
+    "backup-report": "the listing, metrics and verification of a continuous backup say what can really be restored",
+    "backup-growth": "a continuous backup begins one history for each cluster, takes base snapshots when they are due, and deletes what has expired",
     "refusal-destroys": "a failed start or restore leaves every file unchanged",
     "silent-stop": "a server that stops because of a disk failure reports the I/O error",
     // Service.

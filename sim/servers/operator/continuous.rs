@@ -1,19 +1,29 @@
 //! The continuous backup process, its object store, and restores from it.
 
+mod audit;
+mod bucket;
+mod images;
+mod trial_restores;
+
+pub use audit::self_check;
+
 use super::Operator;
 use super::model::{Restored, Window};
 use super::refusals::{Files, is_unchanged, is_usable};
+use crate::isolation::lock;
 use crate::plan::{MS, SECOND};
 use crate::servers::process::{Costs, SimProcess};
 use crate::servers::process_io::io;
 use crate::servers::retry::Client;
 use crate::servers::run_state::Recorder;
+use audit::Moment;
+use bucket::Bucket;
 use madsim::runtime::Handle;
 use quorate::backup::restore_source;
 use quorate::continuous;
 use quorate::continuous::{
-    Chunks, Connection, Connector, Location, MemoryStore, Object, ObjectStore, Observer, Options,
-    Selection, Sink, Target,
+    Connection, Connector, Location, MemoryStore, ObjectStore, Observer, Options, Outcome,
+    Selection, Status, Target,
 };
 use quorate::member::RestoreConfig;
 use quorate_dst::ensure;
@@ -21,66 +31,14 @@ use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_engine::io::{BoxFutureRef, Disk, MemDisk};
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
 const TOLERANCE_US: u64 = continuous::TOLERANCE.as_micros() as u64;
-/// Time that the continuous backup may take to resume after a disturbance, such as a crash. After
-/// that, a point-in-time restore must succeed for any time up to `UPLOAD_US` before the next
-/// disturbance.
+/// Time that the continuous backup may take to resume after a disturbance, such as a crash.
 const RECOVERY_US: u64 = 6 * SECOND;
-const UPLOAD_US: u64 = 4 * SECOND;
-
-/// An object store that has latency, and may be down or refuse deletes.
-struct Bucket {
-    objects: MemoryStore,
-    client: Client,
-    latency_us_max: AtomicU64,
-    is_down: AtomicBool,
-    refuses_deletes: bool,
-}
-
-impl Bucket {
-    /// Simulates one network trip. It runs before and after each request, so a failed request may
-    /// still have taken effect.
-    async fn travel(&self) -> Result<(), String> {
-        let latency_us = self.client.draw(self.latency_us_max.load(Ordering::Relaxed));
-        self.client.world.sleep_us(latency_us).await;
-        if self.is_down.load(Ordering::Relaxed) {
-            self.client.world.recorder.mattered(Fault::BackupOutage);
-            return Err("the object store is unreachable".to_string());
-        }
-        Ok(())
-    }
-
-    async fn request<T>(&self, work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
-        self.travel().await?;
-        let answer = work.await;
-        self.travel().await.and(answer)
-    }
-}
-
-impl ObjectStore for Bucket {
-    fn list(&self) -> BoxFutureRef<'_, Result<Vec<Object>, String>> {
-        Box::pin(self.request(async { self.objects.list().await }))
-    }
-    fn get<'a>(&'a self, name: &'a str, sink: Sink<'a>) -> BoxFutureRef<'a, Result<(), String>> {
-        Box::pin(self.request(async move { self.objects.get(name, sink).await }))
-    }
-    fn put<'a>(&'a self, name: &'a str, data: Chunks<'a>) -> BoxFutureRef<'a, Result<(), String>> {
-        Box::pin(self.request(async move { self.objects.put(name, data).await }))
-    }
-    fn delete<'a>(&'a self, name: &'a str) -> BoxFutureRef<'a, Result<(), String>> {
-        Box::pin(self.request(async move {
-            match self.refuses_deletes {
-                true => Err("access denied".to_string()),
-                false => self.objects.delete(name).await,
-            }
-        }))
-    }
-}
 
 /// Connects the backup process to members. An endpoint is a machine's number.
 impl Connector for Client {
@@ -101,9 +59,14 @@ impl Connector for Client {
     }
 }
 
-struct Log(Arc<Recorder>);
+/// Records a backup process's log, and keeps its latest metrics.
+struct Log(Arc<Recorder>, Mutex<Status>);
 
 impl Observer for Log {
+    fn status(&self, status: &Status) {
+        lock(&self.1).clone_from(status);
+    }
+
     fn log(&self, message: &str) {
         self.0.note(|| format!("backup: {message}"));
     }
@@ -112,7 +75,29 @@ impl Observer for Log {
 struct Process {
     sim_process: Arc<SimProcess>,
     stop: oneshot::Sender<()>,
-    exited: oneshot::Receiver<()>,
+    exited: oneshot::Receiver<Result<Outcome, String>>,
+    log: Arc<Log>,
+}
+
+impl Process {
+    /// Waits for the exit, after a SIGTERM if `stops` is set. An error stands for exit status 1.
+    async fn finish(self, stops: bool) -> Result<(), String> {
+        if stops {
+            let _ = self.stop.send(());
+        }
+        let outcome = self.exited.await;
+        self.sim_process.kill();
+        match outcome {
+            Ok(Ok(outcome)) if outcome.unfollowed.is_empty() => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    }
+}
+
+fn location(store: Arc<dyn ObjectStore>, disk: Arc<dyn Disk>) -> Location {
+    let scratch = Path::new("/scratch");
+    disk.create_dir_all(scratch).expect("this disk has no faults");
+    Location { store, disk, scratch: scratch.to_path_buf() }
 }
 
 /// The target of a point-in-time restore from the continuous backup.
@@ -121,9 +106,6 @@ pub struct Point {
     /// The time to restore to. `None` restores the newest state of the history that `choice`
     /// selects.
     at_us: Option<u64>,
-    /// Whether the restore must succeed. It must if the cluster and the backup process were both
-    /// working around `at_us`.
-    is_covered: bool,
     /// A random number that selects which timeline to restore, if the backup has several timelines
     /// and none of them includes `at_us`.
     choice: usize,
@@ -136,10 +118,15 @@ pub struct Backup {
     process: Option<Process>,
     /// The wall-clock time at virtual time 0.
     epoch_ms: u64,
-    /// The periods, as (start, end) in microseconds, in which the cluster, the backup process and
-    /// the object store all worked.
-    undisturbed: Vec<(u64, u64)>,
+    started_us: Option<u64>,
+    /// Since when the cluster, the backup process and the object store have all worked.
     undisturbed_since_us: Option<u64>,
+    /// The backup at the end of each such period, and after each graceful stop.
+    moments: Vec<Moment>,
+    /// Time that two writes to the object store and a follower's lag can add to `Options::lag`.
+    delay_us: u64,
+    /// Number of processes that ran beside the main one.
+    second_processes: usize,
 }
 
 impl Backup {
@@ -149,7 +136,7 @@ impl Backup {
         let options = Options {
             lag: Duration::from_millis(pick(&[200, 1_000])),
             snapshot_every: Duration::from_secs(pick(&[3, 10, 3_600])),
-            keep: Duration::from_secs(pick(&[20, 3_600, 3_600])),
+            keep: Duration::from_secs(pick(&[5, 20, 3_600])),
             ..Options::default()
         };
         let bucket = Arc::new(Bucket {
@@ -157,17 +144,22 @@ impl Backup {
             latency_us_max: pick(&[MS, 20 * MS, 100 * MS]).into(),
             is_down: AtomicBool::new(false),
             refuses_deletes: client.draw(3) == 0,
+            half_pruned: Mutex::default(),
+            deletes: AtomicU64::default(),
             client: client.clone(),
         });
-        let (undisturbed, undisturbed_since_us) = (Vec::new(), None);
+        let delay_us = 4 * bucket.latency_us_max.load(Ordering::Relaxed) + 300 * MS;
         Backup {
             client,
             bucket,
             options,
             process: None,
             epoch_ms: 0,
-            undisturbed,
-            undisturbed_since_us,
+            started_us: None,
+            undisturbed_since_us: None,
+            moments: Vec::new(),
+            delay_us,
+            second_processes: 0,
         }
     }
 
@@ -175,17 +167,15 @@ impl Backup {
         self.client.world.recorder.now_us()
     }
 
-    fn location(&self, disk: Arc<dyn Disk>) -> Location {
-        let scratch = Path::new("/scratch");
-        disk.create_dir_all(scratch).expect("this disk has no faults");
-        Location { store: self.bucket.clone(), disk, scratch: scratch.to_path_buf() }
-    }
-
     /// Starts the backup process, unless it is already running.
     pub fn start(&mut self) {
-        if self.process.is_some() {
-            return;
+        self.started_us = self.started_us.or(Some(self.now_us()));
+        if self.process.is_none() {
+            self.process = Some(self.spawn(self.bucket.clone(), self.options.clone()));
         }
+    }
+
+    fn spawn(&mut self, store: Arc<dyn ObjectStore>, options: Options) -> Process {
         let (world, recorder) = (&self.client.world, self.client.world.recorder.clone());
         let number = world.process_count.fetch_add(1, Ordering::Relaxed) + 1;
         let node = Handle::current().create_node().name(format!("backup-{number}")).build();
@@ -194,21 +184,22 @@ impl Backup {
             SimProcess::new(number, 0, costs, recorder.clone(), node, Box::new(|| {}));
         let io = io(&sim_process, &MemDisk::new(number), &world.fabric, &world.plan);
         self.epoch_ms = io.clock.wall_ms() - self.now_us() / MS;
-        let location = self.location(io.disk);
+        let location = location(store, io.disk);
+        let log = Arc::new(Log(recorder.clone(), Mutex::default()));
         let backup = continuous::Backup {
             connector: Arc::new(self.client.clone()),
             clock: io.clock,
             entropy: io.entropy,
-            observer: Arc::new(Log(recorder.clone())),
-            options: self.options.clone(),
+            observer: log.clone(),
+            options,
         };
         let ((stop, stopped), (exit, exited)) = (oneshot::channel(), oneshot::channel());
         sim_process.spawn(async move {
             let outcome = continuous::run(&location, backup, async { drop(stopped.await) }).await;
-            recorder.note(|| format!("backup ends: {:?}", outcome.err().map(|it| it.to_string())));
-            let _ = exit.send(());
+            recorder.note(|| format!("backup ends: {outcome:?}"));
+            let _ = exit.send(outcome.map_err(|it| it.to_string()));
         });
-        self.process = Some(Process { sim_process, stop, exited });
+        Process { sim_process, stop, exited, log }
     }
 
     pub fn kill(&mut self) {
@@ -219,9 +210,26 @@ impl Backup {
     /// Stops the backup process gracefully, as SIGTERM does.
     pub async fn stop(&mut self) {
         self.end_coverage();
-        if let Some(Process { sim_process, stop, exited }) = self.process.take() {
-            let _ = (stop.send(()), exited.await);
-            sim_process.kill();
+        let (Some(process), asked_us) = (self.process.take(), self.now_us()) else { return };
+        let was_steady =
+            self.moments.last().is_some_and(|it| it.at_us == asked_us && it.steady_us.is_some());
+        let exit = process.finish(true).await;
+        self.client.world.recorder.check(is_usable(
+            "a graceful stop of the backup",
+            exit.is_ok() || !was_steady,
+            &exit,
+        ));
+        self.moments
+            .push(Moment { complete_us: exit.is_ok().then_some(asked_us), ..self.moment() });
+    }
+
+    fn moment(&self) -> Moment {
+        let status = self.process.as_ref().map(|it| lock(&it.log.1).clone());
+        Moment {
+            at_us: self.now_us(),
+            objects: lock(&self.bucket.objects.0).clone(),
+            status,
+            ..Moment::default()
         }
     }
 
@@ -237,32 +245,20 @@ impl Backup {
     }
 
     pub fn end_coverage(&mut self) {
-        let now_us = self.now_us();
-        self.undisturbed.extend(self.undisturbed_since_us.take().map(|since| (since, now_us)));
-    }
-
-    fn point(&self, at_us: Option<u64>) -> Point {
-        let is_kept = |at_us| at_us + self.options.keep.as_micros() as u64 > self.now_us();
-        let is_inside = |at_us, &(from, to): &(u64, u64)| {
-            from + RECOVERY_US <= at_us && at_us + UPLOAD_US <= to && is_kept(at_us)
-        };
-        let is_covered =
-            at_us.is_some_and(|at| self.undisturbed.iter().any(|it| is_inside(at, it)));
-        Point { at_us, is_covered, choice: self.client.draw(1 << 16) as usize }
+        if let Some(since_us) = self.undisturbed_since_us.take() {
+            let steady_us = Some(since_us + RECOVERY_US).filter(|it| *it <= self.now_us());
+            self.moments.push(Moment { steady_us, ..self.moment() });
+        }
     }
 
     /// Picks the newest state, or a random time since the backup process first started.
     pub fn any_point(&self) -> Option<Point> {
-        let (first_us, _) = *self.undisturbed.first()?;
+        let first_us = self.started_us?;
         let at_us = first_us + self.client.draw(self.now_us() - first_us + 1);
-        Some(self.point((self.client.draw(3) > 0).then_some(at_us)))
-    }
-
-    /// Returns points in time from which a restore must succeed: one every 2.3 s in each period in
-    /// which the cluster and the backup worked.
-    pub fn covered_points(&self) -> Vec<Point> {
-        let times = self.undisturbed.iter().flat_map(|&(from, to)| (from..to).step_by(2_300_000));
-        times.map(|at_us| self.point(Some(at_us))).filter(|point| point.is_covered).collect()
+        Some(Point {
+            at_us: (self.client.draw(3) > 0).then_some(at_us),
+            choice: self.client.draw(1 << 16) as usize,
+        })
     }
 
     /// Restores `point` onto `disk`. Returns `None` if the restore is refused for a valid reason.
@@ -273,7 +269,7 @@ impl Backup {
         config: &RestoreConfig,
     ) -> Result<Option<Restored>, Violation> {
         let what = format!("a restore from the continuous backup at {point:?}");
-        let location = self.location(Arc::new(MemDisk::new(0)));
+        let location = location(self.bucket.clone(), Arc::new(MemDisk::new(0)));
         let at_ms = point.at_us.map(|at_us| self.epoch_ms + at_us / MS);
         let target = at_ms.map_or(Target::Latest, |ms| Target::Time { from_ms: ms, until_ms: ms });
         let listed = continuous::list(&location).await.unwrap_or_default();
@@ -295,8 +291,7 @@ impl Backup {
         let mut prepared = match continuous::prepare(&location, &selection).await {
             Ok(prepared) => prepared,
             Err(error) => {
-                let must_restore = point.is_covered || covering.is_some();
-                return is_usable(&what, !must_restore, &error.to_string()).map(|()| None);
+                return is_usable(&what, covering.is_none(), &error.to_string()).map(|()| None);
             }
         };
         let reported_us = (prepared.report.time_ms - self.epoch_ms) * MS;
@@ -313,28 +308,24 @@ impl Backup {
         }
     }
 
-    /// Checks each timeline in the backup: if `continuous::verify` accepts the timeline, restoring
-    /// its newest state must succeed. (`continuous` calls a timeline a history.)
-    pub async fn check_verify(&self, config: &RestoreConfig) -> Checked {
-        let location = self.location(Arc::new(MemDisk::new(0)));
-        for history in continuous::list(&location).await.unwrap_or_default() {
-            let selection = Selection { history: Some(history.name), ..Selection::default() };
-            if continuous::verify(&location, &selection).await.is_ok() {
-                let disk: Arc<dyn Disk> = Arc::new(MemDisk::new(0));
-                let prepared = continuous::prepare(&location, &selection).await;
-                let restored =
-                    prepared.map_err(|error| error.to_string()).and_then(|mut source| {
-                        restore_source(&disk, &mut source, &Default::default(), config)
-                            .map_err(|it| it.to_string())
-                    });
-                is_usable("a timeline that `verify` accepts", restored.is_ok(), &restored.err())?;
-            }
-        }
-        Ok(())
+    /// Runs `backup run --once` on `store`, which must succeed.
+    async fn run_once(&mut self, store: Arc<dyn ObjectStore>, options: Options) -> Checked {
+        let exit = self.spawn(store, Options { once: true, ..options }).finish(false).await;
+        is_usable("a backup with --once", exit.is_ok(), &exit)
     }
 }
 
 impl Operator {
+    /// Runs a second backup process on the same location, which must not disturb the first.
+    pub(super) async fn back_up_twice(&mut self) -> Checked {
+        let mut options = self.backup.options.clone();
+        if self.chance(2) {
+            options.snapshot_every = Duration::ZERO;
+        }
+        self.backup.second_processes += 1;
+        self.backup.run_once(self.backup.bucket.clone(), options).await
+    }
+
     /// Kills or stops the backup process, or takes the object store down, while the clients keep
     /// writing.
     pub(super) async fn interrupt_backup(&mut self) {

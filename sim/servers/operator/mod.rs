@@ -62,6 +62,8 @@ enum Step {
     SaveSnapshotWithMemberDown,
     CopyStoreFile,
     InterruptBackup,
+    BackUpTwice,
+    RevertAllMachines,
     LoseAllAndRestore,
     LoseAllAndRecreate,
     /// This step and the following ones end every run.
@@ -91,6 +93,8 @@ const WEIGHTS: &[(Step, usize)] = &[
     (Step::SaveSnapshotWithMemberDown, 1),
     (Step::CopyStoreFile, 2),
     (Step::InterruptBackup, 2),
+    (Step::BackUpTwice, 1),
+    (Step::RevertAllMachines, 2),
     (Step::LoseAllAndRestore, 3),
     (Step::LoseAllAndRecreate, 1),
 ];
@@ -109,6 +113,7 @@ pub fn plan(seed_plan: &Plan) -> Plan {
 }
 
 pub fn self_check() {
+    continuous::self_check();
     model::self_check();
     refusals::self_check();
 }
@@ -189,6 +194,8 @@ impl Operator {
             Step::LoseAllAndRestore => self.lose_all_and_restore().await?,
             Step::LoseAllAndRecreate => self.lose_all_and_recreate().await?,
             Step::SaveSnapshotWithoutQuorum => self.save_snapshot_without_quorum().await?,
+            Step::BackUpTwice => self.back_up_twice().await?,
+            Step::RevertAllMachines => self.revert_all_machines().await?,
             Step::TestBackups => self.test_backups().await?,
             Step::StartOnWrongFiles => self.start_on_wrong_files().await?,
             Step::RestoreWrongly => self.restore_wrongly().await?,

@@ -192,7 +192,7 @@ impl Operator {
         self.pause(10 * MS, 2 * SECOND).await;
     }
 
-    fn begin_history(&mut self, keyspaces: Vec<Keyspace>) {
+    pub(super) fn begin_history(&mut self, keyspaces: Vec<Keyspace>) {
         self.world.needs_login.store(keyspaces[0].auth_enabled.is_some(), Ordering::Relaxed);
         lock(&self.world.tokens).clear();
         lock(&self.histories).push(History { began_us: self.now_us(), ended_us: None, keyspaces });
@@ -201,7 +201,7 @@ impl Operator {
     /// Checks the new cluster after a restore, and restarts the writers and the backup process. If
     /// `is_backup_late` is set, the backup process starts after a longer pause. By then the new
     /// cluster's revision may have passed the old cluster's.
-    async fn resume(&mut self, from: &str, is_backup_late: bool) -> Checked {
+    pub(super) async fn resume(&mut self, from: &str, is_backup_late: bool) -> Checked {
         self.check_cluster(from).await?;
         (0..self.with_history(|history| history.keyspaces.len()))
             .for_each(|it| self.start_writer(it));
@@ -369,12 +369,9 @@ impl Operator {
         self.abort_writers();
         self.backup.stop().await;
         self.backup.remove_latency();
-        self.backup.check_verify(&self.restore_config(0, None)).await?;
+        self.audit_backup().await?;
         let mut sources: Vec<Source> = self.files.iter().cloned().map(Source::File).collect();
-        sources.extend(self.backup.covered_points().into_iter().map(Source::Continuous));
-        for _ in 0..4 {
-            sources.extend(self.backup.any_point().map(Source::Continuous));
-        }
+        sources.extend(self.backup.any_point().map(Source::Continuous));
         for source in sources {
             self.restore(&source, &MemDisk::new(1), &self.restore_config(0, None)).await?;
         }

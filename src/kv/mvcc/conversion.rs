@@ -85,6 +85,35 @@ impl Keyspace {
         Ok((counted, found))
     }
 
+    /// Passes each version in the history to `visit`: its revision, the value's length, the value
+    /// unless it is compressed, the bytes saved, and whether the conversion has reached it.
+    #[cfg(any(test, feature = "inside"))]
+    #[doc(hidden)]
+    pub fn visit_values(
+        &self,
+        mut visit: impl FnMut(Revision, usize, Option<&[u8]>, usize, bool),
+    ) -> Result<(), StorageError> {
+        let mut cursor = self.by_rev.view().cursor_once();
+        cursor.seek_first()?;
+        while let Some((_, stored, _)) = cursor.next()? {
+            let record = Record::decode(stored)?;
+            let (value, saved) =
+                (record.value()?.unwrap_or_default(), record.saved_bytes() as usize);
+            let is_converted = match self.state.compression {
+                Compression::Converting(next) => record.revision < next,
+                other => other == Compression::On,
+            };
+            visit(
+                record.revision,
+                value.len(),
+                (saved == 0).then_some(&value[..]),
+                saved,
+                is_converted,
+            );
+        }
+        Ok(())
+    }
+
     /// Returns whether the keyspace may contain compressed values.
     pub fn is_compressed(&self) -> bool {
         self.state.compression != Compression::Off

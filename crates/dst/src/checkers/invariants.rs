@@ -87,6 +87,9 @@ rules! {
     "store-structure": "the store's B-trees pass verification",
     "storage-error": "a storage operation fails only because of an injected fault",
     "damage-unrepaired": "a running member never stops because of damage, and repairs all of it while a good copy exists",
+    "discard-unconfirmed": "a member discards a damaged entry only after every other voter has twice answered that it has no good copy",
+    "repair-reply": "a member that is asked for a log entry says truthfully what it has",
+    "scrub-schedule": "a scrub begins when it is due or requested, keeps to its rate, and is reported only once it has read the store and the WAL",
     "state-dropped": "a member keeps or refuses a tree that its state machine does not know, and never drops it",
     "false-damage": "a member reports no damage on an undamaged disk; in particular, it never takes a torn write for damage",
     "loss-unnoticed": "a member whose files have lost a vote, an entry or its state refuses to start",
@@ -134,6 +137,7 @@ rules! {
     "version-gate": "a member on the previous release never encounters a command, message, state or checkpoint that it cannot handle",
     "version-unprepared": "the cluster version is raised only after every member's data directory is locked against the previous release",
     "rollback-lost": "a member gives up the ability to roll back only on the operator's request or after the finalization delay, and never automatically if it holds the version",
+    "finalized-early": "finalization begins only while all members are known to run the new release, on request or after the delay without a hold",
     "not-finalized": "finalizing an upgrade succeeds once all members run the new release and are connected",
     // Miscellaneous.
     "bad-message": "no member rejects a message from a valid peer as invalid",

@@ -7,6 +7,7 @@ mod full_disks;
 pub mod grace_periods;
 pub mod handshake;
 pub mod invariants;
+pub mod monitors;
 pub mod older_checkpoint;
 mod quorum_liveness;
 mod repair;

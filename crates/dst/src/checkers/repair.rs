@@ -16,12 +16,9 @@ use quorate_engine::io::Disk;
 use quorate_engine::repair::{Holding, RepairAction, RepairEvent, RepairMessage};
 use quorate_engine::types::{NodeId, StorageError};
 use quorate_storage::wal::{DamagedEntry, Wal, WalOptions};
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
-
-/// Number of passes of the scrubber after which no damage may remain. One is not always enough: a
-/// pass skips the meta pages while a checkpoint runs, and stops at a damaged inner node.
-const PASSES_MAX: u64 = 4;
 
 impl<A: Application> World<A> {
     /// Handles a storage error that member `m` hit while it read for a client's `call` or for a
@@ -124,17 +121,29 @@ impl<A: Application> World<A> {
 
     /// Scrubs every damaged member, and checks that no damage remains.
     pub fn check_repaired(&mut self) -> Checked {
-        for pass in 1..=PASSES_MAX + 1 {
-            let left = |m: usize| Some((m, self.remaining_damage(m)?));
-            let left: Vec<(usize, String)> = (0..self.slots.len()).filter_map(left).collect();
-            let Some((m, what)) = left.first() else { break };
-            if pass > PASSES_MAX {
-                return broken!(
-                    "damage-unrepaired",
-                    format!("member {m} still has damage: {what}")
-                );
+        let damaged = (0..self.slots.len()).filter(|m| self.remaining_damage(*m).is_some());
+        self.check_scrub_repairs(damaged.collect())
+    }
+
+    /// Checks that one complete pass of the scrubber leaves no damage on `members`.
+    pub fn check_scrub_repairs(&mut self, mut members: Vec<usize>) -> Checked {
+        let mut leaked = BTreeSet::new();
+        while !members.is_empty() {
+            let processes: Vec<_> = members.iter().map(|m| self.slots[*m].process).collect();
+            self.scrub(&members)?;
+            for (m, process) in std::mem::take(&mut members).into_iter().zip(processes) {
+                let Some(what) = self.remaining_damage(m) else { continue };
+                // Unused pages that were below a lost inner page are freed by the following pass.
+                let is_leak =
+                    what.contains("nothing in the store file") && !what.contains("expected");
+                if self.slots[m].process == process && !(is_leak && leaked.insert(m)) {
+                    return broken!(
+                        "damage-unrepaired",
+                        format!("member {m} still has damage after a scrub: {what}")
+                    );
+                }
+                members.push(m);
             }
-            self.scrub(&left.iter().map(|(m, _)| *m).collect::<Vec<_>>())?;
         }
         Ok(())
     }
@@ -196,24 +205,39 @@ impl<A: Application> World<A> {
         waited.map(drop)
     }
 
-    /// Checks member `m`'s reply to a peer that has asked for a copy of a log entry. If `m`'s own
-    /// copy may be a torn write, `m` must not reply that the entry was synced and then damaged
-    /// (`Holding::Damaged`). After such a reply, the peer would wait forever for a good copy that
-    /// never existed.
+    /// Checks member `m`'s reply to a peer that has asked for a copy of a log entry. If it claims
+    /// too little, the peer may discard a committed entry. If it claims too much, the peer waits
+    /// forever for a good copy that never existed.
     pub fn check_repair_message(&self, m: usize, message: &RepairMessage) -> Checked {
-        let RepairMessage::EntryReply { request, holding: Holding::Damaged, .. } = message else {
-            return Ok(());
+        let RepairMessage::EntryReply { request, holding, .. } = message else { return Ok(()) };
+        let slot = &self.slots[m];
+        let Some(live) = slot.live.as_ref().filter(|_| !slot.wiped) else { return Ok(()) };
+        let (group, index, term) = (request.group, request.from, request.term);
+        let is_asked = |it: &DamagedEntry| (it.group, it.index, it.term) == (group, index, term);
+        let was_synced = || {
+            live.member.log.wal.damaged_entries().into_iter().find(is_asked).map(|it| it.was_synced)
         };
-        let Some(live) = &self.slots[m].live else { return Ok(()) };
-        let is_torn = |it: &DamagedEntry| {
-            (it.group, it.index, it.term) == (request.group, request.from, request.term)
-                && !it.was_synced
+        let (replica, catalogue) = (live.member.core.replica(group), &live.root().catalogue);
+        let is_true = match holding {
+            Holding::Damaged => was_synced() != Some(false),
+            Holding::Unconfirmed => was_synced() != Some(true),
+            Holding::Trimmed => replica.is_none_or(|it| index <= it.log_start().0),
+            Holding::Intact(_) => true,
+            Holding::Absent => {
+                // The WAL may still have an entry that the replica has just replaced, or the log of a
+                // replica that was just dropped.
+                let is_current = match replica {
+                    Some(it) => index <= it.log_start().0 || it.log_term(index) == Some(term),
+                    None => {
+                        !catalogue.groups.contains_key(&group) && !catalogue.is_destroyed(group)
+                    }
+                };
+                let synced = self.checkers.safety.synced_log(slot.node, group);
+                !is_current
+                    || synced.is_none_or(|it| index > it.start.0 && it.term_at(index) != Some(term))
+            }
         };
-        ensure!(
-            !live.member.log.wal.damaged_entries().iter().any(is_torn),
-            "false-damage",
-            "member {m} answers {request:?} as damaged, but its copy may be a torn write"
-        );
+        ensure!(is_true, "repair-reply", "member {m} wrongly answers {request:?} with {holding:?}");
         Ok(())
     }
 

@@ -22,9 +22,6 @@ impl<A: Application> World<A> {
     /// Checks that every group accepts a write. This catches a leader that answers only reads
     /// because a leadership transfer or configuration change never finishes.
     pub fn check_accepts_writes(&mut self) -> Checked {
-        if self.may_refuse_writes() {
-            return Ok(());
-        }
         let mut groups = self.groups().into_iter();
         groups.try_for_each(|group| self.check_serves(group, Probe::Write("service"), None))
     }

@@ -229,10 +229,6 @@ pub trait Application: Sized {
     fn at(world: &mut World<Self>, stage: Stage) -> Checked {
         Ok(())
     }
-    /// Returns whether the workload can make a healthy cluster refuse writes.
-    fn may_refuse_writes(&self) -> bool {
-        false
-    }
     /// Returns whether the first client may change any data of the root group now.
     fn accepts_probes(&self) -> bool {
         true

@@ -55,9 +55,7 @@ impl<A: Application> World<A> {
         let moves_before = placements(self);
         let idle_ms = |world: &World<A>, m: usize| {
             let live = world.slots[m].live.as_ref();
-            // Leave out damaged and removed members. A member that has found or suspects damage
-            // does no more background work.
-            let is_healthy = world.slots[m].damaged.is_none() && !world.is_removed(m);
+            let is_healthy = !world.may_stay_damaged(m) && !world.is_removed(m);
             live.filter(|_| is_healthy).map(|live| live.member.state.bounds.idle_ms)
         };
         let members: Vec<usize> = (0..self.slots.len())

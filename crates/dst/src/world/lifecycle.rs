@@ -87,6 +87,7 @@ impl<A: Application> World<A> {
         let damaged = slot.damaged.is_some();
         slot.live = Some(live);
         slot.condition = Condition::Up;
+        self.permit_first_version(m);
         A::on_start(self, m);
         let clock = self.slots[m].clock;
         self.note(|| format!("{m} boots as process {process}, {}", clock.describe()));
@@ -199,6 +200,7 @@ impl<A: Application> World<A> {
             _ => None,
         };
         self.inspect(m, stepped.filter(|_| self.slots[m].settled))?;
+        self.monitor_effects(m, &effects)?;
         self.perform(m, effects)
     }
 

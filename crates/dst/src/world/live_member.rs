@@ -1,5 +1,6 @@
 //! One running member: its core, its workers, and a stand-in for its transport.
 
+use crate::checkers::monitors::Monitors;
 use crate::checkers::older_checkpoint::without_newest_meta;
 use crate::coverage::{CoverageSample, conf_kind, peer_phase, role, unrecorded};
 use crate::kit::disk::is_checkpointed;
@@ -134,9 +135,7 @@ pub struct Live<M: StateMachine> {
     /// machine was dropped because of a damaged page. Only a member with injected damage keeps
     /// these copies.
     published: BTreeMap<GroupId, ((LogIndex, u64), M::View)>,
-    /// Whether this process began to upgrade its store to the new format at startup, without a
-    /// request from an operator.
-    pub has_prepared_at_boot: bool,
+    pub monitors: Monitors,
     /// The Raft log entries that the replicas knew to be damaged when this process started.
     pub damaged_at_start: BTreeSet<(GroupId, LogIndex, Term)>,
 }
@@ -234,7 +233,7 @@ impl<M: StateMachine> Live<M> {
             peer_urls: setup.peer_urls.clone(),
         };
         let mut live = Live {
-            has_prepared_at_boot: member.state.applier.store().is_raising_format(),
+            monitors: Monitors::default(),
             damaged_at_start: damaged_entries(&member),
             member,
             endpoint: Endpoint::new(identity, setup.binary.supported),
@@ -323,6 +322,11 @@ impl<M: StateMachine> Live<M> {
     fn quarantined_state(&self, group: GroupId) -> Option<&((LogIndex, u64), M::View)> {
         self.published.get(&group).filter(|_| self.applier().is_quarantined(group))
     }
+    /// Returns the group's state machine, even if it is evicted.
+    pub fn machine(&self, group: GroupId) -> Option<&M> {
+        self.applier().machine(group).or_else(|| Some(&self.evicted_state(group)?.1))
+    }
+
     pub fn view(&self, group: GroupId) -> Option<M::View> {
         let view = self.applier().view(group).or_else(|| Some(self.evicted_state(group)?.1.view()));
         view.or_else(|| Some(self.quarantined_state(group)?.1.clone()))
@@ -351,6 +355,7 @@ impl<M: StateMachine> Live<M> {
         if let Action::Tick { now_ms } = &action {
             self.member.store.server.tick(*now_ms);
         }
+        self.monitor_action(&action);
         self.member.core.handle(action);
     }
 

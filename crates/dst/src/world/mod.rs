@@ -9,6 +9,7 @@ mod application;
 pub mod calls;
 pub mod client;
 pub mod clock;
+mod core_monitors;
 mod crash_points;
 mod decisions;
 mod early_checks;

@@ -174,8 +174,9 @@ fn releases<A: SelfTested>() {
     });
     run_self_test("rollback-lost", |corrupt| {
         let mut world = small_with::<A>(|plan| _ = plan.faults.insert(Fault::Upgrade, true));
-        let binary = &mut world.slots[0].setup.binary;
-        (binary.hold, binary.finalize_after_ms) = (corrupt, 0);
+        if !corrupt {
+            world.chaos.upgrades.permit(0, ClusterVersion::LATEST);
+        }
         world.check_prepared(0, ClusterVersion::LATEST)
     });
     with_corrupted_observation::<A>("not-finalized", World::finalize_upgrade);
@@ -243,6 +244,13 @@ fn files<A: SelfTested>() {
     });
     with_corrupted_observation::<A>("rename-not-durable", |world| world.check_log_length(0));
     with_corrupted_observation::<A>("state-dropped", |world| world.check_unknown_tree(0, 0, true));
+    with_corrupted_world::<A>("repair-reply", |world, corrupt| {
+        use quorate_engine::repair::{EntryRequest, Holding, RepairMessage};
+        let from = if corrupt { LogIndex(u64::MAX) } else { LogIndex(1) };
+        let request = EntryRequest { group: G, round: 1, from, to: from, term: Term(1) };
+        let (holding, committed) = (Holding::Trimmed, Default::default());
+        world.check_repair_message(0, &RepairMessage::EntryReply { request, holding, committed })
+    });
     with_corrupted_world::<A>("false-damage", |world, corrupt| {
         world.slots[0].damaged = (!corrupt).then_some(Fault::BitRot);
         world.on_repair_event(0, &quorate_engine::repair::RepairEvent::PageDamaged(G, 8192))

@@ -60,6 +60,12 @@ impl<M: StateMachine> Core<M> {
         (self.repair.scrubber.config, self.repair.scrubber.due_ms) = (config, None);
     }
 
+    /// Returns the scrubber's settings, or `None` if it has ended because the member is stopping.
+    #[doc(hidden)]
+    pub fn scrub_config(&self) -> Option<ScrubConfig> {
+        (!self.is_leaving()).then_some(self.repair.scrubber.config)
+    }
+
     pub(super) fn start_scrub(&mut self, request: u64) {
         self.repair.scrubber.requested = self.repair.scrubber.requested.max(request);
     }

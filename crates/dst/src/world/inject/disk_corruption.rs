@@ -3,10 +3,8 @@
 //! A member is damaged only if every active configuration keeps a quorum without it and without the
 //! other damaged, wiped or gone members. Damaged data must never be served or truncated away.
 //!
-//! A running member must repair whatever damage it finds (`checkers::repair`). If the damage has
-//! hit data that no other member has, the member may refuse to start, and must name the file and
-//! offset. A single damaged sector never justifies that in a WAL segment that has mirrors (second
-//! copies of its metadata), even at the end of the WAL.
+//! A running member must repair whatever damage it finds (`checkers::repair`). It may refuse to
+//! start only after the kinds of damage that docs/failures.md lists, and must then name the file.
 
 use crate::ensure;
 use crate::faults::{Act, Fault};
@@ -176,7 +174,12 @@ impl<A: Application> World<A> {
         }
         self.report.faults.fired(fault);
         self.slots[m].damaged = Some(fault);
-        self.slots[m].must_restart = is_one_mirrored_sector;
+        // The pages that a start needs have no second copy while their checkpoint is being written,
+        // or if the disk had no space for one.
+        let is_saving = self.slots[m].live.as_ref().is_some_and(|it| it.member.store.is_saving());
+        let is_data_page = !in_log && here >= META_PAGES;
+        self.slots[m].must_restart =
+            is_one_mirrored_sector || is_data_page && !is_saving && !self.chaos.has_filled_disk;
         self.note(|| format!("{m}: {} in {} at {offset}", fault.name(), path.display()));
         // Restart the member half of the time, so that it reads the damaged bytes. A running member
         // has most data cached, and would usually overwrite them unread.

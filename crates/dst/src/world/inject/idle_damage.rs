@@ -4,25 +4,72 @@
 //! data before anything reads it. Here no client writes, so the member must find and repair each
 //! piece of damage itself. Damage and repair are repeated several times. The last entries of the
 //! Raft log stay the same meanwhile, so the later damage hits the copies that the earlier repairs
-//! have written. Half of the damage is hidden behind the page cache.
+//! have written. Half of the damage is hidden behind the page cache. One pass of the scrubber must
+//! be enough, wherever its steps end.
 
 use super::disk_corruption::has_mirrors;
+use super::scattered_damage::CATALOGUE;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
-use crate::rule;
+use crate::world::live_member::{STORE, WAL_DIR};
 use crate::world::{Application, World};
+use crate::{ensure, rule};
+use quorate_engine::core::action::Action;
+use quorate_engine::repair::RepairAction;
 use quorate_engine::types::{GroupId, LogIndex};
 use quorate_raft::types::prng::Prng;
 use std::path::{Path, PathBuf};
 
 const ROUNDS: usize = 5;
 const SECTOR: u64 = 512;
+const PAGE: usize = 4096;
+const COPIES: &str = "/data/member/snap/db.copies";
 
-/// One byte of a WAL segment, and its damaged value.
-struct DamagedByte {
+/// A pass of the scrubber is split into up to about this many steps.
+const SCRUB_STEPS_MAX: u64 = 40;
+
+/// Where a round of damage goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Place {
+    LastEntry,
+    /// An entry that may be in an older WAL segment.
+    OlderEntry,
+    /// The second copy of the newest WAL batch's metadata.
+    Mirror,
+    SegmentHeader,
+    Pages,
+    /// Pages of any kind, up to all of them, while the page cache has good copies.
+    CachedPages,
+    MetaPage,
+    /// The second copies of the pages that a start needs, and after their repair those pages.
+    Copies,
+}
+
+const PLACES: &[Place] = {
+    use Place::*;
+    &[
+        LastEntry,
+        LastEntry,
+        LastEntry,
+        OlderEntry,
+        Mirror,
+        SegmentHeader,
+        Pages,
+        Pages,
+        CachedPages,
+        CachedPages,
+        MetaPage,
+        Copies,
+    ]
+};
+
+/// Damaged bytes that must be gone after the repair. The product's own verification cannot vouch
+/// for them, because it shares code with the scrubber or does not read them.
+#[derive(Debug)]
+struct DamagedBytes {
     path: PathBuf,
     offset: usize,
-    value: u8,
+    bytes: Vec<u8>,
 }
 
 impl<A: Application> World<A> {
@@ -64,35 +111,138 @@ impl<A: Application> World<A> {
 
     fn damage_and_repair(&mut self, m: usize, group: GroupId, rng: &mut Prng) -> Checked {
         self.report.faults.fired(Fault::IdleDamage);
-        let (mut mirror, is_hidden, disk) = (None, rng.chance(1, 2), self.slots[m].disk.clone());
-        let mut damage = || match rng.below(6) {
-            0 => mirror = self.damage_mirror(m),
-            1 | 2 => drop(self.damage_pages(m, group, false, rng)),
-            _ => self.damage_last_entry(m, group, rng),
+        let (place, disk) =
+            (PLACES[rng.below(PLACES.len() as u64) as usize], self.slots[m].disk.clone());
+        self.note(|| format!("{m}: the next damage goes to {place:?}"));
+        let is_cached = place == Place::CachedPages;
+        if is_cached {
+            // This fills the page cache.
+            _ = self.live(m).verify_store();
+        }
+        let checkpoint = self.live(m).applier().store().checkpoint();
+        let (process, before) = (self.slots[m].process, self.live(m).member.core.repair_status());
+        let is_hidden = is_cached || rng.chance(1, 2);
+        let mut damage = || self.damage_place(m, group, place, rng);
+        let mut damaged = if is_hidden { disk.on_device(damage) } else { damage() };
+        if !is_cached && place != Place::MetaPage && rng.chance(1, 2) {
+            self.restart_idle_member(m)?;
+        }
+        self.split_next_scrub(m, rng);
+        self.check_scrub_repairs(vec![m])?;
+        if let Some(live) = self.slots[m].live.as_ref().filter(|_| self.slots[m].process == process)
+        {
+            let (now, applier) = (live.member.core.repair_status(), live.applier());
+            ensure!(
+                !is_cached || now.snapshots_installed == before.snapshots_installed,
+                "damage-unrepaired",
+                "member {m} fetches a snapshot, although its page cache has good copies"
+            );
+            // A scrub leaves the meta pages to a running checkpoint (docs/recovery/damage.md).
+            let has_saved =
+                applier.store().checkpoint() > checkpoint || applier.is_checkpoint_running();
+            damaged.take_if(|_| {
+                place == Place::MetaPage
+                    && has_saved
+                    && now.structures_rebuilt == before.structures_rebuilt
+            });
+        }
+        if let Some(damaged) = damaged {
+            self.wait_until_gone(m, &damaged)?;
+        }
+        if place == Place::Copies && self.slots[m].live.is_some() {
+            for group in [CATALOGUE, GroupId::ROOT] {
+                self.damage_pages(m, group, true, rng);
+            }
+            self.restart_idle_member(m)?;
+            self.check_repaired()?;
+        }
+        Ok(())
+    }
+
+    fn wait_until_gone(&mut self, m: usize, damaged: &DamagedBytes) -> Checked {
+        let DamagedBytes { path, offset, bytes } = damaged;
+        let disk = self.slots[m].disk.clone();
+        let is_gone = || {
+            disk.contents(path)
+                .is_none_or(|it| it.get(*offset..offset + bytes.len()) != Some(bytes))
         };
-        if is_hidden {
-            disk.on_device(damage)
-        } else {
-            damage()
+        let goal = format!("member {m} to repair {} at {offset}", path.display());
+        self.wait_for(rule!("damage-unrepaired"), &goal, |_| is_gone())
+    }
+
+    fn restart_idle_member(&mut self, m: usize) -> Checked {
+        self.power_off(m);
+        self.schedule_restart(m, self.now_us + 1);
+        self.run_until(self.now_us + self.plan.election_us())
+    }
+
+    /// Sets the scrubber's rate so that its steps end at random places, and turns off the periodic
+    /// passes, which would make up for one that misses something.
+    fn split_next_scrub(&mut self, m: usize, rng: &mut Prng) {
+        let Some(mut config) =
+            self.slots[m].live.as_ref().and_then(|it| it.member.core.scrub_config())
+        else {
+            return;
+        };
+        let step_bytes = self.slots[m].disk.used_below("/data").1 / rng.between(1, SCRUB_STEPS_MAX);
+        (config.interval_ms, config.bytes_per_second) =
+            (0, step_bytes * 1_000_000 / self.plan.tick_us);
+        self.deliver_after(1, m, Action::Repair(RepairAction::ConfigureScrub(config)));
+    }
+
+    fn damage_place(
+        &mut self,
+        m: usize,
+        group: GroupId,
+        place: Place,
+        rng: &mut Prng,
+    ) -> Option<DamagedBytes> {
+        let is_saving = self.live(m).applier().is_checkpoint_running();
+        match place {
+            Place::LastEntry => self.damage_entry_before(m, group, 0, rng),
+            Place::OlderEntry => self.damage_entry_before(m, group, rng.below(256) as usize, rng),
+            Place::Pages => drop(self.damage_pages(m, group, false, rng)),
+            Place::Mirror => {
+                let (path, offset) = self.live(m).member.log.wal.newest_mirror()?;
+                return self.invert(m, path, offset as usize);
+            }
+            Place::SegmentHeader => {
+                let mut segments = self.slots[m].disk.files();
+                segments.retain(|it| {
+                    it.starts_with(WAL_DIR) && it.extension().is_some_and(|it| it == "wal")
+                });
+                let path = segments.swap_remove(rng.below(segments.len() as u64) as usize);
+                self.synced_contents(m, &path).filter(|it| has_mirrors(it))?;
+                return self.invert(m, path, rng.between(16, 72) as usize);
+            }
+            // A running checkpoint has pages that no scrub reads yet.
+            _ if is_saving => {}
+            Place::MetaPage => {
+                return self.invert(m, STORE.into(), rng.below(2) as usize * PAGE + 32);
+            }
+            Place::CachedPages => self.damage_written_pages(m, STORE, 2, 1 << rng.below(5), rng),
+            Place::Copies => self.damage_written_pages(m, COPIES, 0, 1, rng),
         }
-        if rng.chance(1, 2) {
-            self.power_off(m);
-            self.schedule_restart(m, self.now_us + 1);
-            self.run_until(self.now_us + self.plan.election_us())?;
+        None
+    }
+
+    /// Flips a bit in one of every `one_in` pages of a file, from page `first` on.
+    fn damage_written_pages(
+        &mut self,
+        m: usize,
+        path: &str,
+        first: usize,
+        one_in: u64,
+        rng: &mut Prng,
+    ) {
+        let file = self.synced_contents(m, Path::new(path)).unwrap_or_default();
+        for (number, page) in file.chunks_exact(PAGE).enumerate().skip(first) {
+            if rng.chance(1, one_in) && page.iter().any(|it| *it != 0) {
+                self.slots[m]
+                    .disk
+                    .flip_bit(path, (number * PAGE * 8) as u64 + rng.below(8 * PAGE as u64));
+            }
         }
-        self.scrub(&[m])?;
-        // If a mirror (the second copy of a WAL batch's metadata) was damaged, check directly that
-        // the damaged byte is gone. `check_repaired` is not enough, because it relies on the WAL's
-        // own recovery code to see damage. An unusable mirror would show only after a second
-        // failure.
-        if let Some(DamagedByte { path, offset, value }) = mirror {
-            let disk = self.slots[m].disk.clone();
-            let is_gone = || disk.contents(&path).is_none_or(|it| it.get(offset) != Some(&value));
-            let goal =
-                format!("member {m} to replace the mirror in {} at {offset}", path.display());
-            self.wait_for(rule!("damage-unrepaired"), &goal, |_| is_gone())?;
-        }
-        self.check_repaired()
     }
 
     /// Returns the contents of member `m`'s file at `path`, or `None` if the file has unsynced
@@ -103,12 +253,12 @@ impl<A: Application> World<A> {
         disk.contents(path).filter(|it| disk.fork().contents(path).as_ref() == Some(it))
     }
 
-    fn damage_mirror(&mut self, m: usize) -> Option<DamagedByte> {
-        let (path, offset) = self.live(m).member.log.wal.newest_mirror()?;
-        let value = !self.synced_contents(m, &path)?[offset as usize];
-        self.slots[m].disk.overwrite(&path, offset, &[value]);
-        self.note(|| format!("{m}: the mirror in {} at {offset} is damaged", path.display()));
-        Some(DamagedByte { path, offset: offset as usize, value })
+    fn invert(&mut self, m: usize, path: PathBuf, offset: usize) -> Option<DamagedBytes> {
+        let bytes: Vec<u8> =
+            self.synced_contents(m, &path)?[offset..offset + 8].iter().map(|it| !it).collect();
+        self.slots[m].disk.overwrite(&path, offset as u64, &bytes);
+        self.note(|| format!("{m}: {} is damaged at {offset}", path.display()));
+        Some(DamagedBytes { path, offset, bytes })
     }
 
     /// Returns whether member `m` is the group's only voter, and has not yet sent the entry to a
@@ -122,15 +272,17 @@ impl<A: Application> World<A> {
             && !(0..self.slots.len()).any(|other| other != m && has_entry(other))
     }
 
-    /// Damages the last entry with a payload in the group's Raft log on member `m`. Either one bit
-    /// of the entry is flipped, or the whole disk sector in which the entry starts is lost. That
-    /// sector usually also holds metadata of the WAL batch that contains the entry.
-    fn damage_last_entry(&mut self, m: usize, group: GroupId, rng: &mut Prng) {
+    /// Damages an entry with a payload, up to `skipped` such entries before the end of the group's
+    /// Raft log on member `m`. Either one bit is flipped, or the whole disk sector in which the
+    /// entry starts is lost. That sector usually also holds metadata of the entry's WAL batch.
+    fn damage_entry_before(&mut self, m: usize, group: GroupId, skipped: usize, rng: &mut Prng) {
         let live = self.live(m);
         let last = live.raft_state(group).map_or(0, |it| it.last.0);
         let locate = |index| Some((index, live.member.log.wal.location_of(group, index)?));
-        let mut places = (1..=last).rev().map(LogIndex).map_while(locate);
-        let Some((index, (path, data))) = places.find(|(_, (_, data))| !data.is_empty()) else {
+        let places = (1..=last).rev().map(LogIndex).map_while(locate);
+        let Some((index, (path, data))) =
+            places.filter(|(_, (_, data))| !data.is_empty()).take(skipped + 1).last()
+        else {
             return;
         };
         if self.has_only_committed_copy(m, group, index) {

@@ -65,7 +65,7 @@ pub struct Chaos<A: Application> {
     pub has_filled_disk: bool,
     pub nemesis: Nemesis,
     pub roster: Roster,
-    upgrades: upgrade::Upgrades,
+    pub(super) upgrades: upgrade::Upgrades,
     /// Random generator for the details of the latest fault action and its consequences.
     pub details: Prng,
     pub is_on: bool,

@@ -8,7 +8,7 @@ use crate::kit::raft::{Checked, Violation};
 use crate::plan::SECOND;
 use crate::rule;
 use crate::world::{Application, Condition, Event, World};
-use quorate_engine::types::{ConfState, GroupId, NodeId};
+use quorate_engine::types::{ConfState, NodeId};
 use std::collections::BTreeSet;
 
 impl<A: Application> World<A> {
@@ -46,11 +46,6 @@ impl<A: Application> World<A> {
                 self.ask_transfer(group, leader, to);
             }
         }
-    }
-
-    /// Returns whether alarms may legitimately refuse writes in this run.
-    pub fn may_refuse_writes(&self) -> bool {
-        self.plan.quota_bytes > 0 || self.app.may_refuse_writes()
     }
 
     pub(super) fn quorum_loss(&mut self, down_us: u64) {
@@ -223,13 +218,11 @@ impl<A: Application> World<A> {
     /// Returns whether a group has yet to serve the clients, and fails if it has stalled. The check
     /// sends no calls of its own, so that a tape holds all the calls of the fault phase.
     fn awaits_service(&mut self, phase: Phase) -> Result<bool, Violation> {
-        let has_written = |w: &World<A>, group: &GroupId| {
-            w.may_refuse_writes() || w.service.wrote.contains(group)
-        };
         // Check only the groups that existed throughout the phase.
         let mut waiting = self.groups();
         waiting.retain(|it| self.service.groups.contains(it));
-        waiting.retain(|it| !self.service.acks.contains_key(it) || !has_written(self, it));
+        waiting
+            .retain(|it| !self.service.acks.contains_key(it) || !self.service.wrote.contains(it));
         let only = match waiting[..] {
             [] => return Ok(false),
             [group] => Some(group),
@@ -250,7 +243,7 @@ impl<A: Application> World<A> {
             let service = &self.service;
             let what = if service.asked.contains(&group) && !service.acks.contains_key(&group) {
                 "answer a call"
-            } else if service.asked_write.contains(&group) && !has_written(self, &group) {
+            } else if service.asked_write.contains(&group) && !self.service.wrote.contains(&group) {
                 "accept a write"
             } else {
                 // No client sent such a call. This happens with slow clients and many groups.

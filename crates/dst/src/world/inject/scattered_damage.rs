@@ -27,7 +27,7 @@ const PLACES_MAX: u64 = 4;
 const PAGE: usize = 4096;
 /// The group ID that selects the store's catalogue (the B-tree that lists all other B-trees) in
 /// `Store::nodes_of`.
-const CATALOGUE: GroupId = GroupId(0);
+pub(super) const CATALOGUE: GroupId = GroupId(0);
 
 /// What is needed to undo one piece of damage on a member.
 pub enum Undo {

@@ -6,12 +6,13 @@
 //! refuses a newer store format, drops unknown peer messages, and must never apply an entry or a
 //! Raft snapshot of a newer version. The tests in tests/upgrade/ run the real old binary.
 
+use super::disk_corruption::has_mirrors;
 use crate::checkers::invariants::is_corrupted;
 use crate::faults::Fault;
 use crate::kit::raft::{Checked, Violation};
 use crate::plan::Plan;
 use crate::plan::releases::{NEW, old_release};
-use crate::world::live_member::STORE;
+use crate::world::live_member::{STORE, WAL_DIR};
 use crate::world::{Application, Event, World, decode};
 use crate::{ensure, rule};
 use bytes::Bytes;
@@ -29,19 +30,19 @@ use quorate_raft::types::prng::Prng;
 use quorate_storage::btree::{Store, StoreOptions, format_of};
 use quorate_storage::io::mem_disk::{CrashMode, CrashPlan};
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 const META_PAGE_BYTES: usize = 4096;
+/// The token of the requests to finalize, which no other request has.
+const FINALIZE: Token = Token(u64::MAX >> 2);
 
 pub struct Upgrades {
     rng: Prng,
     /// The cluster version of the old release.
     old: ClusterVersion,
-    /// The newest cluster version that the operator has asked any member to finalize.
-    asked: ClusterVersion,
-    /// When the new binary was first installed on each member.
-    first_upgraded_us: BTreeMap<usize, u64>,
+    /// The newest cluster version for which each member has been entitled to prepare.
+    permitted: BTreeMap<usize, ClusterVersion>,
 }
 
 impl Upgrades {
@@ -49,9 +50,13 @@ impl Upgrades {
         Upgrades {
             rng: plan.stream("upgrades"),
             old: old_release(plan),
-            asked: ClusterVersion::V1,
-            first_upgraded_us: BTreeMap::new(),
+            permitted: BTreeMap::new(),
         }
+    }
+
+    pub fn permit(&mut self, m: usize, version: ClusterVersion) {
+        let permitted = self.permitted.entry(m).or_default();
+        *permitted = version.max(*permitted);
     }
 }
 
@@ -131,9 +136,6 @@ impl<A: Application> World<A> {
     fn install(&mut self, m: usize, supported: ClusterVersion) {
         self.note(|| format!("{m} is given a binary that supports cluster version {supported}"));
         self.slots[m].setup.binary.supported = supported;
-        if supported == NEW {
-            self.chaos.upgrades.first_upgraded_us.entry(m).or_insert(self.now_us);
-        }
     }
 
     fn swap_binary(&mut self, m: usize, supported: ClusterVersion, down_us: u64) {
@@ -150,13 +152,12 @@ impl<A: Application> World<A> {
 
     fn ask_to_finalize(&mut self, m: usize) -> Checked {
         // The release of cluster version 1 has no such command.
-        if let Some(version) = self.runs(m).filter(|it| *it > ClusterVersion::V1) {
+        if self.runs(m) > Some(ClusterVersion::V1) {
             // Connect to all peers first. The real transport stays connected, but the simulator
             // connects only when there is a message to send.
             self.dial_all(m)?;
             self.note(|| format!("{m} is asked to finalize the upgrade"));
-            self.chaos.upgrades.asked = self.chaos.upgrades.asked.max(version);
-            self.deliver_after(1, m, Action::FinalizeUpgrade { token: Token(0) });
+            self.deliver_after(1, m, Action::FinalizeUpgrade { token: FINALIZE });
         }
         Ok(())
     }
@@ -206,6 +207,23 @@ impl<A: Application> World<A> {
                     "member {m}: the previous release would fall back to an older checkpoint"
                 );
             }
+        }
+        if supported == ClusterVersion::V1 && self.chaos.roster.root.version == supported {
+            let is_new = |path: &PathBuf| {
+                path.starts_with(WAL_DIR)
+                    && slot.disk.contents(path).is_some_and(|it| has_mirrors(&it))
+            };
+            let segment = slot
+                .disk
+                .files()
+                .into_iter()
+                .filter(|it| it.extension().is_some_and(|it| it == "wal"))
+                .find(is_new);
+            ensure!(
+                too_new > 0 || segment.is_none(),
+                "rollback-lost",
+                "member {m} has {segment:?} in a format that release 0.1 cannot read"
+            );
         }
         if too_new > 0 {
             self.install(m, NEW);
@@ -273,52 +291,55 @@ impl<A: Application> World<A> {
             return Ok(());
         }
         for id in before.members.keys().filter(|id| root.members.contains_key(id)) {
-            let Some(slot) = self.index_of(self.cluster, *id).map(|at| &self.slots[at]) else {
-                continue;
-            };
-            let required = required_versions(&slot.disk.fork());
-            // A power failure may have torn one meta page, which no release can then use.
-            let is_locked = !required.is_empty() && required.iter().all(|it| *it >= root.version);
-            ensure!(
-                is_locked || slot.wiped || slot.damaged.is_some(),
-                "version-unprepared",
-                "the cluster version is {}, but the data directory of {id} requires only \
-                 {required:?}",
-                root.version
-            );
+            if let Some(member) = self.index_of(self.cluster, *id) {
+                self.check_locked(member, root.version)?;
+            }
         }
         Ok(())
+    }
+
+    /// Checks that member `m`'s data directory durably requires `version`.
+    pub fn check_locked(&self, m: usize, version: ClusterVersion) -> Checked {
+        let slot = &self.slots[m];
+        let required = required_versions(&slot.disk.fork());
+        // A power failure may have torn one meta page, which no release can then use.
+        let is_locked = required.iter().all(|it| *it >= version)
+            && (!required.is_empty() || slot.damaged.is_some());
+        ensure!(
+            is_locked || slot.wiped || slot.damaged == Some(Fault::StalePage),
+            "version-unprepared",
+            "member {m} counts as prepared for cluster version {version}, but its data directory requires only {required:?}"
+        );
+        Ok(())
+    }
+
+    /// Called when member `m` has started. An initial member of a cluster in which no member has
+    /// registered yet may prepare for its newest version, unless it holds the version.
+    pub fn permit_first_version(&mut self, m: usize) {
+        let (root, config) = (self.live(m).root(), self.live(m).member.core.config().upgrade);
+        let log = self.checkers.safety.synced_log(self.slots[m].node, GroupId::ROOT);
+        let last = log.filter(|_| !self.slots[m].wiped).map(|it| it.last());
+        let is_new = root.members.values().all(|it| it.incarnation.is_none())
+            && last <= Some(self.live(m).applied(GroupId::ROOT));
+        if m < self.plan.members && is_new && !config.hold {
+            self.chaos.upgrades.permit(m, config.supported);
+        }
     }
 
     /// Called when member `m` has prepared its data directory for `version`, which makes a
     /// rollback to older releases impossible. Checks that the member was allowed to do so.
     pub fn check_prepared(&mut self, m: usize, version: ClusterVersion) -> Checked {
-        let (upgrades, binary) = (&self.chaos.upgrades, self.slots[m].setup.binary);
-        let is_final = self.chaos.roster.root.version >= version;
-        // One of the initial members may prepare its data directory for the new version at startup,
-        // without the usual wait. It does so if it has not yet written to its Raft log, because it
-        // then treats its cluster as new.
-        let is_first = m < self.plan.members;
-        let is_new = is_first
-            && version <= binary.supported
-            && self.slots[m].live.as_ref().is_some_and(|it| it.has_prepared_at_boot);
+        let permitted = self.chaos.upgrades.permitted.get(&m).copied().unwrap_or_default();
         // A restore compresses the values, so a member that joins later needs the new store format
         // for its first Raft snapshot.
-        let joins_restored = !is_first && self.plan.on(Fault::Inherited);
-        let is_allowed = upgrades.asked >= version || is_final || is_new || joins_restored;
-        if !self.plan.on(Fault::Upgrade) || is_allowed {
-            return Ok(());
-        }
-        // The member must wait `finalize_after_ms` before it prepares for the new version. Require
-        // only 90 % of that time (900 us per ms), because its clock may run up to 5 % fast.
-        let delay_us = if is_first { binary.finalize_after_ms * 900 } else { 0 };
-        let upgraded_us = upgrades.first_upgraded_us.get(&m).filter(|_| version == NEW);
-        let upgraded_us = upgraded_us.copied().unwrap_or(0);
+        let joins_restored = m >= self.plan.members && self.plan.on(Fault::Inherited);
         ensure!(
-            !binary.hold && self.now_us >= upgraded_us + delay_us,
+            version <= permitted.max(self.chaos.roster.root.version)
+                || joins_restored
+                || !self.plan.on(Fault::Upgrade),
             "rollback-lost",
-            "member {m} with {binary:?} gave up the ability to roll back without a request; it \
-             was upgraded at {upgraded_us} us"
+            "member {m} with {:?} has prepared for cluster version {version}, but nothing entitled it to more than {permitted}",
+            self.slots[m].setup.binary
         );
         Ok(())
     }
@@ -338,17 +359,54 @@ impl<A: Application> World<A> {
             world.chaos.roster.root.members.keys().all(|id| runs(*id) == Some(NEW))
         };
         let is_final = |world: &World<A>| world.chaos.roster.root.version == NEW;
+        let is_automatic =
+            !is_final(self) && can_finalize(self) && self.pass_finalization_delay()?;
+        let restarts = self.report.restarts;
         let waited = self.wait(Some(GroupId::ROOT), &mut |w, progress| {
             if is_final(w) || !can_finalize(w) {
                 return Ok(!is_corrupted("not-finalized"));
             }
             if progress.is_new_round()
+                && (!is_automatic || w.report.restarts > restarts)
                 && let Some(m) = w.up().into_iter().find(|m| !w.is_removed(*m))
             {
                 w.ask_to_finalize(m)?;
             }
             Ok(false)
         })?;
-        waited.or_fail(rule!("not-finalized"), "the cluster version of the release that all run")
+        waited
+            .or_fail(rule!("not-finalized"), "the cluster version of the release that all run")?;
+        // The checks of damage rely on the WAL's second copies, and skip a member without them.
+        self.wait_for(
+            rule!("not-finalized"),
+            "every member to use the formats of the cluster version",
+            |w| {
+                let version = w.chaos.roster.root.version;
+                let mut lives = w
+                    .up()
+                    .into_iter()
+                    .filter(|m| !w.is_removed(*m))
+                    .filter_map(|m| w.slots[m].live.as_ref());
+                lives.all(|it| {
+                    it.applier().prepared_version() >= version
+                        && (it.member.log.wal.has_mirrors() || version == ClusterVersion::V1)
+                })
+            },
+        )
+    }
+
+    /// Lets `finalize_after_ms` pass if that is short and no member holds the version. Returns
+    /// whether the leader must now finalize without a request.
+    fn pass_finalization_delay(&mut self) -> Result<bool, Violation> {
+        let (restarts, mut delay_us) = (self.report.restarts, 0);
+        for m in self.up() {
+            let config = self.live(m).member.core.config().upgrade;
+            if config.hold || config.finalize_after_ms > 8 * self.plan.election_us() / 1_000 {
+                return Ok(false);
+            }
+            delay_us = delay_us.max(self.slots[m].clock.true_us(config.finalize_after_ms * 1_000));
+        }
+        self.run_until(self.now_us + delay_us)?;
+        Ok(self.report.restarts == restarts)
     }
 }

@@ -1,0 +1,174 @@
+//! Passes a core's actions and effects to the checkers in `checkers::monitors`.
+
+use super::live_member::Live;
+use crate::checkers::monitors::Monitors;
+use crate::checkers::monitors::discards::Discard;
+use crate::checkers::monitors::finalization::Situation;
+use crate::checkers::monitors::scrub_schedule::Step;
+use crate::ensure;
+use crate::kit::raft::Checked;
+use crate::world::{Application, World};
+use quorate_engine::StateMachine;
+use quorate_engine::core::action::{Action, AnswerOf};
+use quorate_engine::core::effect::Effect;
+use quorate_engine::core::events::Event;
+use quorate_engine::multiraft::NodeMessage;
+use quorate_engine::repair::{
+    RepairAction, RepairEvent, RepairMessage, StoreRepairJob, WalRepairJob,
+};
+use quorate_engine::types::version::ClusterVersion;
+use quorate_engine::types::{GroupId, LogIndex, NodeId};
+use quorate_engine::workers::apply::ApplyWorkerJob;
+use quorate_engine::workers::store::StoreJob;
+use quorate_engine::workers::wal::WalJob;
+use quorate_raft::Role;
+
+impl<M: StateMachine> Live<M> {
+    /// Records an action that the core is about to handle.
+    pub(super) fn monitor_action(&mut self, action: &Action<M>) {
+        let Monitors { discards, finalization, scrub, .. } = &mut self.monitors;
+        let core = &self.member.core;
+        let (mut now_ms, config) = (core.now_ms(), core.config());
+        match action {
+            Action::Tick { now_ms: tick_ms } => {
+                now_ms = now_ms.max(*tick_ms);
+                if let Some(config) = core.scrub_config() {
+                    scrub.on_tick(now_ms, config);
+                }
+            }
+            Action::Repair(RepairAction::ConfigureScrub(config)) => {
+                return scrub.on_configured(*config);
+            }
+            Action::Repair(RepairAction::StartScrub(request)) => return scrub.on_request(*request),
+            Action::Repair(RepairAction::Scrubbed { bytes, is_done, .. }) => {
+                return scrub.on_read(*bytes, *is_done, config.tick_ms);
+            }
+            Action::Frame { from, message: NodeMessage::Repair(message), .. } => {
+                if let RepairMessage::EntryReply { request, holding, committed } = &**message {
+                    discards.on_answer(*from, request, holding, *committed);
+                }
+                return;
+            }
+            Action::FinalizeUpgrade { token } => finalization.on_request(now_ms, *token),
+            Action::PeerSupports { peer, version } => {
+                finalization.peers.entry(*peer).or_default().supported = Some(*version);
+            }
+            Action::Frame { from, message: NodeMessage::VersionReport(report), .. }
+                if core.root().members.contains_key(from) =>
+            {
+                let peer = finalization.peers.entry(*from).or_default();
+                (peer.holds, peer.reported_ms) = (report.hold, Some(now_ms));
+            }
+            Action::Frame {
+                message: NodeMessage::PrepareVersion { version, is_automatic },
+                ..
+            } if *version <= config.upgrade.supported
+                && !(*is_automatic && config.upgrade.hold) =>
+            {
+                finalization.permitted = finalization.permitted.max(*version);
+            }
+            _ => return,
+        }
+        if core.root().version < config.upgrade.supported {
+            let others =
+                core.root().members.keys().copied().filter(|id| *id != config.node).collect();
+            let situation = Situation {
+                config: config.upgrade,
+                now_ms,
+                election_ms: config.election_ms(),
+                others,
+            };
+            finalization.review(&situation, matches!(action, Action::Tick { .. }));
+        }
+    }
+
+    fn check_discard(&mut self, m: usize, group: GroupId, index: LogIndex) -> Checked {
+        let core = &self.member.core;
+        let Some(conf) = self.status(group).map(|it| it.conf) else { return Ok(()) };
+        let is_peer = |id: &NodeId| *id != core.config().node && !core.root().removed.contains(id);
+        let votes = |id: &NodeId| conf.voters.contains(id) || conf.voters_outgoing.contains(id);
+        let (voters, learners) = conf.members().into_iter().filter(is_peer).partition(votes);
+        let damaged = self.member.log.wal.damaged_entries();
+        let was_synced =
+            damaged.iter().any(|it| (it.group, it.index) == (group, index) && it.was_synced);
+        let discard = Discard { group, index, was_synced, voters, learners };
+        self.monitors.discards.check(m, &discard, core.now_ms(), core.config().election_ms())
+    }
+}
+
+impl<A: Application> World<A> {
+    /// Checks the effects of an iteration of member `m`'s core.
+    pub(super) fn monitor_effects(&mut self, m: usize, effects: &[Effect<A::Machine>]) -> Checked {
+        let live = self.live(m);
+        let now_ms = live.member.core.now_ms();
+        let began_ms = std::mem::replace(&mut live.monitors.iteration_began_ms, now_ms);
+        let mut has_led = live.monitors.leads_root;
+        for effect in effects {
+            let live = self.live(m);
+            let Monitors { discards, finalization, scrub, leads_root, .. } = &mut live.monitors;
+            match effect {
+                Effect::Roles { roles, .. } => {
+                    for soft in roles.iter().filter(|it| it.group == GroupId::ROOT) {
+                        *leads_root = soft.role == Role::Leader;
+                        has_led |= *leads_root;
+                    }
+                }
+                &Effect::Store(StoreJob::Repair(StoreRepairJob::Scrub { is_first, .. })) => {
+                    scrub.on_step(m, Step::Store { is_first }, (began_ms, now_ms))?;
+                }
+                &Effect::Log(WalJob::Repair(WalRepairJob::Scrub { is_first, .. })) => {
+                    scrub.on_step(m, Step::Wal { is_first }, (began_ms, now_ms))?;
+                }
+                Effect::Report(Event::Repair(RepairEvent::Status(status))) => {
+                    scrub.check_status(m, &status.scrub)?
+                }
+                Effect::Report(Event::Repair(RepairEvent::EntriesDamaged { group, .. })) => {
+                    discards.on_found(began_ms, *group)
+                }
+                Effect::Log(WalJob::Repair(WalRepairJob::Discard(group, index))) => {
+                    live.check_discard(m, *group, *index)?
+                }
+                Effect::Log(WalJob::Repair(WalRepairJob::RaiseFormat)) => ensure!(
+                    live.root().version >= ClusterVersion::V2,
+                    "rollback-lost",
+                    "member {m} raises its WAL's format at cluster version 1"
+                ),
+                Effect::State(ApplyWorkerJob::PrepareVersion(version)) => {
+                    finalization.check_prepares(m, *version, has_led)?;
+                    self.chaos.upgrades.permit(m, *version);
+                }
+                Effect::Send {
+                    message: NodeMessage::PrepareVersion { is_automatic, .. }, ..
+                } => {
+                    finalization.check_coordinates(m, *is_automatic, has_led)?;
+                }
+                Effect::Send { message: NodeMessage::VersionReport(report), .. } => {
+                    ensure!(
+                        report.hold == live.member.core.config().upgrade.hold,
+                        "finalized-early",
+                        "member {m} reports {report:?}, which is not its setting"
+                    );
+                    if report.prepared > finalization.verified {
+                        finalization.verified = report.prepared;
+                        self.check_locked(m, report.prepared)?;
+                    }
+                }
+                Effect::Answer { token, answer } => {
+                    if finalization.on_answer(*token)
+                        && let Ok(AnswerOf::Upgrade(status)) = answer
+                    {
+                        ensure!(
+                            status.cluster_version >= live.supported(),
+                            "not-finalized",
+                            "member {m} confirms the finalization with {status:?}"
+                        );
+                    }
+                }
+                _ => {}
+            }
+        }
+        let monitors = &mut self.live(m).monitors;
+        monitors.finalization.end_iteration();
+        monitors.scrub.end_iteration(m)
+    }
+}

@@ -1,0 +1,301 @@
+//! Restores from copies of the continuous backup: as it is, with a damaged object, and pruned.
+
+use super::super::Operator;
+use super::super::model::{Observed, Window, check_state};
+use super::super::refusals::is_usable;
+use super::super::restore::observe_store;
+use super::audit::{check_at_most, check_report};
+use super::bucket::Objects;
+use super::{TOLERANCE_US, location};
+use crate::isolation::lock;
+use crate::plan::MS;
+use quorate::backup::restore_source;
+use quorate::continuous::{
+    self, Error, HistoryListing, Location, MemoryStore, Options, Report, Selection, Target,
+};
+use quorate_dst::ensure;
+use quorate_dst::kit::raft::{Checked, Violation};
+use quorate_engine::io::{Disk, MemDisk};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A copy of the backup, with its listing.
+pub struct Trial {
+    pub what: String,
+    location: Location,
+    pub listed: Vec<HistoryListing>,
+    /// The covered periods of all histories, in virtual microseconds.
+    pub covered: Vec<(u64, u64)>,
+}
+
+fn select(history: &HistoryListing, target: Target, allow_incomplete: bool) -> Selection {
+    Selection {
+        history: Some(history.name.clone()),
+        target,
+        allow_incomplete,
+        ..Selection::default()
+    }
+}
+
+fn at(ms: u64) -> Target {
+    Target::Time { from_ms: ms, until_ms: ms }
+}
+
+impl Operator {
+    pub(super) async fn trial(&self, objects: Objects, what: String) -> Trial {
+        let location = location(Arc::new(MemoryStore(objects.into())), Arc::new(MemDisk::new(0)));
+        let listed = continuous::list(&location).await.unwrap_or_default();
+        let ranges = listed.iter().flat_map(|it| &it.covered);
+        let covered = ranges.map(|it| (self.us_of(it.0), self.us_of(it.1))).collect();
+        Trial { what: format!("the backup {what}"), location, listed, covered }
+    }
+
+    fn us_of(&self, wall_ms: u64) -> u64 {
+        wall_ms.saturating_sub(self.backup.epoch_ms) * MS
+    }
+
+    /// Returns the period from which the state for the given time may come.
+    fn window_at(&self, wall_ms: u64) -> Window {
+        let at_us = self.us_of(wall_ms);
+        Window { from_us: at_us.saturating_sub(TOLERANCE_US), to_us: at_us + 2 * MS }
+    }
+
+    fn any_of<'a, T>(&self, all: &'a [T]) -> Option<&'a T> {
+        all.get(self.client.draw(all.len().max(1) as u64) as usize)
+    }
+
+    /// Picks a number in an inclusive range, half of the time at one of its ends.
+    fn within(&self, (first, last): (u64, u64)) -> u64 {
+        match self.client.draw(4) {
+            0 => first,
+            1 => last,
+            _ => first + self.client.draw(last.saturating_sub(first) + 1),
+        }
+    }
+
+    /// Restores the selected state. Returns `None` if that is refused, unless it `must` succeed.
+    async fn try_restore(
+        &self,
+        trial: &Trial,
+        selection: &Selection,
+        must: bool,
+    ) -> Result<Option<(String, Report, Vec<Observed>)>, Violation> {
+        let (what, disk) =
+            (format!("a restore of {selection:?} from {}", trial.what), MemDisk::new(1));
+        let shared: Arc<dyn Disk> = Arc::new(disk.clone());
+        let restored = continuous::prepare(&trial.location, selection).await.and_then(|mut it| {
+            restore_source(&shared, &mut it, &Default::default(), &self.restore_config(0, None))?;
+            Ok(it.report)
+        });
+        is_usable(&what, restored.is_ok() || !must, &(&restored, &trial.listed))?;
+        let Ok(report) = restored else { return Ok(None) };
+        let observed = observe_store(&disk);
+        let is_reported = |it: &Observed| {
+            let name = selection.keyspace.as_ref().unwrap_or(&it.name);
+            report
+                .keyspaces
+                .iter()
+                .any(|other| (&other.name, other.revision) == (name, it.revision))
+        };
+        ensure!(
+            observed.len() == report.keyspaces.len() && observed.iter().all(is_reported),
+            "operator-state",
+            "{what} reported {report:?}, but yielded {observed:?}"
+        );
+        Ok(Some((what, report, observed)))
+    }
+
+    /// Checks one keyspace of a restore, whatever became of the others.
+    fn check_keyspace(&self, what: &str, window: Window, observed: &Observed) -> Checked {
+        let histories = lock(&self.histories);
+        let all: Vec<String> =
+            histories.iter().flat_map(|it| &it.keyspaces).map(|it| it.name.clone()).collect();
+        check_state(what, &histories, window, std::slice::from_ref(observed), &all).map(drop)
+    }
+
+    /// Checks that the newest state has everything that was acknowledged before `from_us`.
+    pub(super) async fn restore_newest(&self, trial: &Trial, from_us: u64) -> Checked {
+        let history = trial.listed.last().map(|it| it.name.clone());
+        let selection =
+            match history.as_ref().and_then(|it| it.split_once('-')).filter(|_| self.chance(2)) {
+                Some((cluster, _)) => {
+                    Selection { cluster_id: Some(cluster.into()), ..Selection::default() }
+                }
+                None => Selection { history, ..Selection::default() },
+            };
+        let Some((what, _, observed)) = self.try_restore(trial, &selection, true).await? else {
+            return Ok(());
+        };
+        let window = Window { from_us, to_us: self.now_us() };
+        check_state(&what, &lock(&self.histories), window, &observed, &[]).map(drop)
+    }
+
+    /// Verifies each history of an undamaged backup, and restores it to `times` covered times, to
+    /// a revision, and to a time that is not covered.
+    pub(super) async fn restore_samples(&self, trial: &Trial, times: usize) -> Checked {
+        for history in &trial.listed {
+            let verified =
+                continuous::verify(&trial.location, &select(history, Target::Latest, true)).await;
+            let is_empty = history.bases.is_empty() && matches!(verified, Err(Error::Refused(_)));
+            check_report(
+                verified.is_ok() || is_empty,
+                format_args!("{} fails verification: {verified:?}; {history:?}", trial.what),
+            )?;
+            for _ in 0..times {
+                let Some(range) = self.any_of(&history.covered) else { break };
+                self.restore_to_time(trial, history, self.within(*range), true).await?;
+            }
+            self.restore_to_revision(trial, history).await?;
+            if let Some(range) = self.any_of(&history.covered) {
+                self.restore_incomplete(trial, history, range.1 + self.within((1, 4_000))).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn restore_to_time(
+        &self,
+        trial: &Trial,
+        history: &HistoryListing,
+        ms: u64,
+        must: bool,
+    ) -> Checked {
+        let selection = select(history, at(ms), false);
+        let Some((what, _, all)) = self.try_restore(trial, &selection, must).await? else {
+            return Ok(());
+        };
+        check_state(&what, &lock(&self.histories), self.window_at(ms), &all, &[])?;
+        let Some(one) = self.any_of(&all).filter(|_| self.chance(3)) else { return Ok(()) };
+        let selection = Selection { keyspace: Some(one.name.clone()), ..selection };
+        let Some((what, _, mut alone)) = self.try_restore(trial, &selection, must).await? else {
+            return Ok(());
+        };
+        let Observed { revision, rows, .. } = alone.remove(0);
+        self.check_keyspace(&what, self.window_at(ms), &Observed { revision, rows, ..one.clone() })
+    }
+
+    async fn restore_to_revision(&self, trial: &Trial, history: &HistoryListing) -> Checked {
+        let Some(base) = self.any_of(&history.bases) else { return Ok(()) };
+        let revision = self.within((base.first_revision as u64, base.last_revision as u64)) as i64;
+        let selection = select(history, Target::Revision(revision), true);
+        let Some((what, report, all)) = self.try_restore(trial, &selection, true).await? else {
+            return Ok(());
+        };
+        ensure!(all[0].revision == revision, "operator-state", "{what} yielded {report:?}");
+        if history.covered.iter().any(|it| it.0 < report.time_ms && report.time_ms < it.1)
+            && report.warnings.is_empty()
+        {
+            check_state(&what, &lock(&self.histories), self.window_at(report.time_ms), &all, &[])?;
+        }
+        self.check_keyspace(&what, Window { from_us: 0, to_us: self.now_us() }, &all[0])
+    }
+
+    /// Checks that a time which is not covered needs `--allow-incomplete`, and that each keyspace
+    /// is then as new as the report says.
+    async fn restore_incomplete(
+        &self,
+        trial: &Trial,
+        history: &HistoryListing,
+        ms: u64,
+    ) -> Checked {
+        if history.covered.iter().any(|it| (it.0..=it.1).contains(&ms)) {
+            return Ok(());
+        }
+        let strict = self.try_restore(trial, &select(history, at(ms), false), false).await?;
+        check_report(
+            strict.is_none(),
+            format_args!("{strict:?} succeeded outside {:?}", history.covered),
+        )?;
+        let Some((what, report, all)) =
+            self.try_restore(trial, &select(history, at(ms), true), false).await?
+        else {
+            return Ok(());
+        };
+        check_report(
+            !report.warnings.is_empty(),
+            format_args!("{what} gave no warning: {report:?}"),
+        )?;
+        for observed in &all {
+            let reported_ms = report
+                .keyspaces
+                .iter()
+                .find(|it| it.name == observed.name)
+                .map_or(ms, |it| it.time_ms);
+            let window =
+                Window { from_us: self.window_at(reported_ms).from_us, ..self.window_at(ms) };
+            self.check_keyspace(&what, window, observed)?;
+        }
+        Ok(())
+    }
+
+    /// Runs `backup run --once` on a copy, and checks that the copy is then up to date.
+    async fn continue_copy(
+        &mut self,
+        objects: Objects,
+        options: Options,
+        what: String,
+    ) -> Result<(Trial, Objects), Violation> {
+        let (store, from_us) = (Arc::new(MemoryStore(objects.into())), self.now_us());
+        self.backup.run_once(store.clone(), options).await?;
+        let objects = lock(&store.0).clone();
+        let trial = self.trial(objects.clone(), format!("{what}, after --once")).await;
+        self.restore_newest(&trial, from_us).await?;
+        Ok((trial, objects))
+    }
+
+    /// Checks that `--keep=0` leaves the newest state, and no other history or base snapshot.
+    pub(super) async fn expire_everything(&mut self, objects: Objects) -> Checked {
+        let options =
+            Options { keep: Duration::ZERO, snapshot_every: Duration::ZERO, ..Options::default() };
+        let (Trial { listed, .. }, objects) =
+            self.continue_copy(objects, options, "with --keep=0".into()).await?;
+        check_at_most("histories", (listed.len(), 1), &listed)?;
+        let bases = objects.keys().filter(|it| it.ends_with(".base.gz")).count();
+        let keyspaces = listed.iter().map(|it| it.keyspaces.len()).sum();
+        check_at_most(
+            &format!("base snapshots in {:?}", objects.keys()),
+            (bases, keyspaces),
+            &listed,
+        )
+    }
+
+    /// Deletes or corrupts one object. Each restore must then be right or fail, and may fail only
+    /// if `verify` does. The next backup process must make up for a deleted object.
+    pub(super) async fn damage_object(&mut self, mut objects: Objects, intact: &Trial) -> Checked {
+        let Some(history) = intact.listed.last() else { return Ok(()) };
+        let suffix = [".base.gz", ".changes.gz", ".gz"][self.client.draw(3) as usize];
+        let names: Vec<String> = objects
+            .keys()
+            .filter(|it| it.starts_with(&history.name) && it.ends_with(suffix))
+            .cloned()
+            .collect();
+        let name = &names[self.within((0, names.len() as u64 - 1)) as usize];
+        let (mut bytes, is_deleted) =
+            (objects.remove(name).expect("it was listed").to_vec(), !self.chance(3));
+        if !is_deleted {
+            let offset = self.client.draw(bytes.len() as u64) as usize;
+            if self.chance(2) {
+                bytes.truncate(offset)
+            } else {
+                bytes[offset] ^= 1
+            }
+            objects.insert(name.clone(), bytes.into());
+        }
+        let what = format!("with {name} {}", if is_deleted { "deleted" } else { "corrupted" });
+        let trial = self.trial(objects.clone(), what.clone()).await;
+        let verified =
+            continuous::verify(&trial.location, &select(history, Target::Latest, true)).await;
+        for _ in 0..4 {
+            let Some(range) = self.any_of(&history.covered) else { break };
+            let ms = self.within(*range);
+            // Nothing refers to the first or last object of a process, so its loss may only
+            // shorten the listed times.
+            let is_listed = trial.covered.iter().any(|it| (it.0..=it.1).contains(&self.us_of(ms)));
+            self.restore_to_time(&trial, history, ms, verified.is_ok() && is_listed).await?;
+        }
+        if is_deleted {
+            self.continue_copy(objects, Options::default(), what).await?;
+        }
+        Ok(())
+    }
+}
