@@ -38,6 +38,8 @@ const INTERRUPTIONS: &[Fault] = &[
     NoSpace,
     ScatteredDamage,
     AimedDamage,
+    AimedDamage,
+    AimedDamage,
 ];
 /// The most suffixes of a seed, which must fit on a line.
 const SUFFIXES_MAX: usize = 12;
