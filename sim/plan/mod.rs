@@ -135,7 +135,9 @@ impl Plan {
             plan.quota_bytes = pick(&mut load, &[0, 0, 0, 0, 0, 0, 0, 128 << 10, 512 << 10]);
         });
         if variation::value(seed, variation::BRIEF).is_some() {
-            (cluster.members, cluster.groups) = (cluster.members.min(5), cluster.groups.min(2));
+            // Heartbeats grow with the square of the members.
+            let most = if cluster.on(Fault::MoveGroup) { 4 } else { pick(&mut load, &[3, 3, 5]) };
+            (cluster.members, cluster.groups) = (cluster.members.min(most), cluster.groups.min(2));
         }
         cluster.vary(&quorate_dst::plan::Plan::allows);
         let key_stem_bytes = pick(&mut seed.stream("plan-keys"), &[0, 0, 0, 0, 0, 60, 300, 900]);

@@ -122,15 +122,12 @@ impl Kind {
     }
     /// Encodes a disk operation together with the kind of file that it affects.
     fn of_operation(op: &str, path: &Path) -> u8 {
-        let path = path.to_string_lossy();
-        let place = if path.contains("/wal/") && path.ends_with(".tmp") {
-            1
-        } else if path.contains("/wal") {
-            0
-        } else if path.contains("snap/db") {
-            2
-        } else {
-            3
+        // This runs for every disk operation, and a substring search would be slow.
+        let path = path.as_os_str().as_encoded_bytes();
+        let place = match path.strip_prefix(b"/data/member/").unwrap_or_default() {
+            name if name.starts_with(b"wal") => u8::from(name.ends_with(b".tmp")),
+            name if name.starts_with(b"snap/db") => 2,
+            _ => 3,
         };
         match OPERATIONS.iter().position(|o| *o == op) {
             Some(operation) => DISK | (operation as u8) << 2 | place,

@@ -19,6 +19,16 @@ pub const WITH: &str = "with.";
 /// The search branches during faults, which last minutes at most.
 const BRANCH_US_MAX: u64 = 7_200 * SECOND;
 
+/// Faults that follow the final checks, on a healed or a separate cluster. A branch would only repeat
+/// what its parent did there.
+const EPILOGUES: [Fault; 5] = [
+    Fault::DeletedFiles,
+    Fault::IdleDamage,
+    Fault::RangeDamage,
+    Fault::OlderCopy,
+    Fault::KnownLimit,
+];
+
 /// The moment at which a run leaves the run that it was derived from, by injecting another fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Branch {
@@ -122,6 +132,7 @@ impl Plan {
         for Branch { fault, at_us, word, .. } in seed.reseeded.iter().filter_map(Branch::parse) {
             // Long enough for the recovery to begin, so that the next branch can aim at it.
             self.branch_end_us = at_us + (3 + word % 3) * self.election_us();
+            self.faults.extend(EPILOGUES.map(|it| (it, false)));
             if !self.on(fault) && allows(self, fault) {
                 self.aimed.insert(fault, true);
                 // Checks must know of the fault. This one would also change how the run begins.

@@ -63,9 +63,11 @@ impl<'a> Scheduler<'a> {
         let workers = std::thread::available_parallelism().map_or(2, usize::from);
         std::thread::scope(|scope| {
             let workers: Vec<_> = (0..workers).map(|_| scope.spawn(|| self.work())).collect();
-            while !workers.iter().all(|w| w.is_finished()) {
+            for turn in (0_u64..).take_while(|_| !workers.iter().all(|w| w.is_finished())) {
                 std::thread::sleep(Duration::from_millis(20));
-                self.watch();
+                if turn.is_multiple_of(50) {
+                    self.watch();
+                }
             }
         });
         let mut totals = lock(&self.totals);
