@@ -323,6 +323,11 @@ fn is_wal_of(disk: &Arc<dyn Disk>, wal_path: &Path, unfinished: &Path) -> bool {
 /// Removes the files of an unfinished restore. The store goes last, because it marks the directory
 /// as unfinished.
 fn clear(disk: &Arc<dyn Disk>, unfinished: &Path, wal_path: &Path) -> Result<(), StorageError> {
+    // `Store::create` leaves this file if not even the meta pages fit on the disk.
+    let temporary = unfinished.with_extension("restoring.tmp");
+    if disk.exists(&temporary)? {
+        disk.unlink(&temporary)?;
+    }
     if !disk.exists(unfinished)? {
         return Ok(());
     }

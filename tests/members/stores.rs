@@ -231,9 +231,11 @@ fn a_failed_restore_removes_only_what_it_created() {
         disk.set_capacity(Some(1 << 40));
         (1 << 40) - disk.free_bytes(Path::new("/")).unwrap()
     };
-    disk.set_capacity(Some(used(&disk) + (100 << 10)));
-    let (data_dir, wal_dir) = ("/a/b/c".into(), Some("/shared".into()));
-    onto(RestoreConfig { data_dir, wal_dir, ..target() }).unwrap_err();
-    assert_eq!(files(&disk, "/shared"), [Path::new("/shared/precious")]);
-    assert!(!disk.exists(Path::new("/a")).unwrap());
+    for free_bytes in [0, 100 << 10] {
+        disk.set_capacity(Some(used(&disk) + free_bytes));
+        let (data_dir, wal_dir) = ("/a/b/c".into(), Some("/shared".into()));
+        onto(RestoreConfig { data_dir, wal_dir, ..target() }).unwrap_err();
+        assert_eq!(files(&disk, "/shared"), [Path::new("/shared/precious")]);
+        assert!(!disk.exists(Path::new("/a")).unwrap());
+    }
 }

@@ -12,21 +12,37 @@ const METADATA: u64 = 1;
 const ENTRY: u64 = 2;
 
 pub fn restore(snapshot: &[u8], disk: &MemDisk, config: &RestoreConfig) {
+    write_directory(snapshot, disk, config, None);
+}
+
+/// Like `restore`, but etcd has then run, and crashed with a put that is only in its WAL.
+pub fn restore_and_crash(snapshot: &[u8], disk: &MemDisk, config: &RestoreConfig) {
+    let put = message(&[], Some((4, message(&[], Some((1, b"key".to_vec()))))));
+    write_directory(snapshot, disk, config, Some(message(&[(3, 1 << 40)], Some((4, put)))));
+}
+
+fn write_directory(
+    snapshot: &[u8],
+    disk: &MemDisk,
+    config: &RestoreConfig,
+    entry: Option<Vec<u8>>,
+) {
     let member_dir = config.data_dir.join("member");
     put_file(disk, &member_dir.join("snap/db"), &snapshot[..snapshot.len() - SHA256_BYTES]);
     let wal_dir = config.wal_dir.clone().unwrap_or_else(|| member_dir.join("wal"));
-    put_file(disk, &wal_dir.join(format!("{:016x}-{:016x}.wal", 0, 0)), &wal(config));
+    put_file(disk, &wal_dir.join(format!("{:016x}-{:016x}.wal", 0, 0)), &wal(config, entry));
 }
 
 /// Returns an etcd WAL with the member and cluster IDs, and one configuration change for each
-/// member.
-fn wal(config: &RestoreConfig) -> Vec<u8> {
+/// member, followed by `entry`.
+fn wal(config: &RestoreConfig, entry: Option<Vec<u8>>) -> Vec<u8> {
     let mut records = vec![(METADATA, message(&[(1, config.node.0), (2, config.cluster.0)], None))];
     for (member, index) in config.members.iter().zip(1..) {
         let json = serde_json::json!({"id": member.id.0, "peerURLs": member.peer_urls, "name": member.name});
         let change = message(&[], Some((4, json.to_string().into_bytes())));
         records.push((ENTRY, message(&[(1, 1), (3, index)], Some((4, change)))));
     }
+    records.extend(entry.map(|entry| (ENTRY, entry)));
     let (mut file, mut crc) = (Vec::new(), 0);
     for (kind, data) in records {
         crc = crc32c::crc32c_append(crc, &data);

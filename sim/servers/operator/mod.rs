@@ -7,7 +7,7 @@
 //! seed's main cluster has ended.
 //!
 //! `model` records what was written when, and `client` sends the requests. The steps are in
-//! `members`, `keyspaces`, `files`, `continuous`, `restore`, `survivor`, `wrong_starts` and
+//! `members`, `keyspaces`, `files`, `continuous`, `restore`, `survivor`, `upgrade`, `wrong_starts` and
 //! `wrong_restores`. `refusals` checks the steps that fail.
 
 mod client;
@@ -20,6 +20,7 @@ mod model;
 mod refusals;
 mod restore;
 mod survivor;
+mod upgrade;
 mod wrong_restores;
 mod wrong_starts;
 
@@ -56,6 +57,7 @@ enum Step {
     RestoreWrongly,
     IsolateMember,
     LimitKeyspace,
+    FinalizeUpgrade,
     SaveMachineImages,
     ReplaceMember,
     SaveSnapshot,
@@ -87,6 +89,7 @@ const WEIGHTS: &[(Step, usize)] = &[
     (Step::RestoreWrongly, 1),
     (Step::IsolateMember, 1),
     (Step::LimitKeyspace, 1),
+    (Step::FinalizeUpgrade, 1),
     (Step::SaveMachineImages, 1),
     (Step::ReplaceMember, 1),
     (Step::SaveSnapshot, 2),
@@ -148,6 +151,7 @@ pub async fn run(world: Arc<World>) -> Checked {
     let last = [
         Step::SaveSnapshotWithoutQuorum,
         Step::TestBackups,
+        Step::FinalizeUpgrade,
         Step::StartOnOldCopy,
         Step::ForceNewCluster,
     ];
@@ -201,6 +205,7 @@ impl Operator {
             Step::RestoreWrongly => self.restore_wrongly().await?,
             Step::IsolateMember => self.isolate_member().await?,
             Step::LimitKeyspace => self.limit_keyspace().await,
+            Step::FinalizeUpgrade => self.finalize_upgrade().await?,
             Step::SaveMachineImages => self.save_machine_images().await?,
             Step::StartOnOldCopy => self.start_on_old_copy().await?,
             Step::ForceNewCluster => self.force_new_cluster().await?,

@@ -4,7 +4,7 @@ use super::continuous::Point;
 use super::files::{Kind, SavedFile, put_file};
 use super::model::{History, Keyspace, Observed, Restored, Span, check_state};
 use super::refusals::{Files, is_unchanged, is_usable};
-use super::{Operator, WAL_DIR, client, etcd_tool};
+use super::{Operator, WAL_DIR, client, etcd_tool, upgrade};
 use crate::isolation::lock;
 use crate::plan::{MS, SECOND, everything};
 use crate::servers::net::address;
@@ -95,11 +95,11 @@ impl Operator {
         file.contents.iter().for_each(|(path, contents)| put_file(disk, path, contents));
         let (before, shared): (_, Arc<dyn Disk>) = (Files::of(disk), Arc::new(disk.clone()));
         // Members must accept each other whichever format each was restored in.
-        let hold_cluster_version = self.chance(4);
+        let is_store = matches!(file.kind, Kind::StoreCopy | Kind::DirectoryCopy);
+        let hold_cluster_version = !is_store && self.chance(4);
         let restore = |allow_incomplete| {
-            let skip_hash_check = matches!(file.kind, Kind::StoreCopy | Kind::DirectoryCopy);
             let options = RestoreOptions {
-                skip_hash_check,
+                skip_hash_check: is_store,
                 allow_incomplete,
                 hold_cluster_version,
                 ..Default::default()
@@ -228,8 +228,10 @@ impl Operator {
     async fn recreate(&mut self) -> Checked {
         let is_backup_late = self.maybe_kill_backup();
         self.begin_history(vec![Keyspace::new(DEFAULT_KEYSPACE, Span::INITIAL)]);
+        let hold = self.chance(4).then(|| (upgrade::HOLD, "true".to_owned()));
         for host in self.world.hosts() {
             self.wipe(host);
+            self.world.with(host, |machine| machine.flags.extend(hold.clone()));
             self.start_and_maybe_lose_power(host).await?;
         }
         self.resume("its creation", is_backup_late).await

@@ -1,15 +1,17 @@
 //! The rows of docs/startup.md's decision table, and the other mistakes with a member's files.
 
 use super::files::{STORE, copy_dir, put_file, remove_files};
-use super::refusals::is_refused;
+use super::refusals::{is_refused, is_usable};
 use super::{Operator, client, etcd_tool};
 use crate::plan::SECOND;
 use crate::servers::world::Role;
+use quorate::startup::{self, Location};
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::Checked;
 use quorate_engine::io::{Disk, MemDisk};
 use quorate_storage::io::mem_disk::{CrashMode, CrashPlan};
 use std::path::Path;
+use std::sync::Arc;
 
 const OTHER_WAL_DIR: &str = "/other/wal";
 const PAGE_BYTES: u64 = 4096;
@@ -35,6 +37,7 @@ enum Mistake {
     EtcdStoreWithoutWal,
     EtcdStoreOnOurWal,
     EtcdWalElsewhere,
+    EtcdCrashed,
 }
 
 /// Each mistake, with the words of the refusal that name its cause.
@@ -56,7 +59,40 @@ const MISTAKES: &[(Mistake, &str)] = &[
     (Mistake::EtcdStoreWithoutWal, "there is no WAL"),
     (Mistake::EtcdStoreOnOurWal, "does not belong to the store"),
     (Mistake::EtcdWalElsewhere, "not in /other/wal"),
+    (Mistake::EtcdCrashed, "is an etcd data directory"),
 ];
+
+/// Checks the choice between `NAME.quorate` and `NAME.etcd` when `--data-dir` is not set. `member`
+/// has a Quorate member in `/data`, and `etcd` a restored etcd member.
+fn check_default_directories(member: &MemDisk, wal_dir: &str, etcd: &MemDisk) -> Checked {
+    let disk = member.fork();
+    copy_dir(etcd, "/data", &disk, "/etcd");
+    let disk: Arc<dyn Disk> = Arc::new(disk);
+    let choose = |default: &str, fallback: &str, wal_dir: Option<&str>| {
+        let location = Location {
+            data_dir: default.into(),
+            wal_dir: wal_dir.map(Into::into),
+            fallback_data_dir: Some(fallback.into()),
+        };
+        startup::plan(&disk, &location).map(|plan| plan.data_dir).map_err(|error| error.to_string())
+    };
+    for (default, fallback) in [("/data", "/empty"), ("/empty", "/data")] {
+        let chosen = choose(default, fallback, Some(wal_dir));
+        is_usable(
+            "the only default directory with a member",
+            chosen == Ok("/data".into()),
+            &chosen,
+        )?;
+    }
+    for (default, fallback) in [("/data", "/etcd"), ("/etcd", "/data")] {
+        is_refused(
+            "a start with two default directories",
+            choose(default, fallback, None).err(),
+            "--data-dir is not set",
+        )?;
+    }
+    Ok(())
+}
 
 impl Operator {
     pub(super) fn wal_dir(&self, host: usize) -> String {
@@ -109,7 +145,7 @@ impl Operator {
         self.world.kill(host, self.chance(2));
         for &(mistake, cause) in MISTAKES {
             let disk = match mistake {
-                OnlyEtcdSnapFiles => MemDisk::new(1),
+                OnlyEtcdSnapFiles | EtcdCrashed => MemDisk::new(1),
                 OnlyEtcdWal | EtcdStoreWithoutWal | EtcdWalElsewhere => etcd.fork(),
                 _ => self.disk(host).fork_crashed(CrashPlan { mode: CrashMode::All, torn: false }),
             };
@@ -134,6 +170,11 @@ impl Operator {
                 OnlyEtcdSnapFiles => {
                     put_file(&disk, Path::new("/data/member/snap/1-1.snap"), b"etcd")
                 }
+                EtcdCrashed => etcd_tool::restore_and_crash(
+                    &snapshot,
+                    &disk,
+                    &self.restore_config(host, Some(&wal)),
+                ),
                 EtcdStoreWithoutWal => remove_files(&disk, "/data/member/wal"),
                 EtcdStoreOnOurWal => {
                     copy_dir(&etcd, "/data/member/snap", &disk, "/data/member/snap")
@@ -154,6 +195,7 @@ impl Operator {
             let cause = "has already been bootstrapped";
             self.check_refused_start("an empty disk", host, MemDisk::new(1), None, cause).await?;
         }
+        check_default_directories(&self.disk(host), &wal, &etcd)?;
         self.start_with_harmless_changes(host).await?;
         self.recover("starts on wrong files").await
     }
