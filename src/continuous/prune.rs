@@ -86,12 +86,13 @@ pub async fn prune(
     result
 }
 
-/// Returns the objects from which `state` is restored, and the segments from `pinned` on.
+/// Returns the base snapshots of `state`, the segment with each keyspace's last change, and the
+/// segments from `pinned` on. A segment in between may hold no change of the keyspace.
 fn needed_objects(history: &History, state: &State, pinned: u64) -> Vec<String> {
     let ranges: Vec<_> = state.keyspaces.values().filter_map(|it| it.needed_segments()).collect();
     let mut segments = history.segments();
     segments.retain(|(it, _)| {
-        it.sequence >= pinned || ranges.iter().any(|range| range.contains(&it.sequence))
+        it.sequence >= pinned || ranges.iter().any(|range| *range.end() == it.sequence)
     });
     let bases = state.keyspaces.iter().filter_map(|(id, it)| history.base_object(*id, it.base?));
     bases.chain(history.segment_objects(&segments)).map(|it| it.name).collect()

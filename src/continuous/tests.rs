@@ -241,6 +241,23 @@ async fn an_expired_history_is_either_restorable_or_not_listed_while_it_is_delet
 }
 
 #[tokio::test]
+async fn segments_of_an_idle_period_expire_although_a_change_follows() {
+    let (bucket, member) = (Arc::new(Bucket::default()), Member::start(1).await);
+    let once = Options { once: true, ..Options::default() };
+    bucket.back_up(&member, once.clone(), pending()).await;
+    member.put("a").await;
+    bucket.back_up(&member, once, pending()).await;
+    member.stop().await;
+
+    let location = bucket.location();
+    let name = list(&location).await.unwrap().remove(0).name;
+    prune::prune(&location, &name, io().clock.wall_ms() + 3_600_000, u64::MAX).await.unwrap();
+    assert_eq!(history::histories(&location).await.unwrap()[0].runs.len(), 1);
+    let restored = &verify(&location, &Selection::default()).await.unwrap().report.keyspaces[0];
+    assert_eq!((restored.base_revision, restored.revision), (1, 2));
+}
+
+#[tokio::test]
 async fn reading_a_backup_takes_fewer_round_trips_than_it_has_segments() {
     let (bucket, member) = (Arc::new(Bucket::default()), Member::start(1).await);
     let segments = || lock(&bucket.objects.0).keys().filter(|it| it.contains(".changes")).count();
