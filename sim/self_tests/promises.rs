@@ -1,5 +1,6 @@
 //! Checks that `sim/promises.md` names only invariants and tests that exist, so that a rename or a
-//! removal cannot leave a promise unchecked without notice.
+//! removal cannot leave a promise unchecked without notice. It must also keep up with the sections
+//! of the pages, and with the statements that justify its exemptions.
 
 use crate::checkers::invariants::is_listed;
 use std::collections::BTreeSet;
@@ -7,9 +8,12 @@ use std::collections::BTreeSet;
 /// The heading of the page's last table, which has reasons instead of checks.
 const NOT_CHECKED: &str = "\n## Not checked\n";
 
+const EXEMPTIONS: &str = "\n## Exemptions\n";
+
 pub fn self_check() {
     let page = include_str!("../promises.md");
     let checked = page.split_once(NOT_CHECKED).map_or(page, |(checked, _)| checked);
+    let (checked, exemptions) = checked.split_once(EXEMPTIONS).expect("a table of exemptions");
     let functions = function_names();
     let is_row = |line: &&str| line.starts_with("| ") && !line.starts_with("| promise |");
     let rows: Vec<&str> = checked.lines().filter(is_row).collect();
@@ -27,7 +31,32 @@ pub fn self_check() {
         let missing = quoted(tests).filter(|name| !functions.contains(*name));
         problems.extend(missing.map(|name| format!("there is no test {name}")));
     }
+    for part in checked.split("\n## ").filter(|it| it.contains("\nSections: ")) {
+        let (listed, text) = (unwrapped(part), linked_page(part));
+        let sections: Vec<&str> = text.lines().filter_map(|it| it.strip_prefix("## ")).collect();
+        if !listed.contains(&format!("Sections: {}.", sections.join("; "))) {
+            problems.push(format!(
+                "review the promises of the page that now has the sections {sections:?}"
+            ));
+        }
+    }
+    for row in exemptions.lines().filter(|it| it.contains("](../")) {
+        let statement = row.rsplit('|').nth(1).expect("a row has cells").trim();
+        if !unwrapped(&linked_page(row)).contains(statement) {
+            problems.push(format!("the documentation no longer says {statement:?}"));
+        }
+    }
     assert!(problems.is_empty(), "sim/promises.md: {}", problems.join("; "));
+}
+
+/// Returns the page to which the first link in `text` leads.
+fn linked_page(text: &str) -> String {
+    let (path, _) = text.split_once("](../").and_then(|it| it.1.split_once(')')).expect("a link");
+    std::fs::read_to_string(crate::repository().join(path)).expect("the linked page exists")
+}
+
+fn unwrapped(text: &str) -> String {
+    text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 /// Returns the parts of `cell` that are between backticks.
