@@ -8,6 +8,7 @@ use quorate::kv::types::GroupId;
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::progress::Work;
 use quorate_dst::kit::raft::Checked;
+use quorate_dst::world::Event;
 use quorate_dst::{ensure, rule};
 use quorate_engine::extension::ApplyHooks as _;
 use quorate_engine::types::version::ClusterVersion;
@@ -24,16 +25,18 @@ pub(crate) impl World {
         if in_force == ClusterVersion::LATEST {
             return Ok(());
         }
-        // A restore writes the newest format of its release before the cluster has any version.
-        let is_restored = self.plan.on(Fault::Inherited);
         let live = self.live(m);
         let Some(keyspace) = live.applier().machine(group) else { return Ok(()) };
-        let allowed = if is_restored {
-            live.supported()
-        } else {
-            in_force.max(live.applier().root().version)
-        };
-        let needed = KvExtension::data_version(keyspace);
+        let allowed = in_force.max(live.applier().root().version);
+        let (needed, supported) = (KvExtension::data_version(keyspace), live.supported());
+        // A restore writes the newest format before the cluster has any version. An older release
+        // that joins meanwhile exits at its first Raft snapshot, and the operator upgrades it.
+        if self.plan.on(Fault::Inherited) {
+            if needed > supported {
+                self.after(0, Event::Upgrade { refused: Some(m) });
+            }
+            return Ok(());
+        }
         ensure!(
             needed <= allowed,
             "rollback-lost",
