@@ -2,7 +2,8 @@
 //! process), and replays their records.
 
 use super::format::{
-    ALL_EXPIRED, Base, FORMAT, Heartbeat, Name, Record, Segment, SegmentName, State,
+    ALL_EXPIRED, Base, Entry, FORMAT, Heartbeat, KeyspaceState, Name, Record, Segment, SegmentName,
+    State,
 };
 use super::store::{Location, Object};
 use super::{Error, format1};
@@ -295,6 +296,37 @@ impl History {
             }
         }
         Ok(state)
+    }
+
+    /// Returns whether the stored segments have every change from the keyspace's base snapshot up
+    /// to its revision.
+    pub async fn has_changes(
+        &self,
+        location: &Location,
+        id: u64,
+        keyspace: &KeyspaceState,
+    ) -> Result<bool, Error> {
+        let (Some(base), Some(needed)) = (keyspace.base, keyspace.needed_segments()) else {
+            return Ok(true);
+        };
+        let (mut segments, mut reached) = (self.segments(), base.revision);
+        segments.retain(|(name, _)| needed.contains(&name.sequence));
+        let location = &location.read_ahead(self.segment_objects(&segments));
+        for (name, _) in segments {
+            let segment = match self.read(location, name).await {
+                Err(Error::Damaged(_)) => return Ok(false),
+                segment => segment?,
+            };
+            for record in segment.records {
+                if let Some(Entry::Change(change)) = record.entry
+                    && (record.keyspace, change.chain, change.revision)
+                        == (id, base.chain, reached + 1)
+                {
+                    reached += 1;
+                }
+            }
+        }
+        Ok(reached >= keyspace.revision)
     }
 
     /// Returns the newest state, or `None` if the history has no format 2 segments.

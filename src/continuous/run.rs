@@ -333,6 +333,13 @@ impl Shared {
             let has_base = keyspace.base.is_none_or(|it| history.bases.contains_key(&(*id, it)));
             let mut needed = keyspace.needed_segments().into_iter().flatten();
             if !has_base || !needed.all(|sequence| sequences.contains(&sequence)) {
+                // Pruning deletes the expired segments in which the keyspace did not change.
+                if has_base
+                    && !history.horizons.is_empty()
+                    && history.has_changes(&self.location, *id, keyspace).await?
+                {
+                    continue;
+                }
                 probes::probe("backup/lost-objects-need-new-base");
                 self.log(&format!(
                     "warning: some backup files of keyspace {} are missing; taking a new base \

@@ -204,6 +204,22 @@ async fn changes_are_saved_while_a_base_snapshot_is_being_uploaded() {
 }
 
 #[tokio::test]
+async fn pruned_segments_without_changes_are_not_taken_for_lost_ones() {
+    let (bucket, member) = (Arc::new(Bucket::default()), Member::start(1).await);
+    let once = Options { once: true, keep: Duration::ZERO, ..Options::default() };
+    for is_idle in [true, true, false, true] {
+        if !is_idle {
+            member.put("a").await;
+        }
+        bucket.back_up(&member, once.clone(), pending()).await;
+    }
+    member.stop().await;
+    let verified = verify(&bucket.location(), &Selection::default()).await.unwrap();
+    let restored = &verified.report.keyspaces[0];
+    assert_eq!((restored.base_revision, restored.revision), (1, 2));
+}
+
+#[tokio::test]
 async fn an_expired_history_is_either_restorable_or_not_listed_while_it_is_deleted() {
     let bucket = Arc::new(Bucket::default());
     let once = Options { once: true, snapshot_every: Duration::ZERO, ..Options::default() };
