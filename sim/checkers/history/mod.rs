@@ -234,7 +234,7 @@ impl History {
         ensure!(
             old.is_none(),
             "applied-twice",
-            "group {group}: request {id:?} is in the Raft log twice, at {} and at {}",
+            "group {group}: request {id:?} is in the Raft log twice, at index {} and index {}",
             old.unwrap_or_default(),
             entry.index
         );

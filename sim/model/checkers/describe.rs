@@ -47,6 +47,12 @@ fn lease_message(bytes: &Bytes) -> String {
 /// Formats bytes as text, or as hex if they are not printable. Drops the trailing dots with which
 /// the workload pads its values, and truncates the result to 40 characters.
 pub fn bytes(bytes: &[u8]) -> String {
+    if let [key @ .., 0] = bytes
+        && key.last().is_some_and(u8::is_ascii_graphic)
+    {
+        // The end of a range that includes `key`.
+        return self::bytes(key) + "\\0";
+    }
     let text = match std::str::from_utf8(bytes) {
         Ok(text) if !text.chars().any(char::is_control) => text.to_owned(),
         _ => format!("0x{}", bytes.iter().map(|b| format!("{b:02x}")).collect::<String>()),
@@ -104,7 +110,7 @@ fn read(request: &RangeRequest) -> String {
     text
 }
 
-fn compare(compare: &Compare) -> String {
+pub(super) fn compare(compare: &Compare) -> String {
     let how = match compare.result {
         CompareResult::Equal => "=",
         CompareResult::Greater => ">",

@@ -9,6 +9,7 @@ use crate::checkers::invariants::control::control;
 use bytes::Bytes;
 use quorate::backup::RestoreReport;
 use quorate_dst::ensure;
+use quorate_dst::kit::difference::contrast;
 use quorate_dst::kit::raft::{Checked, Violation};
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -156,7 +157,8 @@ impl Keyspace {
             ));
         }
         if observed.rows != self.rows(writes) {
-            return Err(format!("the keyspace held {:?} at that revision", self.rows(writes)));
+            let rows = contrast(("found", &observed.rows), ("expected", &self.rows(writes)));
+            return Err(format!("the keyspace held other keys at that revision{rows}"));
         }
         if (observed.quota_bytes, observed.replicas) != (self.quota_bytes, self.replicas) {
             return Err(format!(
@@ -242,9 +244,11 @@ impl History {
                     Err(objection) => objections.push(objection),
                 }
             }
+            // An objection shows the rows that differ.
+            let rest = format!("{observed:?}").replace(&format!("rows: {:?}", observed.rows), "..");
             Err(format!(
-                "{observed:?}\n  matches no state of the keyspace during {window:?}: \
-                 {objections:?}"
+                "{rest}\n  matches no state of the keyspace during {window:?}: {}",
+                objections.join("\n  ")
             ))
         };
         observed.iter().map(match_state).collect()

@@ -10,6 +10,7 @@ use quorate::backup::{self, RestoreOptions};
 use quorate::kv::types::{Incarnation, NodeId};
 use quorate::member::RestoreConfig;
 use quorate_dst::ensure;
+use quorate_dst::kit::difference::contrast;
 use quorate_dst::kit::raft::Checked;
 use quorate_engine::io::{Disk, MemDisk};
 use std::path::Path;
@@ -49,7 +50,12 @@ fn check_refused(
 
 fn check_same(what: &str, disk: &MemDisk, expected: &[Observed]) -> Checked {
     let found = observe_store(disk);
-    ensure!(found == expected, "operator-state", "{what} yielded {found:?}, not {expected:?}");
+    ensure!(
+        found == expected,
+        "operator-state",
+        "{what} yielded the wrong state{}",
+        contrast(("found", &found), ("expected", &expected))
+    );
     Ok(())
 }
 

@@ -156,8 +156,22 @@ fn by_position<'a>(opening: &str, left: &[&'a str], right: &[&'a str]) -> Pairs<
     let common = left.iter().rev().zip(right.iter().rev()).take_while(|(a, b)| a == b).count();
     let (left, right) = (&left[..left.len() - common], &right[..right.len() - common]);
     let pair = |at: usize| {
-        let step = if opening.ends_with('(') { format!(".{at}") } else { format!("[{at}]") };
-        (step, *left.get(at).unwrap_or(&ABSENT), *right.get(at).unwrap_or(&ABSENT))
+        let (a, b) = (*left.get(at).unwrap_or(&ABSENT), *right.get(at).unwrap_or(&ABSENT));
+        let step = match inner_key(a) {
+            _ if opening.ends_with('(') => format!(".{at}"),
+            Some(key) if inner_key(b) == Some(key) => format!("[{at}, key {key}]"),
+            _ => format!("[{at}]"),
+        };
+        (step, a, b)
     };
     (0..left.len().max(right.len())).map(pair).collect()
+}
+
+/// Returns the first field `key` in an item, unless it is in a nested list.
+fn inner_key(item: &str) -> Option<&str> {
+    let (_, fields) = compound(item).filter(|it| it.0 != "[")?;
+    fields.into_iter().find_map(|field| match named(field) {
+        Some(("key", key)) => Some(key),
+        other => inner_key(other.map_or(field, |it| it.1)),
+    })
 }

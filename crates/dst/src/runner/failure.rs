@@ -54,7 +54,8 @@ fn events(outcome: &Outcome, message: &str) -> String {
     let key_lines = &outcome.renderings.key_lines;
     let lines = if key_lines.is_empty() { &outcome.lines } else { key_lines };
     let mut sections = related(&outcome.lines, message);
-    sections.push(("last events".to_owned(), text::tail(lines, message, LAST_EVENTS)));
+    let last = text::tail(lines, message, LAST_EVENTS).into_iter().map(str::to_owned);
+    sections.push(("last events".to_owned(), last.collect()));
     let mut out = text::HEAD.to_owned();
     for (heading, lines) in sections {
         out += &format!("\n{heading}:");

@@ -19,6 +19,11 @@ fn only_the_differing_parts_are_shown() {
         ("[(A, 1), (A, 2)]", "[(A, 3), (A, 2)]", "a: [0].1: 1|b: [0].1: 3"),
         ("Ok(S { t: Term(1) })", "Ok(S { t: Term(2) })", "a: t: Term(1)|b: t: Term(2)"),
         (r#"("\", {é", '(', 1)"#, r#"("\", {é", '(', 2)"#, "a: 2: 1|b: 2: 2"),
+        (
+            "[E(P { key: K, v: 1 })]",
+            "[E(P { key: K, v: 2 })]",
+            "a: [0, key K].v: 1|b: [0, key K].v: 2",
+        ),
         ("Ok(1)", "Err(1)", "a: Ok(1)|b: Err(1)"),
         (")(\"", "kkkkkkkkkkkk7", "a: )(\"|b: k{12}7"),
         ("NaN", "NaN", "a and b both print as NaN"),
@@ -45,6 +50,7 @@ fn a_member_has_one_name() {
     ] {
         assert_eq!(names.apply(note), expected);
     }
+    assert_eq!(names.apply("term 0 and vote 0"), "term 0 and vote none");
     names.add(NodeId(7), 1);
     assert_eq!(
         names.apply(&format!("{long} NodeId(7) NodeId(0)")),
@@ -58,6 +64,7 @@ fn related_events_come_from_the_whole_run() {
     trace.note(0, || "1 crashes".to_owned());
     trace.note(0, || "2 crashes".to_owned());
     trace.work_ends(1, 2, "log", "g1 1@1 put k1 = a; … to 3".to_owned());
+    trace.work_ends(1, 0, "log", "g1 1@1 put k1 = a; g2 2@1 put k1 = c".to_owned());
     for (group, index, text) in [
         (1, 1, "put k1 = a"),
         (1, 2, "put k10 = b"),

@@ -26,7 +26,7 @@ use bytes::Bytes;
 use quorate::kv::types::command::Compare;
 use quorate::kv::types::reply::{KeyValue, Reply};
 use quorate::kv::types::{ApiError, GroupId};
-use quorate_dst::kit::linearizability::{SearchResult, search};
+use quorate_dst::kit::linearizability::{Operation, SearchResult, search};
 use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_dst::{broken, ensure};
 use std::collections::BTreeMap;
@@ -118,8 +118,8 @@ enum Step {
 /// One call, projected onto one key.
 #[derive(Clone, Debug)]
 struct Op {
-    /// The call's position in `Record::calls`.
-    call: usize,
+    /// The call's ID.
+    call: u64,
     began: u64,
     /// When the response arrived, or `None` if the outcome is unknown.
     ended: Option<u64>,
@@ -160,8 +160,11 @@ impl Record {
                 SearchResult::Undecided => verdict.undecided += 1,
                 SearchResult::None { .. } => {
                     let proof = counterexample::reduce(&ops).describe(&|at| {
-                        let Op { call, began, ended, .. } = ops[at];
-                        ((began, ended), self.calls[call].describe())
+                        let op = &ops[at];
+                        (
+                            op.interval(),
+                            format!("call {}: {}", op.call, op.describe(&State::default())),
+                        )
                     });
                     return broken!(
                         "black-box",

@@ -31,10 +31,10 @@ pub fn keys(calls: &[RecordedCall]) -> BTreeMap<(GroupId, Bytes), Vec<Op>> {
     let mut all = BTreeMap::new();
     for (group, key) in known.difference(&leased) {
         let mut ops = Vec::new();
-        for (call, recorded) in calls.iter().enumerate().filter(|it| it.1.group == *group) {
+        for recorded in calls.iter().filter(|recorded| recorded.group == *group) {
             if let Some(executions) = executions(recorded, key) {
                 let ended = recorded.end.as_ref().filter(|end| is_known(&end.1)).map(|end| end.0);
-                ops.push(Op { call, began: recorded.began, ended, executions });
+                ops.push(Op { call: recorded.id, began: recorded.began, ended, executions });
             }
         }
         if ops.iter().filter(|op| op.ended.is_none()).count() <= UNKNOWN_MAX {

@@ -1,6 +1,7 @@
 //! The sequential model of one key: a register with revisions.
 
 use super::{Op, State, Step};
+use crate::checkers::describe;
 use bytes::Bytes;
 use quorate::kv::types::command::{Compare, CompareResult, CompareTarget};
 use quorate::kv::types::reply::KeyValue;
@@ -20,7 +21,35 @@ impl Operation for Op {
         run(&self.executions[execution], state)
     }
     fn describe(&self, _: &State) -> String {
-        format!("{:?}", self.executions)
+        let each = self
+            .executions
+            .iter()
+            .map(|it| Vec::from_iter(it.iter().map(describe_step)).join(", "));
+        Vec::from_iter(each).join("; or ")
+    }
+}
+
+fn describe_step(step: &Step) -> String {
+    match step {
+        Step::Pair { kv, value } => format!(
+            "sees {} (created {}, modified {}, version {})",
+            if *value { describe::bytes(&kv.value) } else { "the key".to_owned() },
+            kv.create_revision,
+            kv.mod_revision,
+            kv.version
+        ),
+        Step::Present | Step::WasPresent => "finds the key".to_owned(),
+        Step::Absent => "finds no key".to_owned(),
+        Step::Compare { compare, holds } => format!("finds {} {holds}", describe::compare(compare)),
+        Step::Put { value, revision } => {
+            let value = value.as_deref().map_or("the same value".to_owned(), describe::bytes);
+            if *revision == 0 {
+                format!("puts {value}")
+            } else {
+                format!("puts {value} at revision {revision}")
+            }
+        }
+        Step::Delete => "deletes the key".to_owned(),
     }
 }
 

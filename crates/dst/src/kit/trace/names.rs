@@ -91,6 +91,9 @@ impl MemberNames {
     }
 
     fn bare_id(&self, before: &str, word: &str, after: &str) -> Option<NodeId> {
+        if word == "0" && before.ends_with(" vote ") {
+            return Some(NodeId::NONE);
+        }
         let (hex, decimal) = (u64::from_str_radix(word, 16).ok(), word.parse().ok());
         self.0.iter().map(|it| it.0).find(|id| match id.0 {
             LONG_ID_MIN.. => [hex, decimal].contains(&Some(id.0)),

@@ -9,6 +9,8 @@ use super::text::{Columns, group_named};
 const SUBJECTS_MAX: usize = 2;
 /// Maximum number of lines for each `Aspect` of a subject.
 const LINES_MAX: usize = 4;
+/// How much an excerpt shows before its subject.
+const CONTEXT_BYTES: usize = 16;
 
 #[derive(Clone, Copy, PartialEq)]
 enum Subject<'a> {
@@ -51,7 +53,7 @@ const DISRUPTIONS: &[&str] = &[
 const ROLES: &[&str] = &["follower, leader", "elected in", "stepped down", "became leader"];
 
 /// Returns a heading and some of `lines` for each subject of `detail` that they mention.
-pub fn related<'a>(lines: &'a [String], detail: &str) -> Vec<(String, Vec<&'a str>)> {
+pub fn related(lines: &[String], detail: &str) -> Vec<(String, Vec<String>)> {
     let group = group_named(detail);
     let events: Vec<(&str, Columns<'_>)> = lines
         .iter()
@@ -65,7 +67,7 @@ pub fn related<'a>(lines: &'a [String], detail: &str) -> Vec<(String, Vec<&'a st
         let is_oldest_first = matches!(subject, Subject::Revision(_));
         for step in 0..events.len() {
             let at = if is_oldest_first { step } else { events.len() - 1 - step };
-            let Some(aspect) = subject.aspect(&events[at].1) else { continue };
+            let Some(aspect) = subject.aspect(&events[at].1, group) else { continue };
             counts[aspect as usize] += 1;
             if counts[aspect as usize] <= if is_oldest_first { 1 } else { LINES_MAX } {
                 chosen.push(at);
@@ -75,7 +77,11 @@ pub fn related<'a>(lines: &'a [String], detail: &str) -> Vec<(String, Vec<&'a st
         if !chosen.is_empty() {
             let total: usize = counts.iter().sum();
             let heading = format!("{} ({} of {total} events)", subject.name(), chosen.len());
-            sections.push((heading, chosen.iter().map(|at| events[*at].0).collect()));
+            let shown = chosen.iter().map(|at| {
+                let (line, Columns { what, .. }) = events[*at];
+                line[..line.len() - what.len()].to_owned() + &subject.excerpt(what, group)
+            });
+            sections.push((heading, shown.collect()));
         }
     }
     sections
@@ -99,7 +105,9 @@ fn subjects(detail: &str) -> Vec<Subject<'_>> {
     all.extend(numbers(evidence, &["[LeaseId("], 10).into_iter().map(Subject::Lease));
     let entries = numbers(statement, &["index ", "entry ", "LogIndex("], 10);
     all.extend(entries.into_iter().map(Subject::Entry));
-    all.extend(numbers(statement, &["revision "], 10).into_iter().map(Subject::Revision));
+    all.extend(
+        numbers(statement, &["revision ", "revisions "], 10).into_iter().map(Subject::Revision),
+    );
     let members = numbers(statement, &["member ", "Member ", "members ", "machine "], 10);
     all.extend(members.into_iter().map(Subject::Member));
     let mut kept: Vec<Subject<'_>> = Vec::new();
@@ -124,7 +132,24 @@ impl Subject<'_> {
         }
     }
 
-    fn aspect(self, event: &Columns<'_>) -> Option<Aspect> {
+    /// Leaves out the start of a long description, so that the subject is not cut off at its end.
+    fn excerpt(self, what: &str, group: Option<u64>) -> String {
+        let at = match self {
+            Subject::Key(key) => what.find(key),
+            Subject::Lease(id) => what.find(&format!("lease {id:x}")),
+            Subject::Entry(index) => find_entry(what, group, index),
+            Subject::Revision(_) | Subject::Member(_) => None,
+        };
+        let from = what.floor_char_boundary(at.unwrap_or(0).saturating_sub(CONTEXT_BYTES));
+        match what.split_once(": ") {
+            Some((head, _)) if head.len() + 3 * CONTEXT_BYTES < from => {
+                format!("{head}: …{}", &what[from..])
+            }
+            _ => what.to_owned(),
+        }
+    }
+
+    fn aspect(self, event: &Columns<'_>, group: Option<u64>) -> Option<Aspect> {
         let what = event.what;
         let has = |words: &[&str]| words.iter().any(|it| what.contains(it));
         let (is_commit, is_call) = (what.starts_with("first to apply"), what.starts_with("call "));
@@ -154,14 +179,15 @@ impl Subject<'_> {
                 numbers(what, &["(rev "], 10).contains(&revision).then_some(usual)
             }
             Subject::Entry(index) if is_commit || what.starts_with("log: g") => {
-                holds_entry(what, index).then_some(usual)
+                find_entry(what, group, index).and(Some(usual))
             }
             Subject::Entry(index) if what.starts_with("truncated ") => {
                 let ends = numbers(what, &["truncated ", "..="], 10);
                 (*ends.first()?..=*ends.last()?).contains(&index).then_some(Aspect::Disruption)
             }
             Subject::Entry(index) if has(DISRUPTIONS) || has(&["Discard", "Replace"]) => {
-                let named = numbers(what, &["entry ", "index=", "LogIndex(", "snapshot "], 10);
+                let named =
+                    numbers(what, &["entry ", "index ", "index=", "LogIndex(", "snapshot "], 10);
                 named.contains(&index).then_some(Aspect::Disruption)
             }
             Subject::Member(m) if what.starts_with("nemesis") || what.starts_with("fault ") => {
@@ -192,17 +218,28 @@ fn covers(text: &str, key: &str) -> bool {
     range.split_once("..").is_none_or(|(from, to)| from <= key && (to.is_empty() || key < to))
 }
 
-/// Returns whether a list of entries, such as `5@2 put a; 6@2 put b; … to 9`, includes `index`.
-fn holds_entry(text: &str, index: u64) -> bool {
-    let mut last = u64::MAX;
-    text.split("; ").any(|item| match item.strip_prefix("… to ") {
-        Some(end) => number(end, 10).is_some_and(|end| (last..=end).contains(&index)),
-        None => {
-            let listed = item.split(' ').find_map(|it| it.split_once('@')?.0.parse().ok());
-            last = listed.unwrap_or(u64::MAX);
-            last == index
+/// Returns where a list of entries, such as `g1 5@2 put a; 6@2 put b; … to 9`, includes `index`.
+fn find_entry(text: &str, group: Option<u64>, index: u64) -> Option<usize> {
+    let (mut at, mut last, mut is_in_group) = (0, u64::MAX, true);
+    for item in text.split("; ") {
+        let named = item.trim_start_matches("log: ").strip_prefix('g');
+        if let Some(named) = named.and_then(|it| number(it, 10)) {
+            is_in_group = group.is_none_or(|it| it == named);
         }
-    })
+        let includes = match item.strip_prefix("… to ") {
+            Some(end) => number(end, 10).is_some_and(|end| (last..=end).contains(&index)),
+            None => {
+                let listed = item.split(' ').find_map(|it| it.split_once('@')?.0.parse().ok());
+                last = listed.unwrap_or(u64::MAX);
+                last == index
+            }
+        };
+        if includes && is_in_group {
+            return Some(at);
+        }
+        at += item.len() + 2;
+    }
+    None
 }
 
 /// Returns the rest of `text` after each occurrence of one of `marks`, from left to right.
