@@ -39,6 +39,8 @@ pub struct Finalization {
     /// The operator's unanswered requests, and since when there have been any.
     requests: Vec<Token>,
     asked_ms: u64,
+    /// Whether all members have responded since then. One that is added afterwards need not.
+    all_responded: bool,
     /// Since when all members have run the new release without holding the version.
     ready_ms: Option<u64>,
     /// Whether the member may coordinate a finalization in this iteration, on request or by itself.
@@ -49,7 +51,7 @@ pub struct Finalization {
 impl Finalization {
     pub fn on_request(&mut self, now_ms: u64, token: Token) {
         if self.requests.is_empty() {
-            self.asked_ms = now_ms;
+            (self.asked_ms, self.all_responded) = (now_ms, false);
         }
         self.requests.push(token);
     }
@@ -75,8 +77,8 @@ impl Finalization {
             let is_ready = all_upgraded && !config.hold && !peers().any(|it| it.holds);
             self.ready_ms = is_ready.then_some(self.ready_ms.unwrap_or(now_ms));
         }
-        self.may_on_request |=
-            !self.requests.is_empty() && all_upgraded && all_reported(self.asked_ms);
+        self.all_responded |= all_reported(self.asked_ms);
+        self.may_on_request |= !self.requests.is_empty() && all_upgraded && self.all_responded;
         self.may_by_itself |=
             self.ready_ms.is_some_and(|ms| now_ms - ms >= config.finalize_after_ms)
                 && all_reported(now_ms.saturating_sub(RUNNING_ELECTIONS * election_ms));
