@@ -29,7 +29,7 @@ use quorate::member::RestoreConfig;
 use quorate_dst::ensure;
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::{Checked, Violation};
-use quorate_engine::io::{BoxFutureRef, Disk, MemDisk};
+use quorate_engine::io::{BoxFuture, BoxFutureRef, Clock, Disk, MemDisk, Mono};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -72,7 +72,23 @@ impl Observer for Log {
     }
 }
 
+/// A clock whose wall time can be set back, by this many milliseconds.
+struct SettableClock(Arc<dyn Clock>, AtomicU64);
+
+impl Clock for SettableClock {
+    fn now(&self) -> Mono {
+        self.0.now()
+    }
+    fn wall_ms(&self) -> u64 {
+        self.0.wall_ms() - self.1.load(Ordering::Relaxed)
+    }
+    fn sleep_until(&self, at: Mono) -> BoxFuture<()> {
+        self.0.sleep_until(at)
+    }
+}
+
 struct Process {
+    clock: Arc<SettableClock>,
     sim_process: Arc<SimProcess>,
     stop: oneshot::Sender<()>,
     exited: oneshot::Receiver<Result<Outcome, String>>,
@@ -186,9 +202,10 @@ impl Backup {
         self.epoch_ms = io.clock.wall_ms() - self.now_us() / MS;
         let location = location(store, io.disk);
         let log = Arc::new(Log(recorder.clone(), Mutex::default()));
+        let clock = Arc::new(SettableClock(io.clock, AtomicU64::default()));
         let backup = continuous::Backup {
             connector: Arc::new(self.client.clone()),
-            clock: io.clock,
+            clock: clock.clone(),
             entropy: io.entropy,
             observer: log.clone(),
             options,
@@ -199,7 +216,7 @@ impl Backup {
             recorder.note(|| format!("backup ends: {outcome:?}"));
             let _ = exit.send(outcome.map_err(|it| it.to_string()));
         });
-        Process { sim_process, stop, exited, log }
+        Process { clock, sim_process, stop, exited, log }
     }
 
     pub fn kill(&mut self) {
@@ -316,8 +333,28 @@ impl Backup {
 }
 
 impl Operator {
+    /// Runs a second backup process into an empty location, and sets its clock back.
+    async fn back_up_with_wrong_clock(&mut self) -> Checked {
+        let store = Arc::new(MemoryStore::default());
+        let process = self.backup.spawn(store.clone(), self.backup.options.clone());
+        self.pause(SECOND, 2 * SECOND).await;
+        process.clock.1.store(1 << (8 + self.client.draw(10)), Ordering::Relaxed);
+        self.pause(100 * MS, 2 * SECOND).await;
+        let (from_us, exit) = (self.now_us(), process.finish(true).await);
+        is_usable("a graceful stop of the backup", exit.is_ok(), &exit)?;
+        let objects = lock(&store.0).clone();
+        self.restore_newest(
+            &self.trial(objects, "with a clock that was set back".into()).await,
+            from_us,
+        )
+        .await
+    }
+
     /// Runs a second backup process on the same location, which must not disturb the first.
     pub(super) async fn back_up_twice(&mut self) -> Checked {
+        if self.chance(4) {
+            return self.back_up_with_wrong_clock().await;
+        }
         let mut options = self.backup.options.clone();
         if self.chance(2) {
             options.snapshot_every = Duration::ZERO;
@@ -340,6 +377,10 @@ impl Operator {
         if self.chance(2) {
             self.compact().await;
             self.backup.undisturbed_since_us = None;
+        }
+        // A process whose last write fails must not exit with status 0.
+        if self.chance(3) {
+            self.backup.stop().await;
         }
         self.backup.bucket.is_down.store(false, Ordering::Relaxed);
         self.backup.start();

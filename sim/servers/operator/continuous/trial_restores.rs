@@ -171,7 +171,20 @@ impl Operator {
             return Ok(());
         };
         let Observed { revision, rows, .. } = alone.remove(0);
-        self.check_keyspace(&what, self.window_at(ms), &Observed { revision, rows, ..one.clone() })
+        self.check_keyspace(
+            &what,
+            self.window_at(ms),
+            &Observed { revision, rows, ..one.clone() },
+        )?;
+        // A keyspace's newest state remains even if it has been deleted since.
+        let newest = Selection { target: Target::Latest, allow_incomplete: true, ..selection };
+        let Some((what, report, _)) = self.try_restore(trial, &newest, must).await? else {
+            return Ok(());
+        };
+        check_report(
+            !must || self.us_of(report.time_ms) >= self.window_at(ms).from_us,
+            format_args!("{what} is older than {ms}: {report:?}"),
+        )
     }
 
     async fn restore_to_revision(&self, trial: &Trial, history: &HistoryListing) -> Checked {
@@ -274,10 +287,11 @@ impl Operator {
             (objects.remove(name).expect("it was listed").to_vec(), !self.chance(3));
         if !is_deleted {
             let offset = self.client.draw(bytes.len() as u64) as usize;
-            if self.chance(2) {
-                bytes.truncate(offset)
-            } else {
-                bytes[offset] ^= 1
+            match self.any_of(&names).and_then(|it| objects.get(it)).filter(|_| self.chance(2)) {
+                // Only a segment records its own name.
+                Some(other) if name.ends_with(".changes.gz") => bytes = other.to_vec(),
+                _ if self.chance(2) => bytes.truncate(offset),
+                _ => bytes[offset] ^= 1,
             }
             objects.insert(name.clone(), bytes.into());
         }
@@ -292,6 +306,14 @@ impl Operator {
             // shorten the listed times.
             let is_listed = trial.covered.iter().any(|it| (it.0..=it.1).contains(&self.us_of(ms)));
             self.restore_to_time(&trial, history, ms, verified.is_ok() && is_listed).await?;
+        }
+        let newest = select(history, Target::Latest, true);
+        if let Some((what, report, all)) =
+            self.try_restore(&trial, &newest, verified.is_ok()).await?
+        {
+            let window =
+                Window { to_us: self.now_us(), ..self.window_at(report.keyspaces[0].time_ms) };
+            self.check_keyspace(&what, window, &all[0])?;
         }
         if is_deleted {
             self.continue_copy(objects, Options::default(), what).await?;
