@@ -14,6 +14,7 @@ use quorate_dst::kit::raft::Checked;
 use quorate_dst::world::live_member::{STORE, WAL_DIR};
 use quorate_dst::{broken, ensure};
 use quorate_engine::io::{Disk, MemDisk, OpenMode};
+use quorate_raft::types::prng::Prng;
 use quorate_storage::btree::{Store, StoreOptions};
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -25,13 +26,52 @@ const NO_WAL: &str = "/salvage/no-wal";
 /// The value and modification revision of each key of each keyspace.
 type Contents = BTreeMap<(GroupId, Bytes), (Bytes, i64)>;
 
-fn salvaged(disk: &MemDisk, wal_dir: &str) -> Result<(Contents, Vec<Missing>), String> {
+fn salvaged(
+    disk: &MemDisk,
+    wal_dir: &str,
+    at_damage: AtDamagedEntry,
+) -> Result<(Contents, Vec<Missing>), String> {
     let disk: Arc<dyn Disk> = Arc::new(disk.fork());
     disk.create_dir_all(Path::new(NO_WAL)).map_err(|error| error.to_string())?;
     let (paths, scratch) = ((Path::new(STORE), Path::new(wal_dir)), Path::new("/salvage/db"));
     let (source, missing) =
-        salvage(&disk, paths, scratch, AtDamagedEntry::Stop).map_err(|error| error.to_string())?;
+        salvage(&disk, paths, scratch, at_damage).map_err(|error| error.to_string())?;
     Ok((contents(source.views())?, missing))
+}
+
+/// Returns a copy of `intact` that has lost a third of its keyspaces' pages, and the second copies
+/// of pages. No member could repair that much.
+fn ruined(intact: &MemDisk, rng: &mut Prng) -> MemDisk {
+    let (disk, path) = (intact.fork(), Path::new(STORE));
+    let store = Store::open_to_read(Arc::new(intact.fork()), path, StoreOptions::default());
+    let store = store.expect("the store was salvaged before");
+    for (_, at) in store.group_metas().keys().flat_map(|group| store.nodes_of(*group)) {
+        if rng.chance(1, 3) {
+            disk.overwrite(STORE, at, &[0; 512]);
+        }
+    }
+    if disk.contents(path.with_extension("copies")).is_some() {
+        disk.resize(path.with_extension("copies"), 0);
+    }
+    disk
+}
+
+/// Checks that `salvage` refuses a mistyped WAL directory, and the WAL on the disk of a `peer`.
+fn check_refusals(own: &MemDisk, peer: &MemDisk) -> Checked {
+    let (mixed, store) = (peer.fork(), own.contents(STORE).expect("a member has a store"));
+    mixed.resize(STORE, store.len() as u64);
+    mixed.overwrite(STORE, 0, &store);
+    for (disk, wal_dir, cause) in
+        [(own, "/mistyped", "there is no directory"), (&mixed, WAL_DIR, "does not belong to")]
+    {
+        let error = salvaged(disk, wal_dir, AtDamagedEntry::Stop).err();
+        ensure!(
+            error.as_ref().is_some_and(|it| it.contains(cause)),
+            "salvage",
+            "salvaging must fail with {cause:?}, but its error is {error:?}"
+        );
+    }
+    Ok(())
 }
 
 /// Salvages copies of `disks` together.
@@ -88,6 +128,7 @@ pub(crate) impl World {
         revisions: &[i64],
     ) -> Checked {
         let disks: Vec<MemDisk> = members.iter().map(|m| self.slots[*m].disk.fork()).collect();
+        check_refusals(&disks[0], &disks[1])?;
         let compare = || {
             let (whole, _) = salvaged_together(&disks)?;
             for (disk, revision) in disks.iter().zip(revisions) {
@@ -112,11 +153,15 @@ pub(crate) impl World {
     /// Checks that `salvage` recovers every key from member `m`'s damaged disk, or reports the key
     /// as lost. `intact` is a copy of that disk from just before it was damaged.
     fn check_salvage(&mut self, m: usize, intact: &MemDisk) -> Checked {
+        let rng = &mut Prng::stream(self.now_us, "salvage");
+        let at_damage = if rng.chance(1, 2) { AtDamagedEntry::Stop } else { AtDamagedEntry::Skip };
         for wal_dir in [NO_WAL, WAL_DIR] {
             // Salvaging even the intact disk fails if the member has not joined yet and so has no
             // data.
-            let Ok((whole, _)) = salvaged(intact, wal_dir) else { continue };
-            let (mut found, missing) = match salvaged(&self.slots[m].disk, wal_dir) {
+            let Ok((whole, _)) = salvaged(intact, wal_dir, at_damage) else { continue };
+            let disk =
+                if rng.chance(1, 2) { ruined(intact, rng) } else { self.slots[m].disk.clone() };
+            let (mut found, missing) = match salvaged(&disk, wal_dir, at_damage) {
                 Ok(salvaged) => salvaged,
                 Err(error) => return broken!("salvage", format!("member {m}: {error}")),
             };

@@ -26,6 +26,7 @@ enum Mistake {
     StoreEmptied,
     MetaPagesLost,
     NewerFormat,
+    OtherApplication,
     MemberDirAsDataDir,
     OtherWalDir,
     WalDeleted,
@@ -48,6 +49,7 @@ const MISTAKES: &[(Mistake, &str)] = &[
     (Mistake::StoreEmptied, STORE),
     (Mistake::MetaPagesLost, STORE),
     (Mistake::NewerFormat, "this release supports only up to format"),
+    (Mistake::OtherApplication, "belongs to another application"),
     (Mistake::MemberDirAsDataDir, "one level too deep"),
     (Mistake::OtherWalDir, "not in /other/wal"),
     (Mistake::WalDeleted, "there is no WAL"),
@@ -162,6 +164,7 @@ impl Operator {
                     disk.overwrite(STORE, FORMAT_AT, &format);
                     disk.overwrite(STORE, PAGE_BYTES + FORMAT_AT, &format);
                 }
+                OtherApplication => put_file(&disk, Path::new("/data/member/cluster-name"), b"app"),
                 WalDeleted => remove_files(&disk, &wal),
                 PeersWal if peer == host => continue,
                 PeersWal => copy_dir(&self.disk(peer).fork(), &self.wal_dir(peer), &disk, &wal),

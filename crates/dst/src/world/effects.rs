@@ -5,6 +5,7 @@ use crate::faults::crash_points::Moment;
 use crate::kit::raft::Checked;
 use crate::world::{Application, Event, World, decode};
 use crate::{broken, ensure};
+use quorate_engine::apply::snapshots::InstallStep;
 use quorate_engine::core::action::{Action, AnswerOf};
 use quorate_engine::core::effect::Effect;
 use quorate_engine::multiraft::ApplyJob;
@@ -55,7 +56,12 @@ impl<A: Application> World<A> {
                 }
             }
             Effect::State(ApplyWorkerJob::Apply(job)) => self.on_apply_job(m, job)?,
-            Effect::Store(StoreJob::Install(step)) => self.service.transfers.record(m, step),
+            Effect::Store(StoreJob::Install(step)) => {
+                self.service.transfers.record(m, step);
+                if let InstallStep::Finish { group } = step {
+                    self.destroy_before_install(m, *group);
+                }
+            }
             Effect::State(ApplyWorkerJob::Defragment) => ensure!(
                 !self.live(m).applier().is_asked_to_defragment(),
                 "defragments-twice",

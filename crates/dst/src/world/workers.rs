@@ -34,6 +34,7 @@ impl<A: Application> World<A> {
         let stall = match kind {
             Moment::LogSync => Some((Fault::LogStall, self.slots[m].log_stalled_until_us)),
             Moment::Apply => Some((Fault::ApplyStall, self.slots[m].apply_stalled_until_us)),
+            Moment::Install => Some((Fault::GroupDestroy, self.slots[m].install_stalled_until_us)),
             _ => None,
         };
         if let Some((fault, until_us)) = stall

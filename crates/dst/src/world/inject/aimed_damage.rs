@@ -9,7 +9,9 @@
 //! lost too, the operator may have to.
 
 use super::disk_corruption::has_mirrors;
-use super::lost_files::{COPIES, erase_meta_pages, segments};
+use super::lost_files::{
+    COPIES, damage_batch_heads, damage_segment_headers, erase_meta_pages, segments,
+};
 use crate::faults::Fault;
 use crate::world::live_member::STORE;
 use crate::world::{Application, World};
@@ -47,6 +49,10 @@ impl<A: Application> World<A> {
         self.report.faults.fired(Fault::AimedDamage);
         self.slots[m].damaged = Some(Fault::AimedDamage);
         self.slots[m].must_restart |= is_first;
+        if is_first && rng.chance(1, 5) {
+            self.damage_both_copies(m, rng);
+            return self.deliver(m, Action::Repair(RepairAction::StartScrub(self.now_us)));
+        }
         // A second hit could destroy the other copy of what no peer can supply.
         if is_first && rng.chance(1, 2) {
             self.damage_own_structure(m, rng);
@@ -126,6 +132,27 @@ impl<A: Application> World<A> {
         };
         disk.flip_bit(&path, 8 * (at + 16) + rng.below(256));
         self.note(|| format!("{m}: the header in {} at {at} is damaged", path.display()));
+    }
+
+    /// Damages both copies of a structure that the running member also has in memory. If it stops
+    /// before it has rewritten the structure, it may refuse to start.
+    fn damage_both_copies(&mut self, m: usize, rng: &mut Prng) {
+        let disk = self.slots[m].disk.clone();
+        let segment = any(rng, &segments(&disk)).filter(|_| rng.chance(2, 3));
+        let path = segment.as_deref().unwrap_or(Path::new(COPIES));
+        let Some(file) = self.synced_contents(m, path).filter(|it| !it.is_empty()) else { return };
+        if segment.is_none() {
+            let nodes = self.live(m).applier().store().nodes_of(GroupId(0));
+            let Some((_, at)) = any(rng, &nodes) else { return };
+            disk.flip_bit(STORE, 8 * at + rng.below(8 * PAGE));
+            disk.overwrite(path, 0, &vec![0; file.len()]);
+        } else if rng.chance(1, 2) {
+            damage_segment_headers(&disk, path);
+        } else {
+            damage_batch_heads(&disk, path, rng);
+        }
+        self.slots[m].must_restart = false;
+        self.note(|| format!("{m}: a structure and its copy in {} are damaged", path.display()));
     }
 
     /// Returns the entries that have not reached a second member, and so are not committed.

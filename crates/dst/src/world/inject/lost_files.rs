@@ -17,7 +17,7 @@ use crate::world::{Application, World};
 use quorate_engine::apply::meta::GroupMeta;
 use quorate_engine::boot::{boot, init_wal};
 use quorate_engine::cluster::state::ROOT_TREE;
-use quorate_engine::io::{Disk, MemDisk, OpenMode};
+use quorate_engine::io::{Disk, MemDisk};
 use quorate_engine::types::{GroupId, StorageError};
 use quorate_raft::types::prng::Prng;
 use quorate_storage::btree::{Store, StoreOptions};
@@ -35,6 +35,8 @@ const HEAD: usize = 24;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Loss {
     Store,
+    /// The store still has the name that it has during a restore.
+    StoreName,
     StoreTail,
     MetaPages,
     Wal,
@@ -48,7 +50,8 @@ enum Loss {
 }
 
 impl Loss {
-    const CERTAIN: [Loss; 6] = [
+    const CERTAIN: [Loss; 7] = [
+        Loss::StoreName,
         Loss::Store,
         Loss::StoreTail,
         Loss::MetaPages,
@@ -66,6 +69,9 @@ impl Loss {
         let store = Store::open_to_read(shared.clone(), Path::new(STORE), StoreOptions::default())?;
         match self {
             Loss::Store => disk.unlink(Path::new(STORE))?,
+            Loss::StoreName => {
+                disk.rename(store.path(), &store.path().with_extension("restoring"))?
+            }
             Loss::StoreTail => disk.resize(STORE, 2 * PAGE as u64),
             Loss::MetaPages => erase_meta_pages(disk),
             Loss::Wal => Wal::remove(disk, wal_dir)?,
@@ -95,10 +101,7 @@ impl Loss {
                 }
             }
             Loss::Segment => disk.unlink(&segment)?,
-            Loss::SegmentHeaders => {
-                let length = disk.open(&segment, OpenMode::Read)?.len()?;
-                [16, length - 9].into_iter().for_each(|at| disk.flip_bit(&segment, 8 * at));
-            }
+            Loss::SegmentHeaders => damage_segment_headers(disk, &segment),
             Loss::BatchHeads => damage_batch_heads(disk, &segment, rng),
         }
         disk.sync_dir(wal_dir)?;
@@ -115,8 +118,13 @@ pub(super) fn erase_meta_pages(disk: &MemDisk) {
     disk.overwrite(STORE, 0, &[0; 2 * PAGE]);
 }
 
+pub(super) fn damage_segment_headers(disk: &MemDisk, segment: &Path) {
+    let length = disk.contents(segment).expect("the segment was listed").len() as u64;
+    [16, length - 9].into_iter().for_each(|at| disk.flip_bit(segment, 8 * at));
+}
+
 /// Damages both heads of a batch that a later one proves to have been synced.
-fn damage_batch_heads(disk: &MemDisk, segment: &Path, rng: &mut Prng) {
+pub(super) fn damage_batch_heads(disk: &MemDisk, segment: &Path, rng: &mut Prng) {
     let file = disk.contents(segment).expect("the segment was listed");
     let mut heads = BTreeMap::<u64, Vec<usize>>::new();
     for at in (0..file.len() - HEAD).step_by(8).filter(|at| file[*at..].starts_with(b"BTCH")) {
@@ -179,7 +187,7 @@ impl<A: Application> World<A> {
             "member {m} has lost its {loss:?}, and changed its files before it refused: {refusal}"
         );
         self.report.faults.mattered(Fault::LostFiles);
-        if rng.chance(1, 4) && self.may_damage(m) {
+        if rng.chance(1, 3) && self.may_damage(m) {
             self.power_off(m);
             self.slots[m].disk = disk.fork();
             self.slots[m].damaged = Some(Fault::LostFiles);

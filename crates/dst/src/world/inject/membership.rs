@@ -273,7 +273,6 @@ impl<A: Application> World<A> {
                 if !groups.is_empty() {
                     let at = self.chaos.roster.rng.below(groups.len() as u64) as usize;
                     let group = groups[at];
-                    self.stall_fetchers(group);
                     let delay = 1 + self.maybe_crash_follower(group);
                     // Destroy the keyspace immediately, or delete it so that it is destroyed after
                     // the grace period.

@@ -12,7 +12,7 @@ use crate::kit::net::SILENCE_US;
 use crate::kit::seed;
 use crate::plan::{MS, SECOND};
 use crate::world::{Application, Event, World};
-use quorate_engine::types::GroupId;
+use quorate_engine::types::{ClusterCommand, GroupId};
 use quorate_raft::types::prng::Prng;
 
 impl<A: Application> World<A> {
@@ -105,15 +105,21 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// Stalls the apply workers of the members that fetch a snapshot of `group`, so that the
-    /// snapshot waits behind the entry that destroys the group.
-    pub(super) fn stall_fetchers(&mut self, group: GroupId) {
-        let until_us = self.now_us + 2 * self.plan.election_us();
-        for m in self.up() {
-            if self.plan.on(Fault::ApplyStall) && self.live(m).member.core.is_fetching(group) {
-                self.report.faults.fired(Fault::ApplyStall);
-                self.slots[m].apply_stalled_until_us = until_us;
-            }
+    /// Sometimes destroys `group` while member `m` finishes its snapshot, and stalls that job so
+    /// that the snapshot reaches the applier too late.
+    pub fn destroy_before_install(&mut self, m: usize, group: GroupId) {
+        let fault = Fault::GroupDestroy;
+        if self.plan.draws(fault)
+            && self.groups()[1..].contains(&group)
+            && let Some(for_us) = self.draw_stall(m, fault, 3)
+        {
+            self.note(|| format!("{m}: finishing the snapshot of group {group} takes {for_us} us"));
+            self.slots[m].install_stalled_until_us = self.now_us + for_us;
+            self.propose_root_after(
+                1,
+                fault,
+                ClusterCommand::DestroyGroup { group, only_in: None },
+            );
         }
     }
 
