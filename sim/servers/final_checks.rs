@@ -206,7 +206,9 @@ impl FinalChecks {
         let goal = format!("member {host} to answer a read of group {}", keyspace.group);
         loop {
             let read = async {
-                while world.with(host, |machine| machine.condition != Condition::Lost) {
+                // The member may still be in its last attempt to start.
+                while world.with(host, |it| it.condition != Condition::Lost || it.process.is_some())
+                {
                     if let Some(revision) = self.read(keyspace, host, range.clone()).await {
                         return Some(revision);
                     }

@@ -181,12 +181,10 @@ impl<A: Application> World<A> {
                     .as_ref()
                     .filter(|_| world.slots[m].process == process && !world.is_removed(m));
                 let scrub = live.map(|it| it.member.core.repair_status().scrub);
-                if let Some(scrub) = scrub.filter(|it| it.request_done < request) {
-                    let bytes = bytes_max.saturating_sub(scrub.pass_bytes);
-                    progress.remaining(Work("bytes that a scrub may read", Some(m), None), bytes);
-                    is_done = false;
-                }
-                is_done &= world.is_repaired(m);
+                let running = scrub.filter(|it| it.request_done < request);
+                let bytes = running.map_or(0, |it| bytes_max.saturating_sub(it.pass_bytes).max(1));
+                progress.remaining(Work("bytes that a scrub may read", Some(m), None), bytes);
+                is_done &= running.is_none() && world.is_repaired(m);
             }
             Ok(is_done)
         })?;
