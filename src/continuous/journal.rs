@@ -447,6 +447,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_clock_that_is_set_back_begins_a_new_run() {
+        let start = Now { mono: Mono::default(), wall_ms: 3_600_000 };
+        let mut journal = Journal::new((String::new(), 1), Default::default(), (1, 1), start);
+        journal.seal(start);
+        let earlier = Now { wall_ms: 1_000, ..start };
+        assert!(journal.is_ahead_of(earlier) && !journal.is_ahead_of(start));
+
+        journal.restart(2, earlier);
+        let name = Name::parse(&journal.seal(earlier).segment.name);
+        let Some(Name::Segment(name)) = name else { panic!("not a segment's name") };
+        assert_eq!((name.run, name.sequence, name.until_ms), (2, 2, 1_000));
+        assert!(name.has_checkpoint);
+    }
+
+    #[test]
     fn a_follower_is_no_longer_finished_once_its_keyspace_stalls() {
         let start = Now { mono: Mono::default(), wall_ms: 1_000 };
         let mut journal = Journal::new((String::new(), 1), Default::default(), (1, 1), start);

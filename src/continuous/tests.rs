@@ -274,6 +274,35 @@ async fn segments_of_an_idle_period_expire_although_a_change_follows() {
 }
 
 #[tokio::test]
+async fn an_intact_object_with_the_wrong_contents_is_refused() {
+    let (bucket, member) = (Arc::new(Bucket::default()), Member::start(1).await);
+    bucket.back_up(&member, Options { once: true, ..Options::default() }, pending()).await;
+    member.stop().await;
+    let location = bucket.location();
+    let history = history::histories(&location).await.unwrap().remove(0);
+    let (&(keyspace, base), name) =
+        (history.bases.keys().next().unwrap(), history.runs[0].segment(0));
+    let base_object = history.base_object(keyspace, base).unwrap().name;
+    let segment = history.read(&location, name).await.unwrap();
+    let assert_refused = |error: Option<Error>, cause: &str| {
+        assert!(error.as_ref().is_some_and(|it| it.to_string().contains(cause)), "{error:?}");
+    };
+
+    let error = location.download_base(&base_object, base.revision + 1).await.err();
+    assert_refused(error, "differs from the revision in its file name");
+    location.put(&base_object, format::compress(&segment).await).await.unwrap();
+    assert_refused(location.download_base(&base_object, base.revision).await.err(), "SHA-256");
+
+    let newer = format::Segment { format: format::FORMAT + 1, ..segment.clone() };
+    let renamed = format::Segment { name: "other".into(), ..segment };
+    let object = format::Name::Segment(name).object_name(&history.name);
+    for (segment, cause) in [(newer, "a newer version"), (renamed, "may have been renamed")] {
+        location.put(&object, format::compress(&segment).await).await.unwrap();
+        assert_refused(history.read(&location, name).await.err(), cause);
+    }
+}
+
+#[tokio::test]
 async fn reading_a_backup_takes_fewer_round_trips_than_it_has_segments() {
     let (bucket, member) = (Arc::new(Bucket::default()), Member::start(1).await);
     let segments = || lock(&bucket.objects.0).keys().filter(|it| it.contains(".changes")).count();

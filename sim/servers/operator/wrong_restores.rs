@@ -7,12 +7,14 @@ use super::refusals::{Files, is_refused, is_unchanged, is_usable};
 use super::restore::observe_store;
 use super::{Operator, WAL_DIR, client};
 use quorate::backup::{self, RestoreOptions};
-use quorate::kv::types::{Incarnation, NodeId};
+use quorate::kv::mvcc::BY_REV;
+use quorate::kv::types::{GroupId, Incarnation, NodeId};
 use quorate::member::RestoreConfig;
 use quorate_dst::ensure;
 use quorate_dst::kit::difference::contrast;
 use quorate_dst::kit::raft::Checked;
 use quorate_engine::io::{Disk, MemDisk};
+use quorate_storage::btree::Store;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -125,6 +127,13 @@ impl Operator {
         let lock = disk.lock(Path::new("/backup/member/lock"));
         check_refused("from a running member", &disk, COPIED_STORE, config, "is in use")?;
         drop(lock);
+        let (damaged, path) = (disk.fork(), Path::new(COPIED_STORE));
+        let store = Store::open_to_read(Arc::new(disk.fork()), path, Default::default());
+        let nodes = store.expect("an intact store").nodes_of(GroupId::ROOT);
+        if let Some((_, at)) = nodes.iter().rfind(|(kind, _)| *kind == BY_REV) {
+            damaged.overwrite(path, *at, &[0; 512]);
+            check_refused("of a damaged store", &damaged, COPIED_STORE, config, "utl salvage")?;
+        }
         if peer != host {
             copy_dir(&self.disk(peer).fork(), &self.wal_dir(peer), &disk, "/backup/member/wal");
             let cause = "different data directories";
