@@ -243,6 +243,14 @@ impl Operator {
             machine.served.clear();
             std::mem::replace(&mut machine.disk, copy)
         });
+        if self.chance(2) {
+            // No leader then remembers what the member acknowledged, so only its WAL position is left.
+            for other in self.world.hosts().filter(|other| *other != host) {
+                self.world.kill(other, false);
+                self.start(other).await?;
+                self.world.sleep_us(3 * SECOND).await;
+            }
+        }
         for what in ["an old copy", "an old copy that was detected before"] {
             self.world.start(host, Role::Operated);
             let exit = self.exit_within(host, 10 * self.world.plan.election_us()).await;
@@ -251,7 +259,11 @@ impl Operator {
         }
         self.world.fabric.heal_all();
         self.world.with(host, |machine| machine.disk = current);
-        self.start(host).await?;
+        // The copy may have reported a longer WAL than this disk has. A full stop forgets that report.
+        self.world.hosts().for_each(|host| self.world.kill(host, false));
+        for host in self.world.hosts() {
+            self.start(host).await?;
+        }
         self.check_cluster("a start on an old copy").await
     }
 }

@@ -26,6 +26,9 @@ pub(super) struct WalPositions {
     /// For each member, including this one, the highest number of WAL batches that it is known to
     /// have synced.
     highest: BTreeMap<NodeId, WalPosition>,
+    /// For each peer, the count that a later process of that peer has surpassed. An old copy can write
+    /// and report more batches than it has lost before it hears from anyone.
+    before_restart: BTreeMap<NodeId, WalPosition>,
     /// Whether a request to the WAL worker for its number of synced batches is pending.
     is_asking: bool,
     is_outdated: bool,
@@ -45,6 +48,7 @@ impl WalPositions {
     /// because peers that have not learned of the removal still report it.
     fn forget_removed(&mut self, own: NodeId, is_member: impl Fn(&NodeId) -> bool) {
         self.highest.retain(|id, _| *id == own || is_member(id));
+        self.before_restart.retain(|id, _| is_member(id));
     }
 
     /// Returns the highest count that a peer's report about this member may have, if the data
@@ -101,7 +105,8 @@ impl<M: StateMachine> Core<M> {
     pub(super) fn send_wal_positions(&mut self, to: NodeId) {
         let WalPositions { ref highest, is_outdated, .. } = self.positions;
         if is_outdated || !highest.is_empty() {
-            let positions = highest.values().copied().collect();
+            let earlier = self.positions.before_restart.get(&to);
+            let positions = highest.values().chain(earlier).copied().collect();
             self.send_repair(to, RepairMessage::WalPositions { positions, is_outdated });
         }
     }
@@ -120,6 +125,9 @@ impl<M: StateMachine> Core<M> {
                 self.check_own_position(position);
             } else if self.root.members.contains_key(&position.member) {
                 let known = self.positions.highest.entry(position.member).or_insert(position);
+                if position.origin != known.origin && position.batches >= known.batches {
+                    self.positions.before_restart.insert(position.member, *known);
+                }
                 *known = std::cmp::max_by_key(*known, position, |it| it.batches);
             }
         }

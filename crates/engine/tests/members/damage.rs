@@ -267,6 +267,32 @@ fn an_old_copy_of_a_directory_is_detected_after_every_other_member_has_restarted
 }
 
 #[test]
+fn a_restarted_member_gets_its_earlier_wal_position_even_if_it_reports_first() {
+    use quorate_engine::repair::{RepairMessage, WalPosition};
+    let mut cluster = started();
+    let (member, peer) = (cluster.ids()[0], cluster.ids()[1]);
+    cluster.run(LONG_MS);
+    let origin = cluster.config(member).core.origin;
+    cluster.crash(member);
+    cluster.run(100);
+    // The next process's report arrives before the peer's own connection is up.
+    let positions = vec![WalPosition { member, origin: origin + 1, batches: 10_000 }];
+    let report = RepairMessage::WalPositions { positions, is_outdated: false };
+    cluster.intercepts = |message| matches!(message, NodeMessage::Repair(_));
+    cluster.deliver(member, peer, NodeMessage::Repair(Box::new(report)));
+    cluster.run(10);
+    cluster.intercepted.clear();
+    cluster.start(member);
+    cluster.run(500);
+    let mut sent = cluster.intercepted.iter().filter(|it| (it.from, it.to) == (peer, member));
+    assert!(sent.any(|it| {
+        let NodeMessage::Repair(message) = &it.message else { return false };
+        let RepairMessage::WalPositions { positions, .. } = &**message else { return false };
+        positions.iter().any(|it| (it.member, it.origin) == (member, origin))
+    }));
+}
+
+#[test]
 fn a_member_on_an_older_copy_of_its_disk_ends_and_costs_its_leader_nothing() {
     let mut cluster = Cluster::settled(3, 1, |_| {});
     cluster.write(cluster.follower(ROOT), ROOT, "a", "1").expect("all are there");
