@@ -121,7 +121,7 @@ pub enum RepairMessage {
     },
     /// For each member, the highest number of synced WAL batches that the sender has heard of.
     WalPositions {
-        /// At most one position for each member.
+        /// One position for each known member, and possibly the receiver's from before its restart.
         positions: Vec<WalPosition>,
         /// Whether the sender has found that its data directory is an old copy, and is stopping.
         is_outdated: bool,
