@@ -162,6 +162,9 @@ fn run_old_cluster(plan: &Plan, from: From, draws: &mut Prng) -> Result<OldClust
     let mut saved_at = 0;
     for n in 0..=WRITES {
         if n == early {
+            // `save` is for a stopped member, which has evicted nothing.
+            let applier = &mut side_cluster.world.live(0).member.state.applier;
+            groups.iter().try_for_each(|it| applier.load(*it)).map_err(|it| it.to_string())?;
             past.base = save(side_cluster.live(0).applier()).map_err(|error| error.to_string())?;
             saved_at = past.models[&GroupId::ROOT].revision();
         }
