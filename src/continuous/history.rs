@@ -28,6 +28,8 @@ pub struct History {
     pub heartbeats: Vec<u64>,
     pub horizons: Vec<u64>,
     pub format1: Vec<format1::Object>,
+    /// The ID of the run with the newest state, if the sequence numbers suggest another one.
+    pub newest_run: Option<u64>,
 }
 
 /// The segments that one backup process wrote.
@@ -184,6 +186,7 @@ impl History {
         self.runs.sort_by_key(order);
         let overlapping = self.runs.partition_point(|run| order(run).0 < newest_start);
         self.runs[overlapping..].sort_by_key(|run| run.until_ms);
+        self.runs.sort_by_key(|run| Some(run.id) == self.newest_run);
         let horizon = self.horizons.iter().copied().max().unwrap_or(0);
         let count = self.runs.len();
         for (index, run) in self.runs.iter_mut().enumerate() {
@@ -232,7 +235,40 @@ impl History {
             }
         }
         self.sort_and_mark_expired();
+        match self.find_newer_run(location).await {
+            Ok(None) | Err(Error::Damaged(_)) => {}
+            newer => {
+                self.newest_run = newer?;
+                self.sort_and_mark_expired();
+            }
+        }
         Ok(())
+    }
+
+    /// Returns a run with a newer state than the last run's. A process that writes rarely falls
+    /// behind the sequence numbers of those that run beside it. Its later end time alone proves
+    /// nothing, because a clock may have been set back, so the revisions decide.
+    async fn find_newer_run(&self, location: &Location) -> Result<Option<u64>, Error> {
+        let Some((last, others)) = self.runs.split_last() else { return Ok(None) };
+        let later = others.iter().filter(|run| run.until_ms > last.until_ms);
+        let Some(run) = later.max_by_key(|run| run.until_ms) else { return Ok(None) };
+        let state = self.replay(location, run, run.last(), |_, _| true).await?;
+        let last_state = self.replay(location, last, last.last(), |_, _| true).await?;
+        let is_ahead = |a: &State, b: &State| {
+            a.keyspaces
+                .iter()
+                .any(|(id, a)| b.keyspaces.get(id).is_some_and(|b| a.revision > b.revision))
+        };
+        // Users, leases and settings change no revision. The times then decide, provided that the
+        // run's last segment was written beside another process.
+        let end = run.segment(run.last()).sequence;
+        let is_concurrent = others.iter().any(|it| {
+            it.id != run.id
+                && (it.segment(0).sequence..=it.segment(it.last()).sequence).contains(&end)
+        });
+        let is_newer =
+            !is_ahead(&last_state, &state) && (is_ahead(&state, &last_state) || is_concurrent);
+        Ok(is_newer.then_some(run.id))
     }
 
     pub async fn read(&self, location: &Location, name: SegmentName) -> Result<Segment, Error> {

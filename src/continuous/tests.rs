@@ -220,6 +220,23 @@ async fn pruned_segments_without_changes_are_not_taken_for_lost_ones() {
 }
 
 #[tokio::test]
+async fn the_newest_state_is_restored_after_several_runs_beside_an_idle_process() {
+    let (bucket, member) = (Arc::new(Bucket::default()), Member::start(1).await);
+    let beside = async {
+        wait("a segment", || lock(&bucket.objects.0).keys().any(|it| it.contains(".changes")))
+            .await;
+        for _ in 0..6 {
+            bucket.back_up(&member, Options { once: true, ..Options::default() }, pending()).await;
+        }
+        member.put("a").await;
+    };
+    bucket.back_up(&member, Options::default(), beside).await;
+    member.stop().await;
+    let verified = verify(&bucket.location(), &Selection::default()).await.unwrap();
+    assert_eq!(verified.report.keyspaces[0].revision, 2);
+}
+
+#[tokio::test]
 async fn an_expired_history_is_either_restorable_or_not_listed_while_it_is_deleted() {
     let bucket = Arc::new(Bucket::default());
     let once = Options { once: true, snapshot_every: Duration::ZERO, ..Options::default() };

@@ -360,7 +360,10 @@ impl Operator {
             options.snapshot_every = Duration::ZERO;
         }
         self.backup.second_processes += 1;
-        self.backup.run_once(self.backup.bucket.clone(), options).await
+        for _ in 0..if self.world.plan.seed.is_multiple_of(2) { 3 } else { 1 } {
+            self.backup.run_once(self.backup.bucket.clone(), options.clone()).await?;
+        }
+        Ok(())
     }
 
     /// Kills or stops the backup process, or takes the object store down, while the clients keep
