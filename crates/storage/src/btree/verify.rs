@@ -12,6 +12,7 @@ use super::catalogue;
 use super::meta::{META_PAGES, Meta};
 use super::page::{LEVEL_MAX, PAGE_BYTES, PageRef};
 use super::store::{Store, StoreInner};
+use crate::io::reread::Source;
 use crate::types::StorageError;
 use std::ops::Range;
 
@@ -143,8 +144,8 @@ impl Verifier<'_> {
     fn meta_page(&mut self, meta: &Meta) -> Result<(), StorageError> {
         let mut bytes = vec![0; PAGE_BYTES];
         let offset = meta.page() * PAGE_BYTES as u64;
-        let read = self.store.pager.file.read_at(&mut bytes, offset)?;
-        match Meta::decode(&bytes[..read], meta.page()) {
+        Source::Cache.read_around_errors(&*self.store.pager.file, &mut bytes, offset)?;
+        match Meta::decode(&bytes, meta.page()) {
             Ok(found) if found == *meta || found.checkpoint > meta.checkpoint => {}
             Ok(found) => {
                 let line = format!(

@@ -97,6 +97,16 @@ fn one_pass_finds_the_damage_below_an_inner_node_that_it_repairs() {
 }
 
 #[test]
+fn verification_gets_past_a_bad_sector_near_the_meta_pages() {
+    let disk = MemDisk::new(1);
+    disk.set_folio_bytes(16 << 20);
+    let (store, _) = filled(&disk, 7);
+    let (_, offset) = store.nodes_of(GROUP).pop().unwrap();
+    disk.make_unreadable(PATH, offset, 1);
+    assert_eq!(store.verify().unwrap().problems[0].offset, offset);
+}
+
+#[test]
 fn any_leaf_is_rebuilt_from_a_store_with_another_layout() {
     let (disk, peer_disk) = (MemDisk::new(1), MemDisk::new(2));
     let ((store, tree), (peer, _)) = (filled(&disk, 7), filled(&peer_disk, 11));
