@@ -21,7 +21,7 @@ impl<A: Application> World<A> {
         }
         self.commits_with_a_full_member()?;
 
-        // The disks stay full until `clear_member_faults`.
+        // The disks stay full until `heal_all`.
         let for_us = u64::MAX / 2;
         let first = self.plan.seed as usize % self.slots.len();
         self.fill_disk(first, 0, for_us);
@@ -33,7 +33,7 @@ impl<A: Application> World<A> {
         A::at(self, Stage::DisksFull)?;
         // A member measures its free space once a second.
         self.run_until(self.now_us + SECOND + 3 * self.plan.election_us())?;
-        self.clear_member_faults();
+        self.heal_all()?;
         self.run_until(self.now_us + SECOND)?;
         self.settle()?;
         // Expect writes to succeed only in runs without a quota. With one, the store may still be
