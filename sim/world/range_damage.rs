@@ -83,6 +83,8 @@ pub(crate) impl World {
             self.run_until(self.now_us + self.plan.election_us() / 10)?;
         }
         self.check_repaired()?;
+        // Few other runs have trees that are deep enough to test the scrubber's walk.
+        self.damage_cached_pages(members[0], &mut rng)?;
         self.settle()?;
         self.compare_with_model()
     }

@@ -89,11 +89,21 @@ impl<A: Application> World<A> {
         (self.slots[m].damaged, self.slots[m].must_restart) = (Some(Fault::IdleDamage), true);
         for _ in 0..ROUNDS {
             if self.can_repair_all(m) && self.groups_on(m).contains(&group) {
-                self.damage_and_repair(m, group, &mut rng)?;
+                let place = PLACES[rng.below(PLACES.len() as u64) as usize];
+                self.damage_and_repair(m, group, place, &mut rng)?;
             }
         }
         self.settle()?;
         self.compare_with_model()
+    }
+
+    /// Damages more pages behind the page cache of a member that has just been repaired, and checks
+    /// that one scrub finds them all.
+    pub fn damage_cached_pages(&mut self, m: usize, rng: &mut Prng) -> Checked {
+        if !self.can_repair_all(m) {
+            return Ok(());
+        }
+        self.damage_and_repair(m, GroupId::ROOT, Place::CachedPages, rng)
     }
 
     /// Returns whether the member runs, and has a running peer for each of its groups.
@@ -109,10 +119,15 @@ impl<A: Application> World<A> {
         has_replica(m, GroupId::ROOT) && self.groups_on(m).into_iter().all(is_shared)
     }
 
-    fn damage_and_repair(&mut self, m: usize, group: GroupId, rng: &mut Prng) -> Checked {
+    fn damage_and_repair(
+        &mut self,
+        m: usize,
+        group: GroupId,
+        place: Place,
+        rng: &mut Prng,
+    ) -> Checked {
         self.report.faults.fired(Fault::IdleDamage);
-        let (place, disk) =
-            (PLACES[rng.below(PLACES.len() as u64) as usize], self.slots[m].disk.clone());
+        let disk = self.slots[m].disk.clone();
         self.note(|| format!("{m}: the next damage goes to {place:?}"));
         let is_cached = place == Place::CachedPages;
         if is_cached {
