@@ -45,6 +45,16 @@ pub(super) async fn choose_history(
         Some(at) if is_chosen || all.len() == 1 => {
             let mut history = all.swap_remove(at);
             history.read_heartbeats(location).await?;
+            // Two processes that start together can each begin a history, and the one that began
+            // later may have been abandoned.
+            if let Some(other) =
+                all.iter().find(|it| matches(it) && it.until_ms() > history.until_ms())
+            {
+                return Err(Error::Refused(format!(
+                    "the cluster's newest history is {}, but {} was written to more recently; choose one with --history",
+                    history.name, other.name
+                )));
+            }
             return Ok(history);
         }
         Some(_) => {

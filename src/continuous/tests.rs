@@ -237,6 +237,25 @@ async fn the_newest_state_is_restored_after_several_runs_beside_an_idle_process(
 }
 
 #[tokio::test]
+async fn a_cluster_id_does_not_select_an_abandoned_history() {
+    let (bucket, member) = (Arc::new(Bucket::default()), Member::start(1).await);
+    let once = Options { once: true, ..Options::default() };
+    bucket.back_up(&member, once.clone(), pending()).await;
+    let abandoned = lock(&bucket.objects.0).clone();
+    member.put("a").await;
+    bucket.back_up(&member, once, pending()).await;
+    member.stop().await;
+    let name = list(&bucket.location()).await.unwrap().remove(0).name;
+    // Another digit makes the start time in the name later.
+    let renamed = abandoned.into_iter().map(|(name, bytes)| (name.replace('/', "0/"), bytes));
+    lock(&bucket.objects.0).extend(renamed);
+    let selection =
+        Selection { cluster_id: name.split('-').next().map(String::from), ..Selection::default() };
+    let error = verify(&bucket.location(), &selection).await.unwrap_err().to_string();
+    assert!(error.contains(&format!("{name} was written to more recently")), "{error}");
+}
+
+#[tokio::test]
 async fn an_expired_history_is_either_restorable_or_not_listed_while_it_is_deleted() {
     let bucket = Arc::new(Bucket::default());
     let once = Options { once: true, snapshot_every: Duration::ZERO, ..Options::default() };

@@ -44,7 +44,9 @@ fn at(ms: u64) -> Target {
 impl Operator {
     pub(super) async fn trial(&self, objects: Objects, what: String) -> Trial {
         let location = location(Arc::new(MemoryStore(objects.into())), Arc::new(MemDisk::new(0)));
-        let listed = continuous::list(&location).await.unwrap_or_default();
+        let mut listed = continuous::list(&location).await.unwrap_or_default();
+        // Put the current history last. A second process may have begun a newer one and left it.
+        listed.sort_by_key(|it| it.covered.last().map(|range| range.1));
         let ranges = listed.iter().flat_map(|it| &it.covered);
         let covered = ranges.map(|it| (self.us_of(it.0), self.us_of(it.1))).collect();
         Trial { what: format!("the backup {what}"), location, listed, covered }
@@ -116,14 +118,19 @@ impl Operator {
     /// Checks that the newest state has everything that was acknowledged before `from_us`.
     pub(super) async fn restore_newest(&self, trial: &Trial, from_us: u64) -> Checked {
         let history = trial.listed.last().map(|it| it.name.clone());
-        let selection =
-            match history.as_ref().and_then(|it| it.split_once('-')).filter(|_| self.chance(2)) {
-                Some((cluster, _)) => {
-                    Selection { cluster_id: Some(cluster.into()), ..Selection::default() }
-                }
-                None => Selection { history, ..Selection::default() },
-            };
-        let Some((what, _, observed)) = self.try_restore(trial, &selection, true).await? else {
+        let cluster = history.as_ref().and_then(|it| Some(it.split_once('-')?.0.to_string()));
+        let (selection, must) = match cluster.filter(|_| self.chance(2)) {
+            Some(id) => {
+                let newest =
+                    trial.listed.iter().map(|it| &it.name).filter(|it| it.starts_with(&id)).max();
+                (
+                    Selection { cluster_id: Some(id), ..Selection::default() },
+                    newest == history.as_ref(),
+                )
+            }
+            None => (Selection { history, ..Selection::default() }, true),
+        };
+        let Some((what, _, observed)) = self.try_restore(trial, &selection, must).await? else {
             return Ok(());
         };
         let window = Window { from_us, to_us: self.now_us() };
