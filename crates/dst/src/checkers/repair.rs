@@ -6,7 +6,7 @@ use crate::faults::Fault;
 use crate::kit::progress::{REPEATS_MAX, Work};
 use crate::kit::raft::Checked;
 use crate::world::client::CallId;
-use crate::world::live_member::{Live, WAL_DIR};
+use crate::world::live_member::{Live, STORE, WAL_DIR};
 use crate::world::{Application, World};
 use crate::{broken, ensure, rule};
 use quorate_engine::Error;
@@ -15,6 +15,7 @@ use quorate_engine::core::action::Action;
 use quorate_engine::io::Disk;
 use quorate_engine::repair::{Holding, RepairAction, RepairEvent, RepairMessage};
 use quorate_engine::types::{NodeId, StorageError};
+use quorate_storage::btree::{Store, StoreOptions};
 use quorate_storage::wal::{DamagedEntry, Wal, WalOptions};
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -266,6 +267,20 @@ impl<A: Application> World<A> {
         };
         let known =
             (!self.is_repaired(m)).then(|| format!("{:?}", live.member.core.repair_status()));
-        known.or(in_wal).or_else(|| slot.disk.on_device(|| live.verify_store().err()))
+        // Read a copy first. The member's own store would note each damaged page, and repair it
+        // without the scrubber. A copy cannot show everything, because it opens despite some damage.
+        let in_copy = || {
+            let store = Store::open_to_read(
+                Arc::new(slot.disk.fork()),
+                Path::new(STORE),
+                StoreOptions::default(),
+            );
+            let report = store.and_then(|it| it.verify()).ok()?;
+            (!report.is_clean()).then(|| format!("{:?}", report.problems))
+        };
+        known
+            .or(in_wal)
+            .or_else(in_copy)
+            .or_else(|| slot.disk.on_device(|| live.verify_store().err()))
     }
 }

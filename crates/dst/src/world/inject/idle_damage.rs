@@ -11,7 +11,7 @@ use super::disk_corruption::has_mirrors;
 use super::scattered_damage::CATALOGUE;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
-use crate::world::live_member::{STORE, WAL_DIR};
+use crate::world::live_member::{Live, STORE, WAL_DIR};
 use crate::world::{Application, World};
 use crate::{ensure, rule};
 use quorate_engine::core::action::Action;
@@ -100,7 +100,13 @@ impl<A: Application> World<A> {
     /// Damages more pages behind the page cache of a member that has just been repaired, and checks
     /// that one scrub finds them all.
     pub fn damage_cached_pages(&mut self, m: usize, rng: &mut Prng) -> Checked {
-        if !self.can_repair_all(m) {
+        // Shrinking the file after a snapshot takes one checkpoint after another.
+        let is_idle = |live: &Live<A::Machine>| {
+            !live.applier().is_checkpoint_running() && !live.applier().is_defragmenting()
+        };
+        let waited =
+            self.wait(None, &mut |w, _| Ok(w.slots[m].live.as_ref().is_none_or(is_idle)))?;
+        if !waited.is_reached() || !self.can_repair_all(m) {
             return Ok(());
         }
         self.damage_and_repair(m, GroupId::ROOT, Place::CachedPages, rng)
