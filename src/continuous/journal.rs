@@ -284,6 +284,17 @@ impl Journal {
         }
     }
 
+    /// Like `fail`, but also ends the keyspace's coverage if it has not been compared with the
+    /// server since a reconnect. The cluster may have been restored meanwhile, and a covered time
+    /// must not combine this keyspace's old state with the others' new one.
+    pub fn fail_attempt(&mut self, id: u64, problem: &str, now: Now) {
+        let is_unverified = self.liveness.get(&id).is_some_and(|it| it.is_verifying);
+        self.fail(id, problem);
+        if is_unverified {
+            self.stall_one(id, now);
+        }
+    }
+
     /// Marks all followers as failed after the connection to the cluster was lost.
     pub fn fail_all(&mut self, problem: &str) {
         for liveness in self.liveness.values_mut() {
@@ -459,6 +470,18 @@ mod tests {
         let Some(Name::Segment(name)) = name else { panic!("not a segment's name") };
         assert_eq!((name.run, name.sequence, name.until_ms), (2, 2, 1_000));
         assert!(name.has_checkpoint);
+    }
+
+    #[test]
+    fn a_keyspace_that_cannot_be_compared_after_a_reconnect_is_not_covered() {
+        let now = Now { mono: Mono::default(), wall_ms: 1_000 };
+        for is_verifying in [false, true] {
+            let mut journal = Journal::new((String::new(), 1), Default::default(), (1, 1), now);
+            journal.confirm(DEFAULT, now.mono, now);
+            journal.liveness.get_mut(&DEFAULT).unwrap().is_verifying = is_verifying;
+            journal.fail_attempt(DEFAULT, "no leader", now);
+            assert_eq!(journal.state.keyspaces[&DEFAULT].stall.is_some(), is_verifying);
+        }
     }
 
     #[test]

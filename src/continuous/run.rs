@@ -201,6 +201,7 @@ impl Shared {
             };
             let is_new = self.with(|inner, now| {
                 if let Some(journal) = &mut inner.journal {
+                    journal.stall(|liveness| liveness.is_verifying, now);
                     journal.fail_all(&why);
                 }
                 inner.verifying_until = None;
