@@ -87,11 +87,14 @@ fn compare(path: &[String], a: &str, b: &str, out: &mut Vec<Difference>) {
         return;
     }
     let whole = || Difference { path: path.to_vec(), sides: [abbreviate(a), abbreviate(b)] };
-    let alike = compound(a).zip(compound(b)).filter(|(a, b)| a.0 == b.0);
+    let alike = compound(a)
+        .filter(|_| a != ABSENT)
+        .zip(compound(b).filter(|_| b != ABSENT))
+        .filter(|(a, b)| a.0 == b.0);
     let Some(((opening, left), (_, right))) = alike else { return out.push(whole()) };
     if let (true, [a], [b]) = (opening.ends_with('('), &left[..], &right[..]) {
         // Look through `Some` and `Ok`, but keep `Term(3)` together.
-        return match compound(a) {
+        return match compound(a).filter(|_| a != ABSENT) {
             Some(_) => compare(path, a, b, out),
             None => out.push(whole()),
         };

@@ -25,7 +25,7 @@ pub enum Bug {
     Overdraws,
     WrongReply,
     Panics,
-    /// Forgets a command after two retries, so that only a third lost reply shows the bug.
+    /// Forgets the largest deposit after two retries, so that only a third lost reply shows the bug.
     ForgetsAfterRetries,
 }
 
@@ -37,6 +37,8 @@ pub struct Add {
     account: u64,
     amount: i64,
 }
+
+const LARGEST_DEPOSIT: i64 = 9;
 
 type Balances = BTreeMap<u64, i64>;
 
@@ -70,7 +72,7 @@ impl MemoryMachine for Bank {
             && sequence >= add.sequence
             && add.bug != Bug::NoDeduplication
         {
-            if add.bug == Bug::ForgetsAfterRetries {
+            if add.bug == Bug::ForgetsAfterRetries && add.amount == LARGEST_DEPOSIT {
                 let retries = self.retries.entry(add.client).or_default();
                 *retries += 1;
                 probe(if *retries == 1 { "first retry" } else { "second retry" });
@@ -80,7 +82,9 @@ impl MemoryMachine for Bank {
             }
             return reply;
         }
-        probe("new command");
+        if add.amount == LARGEST_DEPOSIT {
+            probe("largest deposit");
+        }
         self.retries.remove(&add.client);
         let balance = self.books.balances.entry(add.account).or_default();
         if *balance + add.amount >= 0 || add.bug == Bug::Overdraws {

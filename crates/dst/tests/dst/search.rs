@@ -1,23 +1,42 @@
 //! Tests of the guided search.
 
-use crate::bank::{Bug, simulation};
-use quorate_dst::Fault;
+use crate::bank::{Bank, Books, Bug, simulation};
 use quorate_dst::coverage::{Kind, Mark};
-use quorate_dst::job::Outcome;
+use quorate_dst::job::{Job, Outcome};
 use quorate_dst::kit::trace::hash_bytes;
 use quorate_dst::plan::{Seed, variation};
 use quorate_dst::search::{Search, Space};
+use quorate_dst::{Fault, Simulation};
+use quorate_engine::InMemory;
+
+/// The budget for the bug that needs three faults.
+const RUNS: u64 = 200;
+
+fn forgetful_bank() -> Simulation<InMemory<Bank>, Books, u64, i64> {
+    let faults = [Fault::Crash, Fault::PowerLoss, Fault::Transfer];
+    simulation(Bug::ForgetsAfterRetries).faults(&faults).members(3).groups(1)
+}
 
 #[test]
-fn a_bug_that_needs_three_faults_in_order_is_found_only_by_the_search() {
-    const RUNS: u64 = 100;
-    let faults = [Fault::Crash, Fault::PowerLoss, Fault::Transfer];
-    let bank = || simulation(Bug::ForgetsAfterRetries).faults(&faults).members(3).groups(1);
-    let failure = bank().search(RUNS).check().expect_err("the search finds the bug");
-    println!("{}", failure.tape.lines().find(|it| it.starts_with("plan name")).unwrap());
+fn the_search_finds_a_bug_that_needs_three_faults_in_order() {
+    let failure = forgetful_bank().search(RUNS).check().expect_err("the search finds the bug");
     assert_eq!(failure.invariant, "retry-applied-twice");
-    assert_eq!(bank().replay(&failure.tape).expect_err("the tape fails").message, failure.message);
-    assert!(bank().seeds(0..RUNS).check().unwrap().reached("first retry") > 0);
+    let seed = Job::of_tape(&failure.tape).unwrap().seed;
+    println!("{seed}");
+    assert!(
+        seed.reseeded.iter().any(|it| variation::Branch::parse(it).is_some()),
+        "no fault was aimed"
+    );
+    assert_eq!(
+        forgetful_bank().replay(&failure.tape).expect_err("the tape fails").message,
+        failure.message
+    );
+}
+
+#[test]
+#[ignore = "takes minutes"]
+fn independent_seeds_miss_that_bug() {
+    assert!(forgetful_bank().seeds(0..RUNS).check().unwrap().reached("first retry") > 0);
 }
 
 /// Runs a search with made-up results. Up to `workers` runs are in progress, and the newest ends first.

@@ -10,7 +10,7 @@
 
 use super::disk_corruption::has_mirrors;
 use super::lost_files::{
-    COPIES, damage_batch_heads, damage_segment_headers, erase_meta_pages, segments,
+    COPIES, any, damage_batch_heads, damage_segment_headers, erase_meta_pages, segments,
 };
 use crate::faults::Fault;
 use crate::world::live_member::STORE;
@@ -26,10 +26,6 @@ use std::path::{Path, PathBuf};
 const PAGE: u64 = 4096;
 /// The offset in a meta page of the page number of the free-space map.
 const FREE_MAP_AT: usize = 120;
-
-pub(super) fn any<T: Clone>(rng: &mut Prng, from: &[T]) -> Option<T> {
-    from.get(rng.below(from.len().max(1) as u64) as usize).cloned()
-}
 
 impl<A: Application> World<A> {
     /// Returns whether the member runs, and can tell damage from a torn write.

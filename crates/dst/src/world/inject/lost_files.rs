@@ -5,7 +5,6 @@
 //! The start uses a copy of the disk. If the cluster can spare the member, a refused copy may then
 //! replace its disk.
 
-use super::aimed_damage::any;
 use super::wrong_data_dirs::contents;
 use crate::checkers::invariants::is_corrupted;
 use crate::coverage::unrecorded;
@@ -107,6 +106,10 @@ impl Loss {
         disk.sync_dir(wal_dir)?;
         disk.sync_dir(Path::new(STORE).parent().expect("the store is in a directory"))
     }
+}
+
+pub(super) fn any<T: Clone>(rng: &mut Prng, from: &[T]) -> Option<T> {
+    from.get(rng.below(from.len().max(1) as u64) as usize).cloned()
 }
 
 pub(super) fn segments(disk: &MemDisk) -> Vec<PathBuf> {
