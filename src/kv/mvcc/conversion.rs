@@ -87,8 +87,8 @@ impl Keyspace {
 
     /// Passes each version in the history to `visit`: its revision, the value's length, the value
     /// unless it is compressed, the bytes saved, and whether the conversion has reached it.
-    #[cfg(any(test, feature = "inside"))]
     #[doc(hidden)]
+    #[cfg(any(test, feature = "inside"))]
     pub fn visit_values(
         &self,
         mut visit: impl FnMut(Revision, usize, Option<&[u8]>, usize, bool),
