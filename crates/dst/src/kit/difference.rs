@@ -94,7 +94,7 @@ fn compare(path: &[String], a: &str, b: &str, out: &mut Vec<Difference>) {
     let Some(((opening, left), (_, right))) = alike else { return out.push(whole()) };
     if let (true, [a], [b]) = (opening.ends_with('('), &left[..], &right[..]) {
         // Look through `Some` and `Ok`, but keep `Term(3)` together.
-        return match compound(a).filter(|_| a != ABSENT) {
+        return match compound(a) {
             Some(_) => compare(path, a, b, out),
             None => out.push(whole()),
         };
