@@ -124,7 +124,7 @@ impl Disk for OsDisk {
             })
             .map_err(|e| StorageError::io("open", path, e))?;
         match file.try_lock() {
-            Ok(()) => Ok(Box::new(OsLock { _file: file })),
+            Ok(()) => Ok(Box::new(OsLock(file))),
             Err(fs::TryLockError::WouldBlock) => {
                 Err(StorageError::Locked { path: path.to_path_buf() })
             }
@@ -162,13 +162,19 @@ impl Disk for OsDisk {
     }
 }
 
-/// A file lock, released when the descriptor is closed.
+/// A file lock, released on drop.
 #[derive(Debug)]
-struct OsLock {
-    _file: fs::File,
-}
+struct OsLock(fs::File);
 
 impl DiskLock for OsLock {}
+
+impl Drop for OsLock {
+    fn drop(&mut self) {
+        // Closing is not enough: a child process that another thread is starting shares the
+        // descriptor until it executes its program.
+        let _ = self.0.unlock();
+    }
+}
 
 #[derive(Debug)]
 struct OsFile {
@@ -402,6 +408,17 @@ mod tests {
         fn drop(&mut self) {
             let _ = fs::remove_dir_all(&self.0);
         }
+    }
+
+    #[test]
+    fn a_lock_is_released_although_a_child_process_has_its_descriptor() {
+        let scratch = Scratch::new("os-lock-inherited");
+        let path = scratch.0.join("lock");
+        let file = fs::File::create(&path).unwrap();
+        file.lock().unwrap();
+        let _inherited = file.try_clone().unwrap();
+        drop(OsLock(file));
+        assert!(OsDisk.lock(&path).is_ok());
     }
 
     #[test]
