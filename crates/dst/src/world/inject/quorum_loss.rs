@@ -172,6 +172,7 @@ impl<A: Application> World<A> {
             if slot.full_until_us > 0 {
                 (slot.full_until_us, slot.has_raced_with_copy) = (0, false);
                 slot.disk.set_capacity(None);
+                slot.disk.delete_copies();
             }
             slot.crash_in_effects = 0;
             slot.crash_at_pair = None;
