@@ -192,7 +192,7 @@ impl<A: Application> World<A> {
         let goal = format!("the members {members:?} to scrub and repair their files");
         waited.or_fail(rule!("damage-unrepaired"), &goal)?;
         // The next checkpoint has to write the store structures that the scrubber has rebuilt, and
-        // WAL segments are retired in the background. The caller judges any damage that remains.
+        // WAL segments are retired in the background. The caller checks any damage that remains.
         self.run_until(self.now_us + 2 * self.plan.tick_us)?;
         let mut left = members.to_vec();
         let waited = self.wait(None, &mut |world, progress| {

@@ -247,8 +247,8 @@ impl Search {
     pub fn corpus(&self) -> Vec<&Seed> {
         let mut seen = BTreeSet::new();
         let own = self.failed.iter().chain(self.archive.seeds()).filter(|it| seen.insert(*it));
-        let room = CORPUS_SEEDS_MAX.saturating_sub(self.inherited.len()).max(self.failed.len());
-        own.take(room).chain(&self.inherited).collect()
+        let own_max = CORPUS_SEEDS_MAX.saturating_sub(self.inherited.len()).max(self.failed.len());
+        own.take(own_max).chain(&self.inherited).collect()
     }
 }
 
