@@ -41,7 +41,12 @@ impl<A: Application> World<A> {
     ///
     /// A write counts as accepted if it commits, even if the member answered it with a timeout,
     /// because a long backlog of uncommitted entries makes every write time out before it commits.
-    fn check_serves(&mut self, group: GroupId, probe: Probe, member: Option<usize>) -> Checked {
+    pub(crate) fn check_serves(
+        &mut self,
+        group: GroupId,
+        probe: Probe,
+        member: Option<usize>,
+    ) -> Checked {
         let is_write = matches!(probe, Probe::Write(_));
         self.service.began_us = self.now_us;
         self.service.acks.clear();

@@ -9,6 +9,7 @@ use crate::ensure;
 use crate::kit::raft::Checked;
 use crate::world::{Application, World};
 use quorate_engine::StateMachine;
+use quorate_engine::apply::snapshots::InstallStep;
 use quorate_engine::core::action::{Action, AnswerOf};
 use quorate_engine::core::effect::Effect;
 use quorate_engine::core::events::Event;
@@ -26,12 +27,13 @@ use quorate_raft::Role;
 impl<M: StateMachine> Live<M> {
     /// Records an action that the core is about to handle.
     pub(super) fn monitor_action(&mut self, action: &Action<M>) {
-        let Monitors { discards, finalization, scrub, .. } = &mut self.monitors;
+        let Monitors { discards, fetches, finalization, scrub, .. } = &mut self.monitors;
         let core = &self.member.core;
         let (mut now_ms, config) = (core.now_ms(), core.config());
         match action {
             Action::Tick { now_ms: tick_ms } => {
                 now_ms = now_ms.max(*tick_ms);
+                fetches.tick_ms.get_or_insert(now_ms);
                 if let Some(config) = core.scrub_config() {
                     scrub.on_tick(now_ms, config);
                 }
@@ -47,6 +49,10 @@ impl<M: StateMachine> Live<M> {
                 if let RepairMessage::EntryReply { request, holding, committed } = &**message {
                     discards.on_answer(*from, request, holding, *committed);
                 }
+                return;
+            }
+            Action::ChunkInstalled(_) => {
+                fetches.has_advanced = true;
                 return;
             }
             Action::FinalizeUpgrade { token } => finalization.on_request(now_ms, *token),
@@ -105,7 +111,8 @@ impl<A: Application> World<A> {
         let mut has_led = live.monitors.leads_root;
         for effect in effects {
             let live = self.live(m);
-            let Monitors { discards, finalization, scrub, leads_root, .. } = &mut live.monitors;
+            let Monitors { discards, fetches, finalization, scrub, leads_root, .. } =
+                &mut live.monitors;
             match effect {
                 Effect::Roles { roles, .. } => {
                     for soft in roles.iter().filter(|it| it.group == GroupId::ROOT) {
@@ -153,6 +160,12 @@ impl<A: Application> World<A> {
                         self.check_locked(m, report.prepared)?;
                     }
                 }
+                Effect::Store(StoreJob::Install(InstallStep::Begin { .. })) => {
+                    fetches.has_advanced = true
+                }
+                Effect::Send { message: NodeMessage::SnapshotFetch(_), .. } => {
+                    fetches.has_requested = true
+                }
                 Effect::Answer { token, answer } => {
                     if finalization.on_answer(*token)
                         && let Ok(AnswerOf::Upgrade(status)) = answer
@@ -169,6 +182,7 @@ impl<A: Application> World<A> {
         }
         let monitors = &mut self.live(m).monitors;
         monitors.finalization.end_iteration();
+        monitors.fetches.end_iteration(m, now_ms)?;
         monitors.scrub.end_iteration(m)
     }
 }

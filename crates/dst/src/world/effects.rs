@@ -58,8 +58,10 @@ impl<A: Application> World<A> {
             Effect::State(ApplyWorkerJob::Apply(job)) => self.on_apply_job(m, job)?,
             Effect::Store(StoreJob::Install(step)) => {
                 self.service.transfers.record(m, step);
-                if let InstallStep::Finish { group } = step {
-                    self.destroy_before_install(m, *group);
+                match step {
+                    InstallStep::Begin { .. } => self.freeze_during_fetch(m),
+                    InstallStep::Finish { group } => self.destroy_before_install(m, *group),
+                    _ => {}
                 }
             }
             Effect::State(ApplyWorkerJob::Defragment) => ensure!(
@@ -68,7 +70,8 @@ impl<A: Application> World<A> {
                 "member {m} was asked to defragment while a defragmentation was pending"
             ),
             Effect::Core(Action::VersionPrepared { version }) => {
-                self.check_prepared(m, *version)?
+                self.check_prepared(m, *version)?;
+                self.add_member_before_version(*version);
             }
             Effect::Core(Action::SnapshotFailed { .. }) => {
                 self.report.coverage.reached("pin-refused")

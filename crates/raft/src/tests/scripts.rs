@@ -527,6 +527,22 @@ pub fn describe(message: &Message) -> String {
 }
 
 #[test]
+fn a_stale_log_read_does_not_end_the_pending_one() {
+    let commands = "> new 3 cache=40 inflight=1\n> campaign 1\n> deliver\n> isolate 3\n\
+                    > propose 1 aaaa bbbb cccc\n> deliver\n> heal\n> tick 1 1";
+    let (mut cluster, leader) = (Script::run(commands).cluster, NodeId(1));
+    while let Some(message) = cluster.net.pop_front() {
+        cluster.deliver(message);
+    }
+    let (purpose, from, _) = cluster.node(leader).log_reads[0];
+    cluster.step(leader, Input::EntriesRead { purpose, from: from.next(), entries: Vec::new() });
+    assert!(cluster.net.is_empty());
+    cluster.read_log(leader, 1);
+    let sent = &cluster.net[0].body;
+    assert!(matches!(sent, MessageBody::Append { entries, .. } if entries[0].index == from));
+}
+
+#[test]
 fn scripts_produce_their_expected_output() {
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/src/scripts");
     let update = std::env::var_os("QUORATE_UPDATE_SCRIPTS").is_some();

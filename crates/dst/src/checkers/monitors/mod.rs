@@ -5,6 +5,7 @@
 //! iteration, so a decision is accepted if it was right after any action of that iteration.
 
 pub mod discards;
+pub mod fetches;
 pub mod finalization;
 pub mod scrub_schedule;
 
@@ -12,6 +13,7 @@ pub mod scrub_schedule;
 #[derive(Default)]
 pub struct Monitors {
     pub discards: discards::Discards,
+    pub fetches: fetches::Fetches,
     pub finalization: finalization::Finalization,
     pub scrub: scrub_schedule::ScrubSchedule,
     /// The core's time at the end of its previous iteration.
@@ -23,6 +25,7 @@ pub struct Monitors {
 /// Runs the self-tests of these checkers.
 pub fn self_check() {
     discards::self_check();
+    fetches::self_check();
     finalization::self_check();
     scrub_schedule::self_check();
 }

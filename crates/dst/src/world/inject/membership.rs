@@ -11,7 +11,7 @@ use crate::kit::raft::Checked;
 use crate::kit::raft::configurations::{changed, is_quorum};
 use crate::plan::SECOND;
 use crate::rule;
-use crate::world::{Application, Condition, Gone, SLOTS_MAX, World};
+use crate::world::{Application, Condition, Gone, Probe, SLOTS_MAX, World};
 use quorate_engine::Error;
 use quorate_engine::cluster::membership::{MembershipChange, member_id};
 use quorate_engine::core::action::{Action, RequestResult, Token};
@@ -207,8 +207,9 @@ impl<A: Application> World<A> {
             Some(RequestedChange { fault, tokens, change, done, unsure, until_us });
     }
 
-    /// Handles the response to one of the nemesis' membership requests.
+    /// Handles the response to one of the nemesis' membership requests or cluster commands.
     pub fn on_change_response(&mut self, token: Token, result: &RequestResult<A::Machine>) {
+        self.chaos.roster.proposals.remove(&token.0);
         let Some(asked) = self.chaos.roster.asked.as_mut() else { return };
         let Some(at) = asked.tokens.iter().position(|t| *t == token) else { return };
         asked.tokens.remove(at);
@@ -446,8 +447,7 @@ impl<A: Application> World<A> {
         {
             return Ok(());
         }
-        // First wait until no request to suspend or destroy a keyspace can still be in flight.
-        self.run_until(self.now_us + 5 * SECOND + 2 * self.plan.election_us())?;
+        self.await_cluster_commands()?;
         let mut away = Vec::new();
         let waited = self.wait(None, &mut |w, progress| {
             let listed = &w.chaos.roster.root.catalogue.groups;
@@ -463,6 +463,19 @@ impl<A: Application> World<A> {
         waited.or_fail(rule!("no-service"), &format!("the keyspaces {away:?} to serve again"))
     }
 
+    /// Waits until each of the nemesis' cluster commands is applied, or can no longer commit.
+    fn await_cluster_commands(&mut self) -> Checked {
+        self.wait_for(rule!("no-service"), "the responses to the cluster commands", |w| {
+            let mut receivers = w.chaos.roster.proposals.values();
+            receivers.all(|&(m, p)| w.slots[m].live.is_none() || w.slots[m].process != p)
+        })?;
+        // A command that has timed out may be on its way to the leader, or in a log. Once it has
+        // arrived, a later write either commits or replaces it.
+        self.run_until(self.net.busy_until_us().max(self.now_us))?;
+        self.check_serves(GroupId::ROOT, Probe::Write("service"), None)?;
+        self.check_serves(GroupId::ROOT, Probe::Read, None)
+    }
+
     pub fn propose_root_after(&mut self, delay: u64, fault: Fault, command: ClusterCommand) {
         let up = self.up();
         if up.is_empty() {
@@ -473,6 +486,7 @@ impl<A: Application> World<A> {
         self.chaos.roster.tokens += 1;
         let token = Token(self.chaos.roster.tokens);
         self.note(|| format!("{m} is asked to propose {command:?}"));
+        self.chaos.roster.proposals.insert(token.0, (m, self.slots[m].process));
         self.deliver_after(delay, m, Action::ProposeCluster { token, command });
     }
 

@@ -6,8 +6,9 @@
 //! must serve every group.
 
 use super::Phase;
-use crate::faults::Fault;
+use crate::checkers::monitors::fetches;
 use crate::faults::nemesis::log_uniform;
+use crate::faults::{Act, Fault};
 use crate::kit::net::SILENCE_US;
 use crate::kit::seed;
 use crate::plan::{MS, SECOND};
@@ -120,6 +121,16 @@ impl<A: Application> World<A> {
                 fault,
                 ClusterCommand::DestroyGroup { group, only_in: None },
             );
+        }
+    }
+
+    /// Sometimes freezes the cluster for longer than member `m` waits for a chunk of its snapshot.
+    pub fn freeze_during_fetch(&mut self, m: usize) {
+        if self.plan.draws(Fault::FreezeAll)
+            && let Some(more_us) = self.draw_stall(m, Fault::FreezeAll, 3)
+        {
+            let act = Act::FreezeAll { for_us: fetches::IDLE_MS * MS + more_us };
+            self.after(1, Event::Act { act });
         }
     }
 

@@ -53,6 +53,8 @@ pub struct Roster {
     /// New members whose addition was requested. Each counts toward `SLOTS_MAX`, because its
     /// addition may still commit minutes after the request timed out.
     pub(super) expected: BTreeSet<NodeId>,
+    /// The unanswered cluster commands, each with the member and the process that it was sent to.
+    pub(super) proposals: BTreeMap<u64, (usize, u64)>,
     pub(super) tokens: u64,
     pub(super) urls: u64,
     pub(super) created: u64,
@@ -67,6 +69,7 @@ impl Roster {
             reported: BTreeMap::new(),
             asked: None,
             expected: BTreeSet::new(),
+            proposals: BTreeMap::new(),
             tokens: TOKENS,
             urls: 100,
             created: 0,

@@ -8,7 +8,7 @@
 
 use super::disk_corruption::has_mirrors;
 use crate::checkers::invariants::is_corrupted;
-use crate::faults::Fault;
+use crate::faults::{Act, Fault};
 use crate::kit::raft::{Checked, Violation};
 use crate::plan::Plan;
 use crate::plan::releases::{NEW, old_release};
@@ -121,9 +121,47 @@ impl<A: Application> World<A> {
                     self.swap_binary(up[(draw >> 8) % up.len()], old, down_us);
                 }
             }
-            _ => {}
+            _ => self.bypass_finalization(any),
         }
         Ok(())
+    }
+
+    /// Sends two requests that must be refused: a command that needs the new version, and a late
+    /// request to prepare automatically, as if from before its receiver was told to hold the version.
+    fn bypass_finalization(&mut self, sender: usize) {
+        let root = self.chaos.roster.root.clone();
+        if root.version == NEW || !self.is_full_member(sender) || self.slots[sender].wiped {
+            return;
+        }
+        let members = root.members.keys().copied().collect();
+        let command = ClusterCommand::SetClusterVersion { version: NEW, members };
+        self.propose_root_after(1, Fault::Upgrade, command);
+        let (from, incarnation) = (self.slots[sender].node, self.slots[sender].incarnation);
+        for m in self.up() {
+            let config = self.live(m).member.core.config().upgrade;
+            let is_reachable = m != sender && self.net.open(sender, m) && !self.slots[m].wiped;
+            if config.hold && config.supported > root.version && is_reachable {
+                let message =
+                    NodeMessage::PrepareVersion { version: config.supported, is_automatic: true };
+                self.deliver_after(1, m, Action::Frame { from, incarnation, message });
+            }
+        }
+    }
+
+    /// In runs that add members, adds one just as the last member has prepared for `version`. The
+    /// leader may then propose the version behind an addition that it has not applied yet.
+    pub fn add_member_before_version(&mut self, version: ClusterVersion) {
+        use Fault::{AddLearner, AddMember, JointChange, Replace};
+        let mut lives = self.slots.iter().filter_map(|slot| slot.live.as_ref());
+        if self.chaos.roster.root.version < version
+            && lives.all(|it| it.applier().prepared_version() >= version)
+            && let Some(fault) = [AddLearner, AddMember, Replace, JointChange]
+                .into_iter()
+                .find(|it| self.plan.draws(*it))
+        {
+            let act = Act::Members { fault, draw: self.plan.stream("late-member").next_u64() };
+            self.after(0, Event::Act { act });
+        }
     }
 
     /// Returns the newest cluster version that member `m`'s process supports, or `None` if the
