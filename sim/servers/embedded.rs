@@ -3,6 +3,7 @@
 //! The scenario has a cluster of its own, which begins with one to three members and grows to three.
 //! Members stop or lose power while a client makes deposits. Then one loses its disk, and must be
 //! refused until it has been replaced. Every member must have each acknowledged deposit exactly once.
+//! Before all that, members may be started with configurations that contradict each other.
 
 #[allow(dead_code, reason = "only the example's state machine runs here")]
 #[allow(clippy::disallowed_methods, clippy::disallowed_types)]
@@ -10,6 +11,8 @@
 mod bank;
 
 use super::launch::peer_url;
+use super::lost_disk::REACHED_US;
+use super::operator::is_refused;
 use super::process::{Costs, SimProcess};
 use super::process_io::io;
 use super::retry::Client;
@@ -19,9 +22,9 @@ use crate::isolation::lock;
 use crate::plan::{MS, SECOND};
 use bank::{Add, Bank};
 use madsim::runtime::Handle;
+use quorate_dst::ensure;
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::Checked;
-use quorate_dst::{broken, ensure};
 use quorate_engine::io::MemDisk;
 use quorate_engine::{Config, ExitError, InMemory, Member, RequestError, StartError};
 use std::collections::BTreeMap;
@@ -35,9 +38,6 @@ type Node = quorate_engine::Node<InMemory<Bank>>;
 const PAUSE_US: u64 = 100 * MS;
 /// A killed member never answers, so every request needs a timeout.
 const ATTEMPT_US: u64 = 2 * SECOND;
-/// The time in which its peers reach a wiped member, as in `lost_disk`.
-const REACHED_US: u64 = 12 * SECOND;
-const SCENARIO_US_MAX: u64 = 240 * SECOND;
 const OUTAGES: usize = 3;
 /// Small, because every segment is filled with zeros.
 const SEGMENT_BYTES: u64 = 64 << 10;
@@ -46,12 +46,7 @@ pub async fn run(world: &Arc<World>) -> Checked {
     let client = Client::new(world.clone(), "embedded");
     let initial = 1 + client.any_host();
     let scenario = Scenario { world, client, initial, nodes: Mutex::default(), acked: 0.into() };
-    match race(scenario.run(), world.sleep_us(SCENARIO_US_MAX)).await {
-        First::A(checked) => checked,
-        First::B(()) => {
-            broken!("no-service", format!("the bank is stuck after {:?} deposits", scenario.acked))
-        }
-    }
+    world.run_scenario("the bank's next step", Box::pin(scenario.run())).await
 }
 
 struct Scenario<'a> {
@@ -67,6 +62,9 @@ struct Scenario<'a> {
 
 impl Scenario<'_> {
     async fn run(&self) -> Checked {
+        if self.client.draw(2) == 0 {
+            self.misconfigure().await?;
+        }
         for host in self.world.hosts() {
             if host < self.initial { self.start(host).await? } else { self.join(host).await? }
         }
@@ -78,6 +76,35 @@ impl Scenario<'_> {
         }
         self.replace(self.client.any_host()).await?;
         self.check_balances().await
+    }
+
+    /// Starts two clusters of the same name, and members that fit neither. Then wipes all disks.
+    async fn misconfigure(&self) -> Checked {
+        let clusters =
+            [self.launch_as(0, "bank", &[0, 2]).await, self.launch_as(1, "bank", &[1]).await];
+        ensure!(clusters.iter().all(Result::is_ok), "boot", "two banks: {clusters:?}");
+        self.check_refused("bank", &[0, 1, 2], "a different cluster than the other peers").await?;
+        self.check_refused("bank", &[1], "has no member with this member's URL").await?;
+        self.check_refused("bank", &[1, 2], "has no member with this member's URL").await?;
+        self.check_refused("shop", &[0], "does not belong to a cluster named").await?;
+        self.check_refused("shop", &[0, 2], "does not belong to a cluster named").await?;
+        self.wipe(1, false);
+        self.check_refused("bank", &[0, 1, 2], "with other initial members").await?;
+        self.wipe(0, false);
+        Ok(())
+    }
+
+    /// Checks that a first start on machine 2 is refused with `cause`, and creates no file.
+    async fn check_refused(&self, name: &str, peers: &[usize], cause: &str) -> Checked {
+        self.world.recorder.fired(Fault::WrongFlags);
+        let error = self.launch_as(2, name, peers).await.err().map(|it| it.to_string());
+        self.kill(2, false);
+        let what = format!("the start of a {name} with the peers {peers:?}");
+        is_refused(&what, error, cause)?;
+        self.world.recorder.mattered(Fault::WrongFlags);
+        let files = self.world.with(2, |it| it.disk.files());
+        ensure!(files.is_empty(), "refusal-destroys", "{what} failed, but created {files:?}");
+        Ok(())
     }
 
     /// Stops one member gracefully, or cuts the power of one or all, and starts them again.
@@ -110,14 +137,13 @@ impl Scenario<'_> {
         }
         self.check_balances().await?;
         world.recorder.fired(Fault::Wipe);
-        self.kill(host, self.client.draw(2) == 0);
-        world.with(host, |it| it.disk = MemDisk::new(self.client.draw(u64::MAX)));
+        self.wipe(host, self.client.draw(2) == 0);
         world.sleep_us(self.client.draw(2 * SECOND)).await;
         let started = self.launch(host).await;
         let is_refused = match &started {
             // The only initial member has no peer to ask, and may start before one calls.
             Ok(node) if self.initial == 1 && host == 0 => matches!(
-                race(node.exited(), world.sleep_us(REACHED_US)).await,
+                race(node.exited(), world.pause_us(REACHED_US)).await,
                 First::A(Err(ExitError::DataLost))
             ),
             other => matches!(other, Err(StartError::DataLost { .. })),
@@ -128,6 +154,7 @@ impl Scenario<'_> {
         while self.member(host).await.is_some() {
             self.attempt(None, |node| async move { node.remove_member(id).await }).await;
         }
+        world.liveness.step_done();
         self.join(host).await
     }
 
@@ -167,6 +194,7 @@ impl Scenario<'_> {
 
     async fn check_balances(&self) -> Checked {
         self.deposit().await?;
+        self.world.liveness.step_done();
         let hosts: Vec<usize> = lock(&self.nodes).keys().copied().collect();
         for host in hosts {
             let view = self.retry(Some(host), |node| async move { node.read().await }).await;
@@ -220,6 +248,11 @@ impl Scenario<'_> {
         lock(&self.nodes).remove(&host);
     }
 
+    fn wipe(&self, host: usize, power: bool) {
+        self.kill(host, power);
+        self.world.with(host, |it| it.disk = MemDisk::new(self.client.draw(u64::MAX)));
+    }
+
     async fn start(&self, host: usize) -> Checked {
         let started = self.launch(host).await;
         ensure!(started.is_ok(), "boot", "the bank on machine {host}: {started:?}");
@@ -229,6 +262,15 @@ impl Scenario<'_> {
 
     /// Starts a process on `host`, always with the same configuration.
     async fn launch(&self, host: usize) -> Result<Node, StartError> {
+        self.launch_as(host, "bank", &Vec::from_iter(0..self.initial)).await
+    }
+
+    async fn launch_as(
+        &self,
+        host: usize,
+        name: &str,
+        peers: &[usize],
+    ) -> Result<Node, StartError> {
         let (world, weak) = (self.world, Arc::downgrade(self.world));
         let number = world.process_count.fetch_add(1, Relaxed) + 1;
         world.recorder.note(|| format!("{host} starts process {number} as a bank"));
@@ -245,13 +287,14 @@ impl Scenario<'_> {
         });
         let io = io(&process, &disk, &world.fabric, &world.plan);
         let mut config =
-            Config::new("bank", "/data", peer_url(host), (0..self.initial).map(peer_url));
+            Config::new(name, "/data", peer_url(host), peers.iter().copied().map(peer_url));
         config.cache_bytes = 1 << 20;
         let (sender, started) = oneshot::channel();
         process.spawn(async move {
             drop(sender.send(Node::start_on(io, config, SEGMENT_BYTES).await));
         });
         let started = started.await.expect("no process is killed while it starts");
+        world.liveness.step_done();
         started.inspect(|node| world.recorder.name(node.id(), host))
     }
 }

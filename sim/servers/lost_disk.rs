@@ -4,8 +4,12 @@
 //! wiped member may be cut off at first, and then serves if its flags name no peer. Once its peers
 //! can reach it, it must stop and stay stopped. After it has been replaced it must join, and still
 //! have the writes that it acknowledged. Another member may be undialable throughout.
+//!
+//! The first member may get a copy of its disk from before the cluster grew instead. Without that,
+//! its peers cannot prove who they are, and must not stop it once it has auth or is an hour old.
 
 use super::launch::{initial_cluster, peer_url};
+use super::operator::enable_auth;
 use super::retry::{Client, done_or};
 use super::select::{First, race};
 use super::world::{Role, World};
@@ -15,19 +19,21 @@ use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::kv::types::ApiError;
+use quorate_dst::ensure;
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::Checked;
-use quorate_dst::{broken, ensure};
-use quorate_engine::boot::probation;
-use quorate_engine::io::{Disk as _, MemDisk};
+use quorate_engine::boot::{
+    self,
+    probation::{self, Probation},
+};
+use quorate_engine::io::{Disk, MemDisk};
 use std::path::Path;
 use std::sync::Arc;
 
 const POLL_US: u64 = 20 * MS;
 /// The time in which a peer reaches a member after the network has healed: its old stream and one
 /// dial time out, and it backs off once. Also covers the member's shutdown.
-const REACHED_US: u64 = 12 * SECOND;
-const SCENARIO_US_MAX: u64 = 120 * SECOND;
+pub const REACHED_US: u64 = 12 * SECOND;
 const WAL_DIR: &str = "/elsewhere/wal";
 
 pub fn plan(seed_plan: &Plan) -> Plan {
@@ -38,13 +44,7 @@ pub fn plan(seed_plan: &Plan) -> Plan {
 
 pub async fn run(world: &Arc<World>) -> Checked {
     let scenario = Scenario { client: Client::impatient(world.clone(), "lost-disk"), world };
-    match race(scenario.run(), world.sleep_us(SCENARIO_US_MAX)).await {
-        First::A(checked) => checked,
-        First::B(()) => broken!(
-            "no-service",
-            format!("a member that lost its disk was not replaced in time\n  {}", world.states())
-        ),
-    }
+    world.run_scenario("the replacement of a lost disk", Box::pin(scenario.run())).await
 }
 
 /// Heals the network, and checks that the wiped member on `host` then exits, or at least has no leader.
@@ -52,7 +52,7 @@ async fn check_stops(world: &World, host: usize, must_exit: bool) -> Checked {
     world.hosts().for_each(|other| world.fabric.heal_link(other, host));
     let until_us = world.recorder.now_us() + REACHED_US;
     while world.with(host, |it| it.process.is_some()) && world.recorder.now_us() < until_us {
-        world.sleep_us(POLL_US).await;
+        world.pause_us(POLL_US).await;
     }
     let is_running = world.with(host, |it| it.process.is_some());
     let has_leader = world.node(host).is_some_and(|node| node.has_leader());
@@ -93,7 +93,7 @@ impl Scenario<'_> {
         if has_undialable {
             world.fabric.make_undialable(2);
         }
-        self.form_cluster(is_grown).await;
+        let early_copy = self.form_cluster(is_grown).await;
         self.put(host, "first").await;
         for other in others {
             self.check_keys(other, "first").await?;
@@ -101,7 +101,14 @@ impl Scenario<'_> {
 
         let old_id = world.with(host, |it| it.member).expect("the member has run").0;
         world.recorder.fired(Fault::Wipe);
+        if is_sole_founder && chance(3) {
+            self.check_established_member_stays().await?;
+        }
         self.wipe(host);
+        if let Some(copy) = early_copy.filter(|_| is_sole_founder && chance(3)) {
+            world.with(host, |it| it.disk = copy);
+            self.backdate_first_start(host, 61);
+        }
         if chance(2) {
             others.iter().for_each(|other| world.fabric.cut(*other, host, Fault::Partition));
         }
@@ -109,6 +116,7 @@ impl Scenario<'_> {
         let mut has_write = self.start(host).await && is_sole_founder && self.try_put(host).await;
         if chance(3) {
             world.kill(host, true);
+            self.backdate_first_start(host, 59);
             self.start(host).await;
         }
         // A member with peers in its flags exits only when most of them have refused its calls.
@@ -144,7 +152,46 @@ impl Scenario<'_> {
         Ok(())
     }
 
-    async fn form_cluster(&self, is_grown: bool) {
+    /// Lets the wiped first member become established before its peers reach it.
+    async fn check_established_member_stays(&self) -> Checked {
+        let (world, has_auth) = (self.world, self.client.draw(2) == 0);
+        self.wipe(0);
+        (1..3).for_each(|other| world.fabric.cut(other, 0, Fault::Partition));
+        self.supervise(0, |_| true).await;
+        if has_auth {
+            self.client.retry("enable auth", &[0], enable_auth).await;
+        }
+        // After this crash, only the WAL may know that auth is enabled.
+        world.kill(0, false);
+        self.backdate_first_start(0, if has_auth { 0 } else { 61 });
+        (1..3).for_each(|other| world.fabric.heal_link(other, 0));
+        self.start(0).await;
+        world.pause_us(REACHED_US).await;
+        ensure!(
+            world.node(0).is_some_and(|node| node.has_leader()),
+            "unwanted-stop",
+            "an unproven caller has stopped an established member (auth: {has_auth})\n  {}",
+            world.states()
+        );
+        Ok(())
+    }
+
+    /// Moves the first start of a stopped member into the past, if the member has recorded it.
+    fn backdate_first_start(&self, host: usize, minutes: u64) {
+        let disk: Arc<dyn Disk> = Arc::new(self.world.with(host, |it| it.disk.clone()));
+        let wal_dir = self.world.with(host, |it| it.flags.get("wal-dir").cloned());
+        let dir = Path::new("/data");
+        if let Ok(Some((owner, _))) = boot::whose(&disk, dir, wal_dir.as_deref().map(Path::new))
+            && let Ok(Some(Probation::Since(ms))) = Probation::read(&*disk, dir, owner.incarnation)
+        {
+            let earlier = Probation::Since(ms - minutes * 60_000);
+            earlier.write(&*disk, dir, owner.incarnation).expect("this disk has no faults");
+        }
+    }
+
+    /// For a grown cluster, returns a copy of the first member's disk from when it was alone.
+    async fn form_cluster(&self, is_grown: bool) -> Option<MemDisk> {
+        let mut early_copy = None;
         for host in self.world.hosts() {
             if !is_grown {
                 self.start(host).await;
@@ -152,6 +199,7 @@ impl Scenario<'_> {
             }
             self.set_flag(host, "initial-cluster", &initial_cluster(host + 1));
             if host > 0 {
+                early_copy.get_or_insert_with(|| self.world.with(0, |it| it.disk.fork()));
                 self.set_flag(host, "initial-cluster-state", "existing");
                 self.add(host, 0).await;
             }
@@ -160,6 +208,7 @@ impl Scenario<'_> {
         for host in self.world.hosts() {
             self.supervise(host, |_| true).await;
         }
+        early_copy
     }
 
     /// Restarts the member whenever it exits, until it is registered under an ID that `fits`.
@@ -177,6 +226,7 @@ impl Scenario<'_> {
             }
             self.world.sleep_us(POLL_US).await;
         }
+        self.world.liveness.step_done();
     }
 
     /// Stops the cluster, and starts the member on the files that it has set aside.
@@ -225,6 +275,7 @@ impl Scenario<'_> {
             let _ = self.client.attempt(cluster.member_add(request)).await;
             self.world.sleep_us(SECOND / 2).await;
         }
+        self.world.liveness.step_done();
     }
 
     async fn put(&self, host: usize, key: &'static str) {

@@ -1,17 +1,17 @@
 //! Runs a task until it finishes, or until `kit::progress` finds that it has stalled.
 
 use super::select::{First, race};
-use super::tasks;
 use super::world::World;
+use super::{RUN_US_MAX, tasks};
 use crate::isolation::lock;
 use crate::plan::{MS, SECOND};
 use madsim::task::JoinHandle;
 use quorate::kv::types::GroupId;
 use quorate_dst::kit::progress::{Progress, Replica, Transfers, Waited};
 use quorate_dst::kit::raft::Checked;
-use quorate_dst::rule;
+use quorate_dst::{broken, rule};
 use std::future::{pending, poll_fn};
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
@@ -86,6 +86,33 @@ impl World {
         }
     }
 
+    /// Like `finish`, for a scenario that has a cluster of its own and no nemesis.
+    pub async fn run_scenario(
+        &self,
+        goal: &str,
+        work: Pin<Box<dyn Future<Output = Checked> + '_>>,
+    ) -> Checked {
+        self.liveness.is_required.store(true, Relaxed);
+        let ended = race(self.until_broken(), self.sleep_us(RUN_US_MAX));
+        match race(self.finish(goal, work), ended).await {
+            First::A(checked) => checked,
+            First::B(First::A(())) => Ok(()),
+            First::B(First::B(())) => {
+                broken!("hang", format!("{goal} never ends\n  {}", self.states()))
+            }
+        }
+    }
+
+    /// Sleeps on purpose, so that the time does not count toward a stall of the calling task.
+    pub async fn pause_us(&self, mut us: u64) {
+        while us > 0 {
+            let slice_us = us.min(SECOND);
+            self.sleep_us(slice_us).await;
+            self.liveness.step_done();
+            us -= slice_us;
+        }
+    }
+
     /// Returns once an invariant is violated.
     pub async fn until_broken(&self) {
         while !self.recorder.is_broken() {
@@ -122,8 +149,10 @@ impl World {
             for &group in [GroupId::ROOT].iter().chain(root.catalogue.groups.keys()) {
                 progress.snapshots(host, group, &transfers);
                 if let Some(stats) = node.as_ref().and_then(|node| node.stats(group)) {
-                    // A server publishes only its applied index.
-                    let end = lock(&self.checker).committed(group).0;
+                    // A server publishes only its applied index, and the checker follows only the main cluster.
+                    let applied = nodes.iter().flatten().filter_map(|it| it.stats(group));
+                    let committed = lock(&self.checker).committed(group).0;
+                    let end = applied.map(|it| it.applied.0).fold(committed, u64::max);
                     let replica = Replica { last: end, applied: stats.applied.0 };
                     progress.replica(host, group, replica, end);
                 }

@@ -93,7 +93,7 @@ impl Operator {
         {
             copy.extend(&chunk[..read]);
             if copy.len() < len {
-                self.world.sleep_us(pause_us).await;
+                self.world.pause_us(pause_us).await;
             }
         }
         self.keep(Kind::StoreCopy, from_us, vec![("/backup/db".into(), copy)]);

@@ -1,6 +1,7 @@
 //! Steps that crash, stop, start and replace members.
 
 use super::refusals::{Files, is_refused, is_unchanged, is_usable};
+use super::survivor::RemovedMember;
 use super::{Operator, WAL_DIR, client};
 use crate::plan::{MS, SECOND};
 use crate::servers::net::address;
@@ -50,7 +51,7 @@ impl Operator {
     }
 
     pub(super) async fn exit_within(&self, host: usize, us: u64) -> Option<String> {
-        race(self.wait_for_exit(host), self.world.sleep_us(us)).await;
+        race(self.wait_for_exit(host), self.world.pause_us(us)).await;
         self.exit_of(host)
     }
 
@@ -85,6 +86,7 @@ impl Operator {
     /// disk unchanged.
     pub(super) async fn try_start(&self, host: usize) -> Result<bool, Violation> {
         let before = Files::of(&self.disk(host));
+        self.world.liveness.step_done();
         self.world.start(host, Role::Operated);
         while self.world.front(host).is_none() {
             if self.world.with(host, |machine| machine.process.is_none()) {
@@ -107,20 +109,24 @@ impl Operator {
     /// Starts a member for the first time. The power may fail at a random write before it serves,
     /// in which case it is started again.
     pub(super) async fn start_and_maybe_lose_power(&self, host: usize) -> Checked {
-        if self.chance(2) {
-            let disk = self.disk(host);
-            disk.set_crash_after(1 + self.client.draw(60));
-            self.world.start(host, Role::Operated);
-            let has_process = || self.world.with(host, |machine| machine.process.is_some());
-            while has_process() && self.world.front(host).is_none() {
-                self.world.sleep_us(POLL_US).await;
-            }
-            disk.clear_crash_after();
-            if has_process() {
-                return Ok(());
-            }
+        if self.chance(2) && self.start_and_lose_power(host, 1 + self.client.draw(60)).await {
+            return Ok(());
         }
         self.start(host).await
+    }
+
+    /// Starts a member, and cuts the power at its `nth` disk operation. Returns true if it serves before that.
+    pub(super) async fn start_and_lose_power(&self, host: usize, nth: u64) -> bool {
+        let disk = self.disk(host);
+        disk.set_crash_after(nth);
+        self.world.start(host, Role::Operated);
+        let has_process = || self.world.with(host, |machine| machine.process.is_some());
+        while has_process() && self.world.front(host).is_none() {
+            self.world.sleep_us(POLL_US).await;
+        }
+        disk.clear_crash_after();
+        self.world.liveness.step_done();
+        has_process()
     }
 
     /// Starts the member with one wrong flag, and then with the correct flags if that start is
@@ -204,7 +210,7 @@ impl Operator {
         self.recover("a start with a wrong flag").await
     }
 
-    /// Removes a member, and lets its machine join again with an empty disk.
+    /// Removes a member, and lets its machine join again with an empty disk, possibly as a learner.
     pub(super) async fn replace_member(&mut self) -> Checked {
         let host = self.client.any_host();
         let others: Vec<usize> = self.world.hosts().filter(|other| *other != host).collect();
@@ -225,11 +231,17 @@ impl Operator {
             done_or(answer, &ApiError::MemberNotFound)
         };
         self.client.retry("remove", &others, remove).await;
+        self.pause(0, 100 * MS).await;
         self.world.kill(host, false);
+        if node.members().iter().all(|it| it.id.0 != id) {
+            let (disk, config) = (self.disk(host).fork(), self.boot_config(host));
+            self.removed = Some(RemovedMember { host, disk, config });
+        }
+        let is_learner = self.chance(2);
         let served = self.world.with(host, |machine| std::mem::take(&mut machine.served));
         let add = |channel| async move {
             let peer_ur_ls = vec![format!("http://{}", address(host))];
-            let request = pb::MemberAddRequest { peer_ur_ls, is_learner: false };
+            let request = pb::MemberAddRequest { peer_ur_ls, is_learner };
             done_or(ClusterClient::new(channel).member_add(request).await, &ApiError::PeerUrlExists)
         };
         self.client.retry("add", &others, add).await;
@@ -252,7 +264,23 @@ impl Operator {
             // must never serve an older state.
             machine.served = served;
         });
+        if is_learner {
+            let (flags, cause) = ([("max-learners", "0")], "too many learner members");
+            self.check_refused_start("--max-learners=0", host, MemDisk::new(1), &flags, cause)
+                .await?;
+        }
         self.start_and_maybe_lose_power(host).await?;
+        if is_learner {
+            let id = self.world.with(host, |it| it.member).expect("the member has run").0;
+            let promote = |channel| async move {
+                let request = pb::MemberPromoteRequest { id };
+                done_or(
+                    ClusterClient::new(channel).member_promote(request).await,
+                    &ApiError::NotLearner,
+                )
+            };
+            self.client.retry("promote", &others, promote).await;
+        }
         self.recover("a join").await
     }
 

@@ -7,8 +7,8 @@
 //! seed's main cluster has ended.
 //!
 //! `model` records what was written when, and `client` sends the requests. The steps are in
-//! `members`, `keyspaces`, `files`, `continuous`, `restore`, `survivor`, `upgrade`, `wrong_starts` and
-//! `wrong_restores`. `refusals` checks the steps that fail.
+//! `members`, `keyspaces`, `files`, `continuous`, `restore`, `survivor`, `takeover`, `upgrade`,
+//! `wal_replays`, `wrong_starts` and `wrong_restores`. `refusals` checks the steps that fail.
 
 mod client;
 mod continuous;
@@ -20,17 +20,20 @@ mod model;
 mod refusals;
 mod restore;
 mod survivor;
+mod takeover;
 mod upgrade;
+mod wal_replays;
 mod wrong_restores;
 mod wrong_starts;
 
+pub use client::enable_auth;
+pub use refusals::is_refused;
+
 use super::retry::Client;
-use super::select::{First, race};
 use super::world::World;
 use crate::isolation::lock;
 use crate::plan::{MS, Plan, SECOND};
 use model::{History, Window, check_state};
-use quorate_dst::broken;
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::Checked;
 use std::collections::BTreeMap;
@@ -40,8 +43,6 @@ use std::sync::{Arc, Mutex};
 const WAL_DIR: &str = "/elsewhere/wal";
 
 const STEPS: usize = 14;
-/// Timeout for one step. No step takes this long while the network and disks work.
-const STEP_US_MAX: u64 = 120 * SECOND;
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
@@ -74,6 +75,8 @@ enum Step {
     TestBackups,
     StartOnOldCopy,
     ForceNewCluster,
+    ForceRemovedMember,
+    InterruptTakeovers,
 }
 
 const WEIGHTS: &[(Step, usize)] = &[
@@ -130,6 +133,7 @@ struct Operator {
     /// the running cluster's `History::keyspaces`.
     writers: BTreeMap<usize, keyspaces::Writer>,
     files: Vec<files::SavedFile>,
+    removed: Option<survivor::RemovedMember>,
     backup: continuous::Backup,
 }
 
@@ -143,6 +147,7 @@ pub async fn run(world: Arc<World>) -> Checked {
         histories: Arc::default(),
         writers: BTreeMap::new(),
         files: Vec::new(),
+        removed: None,
     };
     let deck: Vec<Step> =
         WEIGHTS.iter().flat_map(|&(step, weight)| std::iter::repeat_n(step, weight)).collect();
@@ -154,22 +159,16 @@ pub async fn run(world: Arc<World>) -> Checked {
         Step::FinalizeUpgrade,
         Step::StartOnOldCopy,
         Step::ForceNewCluster,
+        Step::ForceRemovedMember,
+        Step::InterruptTakeovers,
     ];
     let steps: Vec<Step> = first.into_iter().chain(drawn).chain(last).collect();
     let mut checked = Ok(());
     for step in steps {
         world.recorder.event(0xe1, step as u64, &[]);
         world.recorder.note(|| format!("operator: {step:?}"));
-        checked = match race(operator.step(step), world.sleep_us(STEP_US_MAX)).await {
-            First::A(checked) => checked,
-            First::B(()) => broken!(
-                "no-service",
-                format!(
-                    "the operator's step {step:?} did not finish in time\n  {}",
-                    world.states()
-                )
-            ),
-        };
+        let goal = format!("the operator's step {step:?}");
+        checked = world.run_scenario(&goal, Box::pin(operator.step(step))).await;
         if checked.is_err() || world.recorder.is_broken() {
             break;
         }
@@ -209,6 +208,8 @@ impl Operator {
             Step::SaveMachineImages => self.save_machine_images().await?,
             Step::StartOnOldCopy => self.start_on_old_copy().await?,
             Step::ForceNewCluster => self.force_new_cluster().await?,
+            Step::ForceRemovedMember => self.force_removed_member().await?,
+            Step::InterruptTakeovers => self.interrupt_takeovers().await?,
         }
         Ok(())
     }
@@ -222,7 +223,7 @@ impl Operator {
     }
 
     async fn pause(&self, least_us: u64, most_us: u64) {
-        self.world.sleep_us(least_us + self.client.draw(most_us - least_us)).await;
+        self.world.pause_us(least_us + self.client.draw(most_us - least_us)).await;
     }
 
     fn with_history<T>(&self, change: impl FnOnce(&mut History) -> T) -> T {

@@ -359,7 +359,7 @@ impl Operator {
                 );
                 return self.check_cluster("a restore from two backups").await.map(|()| true);
             }
-            self.world.sleep_us(100 * MS).await;
+            self.world.pause_us(100 * MS).await;
         }
         self.world.recorder.mattered(Fault::MixedRestore);
         Ok(false)

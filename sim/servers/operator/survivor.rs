@@ -2,14 +2,24 @@
 
 use super::files::{Kind, SavedFile};
 use super::model::{KEYS_MAX, Keyspace, Observed, Window, check_state};
-use super::refusals::is_usable;
+use super::refusals::{is_refused, is_usable};
 use super::restore::observe_store;
 use super::{Operator, client};
 use crate::isolation::lock;
 use crate::plan::SECOND;
+use quorate::kv::BootConfig;
 use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use quorate_dst::kit::raft::Checked;
+use quorate_engine::boot::force_new_cluster::{Tail, stand_alone};
 use quorate_engine::io::MemDisk;
+use std::sync::Arc;
+
+/// The files of a member that has applied its own removal.
+pub struct RemovedMember {
+    pub host: usize,
+    pub disk: MemDisk,
+    pub config: BootConfig,
+}
 
 impl Operator {
     /// Loses all members but one, and starts that with `--force-new-cluster`. It must serve every
@@ -38,6 +48,18 @@ impl Operator {
             }
         }
         Ok(())
+    }
+
+    /// Mistakes a removed member for the survivor. The server and the engine must each refuse it.
+    pub(super) async fn force_removed_member(&mut self) -> Checked {
+        let Some(RemovedMember { host, disk, config }) = self.removed.take() else { return Ok(()) };
+        self.world.hosts().for_each(|host| self.world.kill(host, false));
+        let (what, cause) = ("--force-new-cluster after its removal", "has been removed");
+        let wal_dir = config.wal_path().display().to_string();
+        let flags = [("force-new-cluster", "true"), ("wal-dir", &wal_dir)];
+        self.check_refused_start(what, host, disk.fork(), &flags, cause).await?;
+        let error = stand_alone(Arc::new(disk), config, Tail::Kept).err();
+        is_refused(what, error.map(|it| it.to_string()), cause)
     }
 
     pub(super) async fn save_snapshot_without_quorum(&mut self) -> Checked {

@@ -5,6 +5,7 @@ use super::files::{STORE, copy_dir, put_file};
 use super::model::Observed;
 use super::refusals::{Files, is_refused, is_unchanged, is_usable};
 use super::restore::observe_store;
+use super::wal_replays::joining_disk;
 use super::{Operator, WAL_DIR, client};
 use quorate::backup::{self, RestoreOptions};
 use quorate::kv::mvcc::BY_REV;
@@ -50,7 +51,7 @@ fn check_refused(
     is_unchanged(&what, &before, disk)
 }
 
-fn check_same(what: &str, disk: &MemDisk, expected: &[Observed]) -> Checked {
+pub fn check_same(what: &str, disk: &MemDisk, expected: &[Observed]) -> Checked {
     let found = observe_store(disk);
     ensure!(
         found == expected,
@@ -71,6 +72,7 @@ impl Operator {
         is_usable("a snapshot", error.is_none(), &error)?;
         let expected = observe_store(&intact);
         self.restore_wrong_sources(host, &file, &config)?;
+        self.replay_wals(host).await?;
 
         let disk = disk_with(&file);
         let unlisted = RestoreConfig { node: NodeId(1), ..config.clone() };
@@ -139,7 +141,8 @@ impl Operator {
             let cause = "different data directories";
             check_refused("with a peer's WAL", &disk, COPIED_STORE, config, cause)?;
         }
-        Ok(())
+        copy_dir(&joining_disk(&self.boot_config(host)), "/data/member", &disk, "/backup/member");
+        check_refused("from a joining member", &disk, COPIED_STORE, config, "is empty, because")
     }
 
     /// Cuts the power during one restore after another, each time later, until one has finished.
@@ -155,7 +158,7 @@ impl Operator {
         while disk.contents(STORE).is_none() {
             if disk.contents("/data/member/snap/db.restoring").is_some() {
                 let (what, cause) = ("an unfinished restore", "run the restore again");
-                self.check_refused_start(what, host, disk.fork(), None, cause).await?;
+                self.check_refused_start(what, host, disk.fork(), &[], cause).await?;
             }
             operations += 1 + self.client.draw(8 + operations / 2);
             config.incarnation = Incarnation(self.client.draw(u64::MAX) | 1);

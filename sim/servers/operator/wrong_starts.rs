@@ -2,12 +2,15 @@
 
 use super::files::{STORE, copy_dir, put_file, remove_files};
 use super::refusals::{is_refused, is_usable};
+use super::wal_replays::{check_replays, joining_disk};
 use super::{Operator, client, etcd_tool};
 use crate::plan::SECOND;
+use crate::servers::launch::{initial_cluster, peer_url};
 use crate::servers::world::Role;
 use quorate::startup::{self, Location};
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::Checked;
+use quorate_dst::rule;
 use quorate_engine::io::{Disk, MemDisk};
 use quorate_storage::io::mem_disk::{CrashMode, CrashPlan};
 use std::path::Path;
@@ -31,6 +34,7 @@ enum Mistake {
     OtherWalDir,
     WalDeleted,
     PeersWal,
+    WalOfOtherDirectory,
     OldWalBesideCurrent,
     OldWal,
     OnlyEtcdSnapFiles,
@@ -54,6 +58,7 @@ const MISTAKES: &[(Mistake, &str)] = &[
     (Mistake::OtherWalDir, "not in /other/wal"),
     (Mistake::WalDeleted, "there is no WAL"),
     (Mistake::PeersWal, "does not belong to the store"),
+    (Mistake::WalOfOtherDirectory, "does not belong to the store"),
     (Mistake::OldWalBesideCurrent, "two copies of this member's WAL"),
     (Mistake::OldWal, "the WAL has lost entries"),
     (Mistake::OnlyEtcdSnapFiles, "without member/snap/db"),
@@ -102,19 +107,19 @@ impl Operator {
         flag.unwrap_or_else(|| "/data/member/wal".to_owned())
     }
 
-    /// Starts the stopped member on `disk` with one more flag. It must refuse, give `cause`, and
+    /// Starts the stopped member on `disk` with more `flags`. It must refuse, give `cause`, and
     /// change nothing.
     pub(super) async fn check_refused_start(
         &self,
         what: &str,
         host: usize,
         disk: MemDisk,
-        flag: Option<(&'static str, &str)>,
+        flags: &[(&'static str, &str)],
         cause: &str,
     ) -> Checked {
         let right = self.world.with(host, |machine| {
             let right = (std::mem::replace(&mut machine.disk, disk), machine.flags.clone());
-            machine.flags.extend(flag.map(|(name, value)| (name, value.to_owned())));
+            machine.flags.extend(flags.iter().map(|&(name, value)| (name, value.to_owned())));
             right
         });
         self.world.recorder.fired(Fault::WrongFlags);
@@ -140,6 +145,12 @@ impl Operator {
         let host = self.client.any_host();
         let peer = (host + 1) % self.world.plan.members;
         let (snapshot, _) = self.client.retry_anywhere("snapshot", client::snapshot).await;
+        let knows_names = || {
+            self.world
+                .node(host)
+                .is_some_and(|node| node.members().iter().all(|it| !it.name.is_empty()))
+        };
+        self.world.wait_for(rule!("no-service"), "every member's name", knows_names).await?;
         let (old, wal) = (self.outdated_copy(host).await, self.wal_dir(host));
         let etcd = MemDisk::new(1);
         etcd_tool::restore(&snapshot, &etcd, &self.restore_config(host, None));
@@ -168,6 +179,12 @@ impl Operator {
                 WalDeleted => remove_files(&disk, &wal),
                 PeersWal if peer == host => continue,
                 PeersWal => copy_dir(&self.disk(peer).fork(), &self.wal_dir(peer), &disk, &wal),
+                WalOfOtherDirectory => {
+                    let config = self.boot_config(host);
+                    copy_dir(&joining_disk(&config), &wal, &disk, &wal);
+                    let refusal = Err("different data directories");
+                    check_replays("another directory's WAL", &disk, &config, refusal, false)?;
+                }
                 OldWalBesideCurrent => copy_dir(&old, &wal, &disk, OTHER_WAL_DIR),
                 OldWal => copy_dir(&old, &wal, &disk, &wal),
                 OnlyEtcdSnapFiles => {
@@ -192,15 +209,46 @@ impl Operator {
                 | EtcdWalElsewhere => Some(("wal-dir", OTHER_WAL_DIR)),
                 _ => None,
             };
-            self.check_refused_start(&format!("{mistake:?}"), host, disk, flag, cause).await?;
+            self.check_refused_start(&format!("{mistake:?}"), host, disk, flag.as_slice(), cause)
+                .await?;
         }
-        if peer != host {
-            let cause = "has already been bootstrapped";
-            self.check_refused_start("an empty disk", host, MemDisk::new(1), None, cause).await?;
-        }
+        self.start_as_another_member(host, peer).await?;
         check_default_directories(&self.disk(host), &wal, &etcd)?;
         self.start_with_harmless_changes(host).await?;
         self.recover("starts on wrong files").await
+    }
+
+    /// Starts the stopped member under a name or URL that does not fit its disk or its cluster.
+    async fn start_as_another_member(&self, host: usize, peer: usize) -> Checked {
+        let (empty, new) = (|| MemDisk::new(1), self.world.plan.members);
+        let url = ("initial-advertise-peer-urls", &*peer_url(new));
+        let flags = [url, ("initial-cluster-state", "new"), ("initial-cluster-token", "unused")];
+        self.check_refused_start("an unlisted URL", host, empty(), &flags, "URLs must match")
+            .await?;
+        if peer == host {
+            return Ok(());
+        }
+        let (name, members, peers_name) =
+            (format!("m{new}"), initial_cluster(new + 1), format!("m{peer}"));
+        let joins = [
+            url,
+            ("initial-cluster-state", "existing"),
+            ("name", &name),
+            ("initial-cluster", &members),
+        ];
+        for (what, disk, flags, cause) in [
+            ("no `member add`", empty(), &joins[..], "To add this member, run"),
+            ("an empty disk", empty(), &[], "has already been bootstrapped"),
+            (
+                "a peer's name",
+                self.disk(host).fork(),
+                &[("name", &*peers_name)],
+                "names another member",
+            ),
+        ] {
+            self.check_refused_start(what, host, disk, flags, cause).await?;
+        }
+        Ok(())
     }
 
     /// Starts the member with its WAL moved, an unrelated file beside the WAL, or a forgotten
