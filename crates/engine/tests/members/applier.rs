@@ -2,11 +2,12 @@
 
 use super::*;
 use quorate_dst::cluster::applier::{apply, checkpoint, damage, evict, finish, next_entry, round};
-use quorate_engine::apply::snapshots::InstallReady;
+use quorate_engine::apply::snapshots::{InstallReady, SnapshotServer};
 use quorate_engine::apply::space::CheckpointAttempt;
 use quorate_engine::boot::boot;
 use quorate_engine::codec::raft::encode_conf_change;
 use quorate_engine::core::effect::Effect;
+use quorate_engine::multiraft::wire::SnapshotFetch;
 use quorate_engine::repair::ApplyRepairJob;
 use quorate_engine::types::{ConfChange, ConfChangeKind};
 use quorate_engine::workers::apply::{ApplyWorker, ApplyWorkerStep};
@@ -191,6 +192,18 @@ fn an_evicted_group_is_loaded_to_apply_an_entry_or_to_offer_a_snapshot() {
     evict(applier);
     let pin = applier.pin(GROUP).unwrap().expect("a snapshot");
     assert_eq!(pin.meta.index, entries[0].index);
+}
+
+#[test]
+fn a_fetch_never_gets_another_groups_snapshot_at_the_same_index() {
+    let (mut cluster, id) = Cluster::idle_member(|_| {});
+    let pin = cluster.applier_mut(id).pin(GROUP).unwrap().expect("a snapshot");
+    let (meta_index, mut server) = (pin.meta.index, SnapshotServer::new(1_000));
+    server.offer(pin);
+    let mut fetch =
+        |group| server.serve(&SnapshotFetch { group, id: 0, meta_index, cursor: None }).unwrap();
+    assert!(matches!(fetch(ROOT), NodeMessage::SnapshotGone { .. }));
+    assert!(matches!(fetch(GROUP), NodeMessage::SnapshotChunk(_)));
 }
 
 #[test]
