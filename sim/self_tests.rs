@@ -59,6 +59,7 @@ type Canary = (&'static str, &'static str, fn() -> Outcome);
 const CANARIES: &[Canary] = &[
     ("panic", "panic", member_canary),
     ("endless server", "hang", server_canary),
+    ("a task that spins", "busy-loop", server_canary),
     ("stalled watchers", "watch-silent", server_canary),
     ("a server that does not stop", "stop-hangs", server_canary),
 ];

@@ -5,9 +5,11 @@
 
 use super::run_state::Recorder;
 use super::timer_wheel::Sleep;
+use crate::checkers::invariants::is_corrupted;
 use madsim::runtime::{Handle, NodeHandle};
+use quorate_dst::broken;
 use quorate_engine::io::{BoxFuture, TaskHandle, TaskKind, Tasks, tasks};
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -111,8 +113,8 @@ pub struct SimTasks {
 }
 
 impl Tasks for SimTasks {
-    fn spawn(&self, _name: &'static str, kind: TaskKind, task: BoxFuture<()>) -> TaskHandle {
-        let (task, handle) = tasks::supervise(task);
+    fn spawn(&self, name: &'static str, kind: TaskKind, task: BoxFuture<()>) -> TaskHandle {
+        let (task, handle) = tasks::supervise(detect_busy_loop(name, &self.sim_process, task));
         match kind {
             TaskKind::Shared => self.sim_process.spawn(task),
             TaskKind::Dedicated => {
@@ -125,6 +127,41 @@ impl Tasks for SimTasks {
         }
         handle
     }
+}
+
+/// A task that is polled more often than this within `POLLS_WINDOW_US` is not waiting for anything.
+/// Timers, disks and links take at least a millisecond here.
+const POLLS_MAX: u64 = 10_000;
+const POLLS_WINDOW_US: u64 = 20_000;
+
+/// Tasks that only wake each other break no other invariant, but would occupy a real CPU.
+fn detect_busy_loop(
+    name: &'static str,
+    process: &SimProcess,
+    mut task: BoxFuture<()>,
+) -> BoxFuture<()> {
+    let (recorder, host) = (process.recorder.clone(), process.host);
+    let (mut polls, mut since_us) = (0, recorder.now_us());
+    if is_corrupted("busy-loop") {
+        task = Box::pin(poll_fn(|cx| {
+            cx.waker().wake_by_ref();
+            Poll::Pending
+        }));
+    }
+    Box::pin(poll_fn(move |cx| {
+        polls += 1;
+        if polls >= POLLS_MAX {
+            let took_us = recorder.now_us() - since_us;
+            if took_us < POLLS_WINDOW_US {
+                let detail =
+                    format!("member {host}: the task {name:?} ran {polls} times in {took_us} µs");
+                recorder.check(broken!("busy-loop", detail));
+                return Poll::Pending;
+            }
+            (polls, since_us) = (0, since_us + took_us);
+        }
+        task.as_mut().poll(cx)
+    }))
 }
 
 /// A task that has its own thread in production. After each poll it sleeps for the latency of the

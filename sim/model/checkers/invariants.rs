@@ -104,5 +104,6 @@ quorate_dst::rules! {
     "silent-stop": "a server that stops because of a disk failure reports the I/O error",
     // Service.
     "stranger-stays": "a connection to the peer port that does not complete a handshake is closed within a time limit",
+    "busy-loop" by "a task that spins": "no task of a server runs over and over without waiting",
     "stop-hangs" by "a server that does not stop": "a server exits when it is asked to stop",
 }

@@ -2,13 +2,15 @@
 
 use super::lone_config;
 use crate::api::responses::range_reads::Paused;
+use crate::kv::BootConfig;
 use crate::kv::types::command::{PutRequest, RangeRequest};
-use crate::kv::types::{ApiError, ClusterCommand, Command, GroupId, KeyRange};
+use crate::kv::types::{ApiError, ClusterCommand, Command, GroupId, KeyRange, Member, NodeId};
 use crate::member::handle::RequestLimits;
 use crate::member::start;
 use crate::member::start::{Running, StartConfig};
 use crate::telemetry::logger::SlowThresholds;
 use bytes::Bytes;
+use quorate_engine::boot::Bootstrap;
 use quorate_engine::io::{Io, MemDisk, tokio_backend, until};
 use quorate_engine::runtime::shared::ExitReason;
 use quorate_storage::io::mem_disk::{Fault, FaultKind, FaultOp};
@@ -17,11 +19,14 @@ use std::time::Duration;
 
 /// Starts the only member of a cluster that has `groups` groups.
 async fn started(disk: &MemDisk, groups: u64) -> (Io, Running) {
+    open(disk, lone_config(groups, 1), "127.0.0.1:0").await
+}
+
+async fn open(disk: &MemDisk, boot: BootConfig, address: &str) -> (Io, Running) {
     let io =
         Io { disk: Arc::new(disk.clone()), ..tokio_backend::io(tokio::runtime::Handle::current()) };
-    let boot = lone_config(groups, 1);
     let config = StartConfig {
-        listen_peers: vec!["127.0.0.1:0".to_owned()],
+        listen_peers: vec![address.to_owned()],
         peer_urls: Vec::new(),
         ask_peers: Vec::new(),
         limits: RequestLimits {
@@ -34,7 +39,7 @@ async fn started(disk: &MemDisk, groups: u64) -> (Io, Running) {
         expected: SlowThresholds::default(),
         observer: None,
     };
-    let running = start::open(&io, boot, config).await.expect("an empty disk is founded");
+    let running = start::open(&io, boot, config).await.expect("the member starts");
     (io, running)
 }
 
@@ -85,4 +90,46 @@ async fn a_suspended_range_fails_instead_of_ending_early_once_its_keyspace_is_go
     }
     assert_eq!(read.resume(&keyspace).err(), Some(ApiError::KeyspaceElsewhere));
     start::close(&running, &*io.clock).await;
+}
+
+#[tokio::test]
+#[allow(clippy::disallowed_types, reason = "the members need free ports")]
+async fn a_member_whose_full_disk_keeps_it_from_catching_up_does_not_spin() {
+    let listeners = [0; 3].map(|_| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let addresses = listeners.map(|it| it.local_addr().unwrap().to_string());
+    let member = |(id, at)| Member {
+        id: NodeId(id),
+        peer_urls: vec![format!("http://{at}")],
+        ..Member::default()
+    };
+    let members: Vec<_> = (1..).zip(&addresses).map(member).collect();
+    let disks = [1, 2, 3].map(MemDisk::new);
+    let start = async |n: usize| {
+        let mut boot = lone_config(1, n as u64 + 1);
+        (boot.core.node, boot.core.origin) = (members[n].id, n as u64 + 1);
+        boot.core.disk_reserve_bytes = 64 << 20;
+        boot.bootstrap = Bootstrap::New { members: members.clone(), groups: vec![GroupId::ROOT] };
+        open(&disks[n], boot, &addresses[n]).await
+    };
+    let ((io, first), (_, second)) = (start(0).await, start(1).await);
+    let pause = |ms| io.clock.sleep_until(io.clock.now() + Duration::from_millis(ms));
+    let put = PutRequest { key: "k".into(), ..PutRequest::default() };
+    while first.handle.propose(Command::Put(put.clone())).await.is_err() {
+        pause(5).await;
+    }
+    disks[2].set_capacity(Some(4 << 20));
+    let (_, full) = start(2).await;
+    while !full.handle.disk_report().is_left_behind {
+        pause(5).await;
+    }
+    // Its first read may have begun before it refused an entry, and then has to time out.
+    pause(lone_config(1, 1).core.request_ms() + 500).await;
+    let iterations = || [&full, &first].map(|it| it.handle.core_iterations());
+    let before = iterations();
+    pause(1_000).await;
+    let [own, healthy] = [0, 1].map(|n| iterations()[n] - before[n]);
+    assert!(own < 5 * healthy, "{own} iterations, but {healthy} on a healthy member");
+    for running in [full, second, first] {
+        start::close(&running, &*io.clock).await;
+    }
 }

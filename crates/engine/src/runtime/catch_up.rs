@@ -18,9 +18,9 @@ use std::time::Duration;
 /// error that explains the wait.
 const WAIT: Duration = Duration::from_secs(2);
 
-/// Minimum and maximum backoff between failed read-index rounds. The minimum is short because the
-/// first round of a new replica can fail merely because it started just before the core learned of
-/// that replica.
+/// Minimum and maximum time between the starts of two read-index rounds. The minimum is short
+/// because the first round of a new replica can fail merely because it started just before the core
+/// learned of that replica.
 const RETRY_MIN: Duration = Duration::from_millis(2);
 const RETRY_MAX: Duration = Duration::from_millis(200);
 
@@ -70,6 +70,7 @@ async fn catch_up<F: Frontend>(shared: Arc<Shared<F>>, group: GroupId, generatio
     let clock = &*shared.io.clock;
     let mut pause = RETRY_MIN;
     while shared.readiness.is_pending(group, generation) {
+        let retry_at = clock.now() + pause;
         let (token, answer) = shared.waiters.register(None);
         // Check for a shutdown only after registering the waiter. A shutdown fails the waiters that
         // are registered at that moment, so this order cannot miss one.
@@ -87,10 +88,9 @@ async fn catch_up<F: Frontend>(shared: Arc<Shared<F>>, group: GroupId, generatio
                     tracing::info!("this member has caught up and serves clients");
                 }
             }
-            Err(error)
-                if error == Error::LeaderChanged.into() || error == Error::Timeout.into() => {}
+            // Even a timeout can come at once, if the disk is full.
             Err(_) => {
-                clock.sleep_until(clock.now() + pause).await;
+                clock.sleep_until(retry_at).await;
                 pause = (pause * 2).min(RETRY_MAX);
             }
         }
