@@ -17,7 +17,7 @@ pub struct Check<'a> {
     /// A test's path, or a tier and a seed.
     pub name: String,
     program: &'a Program,
-    seed: Option<(&'static str, u64)>,
+    seed: Option<(&'static str, String)>,
     took: Duration,
     reached: BTreeSet<u64>,
 }
@@ -41,8 +41,8 @@ pub fn command(program: &Program, mutant: &str, time_max: Option<Duration>) -> C
     command
 }
 
-/// Lists the unit tests of `programs` and the first `seeds` seeds, and runs each without a mutant.
-/// The slower `servers` tier gets a tenth as many seeds.
+/// Lists the unit tests of `programs` and the first `seeds` runs of a search, and runs each without
+/// a mutant. The slower `servers` tier gets a tenth as many runs.
 pub fn measure<'a>(
     programs: &'a [Program],
     seeds: u64,
@@ -51,10 +51,10 @@ pub fn measure<'a>(
     let mut all = Vec::new();
     for program in programs {
         if program.is_simulator {
-            for (tier, last) in [("members", seeds), ("servers", seeds / 10)] {
-                all.extend(
-                    (1..=last).map(|n| (program, format!("{tier} seed {n}"), Some((tier, n)))),
-                );
+            for (tier, runs) in [("members", seeds), ("servers", seeds / 10)] {
+                for seed in search(program, tier, runs)? {
+                    all.push((program, format!("{tier} seed {seed}"), Some((tier, seed))));
+                }
             }
         } else {
             all.extend(tests(program)?.into_iter().map(|name| (program, name, None)));
@@ -86,6 +86,25 @@ pub fn measure<'a>(
     Ok(checks)
 }
 
+/// Returns the seeds that a search chooses with no mutant active.
+fn search(simulator: &Program, tier: &str, runs: u64) -> Result<Vec<String>, String> {
+    if runs == 0 {
+        return Ok(Vec::new());
+    }
+    let mut command = command(simulator, "", None);
+    command
+        .env("QUORATE_CHILD", "1")
+        .env("QUORATE_TIER", tier)
+        .env("QUORATE_RUNS", runs.to_string());
+    let out = command.output().map_err(|error| format!("{}: {error}", simulator.path.display()))?;
+    let text = String::from_utf8_lossy(&out.stdout);
+    if !out.status.success() {
+        return Err(format!("{text}the search fails with no mutant active"));
+    }
+    let seed = |line: &str| Some(line.strip_prefix("seed ")?.split_once(" trace ")?.0.to_owned());
+    Ok(text.lines().filter_map(seed).collect())
+}
+
 fn tests(program: &Program) -> Result<Vec<String>, String> {
     let listed = Command::new(&program.path).arg("--list").output();
     let listed = listed.map_err(|error| format!("{}: {error}", program.path.display()))?;
@@ -113,12 +132,12 @@ pub fn try_mutant(checks: &[Check], mutant: &Mutant, budget: Duration) -> Verdic
 impl Check<'_> {
     fn command(&self, mutant: &str, time_max: Duration) -> Command {
         let mut command = command(self.program, mutant, Some(time_max));
-        match self.seed {
+        match &self.seed {
             // As a child, the simulator skips its self-tests and runs the seed only once.
             Some((tier, seed)) => command
                 .env("QUORATE_CHILD", "1")
                 .env("QUORATE_TIER", tier)
-                .env("QUORATE_SEEDS", seed.to_string()),
+                .env("QUORATE_SEEDS", seed),
             None => command.args(["--exact", &self.name]),
         };
         command.stdout(Stdio::null());

@@ -1,4 +1,4 @@
-//! Tests a random sample of the generated mutants against the unit tests and the first seeds.
+//! Tests a random sample of the generated mutants against the unit tests and the runs of a search.
 
 use crate::checks::{self, Verdict};
 use crate::list::Mutant;
@@ -19,7 +19,7 @@ struct Args {
 }
 
 fn args(given: &[String]) -> Result<Args, String> {
-    let mut args = Args { count: 300, draw: 1, seeds: 100, seconds: 600, names: Vec::new() };
+    let mut args = Args { count: 300, draw: 1, seeds: 300, seconds: 600, names: Vec::new() };
     let mut given = given.iter();
     while let Some(word) = given.next() {
         let field = match word.as_str() {
