@@ -27,6 +27,10 @@ use std::collections::BTreeMap;
 /// Interval between two calls of `Application::upkeep`.
 pub const UPKEEP_US: u64 = 100 * MS;
 
+/// A replica is checked before each of its effects, and otherwise at this interval. A check loads an
+/// evicted replica, so more frequent ones would keep the product from ever loading one itself.
+const FULL_CHECK_US: u64 = 2_000 * MS;
+
 /// Maximum duration of one apply step in a fault-free phase.
 const FAULT_FREE_APPLY_US: u64 = 3_000;
 
@@ -196,11 +200,13 @@ impl<A: Application> World<A> {
     pub fn end_iteration(&mut self, m: usize) -> Checked {
         self.step(m, Moment::Turn);
         let effects = self.live(m).end_iteration();
-        let stepped = match effects.first() {
-            Some(Effect::Roles { stepped, .. }) => Some(stepped),
-            _ => None,
-        };
-        self.inspect(m, stepped.filter(|_| self.slots[m].settled))?;
+        let now_us = self.now_us;
+        if !self.slots[m].settled || now_us >= self.live(m).full_check_at_us {
+            self.live(m).full_check_at_us = now_us + FULL_CHECK_US;
+            self.inspect(m, None)?;
+        } else if let Some(Effect::Roles { stepped, .. }) = effects.first() {
+            self.inspect(m, Some(stepped))?;
+        }
         self.monitor_effects(m, &effects)?;
         self.perform(m, effects)
     }

@@ -120,6 +120,8 @@ pub struct Live<M: StateMachine> {
     /// Whether the WAL, apply and store workers, in this order, have a step scheduled.
     pub busy: [bool; 3],
     pub is_iteration_end_due: bool,
+    /// When all replicas are checked next, whether or not they have changed.
+    pub full_check_at_us: u64,
     /// Bytes of B-tree nodes that compaction has changed since a checkpoint last began.
     pub dirtied_by_compaction: u64,
     /// The root group's state at the beginning and at the end of the core's latest iteration.
@@ -242,6 +244,7 @@ impl<M: StateMachine> Live<M> {
             pinned: BTreeMap::new(),
             busy: [false; 3],
             is_iteration_end_due: false,
+            full_check_at_us: 0,
             dirtied_by_compaction: 0,
             roots: Default::default(),
             publishing: Vec::new(),
@@ -270,9 +273,7 @@ impl<M: StateMachine> Live<M> {
         now_ms: u64,
     ) -> Result<BTreeMap<GroupId, (LogIndex, u64)>, StorageError> {
         let applier = &mut self.member.state.applier;
-        if !applier.is_eviction_due(now_ms) {
-            return Ok(BTreeMap::new());
-        }
+
         let mut before: BTreeMap<_, _> = applier
             .groups()
             .filter_map(|group| Some((group, applier.state_hash(group)?)))

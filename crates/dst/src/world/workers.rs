@@ -181,6 +181,9 @@ impl<A: Application> World<A> {
     /// Evicts unused keyspaces, and checks that the store holds the state that was evicted.
     fn evict(&mut self, m: usize) -> Done {
         let now_ms = self.slots[m].now_ms(self.now_us);
+        if self.slots[m].live.as_ref().is_none_or(|it| !it.applier().is_eviction_due(now_ms)) {
+            return Ok(Ok(false));
+        }
         if self.slots[m].damaged.is_some() {
             self.slots[m].live.iter_mut().for_each(Live::keep_views);
         }

@@ -75,7 +75,7 @@ pub struct Verdict {
 }
 
 /// The state of one key. A revision of 0 means unknown.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Register {
     value: Bytes,
     create: i64,
@@ -84,6 +84,14 @@ struct Register {
     /// Only a write that is left out of a counterexample makes the version or the value unknown.
     is_version_unknown: bool,
     is_value_unknown: bool,
+}
+
+/// The search hashes a state at every step. Values can be long, but differ near one of their ends.
+impl std::hash::Hash for Register {
+    fn hash<H: std::hash::Hasher>(&self, hasher: &mut H) {
+        let ends = (self.value.chunks(16).next(), self.value.rchunks(16).next());
+        (ends, self.create, self.modified, self.version).hash(hasher);
+    }
 }
 
 /// The search state. A missing key has version 0.
