@@ -4,7 +4,8 @@
 //! | suffix | meaning |
 //! |---|---|
 //! | `/brief:1` | less load and more faults, so that the run is cheap |
-//! | `/with.no-space:1` | the plan has this fault too |
+//! | `/with.no-space:1` | the plan has this fault too; with `:0`, it does not |
+//! | `/until:4` | the random faults end after 4 s at the latest |
 //! | `/again:7` | the same plan, with other decisions from the start |
 //! | `/crash.1.4500123:77` | a `Branch` at 4.500123 s, which crashes member 1; 77 seeds its details |
 
@@ -15,6 +16,7 @@ use quorate_raft::types::prng::Prng;
 
 pub const BRIEF: &str = "brief";
 pub const AGAIN: &str = "again";
+pub const UNTIL: &str = "until";
 pub const WITH: &str = "with.";
 /// The search branches during faults, which last minutes at most.
 const BRANCH_US_MAX: u64 = 7_200 * SECOND;
@@ -123,9 +125,14 @@ impl Plan {
         if value(&seed, BRIEF).is_some() {
             self.shorten(&mut seed.stream("plan-brief"));
         }
-        for fault in seed.reseeded.iter().filter_map(added_fault) {
+        if let Some(seconds) = value(&seed, UNTIL) {
+            self.chaos_us = self.chaos_us.min(seconds.saturating_mul(SECOND));
+        }
+        for (fault, is_on) in
+            seed.reseeded.iter().filter_map(|it| Some((added_fault(it)?, it.1 > 0)))
+        {
             if allows(self, fault) {
-                self.faults.insert(fault, true);
+                self.faults.insert(fault, is_on);
             }
         }
         self.aimed.clear();

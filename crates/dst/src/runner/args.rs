@@ -180,12 +180,10 @@ impl<'a> Args<'a> {
             return Err("QUORATE_RECORD needs QUORATE_SEED, and no QUORATE_TAPE".to_owned());
         }
         let has_point = matches!(&self.seeds, Some(Seeds::List(list)) if list.iter().any(|it| it.point.is_some()));
-        let needs_members = records
-            || has_point
-            || self.tape.is_some()
-            || matches!(self.mode, Mode::Shrink | Mode::Points { .. });
+        let needs_members =
+            records || has_point || self.tape.is_some() || matches!(self.mode, Mode::Points { .. });
         if needs_members && self.tiers.iter().any(|tier| tier.name != tiers[0].name) {
-            return Err("tapes, shrinking and crash points need QUORATE_TIER=members".to_owned());
+            return Err("tapes and crash points need QUORATE_TIER=members".to_owned());
         }
         Ok(())
     }

@@ -8,6 +8,7 @@ use crate::kit::shrink::{Shrinker, simpler};
 use crate::kit::tape::Tape;
 use crate::plan::Seed;
 use crate::runner::Tier;
+use crate::search::simplify::simplify;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -43,6 +44,20 @@ pub fn shrink(tier: &Tier, job: &Job, outcome: &Outcome, budget: Duration) -> Op
 /// Runs a job, and prints its shrunk failure.
 pub fn print(tier: &Tier, job: &Job) -> ExitCode {
     let outcome = (tier.run)(&Job { record: true, ..job.clone() });
+    if let (None, None, Some(violation)) = (&job.tape, &outcome.tape, &outcome.violation) {
+        let deadline = Instant::now() + BUDGET;
+        let fails = |seed: &Seed| {
+            let outcome =
+                (Instant::now() < deadline).then(|| (tier.run)(&Job::new(seed.clone())))?;
+            (Class::of(outcome.violation.as_ref()?) == Class::of(violation)).then_some(outcome)
+        };
+        let job =
+            Job { verbose: true, ..Job::new(simplify(&tier.space, &job.seed, &outcome, &fails)) };
+        let shrunk = (tier.run)(&job);
+        println!("shrunk from {} to {} events", outcome.events, shrunk.events);
+        super::failure::print(tier, &job, &shrunk, shrunk.violation.as_ref().unwrap_or(violation));
+        return ExitCode::SUCCESS;
+    }
     let Some(failure) = shrink(tier, job, &outcome, BUDGET) else {
         println!("seed {} passes, so there is nothing to shrink", job.seed);
         return ExitCode::FAILURE;

@@ -7,6 +7,7 @@
 //! The runs in between can execute in parallel, and the number of cores changes nothing.
 
 mod archive;
+pub mod simplify;
 
 use crate::coverage::{Features, Kind, Mark};
 use crate::faults::Fault::{self, *};

@@ -4,7 +4,8 @@ use crate::bank::{Bank, Books, Bug, simulation};
 use quorate_dst::coverage::{Kind, Mark};
 use quorate_dst::job::{Job, Outcome};
 use quorate_dst::kit::trace::hash_bytes;
-use quorate_dst::plan::{Seed, variation};
+use quorate_dst::plan::{Plan, SECOND, Seed, variation};
+use quorate_dst::search::simplify::simplify;
 use quorate_dst::search::{Search, Space};
 use quorate_dst::{Fault, Simulation};
 use quorate_engine::InMemory;
@@ -91,4 +92,26 @@ fn a_mistyped_variation_is_refused() {
     for text in ["1/with.meteor:1", "1/crash.1:5", "1/crash.1.18446744073709551615:5"] {
         assert!(variation::parse(text).unwrap_err().contains("is not a seed"));
     }
+}
+
+#[test]
+fn a_seed_without_a_tape_shrinks_to_the_faults_and_the_time_that_it_needs() {
+    let faults = [Fault::Crash, Fault::Pause, Fault::Reset];
+    let plan = |seed: &Seed| {
+        let mut plan = Plan::of(seed, |_| {});
+        plan.vary(&|_, _| true);
+        plan
+    };
+    let fails = |seed: &Seed| {
+        let plan = plan(seed);
+        let mut outcome = Outcome { events: plan.chaos_us, ..Outcome::default() };
+        faults.into_iter().filter(|it| plan.on(*it)).for_each(|it| outcome.faults.fired(it));
+        (plan.on(Fault::Pause) && plan.chaos_us >= 4 * SECOND).then_some(outcome)
+    };
+    let seed = variation::parse("1/with.crash:1/with.pause:1/with.reset:1").unwrap();
+    let shrunk = plan(&simplify(&Space::of(&faults), &seed, &fails(&seed).unwrap(), &fails));
+    assert_eq!(
+        (faults.map(|it| shrunk.on(it)), shrunk.chaos_us),
+        ([false, true, false], 4 * SECOND)
+    );
 }
