@@ -74,7 +74,8 @@ impl Search<'_> {
         let first = if self.from > lower { node.body.child_for(self.from) } else { 0 };
         for i in first..node.body.len() {
             let lower = if i == 0 { lower } else { node.body.key(i) };
-            if self.budget == 0 {
+            // With long keys, the nodes on the path to `from` can use up the whole budget.
+            if self.budget == 0 && lower > self.from {
                 return Ok(Some(lower.to_vec()));
             }
             let child = node.child_in_memory(i);

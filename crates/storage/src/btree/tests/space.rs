@@ -377,6 +377,24 @@ fn relocation_empties_the_tail() {
 }
 
 #[test]
+fn relocation_advances_past_large_nodes_that_stay_beyond_the_limit() {
+    let disk = MemDisk::new(1);
+    let store = create(&disk, Shape::DEFAULT);
+    let mut tree = store.tree(GROUP, KIND);
+    for n in 0..50 {
+        tree.put(format!("{n:020000}").as_bytes(), vec![1].into(), true).unwrap();
+    }
+    let mut from = Vec::new();
+    checkpoint(&store, &mut [&mut tree]);
+    while let Some(next) = tree.relocate(0, &from, 1).unwrap() {
+        assert!(next > from, "no progress");
+        from = next;
+        checkpoint(&store, &mut [&mut tree]);
+    }
+    assert!(!from.is_empty());
+}
+
+#[test]
 fn a_loader_given_up_leaves_nothing() {
     let disk = MemDisk::new(1);
     let store = create(&disk, Shape::TINY);
