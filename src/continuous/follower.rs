@@ -91,8 +91,8 @@ pub async fn follow(shared: &Shared, client: &Arc<Client>, id: u64) -> Stop {
         match stop {
             Stop::Failed(problem) if id != DEFAULT => {
                 probes::probe("backup/keyspace-retried");
-                let failures = shared.journal(|journal, now| {
-                    journal.fail_attempt(id, &problem, now);
+                let failures = shared.journal(|journal, _| {
+                    journal.fail(id, &problem);
                     journal.liveness.get(&id).map_or(1, |liveness| liveness.failures)
                 });
                 shared.sleep(RETRY_INTERVAL * failures.min(4)).await;

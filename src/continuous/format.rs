@@ -165,6 +165,10 @@ pub struct Stall {
     pub reason: String,
 }
 
+/// The end of `Stall::reason` if other keyspaces have data from a later connection, which may have
+/// been to a restored cluster. Restores look for this text, so it must not change.
+pub(super) const UNMATCHED: &str = " (not compared with the cluster since the backup reconnected)";
+
 #[derive(Clone, PartialEq, Message)]
 pub struct Record {
     #[prost(uint64, tag = "1")]

@@ -11,6 +11,7 @@
 
 use super::format::{
     DEFAULT, Entry, FORMAT, Heartbeat, Name, Record, Segment, SegmentName, Settings, Stall, State,
+    UNMATCHED,
 };
 use super::{TOLERANCE, millis};
 use crate::kv::types::keyspace::DEFAULT_KEYSPACE;
@@ -75,6 +76,9 @@ pub struct FollowerStatus {
     pub is_finished: bool,
     /// Whether the follower is still verifying that the keyspace continues the stored history.
     pub is_verifying: bool,
+    /// Whether the keyspace's stored state is from an earlier connection, and the cluster is not
+    /// known to continue it. Unlike `is_verifying`, this outlasts a failed comparison.
+    pub is_unmatched: bool,
     /// Set while a base snapshot is being uploaded. It is the sequence number of the first segment
     /// that a restore from that snapshot will need (`Base::sequence`). Pruning keeps that segment
     /// and all later ones.
@@ -284,14 +288,33 @@ impl Journal {
         }
     }
 
-    /// Like `fail`, but also ends the keyspace's coverage if it has not been compared with the
-    /// server since a reconnect. The cluster may have been restored meanwhile, and a covered time
-    /// must not combine this keyspace's old state with the others' new one.
-    pub fn fail_attempt(&mut self, id: u64, problem: &str, now: Now) {
-        let is_unverified = self.liveness.get(&id).is_some_and(|it| it.is_verifying);
-        self.fail(id, problem);
-        if is_unverified {
-            self.stall_one(id, now);
+    /// Ends all coverage before anything from a new connection is recorded. The cluster may have
+    /// been restored meanwhile, and a covered time must not combine one keyspace's old state with
+    /// another's new one.
+    pub fn begin_connection(&mut self, now: Now) {
+        self.stall(|_| true, now);
+        for (_, liveness) in self.liveness.range_mut(DEFAULT + 1..) {
+            (liveness.is_verifying, liveness.is_unmatched) = (true, true);
+        }
+    }
+
+    /// If the pending records hold data, marks the keyspaces that may be from another history than
+    /// that data.
+    fn mark_unmatched(&mut self, now: Now) {
+        let has_no_data = |it: &Record| {
+            matches!(it.entry, Some(Entry::Stalled(_) | Entry::Covered(()) | Entry::Anchor(_)))
+        };
+        if self.pending.iter().all(has_no_data) {
+            return;
+        }
+        let unmatched = self.liveness.iter().filter(|(_, liveness)| liveness.is_unmatched);
+        for id in unmatched.map(|(id, _)| *id).collect::<Vec<_>>() {
+            let stall = self.state.keyspaces[&id].stall.clone();
+            if let Some(mut stall) = stall.filter(|it| !it.reason.ends_with(UNMATCHED)) {
+                probe("backup/unmatched-keyspace-marked");
+                stall.reason.push_str(UNMATCHED);
+                self.record(id, Entry::Stalled(stall), now);
+            }
         }
     }
 
@@ -358,6 +381,13 @@ impl Journal {
         // would be out of date.
         liveness.is_finished = false;
         let (time_ms, stall) = match (&keyspace.stall, &liveness.problem) {
+            (Some(stall), Some(problem)) if stall.reason.ends_with(UNMATCHED) => {
+                let reason = format!("{problem}{UNMATCHED}");
+                if reason == stall.reason {
+                    return;
+                }
+                (time_ms, Stall { since_ms: stall.since_ms, reason })
+            }
             (Some(stall), Some(problem)) if stall.reason != *problem => {
                 (time_ms, Stall { since_ms: stall.since_ms, reason: problem.clone() })
             }
@@ -396,6 +426,7 @@ impl Journal {
 
     /// Moves the pending records into a completed segment, and starts the next segment.
     pub fn seal(&mut self, now: Now) -> SealedSegment {
+        self.mark_unmatched(now);
         self.expire(now);
         let until_ms = self.stamp(now);
         let mut records = std::mem::take(&mut self.pending);
@@ -475,12 +506,28 @@ mod tests {
     #[test]
     fn a_keyspace_that_cannot_be_compared_after_a_reconnect_is_not_covered() {
         let now = Now { mono: Mono::default(), wall_ms: 1_000 };
-        for is_verifying in [false, true] {
+        for has_new_data in [false, true] {
             let mut journal = Journal::new((String::new(), 1), Default::default(), (1, 1), now);
             journal.confirm(DEFAULT, now.mono, now);
-            journal.liveness.get_mut(&DEFAULT).unwrap().is_verifying = is_verifying;
-            journal.fail_attempt(DEFAULT, "no leader", now);
-            assert_eq!(journal.state.keyspaces[&DEFAULT].stall.is_some(), is_verifying);
+            journal.set_catalogue([(7, Settings::default())].into(), now.mono, now);
+            journal.confirm(7, now.mono, now);
+            journal.seal(now);
+
+            journal.begin_connection(now);
+            assert!(journal.state.keyspaces.values().all(|it| it.stall.is_some()));
+            if has_new_data {
+                journal.record(DEFAULT, Entry::Change(Default::default()), now);
+            }
+            for problem in ["no leader", "timed out"] {
+                journal.fail(7, problem);
+                journal.stall_one(7, now);
+                journal.seal(now);
+                let reason = &journal.state.keyspaces[&7].stall.as_ref().unwrap().reason;
+                let mark = if has_new_data { UNMATCHED } else { "" };
+                assert_eq!(*reason, format!("{problem}{mark}"));
+            }
+            journal.confirm(7, now.mono, now);
+            assert_eq!(journal.state.keyspaces[&7].stall, None);
         }
     }
 

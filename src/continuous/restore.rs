@@ -1,6 +1,6 @@
 //! Selects a history and a state within it, and downloads the objects needed to restore that state.
 
-use super::format::{Change, DEFAULT, Entry, KeyspaceState, Name};
+use super::format::{Change, DEFAULT, Entry, KeyspaceState, Name, UNMATCHED};
 use super::history::{History, Run, histories};
 use super::prepared::{KeyspaceReport, Part, Prepared, Report, Spool, original_groups};
 use super::selection::{Selection, Target};
@@ -281,6 +281,10 @@ fn coverage_problems(point: &Point, selection: &Selection) -> Vec<(String, bool)
             continue;
         }
         let needs_consent = match selection.target {
+            Target::Latest if only.is_none() && stall.reason.ends_with(UNMATCHED) => {
+                probe("backup/unmatched-keyspace-reported");
+                true
+            }
             // No keyspace is up to date, and the backup of this keyspace ended at about the same
             // time as the most recent one. This happens when the whole cluster is lost, so do not
             // report the keyspace as outdated.

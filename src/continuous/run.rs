@@ -31,7 +31,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the final write to the object store may take, plus a second for each MiB.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(20);
 /// After connecting, the backup checks that the named keyspaces have not diverged from their
-/// backed-up data, and writes no segments meanwhile. This is the maximum duration of that pause.
+/// backed-up data, and writes no segments meanwhile. This limits the pause while the default
+/// keyspace catches up, and again during the check.
 const CONTINUITY_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of attempts to follow a keyspace or write an object before giving up. Applies only with
 /// `Options::once` and during shutdown.
@@ -201,7 +202,6 @@ impl Shared {
             };
             let is_new = self.with(|inner, now| {
                 if let Some(journal) = &mut inner.journal {
-                    journal.stall(|liveness| liveness.is_verifying, now);
                     journal.fail_all(&why);
                 }
                 inner.verifying_until = None;
@@ -238,6 +238,8 @@ impl Shared {
         }
         let connected = self.with(|inner, now| {
             inner.disconnected = None;
+            inner.journal.iter_mut().for_each(|journal| journal.begin_connection(now));
+            inner.verifying_until = Some(now.mono + CONTINUITY_CHECK_TIMEOUT);
             let all = inner.journal.iter_mut().flat_map(|journal| journal.liveness.values_mut());
             all.for_each(|liveness| liveness.failures = 0);
             now.mono

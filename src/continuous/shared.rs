@@ -63,6 +63,12 @@ impl Inner {
     pub fn is_verifying(&mut self, now: Now) -> bool {
         let is_open = |journal: &Journal| journal.liveness.values().any(|it| it.is_verifying);
         let is_open = self.journal.as_ref().is_some_and(is_open);
+        // The check begins once the default keyspace has caught up, which a full buffer prevents.
+        let is_blocked = |journal: &Journal| {
+            journal.pending_bytes >= buggify::limit("backup-buffer", BUFFER_BYTES_MAX, 64 << 10)
+                && !journal.is_any_covered()
+        };
+        let is_open = is_open && !self.journal.as_ref().is_some_and(is_blocked);
         self.verifying_until = self.verifying_until.filter(|until| is_open && now.mono < *until);
         self.verifying_until.is_some()
     }

@@ -103,6 +103,7 @@ impl Follower<'_> {
             ));
         }
         probes::probe("backup/chain-resumed");
+        self.liveness(|liveness| liveness.is_unmatched = false);
         self.update(|progress| {
             (progress.chain, progress.revision, progress.digest) = (base.chain, revision, digest);
             (progress.base, progress.anchor) = (Some(base), Some(anchor));
