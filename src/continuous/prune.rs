@@ -4,13 +4,16 @@
 //! Before anything is deleted, a marker object records the horizon, so that readers can distinguish
 //! expired objects from lost objects.
 
-use super::format::{ALL_EXPIRED, Base, Name, State};
+use super::format::{ALL_EXPIRED, Base, DEFAULT, Name, State};
 use super::history::{History, histories};
 use super::store::{Location, REQUESTS_MAX};
-use super::{Error, format1};
+use super::{Error, base, format1};
+use crate::kv::types::Phase;
+use crate::member::restore::RestoreSource as _;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_raft::probes::probe;
+use std::collections::BTreeMap;
 
 /// Number of failed deletes after which the rest of a list of objects is left for the next pass.
 const FAILURES_MAX: usize = 8;
@@ -20,11 +23,15 @@ const FAILURES_MAX: usize = 8;
 ///
 /// Segments with a sequence number of `pinned` or higher are kept, because a base snapshot that is
 /// still being uploaded will need them.
+///
+/// An earlier history is kept if it has a keyspace that the current one lacks. `kept` maps such
+/// histories to that keyspace's name, so that later passes need not read them again.
 pub async fn prune(
     location: &Location,
     current: &str,
     horizon_ms: u64,
     pinned: u64,
+    kept: &mut BTreeMap<String, String>,
 ) -> Result<(), Error> {
     let mut all = histories(location).await?;
     let Some(at) = all.iter().position(|history| history.name == current) else { return Ok(()) };
@@ -67,6 +74,10 @@ pub async fn prune(
             if other.until_ms() >= horizon_ms {
                 continue;
             }
+            let is_lacking = |name: &String| !latest.is_covered(Some(name));
+            if kept.get(&other.name).is_some_and(is_lacking) {
+                continue;
+            }
             other.read_heartbeats(location).await?;
             // Delete `other` only if it came before the current history. If the two were written at
             // the same time, `other` belongs to another backup process that shares this location.
@@ -78,12 +89,42 @@ pub async fn prune(
                 probe("backup/concurrent-history-kept");
             }
             if is_predecessor && other.until_ms() < horizon_ms {
+                let names = named_keyspaces(location, &other).await;
+                match names.map(|names| names.into_iter().find(is_lacking)) {
+                    Ok(None) => {}
+                    Ok(Some(name)) => {
+                        probe("backup/history-kept-for-keyspace");
+                        kept.insert(other.name, name);
+                        continue;
+                    }
+                    Err(error) => {
+                        result = result.and(Err(error));
+                        continue;
+                    }
+                }
                 probe("backup/history-deletion-begun");
                 result = result.and(delete_history(location, &other).await);
             }
         }
     }
     result
+}
+
+/// Returns the named keyspaces that can be restored from the newest state of `history`, in either
+/// format.
+async fn named_keyspaces(location: &Location, history: &History) -> Result<Vec<String>, Error> {
+    let mut names = Vec::new();
+    if history.bases.keys().any(|(keyspace, _)| *keyspace != DEFAULT) {
+        let keyspaces = history.latest(location).await?.unwrap_or_default().keyspaces;
+        let stored = keyspaces.into_iter().filter(|(id, it)| *id != DEFAULT && it.base.is_some());
+        names.extend(stored.map(|(_, it)| it.settings.name));
+    }
+    if let Some(newest) = history.format1.iter().rfind(|it| it.is_base) {
+        let file = location.download_base(&newest.object_name(&history.name), newest.last).await?;
+        let listed = base::open(&file)?.listed()?.into_values();
+        names.extend(listed.filter(|it| it.phase != Phase::Loading).map(|it| it.name));
+    }
+    Ok(names)
 }
 
 /// Returns the base snapshots of `state`, the segment with each keyspace's last change, and the

@@ -57,6 +57,8 @@ pub(super) struct Inner {
     pub written_revisions: BTreeMap<u64, i64>,
     pub covered_ms: u64,
     pub prune_failures: u64,
+    /// The expired histories that pruning has kept, each with the keyspace for which it did so.
+    pub kept_histories: BTreeMap<String, String>,
 }
 
 impl Inner {

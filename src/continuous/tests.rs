@@ -274,7 +274,9 @@ async fn an_expired_history_is_either_restorable_or_not_listed_while_it_is_delet
     let horizon_ms = io().clock.wall_ms() + 3_600_000;
     let prune_with = async |deletes| {
         *lock(&bucket.deletes_left) = Some(deletes);
-        let result = prune::prune(&location, &current.name, horizon_ms, u64::MAX).await;
+        let result =
+            prune::prune(&location, &current.name, horizon_ms, u64::MAX, &mut Default::default())
+                .await;
         for history in list(&location).await.unwrap() {
             let selection = Selection { history: Some(history.name), ..Selection::default() };
             verify(&location, &selection).await.unwrap();
@@ -303,7 +305,15 @@ async fn segments_of_an_idle_period_expire_although_a_change_follows() {
 
     let location = bucket.location();
     let name = list(&location).await.unwrap().remove(0).name;
-    prune::prune(&location, &name, io().clock.wall_ms() + 3_600_000, u64::MAX).await.unwrap();
+    prune::prune(
+        &location,
+        &name,
+        io().clock.wall_ms() + 3_600_000,
+        u64::MAX,
+        &mut Default::default(),
+    )
+    .await
+    .unwrap();
     assert_eq!(history::histories(&location).await.unwrap()[0].runs.len(), 1);
     let restored = &verify(&location, &Selection::default()).await.unwrap().report.keyspaces[0];
     assert_eq!((restored.base_revision, restored.revision), (1, 2));

@@ -131,11 +131,21 @@ impl Shared {
         // start of every segment. A new segment's timestamp can be 1 ms ahead of the clock, so add
         // 2 ms.
         let horizon_ms = (self.clock.wall_ms() + 2).saturating_sub(millis(self.options.keep));
-        if let Err(error) = prune::prune(&self.location, &history, horizon_ms, pinned).await {
+        let mut kept = lock(&self.inner).kept_histories.clone();
+        if let Err(error) =
+            prune::prune(&self.location, &history, horizon_ms, pinned, &mut kept).await
+        {
             self.with(|inner, _| inner.prune_failures += 1);
             self.log(&format!(
                 "warning: expired objects were not pruned, so old backup files still take up \
                  space: {error}"
+            ));
+        }
+        let logged = std::mem::replace(&mut lock(&self.inner).kept_histories, kept.clone());
+        for (history, keyspace) in kept.iter().filter(|it| logged.get(it.0) != Some(it.1)) {
+            self.log(&format!(
+                "keeping the expired history {history}, because the current history lacks its \
+                 keyspace {keyspace}"
             ));
         }
     }

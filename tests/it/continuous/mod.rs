@@ -225,6 +225,24 @@ fn a_running_backup_notices_that_the_cluster_was_replaced() {
 
 #[requires(etcdctl)]
 #[test]
+fn an_expired_history_is_kept_for_a_keyspace_that_the_current_one_lacks() {
+    let fixture = repository().join("tests/it/continuous/format1");
+    let commands = r#"
+        histories() { test "$(ls kept | wc -l)" = $1; }
+        up one; ctl keyspace create shop; ctl put --keyspace shop k v
+        has "lacks its keyspace team" once --keep 0; histories 2; down
+        up two; ctl keyspace create team
+        has "lacks its keyspace shop" once --keep 0; histories 2
+        set -- $(ls kept); ctl keyspace restore shop kept --history $1
+        test "$(value --keyspace shop k)" = v
+        once --keep 0; histories 1
+    "#;
+    let commands = format!("cp -r {} kept\n{commands}", fixture.display());
+    script("continuous-kept-history", "127.3.163", &commands);
+}
+
+#[requires(etcdctl)]
+#[test]
 fn only_covered_times_are_restored() {
     let commands = r#"
         start=$(date -u +%FT%T.%3NZ)
