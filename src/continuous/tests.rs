@@ -37,6 +37,8 @@ async fn wait(what: &str, condition: impl Fn() -> bool) {
 struct Member {
     running: Arc<Running>,
     front: Front,
+    /// Another member that serves the snapshots.
+    exporter: Option<Front>,
 }
 
 impl Member {
@@ -58,7 +60,7 @@ impl Member {
         let front = Front::new(&running.handle, setup);
         io.tasks.spawn("beside", TaskKind::Shared, Box::pin(front.beside()));
         wait("a leader", || running.handle.has_leader()).await;
-        Member { running, front }
+        Member { running, front, exporter: None }
     }
 
     async fn put(&self, key: &'static str) {
@@ -80,7 +82,8 @@ impl Service<http::Request<Body>> for Member {
         Poll::Ready(Ok(()))
     }
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let response = self.front.answer(request, &ConnectionInfo::default());
+        let exporter = self.exporter.as_ref().filter(|_| request.uri().path().ends_with("/Export"));
+        let response = exporter.unwrap_or(&self.front).answer(request, &ConnectionInfo::default());
         Box::pin(async { Ok(response.await) })
     }
 }
@@ -181,6 +184,20 @@ async fn a_recreated_cluster_with_the_same_id_and_a_later_revision_begins_a_new_
     }
     assert_eq!(newest_revisions(&recreated).await, [3, 4]);
     recreated.stop().await;
+}
+
+#[tokio::test]
+async fn a_snapshot_that_is_older_than_the_backup_is_refused() {
+    let (member, lagging) = (Member::start(1).await, Member::start(1).await);
+    member.put("a").await;
+    let connector = Arc::new(Member { exporter: Some(lagging.front.clone()), ..member.clone() });
+    let Io { clock, entropy, .. } = io();
+    let options = Options { once: true, ..Options::default() };
+    let backup = Backup { connector, clock, entropy, observer: Arc::new(()), options };
+    let error = run(&Arc::new(Bucket::default()).location(), backup, pending()).await.unwrap_err();
+    assert!(error.to_string().contains("outdated snapshot"), "{error}");
+    member.stop().await;
+    lagging.stop().await;
 }
 
 #[tokio::test]

@@ -2,7 +2,11 @@
 
 mod audit;
 mod bucket;
+mod clock;
+mod delays;
 mod images;
+mod link;
+mod retention;
 mod trial_restores;
 
 pub use audit::self_check;
@@ -17,78 +21,58 @@ use crate::servers::process_io::io;
 use crate::servers::retry::Client;
 use crate::servers::run_state::Recorder;
 use audit::Moment;
-use bucket::Bucket;
+use bucket::{Bucket, Objects};
+use clock::{JumpingClock, Jumps};
+use link::{Link, LinkState};
 use madsim::runtime::Handle;
 use quorate::backup::restore_source;
 use quorate::continuous;
 use quorate::continuous::{
-    Connection, Connector, Location, MemoryStore, ObjectStore, Observer, Options, Outcome,
-    Selection, Status, Target,
+    Location, MemoryStore, ObjectStore, Observer, Options, Outcome, Selection, Status, Target,
 };
 use quorate::member::RestoreConfig;
 use quorate_dst::ensure;
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::{Checked, Violation};
-use quorate_engine::io::{BoxFuture, BoxFutureRef, Clock, Disk, MemDisk, Mono};
+use quorate_engine::io::{Disk, MemDisk};
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
 const TOLERANCE_US: u64 = continuous::TOLERANCE.as_micros() as u64;
-/// Time that the continuous backup may take to resume after a disturbance, such as a crash.
-const RECOVERY_US: u64 = 6 * SECOND;
+/// The longest time for which a recovering process shows no progress: a request's timeout or the
+/// longest pause between two writes, which are both 5 s, and the interval of its metrics.
+const SILENCE_US: u64 = 6 * SECOND;
 
-/// Connects the backup process to members. An endpoint is a machine's number.
-impl Connector for Client {
-    fn endpoints(&self) -> BoxFutureRef<'_, Result<Vec<String>, String>> {
-        Box::pin(async { Ok(self.world.hosts().map(|host| host.to_string()).collect()) })
-    }
-    fn connect<'a>(
-        &'a self,
-        endpoint: &'a str,
-        keyspace: Option<&'a str>,
-    ) -> BoxFutureRef<'a, Result<Connection, String>> {
-        let channel = self.channel(endpoint.parse().expect("the endpoint is one of `endpoints`"));
-        Box::pin(async move {
-            Ok(Connection::new(
-                keyspace.into_iter().fold(channel, |channel, name| channel.within(name)),
-            ))
-        })
-    }
+/// Records a backup process's log and metrics.
+struct Log {
+    recorder: Arc<Recorder>,
+    status: Mutex<Status>,
+    /// When each `Status::covered_ms` was reported.
+    covered: Mutex<Vec<(u64, u64)>>,
+    /// When the number of keyspaces that are up to date rose.
+    advances_us: Mutex<Vec<u64>>,
 }
-
-/// Records a backup process's log, and keeps its latest metrics.
-struct Log(Arc<Recorder>, Mutex<Status>);
 
 impl Observer for Log {
     fn status(&self, status: &Status) {
-        lock(&self.1).clone_from(status);
+        let followed = |it: &Status| it.keyspaces.iter().filter(|it| it.problem.is_none()).count();
+        let (mut latest, now_us) = (lock(&self.status), self.recorder.now_us());
+        lock(&self.advances_us).extend((followed(status) > followed(&latest)).then_some(now_us));
+        lock(&self.covered).push((now_us, status.covered_ms));
+        latest.clone_from(status);
     }
 
     fn log(&self, message: &str) {
-        self.0.note(|| format!("backup: {message}"));
-    }
-}
-
-/// A clock whose wall time can be set back, by this many milliseconds.
-struct SettableClock(Arc<dyn Clock>, AtomicU64);
-
-impl Clock for SettableClock {
-    fn now(&self) -> Mono {
-        self.0.now()
-    }
-    fn wall_ms(&self) -> u64 {
-        self.0.wall_ms() - self.1.load(Ordering::Relaxed)
-    }
-    fn sleep_until(&self, at: Mono) -> BoxFuture<()> {
-        self.0.sleep_until(at)
+        self.recorder.note(|| format!("backup: {message}"));
     }
 }
 
 struct Process {
-    clock: Arc<SettableClock>,
+    clock: Arc<Jumps>,
+    link: Arc<Mutex<LinkState>>,
     sim_process: Arc<SimProcess>,
     stop: oneshot::Sender<()>,
     exited: oneshot::Receiver<Result<Outcome, String>>,
@@ -143,6 +127,10 @@ pub struct Backup {
     delay_us: u64,
     /// Number of processes that ran beside the main one.
     second_processes: usize,
+    /// Whether the latest graceful stop ended with status 0.
+    is_complete: bool,
+    /// Until when an outage of the object store may postpone a base snapshot.
+    backoff_until_us: u64,
 }
 
 impl Backup {
@@ -156,13 +144,9 @@ impl Backup {
             ..Options::default()
         };
         let bucket = Arc::new(Bucket {
-            objects: MemoryStore::default(),
             latency_us_max: pick(&[MS, 20 * MS, 100 * MS]).into(),
-            is_down: AtomicBool::new(false),
             refuses_deletes: client.draw(3) == 0,
-            half_pruned: Mutex::default(),
-            deletes: AtomicU64::default(),
-            client: client.clone(),
+            ..Bucket::new(&client, Objects::new())
         });
         let delay_us = 4 * bucket.latency_us_max.load(Ordering::Relaxed) + 300 * MS;
         Backup {
@@ -176,6 +160,8 @@ impl Backup {
             moments: Vec::new(),
             delay_us,
             second_processes: 0,
+            is_complete: false,
+            backoff_until_us: 0,
         }
     }
 
@@ -201,11 +187,16 @@ impl Backup {
         let io = io(&sim_process, &MemDisk::new(number), &world.fabric, &world.plan);
         self.epoch_ms = io.clock.wall_ms() - self.now_us() / MS;
         let location = location(store, io.disk);
-        let log = Arc::new(Log(recorder.clone(), Mutex::default()));
-        let clock = Arc::new(SettableClock(io.clock, AtomicU64::default()));
+        let log = Arc::new(Log {
+            recorder: recorder.clone(),
+            status: Mutex::default(),
+            covered: Mutex::default(),
+            advances_us: Mutex::default(),
+        });
+        let (clock, link) = (Arc::default(), Arc::default());
         let backup = continuous::Backup {
-            connector: Arc::new(self.client.clone()),
-            clock: clock.clone(),
+            connector: Arc::new(Link(self.client.clone(), Arc::clone(&link))),
+            clock: Arc::new(JumpingClock(io.clock, Arc::clone(&clock))),
             entropy: io.entropy,
             observer: log.clone(),
             options,
@@ -216,7 +207,7 @@ impl Backup {
             recorder.note(|| format!("backup ends: {outcome:?}"));
             let _ = exit.send(outcome.map_err(|it| it.to_string()));
         });
-        Process { clock, sim_process, stop, exited, log }
+        Process { clock, link, sim_process, stop, exited, log }
     }
 
     pub fn kill(&mut self) {
@@ -231,6 +222,7 @@ impl Backup {
         let was_steady =
             self.moments.last().is_some_and(|it| it.at_us == asked_us && it.steady_us.is_some());
         let exit = process.finish(true).await;
+        self.is_complete = exit.is_ok();
         self.client.world.recorder.check(is_usable(
             "a graceful stop of the backup",
             exit.is_ok() || !was_steady,
@@ -241,10 +233,11 @@ impl Backup {
     }
 
     fn moment(&self) -> Moment {
-        let status = self.process.as_ref().map(|it| lock(&it.log.1).clone());
+        let status = self.process.as_ref().map(|it| lock(&it.log.status).clone());
         Moment {
             at_us: self.now_us(),
-            objects: lock(&self.bucket.objects.0).clone(),
+            objects: self.bucket.contents(),
+            backoff_until_us: self.backoff_until_us,
             status,
             ..Moment::default()
         }
@@ -261,9 +254,27 @@ impl Backup {
         self.undisturbed_since_us.get_or_insert(now_us);
     }
 
+    /// Returns since when the backup must be up to date: since the process reported its recovery
+    /// from the last disturbance, or else since that recovery stopped making progress.
+    fn steady_us(&self) -> Option<u64> {
+        let (since_us, log) = (self.undisturbed_since_us?, &self.process.as_ref()?.log);
+        // An earlier time may count as covered because of a poll from before the disturbance.
+        let proof_ms = self.epoch_ms + (since_us + TOLERANCE_US) / MS;
+        let recovered_us = lock(&log.covered).iter().find(|it| it.1 > proof_ms).map(|it| it.0);
+        // More advances than keyspaces are repeated work.
+        let keyspaces = lock(&log.status).keyspaces.len();
+        let mut stalled_us = since_us + SILENCE_US;
+        for &at_us in lock(&log.advances_us).iter().filter(|it| **it > since_us).take(keyspaces) {
+            if at_us <= stalled_us {
+                stalled_us = at_us + SILENCE_US;
+            }
+        }
+        Some(recovered_us.unwrap_or(u64::MAX).min(stalled_us)).filter(|it| *it <= self.now_us())
+    }
+
     pub fn end_coverage(&mut self) {
-        if let Some(since_us) = self.undisturbed_since_us.take() {
-            let steady_us = Some(since_us + RECOVERY_US).filter(|it| *it <= self.now_us());
+        let steady_us = self.steady_us();
+        if self.undisturbed_since_us.take().is_some() {
             self.moments.push(Moment { steady_us, ..self.moment() });
         }
     }
@@ -338,7 +349,7 @@ impl Operator {
         let store = Arc::new(MemoryStore::default());
         let process = self.backup.spawn(store.clone(), self.backup.options.clone());
         self.pause(SECOND, 2 * SECOND).await;
-        process.clock.1.store(1 << (8 + self.client.draw(10)), Ordering::Relaxed);
+        process.clock.set_back_ms.store(1 << (8 + self.client.draw(10)), Ordering::Relaxed);
         self.pause(100 * MS, 2 * SECOND).await;
         let (from_us, exit) = (self.now_us(), process.finish(true).await);
         is_usable("a graceful stop of the backup", exit.is_ok(), &exit)?;
@@ -371,6 +382,7 @@ impl Operator {
     pub(super) async fn interrupt_backup(&mut self) {
         self.world.recorder.fired(Fault::BackupOutage);
         self.backup.end_coverage();
+        let began_us = self.now_us();
         match self.client.draw(3) {
             0 => self.backup.kill(),
             1 => self.backup.stop().await,
@@ -385,7 +397,12 @@ impl Operator {
         if self.chance(3) {
             self.backup.stop().await;
         }
-        self.backup.bucket.is_down.store(false, Ordering::Relaxed);
+        if self.backup.bucket.is_down.swap(false, Ordering::Relaxed) {
+            // The pause between attempts doubles, so the last one is as long as the outage was.
+            let outage_us = self.now_us() - began_us;
+            self.backup.backoff_until_us =
+                self.backup.backoff_until_us.max(began_us) + 2 * outage_us;
+        }
         self.backup.start();
         self.backup.begin_coverage();
     }

@@ -91,7 +91,7 @@ impl Operator {
 
     /// Returns the index and record of a random existing keyspace. The default keyspace is eligible
     /// only if `or_default` is set.
-    fn any_keyspace(&self, or_default: bool) -> Option<(usize, Keyspace)> {
+    pub(super) fn any_keyspace(&self, or_default: bool) -> Option<(usize, Keyspace)> {
         let indexes: Vec<usize> =
             self.writers.keys().copied().filter(|index| or_default || *index > 0).collect();
         let index = *indexes.get(self.client.draw(indexes.len().max(1) as u64) as usize)?;
@@ -99,7 +99,10 @@ impl Operator {
     }
 
     pub(super) async fn create_keyspace(&mut self) {
-        let name = NAMES[self.client.draw(NAMES.len() as u64) as usize];
+        self.create_keyspace_named(NAMES[self.client.draw(NAMES.len() as u64) as usize]).await;
+    }
+
+    pub(super) async fn create_keyspace_named(&mut self, name: &str) {
         let exists = |it: &Keyspace| it.name == name && it.deleted.is_none();
         if self.with_history(|history| history.keyspaces.iter().any(exists)) {
             return;
@@ -125,11 +128,20 @@ impl Operator {
         self.start_writer(index);
     }
 
-    pub(super) async fn delete_keyspace(&mut self) {
-        let Some((index, Keyspace { name, .. })) = self.any_keyspace(false) else { return };
+    pub(super) async fn stop_writer(&mut self, index: usize) {
         let writer = self.writers.remove(&index).expect("each keyspace has a writer");
         writer.is_stopping.store(true, Ordering::Relaxed);
         writer.task.await.expect("a writer does not panic");
+    }
+
+    pub(super) async fn delete_keyspace(&mut self) {
+        let Some((index, _)) = self.any_keyspace(false) else { return };
+        self.delete_keyspace_at(index).await;
+    }
+
+    pub(super) async fn delete_keyspace_at(&mut self, index: usize) {
+        let name = self.with_history(|history| history.keyspaces[index].name.clone());
+        self.stop_writer(index).await;
         for host in self.world.hosts() {
             self.world.with(host, |machine| machine.served.remove(&name));
         }
@@ -162,6 +174,14 @@ impl Operator {
         self.with_history(|history| history.keyspaces[index].limited = Some(limited));
     }
 
+    pub(super) async fn set_phase(&self, name: &str, phase: own::KeyspacePhase) {
+        let (name, phase) = (name.to_string(), Some(phase.into()));
+        let request = &own::KeyspaceChangeRequest { name, phase, ..Default::default() };
+        let change =
+            |channel| async move { KeyspacesClient::new(channel).change(request.clone()).await };
+        self.client.retry_anywhere("set phase", change).await;
+    }
+
     /// Enables auth in a keyspace, and then crashes the member that acknowledged the change.
     pub(super) async fn enable_auth(&mut self) -> Checked {
         let unlocked = |(_, it): &(usize, Keyspace)| it.auth_enabled.is_none();
@@ -181,7 +201,12 @@ impl Operator {
     }
 
     pub(super) async fn compact(&mut self) {
-        let Some((index, Keyspace { name, writes, .. })) = self.any_keyspace(true) else { return };
+        let Some((index, _)) = self.any_keyspace(true) else { return };
+        self.compact_keyspace(index).await;
+    }
+
+    pub(super) async fn compact_keyspace(&mut self, index: usize) {
+        let Keyspace { name, writes, .. } = self.with_history(|it| it.keyspaces[index].clone());
         let revision = 1 + writes.iter().filter(|(_, span)| span.acked_us.is_some()).count() as i64;
         self.with_history(|history| {
             let compacted = &mut history.keyspaces[index].compacted;

@@ -66,6 +66,7 @@ enum Step {
     CopyStoreFile,
     InterruptBackup,
     BackUpTwice,
+    BackUpWithDelay,
     RevertAllMachines,
     LoseAllAndRestore,
     LoseAllAndRecreate,
@@ -80,7 +81,7 @@ enum Step {
 }
 
 const WEIGHTS: &[(Step, usize)] = &[
-    (Step::Wait, 5),
+    (Step::Wait, 2),
     (Step::CreateGroup, 3),
     (Step::DeleteKeyspace, 1),
     (Step::EnableAuth, 1),
@@ -100,6 +101,7 @@ const WEIGHTS: &[(Step, usize)] = &[
     (Step::CopyStoreFile, 2),
     (Step::InterruptBackup, 2),
     (Step::BackUpTwice, 1),
+    (Step::BackUpWithDelay, 3),
     (Step::RevertAllMachines, 2),
     (Step::LoseAllAndRestore, 3),
     (Step::LoseAllAndRecreate, 1),
@@ -198,6 +200,7 @@ impl Operator {
             Step::LoseAllAndRecreate => self.lose_all_and_recreate().await?,
             Step::SaveSnapshotWithoutQuorum => self.save_snapshot_without_quorum().await?,
             Step::BackUpTwice => self.back_up_twice().await?,
+            Step::BackUpWithDelay => self.back_up_with_delay().await?,
             Step::RevertAllMachines => self.revert_all_machines().await?,
             Step::TestBackups => self.test_backups().await?,
             Step::StartOnWrongFiles => self.start_on_wrong_files().await?,

@@ -8,6 +8,7 @@ use super::trial_restores::Trial;
 use crate::checkers::invariants::control::control;
 use crate::isolation::lock;
 use crate::plan::{MS, SECOND};
+use quorate::api::proto::quorate::KeyspacePhase;
 use quorate::continuous::{HistoryListing, Status};
 use quorate_dst::ensure;
 use quorate_dst::kit::raft::Checked;
@@ -20,6 +21,8 @@ pub struct Moment {
     pub steady_us: Option<u64>,
     /// When the process was asked to stop, if it has just exited with status 0.
     pub complete_us: Option<u64>,
+    /// Until when an outage of the object store may postpone a base snapshot.
+    pub backoff_until_us: u64,
     /// The latest metrics of the running process.
     pub status: Option<Status>,
 }
@@ -81,11 +84,22 @@ impl Operator {
         }
         let objects = self.backup.moment().objects;
         let trial = self.trial(objects.clone(), "at the end".into()).await;
-        self.restore_samples(&trial, 3).await?;
-        match self.chance(3) {
-            true => self.expire_everything(objects).await,
-            false => self.damage_object(objects, &trial).await,
+        self.restore_samples(&trial, 2).await?;
+        self.lose_newest_segment().await?;
+        // A suspended keyspace cannot be watched, but must be backed up like any other.
+        let named = self.with_history(|history| {
+            history.keyspaces[1..].iter().find(|it| it.deleted.is_none()).map(|it| it.name.clone())
+        });
+        let suspended = named.filter(|_| self.chance(2));
+        if let Some(name) = &suspended {
+            self.set_phase(name, KeyspacePhase::Suspended).await;
         }
+        self.expire_everything(objects.clone(), &trial).await?;
+        if let Some(name) = &suspended {
+            self.set_phase(name, KeyspacePhase::Serving).await;
+            self.check_cluster("a suspension").await?;
+        }
+        self.damage_object(objects, &trial).await
     }
 
     /// `promised` is what the backup covered at the previous moment.
@@ -128,7 +142,10 @@ impl Operator {
         let interval_ms = backup.options.snapshot_every.as_millis() as u64 + TOLERANCE_US / MS;
         check_at_most(
             "ms without a base snapshot",
-            ((written_us.saturating_sub(base_us) / MS) as usize, interval_ms as usize),
+            (
+                (written_us.saturating_sub(base_us.max(moment.backoff_until_us)) / MS) as usize,
+                interval_ms as usize,
+            ),
             listed,
         )?;
         self.check_lag(moment, newest, at_us - lag_us - backup.delay_us)

@@ -1,6 +1,7 @@
 //! The simulated object store.
 
 use crate::isolation::lock;
+use crate::plan::MS;
 use crate::servers::retry::Client;
 use bytes::Bytes;
 use quorate::continuous::{Chunks, MemoryStore, Object, ObjectStore, Sink};
@@ -12,6 +13,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 pub type Objects = BTreeMap<String, Bytes>;
 
+/// The keyspaces whose base snapshots do not finish uploading for now.
+pub enum HeldBases {
+    None,
+    Named,
+    All,
+}
+
 /// An object store that has latency, and may be down or refuse deletes.
 pub struct Bucket {
     pub objects: MemoryStore,
@@ -22,9 +30,43 @@ pub struct Bucket {
     /// The time and the contents just after a random delete, as a killed process would leave them.
     pub half_pruned: Mutex<Option<(u64, Objects)>>,
     pub deletes: AtomicU64,
+    pub held_bases: Mutex<HeldBases>,
+    /// The name of the latest heartbeat, and the contents just after it was written.
+    pub at_heartbeat: Mutex<Option<(String, Objects)>>,
+    /// An object that the next listing omits, as if it were written just afterwards.
+    pub unlisted: Mutex<Option<String>>,
 }
 
 impl Bucket {
+    /// Creates a store without latency or faults.
+    pub fn new(client: &Client, objects: Objects) -> Bucket {
+        Bucket {
+            objects: MemoryStore(objects.into()),
+            client: client.clone(),
+            latency_us_max: 1.into(),
+            is_down: false.into(),
+            refuses_deletes: false,
+            half_pruned: Mutex::default(),
+            deletes: 0.into(),
+            held_bases: HeldBases::None.into(),
+            at_heartbeat: Mutex::default(),
+            unlisted: Mutex::default(),
+        }
+    }
+
+    pub fn contents(&self) -> Objects {
+        lock(&self.objects.0).clone()
+    }
+
+    fn is_held(&self, name: &str) -> bool {
+        name.ends_with(".base.gz")
+            && match *lock(&self.held_bases) {
+                HeldBases::None => false,
+                HeldBases::Named => name.split('.').nth(1) != Some("0"),
+                HeldBases::All => true,
+            }
+    }
+
     /// Simulates one network trip. It runs before and after each request, so a failed request may
     /// still have taken effect.
     async fn travel(&self) -> Result<(), String> {
@@ -34,6 +76,7 @@ impl Bucket {
             self.client.world.recorder.mattered(Fault::BackupOutage);
             return Err("the object store is unreachable".to_string());
         }
+        self.client.world.liveness.step_done();
         Ok(())
     }
 
@@ -46,13 +89,28 @@ impl Bucket {
 
 impl ObjectStore for Bucket {
     fn list(&self) -> BoxFutureRef<'_, Result<Vec<Object>, String>> {
-        Box::pin(self.request(async { self.objects.list().await }))
+        Box::pin(self.request(async {
+            let mut listed = self.objects.list().await?;
+            if let Some(name) = lock(&self.unlisted).take() {
+                listed.retain(|it| it.name != name);
+            }
+            Ok(listed)
+        }))
     }
     fn get<'a>(&'a self, name: &'a str, sink: Sink<'a>) -> BoxFutureRef<'a, Result<(), String>> {
         Box::pin(self.request(async move { self.objects.get(name, sink).await }))
     }
     fn put<'a>(&'a self, name: &'a str, data: Chunks<'a>) -> BoxFutureRef<'a, Result<(), String>> {
-        Box::pin(self.request(async move { self.objects.put(name, data).await }))
+        Box::pin(self.request(async move {
+            while self.is_held(name) {
+                self.client.world.sleep_us(50 * MS).await;
+            }
+            self.objects.put(name, data).await?;
+            if name.ends_with(".heartbeat.gz") {
+                *lock(&self.at_heartbeat) = Some((name.to_string(), self.contents()));
+            }
+            Ok(())
+        }))
     }
     fn delete<'a>(&'a self, name: &'a str) -> BoxFutureRef<'a, Result<(), String>> {
         Box::pin(self.request(async move {
@@ -62,7 +120,7 @@ impl ObjectStore for Bucket {
             self.objects.delete(name).await?;
             if self.client.draw(self.deletes.fetch_add(1, Ordering::Relaxed) + 1) == 0 {
                 *lock(&self.half_pruned) =
-                    Some((self.client.world.recorder.now_us(), lock(&self.objects.0).clone()));
+                    Some((self.client.world.recorder.now_us(), self.contents()));
             }
             Ok(())
         }))

@@ -9,6 +9,11 @@ use quorate_dst::kit::raft::Checked;
 
 impl Operator {
     pub(in crate::servers::operator) async fn revert_all_machines(&mut self) -> Checked {
+        // Without writes to the default keyspace, only a named one can reveal the revert.
+        let is_default_idle = self.writers.len() > 1 && self.chance(2);
+        if is_default_idle {
+            self.stop_writer(0).await;
+        }
         // The images are of one instant, so they are what a power failure would leave.
         let images: Vec<_> = self.world.hosts().map(|host| self.disk(host).fork()).collect();
         let window = Window { from_us: self.now_us(), to_us: self.now_us() };
@@ -45,10 +50,14 @@ impl Operator {
             check_state("the reverted cluster", &lock(&self.histories), window, &observed, &[])?;
         self.begin_history(keyspaces);
         self.with_history(|history| history.began_us = began_us);
+        let objects = self.backup.bucket.contents();
         self.resume("a revert", is_backup_late).await?;
         // The backup process that has just started then has less left to compare.
         if self.chance(3) {
             self.compact().await;
+        }
+        if is_default_idle {
+            self.interrupt_comparison(objects).await?;
         }
         Ok(())
     }

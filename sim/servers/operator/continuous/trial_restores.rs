@@ -1,11 +1,11 @@
-//! Restores from copies of the continuous backup: as it is, with a damaged object, and pruned.
+//! Restores from copies of the continuous backup: as it is, and with a damaged object.
 
 use super::super::Operator;
 use super::super::model::{Observed, Window, check_state};
 use super::super::refusals::is_usable;
 use super::super::restore::observe_store;
-use super::audit::{check_at_most, check_report};
-use super::bucket::Objects;
+use super::audit::check_report;
+use super::bucket::{Bucket, Objects};
 use super::{TOLERANCE_US, location};
 use crate::isolation::lock;
 use crate::plan::MS;
@@ -17,7 +17,6 @@ use quorate_dst::ensure;
 use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_engine::io::{Disk, MemDisk};
 use std::sync::Arc;
-use std::time::Duration;
 
 /// A copy of the backup, with its listing.
 pub struct Trial {
@@ -28,7 +27,7 @@ pub struct Trial {
     pub covered: Vec<(u64, u64)>,
 }
 
-fn select(history: &HistoryListing, target: Target, allow_incomplete: bool) -> Selection {
+pub fn select(history: &HistoryListing, target: Target, allow_incomplete: bool) -> Selection {
     Selection {
         history: Some(history.name.clone()),
         target,
@@ -76,7 +75,7 @@ impl Operator {
     }
 
     /// Restores the selected state. Returns `None` if that is refused, unless it `must` succeed.
-    async fn try_restore(
+    pub(super) async fn try_restore(
         &self,
         trial: &Trial,
         selection: &Selection,
@@ -249,7 +248,7 @@ impl Operator {
     }
 
     /// Runs `backup run --once` on a copy, and checks that the copy is then up to date.
-    async fn continue_copy(
+    pub(super) async fn continue_copy(
         &mut self,
         objects: Objects,
         options: Options,
@@ -263,19 +262,36 @@ impl Operator {
         Ok((trial, objects))
     }
 
-    /// Checks that `--keep=0` leaves the newest state, and no other history or base snapshot.
-    pub(super) async fn expire_everything(&mut self, objects: Objects) -> Checked {
-        let options =
-            Options { keep: Duration::ZERO, snapshot_every: Duration::ZERO, ..Options::default() };
-        let (Trial { listed, .. }, objects) =
-            self.continue_copy(objects, options, "with --keep=0".into()).await?;
-        check_at_most("histories", (listed.len(), 1), &listed)?;
-        let bases = objects.keys().filter(|it| it.ends_with(".base.gz")).count();
-        let keyspaces = listed.iter().map(|it| it.keyspaces.len()).sum();
-        check_at_most(
-            &format!("base snapshots in {:?}", objects.keys()),
-            (bases, keyspaces),
-            &listed,
+    /// Checks that a heartbeat reveals the loss of the segment before it, and that a segment which
+    /// is merely newer than a listing does not count as lost.
+    pub(super) async fn lose_newest_segment(&self) -> Checked {
+        let latest = lock(&self.backup.bucket.at_heartbeat).take();
+        let Some((heartbeat, mut objects)) = latest else { return Ok(()) };
+        let (history, file) = heartbeat.split_once('/').expect("an object is in a history");
+        objects.retain(|name, _| name.starts_with(history));
+        let is_own = |name: &&String| name.split('.').nth(1) == file.split('.').next();
+        let segments: Vec<String> = objects.keys().filter(is_own).cloned().collect();
+        let [.., _, newest] = &segments[..] else { return Ok(()) };
+        // No listing is older than the segment and newer than the pruning that it allowed.
+        if !objects.keys().any(|name| name.ends_with(".horizon")) {
+            let bucket = Bucket::new(&self.backup.client, objects.clone());
+            *lock(&bucket.unlisted) = Some(newest.clone());
+            let listed =
+                continuous::list(&location(Arc::new(bucket), Arc::new(MemDisk::new(0)))).await;
+            check_report(
+                listed.as_ref().is_ok_and(|all| all[0].problem.is_none()),
+                format_args!("a listing from just before {newest} yields {listed:?}"),
+            )?;
+        }
+        objects.remove(newest);
+        let trial = self.trial(objects, format!("without {newest}")).await;
+        let selection = Selection { allow_incomplete: true, ..Selection::default() };
+        let restored = self.try_restore(&trial, &selection, false).await?.map(|it| it.1);
+        // The newest state may be that of a second process.
+        check_report(
+            self.backup.second_processes > 0
+                || restored.is_none() && trial.listed[0].problem.is_some(),
+            format_args!("{} is listed as {:?} and yields {restored:?}", trial.what, trial.listed),
         )
     }
 

@@ -1,0 +1,60 @@
+//! Checks exactly what `--keep=0` leaves of a copy of the continuous backup.
+
+use super::super::Operator;
+use super::audit::check_at_most;
+use super::bucket::Objects;
+use super::trial_restores::Trial;
+use quorate::continuous::{HistoryListing, Options};
+use quorate_dst::ensure;
+use quorate_dst::kit::raft::Checked;
+use std::time::Duration;
+
+/// The start of the history name of another cluster that shares the location.
+const OTHER_CLUSTER: &str = "1-";
+
+impl Operator {
+    /// Only these may remain, and they must: the newest state, the histories with a keyspace that
+    /// it lacks, and the backup of a cluster that ran at the same time.
+    pub(super) async fn expire_everything(
+        &mut self,
+        mut objects: Objects,
+        before: &Trial,
+    ) -> Checked {
+        let mut others = before.listed.clone();
+        // Otherwise the next process may not continue the history that was written to last.
+        let is_continued = self.backup.second_processes == 0 && self.backup.is_complete;
+        let continued = before.listed.last().filter(|_| is_continued);
+        if let Some(history) = continued.filter(|_| self.chance(3)) {
+            let rename = |name: &str| {
+                format!("{OTHER_CLUSTER}{}", name.split_once('-').expect("a history's name").1)
+            };
+            let copies = objects.clone().into_iter().filter(|it| it.0.starts_with(&history.name));
+            objects.extend(copies.map(|(name, bytes)| (rename(&name), bytes)));
+            others.push(HistoryListing { name: rename(&history.name), ..history.clone() });
+        }
+        let options =
+            Options { keep: Duration::ZERO, snapshot_every: Duration::ZERO, ..Options::default() };
+        let (Trial { listed, .. }, objects) =
+            self.continue_copy(objects, options, "with --keep=0".into()).await?;
+        let current = listed.last().expect("its newest state was restored");
+        let is_new = continued.is_some_and(|it| it.name != current.name);
+        check_at_most("new histories", (usize::from(is_new), 0), &listed)?;
+
+        let is_lacking = |name: &str| current.keyspaces.iter().all(|it| it.0.name != name);
+        others.retain(|other| {
+            other.name.starts_with(OTHER_CLUSTER)
+                || other.name != current.name
+                    && other.keyspaces.iter().any(|(it, _)| it.revision > 0 && is_lacking(&it.name))
+        });
+        ensure!(
+            others.iter().all(|it| listed.contains(it)),
+            "backup-coverage",
+            "pruning must keep {others:?}, but left {listed:?}"
+        );
+        check_at_most("histories", (listed.len(), 1 + others.len()), &listed)?;
+        let is_kept = |name: &str| others.iter().any(|it| name.starts_with(&it.name));
+        let bases = objects.keys().filter(|it| it.ends_with(".base.gz") && !is_kept(it)).count();
+        let what = format!("base snapshots in {:?}", objects.keys());
+        check_at_most(&what, (bases, current.keyspaces.len()), &listed)
+    }
+}
