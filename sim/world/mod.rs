@@ -9,6 +9,7 @@ pub mod leases;
 mod quota;
 mod range_damage;
 mod reads;
+mod repair_setbacks;
 mod restored_cluster;
 mod restored_start;
 mod salvage;
@@ -25,6 +26,7 @@ pub mod methods {
     pub(crate) use crate::world::quota::QuotaExt as _;
     pub(crate) use crate::world::range_damage::RangeDamageExt as _;
     pub(crate) use crate::world::reads::ReadsExt as _;
+    pub(crate) use crate::world::repair_setbacks::RepairSetbacksExt as _;
     pub(crate) use crate::world::restored_cluster::RestoredClusterExt as _;
     pub(crate) use crate::world::restored_start::RestoredStartExt as _;
     pub(crate) use crate::world::salvage::SalvageExt as _;

@@ -14,17 +14,18 @@ use quorate::kv::mvcc::BY_KEY;
 use quorate::kv::types::command::PutRequest;
 use quorate::kv::types::{Command, GroupId};
 use quorate_dst::faults::Fault;
-use quorate_dst::kit::raft::Checked;
+use quorate_dst::kit::raft::{Checked, Violation};
+use quorate_dst::world::client::CallId;
 use quorate_dst::world::live_member::STORE;
 use quorate_engine::repair::RepairAction;
 use quorate_engine::types::version::ClusterVersion;
 use quorate_raft::types::prng::Prng;
 use std::ops::Range;
 
-const KEYS: usize = 54;
+pub(super) const KEYS: usize = 54;
 
 /// Returns a key of which two fill a leaf, so that a few dozen need many inner pages.
-fn key(n: usize) -> Bytes {
+pub(super) fn key(n: usize) -> Bytes {
     format!("~{n:04000}").into()
 }
 
@@ -42,14 +43,8 @@ pub(crate) impl World {
         }
         (0..KEYS).try_for_each(|n| self.put_and_wait(group, key(n)))?;
         self.settle()?;
-        let (members, index) =
-            (self.range_sources(group), self.checkers.safety.committed_index(group));
-        members.iter().for_each(|m| self.live(*m).member.state.applier.request_checkpoint());
-        let is_saved = |world: &World| {
-            let mut lives = members.iter().map(|m| world.slots[*m].live.as_ref());
-            lives.all(|live| live.is_some_and(|it| it.is_checkpointed(group, index)))
-        };
-        if !self.wait(Some(group), &mut |world, _| Ok(is_saved(world)))?.is_reached() {
+        let members = self.range_sources(group);
+        if !self.save_replicas(group)? {
             return Ok(());
         }
         let places: Vec<_> =
@@ -85,8 +80,25 @@ pub(crate) impl World {
         self.check_repaired()?;
         // Few other runs have trees that are deep enough to test the scrubber's walk.
         self.damage_cached_pages(members[0], &mut rng)?;
+        self.set_repairs_back(members[0], group, &mut rng)?;
         self.settle()?;
         self.compare_with_model()
+    }
+
+    /// Requests checkpoints, and returns whether they have saved all of the group's entries.
+    fn save_replicas(&mut self, group: GroupId) -> Result<bool, Violation> {
+        let (members, index) =
+            (self.range_sources(group), self.checkers.safety.committed_index(group));
+        members.iter().for_each(|m| self.live(*m).member.state.applier.request_checkpoint());
+        let is_saved = |world: &World| {
+            let mut lives = members.iter().map(|m| world.slots[*m].live.as_ref());
+            lives.all(|live| {
+                live.is_some_and(|it| {
+                    it.is_checkpointed(group, index) && !it.applier().is_checkpoint_running()
+                })
+            })
+        };
+        Ok(self.wait(Some(group), &mut |world, _| Ok(is_saved(world)))?.is_reached())
     }
 
     /// Returns the running members with a replica of the group, if the cluster can combine ranges.
@@ -101,9 +113,17 @@ pub(crate) impl World {
     }
 
     fn put_and_wait(&mut self, group: GroupId, key: Bytes) -> Checked {
+        let call = self.start_put(group, key);
+        self.wait_for_call(call)
+    }
+
+    fn start_put(&mut self, group: GroupId, key: Bytes) -> CallId {
         let value = Bytes::from(format!("range-{:040}", self.now_us));
         let put = Call::Write(Command::Put(PutRequest { key, value, ..PutRequest::default() }));
-        let call = self.start_call_with_timeout(0, group, put, self.plan.timeout_us);
+        self.start_call_with_timeout(0, group, put, self.plan.timeout_us)
+    }
+
+    fn wait_for_call(&mut self, call: CallId) -> Checked {
         self.run_to(self.now_us + self.plan.timeout_us, |world| !world.clients[0].waits_for(call))?;
         self.give_up(0, call)
     }

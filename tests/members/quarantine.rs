@@ -2,6 +2,9 @@
 
 use super::*;
 use quorate_dst::cluster::applier::{apply, damage, evict, next_entry};
+use quorate_engine::StateMachine;
+use quorate_engine::apply::QuarantineChange;
+use quorate_engine::apply::snapshots::InstallReady;
 
 /// The key of a lease in the store, which is easy to find in the file.
 const LEASE_KEY: [u8; 8] = *b"aLeaseId";
@@ -45,4 +48,24 @@ fn a_group_that_was_damaged_at_startup_is_published_when_a_later_reopening_succe
     let batch = applier.reopen(GROUP, &[]).unwrap().expect("the state replaces the placeholder");
     assert!(batch.replaced.is_some() && !applier.is_quarantined(GROUP));
     assert_eq!(batch.view.leases().unwrap().len(), 1);
+}
+
+#[test]
+fn a_group_that_loses_an_unsaved_snapshot_needs_another() {
+    let (mut cluster, id) = Cluster::idle_member(|_| {});
+    let disk = cluster.disk(id);
+    let applier = cluster.applier_mut(id);
+    apply(applier, Etcd::put("a-damaged-key", "saved"));
+    let meta = applier.pin(GROUP).unwrap().unwrap().meta;
+    evict(applier);
+    let trees = Keyspace::TREES.iter().map(|&it| (it, applier.store().tree(GROUP, it))).collect();
+    applier.install(InstallReady { group: GROUP, meta, trees }).unwrap().unwrap();
+    let repair = damage(&disk, b"a-damaged-key");
+    let entry = next_entry(applier, Etcd::put("a-damaged-key", "unsaved"));
+    assert!(applier.apply(GROUP, &[entry]).unwrap().is_none());
+    let changes = applier.take_quarantine_changes();
+    assert!(matches!(changes[0], QuarantineChange::SnapshotLost(GROUP, _)), "{changes:?}");
+    repair();
+    applier.reopen(GROUP, &[]).unwrap();
+    assert!(applier.is_quarantined(GROUP));
 }

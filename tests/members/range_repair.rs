@@ -2,6 +2,7 @@
 
 use super::*;
 use quorate::kv::mvcc::BY_KEY;
+use quorate_engine::core::effect::Effect;
 use quorate_engine::repair::{RepairAction, RepairMessage};
 
 const KEYS: usize = 90;
@@ -107,5 +108,26 @@ fn damaged_replicas_keep_the_log_for_a_peer_that_has_the_only_good_copy() {
     }
     cluster.start(ids[0]);
     cluster.tell(ids[0], Action::Repair(RepairAction::StartScrub(1)));
+    assert_is_repaired_under_writes(cluster);
+}
+
+#[test]
+fn ranges_of_different_states_are_not_combined() {
+    let (mut cluster, _) = damaged(&[1, 2]);
+    let has_offered = std::rc::Rc::new(std::cell::Cell::new(false));
+    let flag = has_offered.clone();
+    cluster.filter = Box::new(move |_, mut effect| {
+        if let Effect::Send { message: NodeMessage::Repair(message), .. } = &mut effect
+            && let RepairMessage::RangeOffer(offer) = &mut **message
+        {
+            offer.digest ^= 1;
+            flag.set(true);
+        }
+        Some(effect)
+    });
+    cluster.run_until("an offer", 20_000, |_| has_offered.get());
+    cluster.run(3_000);
+    assert_eq!(repaired(&cluster), 0);
+    cluster.filter = Box::new(|_, effect| Some(effect));
     assert_is_repaired_under_writes(cluster);
 }

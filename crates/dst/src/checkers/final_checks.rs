@@ -30,6 +30,7 @@ impl<A: Application> World<A> {
         A::at(self, Stage::Compared)?;
         self.check_idle_cluster()?;
         self.crash_quiescent_leader()?;
+        self.damage_all_before_upgrade()?;
         // Cut the power of all members.
         self.note(|| "all members lose power".to_owned());
         for m in 0..self.slots.len() {

@@ -24,6 +24,7 @@ impl<A: Application> World<A> {
         // The disks stay full until `heal_all`.
         let for_us = u64::MAX / 2;
         let first = self.plan.seed as usize % self.slots.len();
+        self.start_without_space(first)?;
         self.fill_disk(first, 0, for_us);
         self.probe_and_wait(GroupId::ROOT, Probe::Write("full"))?;
         self.run_until(self.now_us + 3 * self.plan.election_us())?;

@@ -27,6 +27,12 @@ const PAGE: u64 = 4096;
 /// The offset in a meta page of the page number of the free-space map.
 const FREE_MAP_AT: usize = 120;
 
+/// Returns the offset of the free-space map that the meta page at `meta_at` refers to.
+pub(super) fn free_map_at(store: &[u8], meta_at: u64) -> Option<u64> {
+    let page = u64::from_le_bytes(*store[meta_at as usize + FREE_MAP_AT..].first_chunk()?);
+    (2..store.len() as u64 / PAGE).contains(&page).then(|| page * PAGE)
+}
+
 impl<A: Application> World<A> {
     /// Returns whether the member runs, and can tell damage from a torn write.
     fn has_mirrored_wal(&self, m: usize) -> bool {
@@ -120,11 +126,8 @@ impl<A: Application> World<A> {
             self.slots[m].must_restart = false;
             meta_at
         } else {
-            let page = file[meta_at as usize + FREE_MAP_AT..].first_chunk().expect("a whole page");
-            match u64::from_le_bytes(*page) {
-                page if (2..file.len() as u64 / PAGE).contains(&page) => page * PAGE,
-                _ => return,
-            }
+            let Some(at) = free_map_at(&file, meta_at) else { return };
+            at
         };
         disk.flip_bit(&path, 8 * (at + 16) + rng.below(256));
         self.note(|| format!("{m}: the header in {} at {at} is damaged", path.display()));

@@ -87,6 +87,26 @@ impl<A: Application> World<A> {
         }
     }
 
+    /// Lets another program take all space for `for_us`, including any that the member frees.
+    pub(super) fn exhaust_disk(&mut self, member: usize, for_us: u64) {
+        let (slot, until_us) = (&mut self.slots[member], self.now_us + for_us);
+        slot.full_until_us = until_us;
+        slot.disk.set_capacity(Some(0));
+        // `Plan::state_bounds` says why a full disk needs the real interval.
+        if let Some(live) = &mut slot.live {
+            live.member.state.bounds.idle_ms = live.member.state.bounds.idle_ms.min(1_000);
+        }
+        self.chaos.has_filled_disk = true;
+        self.note(|| format!("{member}: the disk is full for {for_us} us"));
+        self.at(until_us, Event::Act { act: Act::SpaceBack { member } });
+    }
+
+    /// Gives a full disk its space back ahead of time.
+    pub fn free_disk(&mut self, member: usize) {
+        self.slots[member].full_until_us = 0;
+        self.empty_disk(member);
+    }
+
     /// Returns the fault that accompanies this run's full disks. The two do not combine, because a
     /// quota counts shared blocks for each file.
     fn full_disk_variant(&self) -> Option<Fault> {

@@ -5,7 +5,7 @@
 //! piece of damage itself. Damage and repair are repeated several times. The last entries of the
 //! Raft log stay the same meanwhile, so the later damage hits the copies that the earlier repairs
 //! have written. Half of the damage is hidden behind the page cache. One pass of the scrubber must
-//! be enough, wherever its steps end.
+//! be enough, wherever its steps end, and in the WAL even if the disk is full at first.
 
 use super::disk_corruption::has_mirrors;
 use super::scattered_damage::CATALOGUE;
@@ -15,7 +15,7 @@ use crate::world::live_member::{Live, STORE, WAL_DIR};
 use crate::world::{Application, World};
 use crate::{ensure, rule};
 use quorate_engine::core::action::Action;
-use quorate_engine::repair::RepairAction;
+use quorate_engine::repair::{RepairAction, ScrubConfig};
 use quorate_engine::types::{GroupId, LogIndex};
 use quorate_raft::types::prng::Prng;
 use std::path::{Path, PathBuf};
@@ -43,6 +43,8 @@ enum Place {
     MetaPage,
     /// The second copies of the pages that a start needs, and after their repair those pages.
     Copies,
+    /// A page of the catalogue and its second copy, so that only the memory has its contents.
+    Catalogue,
 }
 
 const PLACES: &[Place] = {
@@ -60,6 +62,7 @@ const PLACES: &[Place] = {
         CachedPages,
         MetaPage,
         Copies,
+        Catalogue,
     ]
 };
 
@@ -136,6 +139,22 @@ impl<A: Application> World<A> {
         let disk = self.slots[m].disk.clone();
         self.note(|| format!("{m}: the next damage goes to {place:?}"));
         let is_cached = place == Place::CachedPages;
+        let is_in_wal = matches!(
+            place,
+            Place::LastEntry | Place::OlderEntry | Place::Mirror | Place::SegmentHeader
+        );
+        let may_fill = [Fault::NoSpace, Fault::SharedBlocks, Fault::DiskQuota];
+        let is_full = (is_in_wal || place == Place::Pages)
+            && may_fill.into_iter().any(|it| self.plan.on(it))
+            && rng.chance(1, 2);
+        if is_full {
+            self.restart_idle_member(m)?;
+            self.block_overwrites(m)?;
+            if !self.can_repair_all(m) {
+                self.free_disk(m);
+                return Ok(());
+            }
+        }
         if is_cached {
             // This fills the page cache.
             _ = self.live(m).verify_store();
@@ -145,11 +164,17 @@ impl<A: Application> World<A> {
         let is_hidden = is_cached || rng.chance(1, 2);
         let mut damage = || self.damage_place(m, group, place, rng);
         let mut damaged = if is_hidden { disk.on_device(damage) } else { damage() };
-        if !is_cached && place != Place::MetaPage && rng.chance(1, 2) {
+        let may_restart = !matches!(place, Place::CachedPages | Place::MetaPage | Place::Catalogue);
+        if may_restart && !is_full && rng.chance(1, 2) {
             self.restart_idle_member(m)?;
         }
         self.split_next_scrub(m, rng);
+        // A pass cannot read below an inner page that it has no space to repair.
+        if is_full && !is_in_wal {
+            self.scrub(&[m])?;
+        }
         self.check_scrub_repairs(vec![m])?;
+        self.free_disk(m);
         if let Some(live) = self.slots[m].live.as_ref().filter(|_| self.slots[m].process == process)
         {
             let (now, applier) = (live.member.core.repair_status(), live.applier());
@@ -191,10 +216,18 @@ impl<A: Application> World<A> {
         self.wait_for(rule!("damage-unrepaired"), &goal, |_| is_gone())
     }
 
-    fn restart_idle_member(&mut self, m: usize) -> Checked {
+    pub fn restart_idle_member(&mut self, m: usize) -> Checked {
         self.power_off(m);
         self.schedule_restart(m, self.now_us + 1);
         self.run_until(self.now_us + self.plan.election_us())
+    }
+
+    /// Requests a scrub, with the current time as its number, that takes as few steps as possible.
+    pub fn start_fast_scrub(&mut self, m: usize) {
+        let mut config = ScrubConfig::default();
+        (config.interval_ms, config.bytes_per_second) = (0, 1 << 30);
+        self.deliver_after(1, m, Action::Repair(RepairAction::ConfigureScrub(config)));
+        self.deliver(m, Action::Repair(RepairAction::StartScrub(self.now_us)));
     }
 
     /// Sets the scrubber's rate so that its steps end at random places, and turns off the periodic
@@ -243,6 +276,10 @@ impl<A: Application> World<A> {
             }
             Place::CachedPages => self.damage_written_pages(m, STORE, 2, 1 << rng.below(5), rng),
             Place::Copies => self.damage_written_pages(m, COPIES, 0, 1, rng),
+            Place::Catalogue => {
+                self.damage_pages(m, CATALOGUE, true, rng);
+                self.damage_written_pages(m, COPIES, 0, 1, rng);
+            }
         }
         None
     }

@@ -4,6 +4,8 @@
 //! makes two writes. After the failure it must wait, refuse, keep or lose the second write exactly as
 //! documented.
 
+mod unreplicated;
+
 use crate::checkers::invariants::is_corrupted;
 use crate::cluster::Cluster;
 use crate::ensure;
@@ -14,7 +16,9 @@ use crate::world::live_member::{Live, WAL_DIR};
 use crate::world::slot::initial_member_id;
 use crate::world::{Application, Slot, World};
 use quorate_engine::StateMachine;
+use quorate_engine::boot::BootConfig;
 use quorate_engine::boot::damage::discard_damaged_entries;
+use quorate_engine::cluster::membership::MembershipChange;
 use quorate_engine::core::SCAN_MS;
 use quorate_engine::core::action::{Action, Token};
 use quorate_engine::core::effect::Effect;
@@ -25,6 +29,7 @@ use quorate_engine::types::placement::PlaceCommand;
 use quorate_engine::types::version::ClusterVersion;
 use quorate_engine::types::{ClusterCommand, GroupId, Incarnation};
 use quorate_storage::io::SECTOR_BYTES;
+use quorate_storage::io::mem_disk::{CrashMode, CrashPlan};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -45,6 +50,12 @@ const REMINDER_MS: u64 = 5_000;
 enum Case {
     /// The last write looks torn on every voter.
     TornEverywhere,
+    /// The same, and at first one member has no space to discard the write.
+    TornOnFullDisk,
+    /// The same, but the write is large, and so was marked as complete after its sync.
+    LargeTorn,
+    /// A bit of a large last write is flipped on every voter, and the mark is lost.
+    LargeFlipped,
     /// A bit of the last write is flipped on every voter, which no power failure explains.
     FlippedEverywhere,
     /// The same in the WAL format of cluster version 1.
@@ -53,6 +64,14 @@ enum Case {
     GoodCopyReturns,
     /// The same, but that member is lost.
     GoodCopyLost,
+    /// The last write looks torn on the only voter, and its learner starts late.
+    LearnerReturns,
+    /// The same, but the learner is lost.
+    LearnerLost,
+    /// A write that only one member has is damaged, and that member leads when it finds out.
+    UnreplicatedOnLeader,
+    /// Such a write reaches the follower just after that has answered that it has no copy.
+    CopyArrivesLate,
     /// All members stop, and one starts on an old copy of its data directory.
     OldCopyAfterFullStop,
     /// A member on an old copy reaches only a peer that has been down since the copy was made.
@@ -62,7 +81,7 @@ enum Case {
 }
 
 /// Each case, with the number of members.
-const CASES: [(Case, usize); 13] = [
+const CASES: [(Case, usize); 21] = [
     (Case::TornEverywhere, 1),
     (Case::TornEverywhere, 2),
     (Case::TornEverywhere, 3),
@@ -73,6 +92,14 @@ const CASES: [(Case, usize); 13] = [
     (Case::GoodCopyReturns, 2),
     (Case::GoodCopyReturns, 3),
     (Case::GoodCopyLost, 3),
+    (Case::TornOnFullDisk, 2),
+    (Case::LargeTorn, 2),
+    (Case::LargeFlipped, 1),
+    (Case::LargeFlipped, 3),
+    (Case::LearnerReturns, 2),
+    (Case::LearnerLost, 2),
+    (Case::UnreplicatedOnLeader, 2),
+    (Case::CopyArrivesLate, 2),
     (Case::OldCopyAfterFullStop, 3),
     (Case::OldCopyMeetsStalePeer, 3),
     (Case::WipedMeetsNewPeer, 3),
@@ -81,10 +108,10 @@ const CASES: [(Case, usize); 13] = [
 impl<A: Application> World<A> {
     pub fn reach_known_limit(&mut self) -> Checked {
         self.report.faults.fired(Fault::KnownLimit);
-        Trial::<A::Machine>::run::<A>(
-            &self.plan,
-            pick(&mut self.plan.stream("known-limit-case"), &CASES),
-        )?;
+        let mut rng = self.plan.stream("known-limit-case");
+        for _ in 0..2 {
+            Trial::<A::Machine>::run::<A>(&self.plan, pick(&mut rng, &CASES))?;
+        }
         self.report.faults.mattered(Fault::KnownLimit);
         Ok(())
     }
@@ -102,7 +129,7 @@ fn set_zone(zone: Option<&str>) -> ClusterCommand {
 /// Damages the entry whose data is at `data` in the WAL segment `path`.
 fn damage(case: Case, disk: &MemDisk, path: &Path, data: Range<u64>) {
     let sector = SECTOR_BYTES as u64;
-    if !matches!(case, Case::FlippedEverywhere | Case::FlippedAtVersion1) {
+    if !matches!(case, Case::FlippedEverywhere | Case::FlippedAtVersion1 | Case::LargeFlipped) {
         let torn_bytes = (data.start + 16).next_multiple_of(sector) - data.start;
         return disk.overwrite(path, data.start, &vec![0; torn_bytes as usize]);
     }
@@ -131,7 +158,13 @@ impl<M: StateMachine> Trial<M> {
             setup.binary.hold = case == Case::FlippedAtVersion1;
             (setup, incarnation, disk)
         });
-        let cluster = Cluster::beside(&plan, slots, |_| {})?;
+        let cluster = Cluster::beside(&plan, slots, move |config: &mut BootConfig<M>| {
+            let core = &mut config.core;
+            (core.waiting_bytes_max, core.bounds.uncommitted_bytes_max) = (1 << 20, 1 << 20);
+            if case == Case::UnreplicatedOnLeader {
+                core.bounds.log_cache_bytes_max = 1;
+            }
+        })?;
         let mut trial = Trial::<M> { case, cluster, events: Rc::default() };
         let events = trial.events.clone();
         trial.cluster.world.app.filter = Box::new(move |_, effect| {
@@ -156,6 +189,8 @@ impl<M: StateMachine> Trial<M> {
         }
         match case {
             Case::OldCopyAfterFullStop | Case::OldCopyMeetsStalePeer => trial.revert(),
+            Case::UnreplicatedOnLeader | Case::CopyArrivesLate => trial.damage_unreplicated_write(),
+            Case::LearnerReturns | Case::LearnerLost => trial.damage_only_voter(),
             _ => trial.damage_last_write(),
         }
     }
@@ -258,11 +293,12 @@ impl<M: StateMachine> Trial<M> {
         let (members, end_us) = (world.slots.len(), world.now_us + world.plan.election_us());
         // Otherwise a slow follower could store the commit index in the same batch.
         (0..members).filter(|m| *m != leader).for_each(|m| world.net.cut(m, leader, Fault::OneWay));
-        world.deliver(
-            leader,
-            Action::ProposeCluster { token: Token(0), command: set_zone(Some(LAST)) },
-        );
         let (case, mut disks) = (self.case, BTreeMap::new());
+        let is_large = matches!(case, Case::LargeTorn | Case::LargeFlipped);
+        let command =
+            set_zone(Some(&LAST.repeat(if is_large { 4096 / LAST.len() + 1 } else { 1 })));
+        world.deliver(leader, Action::ProposeCluster { token: Token(0), command });
+        let mode = if case == Case::LargeTorn { CrashMode::All } else { CrashMode::None };
         let is_stored = world.run_to(end_us, |world| {
             for (m, slot) in world.slots.iter().enumerate() {
                 let log = world.checkers.safety.synced_log(slot.node, ROOT);
@@ -271,7 +307,7 @@ impl<M: StateMachine> Trial<M> {
                     && let Some(live) = &slot.live
                     && let Some((path, data)) = live.member.log.wal.location_of(ROOT, index)
                 {
-                    let disk = slot.disk.fork();
+                    let disk = slot.disk.fork_crashed(CrashPlan { mode, torn: false });
                     if m < damaged {
                         damage(case, &disk, &path, data);
                     }
@@ -303,8 +339,12 @@ impl<M: StateMachine> Trial<M> {
             self.expect(error.contains(WAL_DIR), &what)?;
             return self.accept_loss(damaged);
         }
-        self.start(0..damaged)?;
-        if matches!(self.case, Case::TornEverywhere | Case::FlippedAtVersion1) {
+        self.start(0..1)?;
+        if self.case == Case::TornOnFullDisk {
+            self.cluster.with(|world| world.block_overwrites(0))?;
+        }
+        self.start(1..damaged)?;
+        if !has_good_copy && !matches!(self.case, Case::FlippedEverywhere | Case::LargeTorn) {
             self.expect_value(0..members, FIRST)?;
             // At version 1, the WAL drops the write before the core sees it.
             let is_logged = self.has_discarded() || self.case == Case::FlippedAtVersion1;
@@ -316,6 +356,27 @@ impl<M: StateMachine> Trial<M> {
             return self.expect_value(0..members, LAST);
         }
         self.accept_loss(damaged)
+    }
+
+    fn damage_only_voter(&mut self) -> Checked {
+        let id = initial_member_id(1);
+        for _ in 0..ELECTIONS_MAX {
+            let leader = self.write(None)?;
+            if self.cluster.world.checkers.safety.confs.newest(ROOT).learners == [id] {
+                break;
+            }
+            let changes = vec![MembershipChange::Demote { id }];
+            let change = MembershipChange::Joint { changes, auto_leave: true };
+            _ = self.cluster.request(leader, |token| Action::Membership { token, change });
+        }
+        self.stop_after_last_write(1)?;
+        self.start(0..1)?;
+        self.pass(self.cluster.world.plan.election_us() * 5 / 4)?;
+        if self.case == Case::LearnerLost {
+            return self.expect_value(0..1, FIRST);
+        }
+        self.start(1..2)?;
+        self.expect_value(0..2, LAST)
     }
 
     fn has_discarded(&self) -> bool {

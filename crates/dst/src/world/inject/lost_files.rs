@@ -17,7 +17,8 @@ use quorate_engine::apply::meta::GroupMeta;
 use quorate_engine::boot::{boot, init_wal};
 use quorate_engine::cluster::state::ROOT_TREE;
 use quorate_engine::io::{Disk, MemDisk};
-use quorate_engine::types::{GroupId, StorageError};
+use quorate_engine::multiraft::output::BOOT_INDEX;
+use quorate_engine::types::{GroupId, StorageError, Term};
 use quorate_raft::types::prng::Prng;
 use quorate_storage::btree::{Store, StoreOptions};
 use quorate_storage::wal::{Wal, WalOptions};
@@ -42,6 +43,8 @@ enum Loss {
     /// The WAL is replaced by one without entries, perhaps of another data directory.
     WalContents,
     MemberList,
+    /// The store lacks a group whose Raft log has been trimmed.
+    Group,
     Catalogue,
     Segment,
     SegmentHeaders,
@@ -49,7 +52,7 @@ enum Loss {
 }
 
 impl Loss {
-    const CERTAIN: [Loss; 7] = [
+    const CERTAIN: [Loss; 8] = [
         Loss::StoreName,
         Loss::Store,
         Loss::StoreTail,
@@ -57,6 +60,7 @@ impl Loss {
         Loss::Wal,
         Loss::WalContents,
         Loss::MemberList,
+        Loss::Group,
     ];
     /// The member may have an older checkpoint, or no longer need the segment.
     const POSSIBLE: [Loss; 5] =
@@ -66,6 +70,7 @@ impl Loss {
         let (shared, wal_dir): (Arc<dyn Disk>, _) = (Arc::new(disk.clone()), Path::new(WAL_DIR));
         let segment = any(rng, &segments(disk)).expect("the member has a WAL");
         let store = Store::open_to_read(shared.clone(), Path::new(STORE), StoreOptions::default())?;
+        let options = WalOptions { segment_bytes: 16 << 10, spare_segments: 1 };
         match self {
             Loss::Store => disk.unlink(Path::new(STORE))?,
             Loss::StoreName => {
@@ -78,7 +83,6 @@ impl Loss {
                 let mut owner = Wal::owner(disk, wal_dir)?.expect("an intact WAL");
                 owner.incarnation.0 ^= 2 * rng.below(2);
                 Wal::remove(disk, wal_dir)?;
-                let options = WalOptions { segment_bytes: 16 << 10, spare_segments: 1 };
                 let mut wal = Wal::create(shared, wal_dir, owner, options)?;
                 let root = GroupMeta::decode(&store.group_metas()[&GroupId::ROOT], store.path())?;
                 // Only entries that the store has applied reveal that a log is too short.
@@ -98,6 +102,10 @@ impl Loss {
                 if disk.exists(Path::new(COPIES))? {
                     disk.resize(COPIES, 0);
                 }
+            }
+            Loss::Group => {
+                let mut wal = Wal::scan_with_damage(shared, wal_dir, options)?.0.open()?;
+                init_wal(&mut wal, [GroupId(1_000)], (BOOT_INDEX.next(), Term(1)))?;
             }
             Loss::Segment => disk.unlink(&segment)?,
             Loss::SegmentHeaders => damage_segment_headers(disk, &segment),
@@ -157,7 +165,45 @@ fn keeps(has: &LogShape, had: &LogShape) -> bool {
         && (has.start.0 > had.start.0 || has.terms == had.terms)
 }
 
+fn keeps_all(disk: &MemDisk, had: &BTreeMap<GroupId, LogShape>) -> bool {
+    let has = logs(disk).unwrap_or_default();
+    had.iter().all(|(group, had)| has.get(group).is_some_and(|has| keeps(has, had)))
+}
+
 impl<A: Application> World<A> {
+    /// Starts a copy of the member on a full disk, without its spare WAL files. It must say how much
+    /// space it needs, and must start with all its entries once it has that much.
+    pub fn start_without_space(&self, m: usize) -> Checked {
+        let slot = &self.slots[m];
+        if slot.live.is_none() || slot.wiped || slot.damaged.is_some() {
+            return Ok(());
+        }
+        let disk = slot.disk.fork();
+        let (had, used) = (logs(&disk).expect("an intact WAL"), segments(&disk));
+        for spare in disk.files().iter().filter(|it| it.starts_with(WAL_DIR) && !used.contains(it))
+        {
+            disk.unlink(spare).expect("the copy has no faults");
+        }
+        let start = |capacity| {
+            disk.kill_process();
+            disk.set_capacity(Some(capacity));
+            let config = Live::<A::Machine>::config(&self.plan, &slot.setup, slot.incarnation, 0);
+            boot(Arc::new(disk.clone()), config).err().map(|error| error.to_string())
+        };
+        disk.sync_dir(Path::new(WAL_DIR)).expect("the copy has no faults");
+        let first = start(0);
+        let number =
+            first.as_ref().and_then(|it| it.split_once(" free bytes")?.0.rsplit(' ').next());
+        let needed = number.and_then(|it| it.parse::<u64>().ok());
+        let second = needed.map_or_else(|| first.clone(), |it| start(disk.used_bytes() + it));
+        ensure!(
+            second.is_none() && keeps_all(&disk, &had),
+            "boot",
+            "member {m} fails or loses entries on a full disk: {first:?}, and then {second:?}"
+        );
+        Ok(())
+    }
+
     pub fn lose_files(&mut self, m: usize, draw: u64) -> Checked {
         let (slot, rng) = (&self.slots[m], &mut Prng::new(draw));
         if slot.live.is_none() || slot.wiped || slot.damaged.is_some() {
@@ -173,12 +219,8 @@ impl<A: Application> World<A> {
         let config = Live::<A::Machine>::config(&self.plan, &slot.setup, slot.incarnation, process);
         let refusal = boot(Arc::new(disk.clone()), config).err();
         self.note(|| format!("a copy of {m} has lost its {loss:?}, and is refused: {refusal:?}"));
-        let has_all = || {
-            let has = logs(&disk).unwrap_or_default();
-            had.iter().all(|(group, had)| has.get(group).is_some_and(|has| keeps(has, had)))
-        };
         ensure!(
-            (refusal.is_some() || Loss::POSSIBLE.contains(&loss) && has_all())
+            (refusal.is_some() || Loss::POSSIBLE.contains(&loss) && keeps_all(&disk, &had))
                 && !is_corrupted("loss-unnoticed"),
             "loss-unnoticed",
             "member {m} starts although it has lost its {loss:?}"

@@ -4,6 +4,7 @@
 //! The member must keep running, and must restart after a power failure with every write that it
 //! has acknowledged.
 
+use super::lost_files::segments;
 use crate::ensure;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
@@ -51,6 +52,17 @@ impl<A: Application> World<A> {
         }
     }
 
+    /// Fills the disk and shares its blocks, so that for a few election timeouts not even a repair in
+    /// place can be written.
+    pub fn block_overwrites(&mut self, m: usize) -> Checked {
+        self.exhaust_disk(m, NOTICE_US + 3 * self.plan.election_us());
+        self.run_until(self.now_us + NOTICE_US)?;
+        if self.slots[m].live.as_ref().is_some_and(|it| !it.applier().is_checkpoint_running()) {
+            self.copy_files(m, "/data");
+        }
+        Ok(())
+    }
+
     fn copy_and_fill(&mut self, m: usize, rng: &mut Prng) -> Checked {
         let for_us = 2 * (NOTICE_US + self.plan.timeout_us) + SECOND;
         let until_us = self.now_us + for_us;
@@ -73,16 +85,52 @@ impl<A: Application> World<A> {
         // read them skip a damaged member.
         let damaged = self.slots[m].damaged.replace(Fault::DeletedFiles);
         for path in disk.files() {
-            if (path.starts_with(WAL_DIR) || path == Path::new(STORE)) && rng.chance(1, one_in) {
+            let is_store = path == Path::new(STORE);
+            if is_store && rng.chance(1, 2) || path.starts_with(WAL_DIR) && rng.chance(1, one_in) {
                 let dir = path.parent().expect("a file is in a directory");
                 disk.unlink(&path).and_then(|()| disk.sync_dir(dir)).expect("no fault is armed");
                 self.note(|| format!("{m}: {} is deleted", path.display()));
             }
         }
+        if rng.chance(1, 2) {
+            self.deny_space_to_restore(m)?;
+        }
         self.write_filler_and_wait()?;
         self.slots[m].damaged = damaged;
         ensure!(disk.used_below(STORE).0 == 1, "damage-unrepaired", "member {m} has no store file");
         self.write_filler_and_wait()
+    }
+
+    /// Checks that a member without space for its deleted files completes no scrub, and stores no
+    /// entry that a restart would not find.
+    fn deny_space_to_restore(&mut self, m: usize) -> Checked {
+        let (request, slot) = (self.now_us, &self.slots[m]);
+        let (node, disk) = (slot.node, slot.disk.clone());
+        let last =
+            |w: &World<A>| w.checkers.safety.synced_log(node, GroupId::ROOT).map(|it| it.last());
+        self.exhaust_disk(m, u64::MAX / 2);
+        self.start_fast_scrub(m);
+        self.run_until(self.now_us + NOTICE_US)?;
+        let before = last(self);
+        self.probe_and_wait(GroupId::ROOT, Probe::Free)?;
+        self.run_until(self.now_us + self.plan.tick_us)?;
+        if let Some(live) = &self.slots[m].live {
+            let lacks_segment = segments(&disk).len() < live.member.log.wal.sizes().segments;
+            ensure!(
+                live.member.core.repair_status().scrub.request_done < request
+                    || !lacks_segment && disk.used_below(STORE).0 == 1,
+                "scrub-schedule",
+                "member {m} completes a scrub, but has only the files {:?}",
+                disk.files()
+            );
+            ensure!(
+                !lacks_segment || last(self) <= before,
+                "durable-log",
+                "member {m} stores entries after {before:?} while a WAL segment is deleted"
+            );
+        }
+        self.free_disk(m);
+        Ok(())
     }
 
     /// Sends a write, which may be refused, and gives the members time to check their files.

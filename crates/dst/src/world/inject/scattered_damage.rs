@@ -9,6 +9,7 @@
 //! anything that is damaged. The simulator undoes such damage before the next liveness check, so
 //! that the final checks can prove that nothing else was lost.
 
+use super::aimed_damage::free_map_at;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
 use crate::world::live_member::{STORE, WAL_DIR};
@@ -41,6 +42,15 @@ pub enum Undo {
 fn damaged_entries(disk: MemDisk) -> Vec<DamagedEntry> {
     let scan = Wal::scan_with_damage(Arc::new(disk), Path::new(WAL_DIR), WalOptions::default());
     scan.map(|(scan, _)| scan.damaged_entries()).unwrap_or_default()
+}
+
+fn damage_page(disk: &MemDisk, at: u64, rng: &mut Prng) -> Undo {
+    let file = disk.contents(STORE).expect("the member has a store");
+    let (original, bit) = (file[at as usize..][..PAGE].to_vec(), rng.below(8 * PAGE as u64));
+    let mut damaged = original.clone();
+    damaged[bit as usize / 8] ^= 1 << (bit % 8);
+    disk.overwrite(STORE, at, &damaged);
+    Undo::Page(at as usize, damaged, original)
 }
 
 impl<A: Application> World<A> {
@@ -203,20 +213,69 @@ impl<A: Application> World<A> {
         with_copies: bool,
         rng: &mut Prng,
     ) -> Vec<Undo> {
-        let disk = self.slots[m].disk.clone();
         let mut nodes = self.live(m).applier().store().nodes_of(group);
         nodes.retain(|(kind, _)| (group == CATALOGUE || kind.0 == ROOT_TREE) == with_copies);
-        let (file, mut undos) = (disk.contents(STORE).unwrap_or_default(), Vec::new());
+        let mut undos = Vec::new();
         for _ in 0..rng.between(1, PLACES_MAX).min(nodes.len() as u64) {
-            let at = nodes.swap_remove(rng.below(nodes.len() as u64) as usize).1 as usize;
-            let (original, bit) = (file[at..at + PAGE].to_vec(), rng.below(8 * PAGE as u64));
-            let mut damaged = original.clone();
-            damaged[bit as usize / 8] ^= 1 << (bit % 8);
-            disk.overwrite(STORE, at as u64, &damaged);
+            let (_, at) = nodes.swap_remove(rng.below(nodes.len() as u64) as usize);
             self.note(|| format!("{m}: the page of group {group} at {at} is damaged"));
-            undos.push(Undo::Page(at, damaged, original));
+            undos.push(damage_page(&self.slots[m].disk, at, rng));
         }
         undos
+    }
+
+    /// Damages the inner page at `at` and the free-space map, and lets the member write a checkpoint
+    /// while no peer can help. It cannot tell then which pages are free. If the page turns out to be
+    /// readable again, only a scrub can free them.
+    pub fn damage_page_and_map(&mut self, m: usize, at: u64, rng: &mut Prng) -> Checked {
+        self.power_off(m);
+        let disk = self.slots[m].disk.clone();
+        let store = disk.contents(STORE).expect("the member has a store");
+        for at in [0, PAGE as u64].into_iter().filter_map(|it| free_map_at(&store, it)) {
+            disk.overwrite(STORE, at, &[0; PAGE]);
+        }
+        let undo = damage_page(&disk, at, rng);
+        (0..self.slots.len()).for_each(|peer| self.net.cut(m, peer, Fault::OneWay));
+        self.boot(m)?;
+        self.start_fast_scrub(m);
+        self.run_until(self.now_us + self.plan.election_us())?;
+        self.net.heal();
+        self.chaos.undos.extend(rng.chance(2, 3).then_some((m, undo)));
+        self.undo_damage();
+        self.run_until(self.now_us + self.plan.election_us())
+    }
+
+    /// Damages the same leaf on every member of a cluster at version 2. The members that run that
+    /// release know no key ranges, so nobody may ask them for any.
+    pub fn damage_all_before_upgrade(&mut self) -> Checked {
+        let members = self.up();
+        let is_old = |m: &usize| self.runs(*m) == Some(ClusterVersion::V2);
+        if !(self.plan.on(Fault::RangeDamage) || self.plan.on(Fault::ScatteredDamage))
+            || self.chaos.roster.root.version != ClusterVersion::V2
+            || members.len() < 2
+            || !members.iter().any(is_old)
+            || members.iter().any(|m| self.slots[*m].damaged.is_some() || !self.is_full_member(*m))
+        {
+            return Ok(());
+        }
+        let mut rng = self.plan.stream("damage-before-upgrade");
+        self.report.faults.fired(Fault::ScatteredDamage);
+        for &m in &members {
+            let nodes = self.live(m).applier().store().nodes_of(GroupId::ROOT);
+            self.power_off(m);
+            let slot = &mut self.slots[m];
+            (slot.damaged, slot.must_restart) = (Some(Fault::ScatteredDamage), true);
+            let leaf = nodes.into_iter().rfind(|(kind, _)| kind.0 != ROOT_TREE);
+            self.chaos.undos.extend(leaf.map(|(_, at)| (m, damage_page(&slot.disk, at, &mut rng))));
+            self.boot(m)?;
+            self.start_fast_scrub(m);
+        }
+        self.run_until(self.now_us + self.plan.election_us())?;
+        members.iter().try_for_each(|m| self.dial_all(*m))?;
+        self.run_until(self.now_us + 4 * self.plan.election_us())?;
+        self.undo_damage();
+        self.wait_for_torn_entries()?;
+        self.settle()
     }
 
     /// Undoes the injected damage that the members were not expected to repair. Damage that has

@@ -176,3 +176,13 @@ fn a_bad_sector_between_two_empty_entries_does_not_fail_their_read() {
     let entries = wal.read(group(1), LogIndex(1), LogIndex(2), 1 << 20).unwrap();
     assert_eq!(entries, [1, 2].map(|index| entry(1, index, Vec::new())));
 }
+
+#[test]
+fn a_segment_with_too_many_bad_sectors_to_skip_is_retired() {
+    let (disk, mut wal) = filled(1, 2 << 20);
+    let (path, data) = location(&wal, 1);
+    disk.make_unreadable(&path, data.start, 2 << 20);
+    let mut scrub = WalScrub::default();
+    let retired = (0..20).find_map(|_| wal.scrub_step(&mut scrub, 4 << 20).unwrap().retired);
+    assert_eq!(retired, Some(path));
+}
