@@ -91,12 +91,16 @@ async fn read_with_leases(channel: Channel) -> Result<Observed, Status> {
     let mut observed = read(channel.clone(), false).await?;
     observed.leases.extend(observed.rows.iter().filter(|row| row.3 != 0).map(|row| (row.3, 0)));
     for (&id, ttl) in &mut observed.leases {
-        let request = pb::LeaseTimeToLiveRequest { id, keys: false };
-        let send =
-            |channel| async move { LeaseClient::new(channel).lease_time_to_live(request).await };
-        *ttl = as_root(channel.clone(), send).await?.0.into_inner().granted_ttl;
+        *ttl = granted_ttl(channel.clone(), id).await?;
     }
     Ok(observed)
+}
+
+/// Returns the TTL with which the lease `id` was granted, or 0 if there is no such lease.
+pub async fn granted_ttl(channel: Channel, id: i64) -> Result<i64, Status> {
+    let request = pb::LeaseTimeToLiveRequest { id, keys: false };
+    let send = |channel| async move { LeaseClient::new(channel).lease_time_to_live(request).await };
+    Ok(as_root(channel, send).await?.0.into_inner().granted_ttl)
 }
 
 /// Grants the lease `id`, unless it exists. With 0, the member chooses an ID.

@@ -15,10 +15,10 @@ pub fn restore(snapshot: &[u8], disk: &MemDisk, config: &RestoreConfig) {
     write_directory(snapshot, disk, config, None);
 }
 
-/// Like `restore`, but etcd has then run, and crashed with a put that is only in its WAL.
-pub fn restore_and_crash(snapshot: &[u8], disk: &MemDisk, config: &RestoreConfig) {
+/// Like `restore`, but etcd has then run, and its WAL ends with a put at `index`.
+pub fn restore_and_run(snapshot: &[u8], disk: &MemDisk, config: &RestoreConfig, index: u64) {
     let put = message(&[], Some((4, message(&[], Some((1, b"key".to_vec()))))));
-    write_directory(snapshot, disk, config, Some(message(&[(3, 1 << 40)], Some((4, put)))));
+    write_directory(snapshot, disk, config, Some(message(&[(3, index)], Some((4, put)))));
 }
 
 fn write_directory(

@@ -191,6 +191,11 @@ impl Operator {
         }
         let first = self.client.any_host();
         self.start(first).await?;
+        ensure!(
+            self.disk(first).fork().contents("/data/member/clean-shutdown").is_none(),
+            "served-stale",
+            "member {first} runs, but would take a power failure for a graceful stop"
+        );
         // A login needs a quorum, so with auth the member can only ask for one.
         let channel = self.client.channel(first).within(DEFAULT_KEYSPACE);
         let range = pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };

@@ -128,6 +128,7 @@ impl Operator {
                 return Ok(None);
             }
         };
+        upgrade::check_format(&what, disk, hold_cluster_version)?;
         let restored = Files::of(disk);
         ensure!(
             restore(true).is_err(),
@@ -299,7 +300,7 @@ impl Operator {
         Ok(())
     }
 
-    fn highest_term(&self) -> u64 {
+    pub(super) fn highest_term(&self) -> u64 {
         let nodes = self.world.hosts().filter_map(|host| self.world.node(host));
         nodes.map(|node| node.raft_term()).max().unwrap_or(0)
     }

@@ -9,10 +9,14 @@ use crate::isolation::lock;
 use crate::plan::SECOND;
 use quorate::kv::BootConfig;
 use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
+use quorate_dst::ensure;
 use quorate_dst::kit::raft::Checked;
 use quorate_engine::boot::force_new_cluster::{Tail, stand_alone};
 use quorate_engine::io::MemDisk;
 use std::sync::Arc;
+
+/// A lease that no writer uses.
+const LAST_LEASE: i64 = 1_000_000;
 
 /// The files of a member that has applied its own removal.
 pub struct RemovedMember {
@@ -35,9 +39,14 @@ impl Operator {
         let dropped: Vec<String> = elsewhere.map(|it| it.name).collect();
         self.world
             .with(host, |machine| machine.flags.insert("force-new-cluster", "true".to_owned()));
+        // The survivor acknowledges this write before its WAL has a commit index that covers it.
+        self.client.retry("grant", &[host], |channel| client::grant(channel, LAST_LEASE)).await;
         for step in ["--force-new-cluster", "the restart of a forced cluster"] {
             self.world.hosts().for_each(|host| self.world.kill(host, self.chance(2)));
             self.start_and_maybe_lose_power(host).await?;
+            let ttl = |channel| client::granted_ttl(channel, LAST_LEASE);
+            let (ttl, _) = self.client.retry("time to live", &[host], ttl).await;
+            ensure!(ttl > 0, "operator-state", "{step} lost the last write of member {host}");
             let observed = self.client.observe(host).await;
             let (window, histories) =
                 (Window { from_us, to_us: self.now_us() }, lock(&self.histories));

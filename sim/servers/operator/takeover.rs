@@ -4,7 +4,7 @@ use super::files::{Kind, STORE, remove_files};
 use super::refusals::is_usable;
 use super::restore::observe_store;
 use super::wrong_restores::check_same;
-use super::{Operator, etcd_tool};
+use super::{Operator, etcd_tool, upgrade};
 use quorate_dst::ensure;
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::Checked;
@@ -25,6 +25,12 @@ impl Operator {
         self.restore_file(file, &reference, &config)?;
         self.world.recorder.fired(Fault::Takeover);
         etcd_tool::restore(&file.contents[0].1, &disk, &config);
+        let is_held = self.chance(3);
+        self.world.with(0, |machine| machine.flags.insert(upgrade::HOLD, is_held.to_string()));
+        let full = disk.fork();
+        full.set_capacity(Some(full.used_bytes() + self.client.draw(32 << 10)));
+        self.check_refused_start("etcd's files on a full disk", 0, full, &[], "No space left")
+            .await?;
         let original = disk.contents(STORE);
         let (mut kept, mut operations) = (vec!["member-etcd".to_owned()], 1 + self.client.draw(4));
         while !self.start_and_lose_power(0, operations).await {
@@ -46,6 +52,7 @@ impl Operator {
             "a takeover must leave etcd's databases unchanged in {kept:?}, but left {:?}",
             disk.files()
         );
+        upgrade::check_format("a takeover", &disk, is_held)?;
         check_same("a repeated takeover", &disk, &observe_store(&reference))
     }
 }

@@ -1,6 +1,7 @@
 //! The step that finalizes a cluster which was created with `--hold-cluster-version`. Backups that
 //! run meanwhile span both formats.
 
+use super::files::STORE;
 use super::refusals::is_refused;
 use super::{Operator, client};
 use crate::servers::rpc::Channel;
@@ -8,10 +9,24 @@ use quorate::api::proto::quorate::upgrade_client::UpgradeClient;
 use quorate::api::proto::quorate::{UpgradeFinalizeRequest, UpgradeStatusRequest};
 use quorate_dst::ensure;
 use quorate_dst::kit::raft::Checked;
+use quorate_engine::io::MemDisk;
 use quorate_engine::types::version::ClusterVersion;
+use quorate_storage::btree::format_of;
 use tonic::Status;
 
 pub const HOLD: &str = "hold-cluster-version";
+
+/// Checks that release 0.1 can open a new store if and only if the version `is_held`.
+pub fn check_format(what: &str, disk: &MemDisk, is_held: bool) -> Checked {
+    let format = disk.contents(STORE).and_then(|bytes| format_of(&bytes[..4096]));
+    let version = if is_held { ClusterVersion::V1 } else { ClusterVersion::LATEST };
+    ensure!(
+        format == Some(version.store_format()),
+        "operator-state",
+        "{what} for cluster version {version} wrote the store format {format:?}"
+    );
+    Ok(())
+}
 
 async fn finalize(channel: Channel) -> Result<(), Status> {
     UpgradeClient::new(channel).finalize(UpgradeFinalizeRequest {}).await.map(drop)

@@ -16,6 +16,7 @@ use quorate_dst::kit::difference::contrast;
 use quorate_dst::kit::raft::Checked;
 use quorate_engine::io::{Disk, MemDisk};
 use quorate_storage::btree::Store;
+use quorate_storage::wal::Wal;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -71,6 +72,14 @@ impl Operator {
         let error = restore(&intact, FILE, &config);
         is_usable("a snapshot", error.is_none(), &error)?;
         let expected = observe_store(&intact);
+        let wal_dir = config.wal_dir.as_deref().unwrap_or(Path::new("/data/member/wal"));
+        let scanned = Wal::scan_with_damage(Arc::new(intact.fork()), wal_dir, config.wal);
+        let (logs, term) = (scanned.expect("a restored WAL opens").1, self.highest_term());
+        ensure!(
+            logs.values().all(|log| log.hard.term.0 > term),
+            "operator-state",
+            "a restore of a cluster in term {term} yielded the logs {logs:?}"
+        );
         self.restore_wrong_sources(host, &file, &config)?;
         self.replay_wals(host).await?;
 

@@ -43,6 +43,7 @@ enum Mistake {
     EtcdStoreOnOurWal,
     EtcdWalElsewhere,
     EtcdCrashed,
+    EtcdHadPeers,
 }
 
 /// Each mistake, with the words of the refusal that name its cause.
@@ -66,6 +67,7 @@ const MISTAKES: &[(Mistake, &str)] = &[
     (Mistake::EtcdStoreWithoutWal, "there is no WAL"),
     (Mistake::EtcdStoreOnOurWal, "does not belong to the store"),
     (Mistake::EtcdWalElsewhere, "not in /other/wal"),
+    (Mistake::EtcdHadPeers, "a cluster with several members"),
     (Mistake::EtcdCrashed, "is an etcd data directory"),
 ];
 
@@ -158,7 +160,7 @@ impl Operator {
         self.world.kill(host, self.chance(2));
         for &(mistake, cause) in MISTAKES {
             let disk = match mistake {
-                OnlyEtcdSnapFiles | EtcdCrashed => MemDisk::new(1),
+                OnlyEtcdSnapFiles | EtcdCrashed | EtcdHadPeers => MemDisk::new(1),
                 OnlyEtcdWal | EtcdStoreWithoutWal | EtcdWalElsewhere => etcd.fork(),
                 _ => self.disk(host).fork_crashed(CrashPlan { mode: CrashMode::All, torn: false }),
             };
@@ -177,7 +179,7 @@ impl Operator {
                 }
                 OtherApplication => put_file(&disk, Path::new("/data/member/cluster-name"), b"app"),
                 WalDeleted => remove_files(&disk, &wal),
-                PeersWal if peer == host => continue,
+                PeersWal | EtcdHadPeers if peer == host => continue,
                 PeersWal => copy_dir(&self.disk(peer).fork(), &self.wal_dir(peer), &disk, &wal),
                 WalOfOtherDirectory => {
                     let config = self.boot_config(host);
@@ -190,11 +192,12 @@ impl Operator {
                 OnlyEtcdSnapFiles => {
                     put_file(&disk, Path::new("/data/member/snap/1-1.snap"), b"etcd")
                 }
-                EtcdCrashed => etcd_tool::restore_and_crash(
-                    &snapshot,
-                    &disk,
-                    &self.restore_config(host, Some(&wal)),
-                ),
+                EtcdCrashed | EtcdHadPeers => {
+                    let config = self.restore_config(host, Some(&wal));
+                    // The database has applied the first entry after those that add the three members.
+                    let index = if matches!(mistake, EtcdCrashed) { 1 << 40 } else { 4 };
+                    etcd_tool::restore_and_run(&snapshot, &disk, &config, index);
+                }
                 EtcdStoreWithoutWal => remove_files(&disk, "/data/member/wal"),
                 EtcdStoreOnOurWal => {
                     copy_dir(&etcd, "/data/member/snap", &disk, "/data/member/snap")
@@ -252,7 +255,7 @@ impl Operator {
     }
 
     /// Starts the member with its WAL moved, an unrelated file beside the WAL, or a forgotten
-    /// `--force-new-cluster`. Its peers run, so it must ignore that flag.
+    /// `--force-new-cluster`. At least one peer runs, so it must ignore that flag.
     async fn start_with_harmless_changes(&self, host: usize) -> Checked {
         let (disk, wal) = (self.disk(host), self.wal_dir(host));
         let flag = match self.client.draw(3) {
@@ -273,8 +276,13 @@ impl Operator {
             }
         };
         self.world.with(host, |machine| machine.flags.extend(flag));
+        let down = Some(self.client.any_host()).filter(|it| *it != host);
+        down.iter().for_each(|down| self.world.kill(*down, false));
         self.start(host).await?;
         self.world.with(host, |machine| machine.flags.remove("force-new-cluster"));
+        if let Some(down) = down {
+            self.start(down).await?;
+        }
         Ok(())
     }
 
