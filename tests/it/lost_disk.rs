@@ -2,6 +2,7 @@
 
 use crate::harness::{Cluster, CommandOutput, Member, WAIT_TIMEOUT, server_binary};
 use quorate_test_support::ca::{CertificateAuthority, Subject};
+use std::net::TcpListener;
 use std::process::Command;
 
 fn quorate(args: &[&str]) -> String {
@@ -118,6 +119,26 @@ fn a_second_cluster_stops_keeps_its_writes_and_joins_once_replaced() {
         ctl(&cluster.members[1], &["keyspace", "restore", "kept", kept.to_str().expect("UTF-8")]);
         assert_eq!(ctl(&cluster.members[1], &["--keyspace=kept", "get", "second"]), "second\nv\n");
     }
+}
+
+#[test]
+fn a_caller_that_cannot_be_dialed_does_not_keep_a_second_cluster_running() {
+    let mut cluster = grown("http", 3);
+    // Each of the third member's calls costs four timeouts, because these ports never answer.
+    let silent = [(); 4].map(|()| TcpListener::bind("127.0.0.1:0").expect("a free port"));
+    let urls = silent.each_ref().map(|it| format!("http://{}", it.local_addr().expect("bound")));
+    let third = &mut cluster.members[2];
+    third.terminate();
+    third.set_flag("--initial-advertise-peer-urls", &urls.join(","));
+    third.start();
+    third.wait_until_serving();
+    start_second_cluster(&mut cluster);
+    signal(&cluster.members[2..], "-CONT");
+    cluster.members[0].wait_for_log(&["refused a remote peer"]);
+    // Let it call several times before the second member does.
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    signal(&cluster.members[1..2], "-CONT");
+    assert!(!cluster.members[0].wait_for_exit(WAIT_TIMEOUT).success());
 }
 
 #[test]

@@ -103,7 +103,7 @@ impl Operator {
             return Ok(());
         }
 
-        let index = if self.chance(2) { log.last } else { stored.next() };
+        let index = if self.chance(3) { stored.next() } else { log.last };
         let (path, data) = wal.location_of(ROOT, index).expect("the log has the entry");
         let damaged = disk.fork();
         damaged.flip_bit(path, data.start * 8);

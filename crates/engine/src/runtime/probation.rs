@@ -21,7 +21,10 @@ use crate::io::{LogThrottle, Mono, biased_select};
 use crate::transport::{Hello, UnknownCaller, roster};
 use crate::types::url::address_of;
 use crate::types::{GroupId, Incarnation, Member, StorageError};
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use quorate_raft::probes::probe;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,6 +34,7 @@ use tokio::sync::mpsc;
 const PROBATION_MS: u64 = 3_600_000;
 /// These limit the connections that a caller can make this member open.
 const URLS_MAX: usize = 4;
+const CONFIRMATIONS_MAX: usize = 16;
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// Returns whether the cluster has only ever had one member.
@@ -103,8 +107,25 @@ impl<F: Frontend> CallerCheck<F> {
     ) -> Option<Vec<String>> {
         let (shared, io) = (&self.shared, &self.shared.io);
         let (ends_at, throttle) = (self.ends_at(), LogThrottle::new());
+        // Callers are asked concurrently, so that one that cannot be dialed delays no other.
+        let (mut asked, mut answers) = (BTreeSet::new(), FuturesUnordered::new());
+        let mut resume_at = io.clock.now();
         loop {
-            let UnknownCaller { hello, is_proven } = callers.recv().await?;
+            let next_caller = async {
+                io.clock.sleep_until(resume_at).await;
+                callers.recv().await
+            };
+            let UnknownCaller { hello, is_proven } = biased_select! {
+                answer = answers.next(), if !asked.is_empty() => {
+                    let (caller, confirmed) = answer.expect("a caller is being asked");
+                    if let Some(peers) = confirmed {
+                        return self.sole_member().map(|_| peers);
+                    }
+                    asked.remove(&caller);
+                    continue;
+                },
+                caller = next_caller => caller?,
+            };
             // Until then, the WAL may hold further members, or enable authentication.
             if shared.wait_current(GroupId::ROOT).await.is_err() {
                 continue;
@@ -117,9 +138,10 @@ impl<F: Frontend> CallerCheck<F> {
                 return Some(addrs);
             }
             if io.clock.now() < ends_at && F::authenticates_clients(shared) != Some(true) {
-                if let Some(peers) = self.confirm(&hello, &addrs, &own).await {
-                    return self.sole_member().map(|_| peers);
+                if asked.len() == CONFIRMATIONS_MAX || !asked.insert(hello.from) {
+                    continue;
                 }
+                answers.push(async move { (hello.from, self.confirm(&hello, &addrs, &own).await) });
             } else if throttle.record(io.clock.now()).is_some() {
                 probe("startup/late-caller-not-believed");
                 tracing::error!(
@@ -129,7 +151,7 @@ impl<F: Frontend> CallerCheck<F> {
                      and replace it"
                 );
             }
-            io.clock.sleep_until(io.clock.now() + PAUSE).await;
+            resume_at = io.clock.now() + PAUSE;
         }
     }
 
