@@ -160,6 +160,10 @@ impl WalWorker {
             }
             WalRepairJob::CheckFiles => {
                 let deleted = self.wal.check_files()?;
+                // Replacing a damaged segment may have lacked space, and an idle member has no write
+                // that would resume it. After a failed preallocation, `Measure` does.
+                self.needs_upkeep |=
+                    self.free_at_failure.is_none() && self.wal.has_damaged_segment();
                 if deleted.is_empty() {
                     return Ok(None);
                 }

@@ -109,3 +109,20 @@ fn the_only_voter_is_repaired_from_a_learner_under_writes() {
         assert!(!is_acknowledged || cluster.value(voter, ROOT, &key).is_some(), "{key} is lost");
     }
 }
+
+#[test]
+fn an_idle_member_replaces_a_damaged_segment_once_its_disk_has_space() {
+    let (mut cluster, id) = started();
+    cluster.run(5_000);
+    let disk = cluster.disk_to_damage(id);
+    disk.set_capacity(Some(0));
+    cluster.run(3_000);
+    disk.share_blocks("/data");
+    let (path, at) = cluster.member(id).log.wal.newest_mirror().unwrap();
+    disk.flip_bit(&path, 8 * at);
+    cluster.tell(id, Action::Repair(RepairAction::StartScrub(1)));
+    cluster.run(3_000);
+    assert!(cluster.member(id).log.wal.has_damaged_segment());
+    disk.set_capacity(None);
+    cluster.run_until("the segment is deleted", 3_000, |_| !disk.files().contains(&path));
+}

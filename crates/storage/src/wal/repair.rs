@@ -135,6 +135,12 @@ impl Wal {
         self.segments[(sequence - self.live.oldest()) as usize].is_damaged = true;
     }
 
+    /// Returns whether a damaged segment has yet to be replaced by `prepare_spare`.
+    #[doc(hidden)]
+    pub fn has_damaged_segment(&self) -> bool {
+        self.segments.iter().any(|segment| segment.is_damaged)
+    }
+
     /// Returns whether the oldest segment holds a damaged entry, so that it cannot be emptied yet.
     pub(super) fn is_oldest_blocked(&self) -> bool {
         self.damaged.iter().any(|((group, index), (at, _))| {
