@@ -14,7 +14,8 @@ use quorate::kv::mvcc::BY_KEY;
 use quorate::kv::types::command::PutRequest;
 use quorate::kv::types::{Command, GroupId};
 use quorate_dst::faults::Fault;
-use quorate_dst::kit::raft::{Checked, Violation};
+use quorate_dst::kit::raft::Checked;
+use quorate_dst::rule;
 use quorate_dst::world::client::CallId;
 use quorate_dst::world::live_member::STORE;
 use quorate_engine::repair::RepairAction;
@@ -44,9 +45,7 @@ pub(crate) impl World {
         (0..KEYS).try_for_each(|n| self.put_and_wait(group, key(n)))?;
         self.settle()?;
         let members = self.range_sources(group);
-        if !self.save_replicas(group)? {
-            return Ok(());
-        }
+        self.save_replicas(group)?;
         let places: Vec<_> =
             members.iter().filter_map(|m| self.choose_pages(*m, group, &mut rng)).collect();
         let has_copy = |n| places.iter().any(|(keys, _)| !keys.contains(&n));
@@ -85,20 +84,24 @@ pub(crate) impl World {
         self.compare_with_model()
     }
 
-    /// Requests checkpoints, and returns whether they have saved all of the group's entries.
-    fn save_replicas(&mut self, group: GroupId) -> Result<bool, Violation> {
+    /// Requests checkpoints until they have saved all of the group's entries.
+    fn save_replicas(&mut self, group: GroupId) -> Checked {
         let (members, index) =
             (self.range_sources(group), self.checkers.safety.committed_index(group));
-        members.iter().for_each(|m| self.live(*m).member.state.applier.request_checkpoint());
-        let is_saved = |world: &World| {
-            let mut lives = members.iter().map(|m| world.slots[*m].live.as_ref());
-            lives.all(|live| {
-                live.is_some_and(|it| {
-                    it.is_checkpointed(group, index) && !it.applier().is_checkpoint_running()
-                })
-            })
-        };
-        Ok(self.wait(Some(group), &mut |world, _| Ok(is_saved(world)))?.is_reached())
+        let waited = self.wait(Some(group), &mut |world, _| {
+            let mut is_saved = true;
+            for &m in &members {
+                let live = world.live(m);
+                if live.applier().is_checkpoint_running() {
+                    is_saved = false;
+                } else if !live.is_checkpointed(group, index) {
+                    is_saved = false;
+                    live.member.state.applier.request_checkpoint();
+                }
+            }
+            Ok(is_saved)
+        })?;
+        waited.or_fail(rule!("restless"), &format!("checkpoints of index {index} of group {group}"))
     }
 
     /// Returns the running members with a replica of the group, if the cluster can combine ranges.

@@ -23,6 +23,8 @@ const KEY: usize = KEYS / 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Setback {
+    /// One page is damaged, which must not cost a snapshot.
+    Nothing,
     /// An inner page is damaged, and at first the disk has no space to overwrite it.
     FullDisk,
     /// An inner page is damaged, and so is the free-space map that would lead to its children.
@@ -39,18 +41,20 @@ pub(crate) enum Setback {
 pub(crate) impl World {
     fn set_repairs_back(&mut self, m: usize, group: GroupId, rng: &mut Prng) -> Checked {
         use Setback::*;
-        for setback in [FullDisk, MapLost, ParentLost, EntryLost, GroupsChanged] {
+        for setback in [Nothing, FullDisk, MapLost, ParentLost, EntryLost, GroupsChanged] {
             if rng.chance(1, 2) && !matches!(setback, EntryLost | GroupsChanged) {
                 continue;
             }
             self.settle()?;
             let members = self.range_sources(group);
-            if members.len() < 2 || !members.contains(&m) || !self.save_replicas(group)? {
+            if members.len() < 2 || !members.contains(&m) {
                 break;
             }
+            self.save_replicas(group)?;
             let Some([parent, leaf]) = self.pages_of_key(m, group) else { break };
             self.note(|| format!("{m}: the next repair of group {group} meets {setback:?}"));
             match setback {
+                Nothing => self.repair_in_place(m, if rng.chance(1, 2) { parent } else { leaf })?,
                 FullDisk => {
                     self.block_overwrites(m)?;
                     self.erase_page(m, parent);
@@ -76,6 +80,19 @@ pub(crate) impl World {
     fn erase_page(&mut self, m: usize, at: u64) {
         self.slots[m].disk.overwrite(STORE, at, &[0; 4096]);
         self.note(|| format!("{m}: the page at {at} is erased"));
+    }
+
+    fn repair_in_place(&mut self, m: usize, at: u64) -> Checked {
+        self.erase_page(m, at);
+        self.restart_idle_member(m)?;
+        self.dial_all(m)?;
+        self.check_repaired()?;
+        ensure!(
+            self.live(m).member.core.repair_status().snapshots_installed == 0,
+            "damage-unrepaired",
+            "member {m} fetches a snapshot, although the page at {at} can be rebuilt"
+        );
+        Ok(())
     }
 
     /// Makes the leaf at `at` unreadable, and runs until the member is about to write a peer's copy.

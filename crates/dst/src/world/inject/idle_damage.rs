@@ -107,9 +107,9 @@ impl<A: Application> World<A> {
         let is_idle = |live: &Live<A::Machine>| {
             !live.applier().is_checkpoint_running() && !live.applier().is_defragmenting()
         };
-        let waited =
-            self.wait(None, &mut |w, _| Ok(w.slots[m].live.as_ref().is_none_or(is_idle)))?;
-        if !waited.is_reached() || !self.can_repair_all(m) {
+        let goal = format!("member {m} to finish its checkpoints");
+        self.wait_for(rule!("restless"), &goal, |w| w.slots[m].live.as_ref().is_none_or(is_idle))?;
+        if !self.can_repair_all(m) {
             return Ok(());
         }
         self.damage_and_repair(m, GroupId::ROOT, Place::CachedPages, rng)

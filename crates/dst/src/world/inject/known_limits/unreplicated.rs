@@ -60,7 +60,7 @@ impl<M: StateMachine> Trial<M> {
         let world = &mut self.cluster.world;
         world.slow_disk(m, world.plan.tick_us);
         // The second write waits for the sync of the first.
-        for token in [u64::MAX, u64::MAX - 1].map(Token) {
+        for token in [1 << 32, 1 << 33].map(Token) {
             world.deliver(m, Action::ProposeCluster { token, command: set_zone(Some(LAST)) });
         }
         self.expect_value(0..2, FIRST)?;
