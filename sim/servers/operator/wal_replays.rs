@@ -1,9 +1,11 @@
 //! Replays a member's WAL offline, both as a restore does and as `--force-new-cluster` does. Each
 //! must apply every entry, stop just before a torn one, and refuse a WAL with a gap or other damage.
 
+use super::Operator;
 use super::files::STORE;
 use super::refusals::{is_refused, is_usable};
-use super::{Operator, client};
+use quorate::api::proto::etcdserverpb::DeleteRangeRequest;
+use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use quorate::backup::WalSource;
 use quorate::kv::BootConfig;
 use quorate::member::{RestoreSource as _, StoreSource};
@@ -19,6 +21,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 const ROOT: GroupId = GroupId::ROOT;
+const SECTOR_BYTES: u64 = 512;
 
 fn copy_of(disk: &MemDisk) -> Arc<dyn Disk> {
     Arc::new(disk.fork())
@@ -89,8 +92,15 @@ impl Operator {
     }
 
     pub(super) async fn replay_wals(&self, host: usize) -> Checked {
+        // These entries change nothing, and are long enough to have a sector of their own.
+        let delete = |channel| async move {
+            let key = vec![b'x'; 2 * SECTOR_BYTES as usize].into();
+            KvClient::new(channel)
+                .delete_range(DeleteRangeRequest { key, ..Default::default() })
+                .await
+        };
         for _ in 0..2 {
-            self.client.retry("grant", &[host], |channel| client::grant(channel, 0)).await;
+            self.client.retry("delete", &[host], delete).await;
         }
         let (disk, config) = (self.disk(host).fork(), self.boot_config(host));
         let scan = |disk| Wal::scan_with_damage(disk, &config.wal_path(), config.wal);
@@ -106,7 +116,12 @@ impl Operator {
         let index = if self.chance(3) { stored.next() } else { log.last };
         let (path, data) = wal.location_of(ROOT, index).expect("the log has the entry");
         let damaged = disk.fork();
-        damaged.flip_bit(path, data.start * 8);
+        let sector = data.start.next_multiple_of(SECTOR_BYTES);
+        if sector + SECTOR_BYTES <= data.end {
+            damaged.overwrite(path, sector, &[0; SECTOR_BYTES as usize]);
+        } else {
+            damaged.flip_bit(path, data.start * 8);
+        }
         // The WAL format of cluster version 1 cannot attribute damage to an entry.
         let found = scan(copy_of(&damaged)).map(|it| it.0.damaged_entries()).unwrap_or_default();
         if let Some(entry) = found.iter().find(|it| (it.group, it.index) == (ROOT, index)) {
