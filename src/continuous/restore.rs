@@ -297,6 +297,14 @@ fn coverage_problems(point: &Point, selection: &Selection) -> Vec<(String, bool)
             Target::Revision(_)
                 if subject.is_some_and(|subject| subject.settings.name == *name) =>
             {
+                if only.is_none() && is_any_covered {
+                    let text = format!(
+                        "the other keyspaces may be restored to a later time than keyspace {name}, \
+                         whose backup was not up to date at this revision: {}",
+                        stall.reason
+                    );
+                    found.push((text, false));
+                }
                 continue;
             }
             // The user asked for a revision of one keyspace (`subject`). The other keyspaces are

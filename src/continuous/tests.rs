@@ -129,7 +129,10 @@ impl ObjectStore for Bucket {
     fn put<'a>(&'a self, name: &'a str, data: Chunks<'a>) -> BoxFutureRef<'a, Result<(), String>> {
         if name.ends_with(".base.gz") && self.stalls_bases.load(Ordering::Relaxed) {
             self.has_stalled_a_base.store(true, Ordering::Relaxed);
-            return Box::pin(pending());
+            return Box::pin(async move {
+                wait("the upload", || !self.stalls_bases.load(Ordering::Relaxed)).await;
+                self.objects.put(name, data).await
+            });
         }
         self.objects.put(name, data)
     }
@@ -198,6 +201,28 @@ async fn a_snapshot_that_is_older_than_the_backup_is_refused() {
     assert!(error.to_string().contains("outdated snapshot"), "{error}");
     member.stop().await;
     lagging.stop().await;
+}
+
+#[tokio::test]
+async fn a_revision_from_during_an_upload_is_not_reported_as_of_its_end() {
+    let (bucket, member) = (Arc::new(Bucket::default()), Member::start(1).await);
+    let has = |suffix: &str| lock(&bucket.objects.0).keys().any(|it| it.ends_with(suffix));
+    bucket.stalls_bases.store(true, Ordering::Relaxed);
+    let mut outdated_ms = 0;
+    let writes = async {
+        wait("the first base", || bucket.has_stalled_a_base.load(Ordering::Relaxed)).await;
+        member.put("a").await;
+        outdated_ms = io().clock.wall_ms();
+        wait("a segment", || has(".changes.gz") && io().clock.wall_ms() > outdated_ms).await;
+        bucket.stalls_bases.store(false, Ordering::Relaxed);
+        wait("the upload", || has(".base.gz")).await;
+    };
+    let options = Options { lag: Duration::from_millis(1), ..Options::default() };
+    bucket.back_up(&member, options, writes).await;
+    member.stop().await;
+    let selection = Selection { target: Target::Revision(1), ..Selection::default() };
+    let report = verify(&bucket.location(), &selection).await.unwrap().report;
+    assert!((1..=outdated_ms).contains(&report.time_ms), "{report:?} after {outdated_ms}");
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 //! segments.
 
 use super::Error;
-use super::format::{Base, DEFAULT, Entry, State};
+use super::format::{Base, DEFAULT, Entry, Stall, State};
 use super::history::{History, Run};
 use super::store::Location;
 use quorate_raft::probes::probe;
@@ -202,6 +202,11 @@ impl History {
         if let (Some(keyspace), Some(revision)) =
             (state.keyspaces.get_mut(&found.keyspace), revision)
         {
+            if let Some(base) = keyspace.base.filter(|_| revision < keyspace.revision) {
+                // A later revision followed during the upload, so this one was outdated by then.
+                let reason = "its base snapshot was being uploaded".to_string();
+                keyspace.stall = Some(Stall { since_ms: base.time_ms, reason });
+            }
             keyspace.revision = revision;
             keyspace.anchor = keyspace.anchor.filter(|anchor| anchor.revision <= revision);
         }

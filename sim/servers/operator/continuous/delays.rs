@@ -41,6 +41,10 @@ impl Operator {
     /// Checks that the process catches up after a delay, and that all it has stored is right.
     pub(in crate::servers::operator) async fn back_up_with_delay(&mut self) -> Checked {
         let delay = DELAYS[self.client.draw(DELAYS.len() as u64) as usize];
+        if self.writers.len() == 1 {
+            self.create_keyspace().await;
+        }
+        let mut clusters = 1 + usize::from(delay == Delay::RequestsUntilClusterRecreated);
         let mut options = Options {
             lag: Duration::from_millis(200),
             request_timeout: Duration::from_secs(60),
@@ -49,7 +53,9 @@ impl Operator {
         let mut objects = Objects::new();
         if delay == Delay::UploadsUntilPruned {
             (options.keep, options.snapshot_every) = (Duration::from_secs(1), Duration::ZERO);
-        } else if self.backup.steady_us().is_some() && !self.chance(3) {
+        } else if !self.chance(3) {
+            // The main process may not have noticed yet that the cluster is a new one.
+            clusters += usize::from(self.backup.steady_us().is_none());
             objects = self.backup.moment().objects;
             let current = self.trial(objects.clone(), String::new()).await.listed.pop();
             objects.retain(|name, _| current.as_ref().is_some_and(|it| name.starts_with(&it.name)));
@@ -78,7 +84,6 @@ impl Operator {
         is_usable(&format!("a graceful stop of the backup {what}"), exit.is_ok(), &exit)?;
 
         let trial = self.trial(bucket.contents(), what).await;
-        let clusters = 1 + usize::from(delay == Delay::RequestsUntilClusterRecreated);
         let histories = format!("histories in {}", trial.what);
         check_at_most(&histories, (trial.listed.len(), clusters), &trial.listed)?;
         self.restore_newest(&trial, from_us).await?;
@@ -112,11 +117,11 @@ impl Operator {
                 *lock(&bucket.held_bases) = HeldBases::None;
             }
             Delay::RequestsUntilKeyspaceRecreated => {
-                self.hold_requests(process, 10 + self.client.draw(40)).await?;
+                self.hold_requests(process, 15 + self.client.draw(40)).await?;
                 if let Some((index, Keyspace { name, .. })) = self.any_keyspace(false) {
                     self.delete_keyspace_at(index).await;
                     self.create_keyspace_named(&name).await;
-                    self.pause(100 * MS, SECOND).await;
+                    self.pause(500 * MS, SECOND).await;
                 }
             }
             Delay::RequestsUntilClusterRecreated => {

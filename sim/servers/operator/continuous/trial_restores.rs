@@ -201,10 +201,16 @@ impl Operator {
             return Ok(());
         };
         ensure!(all[0].revision == revision, "operator-state", "{what} yielded {report:?}");
-        if history.covered.iter().any(|it| it.0 < report.time_ms && report.time_ms < it.1)
-            && report.warnings.is_empty()
-        {
-            check_state(&what, &lock(&self.histories), self.window_at(report.time_ms), &all, &[])?;
+        let range =
+            history.covered.iter().find(|it| it.0 < report.time_ms && report.time_ms < it.1);
+        if let Some(range) = range.filter(|_| report.warnings.is_empty()) {
+            let mut window = self.window_at(report.time_ms);
+            // A revision from a gap is reported with the time of the last poll before the gap. A
+            // second process may cover that gap.
+            if (range.1 - report.time_ms) * MS <= TOLERANCE_US || self.backup.second_processes > 0 {
+                window.to_us = self.now_us();
+            }
+            check_state(&what, &lock(&self.histories), window, &all, &[])?;
         }
         self.check_keyspace(&what, Window { from_us: 0, to_us: self.now_us() }, &all[0])
     }
