@@ -18,8 +18,10 @@ use quorate_dst::kit::raft::Checked;
 use quorate_dst::rule;
 use quorate_dst::world::client::CallId;
 use quorate_dst::world::live_member::STORE;
-use quorate_engine::repair::RepairAction;
+use quorate_engine::core::effect::Effect;
+use quorate_engine::repair::{ApplyRepairJob, RepairAction};
 use quorate_engine::types::version::ClusterVersion;
+use quorate_engine::workers::apply::ApplyWorkerJob;
 use quorate_raft::types::prng::Prng;
 use std::ops::Range;
 
@@ -45,7 +47,7 @@ pub(crate) impl World {
         (0..KEYS).try_for_each(|n| self.put_and_wait(group, key(n)))?;
         self.settle()?;
         let members = self.range_sources(group);
-        self.save_replicas(group)?;
+        self.save_replicas(group, &members)?;
         let places: Vec<_> =
             members.iter().filter_map(|m| self.choose_pages(*m, group, &mut rng)).collect();
         let has_copy = |n| places.iter().any(|(keys, _)| !keys.contains(&n));
@@ -84,19 +86,19 @@ pub(crate) impl World {
         self.compare_with_model()
     }
 
-    /// Requests checkpoints until they have saved all of the group's entries.
-    fn save_replicas(&mut self, group: GroupId) -> Checked {
-        let (members, index) =
-            (self.range_sources(group), self.checkers.safety.committed_index(group));
+    /// Forces checkpoints until both of each store have all of the group's entries.
+    fn save_replicas(&mut self, group: GroupId, members: &[usize]) -> Checked {
+        let index = self.checkers.safety.committed_index(group);
         let waited = self.wait(Some(group), &mut |world, _| {
             let mut is_saved = true;
-            for &m in &members {
+            for &m in members {
                 let live = world.live(m);
                 if live.applier().is_checkpoint_running() {
                     is_saved = false;
                 } else if !live.is_checkpointed(group, index) {
                     is_saved = false;
-                    live.member.state.applier.request_checkpoint();
+                    let job = ApplyWorkerJob::Repair(ApplyRepairJob::Checkpoint(group));
+                    world.perform(m, vec![Effect::State(job)])?;
                 }
             }
             Ok(is_saved)

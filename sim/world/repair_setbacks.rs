@@ -42,7 +42,8 @@ pub(crate) impl World {
     fn set_repairs_back(&mut self, m: usize, group: GroupId, rng: &mut Prng) -> Checked {
         use Setback::*;
         for setback in [Nothing, FullDisk, MapLost, ParentLost, EntryLost, GroupsChanged] {
-            if rng.chance(1, 2) && !matches!(setback, EntryLost | GroupsChanged) {
+            // Few plans allow `EntryLost`.
+            if rng.chance(1, 2) && setback != EntryLost {
                 continue;
             }
             self.settle()?;
@@ -50,7 +51,7 @@ pub(crate) impl World {
             if members.len() < 2 || !members.contains(&m) {
                 break;
             }
-            self.save_replicas(group)?;
+            self.save_replicas(group, &members)?;
             let Some([parent, leaf]) = self.pages_of_key(m, group) else { break };
             self.note(|| format!("{m}: the next repair of group {group} meets {setback:?}"));
             match setback {
@@ -189,16 +190,11 @@ pub(crate) impl World {
         self.put_and_wait(group, "service".into())?;
         let Some(leader) = self.leader_of(group) else { return Ok(()) };
         let m = members[usize::from(members[0] == leader)];
+        let others = Vec::from_iter(members.iter().copied().filter(|it| *it != m));
         let trim_logs = |world: &mut World| {
             world.clients[0].member = leader;
             (0..kept + 3).try_for_each(|_| world.put_and_wait(group, key(0)))?;
-            for _ in 0..2 {
-                for it in world.up() {
-                    world.live(it).member.state.applier.request_checkpoint();
-                }
-                world.run_until(world.now_us + 3 * world.plan.tick_us)?;
-            }
-            Checked::Ok(())
+            world.save_replicas(group, &others)
         };
         self.power_off(m);
         trim_logs(self)?;
