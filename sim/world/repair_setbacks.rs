@@ -58,7 +58,10 @@ pub(crate) impl World {
                 Nothing => self.repair_in_place(m, if rng.chance(1, 2) { parent } else { leaf })?,
                 FullDisk => {
                     self.block_overwrites(m)?;
-                    self.erase_page(m, parent);
+                    // A defragmentation may have moved the page meanwhile.
+                    if let Some([parent, _]) = self.pages_of_key(m, group) {
+                        self.erase_page(m, parent);
+                    }
                 }
                 MapLost => self.damage_page_and_map(m, parent, rng)?,
                 ParentLost => self.lose_parent_during_repair(m, group, leaf)?,
