@@ -13,6 +13,9 @@ use quorate::continuous::{HistoryListing, Status};
 use quorate_dst::ensure;
 use quorate_dst::kit::raft::Checked;
 
+/// The longest interval between two listings of the keyspaces.
+const POLL_US: u64 = 750 * MS;
+
 #[derive(Default)]
 pub struct Moment {
     pub at_us: u64,
@@ -131,11 +134,13 @@ impl Operator {
         // While nothing changes, the process writes only once a second.
         let lag_us = backup.options.lag.as_micros() as u64;
         let written_us = at_us - lag_us.max(SECOND) - backup.delay_us;
-        check_covers(
-            covered,
-            (steady_us.max(kept_us), written_us),
-            &format!("nothing failed until {at_us} us"),
-        )?;
+        let (mut from_us, why) =
+            (steady_us.max(kept_us), format!("nothing failed until {at_us} us"));
+        for (sent_us, stored_us) in self.slow_creations() {
+            check_covers(covered, (from_us, written_us.min(sent_us.saturating_sub(2 * MS))), &why)?;
+            from_us = from_us.max(stored_us);
+        }
+        check_covers(covered, (from_us, written_us), &why)?;
         let Some(newest) = listed.last().filter(|_| steady_us <= written_us) else { return Ok(()) };
         let base_us =
             newest.bases.iter().map(|it| (it.from_ms - backup.epoch_ms) * MS).max().unwrap_or(0);
@@ -149,6 +154,15 @@ impl Operator {
             listed,
         )?;
         self.check_lag(moment, newest, at_us - lag_us - backup.delay_us)
+    }
+
+    /// Returns the periods in which a new keyspace may be skipped, because its first election left
+    /// too little of the tolerance for a base snapshot.
+    fn slow_creations(&self) -> Vec<(u64, u64)> {
+        let histories = lock(&self.histories);
+        let spans = histories.iter().flat_map(|it| &it.keyspaces).map(|it| it.created);
+        let stored = spans.filter_map(|it| Some((it.sent_us, it.acked_us? + self.backup.delay_us)));
+        stored.filter(|(sent_us, stored_us)| POLL_US + stored_us - sent_us > TOLERANCE_US).collect()
     }
 
     /// Checks that the backup has the writes that were acknowledged before `due_us`, and those
