@@ -421,7 +421,8 @@ impl Follower<'_> {
         let has_new_leases = !progress.new_leases.is_empty();
         if let Some((_, leases)) = probe.leases.take() {
             progress.leases = Arc::new(leases);
-            entries.extend(lease_changes(progress, stored, probe.revision));
+            let listed = probe.leases_revision.unwrap_or(probe.revision);
+            entries.extend(lease_changes(progress, stored, listed));
         } else if has_new_leases && probe.has_details {
             entries.extend(lease_changes(progress, stored, probe.revision));
         }

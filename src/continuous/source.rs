@@ -99,6 +99,8 @@ pub struct Probe {
     /// ID).
     pub users: Option<Users>,
     pub leases: Option<(u64, BTreeMap<i64, i64>)>,
+    /// A revision from before the leases were listed, if `revision` was read afterwards.
+    pub leases_revision: Option<i64>,
 }
 
 pub fn is_compacted(status: &Status) -> bool {
@@ -193,6 +195,7 @@ impl Source {
             is_compacted: response.compact_revision != known.compact_revision,
             leases: (known.details && response.leases_digest != known.leases_digest)
                 .then(|| (response.leases_digest, leases.collect())),
+            leases_revision: None,
             members: response.members,
             has_details: known.details,
             users: (!response.users.is_empty())
@@ -211,10 +214,14 @@ impl Source {
             // The leases are listed below with `LeaseLeases`, which a member answers from possibly
             // stale local state. So do a linearizable read first, which makes the member catch up.
             // The read is at the last known compact revision, so it also detects a new compaction.
-            match self.range(ALL_KEYS, known.compact_revision.max(1)).await {
-                Err(status) if is_compacted(&status) => probe.is_compacted = true,
-                response => drop(response?),
-            }
+            let before = match self.range(ALL_KEYS, known.compact_revision.max(1)).await {
+                Err(status) if is_compacted(&status) => {
+                    probe.is_compacted = true;
+                    self.range(ALL_KEYS, 0).await?
+                }
+                response => response?,
+            };
+            probe.leases_revision = Some(before.header.unwrap_or_default().revision);
             let request = etcd::LeaseLeasesRequest {};
             let listed = rpc!(self.client, self.timeout, LeaseClient.lease_leases(request)).await?;
             let (mut leases, mut new) = (BTreeMap::new(), Vec::new());

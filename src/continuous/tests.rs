@@ -39,6 +39,8 @@ struct Member {
     front: Front,
     /// Another member that serves the snapshots.
     exporter: Option<Front>,
+    /// Whether a put follows each listing of the leases.
+    writes_after_leases: bool,
 }
 
 impl Member {
@@ -60,7 +62,7 @@ impl Member {
         let front = Front::new(&running.handle, setup);
         io.tasks.spawn("beside", TaskKind::Shared, Box::pin(front.beside()));
         wait("a leader", || running.handle.has_leader()).await;
-        Member { running, front, exporter: None }
+        Member { running, front, exporter: None, writes_after_leases: false }
     }
 
     async fn put(&self, key: &'static str) {
@@ -82,9 +84,17 @@ impl Service<http::Request<Body>> for Member {
         Poll::Ready(Ok(()))
     }
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        let is_listing = request.uri().path().ends_with("/LeaseLeases");
+        let writer = (self.writes_after_leases && is_listing).then(|| self.clone());
         let exporter = self.exporter.as_ref().filter(|_| request.uri().path().ends_with("/Export"));
         let response = exporter.unwrap_or(&self.front).answer(request, &ConnectionInfo::default());
-        Box::pin(async { Ok(response.await) })
+        Box::pin(async move {
+            let response = response.await;
+            if let Some(writer) = writer {
+                writer.put("a").await;
+            }
+            Ok(response)
+        })
     }
 }
 
@@ -223,6 +233,20 @@ async fn a_revision_from_during_an_upload_is_not_reported_as_of_its_end() {
     let selection = Selection { target: Target::Revision(1), ..Selection::default() };
     let report = verify(&bucket.location(), &selection).await.unwrap().report;
     assert!((1..=outdated_ms).contains(&report.time_ms), "{report:?} after {outdated_ms}");
+}
+
+#[tokio::test]
+async fn a_list_of_leases_does_not_count_for_a_later_write() {
+    let member = Member { writes_after_leases: true, ..Member::start(1).await };
+    let client =
+        Arc::new(connection::Client::new(Arc::new(member.clone()), io().clock, String::new()));
+    let settings = format::Settings { name: "default".into(), ..Default::default() };
+    let opened = source::Source::open(&client, Duration::from_secs(60), format::DEFAULT, &settings);
+    let (mut source, _) = opened.await.unwrap();
+    source.protocol = source::Protocol::Etcd;
+    let probe = source.probe(&source::Known { details: true, ..Default::default() }).await.unwrap();
+    assert_eq!((probe.leases_revision, probe.revision), (Some(1), 2));
+    member.stop().await;
 }
 
 #[tokio::test]
