@@ -279,6 +279,14 @@ impl<M: StateMachine> Core<M> {
     /// Passes a peer's request for a chunk to the store worker, and extends the time for which log
     /// entries are retained for that peer.
     pub(super) fn chunk_requested(&mut self, from: NodeId, fetch: SnapshotFetch) {
+        // Raft knows nothing of a snapshot for a repair, but its recipient falls behind just the same.
+        // If this replica turns out to be damaged too, only the log lets the recipient catch up.
+        if let Some(group) = self.groups.get_mut(&fetch.group)
+            && group.leads()
+            && group.applied > fetch.meta_index
+        {
+            group.sending.entry(from).or_insert((fetch.meta_index, 0));
+        }
         if let Some(entry) = self.groups.get_mut(&fetch.group)
             && let Some((_, until)) = entry.sending.get_mut(&from)
         {

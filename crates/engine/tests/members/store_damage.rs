@@ -126,3 +126,27 @@ fn an_idle_member_replaces_a_damaged_segment_once_its_disk_has_space() {
     disk.set_capacity(None);
     cluster.run_until("the segment is deleted", 3_000, |_| !disk.files().contains(&path));
 }
+
+#[test]
+fn a_leader_keeps_its_log_for_a_member_that_it_repairs() {
+    let mut cluster = Cluster::settled(3, 1, |it| {
+        (it.core.trim.keep_entries, it.core.trim.step_entries) = (2, 1);
+        it.checkpoint.tail_entries = 2;
+    });
+    cluster.run(1_000);
+    let (leader, id) = (cluster.leader(ROOT).unwrap(), cluster.follower(ROOT));
+    let other = cluster.others(id).into_iter().find(|it| *it != leader).unwrap();
+    cluster.cut(id, other);
+    cluster.intercepts = |frame| matches!(frame, NodeMessage::SnapshotChunk(_));
+    quarantine(&mut cluster, id);
+    for chunks in 1..=2 {
+        cluster.run_until("a chunk", 10_000, |it| it.intercepted.len() >= chunks);
+        cluster.write(leader, ROOT, "key", "value").unwrap();
+    }
+    for _ in 0..20 {
+        cluster.write(leader, ROOT, "key", "value").unwrap();
+        cluster.run(50);
+    }
+    let [source, own] = [leader, id].map(|it| cluster.live(it).status(ROOT).unwrap());
+    assert!(source.start <= own.last && own.last < source.last, "{source:?}, {own:?}");
+}
