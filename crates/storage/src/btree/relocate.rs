@@ -37,8 +37,7 @@ pub(super) fn relocate(
     budget: usize,
 ) -> Result<Option<Vec<u8>>, StorageError> {
     let Some(mut node) = pager.root(root)? else { return Ok(None) };
-    // The budget must cover at least one path from the root to a leaf. Otherwise a call might make
-    // no progress.
+    // Each call rewrites a path from the root to a leaf, and should get further than that.
     let budget = budget.max(2 * usize::from(node.level) + 2);
     let mut search = Search { pager, limit, from, budget, victims: Vec::new() };
     if node.written().is_some_and(|at| search.is_beyond(&at)) {
