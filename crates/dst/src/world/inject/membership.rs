@@ -467,7 +467,11 @@ impl<A: Application> World<A> {
     fn await_cluster_commands(&mut self) -> Checked {
         self.wait_for(rule!("no-service"), "the responses to the cluster commands", |w| {
             let mut receivers = w.chaos.roster.proposals.values();
-            receivers.all(|&(m, p)| w.slots[m].live.is_none() || w.slots[m].process != p)
+            receivers.all(|&(m, p)| {
+                let slot = &w.slots[m];
+                // `core-only` pauses a member until its check ends. The next check waits for it.
+                slot.live.is_none() || slot.process != p || slot.paused_until_us == u64::MAX
+            })
         })?;
         // A command that has timed out may be on its way to the leader, or in a log. Once it has
         // arrived, a later write either commits or replaces it.
