@@ -142,20 +142,21 @@ fn detect_busy_loop(
 ) -> BoxFuture<()> {
     let (recorder, host) = (process.recorder.clone(), process.host);
     let (mut polls, mut since_us) = (0, recorder.now_us());
-    if is_corrupted("busy-loop") {
-        task = Box::pin(poll_fn(|cx| {
-            cx.waker().wake_by_ref();
-            Poll::Pending
-        }));
-    }
+    let mut spins = name == "catch-up" && is_corrupted("busy-loop");
     Box::pin(poll_fn(move |cx| {
         polls += 1;
+        if spins {
+            cx.waker().wake_by_ref();
+        }
         if polls >= POLLS_MAX {
+            spins = false;
             let took_us = recorder.now_us() - since_us;
             if took_us < POLLS_WINDOW_US {
                 let detail =
                     format!("member {host}: the task {name:?} ran {polls} times in {took_us} µs");
                 recorder.check(broken!("busy-loop", detail));
+            }
+            if recorder.is_broken() {
                 return Poll::Pending;
             }
             (polls, since_us) = (0, since_us + took_us);
