@@ -76,7 +76,8 @@ impl<'a> Planner<'a> {
         let with_quorum =
             || root.catalogue.placements().filter(|(_, placement)| has_quorum(&placement.homes));
         let can_progress = |placement: &Placement| {
-            placement.holders.difference(&placement.homes).all(|id| !unreachable.contains(id))
+            let coming = placement.holders.difference(&placement.homes);
+            coming.chain(&placement.target).all(|id| !unreachable.contains(id))
         };
         let mut under_way = with_quorum()
             .filter(|(_, placement)| placement.is_moving() && can_progress(placement))
@@ -121,7 +122,16 @@ impl<'a> Planner<'a> {
                 let mut members = self.loads.keys().copied();
                 members.find(|id| is_stranded && self.can_host(placement, *id))
             };
-            let replacement = self.best(group, placement, &target).or(former).or_else(drained);
+            let best = self.best(group, placement, &target);
+            // A drained member is a better host than an unreachable one. The move could not even
+            // be undone, because the former host may have to catch up before it votes again.
+            if reason == Reason::Drained
+                && best.is_none()
+                && former.is_some_and(|id| self.unreachable.contains(&id))
+            {
+                continue;
+            }
+            let replacement = best.or(former).or_else(drained);
             target.extend(replacement);
             if target.is_empty() && !placement.homes.contains(&id) {
                 return Some((placement.homes.clone(), reason));

@@ -187,6 +187,23 @@ fn a_removed_members_only_replica_moves_to_a_drained_member_if_there_is_no_other
 }
 
 #[test]
+fn a_move_to_a_drained_member_is_not_undone_while_the_former_host_is_unreachable() {
+    let mut root = Root::new(4, 0, 3);
+    root.create("k", 3, &[1]).expect("members 2 to 4 are eligible");
+    let move_to = |moves, target: &[u64]| PlaceCommand::Move {
+        group: G,
+        moves,
+        target: ids(target),
+        reason: Reason::Drained,
+    };
+    root.run(move_to(0, &[1, 2, 3])).expect("placed");
+    root.mark(1, "", true, false);
+    let plan = |down: &[u64]| Planner::new(&root.state, &ids(down), &ids(&[])).moves();
+    assert_eq!(plan(&[]), [move_to(1, &[2, 3, 4])]);
+    assert_eq!(plan(&[4]), []);
+}
+
+#[test]
 fn a_member_that_regains_a_replica_starts_it_empty() {
     let mut root = Root::new(3, 0, 2);
     root.create("k", 2, &[3]).expect("made");
