@@ -117,8 +117,10 @@ impl<A: Application> World<A> {
     /// `--force-new-cluster` does. If `cut` is `Some(n)`, the power fails after n disk operations
     /// and the conversion is run again.
     pub fn convert_directory(&mut self, m: usize, cut: Option<u64>) -> Checked {
+        self.check_binary(m)?;
         let slot = &self.slots[m];
-        let core = CoreConfig::new(slot.setup.cluster, slot.node, slot.incarnation, 1);
+        let mut core = CoreConfig::new(slot.setup.cluster, slot.node, slot.incarnation, 1);
+        core.upgrade = slot.setup.binary;
         let mut config = BootConfig::<A::Machine>::new("/data", core, Bootstrap::Never);
         config.wal = WalOptions { segment_bytes: self.plan.segment_bytes, spare_segments: 2 };
         let disk: Arc<dyn Disk> = Arc::new(slot.disk.clone());

@@ -14,7 +14,7 @@ use crate::plan::SECOND;
 use crate::world::{Application, World};
 use crate::{ensure, rule};
 use quorate_engine::types::placement::{Members, PlaceCommand, Placement};
-use quorate_engine::types::{ClusterCommand, GroupId};
+use quorate_engine::types::{ClusterCommand, GroupId, NodeId};
 use quorate_raft::types::prng::Prng;
 
 impl<A: Application> World<A> {
@@ -98,20 +98,26 @@ impl<A: Application> World<A> {
 
     /// Waits until all keyspaces are placed correctly.
     pub fn wait_for_placement(&mut self) -> Checked {
-        self.wait_until_placed_for(0)
+        self.wait_until_placed_for(0, None)
     }
 
     /// Also waits until the move planner, which runs twice a second, has nothing more to do.
     pub fn wait_for_stable_placement(&mut self) -> Checked {
-        self.wait_until_placed_for(SECOND + 2 * self.plan.election_us())
+        self.wait_until_placed_for(SECOND + 2 * self.plan.election_us(), None)
     }
 
-    fn wait_until_placed_for(&mut self, stable_us: u64) -> Checked {
+    /// `crashed` is a member that stays down. A creation that was requested before its crash may
+    /// still choose it, and a group without a quorum cannot move.
+    fn wait_until_placed_for(&mut self, stable_us: u64, crashed: Option<NodeId>) -> Checked {
         if self.chaos.roster.root.catalogue.placements().next().is_none() {
             return Ok(());
         }
         let (mut root, mut changed_us) = (self.chaos.roster.root.clone(), self.now_us);
-        let mut wrong = None;
+        let (mut wrong, newest) = (None, self.groups().last().copied());
+        let up: Members = root.members.keys().copied().filter(|id| Some(*id) != crashed).collect();
+        let lacks_quorum = |group, it: &Placement| {
+            crashed.is_some() && Some(group) > newest && !it.has_quorum(&up)
+        };
         let waited = self.wait(None, &mut |w, progress| {
             if progress.is_new_round() {
                 w.leave_joint();
@@ -119,7 +125,8 @@ impl<A: Application> World<A> {
             if root != w.chaos.roster.root {
                 (root, changed_us) = (w.chaos.roster.root.clone(), w.now_us);
             }
-            let mut placements = root.catalogue.placements();
+            let mut placements =
+                root.catalogue.placements().filter(|(group, it)| !lacks_quorum(*group, it));
             wrong = placements.find(|(group, it)| !w.is_placed(*group, it)).map(|it| it.0);
             Ok(wrong.is_none() && w.now_us >= changed_us + stable_us)
         })?;
@@ -141,6 +148,15 @@ impl<A: Application> World<A> {
                 !live.has_state(group) && !self.checkers.safety.has_log(id, group)
             })
         };
+        // A member that fails after it has lost its vote cannot take the replica back. Without
+        // another host, the group is safer with the voters that it has (docs/placement.md).
+        let is_down = |id: &NodeId| live(*id).is_none();
+        if it.target == it.homes
+            && it.target.iter().any(|id| is_down(id) && conf.learners.contains(id))
+            && fit.is_subset(&it.holders)
+        {
+            return conf.voters.len() >= it.target.len() && !conf.voters.iter().any(is_down);
+        }
         !it.is_moving()
             && conf.voters.iter().eq(&it.homes)
             && conf.members() == conf.voters
@@ -164,7 +180,7 @@ impl<A: Application> World<A> {
         let Some(m) = dies.and_then(|id| self.index_of(self.cluster, id)) else { return Ok(()) };
         self.note(|| format!("{m} is lost with its replicas"));
         self.power_off(m);
-        self.wait_for_placement()?;
+        self.wait_until_placed_for(0, dies)?;
         self.schedule_restart(m, self.now_us + 1);
         self.run_until(self.now_us + 1)?;
         self.wait_for_placement()
