@@ -140,8 +140,8 @@ impl Scenario<'_> {
         if chance(3) {
             self.wipe(host);
             has_write = false;
-        } else if chance(2) {
-            world.with(host, |it| it.disk.set_crash_after(1 + self.client.draw(16)));
+        } else if !chance(4) {
+            world.with(host, |it| it.disk.set_crash_after(1 + self.client.draw(12)));
         }
         self.supervise(host, |id| id != old_id).await;
         self.check_keys(host, "first").await?;

@@ -3,6 +3,7 @@
 mod auth;
 mod compression;
 mod diverged_replicas;
+mod entry_setbacks;
 mod expansion;
 mod frontend;
 pub mod leases;
@@ -21,6 +22,7 @@ mod watches;
 pub mod methods {
     pub(crate) use crate::world::auth::AuthExt as _;
     pub(crate) use crate::world::compression::CompressionExt as _;
+    pub(crate) use crate::world::entry_setbacks::EntrySetbacksExt as _;
     pub(crate) use crate::world::expansion::ExpansionExt as _;
     pub(crate) use crate::world::frontend::ReplicaReadsExt as _;
     pub(crate) use crate::world::quota::QuotaExt as _;

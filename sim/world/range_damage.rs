@@ -2,7 +2,8 @@
 //!
 //! A leaf below each page is damaged too, so that no member can rebuild the page by itself, and no
 //! member can send a whole snapshot. Every key keeps a good copy. The members must repair
-//! themselves by key range, in some runs while a client writes other keys.
+//! themselves by key range, in some runs while a client writes other keys. Other runs
+//! first leave some keys without a good copy, until one member's pages can be read again.
 
 use crate::checkers::call::Call;
 use crate::plan::OpKind;
@@ -11,7 +12,7 @@ use crate::world::methods::*;
 use bytes::Bytes;
 use quorate::kv::Action;
 use quorate::kv::mvcc::BY_KEY;
-use quorate::kv::types::command::PutRequest;
+use quorate::kv::types::command::{CompactRequest, PutRequest};
 use quorate::kv::types::{Command, GroupId};
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::Checked;
@@ -46,18 +47,43 @@ pub(crate) impl World {
         }
         (0..KEYS).try_for_each(|n| self.put_and_wait(group, key(n)))?;
         self.settle()?;
-        let members = self.range_sources(group);
+        let (members, is_same_range) = (self.range_sources(group), rng.chance(1, 4));
         self.save_replicas(group, &members)?;
-        let places: Vec<_> =
-            members.iter().filter_map(|m| self.choose_pages(*m, group, &mut rng)).collect();
-        let has_copy = |n| places.iter().any(|(keys, _)| !keys.contains(&n));
-        if places.len() < members.len() || !(0..KEYS).all(has_copy) {
+        let [first, second, ..] = members[..] else { return Ok(()) };
+        let (latest, ..) = self.live(first).revisions_and_alarms(group);
+        // Such a copy cannot fill a gap in the history, but still has the current values.
+        let uncompacted = rng.chance(1, 3).then(|| self.slots[second].disk.fork());
+        if uncompacted.is_some() {
+            let compact = Command::Compact(CompactRequest { revision: latest, physical: true });
+            let call =
+                self.start_call_with_timeout(0, group, Call::Write(compact), self.plan.timeout_us);
+            self.wait_for_call(call)?;
+            self.settle()?;
+            if self.range_sources(group) != members {
+                return Ok(());
+            }
+            self.save_replicas(group, &members)?;
+        }
+        let same = rng.clone();
+        let places: Vec<_> = members
+            .iter()
+            .filter_map(|m| match is_same_range {
+                true => self.choose_pages(*m, group, &mut same.clone()),
+                false => self.choose_pages(*m, group, &mut rng),
+            })
+            .collect();
+        if places.len() < members.len() {
             return Ok(());
         }
+        let lacks_copy = (0..KEYS).any(|n| places.iter().all(|(keys, _)| keys.contains(&n)));
         self.report.faults.fired(Fault::RangeDamage);
-        let (latest, ..) = self.live(members[0]).revisions_and_alarms(group);
+        let mut disks = Vec::from_iter(members.iter().map(|m| self.slots[*m].disk.fork()));
+        if let Some(disk) = uncompacted {
+            disks = vec![disks.swap_remove(0), disk];
+        }
         let revisions: Vec<i64> = (0..members.len() as i64).map(|n| latest - n % 3 * 20).collect();
-        self.check_combined_salvage(group, &members, &revisions)?;
+        self.check_combined_salvage(group, &disks, &revisions)?;
+        let (store, first_pages) = (self.slots[first].disk.contents(STORE), places[0].1);
         for (&m, (keys, pages)) in members.iter().zip(places) {
             self.note(|| {
                 format!("{m}: the pages over the keys {keys:?} of group {group} are lost")
@@ -74,16 +100,36 @@ pub(crate) impl World {
             self.dial_all(m)?;
             self.deliver(m, Action::Repair(RepairAction::StartScrub(self.now_us)));
         }
+        if lacks_copy {
+            self.run_until(self.now_us + 10 * self.plan.election_us())?;
+            self.bring_pages_back(first, &store.expect("a member has a store"), first_pages)?;
+        }
         for _ in 0..rng.below(2) * 60 {
             self.put_and_wait(group, "service".into())?;
             self.run_until(self.now_us + self.plan.election_us() / 10)?;
         }
         self.check_repaired()?;
         // Few other runs have trees that are deep enough to test the scrubber's walk.
-        self.damage_cached_pages(members[0], &mut rng)?;
+        self.damage_deep_trees(members[0], &mut rng)?;
+        self.check_salvage_of_entries(group)?;
         self.set_repairs_back(members[0], group, &mut rng)?;
         self.settle()?;
         self.compare_with_model()
+    }
+
+    /// Gives the erased `pages` their contents in `store` again, and restarts the member.
+    fn bring_pages_back(&mut self, m: usize, store: &[u8], pages: [u64; 2]) -> Checked {
+        self.power_off(m);
+        let now = self.slots[m].disk.contents(STORE).unwrap_or_default();
+        for at in pages {
+            let page = at as usize..at as usize + 4096;
+            if now.get(page.clone()) == Some(&[0; 4096]) {
+                self.slots[m].disk.overwrite(STORE, at, &store[page]);
+            }
+        }
+        self.note(|| format!("{m}: its lost pages can be read again"));
+        self.restart(m)?;
+        self.dial_all(m)
     }
 
     /// Forces checkpoints until both of each store have all of the group's entries.

@@ -19,7 +19,7 @@ use quorate_raft::types::prng::Prng;
 use quorate_storage::btree::LostLeaf;
 
 /// The number of the key whose pages are damaged.
-const KEY: usize = KEYS / 2;
+pub(super) const KEY: usize = KEYS / 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Setback {
@@ -33,6 +33,12 @@ pub(crate) enum Setback {
     ParentLost,
     /// The leader loses the first entry that the recipient of a snapshot will need.
     EntryLost,
+    /// The peer that is asked for an entry has lost it too.
+    EntryLostTwice,
+    /// An entry is lost that the member must replay after it has repaired a leaf.
+    ReplayedEntryLost,
+    /// Two members lose an entry of a group that is in none of their checkpoints.
+    UnsavedEntryLost,
     /// The damaged group is destroyed or, if it is the root group, has just created another.
     GroupsChanged,
 }
@@ -41,7 +47,9 @@ pub(crate) enum Setback {
 pub(crate) impl World {
     fn set_repairs_back(&mut self, m: usize, group: GroupId, rng: &mut Prng) -> Checked {
         use Setback::*;
-        for setback in [Nothing, FullDisk, MapLost, ParentLost, EntryLost, GroupsChanged] {
+        let pages = [Nothing, FullDisk, MapLost, ParentLost];
+        let entries = [EntryLost, EntryLostTwice, ReplayedEntryLost, UnsavedEntryLost];
+        for setback in pages.into_iter().chain(entries).chain([GroupsChanged]) {
             // Few plans allow `EntryLost`.
             if rng.chance(1, 2) && setback != EntryLost {
                 continue;
@@ -66,6 +74,9 @@ pub(crate) impl World {
                 MapLost => self.damage_page_and_map(m, parent, rng)?,
                 ParentLost => self.lose_parent_during_repair(m, group, leaf)?,
                 EntryLost => self.lose_entry_after_snapshot(group, &members)?,
+                EntryLostTwice => self.lose_entry_twice(group, &members, rng)?,
+                ReplayedEntryLost => self.lose_replayed_entry(m, group, &members, leaf, rng)?,
+                UnsavedEntryLost => self.lose_entry_of_unsaved_group(&members, rng)?,
                 GroupsChanged if group == GroupId::ROOT => self.freeze_groups(m, leaf, rng)?,
                 GroupsChanged => self.destroy_during_repair(m, group, leaf)?,
             }

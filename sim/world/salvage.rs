@@ -5,6 +5,7 @@
 use crate::checkers::invariants::is_corrupted;
 use crate::plan::everything;
 use crate::world::World;
+use crate::world::methods::*;
 use bytes::Bytes;
 use quorate::backup::Image;
 use quorate::kv::mvcc::{BY_REV, KeyspaceView, Loss};
@@ -54,6 +55,16 @@ fn ruined(intact: &MemDisk, rng: &mut Prng) -> MemDisk {
         disk.resize(path.with_extension("copies"), 0);
     }
     disk
+}
+
+/// Flips a bit wherever the WAL has `bytes`.
+fn damage_in_wal(disk: &MemDisk, bytes: &[u8]) {
+    for path in disk.files().into_iter().filter(|it| it.starts_with(WAL_DIR)) {
+        let file = disk.contents(&path).unwrap_or_default();
+        for (at, _) in file.windows(bytes.len()).enumerate().filter(|it| it.1 == bytes) {
+            disk.flip_bit(&path, 8 * at as u64);
+        }
+    }
 }
 
 /// Checks that `salvage` refuses a mistyped WAL directory, and the WAL on the disk of a `peer`.
@@ -118,35 +129,86 @@ fn is_listed(missing: &[Missing], key: &Bytes, is_absent: bool) -> bool {
 
 #[easy_ext::ext(SalvageExt)]
 pub(crate) impl World {
-    /// Damages different parts of the group's history in copies of the disks of `members`, and checks
-    /// that salvaging them together loses no key. `revisions` has one revision for each member, and
-    /// the first two must be several leaves apart.
+    /// Damages different parts of the group's history on `disks`, which are copies, and checks that
+    /// salvaging them together loses no key. `revisions` has one revision for each disk, and the
+    /// first two must be several leaves apart.
     fn check_combined_salvage(
         &mut self,
         group: GroupId,
-        members: &[usize],
+        disks: &[MemDisk],
         revisions: &[i64],
     ) -> Checked {
-        let disks: Vec<MemDisk> = members.iter().map(|m| self.slots[*m].disk.fork()).collect();
         check_refusals(&disks[0], &disks[1])?;
         let compare = || {
-            let (whole, _) = salvaged_together(&disks)?;
+            let (whole, _) = salvaged_together(disks)?;
             for (disk, revision) in disks.iter().zip(revisions) {
                 let (path, options) = (Path::new(STORE), StoreOptions::default());
                 let store = Store::open_to_read(Arc::new(disk.clone()), path, options)?;
                 let leaf = store.path_to(group, BY_REV, &revision.to_be_bytes()).pop();
                 disk.overwrite(STORE, leaf.expect("the group has a history"), &[0; 512]);
             }
-            let (found, missing) = salvaged_together(&disks)?;
+            let (found, missing) = salvaged_together(disks)?;
             Ok::<_, Box<dyn Error>>((found == whole, missing))
         };
         let result = compare();
         ensure!(
             matches!(result, Ok((true, _))),
             "salvage",
-            "the members {members:?} together do not yield every key: {result:?}"
+            "the members together do not yield every key: {result:?}"
         );
         self.report.coverage.reached("salvaged-together");
+        Ok(())
+    }
+
+    /// Writes keys that no checkpoint has, and damages one of their entries in copies of two disks.
+    /// Each disk alone must yield exactly what its policy promises, and both together every key.
+    fn check_salvage_of_entries(&mut self, group: GroupId) -> Checked {
+        self.settle()?;
+        let members = self.range_sources(group);
+        let [m, peer, ..] = members[..] else { return Ok(()) };
+        self.save_replicas(group, &members)?;
+        let keys = [0, 1, 2, 3].map(|n| Bytes::from(format!("unsaved/{n}")));
+        for it in [m, peer] {
+            self.slots[it].checkpoint_stalled_until_us = self.now_us + 4 * self.plan.election_us();
+        }
+        keys.iter().try_for_each(|key| self.put_and_wait(group, key.clone()))?;
+        self.run_until(self.now_us + self.plan.tick_us)?;
+        let disks = [m, peer].map(|it| self.slots[it].disk.fork());
+        [m, peer].into_iter().for_each(|it| self.slots[it].checkpoint_stalled_until_us = 0);
+        let found = |result: Result<(Contents, Vec<Missing>), String>| {
+            let (contents, missing) = result?;
+            let lists_entries = missing.iter().any(|it| matches!(it, Missing::Entries(..)));
+            Ok::<_, String>((
+                keys.clone().map(|key| contents.contains_key(&(group, key))),
+                lists_entries,
+            ))
+        };
+        let is_only_in_wal = |disk: &MemDisk| {
+            let [without, with] =
+                [NO_WAL, WAL_DIR].map(|dir| found(salvaged(disk, dir, AtDamagedEntry::Stop)));
+            without.is_ok_and(|it| it.0 == [false; 4]) && with == Ok(([true; 4], false))
+        };
+        if !disks.iter().all(is_only_in_wal) {
+            return Ok(());
+        }
+        disks.iter().zip(&keys[1..]).for_each(|(disk, key)| damage_in_wal(disk, key));
+        let results = [
+            found(salvaged(&disks[0], WAL_DIR, AtDamagedEntry::Stop)),
+            found(salvaged(&disks[0], WAL_DIR, AtDamagedEntry::Skip)),
+            found(salvaged_together(&disks).map_err(|error| error.to_string())),
+        ];
+        let expected = [
+            Ok(([true, false, false, false], true)),
+            Ok(([true, false, true, true], true)),
+            Ok(([true; 4], false)),
+        ];
+        ensure!(
+            results == expected,
+            "salvage",
+            "member {m} has lost the second of four puts. Stopping there, skipping it and adding \
+             member {peer} must yield these keys and report lost entries thus: {expected:?}, but \
+             yield {results:?}"
+        );
         Ok(())
     }
 

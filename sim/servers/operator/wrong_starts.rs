@@ -12,6 +12,7 @@ use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::Checked;
 use quorate_dst::rule;
 use quorate_engine::io::{Disk, MemDisk};
+use quorate_storage::btree::{Store, StoreOptions};
 use quorate_storage::io::mem_disk::{CrashMode, CrashPlan};
 use std::path::Path;
 use std::sync::Arc;
@@ -28,6 +29,7 @@ enum Mistake {
     StoreDeletedAndOtherWalDir,
     StoreEmptied,
     MetaPagesLost,
+    OnlyCheckpointLost,
     NewerFormat,
     OtherApplication,
     MemberDirAsDataDir,
@@ -53,6 +55,7 @@ const MISTAKES: &[(Mistake, &str)] = &[
     (Mistake::StoreDeletedAndOtherWalDir, "there is no store"),
     (Mistake::StoreEmptied, STORE),
     (Mistake::MetaPagesLost, STORE),
+    (Mistake::OnlyCheckpointLost, "its newest meta page (header) is lost"),
     (Mistake::NewerFormat, "this release supports only up to format"),
     (Mistake::OtherApplication, "belongs to another application"),
     (Mistake::MemberDirAsDataDir, "one level too deep"),
@@ -162,6 +165,7 @@ impl Operator {
             let disk = match mistake {
                 OnlyEtcdSnapFiles | EtcdCrashed | EtcdHadPeers => MemDisk::new(1),
                 OnlyEtcdWal | EtcdStoreWithoutWal | EtcdWalElsewhere => etcd.fork(),
+                OnlyCheckpointLost => joining_disk(&self.boot_config(host)),
                 _ => self.disk(host).fork_crashed(CrashPlan { mode: CrashMode::All, torn: false }),
             };
             let mut _lock = None;
@@ -172,6 +176,12 @@ impl Operator {
                 }
                 StoreEmptied => disk.resize(STORE, 0),
                 MetaPagesLost => disk.overwrite(STORE, 0, &[0; 2 * PAGE_BYTES as usize]),
+                OnlyCheckpointLost => {
+                    let options = StoreOptions::default();
+                    let store = Store::open_to_read(Arc::new(disk.fork()), STORE.as_ref(), options);
+                    let newest = store.expect("the store is new").checkpoint();
+                    disk.overwrite(STORE, newest % 2 * PAGE_BYTES, &[0; PAGE_BYTES as usize]);
+                }
                 NewerFormat => {
                     let format = (quorate_storage::btree::FORMAT + 1).to_le_bytes();
                     disk.overwrite(STORE, FORMAT_AT, &format);

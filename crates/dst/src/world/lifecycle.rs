@@ -60,7 +60,7 @@ impl<A: Application> World<A> {
         slot.stalled_until_us = 0;
         slot.log_stalled_until_us = 0;
         slot.apply_stalled_until_us = 0;
-        slot.install_stalled_until_us = 0;
+        (slot.install_stalled_until_us, slot.checkpoint_stalled_until_us) = (0, 0);
         slot.stall_us = None;
         slot.starved_until_us = 0;
         slot.parked.clear();

@@ -58,6 +58,8 @@ pub struct Slot<A: Application> {
     pub apply_stalled_until_us: u64,
     /// The store worker loads no snapshot until this time.
     pub install_stalled_until_us: u64,
+    /// The store worker writes no checkpoint until this time.
+    pub checkpoint_stalled_until_us: u64,
     /// Duration of a stall to inject into the next WAL sync.
     pub stall_us: Option<u64>,
     /// The core gets no ticks until this time, but still gets all other actions.
@@ -149,6 +151,7 @@ impl<A: Application> Slot<A> {
             log_stalled_until_us: 0,
             apply_stalled_until_us: 0,
             install_stalled_until_us: 0,
+            checkpoint_stalled_until_us: 0,
             stall_us: None,
             starved_until_us: 0,
             parked: Vec::new(),

@@ -35,6 +35,9 @@ impl<A: Application> World<A> {
             Moment::LogSync => Some((Fault::LogStall, self.slots[m].log_stalled_until_us)),
             Moment::Apply => Some((Fault::ApplyStall, self.slots[m].apply_stalled_until_us)),
             Moment::Install => Some((Fault::GroupDestroy, self.slots[m].install_stalled_until_us)),
+            Moment::Checkpoint => {
+                Some((Fault::SlowDisk, self.slots[m].checkpoint_stalled_until_us))
+            }
             _ => None,
         };
         if let Some((fault, until_us)) = stall

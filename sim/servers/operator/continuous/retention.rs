@@ -2,11 +2,13 @@
 
 use super::super::Operator;
 use super::audit::check_at_most;
-use super::bucket::Objects;
+use super::bucket::{Bucket, Objects};
 use super::trial_restores::Trial;
+use crate::isolation::lock;
 use quorate::continuous::{HistoryListing, Options};
 use quorate_dst::ensure;
 use quorate_dst::kit::raft::Checked;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The start of the history name of another cluster that shares the location.
@@ -34,6 +36,12 @@ impl Operator {
         }
         let options =
             Options { keep: Duration::ZERO, snapshot_every: Duration::ZERO, ..Options::default() };
+        if self.chance(2) {
+            // The first attempt is killed after one of its deletes, which must change no outcome.
+            let bucket = Arc::new(Bucket::new(&self.backup.client, objects));
+            self.backup.run_once(bucket.clone(), options.clone()).await?;
+            objects = lock(&bucket.half_pruned).take().map_or_else(|| bucket.contents(), |it| it.1);
+        }
         let (Trial { listed, .. }, objects) =
             self.continue_copy(objects, options, "with --keep=0".into()).await?;
         let current = listed.last().expect("its newest state was restored");

@@ -301,6 +301,15 @@ impl Operator {
         )
     }
 
+    /// Checks that nothing is restored from a location that has lost all base snapshots.
+    pub(super) async fn lose_all_bases(&self, mut objects: Objects) -> Checked {
+        objects.retain(|name, _| !name.ends_with(".base.gz"));
+        let trial = self.trial(objects, "without base snapshots".to_owned()).await;
+        let selection = Selection { allow_incomplete: true, ..Selection::default() };
+        let restored = self.try_restore(&trial, &selection, false).await?.map(|it| it.1);
+        check_report(restored.is_none(), format_args!("{} yields {restored:?}", trial.what))
+    }
+
     /// Deletes or corrupts one object. Each restore must then be right or fail, and may fail only
     /// if `verify` does. The next backup process must make up for a deleted object.
     pub(super) async fn damage_object(&mut self, mut objects: Objects, intact: &Trial) -> Checked {

@@ -4,8 +4,8 @@
 //! `Fault::AimedDamage` may hit one member repeatedly, so that a repair meets further damage. The
 //! other members keep a quorum, and the member must repair everything (`checkers::repair`).
 //!
-//! `Fault::UnreplicatedDamage` hits an entry that only its leader has, and restarts all members
-//! before another leader can overwrite it. The member must discard the entry. If another voter is
+//! `Fault::UnreplicatedDamage` hits an entry that only its leader has, and restarts all members.
+//! Unless another leader overwrites the entry first, the member must discard it. If another voter is
 //! lost too, the operator may have to.
 
 use super::disk_corruption::has_mirrors;
@@ -192,9 +192,12 @@ impl<A: Application> World<A> {
         self.net.heal();
         let other = (m + 1) % members;
         let loses_other = rng.chance(1, 3) && self.may_damage(other);
+        // A member that returns late may hear of a new leader before the answers about its entry.
+        let late_us = if rng.chance(1, 3) { 3 * self.plan.election_us() } else { 0 };
         for it in 0..members {
             self.power_off(it);
-            self.schedule_restart(it, self.now_us + rng.between(1, 8) * self.plan.tick_us);
+            let down_us = rng.between(1, 8) * self.plan.tick_us + u64::from(it == m) * late_us;
+            self.schedule_restart(it, self.now_us + down_us);
         }
         (self.slots[m].damaged, self.slots[m].must_restart) =
             (Some(Fault::UnreplicatedDamage), true);

@@ -45,6 +45,8 @@ enum Place {
     Copies,
     /// A page of the catalogue and its second copy, so that only the memory has its contents.
     Catalogue,
+    /// The pages of the membership, which have second copies.
+    Membership,
 }
 
 const PLACES: &[Place] = {
@@ -63,6 +65,7 @@ const PLACES: &[Place] = {
         MetaPage,
         Copies,
         Catalogue,
+        Membership,
     ]
 };
 
@@ -100,9 +103,17 @@ impl<A: Application> World<A> {
         self.compare_with_model()
     }
 
-    /// Damages more pages behind the page cache of a member that has just been repaired, and checks
-    /// that one scrub finds them all.
-    pub fn damage_cached_pages(&mut self, m: usize, rng: &mut Prng) -> Checked {
+    /// Damages more pages of a member that has just been repaired, and checks that one scrub finds
+    /// them all. Its trees should be larger than its cache.
+    pub fn damage_deep_trees(&mut self, m: usize, rng: &mut Prng) -> Checked {
+        self.damage_when_idle(m, Place::CachedPages, rng)?;
+        // Reading every key evicts the membership's pages, so that their second copies are needed.
+        self.settle()?;
+        self.compare_with_model()?;
+        self.damage_when_idle(m, Place::Membership, rng)
+    }
+
+    fn damage_when_idle(&mut self, m: usize, place: Place, rng: &mut Prng) -> Checked {
         // Shrinking the file after a snapshot takes one checkpoint after another.
         let is_idle = |live: &Live<A::Machine>| {
             !live.applier().is_checkpoint_running() && !live.applier().is_defragmenting()
@@ -112,7 +123,7 @@ impl<A: Application> World<A> {
         if !self.can_repair_all(m) {
             return Ok(());
         }
-        self.damage_and_repair(m, GroupId::ROOT, Place::CachedPages, rng)
+        self.damage_and_repair(m, GroupId::ROOT, place, rng)
     }
 
     /// Returns whether the member runs, and has a running peer for each of its groups.
@@ -144,7 +155,7 @@ impl<A: Application> World<A> {
             Place::LastEntry | Place::OlderEntry | Place::Mirror | Place::SegmentHeader
         );
         let may_fill = [Fault::NoSpace, Fault::SharedBlocks, Fault::DiskQuota];
-        let is_full = (is_in_wal || place == Place::Pages)
+        let is_full = (is_in_wal || matches!(place, Place::Pages | Place::Copies))
             && may_fill.into_iter().any(|it| self.plan.on(it))
             && rng.chance(1, 2);
         if is_full {
@@ -164,7 +175,10 @@ impl<A: Application> World<A> {
         let is_hidden = is_cached || rng.chance(1, 2);
         let mut damage = || self.damage_place(m, group, place, rng);
         let mut damaged = if is_hidden { disk.on_device(damage) } else { damage() };
-        let may_restart = !matches!(place, Place::CachedPages | Place::MetaPage | Place::Catalogue);
+        let may_restart = !matches!(
+            place,
+            Place::CachedPages | Place::MetaPage | Place::Catalogue | Place::Membership
+        );
         if may_restart && !is_full && rng.chance(1, 2) {
             self.restart_idle_member(m)?;
         }
@@ -194,6 +208,10 @@ impl<A: Application> World<A> {
         }
         if let Some(damaged) = damaged {
             self.wait_until_gone(m, &damaged)?;
+        }
+        if place == Place::Copies && is_full {
+            // Only a later pass writes the copies for which the disk had no space.
+            self.scrub(&[m])?;
         }
         if place == Place::Copies && self.slots[m].live.is_some() {
             for group in [CATALOGUE, GroupId::ROOT] {
@@ -276,6 +294,7 @@ impl<A: Application> World<A> {
             }
             Place::CachedPages => self.damage_written_pages(m, STORE, 2, 1 << rng.below(5), rng),
             Place::Copies => self.damage_written_pages(m, COPIES, 0, 1, rng),
+            Place::Membership => drop(self.damage_pages(m, GroupId::ROOT, true, rng)),
             Place::Catalogue => {
                 self.damage_pages(m, CATALOGUE, true, rng);
                 self.damage_written_pages(m, COPIES, 0, 1, rng);

@@ -106,8 +106,8 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// Sometimes destroys `group` while member `m` finishes its snapshot, and stalls that job so
-    /// that the snapshot reaches the applier too late.
+    /// Sometimes destroys `group` while member `m` finishes its snapshot, and stalls that job or
+    /// the next checkpoint. The snapshot then reaches the applier or the disk too late.
     pub fn destroy_before_install(&mut self, m: usize, group: GroupId) {
         let fault = Fault::GroupDestroy;
         if self.plan.draws(fault)
@@ -115,7 +115,11 @@ impl<A: Application> World<A> {
             && let Some(for_us) = self.draw_stall(m, fault, 3)
         {
             self.note(|| format!("{m}: finishing the snapshot of group {group} takes {for_us} us"));
-            self.slots[m].install_stalled_until_us = self.now_us + for_us;
+            let slot = &mut self.slots[m];
+            *match for_us.is_multiple_of(2) {
+                true => &mut slot.install_stalled_until_us,
+                false => &mut slot.checkpoint_stalled_until_us,
+            } = self.now_us + for_us;
             self.propose_root_after(
                 1,
                 fault,

@@ -165,7 +165,7 @@ impl<A: Application> World<A> {
             slot.stalled_until_us = slot.stalled_until_us.min(now);
             slot.log_stalled_until_us = 0;
             slot.apply_stalled_until_us = 0;
-            slot.install_stalled_until_us = 0;
+            (slot.install_stalled_until_us, slot.checkpoint_stalled_until_us) = (0, 0);
             slot.stall_us = None;
             slot.starved_until_us = 0;
             slot.slow_until_us = 0;

@@ -179,7 +179,7 @@ impl<A: Application> World<A> {
     /// Damages one Raft log entry in member `m`'s WAL, and returns its original data. If
     /// `must_show` is set and the damage would look like a torn write, leaves the entry intact and
     /// returns `None`. The members would be right to discard a torn write.
-    pub(super) fn damage_entry(
+    pub fn damage_entry(
         &mut self,
         m: usize,
         group: GroupId,
