@@ -39,6 +39,7 @@ static ALLOCATOR: quorate_cli::allocator::Mimalloc = quorate_cli::allocator::Mim
 fn main() -> ExitCode {
     // Cargo starts in sim/, but users give tape and trace paths relative to the repository root.
     std::env::set_current_dir(repository()).expect("the repository directory exists");
+    // A seed makes the same run in the profiles `test` and `search`.
     let release = if cfg!(debug_assertions) { "" } else { " --release" };
     let (command, commit) =
         (format!("cargo test{release} --features sim --test sim"), commit::commit());
