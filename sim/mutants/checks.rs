@@ -3,15 +3,14 @@
 //! tried only with the checks that reach it, fastest first.
 
 use crate::list::Mutant;
+use crate::process::{self, TIERS};
 use crate::tree::Program;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
-
-/// Virtual memory limit for a process, because a mutant may allocate without bound.
-const MEMORY_KIB_MAX: u64 = 8 << 20;
 
 pub struct Check<'a> {
     /// A test's path, or a tier and a seed.
@@ -27,20 +26,6 @@ pub enum Verdict {
     Survived { tried: usize, reached_by: usize },
 }
 
-/// Returns a command that runs `program` with limited memory, and with `mutant` active. Without a
-/// `time_max`, the child process is the program itself, so the caller can kill it.
-pub fn command(program: &Program, mutant: &str, time_max: Option<Duration>) -> Command {
-    let timeout = time_max.map_or(String::new(), |max| format!("timeout -k 1 {}", max.as_secs()));
-    let script = format!("ulimit -v {MEMORY_KIB_MAX} -c 0; exec {timeout} \"$0\" \"$@\"");
-    let mut command = Command::new("bash");
-    command.args(["-c", &script]).arg(&program.path);
-    // This variable has no `QUORATE_` prefix, because the simulator removes such variables from its
-    // child processes.
-    command.env("MUTANT", mutant).env_remove("QUORATE_SEED").env_remove("QUORATE_MINUTES");
-    command.current_dir(&program.directory).stdin(Stdio::null()).stderr(Stdio::null());
-    command
-}
-
 /// Lists the unit tests of `programs` and the first `seeds` runs of a search, and runs each without
 /// a mutant. The slower `servers` tier gets a tenth as many runs.
 pub fn measure<'a>(
@@ -51,7 +36,7 @@ pub fn measure<'a>(
     let mut all = Vec::new();
     for program in programs {
         if program.is_simulator {
-            for (tier, runs) in [("members", seeds), ("servers", seeds / 10)] {
+            for (tier, runs) in TIERS.into_iter().zip([seeds, seeds / 10]) {
                 for seed in search(program, tier, runs)? {
                     all.push((program, format!("{tier} seed {seed}"), Some((tier, seed))));
                 }
@@ -60,19 +45,14 @@ pub fn measure<'a>(
             all.extend(tests(program)?.into_iter().map(|name| (program, name, None)));
         }
     }
-    let measured = in_parallel(all.into_iter().enumerate(), |(number, (program, name, seed))| {
-        let mut check = Check { name, program, seed, took: Duration::ZERO, reached: [].into() };
-        let record = work.join(format!("reached-{number}"));
-        std::fs::write(&record, "").map_err(|error| format!("{}: {error}", record.display()))?;
-        let began = Instant::now();
-        let mut command = check.command("", Duration::from_secs(600));
-        if !command.env("MUTANTS_REACHED", &record).status().is_ok_and(|status| status.success()) {
-            return Err(format!("{} fails with no mutant active", check.name));
+    let measured = in_parallel(all.into_iter(), |(program, name, seed)| {
+        let check = Check { name, program, seed, took: Duration::ZERO, reached: [].into() };
+        let (began, command) = (Instant::now(), check.command("", Duration::from_secs(600)));
+        let passes = |mut it: Command| Ok(it.status().is_ok_and(|status| status.success()));
+        match process::with_reached(command, work, passes)? {
+            (true, reached) => Ok(Check { took: began.elapsed(), reached, ..check }),
+            (false, _) => Err(format!("{} fails with no mutant active", check.name)),
         }
-        check.took = began.elapsed();
-        check.reached = crate::read(&record)?.lines().filter_map(|id| id.parse().ok()).collect();
-        std::fs::remove_file(&record).map_err(|error| format!("{}: {error}", record.display()))?;
-        Ok(check)
     });
     let failures: Vec<&str> =
         measured.iter().filter_map(|it| it.as_ref().err()).map(|it| &**it).collect();
@@ -91,18 +71,10 @@ fn search(simulator: &Program, tier: &str, runs: u64) -> Result<Vec<String>, Str
     if runs == 0 {
         return Ok(Vec::new());
     }
-    let mut command = command(simulator, "", None);
-    command
-        .env("QUORATE_CHILD", "1")
-        .env("QUORATE_TIER", tier)
-        .env("QUORATE_RUNS", runs.to_string());
-    let out = command.output().map_err(|error| format!("{}: {error}", simulator.path.display()))?;
-    let text = String::from_utf8_lossy(&out.stdout);
-    if !out.status.success() {
-        return Err(format!("{text}the search fails with no mutant active"));
-    }
-    let seed = |line: &str| Some(line.strip_prefix("seed ")?.split_once(" trace ")?.0.to_owned());
-    Ok(text.lines().filter_map(seed).collect())
+    let mut command = process::in_tier(process::command(simulator, "", None), tier);
+    command.env("QUORATE_RUNS", runs.to_string());
+    let run = process::simulate(command, Duration::MAX, &AtomicBool::new(false))?;
+    run.violation.map_or(Ok(run.seeds), |it| Err(it.without_mutant(tier)))
 }
 
 fn tests(program: &Program) -> Result<Vec<String>, String> {
@@ -131,15 +103,14 @@ pub fn try_mutant(checks: &[Check], mutant: &Mutant, budget: Duration) -> Verdic
 
 impl Check<'_> {
     fn command(&self, mutant: &str, time_max: Duration) -> Command {
-        let mut command = command(self.program, mutant, Some(time_max));
+        let mut command = process::command(self.program, mutant, Some(time_max));
         match &self.seed {
-            // As a child, the simulator skips its self-tests and runs the seed only once.
-            Some((tier, seed)) => command
-                .env("QUORATE_CHILD", "1")
-                .env("QUORATE_TIER", tier)
-                .env("QUORATE_SEEDS", seed),
-            None => command.args(["--exact", &self.name]),
-        };
+            Some((tier, seed)) => {
+                command.env("QUORATE_SEEDS", seed);
+                command = process::in_tier(command, tier);
+            }
+            None => _ = command.args(["--exact", &self.name]),
+        }
         command.stdout(Stdio::null());
         command
     }

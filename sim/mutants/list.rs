@@ -7,8 +7,14 @@
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hasher as _};
 use std::ops::Range;
+use std::path::Path;
 
-/// One deliberate bug, from `list.txt` or from `generate`.
+/// The mutants that were chosen to test the simulator's checks.
+pub const LISTED: &str = "list.txt";
+/// The mutants that were written without knowledge of those checks.
+pub const BLIND: &str = "blind.txt";
+
+/// One deliberate bug, from a list or from `generate`.
 #[derive(Clone, Debug, Default)]
 pub struct Mutant {
     pub name: String,
@@ -43,11 +49,24 @@ impl Mutant {
     }
 }
 
-/// Parses the text of `list.txt`. An error names the line or the mutant.
-pub fn parse(text: &str) -> Result<Vec<Mutant>, String> {
+/// Reads the list `file`.
+pub fn read(root: &Path, file: &str) -> Result<Vec<Mutant>, String> {
+    let text = crate::read(&root.join("sim/mutants").join(file))?;
+    parse(&text).map_err(|error| format!("{file}: {error}"))
+}
+
+pub fn check_names(mutants: &[Mutant], names: &[String]) -> Result<(), String> {
+    match names.iter().find(|name| mutants.iter().all(|it| it.name != **name)) {
+        Some(name) => Err(format!("no mutant of this run is named {name}")),
+        None => Ok(()),
+    }
+}
+
+/// An error names the line or the mutant.
+fn parse(text: &str) -> Result<Vec<Mutant>, String> {
     let mut mutants: Vec<Mutant> = Vec::new();
     for (number, line) in text.lines().enumerate() {
-        let wrong = |what: &str| format!("list.txt, line {}: {what}", number + 1);
+        let wrong = |what: &str| format!("line {}: {what}", number + 1);
         if line.trim().is_empty() || line.starts_with('#') {
             continue;
         }
@@ -75,8 +94,8 @@ pub fn parse(text: &str) -> Result<Vec<Mutant>, String> {
         field.push_str(rest);
     }
     for mutant in &mutants {
-        let Mutant { name, area, file, find, replace, why, by, .. } = mutant;
-        if [area, file, find, why, by].iter().any(|field| field.is_empty()) {
+        let Mutant { name, area, file, find, replace, why, .. } = mutant;
+        if [area, file, find, why].iter().any(|field| field.is_empty()) {
             return Err(format!("{name}: a field is missing"));
         }
         if !replace.contains("MUTANT") {

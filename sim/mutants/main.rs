@@ -14,14 +14,17 @@
 //! cargo test --test mutants -- sample --draw 2     # another sample; also --count N
 //! cargo test --test mutants -- sample --seeds 50   # fewer seeds; also --seconds N per mutant
 //! cargo test --test mutants -- sample NAME ...     # runs only these mutants of the sample
+//! cargo test --test mutants -- compare             # times seeds and the search on `blind.txt`
+//! cargo test --test mutants -- compare NAME ...    # also --seconds N, --only seeds, --only search
+//! cargo test --test mutants -- compare --simulator PATH    # uses a build that has these mutants
 //! ```
 //!
 //! `run` copies the source tree to `target/mutants/list`, inserts all mutants from `list.txt`, and
 //! builds the simulator there once. Each mutant is behind a switch, and the environment variable
 //! `MUTANT` names the active one. The copy must first pass with no mutant active. It then runs
 //! seeds with one mutant at a time until an invariant is violated. A mutant that survives the seeds
-//! is tried with the unit tests. The results are saved in `found.txt`. `sample` builds a second
-//! copy in the same way. The product's own source has no switches.
+//! is tried with the unit tests. The results are saved in `found.txt`. `sample` and `compare`
+//! build their own copies in the same way. The product's own source has no switches.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -29,8 +32,10 @@
 )]
 
 mod checks;
+mod compare;
 mod generate;
 mod list;
+mod process;
 mod results;
 mod run;
 mod sample;
@@ -47,20 +52,22 @@ fn root() -> PathBuf {
         .to_owned()
 }
 
-fn mutants(root: &Path) -> Result<Vec<list::Mutant>, String> {
-    list::parse(&read(&root.join("sim/mutants/list.txt"))?)
-}
-
 fn read(path: &Path) -> Result<String, String> {
     fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))
 }
 
-/// Checks that each mutant matches the source exactly once, and returns the number of mutants.
+/// Returns the number of listed mutants.
 fn check() -> Result<usize, String> {
     let root = root();
-    let mutants = mutants(&root)?;
     generate::self_test()?;
+    compare::self_test()?;
     sample::equivalent(&root, &generate::all(&root)?)?;
+    Ok(check_list(&root, list::LISTED)? + check_list(&root, list::BLIND)?)
+}
+
+/// Checks that each mutant of a list matches the source exactly once, and returns their number.
+fn check_list(root: &Path, name: &str) -> Result<usize, String> {
+    let mutants = list::read(root, name)?;
     let mut wrong = Vec::new();
     for (file, of_file) in list::by_file(&mutants) {
         let source = read(&root.join(file))?;
@@ -74,7 +81,7 @@ fn check() -> Result<usize, String> {
     if wrong.is_empty() {
         return Ok(mutants.len());
     }
-    Err(format!("{}\nupdate sim/mutants/list.txt to match the source", wrong.join("\n")))
+    Err(format!("{}\nupdate sim/mutants/{name} to match the source", wrong.join("\n")))
 }
 
 fn main() -> ExitCode {
@@ -82,6 +89,7 @@ fn main() -> ExitCode {
     let outcome = match args.first().map(String::as_str) {
         Some("run") => run::run(&root(), &args[1..]),
         Some("sample") => sample::run(&root(), &args[1..]),
+        Some("compare") => compare::run(&root(), &args[1..]),
         Some("table") => results::table(&root()).map(|table| println!("{table}")),
         // `cargo test` passes its name filter to every test target.
         Some(filter) if !filter.starts_with('-') && !"mutants".contains(filter) => {

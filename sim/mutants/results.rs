@@ -1,8 +1,8 @@
 //! The saved results of the listed mutants, in `found.txt`.
 
-use crate::list::Mutant;
+use crate::list::{self, Mutant};
+use crate::read;
 use crate::tree::write;
-use crate::{mutants, read};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::Path;
@@ -96,7 +96,7 @@ pub fn save(
 
 /// Returns a Markdown table of the detected and undetected mutants.
 pub fn table(root: &Path) -> Result<String, String> {
-    let (mutants, found) = (mutants(root)?, load(root)?);
+    let (mutants, found) = (list::read(root, list::LISTED)?, load(root)?);
     let mut text = String::from(
         "| area | mutant | effect | seeds | seconds | detected by | expected |\n\
          |---|---|---|--:|--:|---|---|\n",

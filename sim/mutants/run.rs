@@ -1,12 +1,12 @@
 //! Runs the mutants of `list.txt` one at a time: first against seeds, then against unit tests.
 
 use crate::checks::{self, Verdict};
-use crate::mutants;
+use crate::list;
+use crate::process::{self, Violation};
 use crate::results::{MutantResult, load, save, summary};
 use crate::tree::{self, Program};
-use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{Child, Stdio};
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 /// Default number of seeds per mutant; `--limit` overrides it.
@@ -55,10 +55,8 @@ fn args(given: &[String]) -> Result<Args, String> {
 
 pub fn run(root: &Path, given: &[String]) -> Result<(), String> {
     let args = args(given)?;
-    let mutants = mutants(root)?;
-    if let Some(name) = args.names.iter().find(|name| mutants.iter().all(|m| m.name != **name)) {
-        return Err(format!("there is no mutant named {name}"));
-    }
+    let mutants = list::read(root, list::LISTED)?;
+    list::check_names(&mutants, &args.names)?;
     let work = root.join("target/mutants/list");
     let programs =
         if args.built { tree::last_build(&work)? } else { tree::build(root, &work, &mutants)? };
@@ -149,43 +147,17 @@ fn run_seeds(
     to: u64,
 ) -> Result<MutantResult, String> {
     let began = Instant::now();
-    let mut child = checks::command(simulator, name.unwrap_or_default(), None)
-        .env("QUORATE_SEEDS", format!("{from}..{to}"))
-        .stdout(Stdio::piped())
-        .spawn()
-        .map_err(|error| format!("{}: {error}", simulator.path.display()))?;
-    let outcome = watch(&mut child, began, from, to);
-    // Killing fails harmlessly if the process has already exited.
-    let _ = child.kill();
-    let status = child.wait().map_err(|error| error.to_string())?;
-    match outcome {
-        MutantResult::Undetected { seeds } if !status.success() && status.code() != Some(1) => {
-            // The process died during a seed: it ran out of memory or stack, or aborted.
-            let seconds = began.elapsed().as_secs_f64();
-            Ok(MutantResult::Detected { seed: seeds + 1, seconds, rule: "died".into() })
-        }
-        outcome => Ok(outcome),
-    }
-}
-
-/// Reads the output of `child`, a simulator process that runs seeds `from..to`. Returns as soon as
-/// it reports a violation, or when it ends.
-fn watch(child: &mut Child, began: Instant, from: u64, to: u64) -> MutantResult {
-    let out = child.stdout.take().expect("stdout is piped");
-    let mut passed = 0;
-    for line in BufReader::new(out).lines().map_while(Result::ok) {
-        if let Some((seed, rule)) = violation(&line) {
-            return MutantResult::Detected { seed, seconds: began.elapsed().as_secs_f64(), rule };
-        }
-        passed += u64::from(line.starts_with("seed ") && line.contains(" trace "));
-    }
-    MutantResult::Undetected { seeds: (from - 1 + passed).min(to - 1) }
-}
-
-/// Parses a line of the form `seed 7 violates [rule]: ...`.
-fn violation(line: &str) -> Option<(u64, String)> {
-    let rest = line.strip_prefix("seed ")?;
-    let (seed, rest) = rest.split_once(" violates [")?;
-    let (rule, _) = rest.split_once(']')?;
-    Some((seed.parse().ok()?, rule.to_string()))
+    let mut command = process::command(simulator, name.unwrap_or_default(), None);
+    command.env("QUORATE_SEEDS", format!("{from}..{to}"));
+    let run = process::simulate(command, Duration::MAX, &AtomicBool::new(false))?;
+    let seeds = (from - 1 + run.seeds.len() as u64).min(to - 1);
+    Ok(match run.violation {
+        Some(Violation { seed, rule }) => MutantResult::Detected {
+            // A process that dies does not name its seed.
+            seed: seed.parse().unwrap_or(seeds + 1),
+            seconds: began.elapsed().as_secs_f64(),
+            rule,
+        },
+        None => MutantResult::Undetected { seeds },
+    })
 }

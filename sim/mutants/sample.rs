@@ -1,7 +1,7 @@
 //! Tests a random sample of the generated mutants against the unit tests and the runs of a search.
 
 use crate::checks::{self, Verdict};
-use crate::list::Mutant;
+use crate::list::{self, Mutant};
 use crate::{generate, read, tree};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -80,9 +80,7 @@ pub fn run(root: &Path, given: &[String]) -> Result<(), String> {
         return Err(format!("only {} of the drawn mutants compile", sample.len()));
     }
     sample.truncate(count);
-    if let Some(name) = args.names.iter().find(|name| sample.iter().all(|it| it.name != **name)) {
-        return Err(format!("the sample has no mutant named {name}"));
-    }
+    list::check_names(&sample, &args.names)?;
     sample.retain(|mutant| args.names.is_empty() || args.names.contains(&mutant.name));
     let drawn = sample.len();
     sample.retain(|mutant| !equivalent.contains(&mutant.name));

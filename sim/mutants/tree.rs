@@ -18,6 +18,8 @@ const SWITCH_DIRECTORY: &str = "crates/raft/src";
 const SWITCH_DECLARATION: &str =
     "extern crate self as quorate_raft;\n#[allow(missing_docs)]\npub mod mutant;\n";
 
+const ALL_TESTS: &[&str] = &["--tests"];
+const FAST_SIMULATOR: &[&str] = &["--test", "sim", "--profile", "search"];
 /// The test targets that are tried, besides the libraries' unit tests.
 const TARGETS: [&str; 7] = ["sim", "server", "engine", "node", "members", "etcd_members", "dst"];
 
@@ -41,7 +43,21 @@ type Places<'a> = BTreeMap<&'a str, Vec<(Range<usize>, &'a Mutant)>>;
 
 /// Builds the simulator and the unit tests with `mutants`, in the directory `work`.
 pub fn build(root: &Path, work: &Path, mutants: &[Mutant]) -> Result<Vec<Program>, String> {
-    compile(root, work, mutants)?.map_err(|errors| describe(&errors))
+    compile(root, work, mutants, ALL_TESTS)?.map_err(|errors| describe(&errors))
+}
+
+/// Like `build`, but builds only the simulator, with the profile `search`.
+pub fn build_simulator(root: &Path, work: &Path, mutants: &[Mutant]) -> Result<Program, String> {
+    let programs =
+        compile(root, work, mutants, FAST_SIMULATOR)?.map_err(|errors| describe(&errors))?;
+    programs.into_iter().next().ok_or_else(|| "cargo built no simulator".to_owned())
+}
+
+/// Returns the simulator at `path`, which may be relative to `root`.
+pub fn existing_simulator(root: &Path, path: &str) -> Result<Program, String> {
+    let path = root.join(path);
+    fs::metadata(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+    Ok(Program { path, directory: root.to_owned(), is_simulator: true })
 }
 
 /// Like `build`, but removes the mutants that do not compile.
@@ -51,7 +67,7 @@ pub fn build_viable(
     mutants: &mut Vec<Mutant>,
 ) -> Result<Vec<Program>, String> {
     loop {
-        let errors = match compile(root, work, mutants)? {
+        let errors = match compile(root, work, mutants, ALL_TESTS)? {
             Ok(programs) => return Ok(programs),
             Err(errors) => errors,
         };
@@ -64,7 +80,7 @@ pub fn build_viable(
 
 /// Returns the programs of the copy in `work`, without updating the copy.
 pub fn last_build(work: &Path) -> Result<Vec<Program>, String> {
-    cargo(work, &Places::new())?.map_err(|errors| describe(&errors))
+    cargo(work, &Places::new(), ALL_TESTS)?.map_err(|errors| describe(&errors))
 }
 
 fn describe(errors: &[CompileError]) -> String {
@@ -72,7 +88,12 @@ fn describe(errors: &[CompileError]) -> String {
     format!("{}the mutated source does not build", texts.concat())
 }
 
-fn compile(root: &Path, work: &Path, mutants: &[Mutant]) -> Result<Compiled, String> {
+fn compile(
+    root: &Path,
+    work: &Path,
+    mutants: &[Mutant],
+    targets: &[&str],
+) -> Result<Compiled, String> {
     let tree = work.join("tree");
     let (mut mutated, mut places) = (BTreeMap::new(), BTreeMap::new());
     for (file, of_file) in list::by_file(mutants) {
@@ -90,22 +111,14 @@ fn compile(root: &Path, work: &Path, mutants: &[Mutant]) -> Result<Compiled, Str
         .map_err(|error| format!("copying the tree: {error}"))?;
 
     println!("building {} with {} mutants", tree.display(), mutants.len());
-    cargo(work, &places)
+    cargo(work, &places, targets)
 }
 
-fn cargo(work: &Path, places: &Places) -> Result<Compiled, String> {
+fn cargo(work: &Path, places: &Places, targets: &[&str]) -> Result<Compiled, String> {
     let out = Command::new(env!("CARGO"))
-        .args([
-            "test",
-            "--features",
-            "sim",
-            "--tests",
-            "--no-run",
-            "--message-format",
-            "json",
-            "--target-dir",
-        ])
+        .args(["test", "--features", "sim", "--no-run", "--message-format", "json", "--target-dir"])
         .arg(work.join("target"))
+        .args(targets)
         .env_remove("RUSTFLAGS")
         .current_dir(work.join("tree"))
         .output()
