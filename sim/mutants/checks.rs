@@ -9,7 +9,6 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
-use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 pub struct Check<'a> {
@@ -73,7 +72,7 @@ fn search(simulator: &Program, tier: &str, runs: u64) -> Result<Vec<String>, Str
     }
     let mut command = process::in_tier(process::command(simulator, "", None), tier);
     command.env("QUORATE_RUNS", runs.to_string());
-    let run = process::simulate(command, Duration::MAX, &AtomicBool::new(false))?;
+    let run = process::simulate(command)?;
     run.violation.map_or(Ok(run.seeds), |it| Err(it.without_mutant(tier)))
 }
 

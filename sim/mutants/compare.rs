@@ -2,7 +2,8 @@
 //! `blind.txt`. Both give half of their time to each tier.
 //!
 //! A run that never reaches a mutant is the same with and without it. Such runs are made only once,
-//! with no mutant active, and their time counts for every mutant.
+//! with no mutant active, and their time counts for every mutant. A run that fails with no mutant
+//! active detects nothing. The measurement goes on without it, and the command fails at the end.
 
 use crate::list::{self, Mutant};
 use crate::process::{self, Simulated, TIERS, Violation};
@@ -10,6 +11,7 @@ use crate::tree::{self, Program};
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -74,6 +76,8 @@ struct Bench<'a> {
     simulator: &'a Program,
     work: &'a Path,
     tier_budget: Duration,
+    /// The runs that have failed with no mutant active.
+    failures: Mutex<BTreeSet<String>>,
 }
 
 pub fn run(root: &Path, given: &[String]) -> Result<(), String> {
@@ -87,7 +91,8 @@ pub fn run(root: &Path, given: &[String]) -> Result<(), String> {
         None => tree::build_simulator(root, &work, &mutants)?,
     };
     mutants.retain(|it| args.names.is_empty() || args.names.contains(&it.name));
-    let bench = Bench { simulator: &simulator, work: &work, tier_budget: args.budget / 2 };
+    let (tier_budget, failures) = (args.budget / 2, Mutex::default());
+    let bench = Bench { simulator: &simulator, work: &work, tier_budget, failures };
     let mut times = Vec::new();
     if args.seeds {
         let controls = bench.controls(Bench::control_seeds)?;
@@ -102,7 +107,8 @@ pub fn run(root: &Path, given: &[String]) -> Result<(), String> {
     {
         println!("at the median, the search is {ratio:.1} times as fast as independent seeds");
     }
-    Ok(())
+    let failures = Vec::from_iter(bench.failures.into_inner().expect("no holder panics"));
+    if failures.is_empty() { Ok(()) } else { Err(failures.join("\n")) }
 }
 
 /// Prints each mutant's result, and returns the times until detection.
@@ -151,8 +157,19 @@ impl Bench<'_> {
         command
     }
 
-    fn simulate(&self, command: Command) -> Result<Simulated, String> {
-        process::simulate(command, self.tier_budget, &AtomicBool::new(false))
+    /// Runs `command` until a run fails that passes with no mutant active.
+    fn simulate(
+        &self,
+        tier: &str,
+        command: Command,
+        stop: &AtomicBool,
+    ) -> Result<Simulated, String> {
+        process::simulate_within(command, self.tier_budget, stop, |violation| {
+            let control = self.command("", tier, Some(&violation.seed));
+            let Some(it) = process::simulate(control)?.violation else { return Ok(true) };
+            self.failures.lock().expect("no holder panics").insert(it.without_mutant(tier));
+            Ok(false)
+        })
     }
 
     /// Returns the control runs of both tiers, in the order in which they would end.
@@ -170,7 +187,8 @@ impl Bench<'_> {
 
     fn control(&self, tier: &'static str, seed: Option<u64>) -> Result<Control, String> {
         let command = self.command("", tier, seed.map(|it| it.to_string()).as_deref());
-        let (run, reached) = process::with_reached(command, self.work, |it| self.simulate(it))?;
+        let simulate = |it| self.simulate(tier, it, &AtomicBool::new(false));
+        let (run, reached) = process::with_reached(command, self.work, simulate)?;
         match run.violation {
             Some(it) => Err(it.without_mutant(tier)),
             None => Ok(Control { tier, seed, ended: run.cpu, reached }),
@@ -191,7 +209,7 @@ impl Bench<'_> {
             }
             controls.push(Control { ended: used, ..control });
         }
-        println!("{} {tier} seeds pass with no mutant active", controls.len());
+        println!("{} {tier} seeds fit into the time", controls.len());
         Ok(controls)
     }
 
@@ -202,7 +220,8 @@ impl Bench<'_> {
     ) -> Result<Option<Detection>, String> {
         for control in controls.iter().filter(|it| it.reached.contains(&mutant.id())) {
             let (tier, seed) = (control.tier, control.seed.map(|it| it.to_string()));
-            let run = self.simulate(self.command(&mutant.name, tier, seed.as_deref()))?;
+            let command = self.command(&mutant.name, tier, seed.as_deref());
+            let run = self.simulate(tier, command, &AtomicBool::new(false))?;
             if let Some(violation) = run.violation {
                 return Ok(Some(Detection { tier, violation, cpu: 2 * control.ended }));
             }
@@ -219,23 +238,12 @@ impl Bench<'_> {
         let reaching = controls.iter().filter(|it| it.reached.contains(&mutant.id()));
         let results = crate::checks::in_parallel(reaching, |&Control { tier, .. }| {
             let command = self.command(&mutant.name, tier, None);
-            let run = process::simulate(command, self.tier_budget, &is_found)?;
+            let run = self.simulate(tier, command, &is_found)?;
             is_found.fetch_or(run.violation.is_some(), Ordering::Relaxed);
             Ok(run.violation.map(|violation| Detection { tier, violation, cpu: 2 * run.cpu }))
         });
         let detections = results.into_iter().collect::<Result<Vec<_>, String>>()?;
-        let Some(first) = detections.into_iter().flatten().min_by_key(|it| it.cpu) else {
-            return Ok(None);
-        };
-        // The mutant may have led the search to a run that fails for another reason.
-        if !first.violation.seed.is_empty()
-            && let Some(it) =
-                self.simulate(self.command("", first.tier, Some(&first.violation.seed)))?.violation
-        {
-            println!("{}", it.without_mutant(first.tier));
-            return Ok(None);
-        }
-        Ok(Some(first))
+        Ok(detections.into_iter().flatten().min_by_key(|it| it.cpu))
     }
 }
 

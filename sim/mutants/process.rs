@@ -80,12 +80,18 @@ pub struct Simulated {
     pub cpu: Duration,
 }
 
-/// Runs the simulator until it ends, reports a violation or has used `cpu_max`, or until another
-/// thread sets `stop`.
-pub fn simulate(
+/// Runs the simulator until it ends or reports a violation.
+pub fn simulate(command: Command) -> Result<Simulated, String> {
+    simulate_within(command, Duration::MAX, &AtomicBool::new(false), |_| Ok(true))
+}
+
+/// Also ends once the simulator has used `cpu_max`, or another thread sets `stop`. It continues
+/// after each violation that `counts` rejects.
+pub fn simulate_within(
     mut command: Command,
     cpu_max: Duration,
     stop: &AtomicBool,
+    mut counts: impl FnMut(&Violation) -> Result<bool, String>,
 ) -> Result<Simulated, String> {
     let mut child = command.stdout(Stdio::piped()).spawn().map_err(|it| format!("bash: {it}"))?;
     let out = BufReader::new(child.stdout.take().expect("stdout is piped"));
@@ -94,6 +100,7 @@ pub fn simulate(
         out.lines().map_while(Result::ok).try_for_each(|it| sender.send(it))
     });
     let (mut run, mut has_ended, mut is_failing) = (Simulated::default(), false, false);
+    let mut has_rejected = false;
     // After a failed run, the simulator repeats it for its report. That is not part of finding it.
     while run.violation.is_none() && !has_ended {
         if !is_failing {
@@ -105,7 +112,13 @@ pub fn simulate(
         match lines.recv_timeout(POLL_INTERVAL) {
             Ok(line) => {
                 run.seeds.extend(ended_seed(&line));
-                run.violation = violation(&line);
+                match violation(&line) {
+                    Some(it) if counts(&it).inspect_err(|_| _ = child.kill())? => {
+                        run.violation = Some(it);
+                    }
+                    Some(_) => (is_failing, has_rejected) = (false, true),
+                    None => {}
+                }
                 if !is_failing {
                     run.cpu = cpu_time(child.id());
                     is_failing = line.ends_with(" FAILED");
@@ -120,10 +133,11 @@ pub fn simulate(
     }
     let status = child.wait().map_err(|error| error.to_string())?;
     if has_ended && !status.success() {
-        if status.code() == Some(1) {
+        if status.code() != Some(1) {
+            run.violation = Some(Violation { seed: String::new(), rule: "died".to_owned() });
+        } else if !has_rejected {
             return Err(format!("{command:?} failed without a violation"));
         }
-        run.violation = Some(Violation { seed: String::new(), rule: "died".to_owned() });
     }
     Ok(run)
 }

@@ -6,7 +6,6 @@ use crate::process::{self, Violation};
 use crate::results::{MutantResult, load, save, summary};
 use crate::tree::{self, Program};
 use std::path::Path;
-use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 /// Default number of seeds per mutant; `--limit` overrides it.
@@ -149,7 +148,7 @@ fn run_seeds(
     let began = Instant::now();
     let mut command = process::command(simulator, name.unwrap_or_default(), None);
     command.env("QUORATE_SEEDS", format!("{from}..{to}"));
-    let run = process::simulate(command, Duration::MAX, &AtomicBool::new(false))?;
+    let run = process::simulate(command)?;
     let seeds = (from - 1 + run.seeds.len() as u64).min(to - 1);
     Ok(match run.violation {
         Some(Violation { seed, rule }) => MutantResult::Detected {
