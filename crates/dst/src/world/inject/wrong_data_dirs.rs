@@ -161,6 +161,8 @@ impl<A: Application> World<A> {
             return Ok(());
         }
         self.report.faults.fired(Fault::OlderStore);
+        // On a full disk, a larger old file could take the space that a start needs.
+        now.set_capacity(None);
         let process = self.processes + 1;
         let slot = &self.slots[m];
         let whole = Live::<A::Machine>::boot(
