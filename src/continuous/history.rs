@@ -158,6 +158,15 @@ impl History {
         all
     }
 
+    /// Returns whether two processes wrote at the same time, from the sequence number `from` on. A
+    /// number then no longer identifies one segment.
+    pub fn has_concurrent_runs(&self, from: u64) -> bool {
+        let span = |run: &Run| (run.segment(0).sequence, run.segment(run.last()).sequence);
+        let mut spans = Vec::from_iter(self.runs.iter().map(span).filter(|it| it.1 >= from));
+        spans.sort_unstable();
+        spans.windows(2).any(|pair| pair[1].0 <= pair[0].1)
+    }
+
     /// Returns the objects that hold `segments`, for `Location::read_ahead`.
     pub fn segment_objects<'a>(
         &self,

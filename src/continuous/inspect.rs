@@ -105,15 +105,25 @@ async fn describe(
     let segments = history.segments().into_iter().map(|(name, bytes)| (name.from_ms, bytes));
     let sizes: Vec<_> =
         segments.chain(history.bases.iter().map(|(it, bytes)| (it.1.time_ms, *bytes))).collect();
-    let newest = state.keyspaces.get(&DEFAULT).map_or(0, |default| default.revision);
     let mut bases = timeline.bases.into_iter().enumerate().peekable();
     while let Some((index, (base, reach))) = bases.next() {
         let next_ms = bases.peek().map(|(_, (next, _))| next.time_ms);
         let period = if index == 0 { 0 } else { base.time_ms }..next_ms.unwrap_or(u64::MAX);
+        // A snapshot that nothing has replaced ends with its run. If two processes ran at the same
+        // time, that need not be the newest run.
+        let own = &history.runs[reach.run];
+        let last_revision = match reach.last_revision {
+            Some(revision) => revision,
+            None if own.id == run.id => revision_from(&state, base),
+            None => {
+                let end = history.replay(location, own, own.last(), |_, _| true).await?;
+                revision_from(&end, base)
+            }
+        };
         listing.bases.push(BaseListing {
             format: 2,
             first_revision: reach.first_revision,
-            last_revision: reach.last_revision.unwrap_or(newest),
+            last_revision: last_revision.max(reach.first_revision),
             from_ms: reach.from_ms,
             until_ms: next_ms.unwrap_or(run.until_ms).max(reach.from_ms),
             bytes: sizes
@@ -124,6 +134,12 @@ async fn describe(
         });
     }
     Ok(())
+}
+
+/// Returns the default keyspace's revision in `state` if it is restored from `base`, and else 0.
+fn revision_from(state: &State, base: Base) -> i64 {
+    let default = state.keyspaces.get(&DEFAULT).filter(|it| it.base == Some(base));
+    default.map_or(0, |it| it.revision)
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

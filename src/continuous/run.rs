@@ -334,15 +334,22 @@ impl Shared {
         let sequences: BTreeSet<u64> = history.segments().iter().map(|it| it.0.sequence).collect();
         for (id, keyspace) in &mut state.keyspaces {
             let has_base = keyspace.base.is_none_or(|it| history.bases.contains_key(&(*id, it)));
-            let mut needed = keyspace.needed_segments().into_iter().flatten();
-            if !has_base || !needed.all(|sequence| sequences.contains(&sequence)) {
-                // Pruning deletes the expired segments in which the keyspace did not change.
-                if has_base
-                    && !history.horizons.is_empty()
-                    && history.has_changes(&self.location, *id, keyspace).await?
-                {
-                    continue;
+            // Pruning deletes the expired segments in which the keyspace did not change, and another
+            // process's segment may have the number of a lost one. Only the contents then tell.
+            let is_complete = match keyspace.needed_segments() {
+                None => true,
+                Some(mut needed) => {
+                    let is_ambiguous = history.has_concurrent_runs(*needed.start());
+                    let is_listed = needed.all(|sequence| sequences.contains(&sequence));
+                    match is_ambiguous || !is_listed && !history.horizons.is_empty() {
+                        true => {
+                            has_base && history.has_changes(&self.location, *id, keyspace).await?
+                        }
+                        false => is_listed,
+                    }
                 }
+            };
+            if !has_base || !is_complete {
                 probes::probe("backup/lost-objects-need-new-base");
                 self.log(&format!(
                     "warning: some backup files of keyspace {} are missing; taking a new base \

@@ -5,7 +5,7 @@ use crate::api::connection::server::{ConnectionInfo, RequestHandler};
 use crate::api::routing::dispatch::{Front, Setup};
 use crate::api::routing::rpc_table::Counters;
 use crate::kv::types::Command;
-use crate::kv::types::command::PutRequest;
+use crate::kv::types::command::{CompactRequest, PutRequest};
 use crate::member::handle::RequestLimits;
 use crate::member::start::{self, Running, StartConfig};
 use crate::member::tests::lone_config;
@@ -300,6 +300,63 @@ async fn the_newest_state_is_restored_after_several_runs_beside_an_idle_process(
     member.stop().await;
     let verified = verify(&bucket.location(), &Selection::default()).await.unwrap();
     assert_eq!(verified.report.keyspaces[0].revision, 2);
+}
+
+#[tokio::test]
+async fn the_revisions_of_a_second_process_are_listed_and_restored() {
+    let (first, second) = (Arc::<Bucket>::default(), Arc::<Bucket>::default());
+    let (member, once) = (Member::start(1).await, Options { once: true, ..Options::default() });
+    for bucket in [&first, &second] {
+        bucket.back_up(&member, once.clone(), pending()).await;
+        member.put("a").await;
+        member.put("b").await;
+    }
+    let compact = Command::Compact(CompactRequest { revision: 5, physical: true });
+    member.running.handle.propose(compact).await.unwrap();
+    first.back_up(&member, once, pending()).await;
+    member.stop().await;
+    // The two processes began the same history, and neither saw the other's files.
+    let history = list(&first.location()).await.unwrap().remove(0).name;
+    let moved = |(name, bytes): (String, _)| {
+        (format!("{history}/{}", name.split_once('/').unwrap().1), bytes)
+    };
+    lock(&first.objects.0).extend(lock(&second.objects.0).clone().into_iter().map(moved));
+    let bases = list(&first.location()).await.unwrap().remove(0).bases;
+    let mut listed = Vec::from_iter(bases.iter().map(|it| (it.first_revision, it.last_revision)));
+    listed.sort_unstable();
+    assert_eq!(listed, [(1, 1), (3, 3), (5, 5)]);
+    let selection = Selection { target: Target::Revision(3), ..Selection::default() };
+    assert_eq!(
+        prepare(&first.location(), &selection).await.unwrap().report.keyspaces[0].revision,
+        3
+    );
+}
+
+#[tokio::test]
+async fn a_lost_segment_is_noticed_although_a_second_process_used_its_number() {
+    let (first, second) = (Arc::<Bucket>::default(), Arc::<Bucket>::default());
+    let (member, once) = (Member::start(1).await, Options { once: true, ..Options::default() });
+    let names = || Vec::from_iter(lock(&first.objects.0).keys().cloned());
+    first.back_up(&member, once.clone(), pending()).await;
+    let common = names();
+    lock(&second.objects.0).clone_from(&lock(&first.objects.0));
+    for _ in 0..4 {
+        second.back_up(&member, once.clone(), pending()).await;
+    }
+    let mut lost = Vec::new();
+    for round in 0..5 {
+        member.put("a").await;
+        first.back_up(&member, once.clone(), pending()).await;
+        if round == 0 {
+            lost = names();
+        }
+    }
+    lock(&first.objects.0).retain(|name, _| common.contains(name) || !lost.contains(name));
+    lock(&first.objects.0).extend(lock(&second.objects.0).clone());
+    first.back_up(&member, once, pending()).await;
+    member.stop().await;
+    let report = prepare(&first.location(), &Selection::default()).await.unwrap().report;
+    assert_eq!((report.keyspaces[0].base_revision, report.keyspaces[0].revision), (6, 6));
 }
 
 #[tokio::test]

@@ -45,6 +45,8 @@ pub struct RestorableRange {
     /// The newest revision that is restored from this base snapshot, or `None` if no later snapshot
     /// has replaced this one.
     pub last_revision: Option<i64>,
+    /// The last run that used the snapshot, as an index into `History::runs`.
+    pub run: usize,
 }
 
 /// The state of a history at one moment.
@@ -109,10 +111,9 @@ impl History {
                             old.last_revision = Some(new.previous_revision);
                         }
                         let (first_revision, from_ms) = (new.base.revision, new.base.time_ms);
-                        bases.insert(
-                            new.base,
-                            RestorableRange { first_revision, from_ms, last_revision: None },
-                        );
+                        let (last_revision, run) = (None, index);
+                        let range = RestorableRange { first_revision, from_ms, last_revision, run };
+                        bases.insert(new.base, range);
                     }
                     state.apply(record, name.sequence);
                     builder.step(state, record.time_ms);
@@ -156,7 +157,7 @@ impl History {
         only: Option<&str>,
     ) -> Result<Option<Point>, Error> {
         let mut best: Option<Found> = None;
-        let mut keyspace_id = None;
+        let (mut keyspace_id, has_concurrent_runs) = (None, self.has_concurrent_runs(0));
         let retained = self.runs.iter().flat_map(|run| &run.segments[run.retained()]);
         let checkpoints = self.segment_objects(retained.rev().filter(|it| it.0.has_checkpoint));
         let location = &location.read_ahead(checkpoints);
@@ -191,6 +192,10 @@ impl History {
                 if first
                     .is_some_and(|(id, first)| Some(id) == keyspace_id && Some(first) < revision)
                 {
+                    // A process that ran beside this one may have a revision that this one missed.
+                    if best.is_none() && has_concurrent_runs {
+                        continue 'runs;
+                    }
                     break 'runs;
                 }
             }
@@ -318,8 +323,9 @@ impl TimelineBuilder<'_> {
                 first_revision: default.revision,
                 from_ms: time_ms,
                 last_revision: None,
+                run: self.run,
             };
-            self.timeline.bases.entry(base).or_insert(reach);
+            self.timeline.bases.entry(base).or_insert(reach).run = self.run;
         }
         // An `Outage` records that one keyspace's backup failed while the cluster was reachable. If
         // the default keyspace's backup is not up to date, the whole cluster was unreachable, so
