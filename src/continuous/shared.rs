@@ -62,6 +62,13 @@ pub(super) struct Inner {
 }
 
 impl Inner {
+    /// Returns whether the followers must wait until some of their records have been written.
+    pub fn is_buffer_full(&self) -> bool {
+        let pending = self.journal.as_ref().map_or(0, |journal| journal.pending_bytes);
+        let sealed: usize = self.outbox.iter().map(|sealed| sealed.bytes).sum();
+        pending + sealed >= buggify::limit("backup-buffer", BUFFER_BYTES_MAX, 64 << 10)
+    }
+
     pub fn is_verifying(&mut self, now: Now) -> bool {
         let is_open = |journal: &Journal| journal.liveness.values().any(|it| it.is_verifying);
         let is_open = self.journal.as_ref().is_some_and(is_open);
@@ -112,13 +119,7 @@ impl Shared {
     }
 
     pub async fn wait_for_buffer_space(&self) {
-        let buffered = |inner: &mut Inner, _| {
-            let pending = inner.journal.as_ref().map_or(0, |journal| journal.pending_bytes);
-            let pending =
-                pending + buggify::limit("backup-buffer", 0, BUFFER_BYTES_MAX - (64 << 10));
-            pending + inner.outbox.iter().map(|sealed| sealed.bytes).sum::<usize>()
-        };
-        while self.with(buffered) >= BUFFER_BYTES_MAX {
+        while self.with(|inner, _| inner.is_buffer_full()) {
             self.sleep(TICK).await;
         }
     }

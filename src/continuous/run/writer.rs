@@ -30,10 +30,12 @@ impl Shared {
                 if !inner.outbox.is_empty() || inner.is_verifying(now) {
                     return None;
                 }
+                let is_full = inner.is_buffer_full();
                 let journal = inner.journal.as_mut()?;
                 journal.expire(now);
                 let (waited, is_ahead) = (now.mono - written, journal.is_ahead_of(now));
                 let is_due = journal.pending_bytes >= SEGMENT_BYTES
+                    || is_full
                     || is_ahead
                     || !inner.is_finishing && (journal.is_urgent || waited >= self.options.lag);
                 let is_due = is_due
