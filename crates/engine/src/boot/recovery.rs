@@ -212,7 +212,8 @@ impl Recovery {
             .filter(|record| matches!(record, Record::LogStart { .. }))
             .count() as u64;
         if !repair_records.is_empty() {
-            wal.write(&Batch { records: repair_records })?;
+            wal.write(&Batch { records: repair_records })
+                .map_err(|it| lacks_segment(it, &config))?;
             wal.sync()?;
         }
         record_wal_dir(&*disk, &config)?;
@@ -345,4 +346,19 @@ fn check_owner<M: StateMachine>(
         return Err(BootError::OtherMember { path, expected: core.node, found: node });
     }
     Ok(())
+}
+
+/// Adds the size of a new segment to a full disk's error. It can exceed that of the newest segment,
+/// for which the start has found space, if the configured size has changed.
+fn lacks_segment<M: StateMachine>(error: StorageError, config: &BootConfig<M>) -> StorageError {
+    if !error.is_no_space() {
+        return error;
+    }
+    let text = format!(
+        "startup needs {} free bytes for a new WAL segment; free that much disk space and start \
+         the member again",
+        config.wal.segment_bytes
+    );
+    let source = std::io::Error::new(std::io::ErrorKind::StorageFull, text);
+    StorageError::io("no space left for the WAL in", &config.wal_path(), source)
 }

@@ -191,15 +191,19 @@ impl<A: Application> World<A> {
             boot(Arc::new(disk.clone()), config).err().map(|error| error.to_string())
         };
         disk.sync_dir(Path::new(WAL_DIR)).expect("the copy has no faults");
-        let first = start(0);
-        let number =
-            first.as_ref().and_then(|it| it.split_once(" free bytes")?.0.rsplit(' ').next());
-        let needed = number.and_then(|it| it.parse::<u64>().ok());
-        let second = needed.map_or_else(|| first.clone(), |it| start(disk.used_bytes() + it));
+        let needed = |error: &Option<String>| {
+            error.as_ref()?.split_once(" free bytes")?.0.rsplit(' ').next()?.parse::<u64>().ok()
+        };
+        // After the copy of the newest segment, it may need a new segment of a larger size.
+        let (mut errors, mut given) = (vec![start(0)], 0);
+        while let Some(bytes) = errors.last().and_then(needed).filter(|it| *it > given) {
+            errors.push(start(disk.used_bytes() + bytes));
+            given = bytes;
+        }
         ensure!(
-            second.is_none() && keeps_all(&disk, &had),
+            errors.last() == Some(&None) && keeps_all(&disk, &had),
             "boot",
-            "member {m} fails or loses entries on a full disk: {first:?}, and then {second:?}"
+            "member {m} fails or loses entries on a full disk, with these starts: {errors:?}"
         );
         Ok(())
     }
