@@ -293,6 +293,10 @@ impl Drop for MemFile {
             && let Some(inode) = state.inodes.get_mut(&self.inode)
         {
             inode.open_handles = inode.open_handles.saturating_sub(1);
+            // Closing the last handle of a deleted or replaced file frees its space.
+            if inode.open_handles == 0 && !state.names.values().any(|id| *id == self.inode) {
+                state.collect();
+            }
         }
     }
 }

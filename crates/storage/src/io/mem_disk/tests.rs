@@ -340,6 +340,17 @@ fn a_full_disk_refuses_growth_and_nothing_else() {
 }
 
 #[test]
+fn a_deleted_file_uses_space_until_it_is_closed() {
+    let disk = disk();
+    let file = create_durable(&disk, "/f", &[1; 600]);
+    disk.unlink(Path::new("/f")).unwrap();
+    disk.sync_dir(Path::new("/")).unwrap();
+    assert_eq!(disk.used_bytes(), 600);
+    drop(file);
+    assert_eq!(disk.used_bytes(), 0);
+}
+
+#[test]
 fn damage_at_rest() {
     let disk = disk();
     let file = create_durable(&disk, "/f", &[0; 2048]);
