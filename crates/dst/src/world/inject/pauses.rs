@@ -52,8 +52,11 @@ impl<A: Application> World<A> {
         for member in self.up() {
             self.pause_process(member, for_us, Fault::FreezeAll);
         }
+        // This freeze replaces the rest of an earlier one. Counting both would prolong the faults,
+        // which then cause further freezes.
+        let replaced_us = self.chaos.frozen_until_us.saturating_sub(self.now_us);
         self.chaos.frozen_until_us = self.now_us + for_us;
-        self.chaos.frozen_us += for_us;
+        self.chaos.frozen_us = (self.chaos.frozen_us + for_us).saturating_sub(replaced_us);
     }
 
     pub(super) fn starve_ticks(&mut self, member: usize, for_us: u64) {
