@@ -156,8 +156,9 @@ fn ended_seed(line: &str) -> Option<String> {
     rest.starts_with("trace ").then(|| seed.to_owned())
 }
 
-/// Parses a line of the form `seed 7 violates [rule]: ...`.
+/// Parses a line of the form `FAILED commit ... seed 7/brief:1 plan ... rule [name] ...`.
 fn violation(line: &str) -> Option<Violation> {
-    let (seed, rest) = line.strip_prefix("seed ")?.split_once(" violates [")?;
-    Some(Violation { seed: seed.to_owned(), rule: rest.split_once(']')?.0.to_owned() })
+    let (seed, rest) = line.strip_prefix("FAILED ")?.split_once(" seed ")?.1.split_once(' ')?;
+    let rule = rest.split_once(" rule [")?.1.split_once(']')?.0;
+    Some(Violation { seed: seed.to_owned(), rule: rule.to_owned() })
 }

@@ -26,6 +26,35 @@ pub(crate) impl World {
         Ok(self.run_to(self.now_us + self.plan.election_us(), is_applied)?.then_some(index))
     }
 
+    /// Lets the leader append entries that nobody else gets. Its successor writes fewer, and trims them.
+    fn return_with_longer_log(&mut self, group: GroupId, members: &[usize]) -> Checked {
+        let (kept, election_us) = (self.plan.trim_keep_entries, self.plan.election_us());
+        if kept > 10 || !self.can_spare_a_member() {
+            return Ok(());
+        }
+        self.put_and_wait(group, "service".into())?;
+        let Some(leader) = self.leader_of(group) else { return Ok(()) };
+        let others = Vec::from_iter(members.iter().copied().filter(|it| *it != leader));
+        others.iter().for_each(|m| self.power_off(*m));
+        let calls = Vec::from_iter((0..2 * kept + 20).map(|n| {
+            self.clients[0].member = leader;
+            self.start_put(group, format!("deposed/{n}").into())
+        }));
+        self.run_until(self.now_us + election_us / 2)?;
+        self.power_off(leader);
+        calls.into_iter().try_for_each(|call| self.give_up(0, call))?;
+        others.iter().try_for_each(|m| self.restart(*m))?;
+        self.run_until(self.now_us + 3 * election_us)?;
+        for _ in 0..kept + 3 {
+            self.clients[0].member = others[0];
+            self.put_and_wait(group, key(0))?;
+        }
+        self.save_replicas(group, &others)?;
+        self.run_until(self.now_us + election_us)?;
+        self.restart(leader)?;
+        self.settle()
+    }
+
     /// Damages an entry on two members, of which one notices only when the other asks for it.
     fn lose_entry_twice(&mut self, group: GroupId, members: &[usize], rng: &mut Prng) -> Checked {
         let [m, peer, _, ..] = *members else { return Ok(()) };

@@ -31,6 +31,10 @@ pub(crate) enum Setback {
     MapLost,
     /// A leaf's parent is damaged while a peer rebuilds the leaf.
     ParentLost,
+    /// A leaf is damaged that the peers then change, while another replica is down.
+    PeerDown,
+    /// A deposed leader needs a snapshot, and its own log reaches beyond that snapshot's index.
+    LongerLog,
     /// The leader loses the first entry that the recipient of a snapshot will need.
     EntryLost,
     /// The peer that is asked for an entry has lost it too.
@@ -47,11 +51,11 @@ pub(crate) enum Setback {
 pub(crate) impl World {
     fn set_repairs_back(&mut self, m: usize, group: GroupId, rng: &mut Prng) -> Checked {
         use Setback::*;
-        let pages = [Nothing, FullDisk, MapLost, ParentLost];
-        let entries = [EntryLost, EntryLostTwice, ReplayedEntryLost, UnsavedEntryLost];
+        let pages = [Nothing, FullDisk, MapLost, ParentLost, PeerDown];
+        let entries = [LongerLog, EntryLost, EntryLostTwice, ReplayedEntryLost, UnsavedEntryLost];
         for setback in pages.into_iter().chain(entries).chain([GroupsChanged]) {
-            // Few plans allow `EntryLost`.
-            if rng.chance(1, 2) && setback != EntryLost {
+            // Few plans allow these two.
+            if rng.chance(1, 2) && !matches!(setback, EntryLost | LongerLog) {
                 continue;
             }
             self.settle()?;
@@ -73,6 +77,8 @@ pub(crate) impl World {
                 }
                 MapLost => self.damage_page_and_map(m, parent, rng)?,
                 ParentLost => self.lose_parent_during_repair(m, group, leaf)?,
+                PeerDown => self.repair_without_peer(m, group, &members, leaf)?,
+                LongerLog => self.return_with_longer_log(group, &members)?,
                 EntryLost => self.lose_entry_after_snapshot(group, &members)?,
                 EntryLostTwice => self.lose_entry_twice(group, &members, rng)?,
                 ReplayedEntryLost => self.lose_replayed_entry(m, group, &members, leaf, rng)?,
@@ -108,6 +114,35 @@ pub(crate) impl World {
             "member {m} fetches a snapshot, although the page at {at} can be rebuilt"
         );
         Ok(())
+    }
+
+    /// Returns whether every group keeps its quorum while any one member is down.
+    fn can_spare_a_member(&self) -> bool {
+        self.up().into_iter().all(|m| {
+            let down = self.slots.iter().filter(|it| it.live.is_none() || it.wiped);
+            self.has_quorum_without(&down.chain([&self.slots[m]]).map(|it| it.node).collect())
+        })
+    }
+
+    fn repair_without_peer(
+        &mut self,
+        m: usize,
+        group: GroupId,
+        members: &[usize],
+        at: u64,
+    ) -> Checked {
+        let peers = Vec::from_iter(members.iter().copied().filter(|it| *it != m));
+        let ([peer, down, ..], true) = (&peers[..], self.can_spare_a_member()) else {
+            return Ok(());
+        };
+        self.erase_page(m, at);
+        self.restart_idle_member(m)?;
+        self.power_off(*down);
+        self.run_until(self.now_us + 3 * self.plan.election_us())?;
+        self.clients[0].member = *peer;
+        self.put_and_wait(group, key(KEY))?;
+        self.check_scrub_repairs(vec![m])?;
+        self.restart(*down)
     }
 
     /// Makes the leaf at `at` unreadable, and runs until the member is about to write a peer's copy.

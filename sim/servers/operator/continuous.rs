@@ -20,8 +20,9 @@ use crate::servers::process::{Costs, SimProcess};
 use crate::servers::process_io::io;
 use crate::servers::retry::Client;
 use crate::servers::run_state::Recorder;
+use crate::servers::select::{First, race};
 use audit::Moment;
-use bucket::{Bucket, Objects};
+use bucket::{Bucket, Counted, Objects};
 use clock::{JumpingClock, Jumps};
 use link::{Link, LinkState};
 use madsim::runtime::Handle;
@@ -35,6 +36,7 @@ use quorate_dst::ensure;
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_engine::io::{Disk, MemDisk};
+use std::convert::Infallible;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
@@ -338,7 +340,18 @@ impl Backup {
 
     /// Runs `backup run --once` on `store`, which must succeed.
     async fn run_once(&mut self, store: Arc<dyn ObjectStore>, options: Options) -> Checked {
-        let exit = self.spawn(store, Options { once: true, ..options }).finish(false).await;
+        let store = Arc::new(Counted { store, requests: 0.into() });
+        let process = self.spawn(store.clone(), Options { once: true, ..options });
+        // The process is another task, whose progress the operator's wait does not see by itself.
+        let report_progress = async {
+            loop {
+                self.client.world.sleep_us(SECOND).await;
+                if store.requests.swap(0, Ordering::Relaxed) > 0 {
+                    self.client.world.liveness.step_done();
+                }
+            }
+        };
+        let First::A::<_, Infallible>(exit) = race(process.finish(false), report_progress).await;
         is_usable("a backup with --once", exit.is_ok(), &exit)
     }
 }

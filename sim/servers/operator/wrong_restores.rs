@@ -168,6 +168,11 @@ impl Operator {
             if disk.contents("/data/member/snap/db.restoring").is_some() {
                 let (what, cause) = ("an unfinished restore", "run the restore again");
                 self.check_refused_start(what, host, disk.fork(), &[], cause).await?;
+                // The unfinished restore entitles the next one to delete only its own WAL.
+                let (other, cause) = (disk.fork(), "already contains member data");
+                copy_dir(&self.disk(host).fork(), &self.wal_dir(host), &other, "/old/wal");
+                let config = RestoreConfig { wal_dir: Some("/old/wal".into()), ..config.clone() };
+                check_refused("over another member's WAL", &other, FILE, &config, cause)?;
             }
             operations += 1 + self.client.draw(8 + operations / 2);
             config.incarnation = Incarnation(self.client.draw(u64::MAX) | 1);

@@ -89,7 +89,8 @@ impl Operator {
         let trial = self.trial(objects.clone(), "at the end".into()).await;
         self.restore_samples(&trial, 2).await?;
         self.lose_newest_segment().await?;
-        self.lose_all_bases(self.backup.bucket.contents()).await?;
+        self.lose_all_bases(objects.clone()).await?;
+        self.end_during_outage(&objects, &trial).await?;
         // A suspended keyspace cannot be watched, but must be backed up like any other.
         let named = self.with_history(|history| {
             history.keyspaces[1..].iter().find(|it| it.deleted.is_none()).map(|it| it.name.clone())

@@ -8,8 +8,8 @@ use quorate::continuous::{Chunks, MemoryStore, Object, ObjectStore, Sink};
 use quorate_dst::faults::Fault;
 use quorate_engine::io::BoxFutureRef;
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
 pub type Objects = BTreeMap<String, Bytes>;
 
@@ -124,5 +124,33 @@ impl ObjectStore for Bucket {
             }
             Ok(())
         }))
+    }
+}
+
+/// Counts the requests that one process makes to a store.
+pub struct Counted {
+    pub store: Arc<dyn ObjectStore>,
+    pub requests: AtomicU64,
+}
+
+impl Counted {
+    fn next(&self) -> &dyn ObjectStore {
+        self.requests.fetch_add(1, Ordering::Relaxed);
+        &*self.store
+    }
+}
+
+impl ObjectStore for Counted {
+    fn list(&self) -> BoxFutureRef<'_, Result<Vec<Object>, String>> {
+        self.next().list()
+    }
+    fn get<'a>(&'a self, name: &'a str, sink: Sink<'a>) -> BoxFutureRef<'a, Result<(), String>> {
+        self.next().get(name, sink)
+    }
+    fn put<'a>(&'a self, name: &'a str, data: Chunks<'a>) -> BoxFutureRef<'a, Result<(), String>> {
+        self.next().put(name, data)
+    }
+    fn delete<'a>(&'a self, name: &'a str) -> BoxFutureRef<'a, Result<(), String>> {
+        self.next().delete(name)
     }
 }

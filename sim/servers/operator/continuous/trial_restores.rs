@@ -301,6 +301,39 @@ impl Operator {
         )
     }
 
+    /// Drops what was written after one keyspace's outage began, as if the process had been killed
+    /// then. The newest state lacks that keyspace's later writes, so it must need `--allow-incomplete`.
+    pub(super) async fn end_during_outage(&self, objects: &Objects, intact: &Trial) -> Checked {
+        for (history, outage) in
+            intact.listed.iter().flat_map(|it| it.outages.iter().map(move |outage| (it, outage)))
+        {
+            // A segment's name has its sequence number, its process and then its start time.
+            let is_earlier = |name: &str| {
+                let from_ms =
+                    name.split('.').nth(2).and_then(|it| u64::from_str_radix(it, 16).ok());
+                name.ends_with(".changes.gz") && from_ms <= Some(outage.from_ms)
+            };
+            let mut objects = objects.clone();
+            objects.retain(|name, _| {
+                name.starts_with(&history.name) && (name.ends_with(".base.gz") || is_earlier(name))
+            });
+            let trial = self.trial(objects, format!("until {}", outage.from_ms)).await;
+            let Some([(_, None), named @ ..]) = trial.listed.first().map(|it| &it.keyspaces[..])
+            else {
+                continue;
+            };
+            if named.iter().any(|(_, problem)| problem.is_some()) {
+                let restored =
+                    self.try_restore(&trial, &Selection::default(), false).await?.map(|it| it.1);
+                check_report(
+                    restored.is_none(),
+                    format_args!("{} yields {restored:?}", trial.what),
+                )?;
+            }
+        }
+        Ok(())
+    }
+
     /// Checks that nothing is restored from a location that has lost all base snapshots.
     pub(super) async fn lose_all_bases(&self, mut objects: Objects) -> Checked {
         objects.retain(|name, _| !name.ends_with(".base.gz"));

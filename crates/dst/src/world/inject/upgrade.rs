@@ -433,17 +433,28 @@ impl<A: Application> World<A> {
         )
     }
 
-    /// Lets `finalize_after_ms` pass if that is short and no member holds the version. Returns
-    /// whether the leader must now finalize without a request.
+    /// Lets `finalize_after_ms` pass if that is short. Members that hold the version are then restarted
+    /// without the flag, and the delay must begin only now. Returns whether the leader must then
+    /// finalize without a request.
     fn pass_finalization_delay(&mut self) -> Result<bool, Violation> {
-        let (restarts, mut delay_us) = (self.report.restarts, 0);
+        let (mut delay_us, mut holders) = (0, Vec::new());
         for m in self.up() {
             let config = self.live(m).member.core.config().upgrade;
-            if config.hold || config.finalize_after_ms > 8 * self.plan.election_us() / 1_000 {
+            if config.finalize_after_ms > 8 * self.plan.election_us() / 1_000 {
                 return Ok(false);
             }
+            holders.extend(config.hold.then_some(m));
             delay_us = delay_us.max(self.slots[m].clock.true_us(config.finalize_after_ms * 1_000));
         }
+        if !holders.is_empty() {
+            self.run_until(self.now_us + delay_us + self.plan.election_us())?;
+        }
+        for m in holders {
+            self.note(|| format!("{m} is restarted without holding the cluster version"));
+            self.slots[m].setup.binary.hold = false;
+            self.restart_idle_member(m)?;
+        }
+        let restarts = self.report.restarts;
         self.run_until(self.now_us + delay_us)?;
         Ok(self.report.restarts == restarts)
     }
