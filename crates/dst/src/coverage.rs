@@ -130,6 +130,11 @@ pub fn names() -> impl Iterator<Item = &'static str> {
     PROBES.iter().chain(RAFT_EVENTS).chain(MEMBER_EVENTS).chain(REPAIR_EVENTS).copied()
 }
 
+/// Returns whether a probe is the product's or the simulator's, and not an application's.
+pub(crate) fn is_built_in(name: &str) -> bool {
+    AREAS.iter().any(|it| name.starts_with(it)) || names().any(|it| it == name)
+}
+
 /// One member's state in one group, before it is abstracted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CoverageSample {
@@ -247,9 +252,7 @@ impl Coverage {
         while let Some(name) = self.drained.pop() {
             let hash = hash_bytes(name.as_bytes());
             let (_, kind, count) = self.counts.entry(hash).or_insert_with(|| {
-                let is_ours =
-                    AREAS.iter().any(|it| name.starts_with(it)) || names().any(|it| it == name);
-                (name, if is_ours { Kind::Probe } else { Kind::UserProbe }, 0)
+                (name, if is_built_in(name) { Kind::Probe } else { Kind::UserProbe }, 0)
             });
             *count += 1;
             let mark = self.features.entry((*kind, hash)).or_default();

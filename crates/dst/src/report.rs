@@ -1,6 +1,7 @@
 //! The results of a simulation.
 
 use crate::Fault;
+use crate::coverage;
 use crate::kit::faults::Counters;
 use crate::runner::totals::Totals;
 use std::fmt;
@@ -48,6 +49,13 @@ impl Summary {
     /// Returns how often the [probe](quorate_engine::probe) `name` was reached.
     pub fn reached(&self, name: &str) -> u64 {
         self.probes.get(name).copied().unwrap_or(0)
+    }
+
+    /// Lists how often each of the application's own probes was reached, if any was.
+    pub(crate) fn own_probes(&self) -> Option<String> {
+        let own = self.probes.iter().filter(|it| !coverage::is_built_in(it.0));
+        let own = Vec::from_iter(own.map(|(name, count)| format!("{name:?} {count}")));
+        (!own.is_empty()).then(|| format!("probes reached: {}", own.join(", ")))
     }
 
     pub(crate) fn of(totals: Totals) -> Summary {
@@ -99,8 +107,10 @@ impl fmt::Display for Summary {
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct Failure {
-    /// The seed that failed.
+    /// The seed that failed. In a search, it is the seed from which the run was derived.
     pub seed: u64,
+    /// The seed with the suffixes that replay the run.
+    pub(crate) name: String,
     /// The name of the violated invariant, such as `stale-read`.
     pub invariant: &'static str,
     /// What happened, and its likely cause.
@@ -120,8 +130,8 @@ pub struct Failure {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Failure { seed, invariant, message, original_decisions, decisions, .. } = self;
-        write!(f, "seed {seed} violates [{invariant}]: {message}")?;
+        let Failure { name, invariant, message, original_decisions, decisions, .. } = self;
+        write!(f, "seed {name} violates [{invariant}]: {message}")?;
         if decisions < original_decisions {
             write!(f, "\n\nshrunk from {original_decisions} to {decisions} faults and requests")?;
         }

@@ -66,7 +66,7 @@ fn var(name: &str) -> Option<String> {
 }
 
 fn number(name: &str, text: &str) -> Result<u64, String> {
-    text.trim().parse().map_err(|_| format!("{name}={text}: expected a number"))
+    text.trim().parse().map_err(|_| format!("{name}={text}: expected a whole number"))
 }
 
 impl<'a> Args<'a> {

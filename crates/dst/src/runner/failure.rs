@@ -72,6 +72,7 @@ pub fn describe(tier: &Tier, job: &Job, outcome: &Outcome, violation: &Violation
     let decisions = tape.map_or(0, Tape::events);
     Box::new(Failure {
         seed: job.seed.number,
+        name: job.seed.to_string(),
         invariant: violation.rule,
         message: violation.detail.clone(),
         tape: tape.map(Tape::to_string).unwrap_or_default(),

@@ -124,6 +124,7 @@ pub fn run_from_environment<M: Machine>(spec: &Spec<M>) -> Result<Summary, Strin
         let ended = source.end();
         let summary = result.map_err(|(seed, it)| shrink::report(&tiers[0], &seed, &it))?;
         println!("{summary}\n{}", crate::report::fault_counts(&summary.faults));
+        summary.own_probes().inspect(|line| println!("{line}"));
         ended?.inspect(|line| println!("{line}"));
         Ok(summary)
     })

@@ -6,6 +6,7 @@ use crate::Failure;
 use crate::job::{Job, Outcome};
 use crate::kit::shrink::{Shrinker, simpler};
 use crate::kit::tape::Tape;
+use crate::kit::trace::hash_bytes;
 use crate::plan::Seed;
 use crate::runner::Tier;
 use crate::search::simplify::simplify;
@@ -71,7 +72,11 @@ pub fn print(tier: &Tier, job: &Job) -> ExitCode {
 pub fn report(tier: &Tier, seed: &Seed, failure: &Failure) -> String {
     let (command, name) = (&tier.command, tier.name.replace("::", "-"));
     let mut report = format!("{failure}\n\nreplay:   QUORATE_SEED={seed} {command}");
-    match write_files(failure, &format!("{name}-{}", failure.seed)) {
+    let variant = match seed.is_plain() {
+        true => String::new(),
+        false => format!("-{:08x}", hash_bytes(failure.name.as_bytes()) as u32),
+    };
+    match write_files(failure, &format!("{name}-{}{variant}", failure.seed)) {
         Ok((tape, page)) => {
             report += &format!("\nshrunk:   QUORATE_TAPE={} {command}", tape.display());
             report.extend(page.map(|page| format!("\ntimeline: {}", page.display())));

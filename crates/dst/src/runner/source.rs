@@ -30,7 +30,13 @@ struct State {
 
 fn read_corpus(path: &Path) -> Result<Vec<Seed>, String> {
     let seeds = match std::fs::read_to_string(path) {
-        Ok(text) => text.split_whitespace().map(variation::parse).collect(),
+        Ok(text) => (1..)
+            .zip(text.lines())
+            .flat_map(|(number, line)| line.split_whitespace().map(move |word| (number, word)))
+            .map(|(number, word)| {
+                variation::parse(word).map_err(|it| format!("line {number}: {it}"))
+            })
+            .collect(),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
         Err(error) => Err(error.to_string()),
     };
@@ -48,6 +54,10 @@ impl Source {
             Seeds::Range(range) => state.listed = Box::new(range.map(Seed::new)),
             Seeds::Search { seed, runs } => {
                 let inherited = corpus.as_deref().map_or(Ok(Vec::new()), read_corpus)?;
+                if let Some(path) = &corpus {
+                    let path = std::path::absolute(path).unwrap_or_else(|_| path.clone());
+                    println!("corpus {}: {} saved runs", path.display(), inherited.len());
+                }
                 state.search = Some(Search::new(seed, tier.space.clone(), inherited));
                 state.runs_max = runs;
             }
