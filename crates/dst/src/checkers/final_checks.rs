@@ -50,6 +50,7 @@ impl<A: Application> World<A> {
         self.settle()?;
         self.compare_with_model()?;
         A::at(self, Stage::AfterPowerLoss)?;
+        self.report.effects.is_scripted = true;
         self.roll_back_with_unknown_tree()?;
         self.run_other_programs()?;
         self.damage_idle_member()?;

@@ -213,6 +213,9 @@ pub struct EffectPairCounts {
     event: u64,
     /// Every possible crash point of the run so far, or `None` if they are not being recorded.
     pub places: Option<Vec<CrashPosition>>,
+    /// Whether the run has reached its scripted scenarios, which have no crash points. They inject
+    /// their own crashes, and expect outcomes that a further one could rightly change.
+    pub is_scripted: bool,
 }
 
 impl EffectPairCounts {
@@ -258,7 +261,7 @@ impl EffectPairCounts {
         let nth = counts[usize::from(kind.is_disk())];
         counts[usize::from(kind.is_disk())] += 1;
         self.pairs.entry(pair).or_default().seen += 1;
-        if let Some(places) = &mut self.places {
+        if let Some(places) = self.places.as_mut().filter(|_| !self.is_scripted) {
             places.push(CrashPosition { member: m, event: self.event, nth, pair });
         }
         Some((pair, nth))

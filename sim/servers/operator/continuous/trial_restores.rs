@@ -1,7 +1,7 @@
 //! Restores from copies of the continuous backup: as it is, and with a damaged object.
 
 use super::super::Operator;
-use super::super::model::{Observed, Window, check_state};
+use super::super::model::{KEYS_MAX, Observed, Window, check_state};
 use super::super::refusals::is_usable;
 use super::super::restore::observe_store;
 use super::audit::check_report;
@@ -187,8 +187,10 @@ impl Operator {
         let Some((what, report, _)) = self.try_restore(trial, &newest, must).await? else {
             return Ok(());
         };
+        // An idle process may cover a later time than the second process that stored the same state.
+        let is_same = self.backup.second_processes > 0 && report.keyspaces[0].revision == revision;
         check_report(
-            !must || self.us_of(report.time_ms) >= self.window_at(ms).from_us,
+            !must || is_same || self.us_of(report.time_ms) >= self.window_at(ms).from_us,
             format_args!("{what} is older than {ms}: {report:?}"),
         )
     }
@@ -248,8 +250,30 @@ impl Operator {
                 .map_or(ms, |it| it.time_ms);
             let window =
                 Window { from_us: self.window_at(reported_ms).from_us, ..self.window_at(ms) };
-            self.check_keyspace(&what, window, observed)?;
+            // A keyspace's limits are only as new as the default keyspace, which lists them.
+            let from_us = self.window_at(report.keyspaces[0].time_ms).from_us;
+            let checked = self.check_keyspace(&what, window, observed);
+            if checked.is_err() && from_us < window.from_us && observed.keys_max.is_none() {
+                let limited = Observed { keys_max: Some(KEYS_MAX), ..observed.clone() };
+                self.check_keyspace(&what, window, &limited)?;
+                self.check_limit_is_later(&what, &observed.name, from_us)?;
+            } else {
+                checked?;
+            }
         }
+        Ok(())
+    }
+
+    /// Checks that the keyspace's limit may have been set after `from_us`.
+    fn check_limit_is_later(&self, what: &str, name: &str, from_us: u64) -> Checked {
+        let histories = lock(&self.histories);
+        let keyspaces = histories.iter().flat_map(|it| &it.keyspaces).filter(|it| it.name == name);
+        let mut limits = keyspaces.filter_map(|it| it.limited);
+        ensure!(
+            limits.any(|it| it.acked_us.is_none_or(|us| us > from_us)),
+            "operator-state",
+            "{what} lacks the limit of keyspace {name}, which was set before {from_us} us"
+        );
         Ok(())
     }
 
