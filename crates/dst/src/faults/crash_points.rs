@@ -214,7 +214,7 @@ pub struct EffectPairCounts {
     /// Every possible crash point of the run so far, or `None` if they are not being recorded.
     pub places: Option<Vec<CrashPosition>>,
     /// Whether the run has reached its scripted scenarios, which have no crash points. They inject
-    /// their own crashes, and expect outcomes that a further one could rightly change.
+    /// their own crashes, and expect outcomes that another one could rightly change.
     pub is_scripted: bool,
 }
 

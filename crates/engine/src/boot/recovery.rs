@@ -360,5 +360,5 @@ fn lacks_segment<M: StateMachine>(error: StorageError, config: &BootConfig<M>) -
         config.wal.segment_bytes
     );
     let source = std::io::Error::new(std::io::ErrorKind::StorageFull, text);
-    StorageError::io("no space left for the WAL in", &config.wal_path(), source)
+    StorageError::io("no space left for the WAL in", config.wal_path(), source)
 }
