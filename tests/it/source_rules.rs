@@ -176,9 +176,13 @@ const PROTOBUF_MODULES: [&str; 3] = ["src/api/", "src/backup/", "src/continuous/
 const EXCEPTIONS: &[(&str, &[&str])] = &[
     // This file starts the Tokio runtime and the thread for a node that an application embeds.
     ("crates/engine/src/node/lifecycle.rs", &["std::thread", "tokio::runtime"]),
-    ("crates/storage/src/io/os_disk/direct.rs", &["std::fs"]),
     ("crates/storage/src/io/os_disk/mod.rs", &["std::fs"]),
-    ("crates/storage/src/io/os_disk/reflink.rs", &["std::fs"]),
+    ("crates/storage/src/io/os_disk/platform/direct.rs", &["std::fs"]),
+    ("crates/storage/src/io/os_disk/platform/linux.rs", &["std::fs"]),
+    // Test builds read the variable that selects the portable calls.
+    ("crates/storage/src/io/os_disk/platform/mod.rs", &["std::fs", "std::env"]),
+    ("crates/storage/src/io/os_disk/platform/portable.rs", &["std::fs"]),
+    ("crates/storage/src/io/os_disk/platform/reflink.rs", &["std::fs"]),
     ("crates/storage/src/types/map.rs", &["hashbrown", "HashMap", "HashSet"]),
     (
         "src/api/connection/server.rs",

@@ -13,6 +13,7 @@ use crate::kit::tape::Tape;
 use crate::plan::Seed;
 use crate::runner::lock;
 use crate::{ensure, rule};
+use rustix::time::{ClockId, clock_gettime};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -246,13 +247,8 @@ impl<'a> Scheduler<'a> {
 /// Returns the CPU time of this process in seconds, which other load on the machine does not
 /// affect.
 fn cpu_seconds() -> f64 {
-    const TICKS_PER_S: f64 = 100.0;
-    let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    let after_name = stat.rsplit(')').next().unwrap_or_default();
-    let words: Vec<&str> = after_name.split_whitespace().collect();
-    // Fields 14 and 15 of the line are the user and system time.
-    let ticks = |at: usize| words.get(at).and_then(|w| w.parse::<f64>().ok()).unwrap_or(0.0);
-    (ticks(11) + ticks(12)) / TICKS_PER_S
+    let time = clock_gettime(ClockId::ProcessCPUTime);
+    time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
 }
 
 /// Checks that a rerun produced the same trace hash and event count as `outcome`.

@@ -4,8 +4,8 @@
 //! their files. Peers have their own share, so that clients cannot keep members from reaching each
 //! other.
 
-use super::LogLimiter;
 use super::net::Origin;
+use super::{LogLimiter, platform};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 
@@ -24,12 +24,13 @@ pub static CLIENTS: ConnectionLimit = ConnectionLimit::new("client");
 pub static PEERS: ConnectionLimit = ConnectionLimit::new("peer");
 
 /// Raises the soft descriptor limit to the hard limit and divides it between `CLIENTS` and `PEERS`.
-/// Returns the descriptor limit.
+/// Returns the descriptor limit. On systems other than Linux, it is raised to at most 10,240.
 pub fn raise_limit() -> usize {
-    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    if current != maximum {
+    let old = getrlimit(Resource::Nofile);
+    let highest = platform::highest_descriptor_limit(old);
+    if old.current != highest {
         // If raising the limit is not permitted, keep the old one.
-        let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+        let _ = setrlimit(Resource::Nofile, Rlimit { current: highest, ..old });
     }
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);

@@ -48,6 +48,7 @@ mod tests {
     use super::*;
     use std::net::TcpListener;
 
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux's accept queue")]
     #[tokio::test]
     async fn silent_and_refusing_addresses_are_passed_over() {
         let [silent, good] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());

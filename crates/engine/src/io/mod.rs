@@ -4,6 +4,7 @@
 //! - `disk` is the synchronous interface of the storage modules. `OsDisk` is the real
 //!   implementation, and `MemDisk` is an in-memory one that simulates power failures.
 //! - `sockets` and `descriptors` provide real connections, for code that runs its own listeners.
+//!   `platform` has their calls that differ between systems.
 //! - `clock`, `net`, `tasks` and `entropy` are the interfaces of the async code. `tokio_backend` is
 //!   the real implementation (`parked` runs its dedicated threads), and the simulator has its own.
 //!
@@ -20,6 +21,7 @@ pub mod log_throttle;
 pub mod memory;
 pub mod net;
 mod parked;
+mod platform;
 pub mod select;
 pub mod sockets;
 pub mod tasks;

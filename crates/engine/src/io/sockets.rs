@@ -3,8 +3,8 @@
 //!
 //! A wildcard host (empty, `0.0.0.0` or `::`) listens on both IPv4 and IPv6 if the machine has
 //! both. A host name listens on its first IPv4 address, if it has one. A stale Unix socket file is
-//! replaced. Keepalives and a timeout on unacknowledged data detect a vanished peer in about two
-//! minutes.
+//! replaced. On Linux, keepalives and a timeout on unacknowledged data detect a vanished peer in
+//! about two minutes. Other systems have only the keepalives.
 //!
 //! TLS and the protocols are handled elsewhere.
 #![allow(
@@ -15,7 +15,8 @@
 
 use super::descriptors::{ConnectionLimit, ConnectionPermit};
 pub use super::net::Origin;
-use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
+use super::platform;
+use rustix::net::{AddressFamily, sockopt};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 use std::os::fd::OwnedFd;
@@ -106,8 +107,7 @@ fn bind_tcp(address: &str, options: SocketOptions) -> io::Result<std::net::TcpLi
 
 fn listen(address: SocketAddr, options: SocketOptions) -> io::Result<std::net::TcpListener> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
-    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, None)?;
+    let socket = platform::stream_socket(family)?;
     sockopt::set_socket_reuseaddr(&socket, true)?;
     if options.reuse_port {
         sockopt::set_socket_reuseport(&socket, true)?;
@@ -207,7 +207,7 @@ fn prepare(socket: &TcpStream) {
     let _ = sockopt::set_tcp_keepidle(socket, KEEPALIVE_IDLE);
     let _ = sockopt::set_tcp_keepintvl(socket, KEEPALIVE_INTERVAL);
     let _ = sockopt::set_tcp_keepcnt(socket, KEEPALIVE_PROBES);
-    let _ = sockopt::set_tcp_user_timeout(socket, USER_TIMEOUT.as_millis() as u32);
+    let _ = platform::set_user_timeout(socket, USER_TIMEOUT);
 }
 
 /// An accepted connection that is not registered with a Tokio runtime, so it can move to another

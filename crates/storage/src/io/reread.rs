@@ -4,6 +4,7 @@
 //! Every retry bypasses the page cache, through which one bad sector makes its neighbours
 //! unreadable too.
 
+use super::os_disk::MEDIUM_ERRORS;
 use super::{File, SECTOR_BYTES};
 use crate::types::StorageError;
 use quorate_raft::probes::probe;
@@ -18,11 +19,10 @@ const SINGLE_SECTORS_MAX: usize = 64;
 /// whole device has probably failed, and each further attempt may take seconds.
 const UNREADABLE_MAX: usize = SINGLE_SECTORS_MAX + 256;
 
-/// Returns whether `error` is what a read of an unreadable sector reports. A buffered read always
-/// says EIO, but a direct read passes on the block layer's code for a medium or integrity error.
+/// Returns whether `error` is what a read of an unreadable sector reports.
 pub(crate) fn is_medium_error(error: &StorageError) -> bool {
     let StorageError::Io { op: "read", source, .. } = error else { return false };
-    matches!(Errno::from_io_error(source), Some(Errno::IO | Errno::NODATA | Errno::ILSEQ))
+    Errno::from_io_error(source).is_some_and(|errno| MEDIUM_ERRORS.contains(&errno))
 }
 
 /// Which copy of a file's contents a read asks for first.

@@ -1,17 +1,21 @@
 //! `Disk` on the real file system. This is the only place in the library that uses `std::fs` for
-//! data files.
+//! data files. `platform` has the calls that differ between systems.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
     reason = "this is the disk that the rest of the library reaches through io::Disk"
 )]
 
-mod direct;
-mod reflink;
+mod platform;
+
+pub(crate) use platform::MEDIUM_ERRORS;
+#[cfg(any(test, feature = "inside"))]
+#[doc(hidden)]
+pub use platform::is_fallback_forced;
 
 use super::disk::{CachedRead, Disk, DiskLock, File, Link, OpenMode};
 use crate::types::StorageError;
-use rustix::fs::FallocateFlags;
+use platform::Platform;
 use rustix::io::Errno;
 use rustix::process::FlockType;
 use std::fs::{self, OpenOptions};
@@ -19,13 +23,11 @@ use std::io::{self, ErrorKind, IoSlice};
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 
 /// Maximum number of buffers passed to one pwritev. The kernel accepts at most 1024.
 const WRITE_BUFFERS_MAX: usize = 64;
-/// Maximum size of a folio, the unit in which Linux caches a file, with pages of 4 KiB.
-const FOLIO_BYTES_MAX: u64 = 2 << 20;
 
 /// The operating system's file system.
 #[derive(Clone, Copy, Debug, Default)]
@@ -50,7 +52,7 @@ impl Disk for OsDisk {
             path: path.to_path_buf(),
             poisoned: AtomicBool::new(false),
             directory: directory_of(path),
-            can_unshare: OnceLock::new(),
+            platform: platform::select(),
         }))
     }
 
@@ -183,7 +185,7 @@ struct OsFile {
     poisoned: AtomicBool,
     /// The identity of the directory in which the file was opened.
     directory: Option<(u64, u64)>,
-    can_unshare: OnceLock<bool>,
+    platform: Box<dyn Platform>,
 }
 
 fn identity(metadata: &fs::Metadata) -> (u64, u64) {
@@ -251,25 +253,20 @@ impl File for OsFile {
         if self.check().is_err() {
             return CachedRead::Unknown;
         }
-        let (len, flags) = (buf.len(), rustix::io::ReadWriteFlags::NOWAIT);
-        match rustix::io::preadv2(&self.file, &mut [io::IoSliceMut::new(buf)], offset, flags) {
-            Ok(read) if read == len => CachedRead::Hit,
-            Ok(_) | Err(Errno::AGAIN) => CachedRead::Miss,
-            Err(_) => CachedRead::Unknown,
-        }
+        self.platform.read_cached(&self.file, buf, offset)
     }
 
     fn read_direct(&self, buf: &mut [u8], offset: u64) -> Result<(), StorageError> {
         self.check()?;
-        let read = direct::read(&self.file, &self.path, buf, offset);
+        let read = self.platform.read_direct(&self.file, &self.path, buf, offset);
         if read.map_err(|e| StorageError::io("read", &self.path, e))? {
             return Ok(());
         }
         self.drop_cache(offset, buf.len() as u64);
         // Without read-ahead, the kernel reads only the requested pages. Both calls are hints.
-        let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::Random);
+        self.platform.set_read_ahead(&self.file, false);
         let read = self.read_exact_at(buf, offset);
-        let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::Normal);
+        self.platform.set_read_ahead(&self.file, true);
         read
     }
 
@@ -288,25 +285,15 @@ impl File for OsFile {
     }
 
     fn shared_ranges(&self, range: Range<u64>) -> Vec<Range<u64>> {
-        match self.can_unshare.get_or_init(|| reflink::can_unshare(&self.file)) {
-            true => reflink::shared_ranges(&self.file, range),
-            false => Vec::new(),
-        }
+        self.platform.shared_ranges(&self.file, range)
     }
 
     fn unshare(&self, range: Range<u64>) -> bool {
-        let flags = FallocateFlags::UNSHARE_RANGE | FallocateFlags::KEEP_SIZE;
-        self.shared_ranges(range).into_iter().all(|it| {
-            let call = || rustix::fs::fallocate(&self.file, flags, it.start, it.end - it.start);
-            // Other errors are left to the write, which may even cure them: it replaces a bad sector.
-            !matches!(rustix::io::retry_on_intr(call), Err(Errno::NOSPC | Errno::DQUOT))
-        })
+        self.platform.unshare(&self.file, range)
     }
 
     fn prefetch(&self, offset: u64, len: u64) {
-        let len = std::num::NonZeroU64::new(len);
-        // Ignore the result, because this is only a hint and the read reports any error.
-        let _ = rustix::fs::fadvise(&self.file, offset, len, rustix::fs::Advice::WillNeed);
+        self.platform.prefetch(&self.file, offset, len);
     }
 
     fn write_at(&self, bufs: &[&[u8]], offset: u64) -> Result<(), StorageError> {
@@ -319,14 +306,14 @@ impl File for OsFile {
             // as a failure.
             IoSlice::advance_slices(&mut rest, 0);
             while !rest.is_empty() {
-                match rustix::io::pwritev(&self.file, rest, at) {
+                match self.platform.write(&self.file, rest, at) {
                     Ok(0) => return Err(self.poison("write", ErrorKind::WriteZero.into())),
                     Ok(written) => {
                         at += written as u64;
                         IoSlice::advance_slices(&mut rest, written);
                     }
-                    Err(Errno::INTR) => {}
-                    Err(e) => return Err(self.poison("write", e.into())),
+                    Err(e) if e.kind() == ErrorKind::Interrupted => {}
+                    Err(e) => return Err(self.poison("write", e)),
                 }
             }
         }
@@ -343,22 +330,16 @@ impl File for OsFile {
     }
 
     fn write_out(&self, offset: u64, len: u64) {
-        let len = std::num::NonZeroU64::new(len);
-        // `DontNeed` makes the kernel start writing the range back. Ignore the result, because this
-        // is only a hint and the later sync reports any write error.
-        let _ = rustix::fs::fadvise(&self.file, offset, len, rustix::fs::Advice::DontNeed);
+        self.platform.write_out(&self.file, offset, len);
     }
 
     fn drop_cache(&self, offset: u64, len: u64) {
-        // `write_out` uses `POSIX_FADV_DONTNEED`, which also evicts the clean folios that lie
-        // wholly inside the range.
-        let start = offset - offset % FOLIO_BYTES_MAX;
-        self.write_out(start, (offset + len).next_multiple_of(FOLIO_BYTES_MAX) - start);
+        self.platform.drop_cache(&self.file, offset, len);
     }
 
     fn set_len(&self, len: u64) -> Result<(), StorageError> {
         self.check()?;
-        self.file.set_len(len).map_err(|e| self.poison_unless_full("truncate", e))
+        self.platform.set_len(&self.file, len).map_err(|e| self.poison_unless_full("truncate", e))
     }
 
     fn allocate(&self, len: u64) -> Result<(), StorageError> {
@@ -370,18 +351,8 @@ impl File for OsFile {
         if len == 0 {
             return Ok(());
         }
-        loop {
-            match rustix::fs::fallocate(&self.file, FallocateFlags::empty(), offset, len) {
-                Ok(()) => return Ok(()),
-                Err(Errno::INTR) => {}
-                // The file system does not support fallocate, so only extend the file.
-                Err(Errno::OPNOTSUPP | Errno::NOSYS) => {
-                    let end = offset + len;
-                    return if self.len()? < end { self.set_len(end) } else { Ok(()) };
-                }
-                Err(e) => return Err(self.poison_unless_full("allocate", e.into())),
-            }
-        }
+        let allocated = self.platform.allocate(&self.file, offset..offset.saturating_add(len));
+        allocated.map_err(|e| self.poison_unless_full("allocate", e))
     }
 
     fn sync_data(&self) -> Result<(), StorageError> {
@@ -395,9 +366,9 @@ mod tests {
     use super::*;
 
     /// A temporary directory, removed on drop.
-    struct Scratch(PathBuf);
+    pub(super) struct Scratch(pub PathBuf);
     impl Scratch {
-        fn new(name: &str) -> Scratch {
+        pub fn new(name: &str) -> Scratch {
             let dir = std::env::temp_dir().join(format!("quorate-{name}-{}", std::process::id()));
             let _ = fs::remove_dir_all(&dir);
             OsDisk.create_dir_all(&dir).unwrap();
@@ -450,6 +421,77 @@ mod tests {
         OsDisk.unlink(&dir.join("two")).unwrap();
         assert!(OsDisk.list(&dir).unwrap().is_empty());
         assert!(OsDisk.free_bytes(&dir).unwrap() > 0);
+    }
+
+    #[test]
+    fn buffers_of_any_size_are_written_in_order() {
+        let scratch = Scratch::new("os-buffers");
+        let path = scratch.0.join("a");
+        let sizes = [1, 0, 300_000, 0, 300_000, 5, 200_000, 100_000, 0, 7];
+        let bufs: Vec<Vec<u8>> = (1..).zip(sizes).map(|(byte, len)| vec![byte; len]).collect();
+        let slices: Vec<&[u8]> = bufs.iter().map(Vec::as_slice).collect();
+        OsDisk.open(&path, OpenMode::CreateNew).unwrap().write_at(&slices, 0).unwrap();
+        assert!(fs::read(&path).unwrap() == bufs.concat());
+    }
+
+    /// Reads the variable itself, so that a switch that does nothing fails the test.
+    #[test]
+    fn the_switch_selects_the_fallback() {
+        let is_forced = std::env::var("QUORATE_PORTABLE").is_ok_and(|it| it == "1");
+        let expects_fallback = is_forced || !cfg!(target_os = "linux");
+        let scratch = Scratch::new("os-switch");
+        let file = OsDisk.open(&scratch.0.join("a"), OpenMode::CreateNew).unwrap();
+        let name = if expects_fallback { "platform: Portable" } else { "platform: Linux" };
+        assert!(format!("{file:?}").contains(name), "{file:?}");
+        if expects_fallback {
+            file.write_at(&[b"cached"], 0).unwrap();
+            assert_eq!(file.read_cached(&mut [0; 6], 0), CachedRead::Unknown);
+        }
+    }
+
+    #[test]
+    fn allocating_fills_holes_keeps_data_and_never_shortens() {
+        const MIB: usize = 1 << 20;
+        let scratch = Scratch::new("os-allocate");
+        let path = scratch.0.join("a");
+        let file = OsDisk.open(&path, OpenMode::CreateNew).unwrap();
+        let mut expected = vec![0; 4 * MIB + 3];
+        for at in [5, MIB + 4090] {
+            file.write_at(&[b"some data"], at as u64).unwrap();
+            expected[at..at + 9].copy_from_slice(b"some data");
+        }
+        file.set_len(2 * MIB as u64).unwrap();
+        file.allocate(3 * MIB as u64).unwrap();
+        file.allocate_range(3 * MIB as u64, MIB as u64 + 3).unwrap();
+        file.allocate(10).unwrap();
+        assert!(fs::read(&path).unwrap() == expected);
+        assert!(fs::metadata(&path).unwrap().blocks() * 512 >= expected.len() as u64);
+    }
+
+    #[test]
+    fn allocating_does_not_overwrite_what_another_thread_writes() {
+        const STEP: u64 = 8192;
+        const STEPS: u64 = 1000;
+        let scratch = Scratch::new("os-allocate-race");
+        let file = OsDisk.open(&scratch.0.join("a"), OpenMode::CreateNew).unwrap();
+        let (start, mut written) = (std::sync::Barrier::new(2), Vec::new());
+        std::thread::scope(|scope| {
+            let allocating = scope.spawn(|| {
+                start.wait();
+                (0..STEPS).for_each(|step| file.allocate_range(step * STEP, STEP).unwrap());
+            });
+            start.wait();
+            // Write at the end of the file, where the other thread is about to.
+            while !allocating.is_finished() {
+                written.push(file.len().unwrap());
+                file.write_at(&[b"x"], written[written.len() - 1]).unwrap();
+            }
+        });
+        for at in written {
+            let mut byte = [0];
+            file.read_exact_at(&mut byte, at).unwrap();
+            assert_eq!(&byte, b"x", "at {at}");
+        }
     }
 
     #[test]

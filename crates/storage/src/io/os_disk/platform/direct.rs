@@ -3,7 +3,7 @@
 //! Evicting a range and reading it again is no substitute. Linux caches files in folios of up to
 //! 2 MiB, evicts only whole folios, and fails a buffered read if any sector of the folio is bad.
 
-use super::identity;
+use crate::io::os_disk::identity;
 use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags};
 use std::fs::File;
 use std::io::{self, ErrorKind};
