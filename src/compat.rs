@@ -1210,14 +1210,16 @@ mod wrappers {
             SetDowngrade = SetDowngrade { target: String };
             SetClusterVersion = SetClusterVersion { version: ClusterVersion, members: Vec<NodeId> };
         }
-        only { LimitKeyspace { group: GroupId, limits: Vec<(Limit, u64)> } }
+        only { LimitKeyspace { group: GroupId, limits: Vec<(Limit, u64)> }, PromoteWhenReady { id: NodeId } }
         into {
+            RootCommand::PromoteWhenReady { id } => ClusterCommand::PromoteWhenReady { id },
             RootCommand::LimitKeyspace { group, limits } => {
                 let limits = limits.into_iter().map(|(limit, value)| (limit.into(), value));
                 ClusterCommand::SetLimits { group, limits: limits.collect() }
             }
         }
         from {
+            ClusterCommand::PromoteWhenReady { id } => RootCommand::PromoteWhenReady { id },
             ClusterCommand::SetLimits { group, limits } => {
                 let limits = limits.into_iter().map(|(id, value)| (LIMITS[usize::from(id.0)], value));
                 RootCommand::LimitKeyspace { group, limits: limits.collect() }
@@ -2004,6 +2006,7 @@ mod wrappers {
                 NewAnswer::Defragmented { began } => Answer::Defragmented { began },
                 NewAnswer::Members { member, members } => Answer::Members { member, members },
                 NewAnswer::Upgrade(_) => unreachable!("no released action asks about upgrades"),
+                NewAnswer::Entries { .. } => unreachable!("no released action reads the log"),
             }
         }
     }

@@ -682,6 +682,43 @@ crate::api::grpc::service! {
     bidi_stream {}
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PromoteWhenReadyRequest {
+    /// The learner's member ID.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+}
+impl ::prost::Name for PromoteWhenReadyRequest {
+    const NAME: &'static str = "PromoteWhenReadyRequest";
+    const PACKAGE: &'static str = "quorate";
+    fn full_name() -> ::prost::alloc::string::String {
+        "quorate.PromoteWhenReadyRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/quorate.PromoteWhenReadyRequest".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PromoteWhenReadyResponse {
+    /// etcd's response header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::etcdserverpb::ResponseHeader>,
+}
+impl ::prost::Name for PromoteWhenReadyResponse {
+    const NAME: &'static str = "PromoteWhenReadyResponse";
+    const PACKAGE: &'static str = "quorate";
+    fn full_name() -> ::prost::alloc::string::String {
+        "quorate.PromoteWhenReadyResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/quorate.PromoteWhenReadyResponse".into()
+    }
+}
+crate::api::grpc::service! {
+    "quorate.Members", members_server::Members, members_client::MembersClient, unary {
+    "PromoteWhenReady" promote_when_ready(PromoteWhenReadyRequest) ->
+    PromoteWhenReadyResponse; } server_stream {} bidi_stream {}
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StorageStatusRequest {}
 impl ::prost::Name for StorageStatusRequest {
     const NAME: &'static str = "StorageStatusRequest";

@@ -1,4 +1,4 @@
-//! The bank example on `Node`, with the engine's start-up code and async runtime.
+//! The bank example of release 0.2 on `Node`, with the engine's start-up code and async runtime.
 //!
 //! The scenario has a cluster of its own, which begins with one to three members and grows to three.
 //! Members stop or lose power while a client makes deposits. Then one loses its disk, and must be
@@ -7,7 +7,7 @@
 
 #[allow(dead_code, reason = "only the example's state machine runs here")]
 #[allow(clippy::disallowed_methods, clippy::disallowed_types)]
-#[path = "../../examples/src/bin/bank.rs"]
+#[path = "../../tests/compat/bank.rs"]
 mod bank;
 
 use super::launch::peer_url;

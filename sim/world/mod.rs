@@ -461,6 +461,7 @@ impl Application for Etcd {
                 world.check_alarms_clear(root)?;
                 world.check_accepts_put(root)?;
             }
+            Stage::Healed => {}
             Stage::Settled => world.free_space()?,
             Stage::Compared => world.watchers_catch_up()?,
             Stage::AfterPowerLoss => {

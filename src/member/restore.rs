@@ -50,7 +50,8 @@ use crate::kv::mvcc::Keyspace;
 use crate::kv::types::{
     ClusterId, GroupId, Incarnation, KeyspaceInfo, Member as MemberRow, NodeId, StorageError, Term,
 };
-use quorate_engine::boot::{init_store, init_wal, restoring_path};
+use quorate_engine::boot::restore::{Destination, Refusal};
+use quorate_engine::boot::{init_store, init_wal};
 use quorate_engine::cluster::membership::cluster_id;
 use quorate_engine::io::Disk;
 use quorate_engine::multiraft::output::{BOOT_INDEX, BOOT_TERM, hard_state_at};
@@ -272,70 +273,17 @@ pub fn restore_for(
         probe("restore/non-member-refused");
         return Err(RestoreError::NotAMember { node: config.node });
     }
-    let member_dir = config.data_dir.join("member");
-    let store_path = member_dir.join("snap/db");
-    let wal_path = config.wal_dir.clone().unwrap_or_else(|| member_dir.join("wal"));
-    let unfinished = restoring_path(&store_path);
-    disk.create_dir_all(&member_dir.join("snap"))?;
-    let _lock = disk.lock(&member_dir.join("lock"))?;
-    let begun = disk.exists(&unfinished)?;
-    if disk.exists(&store_path)? {
-        probe("restore/existing-store-refused");
-        return Err(RestoreError::Exists { path: member_dir });
-    }
-    if Wal::exists(&**disk, &wal_path)? && !(begun && is_wal_of(disk, &wal_path, &unfinished)) {
-        probe("restore/existing-wal-refused");
-        return Err(RestoreError::Exists { path: wal_path });
-    }
-    if begun {
-        probe("restore/unfinished-restore-removed");
-        clear(disk, &unfinished, &wal_path)?;
-    }
-    probe("restore/begun");
-    let built = build(version, disk, source, config, &unfinished, &wal_path);
+    let wal_path = config.wal_dir.clone().unwrap_or_else(|| config.data_dir.join("member/wal"));
+    let claimed = Destination::claim(disk.clone(), &config.data_dir, wal_path.clone());
+    let destination = claimed.map_err(|refusal| match refusal {
+        Refusal::Exists(path) => RestoreError::Exists { path },
+        Refusal::Storage(error) => error.into(),
+    })?;
+    let built = build(version, disk, source, config, &destination.store_path, &wal_path);
     // If `build` failed and the source is also damaged, report the damage, because it is the likely
     // cause.
-    let done = source.confirm().and(built);
-    if done.is_err() {
-        probe("restore/failed-restore-removed");
-        // Remove the unfinished files, and ignore a failure to do so. Any leftovers make `boot`
-        // refuse the directory until the next restore removes them.
-        let _ = clear(disk, &unfinished, &wal_path);
-    }
-    let revisions = done?;
-    disk.rename(&unfinished, &store_path)?;
-    disk.sync_dir(&member_dir.join("snap"))?;
+    let revisions = destination.finish(source.confirm().and(built))?;
     Ok(Restored { cluster: config.cluster, revisions })
-}
-
-/// Returns whether the WAL at `wal_path` belongs to `unfinished`, the store file that an
-/// interrupted restore left behind. The next restore may delete the WAL only in that case, because
-/// its `--wal-dir` could point to some other WAL, even that of a running member.
-fn is_wal_of(disk: &Arc<dyn Disk>, wal_path: &Path, unfinished: &Path) -> bool {
-    let store = Store::open_to_read(disk.clone(), unfinished, StoreOptions::default());
-    let (Ok(store), Ok(Some(wal))) = (store, Wal::owner(&**disk, wal_path)) else {
-        return false;
-    };
-    let StoreIdentity { cluster, node, incarnation } = store.identity();
-    wal == WalIdentity { cluster, node, incarnation }
-}
-
-/// Removes the files of an unfinished restore. The store goes last, because it marks the directory
-/// as unfinished.
-fn clear(disk: &Arc<dyn Disk>, unfinished: &Path, wal_path: &Path) -> Result<(), StorageError> {
-    // `Store::create` leaves this file if not even the meta pages fit on the disk.
-    let temporary = unfinished.with_extension("restoring.tmp");
-    if disk.exists(&temporary)? {
-        disk.unlink(&temporary)?;
-    }
-    if !disk.exists(unfinished)? {
-        return Ok(());
-    }
-    if disk.exists(wal_path)? {
-        Wal::remove(&**disk, wal_path)?;
-    }
-    disk.unlink(unfinished)?;
-    disk.sync_dir(unfinished.parent().expect("the store is in a directory"))
 }
 
 /// Creates the store and the WAL: steps 1 to 3 in the module documentation.

@@ -70,7 +70,7 @@ pub async fn force_new_cluster(io: &Io, config: &BootConfig) -> Result<(), Start
         io.disk.clone(),
         config.clone(),
         Tail::Kept,
-        log_dropped,
+        &mut log_dropped,
     )
     .map_err(failed)?;
     let removed: Vec<String> = others.iter().map(describe).collect();

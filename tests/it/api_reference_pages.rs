@@ -209,7 +209,7 @@ fn field_row(declaration: &str, comment: &str, is_first: bool) -> String {
 
 #[test]
 fn the_keyspace_api_reference_is_current() {
-    let source = ["keyspaces", "upgrade", "storage"]
+    let source = ["keyspaces", "members", "upgrade", "storage"]
         .map(|name| read(&format!("proto/{name}.proto")))
         .concat();
     let (mut services, mut messages) = (String::new(), String::new());

@@ -2,7 +2,9 @@
 //! processes. Also checks the code and text of every error of the membership RPCs.
 
 use crate::client::{Client, refused};
-use crate::harness::{Cluster, Etcdctl, Member, free_port, is_quorate, runtime};
+use crate::harness::{
+    Cluster, CommandOutput, Etcdctl, Member, free_port, is_quorate, quorate, runtime,
+};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate_requires::requires;
 use std::fmt::Debug;
@@ -175,6 +177,38 @@ fn a_cluster_grows_and_its_members_are_replaced() {
     for member in &cluster.members {
         assert_eq!(member.ctl().ok(&["get", "g/after"]), "g/after\nall this\n");
     }
+}
+
+#[requires(etcdctl)]
+#[test]
+fn a_learner_is_promoted_automatically_after_a_restart_of_its_leader() {
+    if !is_quorate() {
+        return;
+    }
+    let mut cluster = Cluster::start("auto-promote", 1, &[]);
+    let (ctl, ports) = (cluster.members[0].ctl(), (free_port(), free_port()));
+    ctl.ok(&["put", "key", "value"]);
+    let mut member = Member::new(cluster.dir.path(), "m2", ports, "", "existing", &[]);
+    let mut add = std::process::Command::new(quorate());
+    add.args(["ctl", "--endpoints", &ctl.endpoints, "member", "add", "m2", "--auto-promote"]);
+    let added =
+        CommandOutput::from(add.args(["--peer-urls", &member.peer_url()]).output().unwrap());
+    assert_eq!(added.code, 0, "{added:?}");
+    let learners = || list(&ctl).iter().filter(|row| row[5] == "true").count();
+    cluster.members[0].kill();
+    cluster.members[0].start();
+    cluster.members[0].wait_until_serving();
+    assert_eq!(learners(), 1);
+
+    member.set_flag("--initial-cluster", &variable(&added.stdout, "ETCD_INITIAL_CLUSTER"));
+    member.start();
+    let begun = Instant::now();
+    while learners() > 0 {
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "{}", member.log_text());
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    member.wait_until_serving();
+    assert_eq!(member.ctl().ok(&["get", "key"]), "key\nvalue\n");
 }
 
 #[requires(etcdctl)]

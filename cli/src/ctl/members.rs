@@ -10,6 +10,9 @@ use clap::{Args, Subcommand};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use quorate::api::proto::quorate::PromoteWhenReadyRequest;
+use quorate::api::proto::quorate::members_client::MembersClient;
+use tonic::{Code, Status};
 
 #[derive(Subcommand)]
 pub enum Member {
@@ -30,6 +33,9 @@ pub enum Member {
         /// Add the member as a learner, which does not vote until it is promoted
         #[arg(long)]
         learner: bool,
+        /// Add the member as a learner, and promote it automatically once it has caught up
+        #[arg(long)]
+        auto_promote: bool,
     },
     /// Remove a member permanently; its ID cannot be used again
     // Without these aliases, the abbreviations `r` and `re` would also match `replace`.
@@ -84,7 +90,9 @@ impl Member {
     pub async fn run(&self, ctl: &Ctl) -> CommandResult {
         match self {
             Member::List { consistency } => list_members(ctl, is_serializable(consistency)?).await,
-            Member::Add { args, peer_urls, learner } => add(ctl, args, peer_urls, *learner).await,
+            Member::Add { args, peer_urls, learner, auto_promote } => {
+                add(ctl, args, peer_urls, *learner || *auto_promote, *auto_promote).await
+            }
             Member::Remove { args } => {
                 let id = id(args)?;
                 let request = pb::MemberRemoveRequest { id };
@@ -121,7 +129,13 @@ fn changed(ctl: &Ctl, id: u64, how: &str, reply: &dyn Printable) -> CommandResul
     })
 }
 
-async fn add(ctl: &Ctl, args: &[String], peer_urls: &str, is_learner: bool) -> CommandResult {
+async fn add(
+    ctl: &Ctl,
+    args: &[String],
+    peer_urls: &str,
+    is_learner: bool,
+    auto_promote: bool,
+) -> CommandResult {
     let name = match args {
         [] => return Err(Failure::usage("member name not provided")),
         [name] => name,
@@ -133,8 +147,39 @@ async fn add(ctl: &Ctl, args: &[String], peer_urls: &str, is_learner: bool) -> C
         }
     };
     let request = pb::MemberAddRequest { peer_ur_ls: urls(peer_urls)?, is_learner };
+    if auto_promote {
+        check_auto_promote(ctl).await?;
+    }
     let reply = ctl.cluster().await?.member_add(request).await?.into_inner();
-    print_added(ctl, name, peer_urls, &reply)
+    print_added(ctl, name, peer_urls, &reply)?;
+    let Some(id) = reply.member.map(|member| member.id).filter(|_| auto_promote) else {
+        return Ok(());
+    };
+    promote_when_ready(ctl, id).await?.map_err(|status| {
+        Failure::from(format!(
+            "the learner was added, but may not be promoted automatically: {}. Run `member promote \
+             {id:x}` once it has caught up",
+            status.message()
+        ))
+    })
+}
+
+async fn promote_when_ready(ctl: &Ctl, id: u64) -> Result<Result<(), Status>, Failure> {
+    let mut client = MembersClient::new(ctl.member().await?);
+    Ok(client.promote_when_ready(PromoteWhenReadyRequest { id }).await.map(drop))
+}
+
+/// Fails if the cluster cannot promote a learner automatically, before one is added. It asks for the
+/// promotion of an ID that no member has.
+async fn check_auto_promote(ctl: &Ctl) -> CommandResult {
+    match promote_when_ready(ctl, 0).await? {
+        Err(status) if status.code() == Code::Unimplemented => Err(Failure::from(
+            "--auto-promote needs a server that runs Quorate 0.3 or later; nothing was changed"
+                .to_string(),
+        )),
+        Err(status) if status.code() != Code::NotFound => Err(status.into()),
+        _ => Ok(()),
+    }
 }
 
 /// Prints a new member's ID and the settings to start it with.

@@ -101,6 +101,7 @@ const REPAIR_EVENTS: &[&str] = &[
     "entries-unconfirmed",
     "entry-awaits-peer",
     "entry-lost",
+    "file-deleted",
     "file-restored",
     "log-repaired",
     "loss-accepted",
@@ -170,8 +171,17 @@ pub fn conf_kind(conf: &ConfState) -> u8 {
 }
 
 /// The product's probes begin with one of these. Any other is an application's.
-pub const AREAS: [&str; 8] =
-    ["raft/", "recovery/", "repair/", "scrub/", "upgrade/", "startup/", "restore/", "backup/"];
+pub const AREAS: [&str; 9] = [
+    "raft/",
+    "recovery/",
+    "repair/",
+    "scrub/",
+    "upgrade/",
+    "startup/",
+    "restore/",
+    "backup/",
+    "managed/",
+];
 /// For this long, what happens counts as part of the recovery from a fault.
 const RECOVERY_US: u64 = 3 * SECOND;
 

@@ -15,6 +15,9 @@
 //! |---|---|
 //! | `nondeterministic-apply` | the same commands gave different replies or states |
 //! | `incomplete-snapshot` | saving and reopening the state changed it, or changed how it behaves |
+//! | `store-not-durable` | a store of the application's own lost what it had synced |
+//! | `incompatible-versions` | the previous and the current binary differ before the migration |
+//! | `wrong-deadline` | `deadline` does not say when `advance` has work |
 //! | `retry-applied-twice` | a command that a client sent again took effect twice |
 //! | `stale-read` | a read missed a write that was acknowledged before it began |
 //! | `invariant` | a state violates a [`Simulation::invariant`] |

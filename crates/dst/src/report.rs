@@ -37,6 +37,8 @@ pub struct Summary {
     /// without a result.
     pub undecided: u64,
     pub(crate) faults: Counters<Fault>,
+    /// How often a member was given the application's current binary, and its previous one.
+    swaps: (u64, u64),
     probes: std::collections::BTreeMap<&'static str, u64>,
 }
 
@@ -74,6 +76,7 @@ impl Summary {
             snapshots: totals.snapshots,
             evictions: count("keyspace-folded"),
             undecided: count("undecided"),
+            swaps: (count("upgrades"), count("rollbacks")),
             faults: totals.faults,
             probes: totals.probes,
         }
@@ -99,7 +102,11 @@ impl fmt::Display for Summary {
              {undecided} undecided histories",
             self.virtual_ms / 1000,
             self.faults.total()
-        )
+        )?;
+        match self.swaps {
+            (0, 0) => Ok(()),
+            (up, back) => write!(f, ", {up} upgrades and {back} rollbacks of the application"),
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! The `Simulation` builder, which combines a workload with the checks to run on it.
 
 use crate::job::Job;
+use crate::machine::binaries::Previous;
 use crate::machine::history;
 use crate::machine::plan::{Plan, Shape};
 use crate::machine::spec::Spec;
@@ -11,6 +12,7 @@ use std::fmt::Debug;
 use std::hash::Hash;
 use std::marker::PhantomData;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// A test of the state machine `M` on simulated clusters. `S` is its observable state, and `Q` and
@@ -44,6 +46,8 @@ where
             shape: Shape::default(),
             seeds: runner::Seeds::Range(0..20),
             shrink_for: Duration::from_secs(10),
+            values: Default::default(),
+            previous: None,
         };
         Simulation { spec, types: PhantomData }
     }
@@ -73,6 +77,33 @@ where
             let read = |state: &T, query: &Value| Value::new(read(state, query.get()));
             history::linearize(calls, initial.clone(), &apply, &read, explains)
         }));
+        self
+    }
+
+    /// Gives the state machines a value, as `Config::context` does. All members and runs share it.
+    pub fn context(mut self, value: impl std::any::Any + Send + Sync) -> Self {
+        self.spec.values.insert(value);
+        self
+    }
+
+    /// Starts each cluster on `P`, the state machine of the application's previous release. Members
+    /// are then upgraded to `M` and rolled back, until `M::VERSION` is activated. `state` copies the
+    /// state out of a view of `P`, and must agree with the closure of [`new`](Self::new).
+    ///
+    /// # Panics
+    ///
+    /// Panics unless `M` supports `P::VERSION`, has all the trees of `P`, and has a store of its own
+    /// exactly if `P` has.
+    pub fn upgrade_from<P: Machine<Reply: Into<M::Reply>>>(
+        mut self,
+        state: impl Fn(&P::View) -> S + Send + Sync + 'static,
+    ) -> Self {
+        let versions = M::OLDEST_VERSION..=M::VERSION;
+        assert!(versions.contains(&P::VERSION), "version {} is not in {versions:?}", P::VERSION);
+        assert!(P::TREES.iter().all(|kind| M::TREES.contains(kind)), "a tree has been dropped");
+        assert_eq!(P::RESTORE.is_some(), M::RESTORE.is_some(), "only one version has a store");
+        self.spec.previous =
+            Some(Arc::new(Previous::new::<P>(move |view| Value::new(state(view)))));
         self
     }
 
@@ -169,7 +200,8 @@ where
     #[doc(hidden)]
     pub fn record(&self, seed: u64) -> String {
         let job = Job { record: true, ..Job::new(Seed::new(seed)) };
-        let outcome = crate::machine::run(&self.spec, Plan::of(&job.seed, &self.spec.shape), &job);
+        let outcome =
+            crate::machine::run(&self.spec, Plan::of(&job.seed, &self.spec.shape()), &job);
         outcome.tape.expect("the run is recorded").to_string()
     }
 

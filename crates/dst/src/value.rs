@@ -24,6 +24,12 @@ impl Value {
         Value(Rc::new(value))
     }
 
+    /// Returns the value, which must have no clone.
+    pub fn into_inner<T: Any>(self) -> T {
+        let value: Rc<dyn Any> = self.0;
+        value.downcast().ok().and_then(Rc::into_inner).expect("the value is a `T` and has no clone")
+    }
+
     pub fn get<T: Any>(&self) -> &T {
         let value: &dyn Any = &*self.0;
         value.downcast_ref().expect("the builders' type parameters keep the types consistent")

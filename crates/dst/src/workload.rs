@@ -29,6 +29,8 @@ pub struct Client {
     pub(crate) sequence: u64,
     pub(crate) group: GroupId,
     pub(crate) rng: Prng,
+    pub(crate) now_ms: u64,
+    pub(crate) version: u32,
 }
 
 impl Client {
@@ -47,6 +49,17 @@ impl Client {
     /// Returns the group that the request goes to. Each group has its own state machine.
     pub fn group(&self) -> GroupId {
         self.group
+    }
+
+    /// Returns the simulated time, in milliseconds since the Unix epoch. The members' clocks may differ
+    /// from it by a few seconds.
+    pub fn now_ms(&self) -> u64 {
+        self.now_ms
+    }
+
+    /// Returns the active application version.
+    pub fn version(&self) -> u32 {
+        self.version
     }
 
     /// Returns a random number in `low..=high`.
@@ -88,9 +101,17 @@ pub enum Retry {
     /// The client sends the same command again, to any member, until it gets a reply. Several
     /// copies may be committed, so the state machine must recognize and ignore the later ones.
     UntilAnswered,
+    /// Like `UntilAnswered`, but the client opens a session and uses `Group::propose_once`. If the
+    /// session expires, the client gives up the command and opens another.
+    InSession,
 }
 
 type Generator<T> = Box<dyn Fn(&mut Client) -> T + Send + Sync>;
+type Commands<M> = Box<
+    dyn Fn(&mut Client, &[&<M as StateMachine>::Reply]) -> <M as StateMachine>::Command
+        + Send
+        + Sync,
+>;
 type Reader<M> = Box<dyn Fn(&<M as StateMachine>::View, &Value) -> Value + Send + Sync>;
 
 /// The reads of a workload, with their types erased.
@@ -101,7 +122,7 @@ pub(crate) struct Reads<M: Machine> {
 
 /// The contents of a `Workload`, with its query and answer types erased to `Value`.
 pub(crate) struct Requests<M: Machine> {
-    pub command: Generator<M::Command>,
+    pub command: Commands<M>,
     pub reads: Option<Reads<M>>,
     pub retry: Retry,
     pub has_barrier: bool,
@@ -118,6 +139,15 @@ pub struct Workload<M: Machine, Q = (), A = ()> {
 impl<M: Machine> Workload<M> {
     /// Creates a workload in which clients propose the commands that `command` generates.
     pub fn new(command: impl Fn(&mut Client) -> M::Command + Send + Sync + 'static) -> Workload<M> {
+        Workload::with_replies(move |client, _| command(client))
+    }
+
+    /// Like [`new`](Self::new), but `command` also gets the replies that this client has received from
+    /// this group, oldest first. A client can then act on them, for example to finish a job that it has
+    /// claimed.
+    pub fn with_replies(
+        command: impl Fn(&mut Client, &[&M::Reply]) -> M::Command + Send + Sync + 'static,
+    ) -> Workload<M> {
         let command = Box::new(command);
         let requests = Requests { command, reads: None, retry: Retry::Never, has_barrier: true };
         Workload { requests, types: PhantomData }

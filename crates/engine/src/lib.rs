@@ -4,8 +4,8 @@
 //! write-ahead log, checkpoints, snapshots, a peer transport with TLS, membership changes,
 //! linearizable reads, and thousands of groups in one process.
 //!
-//! - Implement [`MemoryMachine`] for state that fits in memory, or [`StateMachine`] for state in the
-//!   engine's B+trees.
+//! - Implement [`MemoryMachine`] for state that fits in memory, [`StateMachine`] for state in the
+//!   engine's B+trees, or [`StoreMachine`] for state in a store of your own.
 //! - Start one [`Node`] in each process, from a [`Config`].
 //! - Write with [`Node::propose`], and read with [`Node::read`].
 //!
@@ -64,6 +64,8 @@
 #[doc(hidden)]
 pub mod apply;
 #[doc(hidden)]
+pub mod backing;
+#[doc(hidden)]
 pub mod boot;
 #[doc(hidden)]
 pub mod cluster;
@@ -71,12 +73,19 @@ pub mod cluster;
 pub mod codec;
 mod compat;
 #[doc(hidden)]
+pub mod context;
+#[doc(hidden)]
 pub mod core;
 pub mod extension;
 #[doc(hidden)]
 pub mod io;
 mod machine;
+#[doc(hidden)]
+#[allow(missing_docs, reason = "the public items are documented")]
+pub mod managed;
 mod memory;
+#[doc(hidden)]
+pub mod metrics;
 #[doc(hidden)]
 pub mod multiraft;
 mod node;
@@ -84,6 +93,8 @@ mod node;
 pub mod repair;
 #[doc(hidden)]
 pub mod runtime;
+mod sessions;
+mod store_machine;
 #[doc(hidden)]
 pub mod tls;
 #[doc(hidden)]
@@ -94,12 +105,24 @@ pub mod types;
 pub mod workers;
 
 pub use bytes::Bytes;
+#[doc(inline)]
+pub use context::{Context, OpenContext, StoreDir};
+#[doc(inline)]
+pub use io::File as StoreFile;
 pub use machine::{ApplyContext, StateMachine};
+#[doc(inline)]
+pub use managed::{
+    GroupStatus, Indexed, PeerProgress, RequestError, VersionError, Versions, backup::BackupError,
+};
 pub use memory::{InMemory, LoadError, MemoryMachine, MemoryView, decode, encode};
-pub use node::{Config, ExitError, Group, Node, PeerTls, RequestError, StartError};
+pub use node::{
+    Commands, Config, Damage, ExitError, Group, Node, PeerTls, StartError, Status, Watch,
+};
 #[doc(inline)]
 pub use quorate_raft::probes::probe;
 pub use quorate_storage::btree::{Cursor, Item, Tree, TreeKind, View};
+pub use sessions::{SessionId, Sessions};
+pub use store_machine::{InStore, Records, Restorer, StoreError, StoreMachine};
 #[doc(inline)]
 pub use types::version::ClusterVersion;
 #[doc(inline)]

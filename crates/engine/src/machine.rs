@@ -1,6 +1,9 @@
 //! The trait that an application implements to have its state replicated.
 
+use crate::backing::{Backing, Restore};
+use crate::context::OpenContext;
 use crate::extension::CoreHooks;
+use crate::sessions::Sessions;
 use crate::types::{GroupId, LogIndex, StorageError, Term};
 use quorate_storage::btree::{Tree, TreeKind};
 use std::fmt::Debug;
@@ -37,15 +40,42 @@ pub trait StateMachine: Debug + Sized + Send + 'static {
     type Extension: CoreHooks<Self>;
 
     /// The IDs of the B+trees that each group has, in ascending order. The IDs are stored on disk.
-    /// ID 10 is reserved for the engine.
+    /// IDs 10 and 254 are reserved for the engine.
     ///
     /// A member refuses a store or a snapshot that has data in any other tree. Remove an ID from
     /// this list only once that tree is empty in every group.
     const TREES: &'static [TreeKind] = &[TreeKind(1)];
 
+    /// The newest application version that this binary supports. Raise it in a release that adds a
+    /// command, changes what a command does, or changes the stored state. The release must behave
+    /// like the previous one until [`migrate`](Self::migrate) is called.
+    const VERSION: u32 = 1;
+
+    /// The oldest application version that this binary supports. Raise it to drop the code for older
+    /// ones. A member refuses to start while one of its groups has not been migrated that far.
+    const OLDEST_VERSION: u32 = 1;
+
+    /// Whether commands carry a time, and the engine calls [`advance`](Self::advance).
+    const USES_TIME: bool = false;
+
+    /// Set this to [`Sessions::ON`] to allow [`Group::propose_once`](crate::Group::propose_once).
+    const SESSIONS: Sessions<Self::Reply> = Sessions::OFF;
+
+    /// Set if the state is in a store of the application's own.
+    #[doc(hidden)]
+    const RESTORE: Option<Restore> = None;
+
     /// Opens the state from its trees, which are in the order of `TREES`. The trees of a new group
-    /// are empty.
-    fn open(group: GroupId, trees: Vec<Tree>) -> Result<Self, StorageError>;
+    /// are empty. Implement either this method or [`open_with`](Self::open_with).
+    fn open(_group: GroupId, _trees: Vec<Tree>) -> Result<Self, StorageError> {
+        Err(StorageError::application("the state machine implements no `open` or `open_with`"))
+    }
+
+    /// Like [`open`](Self::open), with the group's name, the state's version and the values of
+    /// [`Config::context`](crate::Config::context).
+    fn open_with(context: &OpenContext, trees: Vec<Tree>) -> Result<Self, StorageError> {
+        Self::open(context.group, trees)
+    }
 
     /// Applies one committed command.
     fn apply(
@@ -80,5 +110,37 @@ pub trait StateMachine: Debug + Sized + Send + 'static {
     /// method.
     fn frees_space(_command: &Self::Command) -> bool {
         false
+    }
+
+    /// Returns the application version that introduced `command`. Until that version is active, the
+    /// command is refused before it is proposed.
+    fn command_version(_command: &Self::Command) -> u32 {
+        1
+    }
+
+    /// Changes the state from the previous application version to `version`. Every replica calls this
+    /// once for each version, at the same log position, and it must be deterministic. A new group is
+    /// migrated too, from its empty state.
+    fn migrate(&mut self, _version: u32) -> Result<(), StorageError> {
+        Ok(())
+    }
+
+    /// Gives the state machine the time, in milliseconds since the Unix epoch. If `USES_TIME` is set,
+    /// the engine calls this before each `apply`, and after the [`deadline`](Self::deadline). The
+    /// time is the same on all replicas, and never decreases.
+    fn advance(&mut self, _now_ms: u64) -> Result<(), StorageError> {
+        Ok(())
+    }
+
+    /// Returns the earliest time at which `advance` has work to do, such as ending a lease. It is
+    /// called after each batch of commands, so it must be quick.
+    fn deadline(&self) -> Option<u64> {
+        None
+    }
+
+    /// Returns the storage behind `InMemory` or `InStore`.
+    #[doc(hidden)]
+    fn backing(&mut self) -> Option<&mut dyn Backing> {
+        None
     }
 }

@@ -1,54 +1,42 @@
-//! A replicated bank. Each client numbers its requests, so that a retry is applied only once.
+//! A replicated bank.
 use quorate_engine::{Config, InMemory, LoadError, MemoryMachine, Node};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, error::Error};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Add {
-    pub client: u64,
-    pub seq: u64,
-    pub account: String,
-    pub amount: i64,
+pub enum Command {
+    Add { account: String, amount: i64 },
 }
 
-#[derive(Default, Serialize, Deserialize)]
-pub struct Bank {
-    pub balances: BTreeMap<String, u64>,
-    /// Each client's latest sequence number, and the reply that it got.
-    latest: BTreeMap<u64, (u64, Result<u64, String>)>,
-}
+#[derive(Default)]
+pub struct Bank(pub BTreeMap<String, u64>);
 
 impl MemoryMachine for Bank {
-    type Command = Add;
+    type Command = Command;
     type Reply = Result<u64, String>;
 
-    fn apply(&mut self, add: Add) -> Self::Reply {
-        if let Some((seq, reply)) = self.latest.get(&add.client).filter(|it| it.0 >= add.seq) {
-            return if *seq == add.seq { reply.clone() } else { Err("outdated request".into()) };
-        }
-        let balance = self.balances.entry(add.account).or_default();
-        let reply = balance.checked_add_signed(add.amount).ok_or("balance out of range".into());
-        *balance = *reply.as_ref().unwrap_or(balance);
-        self.latest.insert(add.client, (add.seq, reply.clone()));
-        reply
+    fn apply(&mut self, Command::Add { account, amount }: Command) -> Self::Reply {
+        let balance = self.0.entry(account).or_default();
+        *balance = balance.checked_add_signed(amount).ok_or("balance out of range")?;
+        Ok(*balance)
     }
     fn save(&self) -> Vec<u8> {
-        quorate_engine::encode(self)
+        quorate_engine::encode(&self.0)
     }
     fn load(bytes: &[u8]) -> Result<Bank, LoadError> {
-        quorate_engine::decode(bytes)
+        quorate_engine::decode(bytes).map(Bank)
     }
 }
 
 async fn answer(node: &Node<InMemory<Bank>>, line: &str) -> Result<u64, Box<dyn Error>> {
     match line.split_whitespace().collect::<Vec<_>>()[..] {
-        ["add", client, seq, account, amount] => {
-            let (client, seq, amount) = (client.parse()?, seq.parse()?, amount.parse()?);
-            Ok(node.propose(Add { client, seq, account: account.into(), amount }).await??)
+        ["add", account, amount] => {
+            let add = Command::Add { account: account.into(), amount: amount.parse()? };
+            Ok(node.propose(add).await??)
         }
-        ["get", name] => Ok(node.read().await?.read(|it| *it.balances.get(name).unwrap_or(&0))),
-        _ => Err("expected `add CLIENT SEQ ACCOUNT AMOUNT` or `get ACCOUNT`".into()),
+        ["get", name] => Ok(node.read().await?.read(|bank| *bank.0.get(name).unwrap_or(&0))),
+        _ => Err("expected `add ACCOUNT AMOUNT` or `get ACCOUNT`".into()),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Invalid settings, wrong data directories and refused requests.
 
 use crate::harness::*;
-use crate::machine::{POISON, Shard};
+use crate::machine::{PANIC, POISON, Shard};
 use crate::sharded_kv::Command;
 use quorate_engine::{
     Config, Error, ExitError, InMemory, LoadError, MemoryMachine, Node, PeerTls, StartError,
@@ -26,7 +26,7 @@ async fn an_invalid_setting_is_named_and_nothing_is_written() {
     type Change = fn(&mut Config);
     let cases: [(Change, &str); 13] = [
         (|it| it.cluster_name.clear(), "cluster_name"),
-        (|it| it.url = free_address().to_string(), "URL scheme"),
+        (|it| it.url = free_address().to_string(), "an http or https URL"),
         (|it| it.url = it.url.replace("http", "https"), "tls is not set"),
         (|it| it.url = "http://127.0.0.1:0".into(), "cannot connect to"),
         (|it| it.peers.clear(), "peers is empty"),
@@ -194,4 +194,24 @@ async fn a_member_that_is_out_of_space_accepts_deletes_and_then_writes() {
     }
     eventually("the freed space is usable", async || write("again").await.ok()).await;
     stop_all([node]).await;
+}
+
+/// The panic aborts the process, so the test runs itself as a child.
+#[tokio::test]
+async fn a_panic_in_apply_names_the_group_and_the_index() {
+    const VARIABLE: &str = "QUORATE_PANIC_DIR";
+    if let Some(dir) = std::env::var_os(VARIABLE) {
+        let url = free_url();
+        let node = start(&Config::new("test", dir, &url, [&url])).await;
+        settle(async || node.create_group("orders").await).await.unwrap();
+        return put(&group(&node, "orders").await, PANIC, "").await;
+    }
+    let dir = TempDir::new("panic");
+    let mut child = std::process::Command::new(std::env::current_exe().unwrap());
+    let output =
+        child.args(["a_panic_in_apply", "--nocapture"]).env(VARIABLE, &dir.0).output().unwrap();
+    let text = String::from_utf8_lossy(&output.stderr);
+    let index = text.lines().find_map(|line| line.strip_prefix("planted at index ")).expect(&text);
+    assert!(text.contains(&format!("log entry {index} of Raft group \"orders\"")), "{text}");
+    assert!(!output.status.success());
 }

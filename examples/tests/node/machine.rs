@@ -8,6 +8,8 @@ use std::sync::Mutex;
 
 /// Writing this key fails with a storage error.
 pub const POISON: &str = "poisoned-key";
+/// Writing this key panics.
+pub const PANIC: &str = "panicking-key";
 
 /// The store file path and group ID of each `Shard` that is currently in memory.
 static LOADED: Mutex<Vec<(PathBuf, GroupId)>> = Mutex::new(Vec::new());
@@ -40,6 +42,7 @@ impl StateMachine for Shard {
             Command::Put { key, .. } if key == POISON => {
                 Err(StorageError::Poisoned { path: key.into() })
             }
+            Command::Put { key, .. } if key == PANIC => panic!("planted at index {}", at.index),
             command => self.inner.apply(command, at),
         }
     }

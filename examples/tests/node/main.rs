@@ -6,11 +6,19 @@ mod errors;
 mod groups;
 mod guide;
 mod harness;
+mod ledger;
 mod machine;
 mod membership;
+mod operations;
 mod processes;
+mod queue;
+mod service;
+mod simulated_services;
 mod simulation;
+mod temporary;
 mod tls;
+mod versions;
+mod waiting;
 
 #[expect(dead_code, reason = "the tests use only the example's state machine")]
 #[path = "../../src/bin/sharded_kv.rs"]

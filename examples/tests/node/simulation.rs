@@ -1,31 +1,28 @@
 //! Runs the state machines of both examples in the simulator.
 
-use crate::bank::{Add, Bank};
-use crate::sharded_kv::{Command, Shard, get};
-use quorate_dst::{Retry, Simulation, Workload};
+use crate::bank::{Bank, Command};
+use crate::sharded_kv::{self, Shard, get};
+use quorate_dst::{Simulation, Workload};
 use quorate_engine::InMemory;
 use std::collections::BTreeMap;
 
 #[test]
 fn bank() {
     const ACCOUNTS: [&str; 2] = ["alice", "bob"];
-    let workload = Workload::<InMemory<Bank>>::new(|client| Add {
-        client: client.id(),
-        seq: client.sequence(),
+    let workload = Workload::<InMemory<Bank>>::new(|client| Command::Add {
         account: client.pick(&ACCOUNTS).to_owned(),
         amount: client.pick(&[-30, -5, 10, 20]),
     })
     .reads(
         |client| client.pick(&ACCOUNTS),
-        |view, account| view.read(|bank| bank.balances.get(*account).copied()),
-    )
-    .retry(Retry::UntilAnswered);
-    let add = |balances: &mut BTreeMap<String, u64>, add: &Add| {
-        let balance = balances.entry(add.account.clone()).or_default();
-        *balance = balance.checked_add_signed(add.amount).ok_or("balance out of range")?;
+        |view, account| view.read(|bank| bank.0.get(*account).copied()),
+    );
+    let add = |balances: &mut BTreeMap<String, u64>, Command::Add { account, amount }: &Command| {
+        let balance = balances.entry(account.clone()).or_default();
+        *balance = balance.checked_add_signed(*amount).ok_or("balance out of range")?;
         Ok(*balance)
     };
-    let summary = Simulation::new(workload, |view| view.read(|bank| bank.balances.clone()))
+    let summary = Simulation::new(workload, |view| view.read(|bank| bank.0.clone()))
         .model(BTreeMap::new(), add, |balances, account| balances.get(*account).copied())
         .seeds(0..5)
         .run();
@@ -34,6 +31,7 @@ fn bank() {
 
 #[test]
 fn sharded_kv() {
+    use sharded_kv::Command;
     const KEYS: [&str; 3] = ["a", "b", "c"];
     let workload = Workload::<Shard>::new(|client| {
         let key = client.pick(&KEYS).to_owned();

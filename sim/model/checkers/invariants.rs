@@ -4,7 +4,7 @@
 pub use quorate_dst::checkers::invariants::*;
 
 pub const fn is_listed(id: &str) -> bool {
-    is_in(ALL, id) || is_in(quorate_dst::checkers::invariants::ALL, id)
+    is_in(ALL, id) || quorate_dst::checkers::invariants::is_listed(id)
 }
 
 quorate_dst::rules! {

@@ -84,6 +84,7 @@ const PATHS: &[(&str, &str)] = &[
     ("keyspace/follow", "/quorate.Keyspaces/Follow"),
     ("storage/status", "/quorate.Storage/Status"),
     ("storage/scrub", "/quorate.Storage/Scrub"),
+    ("members/promote-when-ready", "/quorate.Members/PromoteWhenReady"),
     ("upgrade/status", "/quorate.Upgrade/Status"),
     ("upgrade/finalize", "/quorate.Upgrade/Finalize"),
 ];

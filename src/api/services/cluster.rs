@@ -10,10 +10,13 @@ use crate::api::convert::member_to_proto;
 use crate::api::errors;
 use crate::api::proto::etcdserverpb as pb;
 use crate::api::proto::etcdserverpb::cluster_server::Cluster;
+use crate::api::proto::quorate::members_server::Members;
+use crate::api::proto::quorate::{PromoteWhenReadyRequest, PromoteWhenReadyResponse};
 use crate::api::routing::keyspace_selection::Naming;
 use crate::kv::types::{ApiError, Member, NodeId};
 use crate::member::NodeHandle;
 use quorate_engine::cluster::membership::MembershipChange;
+use quorate_engine::types::ClusterCommand;
 use quorate_engine::types::url::Url;
 use std::sync::Arc;
 use tonic::codegen::async_trait;
@@ -149,6 +152,18 @@ impl Cluster for ClusterService {
         let (_, members) = self.change(MembershipChange::Promote { id }).await?;
         let header = Some(header(&self.node, 0));
         Ok(Response::new(pb::MemberPromoteResponse { header, members }))
+    }
+}
+
+#[async_trait]
+impl Members for ClusterService {
+    async fn promote_when_ready(
+        &self,
+        request: Request<PromoteWhenReadyRequest>,
+    ) -> Result<Response<PromoteWhenReadyResponse>, Status> {
+        let id = NodeId(request.into_inner().id);
+        self.node.propose_cluster(ClusterCommand::PromoteWhenReady { id }).await?;
+        Ok(Response::new(PromoteWhenReadyResponse { header: Some(header(&self.node, 0)) }))
     }
 }
 

@@ -258,6 +258,7 @@ fn root_command() -> impl Strategy<Value = ClusterCommand> {
         )
             .prop_map(|(id, limits)| ClusterCommand::SetLimits { group: GroupId(id), limits }),
         place_command().prop_map(ClusterCommand::Place),
+        node().prop_map(|id| ClusterCommand::PromoteWhenReady { id }),
         ".{0,8}".prop_map(|target| ClusterCommand::SetDowngrade { target }),
         any::<(u32, [u64; 2])>().prop_map(|(version, members)| ClusterCommand::SetClusterVersion {
             version: quorate_engine::types::version::ClusterVersion(version),

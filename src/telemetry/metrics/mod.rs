@@ -5,14 +5,12 @@
 //! Recording a value updates an atomic or takes a short lock. The `text` module formats the values
 //! on each scrape. No logic depends on the metrics, and `kv` and the engine do not use them.
 
-mod histogram;
-mod page;
 mod recent;
 pub(crate) mod refusals;
 mod text;
 
-pub use histogram::Histogram;
-pub use page::{Page, Type};
+#[doc(inline)]
+pub use quorate_engine::metrics::{Histogram, Page, Type};
 pub(crate) use recent::SLOW_FSYNC;
 
 use crate::kv::AppliedBatch;

@@ -21,6 +21,8 @@ impl<A: Application> World<A> {
         self.calls.are_stopped = true;
         self.wait_for_stable_placement()?;
         self.settle()?;
+        self.promote_automatically()?;
+        A::at(self, Stage::Healed)?;
         self.survives_full_disks()?;
         A::at(self, Stage::Settled)?;
         // Compare now, while the replicas are caught up. If more time passed, a timer

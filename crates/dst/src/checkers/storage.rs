@@ -76,7 +76,9 @@ impl<A: Application> World<A> {
         );
         let open = slot.disk.open_handles();
         ensure!(
-            open as usize <= files.max(sizes.segments) + EXTRA_HANDLES,
+            open as usize <= files.max(sizes.segments) + EXTRA_HANDLES
+                // A store of the application's own may open any number of files.
+                || slot.has_own_store(),
             "unbounded",
             "member {m} has {open} open files, but only {files} WAL files"
         );

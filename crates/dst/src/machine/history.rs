@@ -10,8 +10,8 @@ use crate::kit::counterexample::Counterexample;
 use crate::kit::difference::brief;
 use crate::kit::linearizability::{Operation, SearchResult, search};
 use crate::value::Value;
-use quorate_engine::GroupId;
 use quorate_engine::types::LogIndex;
+use quorate_engine::{GroupId, SessionId};
 use std::hash::Hash;
 use std::rc::Rc;
 
@@ -30,6 +30,8 @@ pub struct Call<M: Machine> {
     pub client: usize,
     pub group: GroupId,
     pub request: Request<M>,
+    /// The command's session, and its sequence number in it.
+    pub session: Option<(SessionId, u64)>,
     pub began: u64,
     /// The logical time at which the client got its response, and the response.
     pub end: Option<(u64, Value)>,

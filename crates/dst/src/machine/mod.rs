@@ -3,11 +3,16 @@
 //! A *call* of the history is one request of the workload. Each transmission of it is an *attempt*,
 //! which is what the world knows as a call.
 
+mod backups;
+pub mod binaries;
 pub mod history;
+mod instance;
+mod operator;
 pub mod plan;
 mod reference;
 mod responses;
 pub mod spec;
+mod working_copy;
 
 use crate::job::{Job, Outcome};
 use crate::kit::difference::brief;
@@ -20,35 +25,46 @@ use crate::workload::Client;
 use crate::world::client::{CallId, ClientState, Open};
 use crate::world::{Application, CallKind, Ending, Probe, Stage, World};
 use crate::{Machine, Retry};
+use binaries::Simulated;
 use history::{Call, Request};
+use instance::{Place, copy_command};
+use operator::Operator;
 use plan::Plan;
-use quorate_engine::Error;
 use quorate_engine::apply::AppliedBatch;
+use quorate_engine::boot::BootConfig;
 use quorate_engine::core::action::{Action, RequestResult, Token};
+use quorate_engine::managed::Operation;
 use quorate_engine::types::{Entry, GroupId, LogIndex};
+use quorate_engine::{Error, RequestError, SessionId, StorageError};
 use quorate_raft::types::prng::Prng;
 use quorate_storage::btree::Store;
-use reference::{Reference, copy_command};
+use reference::Reference;
 use spec::Spec;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::fmt::Debug;
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// A call's value and the log index at which it was produced, or an error.
-type Response = Result<(Value, LogIndex), Error>;
+/// A call's value, if it has one, and the log index at which it was produced; or an error.
+type Response = Result<(Option<Value>, LogIndex), RequestError>;
+
+/// The time after which a client's session expires, of which each run draws one.
+const SESSION_TTLS_MS: [u64; 3] = [700, 3_000, 3_600_000];
+/// Number of commands that a check draws, until it has one that the active version allows.
+const PROBE_DRAWS_MAX: u64 = 100;
 
 #[derive(Clone)]
 pub struct Attempt {
-    /// The position in `User::calls`, or `None` for a mere read barrier.
+    /// The position in `User::calls`, or `None` for a mere read barrier or the opening of a session.
     call: Option<usize>,
+    /// The session and the sequence number in it, which is 0 when the attempt opens the session.
+    session: Option<(SessionId, u64)>,
     kind: CallKind,
     /// The newest acknowledged index when the attempt began.
     floor: LogIndex,
     description: String,
     /// The attempt's error, if that guarantees that it never takes effect.
-    refusal: Option<Error>,
+    refusal: Option<RequestError>,
 }
 
 impl Debug for Attempt {
@@ -66,6 +82,11 @@ pub struct User<'a, M: Machine> {
     attempts: BTreeMap<CallId, (GroupId, Attempt)>,
     /// Each client's latest sequence number, and its command that is still to be retried.
     clients: Vec<(u64, Option<usize>)>,
+    /// The replies that each client has received from each group.
+    replies: BTreeMap<(usize, GroupId), Vec<Value>>,
+    /// Each client's open session in each group.
+    sessions: BTreeMap<(usize, GroupId), SessionId>,
+    operator: Operator,
     /// The log index and call number of each group's newest acknowledged command.
     acknowledged: BTreeMap<GroupId, (LogIndex, usize)>,
     /// A logical clock, which orders the beginnings, commits and ends of all calls.
@@ -74,6 +95,7 @@ pub struct User<'a, M: Machine> {
 
 pub fn run<M: Machine>(spec: &Spec<M>, plan: Plan, job: &Job) -> Outcome {
     let clients = (0..plan.clients).map(|c| Box::new(ClientState::new(&plan, c as u64))).collect();
+    binaries::install(spec.values.clone(), spec.previous.clone());
     let user = User {
         spec,
         plan: plan.clone(),
@@ -82,6 +104,9 @@ pub fn run<M: Machine>(spec: &Spec<M>, plan: Plan, job: &Job) -> Outcome {
         calls: Vec::new(),
         attempts: BTreeMap::new(),
         clients: vec![(0, None); plan.clients],
+        replies: BTreeMap::new(),
+        sessions: BTreeMap::new(),
+        operator: Operator::new(&plan, spec.previous.is_some()),
         acknowledged: BTreeMap::new(),
         time: 0,
     };
@@ -94,24 +119,52 @@ impl<M: Machine> User<'_, M> {
         self.time
     }
 
-    /// Draws a request of client `c`, and adds it to the history.
-    fn draw(&mut self, c: usize, group: GroupId, rng: Prng, may_read: bool) -> Attempt {
+    /// Returns whether clients use sessions now.
+    fn uses_sessions(&self) -> bool {
+        let opening = Operation::OpenSession { id: SessionId(0), ttl_ms: 0 };
+        self.spec.requests.retry == Retry::InSession
+            && Simulated::<M>::needed_version(&opening) <= self.active_version()
+    }
+
+    /// Draws a request of client `c`, and adds it to the history. A check's request is a command that
+    /// the active version allows.
+    fn draw(
+        &mut self,
+        c: usize,
+        group: GroupId,
+        rng: Prng,
+        now_ms: u64,
+        is_check: bool,
+    ) -> Attempt {
         self.clients[c].0 += 1;
-        let client = &mut Client { id: c as u64, sequence: self.clients[c].0, group, rng };
-        let is_read = client.rng.chance(self.plan.read_percent, 100) && may_read;
+        let (sequence, version) = (self.clients[c].0, self.active_version());
+        let client = &mut Client { id: c as u64, sequence, group, rng, now_ms, version };
+        let is_read = client.rng.chance(self.plan.read_percent, 100) && !is_check;
         let (requests, number) = (&self.spec.requests, self.calls.len());
+        let replies = self.replies.get(&(c, group)).into_iter().flatten();
+        let replies: Vec<&M::Reply> = replies.map(Value::get).collect();
         let request = match &requests.reads {
             Some(reads) if is_read => Request::Read((reads.query)(client)),
-            _ => Request::Command(Rc::new((requests.command)(client))),
+            _ => {
+                let mut command = (requests.command)(client, &replies);
+                for _ in (0..PROBE_DRAWS_MAX).filter(|_| is_check) {
+                    if M::command_version(&command) > version {
+                        command = (requests.command)(client, &replies);
+                    }
+                }
+                Request::Command(Rc::new(command))
+            }
         };
-        let is_retried =
-            matches!(request, Request::Command(_)) && requests.retry == Retry::UntilAnswered;
+        let session = self.sessions.get(&(c, group)).map(|id| (*id, sequence));
+        let is_retried = matches!(request, Request::Command(_))
+            && (requests.retry == Retry::UntilAnswered || session.is_some());
         self.clients[c].1 = is_retried.then_some(number);
         let (began, floor) = (self.next_time(), self.acknowledged.get(&group).copied());
         self.calls.push(Call {
             client: c,
             group,
             request,
+            session,
             began,
             end: None,
             committed: None,
@@ -129,16 +182,35 @@ impl<M: Machine> User<'_, M> {
         };
         let description = call.map_or("read barrier".to_owned(), |it| self.calls[it].describe());
         let floor = self.acknowledged.get(&group).map_or(LogIndex::ZERO, |it| it.0);
-        Attempt { call, kind, floor, description, refusal: None }
+        let session = call.and_then(|it| self.calls[it].session);
+        Attempt { call, session, kind, floor, description, refusal: None }
+    }
+
+    /// Returns an attempt to open a session with an ID that no other has.
+    fn open_session(&mut self, group: GroupId) -> Attempt {
+        let id = SessionId(self.next_time());
+        let (session, description) = (Some((id, 0)), format!("open session {id}"));
+        Attempt { session, description, kind: CallKind::Write, ..self.attempt(group, None) }
+    }
+
+    /// Ends a command that is refused, or whose reply is lost, so that no retry can help.
+    fn give_up_command(&mut self, number: usize, error: &RequestError) {
+        let Call { client, group, session, .. } = self.calls[number];
+        self.clients[client].1.take_if(|it| *it == number);
+        let is_current = session.map(|it| it.0) == self.sessions.get(&(client, group)).copied();
+        if *error == RequestError::SessionExpired && is_current {
+            self.sessions.remove(&(client, group));
+        }
     }
 }
 
 impl<M: Machine> Application for User<'_, M> {
-    type Machine = M;
+    type Machine = Simulated<M>;
     type Client = Box<ClientState<Attempt>>;
     type Call = Attempt;
     type Answer = Response;
-    type Event = Infallible;
+    /// The operator's next step.
+    type Event = ();
 
     fn next_call(
         world: &mut World<Self>,
@@ -163,7 +235,11 @@ impl<M: Machine> Application for User<'_, M> {
                 replayed.map_or(drawn, |it| if groups.contains(&it) { it } else { GroupId::ROOT });
             world.app.clients[c].0 = world.app.clients[c].0.max(nth.saturating_sub(1));
         }
-        (group, world.app.draw(c, group, rng, world.chaos.is_on))
+        if world.app.uses_sessions() && !world.app.sessions.contains_key(&(c, group)) {
+            return (group, world.app.open_session(group));
+        }
+        let now_ms = world.wall_ms();
+        (group, world.app.draw(c, group, rng, now_ms, !world.chaos.is_on))
     }
 
     /// A write comes from a new client, because a client has only one request open at a time.
@@ -172,17 +248,24 @@ impl<M: Machine> Application for User<'_, M> {
             return world.app.attempt(group, None);
         }
         world.app.clients.push((0, None));
-        world.app.draw(world.app.clients.len() - 1, group, Prng::new(world.now_us), false)
+        let (c, now_ms) = (world.app.clients.len() - 1, world.wall_ms());
+        world.app.draw(c, group, Prng::new(world.now_us), now_ms, true)
     }
 
     fn failure(error: Error) -> Response {
-        Err(error)
+        Err(error.into())
     }
     fn kind(attempt: &Attempt) -> CallKind {
         attempt.kind
     }
     fn ending(response: &Response) -> Ending {
-        if response.is_ok() { Ending::Done } else { Ending::Failed }
+        match response {
+            Ok(_) => Ending::Done,
+            Err(RequestError::Engine(_)) => Ending::Failed,
+            // This member answers by itself, so the answer says nothing about the group.
+            Err(RequestError::VersionNotActive { .. }) => Ending::Failed,
+            Err(_) => Ending::Denied,
+        }
     }
 
     fn describe_call(attempt: &Attempt) -> CallRequest {
@@ -193,11 +276,11 @@ impl<M: Machine> Application for User<'_, M> {
     fn describe_answer(response: &Response) -> CallResult {
         match response {
             Ok((value, index)) => CallResult {
-                text: brief(value),
+                text: value.as_ref().map_or("()".to_owned(), |it| brief(it)),
                 ok: true,
                 index: *index,
                 revision: index.0 as i64,
-                debug: format!("{value:?}"),
+                debug: value.as_ref().map_or("()".to_owned(), |it| format!("{it:?}")),
             },
             Err(error) => CallResult { text: error.to_string(), ..CallResult::given_up() },
         }
@@ -226,34 +309,59 @@ impl<M: Machine> Application for User<'_, M> {
         }
         world.admitted(m, id, group);
         let token = Token(id);
-        let action = match attempt.call.map(|it| &world.app.calls[it].request) {
-            Some(Request::Command(command)) => {
-                Action::Propose { group, token, command: copy_command::<M>(command)? }
+        let operation = match (attempt.call.map(|it| &world.app.calls[it].request), attempt.session)
+        {
+            (Some(Request::Command(command)), None) => {
+                Operation::Apply(copy_command::<M>(command)?)
             }
-            _ => Action::Read { group, token },
+            (Some(Request::Command(command)), Some((id, sequence))) => Operation::ApplyOnce {
+                id,
+                sequence,
+                digest: 0,
+                command: copy_command::<M>(command)?,
+            },
+            (None, Some((id, _))) => {
+                let ttl_ms = pick(&mut world.plan.stream("session-ttl"), &SESSION_TTLS_MS);
+                Operation::OpenSession { id, ttl_ms }
+            }
+            _ => return world.act(m, Action::Read { group, token }),
         };
-        world.act(m, action)
+        world.act(m, Action::Propose { group, token, command: operation.into() })
     }
 
     fn on_answer(
         world: &mut World<Self>,
         m: usize,
         id: CallId,
-        result: RequestResult<M>,
+        result: RequestResult<Simulated<M>>,
     ) -> Checked {
         world.check_answer(m, id, result)
     }
 
     fn on_reply(
         world: &mut World<Self>,
-        _: usize,
+        c: usize,
         _: CallId,
         open: &Open<Attempt>,
         response: Response,
     ) -> Checked {
-        let (Some(number), Ok((value, index))) = (open.call.call, response) else { return Ok(()) };
+        let (number, value, index) = match (open.call.call, open.call.session, response) {
+            (Some(number), _, Ok((Some(value), index))) => (number, value, index),
+            (None, Some((id, _)), Ok(_)) => {
+                world.app.sessions.insert((c, open.group), id);
+                return Ok(());
+            }
+            (Some(number), _, Err(error)) if !matches!(error, RequestError::Engine(_)) => {
+                world.app.give_up_command(number, &error);
+                return Ok(());
+            }
+            _ => return Ok(()),
+        };
         let (time, is_command) = (world.app.next_time(), open.call.kind == CallKind::Write);
         let call = &mut world.app.calls[number];
+        if is_command && call.end.is_none() {
+            world.app.replies.entry((call.client, call.group)).or_default().push(value.clone());
+        }
         call.end.get_or_insert((time, value));
         if is_command {
             call.took_effect.get_or_insert(index);
@@ -265,9 +373,25 @@ impl<M: Machine> Application for User<'_, M> {
         Ok(())
     }
 
+    fn configure(&self, m: usize, config: &mut BootConfig<Simulated<M>>) {
+        config.extension = self.settings(m);
+    }
+
+    fn on_start(world: &mut World<Self>, m: usize) {
+        world.on_member_start(m);
+    }
+
+    fn on_event(world: &mut World<Self>, (): ()) -> Checked {
+        world.operator_step()
+    }
+
+    fn expects_stop(world: &mut World<Self>, m: usize, error: &StorageError) -> bool {
+        world.is_too_old(m, error)
+    }
+
     fn add_group(&mut self, group: GroupId) -> Checked {
-        self.references
-            .insert(group, Reference::new(self.spec, group, self.reference_store.clone())?);
+        let place = Place { group, store: self.reference_store.clone() };
+        self.references.insert(group, Reference::new(self.spec, place)?);
         Ok(())
     }
 
@@ -275,7 +399,12 @@ impl<M: Machine> Application for User<'_, M> {
         world.check_commit(group, entry)
     }
 
-    fn on_applied(world: &mut World<Self>, m: usize, batch: &AppliedBatch<M>, _: bool) -> Checked {
+    fn on_applied(
+        world: &mut World<Self>,
+        m: usize,
+        batch: &AppliedBatch<Simulated<M>>,
+        _: bool,
+    ) -> Checked {
         match world.slots[m].damaged {
             Some(_) => Ok(()),
             None => Self::compare_replica(world, m, batch.group),
@@ -284,6 +413,12 @@ impl<M: Machine> Application for User<'_, M> {
 
     fn compare_replica(world: &mut World<Self>, m: usize, group: GroupId) -> Checked {
         let Ok((applied, view)) = world.readable_view(m, group) else { return Ok(()) };
+        crate::ensure!(
+            view.index() == applied,
+            "view-index",
+            "member {m} group {group} has applied index {applied}, but its view says {}",
+            view.index()
+        );
         world.app.references[&group].check_state(&format!("member {m}"), applied, &view)
     }
 
@@ -292,6 +427,10 @@ impl<M: Machine> Application for User<'_, M> {
             Stage::BeforeStart => {
                 (1..=world.plan.groups).try_for_each(|it| world.app.add_group(GroupId(it)))
             }
+            Stage::Started => world.begin_operating(),
+            Stage::Healed if world.app.spec.previous.is_some() => world.finish_upgrade(),
+            Stage::Settled if world.app.spec.needs_services() => world.check_deadlines(),
+            Stage::Compared => world.check_backup(),
             Stage::DisksFull => world.probe_and_wait(GroupId::ROOT, Probe::Free),
             Stage::SpaceFreed => world.check_accepts_writes(),
             Stage::End => world.check_histories(),

@@ -17,11 +17,13 @@ pub struct Shape {
     pub members: Option<usize>,
     pub groups: Option<u64>,
     pub faults: Vec<Fault>,
+    /// The faults that no run has, even if they are in `faults`.
+    pub excluded: Vec<Fault>,
 }
 
 impl Default for Shape {
     fn default() -> Shape {
-        Shape { members: None, groups: None, faults: Fault::ALL.to_vec() }
+        Shape { members: None, groups: None, faults: Fault::ALL.to_vec(), excluded: Vec::new() }
     }
 }
 
@@ -63,8 +65,9 @@ impl Plan {
             }
         }
         let drawn = plan.clone();
-        plan.faults.retain(|fault, _| drawn.allows(*fault));
-        plan.vary(&|plan, fault| shape.faults.contains(&fault) && plan.allows(fault));
+        plan.faults.retain(|fault, _| drawn.allows(*fault) && !shape.excluded.contains(fault));
+        let is_chosen = |fault| shape.faults.contains(&fault) && !shape.excluded.contains(&fault);
+        plan.vary(&|plan, fault| is_chosen(fault) && plan.allows(fault));
         Plan { cluster: plan, read_percent: pick(rng, &[10, 30, 60]) }
     }
 

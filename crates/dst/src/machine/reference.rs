@@ -2,23 +2,26 @@
 //! replica must reply and contain.
 //!
 //! Two state machines apply every command. The *reference* is never saved, and the *twin* is saved
-//! and reopened after every command.
+//! and reopened after every command. Until a new application version is activated, a third runs the
+//! previous binary, and is handed to the current one and back after every command.
 //!
 //! When the twin or a replica differs from the reference, the cause is found by replaying the
 //! commands on new state machines that are never saved. If a replay also differs from the
 //! reference, `apply` is not deterministic. If all replays agree with the reference, saving and
 //! reopening must have lost some state.
 
+use super::binaries::{BinaryView, Previous, Simulated};
+use super::instance::{Instance, Place, Snapshot, failed};
 use crate::kit::difference::{brief, contrast, differing_paths, path_text};
-use crate::kit::invariants::{Checked, Violation, catch_panic};
+use crate::kit::invariants::{Checked, Violation};
 use crate::machine::spec::Spec;
 use crate::value::Value;
-use crate::{Machine, ensure};
-use quorate_engine::apply::open_machine;
+use crate::{Machine, broken, ensure};
+use quorate_engine::managed::{Command, Operation, Reply};
 use quorate_engine::types::LogIndex;
-use quorate_engine::{ApplyContext, GroupId, StorageError};
-use quorate_storage::btree::{Store, Tree};
-use std::rc::Rc;
+use quorate_engine::{ApplyContext, GroupId, SessionId, StateMachine};
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 /// Number of times that the committed commands must be replayed with the same results before
 /// `apply` counts as deterministic. Many replays are needed, because an `apply` that iterates over
@@ -27,12 +30,19 @@ const DIAGNOSIS_REPLAYS: usize = 24;
 /// Number of earlier commands that a report shows for the part of the state that is wrong.
 const SHOWN_COMMANDS_MAX: usize = 5;
 
+/// A store of the application's own is restored from a snapshot after every this many commands.
+const SNAPSHOT_INTERVAL: usize = 8;
+
+type ViewOf<M> = <Simulated<M> as StateMachine>::View;
+
 /// A committed command, with the reply and the resulting state that every replica must have.
 struct Step<M: Machine> {
     at: ApplyContext,
-    command: Rc<M::Command>,
+    command: Command<M::Command>,
     reply: Value,
     state: Value,
+    /// Whether the state machine has applied the application's command.
+    is_applied: bool,
 }
 
 /// The expected replies and states of one group. They come from applying the group's committed
@@ -40,46 +50,58 @@ struct Step<M: Machine> {
 pub struct Reference<'a, M: Machine> {
     spec: &'a Spec<M>,
     group: GroupId,
-    /// The store that supplies the empty B-trees for each new state machine. This store is never
-    /// checkpointed.
-    store: Store,
-    machine: M,
-    twin: M,
+    place: Place,
+    machine: Instance<M>,
+    /// `None` only while it is being reopened.
+    twin: Option<Instance<M>>,
+    previous: Option<Instance<M>>,
+    /// A snapshot of `machine`, which is read after the next command.
+    snapshot: Option<Snapshot>,
+    /// The highest sequence number that each session has applied.
+    sequences: BTreeMap<SessionId, u64>,
     initial: Value,
     steps: Vec<Step<M>>,
 }
 
-/// Copies a command through its encoding, as the log does.
-pub fn copy_command<M: Machine>(command: &M::Command) -> Result<M::Command, Violation> {
-    quorate_engine::decode(&quorate_engine::encode(command)).map_err(|error| Violation {
-        rule: "command-encoding",
-        detail: format!("the command {} does not survive postcard: {error}", brief(command)),
-    })
-}
-
-fn failed(method: &str, error: &StorageError) -> Violation {
-    Violation { rule: "storage-error", detail: format!("`{method}` failed: {error}") }
-}
-
-fn apply<M: Machine>(
-    machine: &mut M,
-    command: &M::Command,
-    at: ApplyContext,
-) -> Result<Value, Violation> {
-    let copy = copy_command::<M>(command)?;
-    let reply = catch_panic(|| machine.apply(copy, at)).map_err(|message| Violation {
-        rule: "panic",
-        detail: format!("`apply` panicked on the command {}: {message}", brief(command)),
-    })?;
-    reply.map(Value::new).map_err(|error| failed("apply", &error))
-}
-
 impl<'a, M: Machine> Reference<'a, M> {
-    pub fn new(spec: &'a Spec<M>, group: GroupId, store: Store) -> Result<Self, Violation> {
-        let open = || open_machine::<M>(group, &store).map_err(|error| failed("open", &error));
-        let (machine, twin) = (open()?, open()?);
-        let initial = (spec.state)(&machine.view());
-        Ok(Reference { spec, group, store, machine, twin, initial, steps: Vec::new() })
+    pub fn new(spec: &'a Spec<M>, place: Place) -> Result<Self, Violation> {
+        let (machine, twin) = (Instance::new(&place, None)?, Some(Instance::new(&place, None)?));
+        let previous = spec.previous.as_deref().map(|it| Instance::new(&place, Some(it)));
+        Ok(Reference {
+            spec,
+            group: place.group,
+            initial: spec.observe(&machine.machine.view()),
+            place,
+            machine,
+            twin,
+            previous: previous.transpose()?,
+            snapshot: None,
+            sequences: BTreeMap::new(),
+            steps: Vec::new(),
+        })
+    }
+
+    pub fn version(&self) -> u32 {
+        self.machine.machine.view().version()
+    }
+
+    pub fn time_ms(&self) -> u64 {
+        self.machine.machine.view().time_ms()
+    }
+
+    pub fn due_ms(&self) -> Option<u64> {
+        self.machine.machine.due_ms()
+    }
+
+    /// Returns the encoded commands that the state machine has applied at these indexes.
+    pub fn applied_commands(&self, indexes: RangeInclusive<LogIndex>) -> Vec<(LogIndex, Vec<u8>)> {
+        let steps = self.steps.iter().filter(|it| it.is_applied && indexes.contains(&it.at.index));
+        let encoded = |it: &Step<M>| it.command.operation.command().map(quorate_engine::encode);
+        steps.filter_map(|step| Some((step.at.index, encoded(step)?))).collect()
+    }
+
+    fn observe(&self, instance: &Instance<M>) -> Value {
+        self.spec.observe(&instance.machine.view())
     }
 
     /// Returns the expected state once the entry at `index` has been applied.
@@ -109,67 +131,210 @@ impl<'a, M: Machine> Reference<'a, M> {
         text
     }
 
-    /// Applies the next committed command. Returns the states before and after it.
+    /// Applies the next committed command. Returns the states before and after its operation.
     pub fn commit(
         &mut self,
-        command: Rc<M::Command>,
+        command: Command<M::Command>,
         at: ApplyContext,
     ) -> Result<(Value, Value), Violation> {
-        let before = self.state_at(at.index).clone();
-        let reply = apply(&mut self.machine, &command, at)?;
-        let state = (self.spec.state)(&self.machine.view());
-        self.steps.push(Step { at, command: command.clone(), reply, state: state.clone() });
-        let twin = "a replica that was reopened from its saved state";
-        let twin_reply = apply(&mut self.twin, &command, at)?;
-        self.check_reply(twin, at.index, &twin_reply)?;
-        self.check_state(twin, at.index, &self.twin.view())?;
-        self.reopen_twin()?;
-        let reopened = (self.spec.state)(&self.twin.view());
-        if reopened != state {
+        let before = self.apply_stamp(&command, at)?;
+        let reply = self.machine.run(&command, at)?;
+        let state = self.observe(&self.machine);
+        let has_reply = matches!(reply.get::<Reply<M::Reply>>(), Reply::Applied(_));
+        let is_applied = match command.operation {
+            Operation::ApplyOnce { id, sequence, .. } => {
+                has_reply && self.sequences.insert(id, sequence) < Some(sequence)
+            }
+            _ => has_reply,
+        };
+        self.steps.push(Step { at, command, reply, state: state.clone(), is_applied });
+        self.follow_with_twin()?;
+        self.follow_with_previous()?;
+        self.check_snapshot()?;
+        self.check_invariants(at.index, &self.last().command, &before, &state)?;
+        Ok((before, state))
+    }
+
+    fn last(&self) -> &Step<M> {
+        self.steps.last().expect("a command has been committed")
+    }
+
+    fn check_invariants(
+        &self,
+        index: LogIndex,
+        after: &dyn std::fmt::Debug,
+        before: &Value,
+        state: &Value,
+    ) -> Checked {
+        for (name, holds) in &self.spec.invariants {
+            ensure!(
+                holds(state),
+                "invariant",
+                "group {}: {name:?} does not hold after the command {} at index {index}{}",
+                self.group,
+                brief(&after),
+                self.contrast_states(index, ("before", before), ("after", state))
+            );
+        }
+        Ok(())
+    }
+
+    /// Migrates the reference and advances its time. Returns the state after that.
+    fn apply_stamp(
+        &mut self,
+        command: &Command<M::Command>,
+        at: ApplyContext,
+    ) -> Result<Value, Violation> {
+        let (mut state, version) = (self.state_at(at.index).clone(), self.version());
+        self.machine.migrate(command, at)?;
+        if self.version() > version {
+            let before = std::mem::replace(&mut state, self.observe(&self.machine));
+            let migration = format_args!("that migrates to version {}", command.stamp.version);
+            self.check_invariants(at.index, &migration, &before, &state)?;
+        }
+        let deadline = self.machine.deadline();
+        self.machine.advance(command, at)?;
+        if !M::USES_TIME {
+            return Ok(state);
+        }
+        let (advanced, now_ms, group) = (self.observe(&self.machine), self.time_ms(), self.group);
+        ensure!(
+            advanced == state || deadline.is_some_and(|it| it <= now_ms),
+            "wrong-deadline",
+            "group {group}: `advance({now_ms})` changed the state, but `deadline` was {deadline:?}, so \
+             an idle group would not have made that change{}\n  `deadline` must return the earliest \
+             time at which `advance` has work. Leave the time itself out of the simulation's state.",
+            self.contrast_states(at.index, ("before", &state), ("after", &advanced))
+        );
+        let next = self.machine.deadline();
+        ensure!(
+            advanced != state || next != deadline || next.is_none_or(|it| it > now_ms),
+            "wrong-deadline",
+            "group {group}: `advance({now_ms})` did nothing about the deadline {}, so an idle group \
+             would write to its log without end",
+            next.unwrap_or_default()
+        );
+        Ok(advanced)
+    }
+
+    /// Applies the last command to the twin, and reopens it.
+    fn follow_with_twin(&mut self) -> Checked {
+        let mut twin = self.twin.take().expect("the twin is open");
+        let Step { at, command, state, .. } = self.last();
+        let name = "a replica that was reopened from its saved state";
+        let reply = twin.apply(command, *at)?;
+        self.check_reply(name, at.index, &reply)?;
+        self.check_state(name, at.index, &twin.machine.view())?;
+        let twin = twin.reopen(None)?.map_err(|error| {
+            self.not_saved(format!("the state that was just saved cannot be opened: {error}"))
+        })?;
+        let reopened = self.observe(&twin);
+        if reopened != *state {
             return Err(self.diagnose(format!(
                 "after the command {}, saving and reopening changes the state{}",
-                brief(&command),
+                brief(command),
                 self.contrast_states(
                     at.index,
-                    ("before saving", &state),
+                    ("before saving", state),
                     ("after reopening", &reopened)
                 )
             )));
         }
-        for (name, holds) in &self.spec.invariants {
-            ensure!(
-                holds(&state),
-                "invariant",
-                "group {}: {name:?} does not hold after the command {} at index {}{}",
-                self.group,
-                brief(&command),
-                at.index,
-                self.contrast_states(at.index, ("before", &before), ("after", &state))
-            );
-        }
-        Ok((before, state))
+        self.twin = Some(twin);
+        Ok(())
     }
 
-    /// Flushes `self.twin`, the second instance of the state machine, and reopens it from its
-    /// B-trees. This imitates what a restart or a Raft snapshot does to a replica.
-    fn reopen_twin(&mut self) -> Checked {
-        self.twin.flush().map_err(|error| failed("flush", &error))?;
-        let take = |tree: &mut Tree| {
-            let empty = self.store.tree(self.group, tree.kind());
-            std::mem::replace(tree, empty)
+    /// Applies the last command in the previous binary, upgrades that instance, and rolls it back. At
+    /// the migration it stays upgraded.
+    fn follow_with_previous(&mut self) -> Checked {
+        let (Some(mut instance), Some(previous)) = (self.previous.take(), &self.spec.previous)
+        else {
+            return Ok(());
         };
-        let trees: Vec<Tree> = self.twin.trees().into_iter().map(take).collect();
-        let kinds: Vec<_> = trees.iter().map(Tree::kind).collect();
-        ensure!(
-            kinds == M::TREES,
-            "incomplete-snapshot",
-            "`trees` returns {kinds:?}, but must return all of `TREES` in order: {:?}",
-            M::TREES
-        );
-        self.twin = M::open(self.group, trees).map_err(|error| Violation {
-            rule: "incomplete-snapshot",
-            detail: format!("the state that was just saved cannot be opened: {error}"),
+        let Step { at, command, reply, .. } = self.last();
+        let is_migration = command.stamp.version > previous.release.newest;
+        if is_migration {
+            instance = self.hand_over(instance, None, self.state_at(at.index.prev()))?;
+        }
+        let found = instance.apply(command, *at).map_err(|it| self.incompatible(it.detail))?;
+        let state = self.observe(&instance);
+        for (what, current, found) in
+            [("replies", reply, &found), ("states", &self.last().state, &state)]
+        {
+            if current != found {
+                return Err(self.incompatible(format!(
+                    "the command {} at index {} gives different {what} in a replica that has run the \
+                     previous binary{}",
+                    brief(command),
+                    at.index,
+                    contrast(("current", current), ("previous", found))
+                )));
+            }
+        }
+        if !is_migration {
+            let upgraded = self.hand_over(instance, None, &state)?;
+            self.previous = Some(self.hand_over(upgraded, Some(previous), &state)?);
+        }
+        Ok(())
+    }
+
+    /// Reopens `instance` in the binary `to`, or else the current one, which must find `state`.
+    fn hand_over(
+        &self,
+        instance: Instance<M>,
+        to: Option<&Previous<M>>,
+        state: &Value,
+    ) -> Result<Instance<M>, Violation> {
+        let change = if to.is_some() { "a rollback" } else { "an upgrade" };
+        let opened = instance.reopen(to)?.map_err(|error| {
+            self.incompatible(format!("after {change}, the saved state cannot be opened: {error}"))
         })?;
+        let found = self.observe(&opened);
+        if found != *state {
+            let difference = contrast(("before", state), ("after", &found));
+            return Err(self.incompatible(format!("{change} changes the state{difference}")));
+        }
+        Ok(opened)
+    }
+
+    fn incompatible(&self, symptom: String) -> Violation {
+        self.nondeterminism().unwrap_or_else(|| Violation {
+            rule: "incompatible-versions",
+            detail: format!(
+                "group {}: {symptom}\n  Until `migrate` is called, the current binary must behave and \
+                 save its state exactly like the previous one.",
+                self.group
+            ),
+        })
+    }
+
+    /// Restores the snapshot that was begun before the last command, and sometimes begins one.
+    fn check_snapshot(&mut self) -> Checked {
+        if let Some(snapshot) = self.snapshot.take() {
+            let index = snapshot.index;
+            let found = Instance::restore(&self.place, snapshot).map(|it| self.observe(&it));
+            let problem = match found {
+                Ok(found) if found == *self.state_at(index) => return Ok(()),
+                Ok(found) => {
+                    let difference =
+                        contrast(("expected", self.state_at(index)), ("restored", &found));
+                    format!("has another state{difference}")
+                }
+                Err(error) => format!("cannot be used: {error}"),
+            };
+            return broken!(
+                "incomplete-snapshot",
+                format!(
+                    "group {}: a store that was restored from the snapshot at index {index} {problem}\n  \
+                     The records must hold the whole state and no later change, and `finish` must make \
+                     it durable.",
+                    self.group
+                )
+            );
+        }
+        if M::RESTORE.is_some() && self.steps.len().is_multiple_of(SNAPSHOT_INTERVAL) {
+            self.snapshot = self.machine.snapshot().map_err(|error| failed("snapshot", &error))?;
+        }
         Ok(())
     }
 
@@ -188,8 +353,8 @@ impl<'a, M: Machine> Reference<'a, M> {
     }
 
     /// Checks the state of `replica`, which has applied the entry at `index`.
-    pub fn check_state(&self, replica: &str, index: LogIndex, view: &M::View) -> Checked {
-        let (expected, found) = (self.state_at(index), (self.spec.state)(view));
+    pub fn check_state(&self, replica: &str, index: LogIndex, view: &ViewOf<M>) -> Checked {
+        let (expected, found) = (self.state_at(index), self.spec.observe(view));
         if *expected == found {
             return Ok(());
         }
@@ -208,7 +373,8 @@ impl<'a, M: Machine> Reference<'a, M> {
     /// `query` as `self.machine`, which is never reopened. Comparing their states is not enough,
     /// because the answer may depend on data that the user's `state` function leaves out.
     pub fn check_query(&self, query: &Value) -> Checked {
-        let (expected, found) = (self.answer(&self.machine, query), self.answer(&self.twin, query));
+        let twin = self.twin.as_ref().expect("the twin is open");
+        let (expected, found) = (self.answer(&self.machine, query), self.answer(twin, query));
         if expected == found {
             return Ok(());
         }
@@ -219,9 +385,12 @@ impl<'a, M: Machine> Reference<'a, M> {
         )))
     }
 
-    fn answer(&self, machine: &M, query: &Value) -> Value {
+    fn answer(&self, instance: &Instance<M>, query: &Value) -> Value {
         let reads = self.spec.requests.reads.as_ref().expect("a query comes from the reads");
-        (reads.answer)(&machine.view(), query)
+        let BinaryView::Current(view) = instance.machine.view().into_inner() else {
+            unreachable!("queries go to the current binary")
+        };
+        (reads.answer)(&view, query)
     }
 
     /// Returns the expected answer to `query` if the read's `answer` is stale, and `None` if it is
@@ -237,9 +406,9 @@ impl<'a, M: Machine> Reference<'a, M> {
         if self.answer(&self.machine, query) == *answer {
             return Ok(None);
         }
-        let (mut machine, mut expected) = (self.new_machine()?, None);
+        let (mut machine, mut expected) = (Instance::new(&self.place, None)?, None);
         for step in &self.steps {
-            apply(&mut machine, &step.command, step.at)?;
+            machine.apply(&step.command, step.at)?;
             if step.at.index >= floor {
                 let possible = self.answer(&machine, query);
                 if possible == *answer {
@@ -251,15 +420,11 @@ impl<'a, M: Machine> Reference<'a, M> {
         Ok(expected)
     }
 
-    fn new_machine(&self) -> Result<M, Violation> {
-        open_machine(self.group, &self.store).map_err(|error| failed("open", &error))
-    }
-
     /// Applies all committed commands to a new state machine, and checks that it gives the same
     /// replies and states as the first time.
     pub fn replay(&self) -> Checked {
-        let mut machine = self.new_machine()?;
-        let initial = (self.spec.state)(&machine.view());
+        let mut machine = Instance::new(&self.place, None)?;
+        let initial = self.observe(&machine);
         ensure!(
             initial == self.initial,
             "nondeterministic-apply",
@@ -268,15 +433,21 @@ impl<'a, M: Machine> Reference<'a, M> {
             contrast(("first time", &self.initial), ("second time", &initial))
         );
         for step in &self.steps {
-            let reply = apply(&mut machine, &step.command, step.at)?;
-            let state = (self.spec.state)(&machine.view());
+            let method = match step.command.operation {
+                _ if step.command.stamp.version > machine.machine.view().version() => "`migrate`",
+                Operation::Advance => "`advance`",
+                _ if M::USES_TIME => "`apply` or `advance`",
+                _ => "`apply`",
+            };
+            let reply = machine.apply(&step.command, step.at)?;
+            let state = self.observe(&machine);
             for (what, first, second) in
                 [("replies", &step.reply, &reply), ("states", &step.state, &state)]
             {
                 ensure!(
                     first == second,
                     "nondeterministic-apply",
-                    "group {}: `apply` is not deterministic. The command {} at index {} gave \
+                    "group {}: {method} is not deterministic. The command {} at index {} gave \
                      different {what} after the same earlier commands{}\n  Look for a clock, a \
                      random number, a global variable, or iteration over a HashMap or HashSet.",
                     self.group,
@@ -292,13 +463,27 @@ impl<'a, M: Machine> Reference<'a, M> {
     /// Decides whether an unexpected reply or state, which `symptom` describes, comes from a
     /// nondeterministic `apply` or from an incomplete snapshot.
     fn diagnose(&self, symptom: String) -> Violation {
-        (0..DIAGNOSIS_REPLAYS).find_map(|_| self.replay().err()).unwrap_or_else(|| Violation {
-            rule: "incomplete-snapshot",
-            detail: format!(
-                "group {}: the snapshot omits state: {symptom}\n  Replicas that are never reopened \
-                 agree. Check that `save` and `load` (or `flush` and `open`) cover every field.",
-                self.group
-            ),
-        })
+        self.nondeterminism().unwrap_or_else(|| self.not_saved(symptom))
+    }
+
+    fn nondeterminism(&self) -> Option<Violation> {
+        (0..DIAGNOSIS_REPLAYS).find_map(|_| self.replay().err())
+    }
+
+    fn not_saved(&self, symptom: String) -> Violation {
+        let group = self.group;
+        if M::RESTORE.is_some() {
+            let detail = format!(
+                "group {group}: the store claims more than is durable: {symptom}\n  `commit` must store \
+                 the changes and their index atomically, `sync` must make them durable, and `open` \
+                 must return that index."
+            );
+            return Violation { rule: "store-not-durable", detail };
+        }
+        let detail = format!(
+            "group {group}: the snapshot omits state: {symptom}\n  Replicas that are never reopened \
+             agree. Check that `save` and `load` (or `flush` and `open`) cover every field."
+        );
+        Violation { rule: "incomplete-snapshot", detail }
     }
 }

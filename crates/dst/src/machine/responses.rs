@@ -2,6 +2,7 @@
 //! history of the clients' calls.
 
 use super::User;
+use super::binaries::{BinaryView, Simulated};
 use crate::faults::Fault;
 use crate::kit::difference::contrast;
 use crate::kit::invariants::{Checked, Violation};
@@ -9,17 +10,21 @@ use crate::kit::linearizability::SearchResult;
 use crate::machine::history::Request;
 use crate::value::Value;
 use crate::world::client::CallId;
-use crate::world::{Slot, World};
+use crate::world::{Slot, World, decode};
 use crate::{Machine, ensure};
-use quorate_engine::codec::proposal::decode_serde_proposal;
 use quorate_engine::core::action::{AnswerOf, RequestResult};
-use quorate_engine::types::{Entry, EntryKind, LogIndex, Payload, Proposal};
-use quorate_engine::{ApplyContext, Error, GroupId};
+use quorate_engine::extension::ApplyHooks;
+use quorate_engine::managed::{Reply, Services};
+use quorate_engine::types::{Entry, EntryKind, LogIndex, Payload};
+use quorate_engine::{ApplyContext, Error, GroupId, Indexed, RequestError};
 
-/// Returns whether a command that failed with `error` may still be applied.
-fn is_outcome_unknown(error: &Error) -> bool {
-    use Error::*;
-    matches!(error, Timeout | TimeoutLeaderFail | TimeoutConnectionLost | Stopped)
+type ViewOf<M> = Indexed<BinaryView<<M as quorate_engine::StateMachine>::View>>;
+
+/// Returns whether a command that failed with `error` may be in the log.
+fn is_outcome_unknown(error: &RequestError) -> bool {
+    use RequestError::{ReplyLost, SequenceUsed, SessionExpired};
+    // A session refuses a command once it is in the log.
+    error.is_outcome_unknown() || matches!(error, ReplyLost | SequenceUsed { .. } | SessionExpired)
 }
 
 impl<M: Machine> World<User<'_, M>> {
@@ -27,15 +32,19 @@ impl<M: Machine> World<User<'_, M>> {
     /// and state. Also checks that the engine had not refused the command, and that a retried
     /// command does not take effect twice.
     pub(super) fn check_commit(&mut self, group: GroupId, entry: &Entry) -> Checked {
-        let proposal = (entry.kind == EntryKind::Command)
-            .then(|| decode_serde_proposal::<M::Command>(&entry.data));
-        let Some(Ok(Proposal { id, payload: Payload::Machine(_) })) = proposal else {
-            return Ok(());
-        };
+        let proposal = (entry.kind == EntryKind::Command).then(|| decode::<User<M>>(&entry.data));
+        let Some(Some((token, Payload::Machine(command)))) = proposal else { return Ok(()) };
         let (time, index) = (self.app.next_time(), entry.index);
-        let (_, attempt) = &self.app.attempts[&id.seq];
+        self.check_time(group, command.stamp.time_ms)?;
+        let is_call = command.operation.command().is_some();
+        let reference = self.app.references.get_mut(&group).expect("every group has a reference");
+        let (before, after) =
+            reference.commit(command, ApplyContext { index, term: entry.term })?;
+        if !is_call {
+            return Ok(());
+        }
+        let (_, attempt) = &self.app.attempts[&token];
         let call = &mut self.app.calls[attempt.call.expect("a barrier is not in the log")];
-        let Request::Command(command) = &call.request else { unreachable!("a read is in the log") };
         ensure!(
             attempt.refusal.is_none(),
             "refused-but-committed",
@@ -43,9 +52,6 @@ impl<M: Machine> World<User<'_, M>> {
             call.describe(),
             attempt.refusal
         );
-        let reference = self.app.references.get_mut(&group).expect("every group has a reference");
-        let (before, after) =
-            reference.commit(command.clone(), ApplyContext { index, term: entry.term })?;
         self.report.count("duplicates", call.committed.replace((time, index)).is_some().into());
         if before != after
             && let Some(first) = call.took_effect.replace(index)
@@ -55,7 +61,7 @@ impl<M: Machine> World<User<'_, M>> {
                  because it got no reply. It took effect at index {first}, and changed the state \
                  again at index {index}{}\n  Put the client's ID and sequence number in the \
                  command, remember each client's latest number and reply in the state, and return \
-                 that reply to a duplicate.",
+                 that reply to a duplicate. Or use sessions, and `Retry::InSession`.",
                 call.client,
                 call.describe(),
                 contrast(("before the duplicate", &before), ("after the duplicate", &after))
@@ -70,13 +76,20 @@ impl<M: Machine> World<User<'_, M>> {
         &mut self,
         m: usize,
         id: CallId,
-        answer: RequestResult<M>,
+        answer: RequestResult<Simulated<M>>,
     ) -> Checked {
-        let Some((group, attempt)) = self.app.attempts.get_mut(&id) else { return Ok(()) };
+        let Some((group, attempt)) = self.app.attempts.get_mut(&id) else {
+            return self.check_operator_answer(m, id, answer);
+        };
         match answer {
             Ok(AnswerOf::Applied { response, index, .. }) => {
-                let reply = Value::new(response);
-                self.app.references[&*group].check_reply(&format!("member {m}"), index, &reply)?;
+                let (reference, member) = (&self.app.references[&*group], format!("member {m}"));
+                let reply = Value::new(response.map_or(Reply::Done, Reply::Applied));
+                reference.check_reply(&member, index, &reply)?;
+                let reply = match reply.into_inner::<Reply<M::Reply>>() {
+                    Reply::Applied(reply) => Some(Value::new(reply)),
+                    _ => None,
+                };
                 self.answer(id, Ok((reply, index)));
                 Ok(())
             }
@@ -92,7 +105,20 @@ impl<M: Machine> World<User<'_, M>> {
             Ok(other) => unreachable!("a client's request is answered with {other:?}"),
             Err(error) => {
                 attempt.refusal = Some(error.clone()).filter(|error| !is_outcome_unknown(error));
-                self.fail(id, error)
+                // Only a store of the application's own can have run a command without the engine.
+                ensure!(
+                    error != RequestError::ReplyLost || M::RESTORE.is_some(),
+                    "command-encoding",
+                    "group {group}: a session has lost the reply to {attempt:?}, so the reply does not \
+                     survive postcard"
+                );
+                ensure!(
+                    error != RequestError::SessionsOff,
+                    "command-encoding",
+                    "the workload uses `Retry::InSession`, but {error}"
+                );
+                self.answer(id, Err(error));
+                Ok(())
             }
         }
     }
@@ -103,7 +129,7 @@ impl<M: Machine> World<User<'_, M>> {
         &mut self,
         m: usize,
         group: GroupId,
-    ) -> Result<(LogIndex, M::View), Error> {
+    ) -> Result<(LogIndex, ViewOf<M>), Error> {
         let Slot { damaged, armed_disk_fault, .. } = self.slots[m];
         let live = self.live(m);
         if armed_disk_fault == Some(Fault::IoError)
@@ -111,6 +137,11 @@ impl<M: Machine> World<User<'_, M>> {
                 && (live.applier().is_quarantined(group) || live.verify_store().is_err())
         {
             return Err(Error::Damaged);
+        }
+        // After a crash, a store of the application's own is ahead until the log has been replayed.
+        let stored = <Services as ApplyHooks<Simulated<M>>>::stored_index;
+        if live.machine(group).is_some_and(|machine| stored(machine) > live.applied(group)) {
+            return Err(Error::NoLeader);
         }
         Ok((live.applied(group), live.view(group).ok_or(Error::GroupElsewhere)?))
     }
@@ -141,7 +172,7 @@ impl<M: Machine> World<User<'_, M>> {
     pub(super) fn serve_read(&mut self, m: usize, token: u64) -> Checked {
         let &(group, ref attempt) = &self.app.attempts[&token];
         let Some(number) = attempt.call else {
-            self.answer(token, Ok((Value::new(()), attempt.floor)));
+            self.answer(token, Ok((None, attempt.floor)));
             return Ok(());
         };
         let (applied, view) = match self.readable_view(m, group) {
@@ -151,6 +182,11 @@ impl<M: Machine> World<User<'_, M>> {
         let (call, requests) = (&self.app.calls[number], &self.app.spec.requests);
         let (Request::Read(query), Some(reads)) = (&call.request, &requests.reads) else {
             unreachable!("only reads are served from a view")
+        };
+        // The workload's queries are written for the current binary.
+        let BinaryView::Current(view) = view.into_inner() else {
+            self.answer(token, Ok((None, applied)));
+            return Ok(());
         };
         let answer = (reads.answer)(&view, query);
         let reference = &self.app.references[&group];
@@ -170,7 +206,7 @@ impl<M: Machine> World<User<'_, M>> {
             );
             return Err(Violation { rule: "stale-read", detail });
         }
-        self.answer(token, Ok((answer, applied)));
+        self.answer(token, Ok((Some(answer), applied)));
         Ok(())
     }
 }

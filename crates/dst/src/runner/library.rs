@@ -23,7 +23,9 @@ fn with_tier<M: Machine, T>(spec: &Spec<M>, run: impl FnOnce(&[Tier]) -> T) -> T
     // The test harness names each thread after its test.
     let thread = std::thread::current();
     let test = thread.name().filter(|name| *name != "main");
-    let plan = |job: &Job| Plan::of_job(job, &spec.shape);
+    let mut shape = spec.shape();
+    let plan = |job: &Job| Plan::of_job(job, &spec.shape());
+    shape.faults.retain(|fault| !shape.excluded.contains(fault));
     run(&[Tier {
         name: test.unwrap_or("simulation"),
         run: &|job| machine::run(spec, plan(job).expect("the tape was validated"), job),
@@ -31,7 +33,7 @@ fn with_tier<M: Machine, T>(spec: &Spec<M>, run: impl FnOnce(&[Tier]) -> T) -> T
         command: format!("cargo test {}", test.unwrap_or_default()),
         commit: "",
         seeds: spec.seeds.clone(),
-        space: Space::of(&spec.shape.faults),
+        space: Space::of(&shape.faults),
     }])
 }
 

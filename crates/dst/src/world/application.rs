@@ -20,7 +20,7 @@ use quorate_engine::core::effect::Effect;
 use quorate_engine::extension::{ApplyHooks as _, EffectOf};
 use quorate_engine::io::MemDisk;
 use quorate_engine::types::{Entry, GroupId, Payload};
-use quorate_engine::{Error, StateMachine};
+use quorate_engine::{Error, StateMachine, StorageError};
 use quorate_raft::Status;
 use std::fmt::Debug;
 use std::ops::DerefMut;
@@ -63,9 +63,11 @@ pub enum Stage {
     Started,
     /// One member was forced to form a new cluster.
     NewCluster,
+    /// The faults are healed, the clients have stopped, and all members have caught up.
+    Healed,
     DisksFull,
     SpaceFreed,
-    /// The faults are healed, the clients have stopped, and all members have caught up.
+    /// All members have caught up again.
     Settled,
     /// The replicas were compared with the model.
     Compared,
@@ -160,6 +162,10 @@ pub trait Application: Sized {
     fn configure(&self, m: usize, config: &mut BootConfig<Self::Machine>) {}
     fn on_start(world: &mut World<Self>, m: usize) {}
     fn on_stop(world: &mut World<Self>, m: usize) {}
+    /// Returns whether the member was right to stop with `error`, and can now be started again.
+    fn expects_stop(world: &mut World<Self>, m: usize, error: &StorageError) -> bool {
+        false
+    }
     fn needs_upkeep(&self) -> bool {
         true
     }

@@ -312,8 +312,8 @@ impl<A: Application> World<A> {
         let Some(live) = self.slots[m].live.as_mut() else { return };
         let Engine { log, state, store, .. } = &live.member;
         let log_us = match log.next() {
-            Some(WalJob::Write(_) | WalJob::Read(_) | WalJob::Measure { .. }) => Some(write_us),
             Some(WalJob::Sync(_) | WalJob::Repair(_)) => Some(sync_us),
+            Some(_) => Some(write_us),
             None => log.needs_upkeep().then_some(sync_us),
         };
         let step = if live.busy[1] { None } else { state.next(now_ms) };
@@ -352,6 +352,13 @@ impl<A: Application> World<A> {
     /// Stops a member after a storage error, and checks that an injected fault explains the error.
     pub fn storage_error(&mut self, m: usize, doing: &str, error: &StorageError) -> Checked {
         self.report.effects.drain(m, &self.slots[m].disk);
+        if A::expects_stop(self, m, error) {
+            self.note(|| format!("{m} stops during {doing}: {error}"));
+            self.slots[m].disk.kill_process();
+            self.stop_process(m);
+            self.schedule_restart(m, self.now_us + MS);
+            return Ok(());
+        }
         self.report.coverage.reached("stopped-by-disk");
         if self.is_damage(m, error) {
             return self.damage_found(m, doing, error);

@@ -10,8 +10,8 @@ use crate::kit::raft::{LogShape, RaftState};
 use crate::kit::trace::hash_bytes;
 use crate::plan::{Plan, pick};
 use crate::world::limits::with_small_limits;
+use quorate_engine::apply::Applier;
 use quorate_engine::apply::meta::GroupMeta;
-use quorate_engine::apply::{Applier, open_machine};
 use quorate_engine::boot::engine::Engine;
 use quorate_engine::boot::{BootConfig, BootError, Bootstrap};
 use quorate_engine::cluster::state::ClusterState;
@@ -284,12 +284,12 @@ impl<M: StateMachine> Live<M> {
         for &group in before.keys() {
             let meta =
                 applier.store().metas_of(group).0.expect("an evicted keyspace is in the store");
-            let applied = GroupMeta::decode(&meta, Path::new(STORE))?.applied;
-            match open_machine(group, applier.store()) {
+            let meta = GroupMeta::decode(&meta, Path::new(STORE))?;
+            match applier.open_stored(group, &meta) {
                 // A damaged page prevents opening the evicted keyspace for reads. Load the keyspace
                 // back into the applier below, as a read request would.
                 Err(error) if error.is_damaged_page() => unreadable.push(group),
-                opened => _ = self.evicted.insert(group, (applied, opened?)),
+                opened => _ = self.evicted.insert(group, (meta.applied, opened?)),
             }
         }
         for group in unreadable {

@@ -111,6 +111,11 @@ pub fn first_url(m: usize) -> String {
 }
 
 impl<A: Application> Slot<A> {
+    /// Returns whether the application keeps files of its own in the data directory.
+    pub fn has_own_store(&self) -> bool {
+        self.disk.used_below("/data/member/state").0 > 0
+    }
+
     /// Creates the slot of an initial member of the cluster.
     pub fn of_initial_member(plan: &Plan, m: usize) -> Slot<A> {
         let members =

@@ -106,6 +106,7 @@ impl<A: Application> World<A> {
                 Some(WalJob::Read(r)) => format!("read g{} {}..{}", r.group, r.from, r.to),
                 Some(WalJob::Measure { .. }) => "measure free space".to_owned(),
                 Some(WalJob::Repair(job)) => brief(job),
+                Some(job) => brief(job),
                 None if !log.needs_upkeep() => String::new(),
                 None => "prepare or reclaim a segment".to_owned(),
             },

@@ -90,7 +90,7 @@ impl<A: Application> World<A> {
             Work::Log => match live.member.log.next() {
                 Some(WalJob::Write(_)) => Moment::LogWrite,
                 Some(WalJob::Sync(_)) => Moment::LogSync,
-                Some(WalJob::Read(_)) => Moment::LogRead,
+                Some(WalJob::Read(_) | WalJob::ReadApplied { .. }) => Moment::LogRead,
                 Some(WalJob::Measure { .. } | WalJob::Repair(_)) | None => Moment::LogUpkeep,
             },
             Work::State => match live.member.state.next(now_ms) {
@@ -147,7 +147,11 @@ impl<A: Application> World<A> {
                 self.checkers.safety.on_discard(node, group, from)?;
             }
             Some(
-                WalJob::Sync(_) | WalJob::Read(_) | WalJob::Measure { .. } | WalJob::Repair(_),
+                WalJob::Sync(_)
+                | WalJob::Read(_)
+                | WalJob::ReadApplied { .. }
+                | WalJob::Measure { .. }
+                | WalJob::Repair(_),
             ) => {}
         }
         let outcome = match self.live(m).member.log.step() {

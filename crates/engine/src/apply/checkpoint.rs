@@ -108,6 +108,20 @@ impl<M: StateMachine> Applier<M> {
             self.has_changes_to_checkpoint() || !self.pending_snapshots.is_empty();
     }
 
+    /// Returns whether a snapshot of `group` must wait for a checkpoint, because the last one lists
+    /// only this member. A member that restarts from such a checkpoint with a damaged root group cannot
+    /// replay the addition of its peer, and so could not use that peer's copy. On a full disk the
+    /// peer does not wait.
+    pub(crate) fn is_first_peer_unsaved(&self, group: GroupId) -> bool {
+        let is_alone = |meta| {
+            GroupMeta::decode(&meta, &self.path).is_ok_and(|meta| meta.conf.members().len() == 1)
+        };
+        group == GroupId::ROOT
+            && self.root.members.len() > 1
+            && !self.is_checkpoint_postponed()
+            && self.store.metas_of(group).0.is_some_and(is_alone)
+    }
+
     /// Makes a checkpoint that includes `group` due now, even if nothing has changed.
     pub fn force_checkpoint(&mut self, group: GroupId) -> Result<(), StorageError> {
         self.checkpoint_wanted = true;
@@ -349,6 +363,7 @@ impl<M: StateMachine> Applier<M> {
         }
         self.root_checkpointed = root_held(&held);
         self.checkpoint_if_replica_left();
+        self.delete_unused_records()?;
         Ok(CheckpointOutcome { held, durable, written: running.dirty.share(done.written_bytes) })
     }
 
@@ -394,6 +409,7 @@ impl<M: StateMachine> Applier<M> {
     ) -> Result<Vec<(GroupId, LogIndex, Term)>, StorageError> {
         assert!(self.root.members.contains_key(&node), "the remaining node must be a member");
         assert!(self.eviction.evicted.is_empty(), "a stopped member has no evicted groups");
+        self.check_none_ahead()?;
         Arc::make_mut(&mut self.root).keep_only(&mut self.root_tree, node)?;
         let has = |group| self.groups.get(&group).is_some_and(|state| !state.meta.is_empty());
         Arc::make_mut(&mut self.root).keep_only_on(&mut self.root_tree, node, has)?;

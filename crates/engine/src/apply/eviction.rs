@@ -9,7 +9,7 @@
 //! effects.
 
 use super::meta::GroupMeta;
-use super::{Applier, GroupState, open_machine};
+use super::{Applier, GroupState};
 use crate::StateMachine;
 use crate::extension::ApplyHooks;
 use crate::types::{GroupId, StorageError};
@@ -123,7 +123,7 @@ impl<M: StateMachine> Applier<M> {
         group: GroupId,
         meta: GroupMeta,
     ) -> Result<(), StorageError> {
-        let machine: M = open_machine(group, &self.store)?;
+        let machine = self.open_stored(group, &meta)?;
         self.opened.push((group, meta.applied, machine.view()));
         self.groups.insert(group, GroupState::new(group, machine, meta));
         Ok(())

@@ -9,10 +9,14 @@
 
 use crate::StateMachine;
 use crate::cluster::state::ROOT_TREE;
+use crate::extension::opener::{Opener, Replica};
 use crate::types::{GroupId, StorageError};
 use quorate_raft::probes::probe;
 use quorate_storage::btree::{Store, Tree, TreeKind};
 use std::path::Path;
+
+/// The tree in which a `Node` keeps a group's application version, time and sessions.
+pub(crate) const SERVICES_TREE: TreeKind = TreeKind(254);
 
 /// Fails if the store has a tree that `M` does not know. Empty trees are not stored.
 #[doc(hidden)]
@@ -41,12 +45,17 @@ pub(super) fn check_tree<M: StateMachine>(
 }
 
 /// Opens a state machine, and fails if it would keep one of its trees out of checkpoints.
-pub(super) fn open<M: StateMachine>(
+pub(crate) fn open<M: StateMachine>(
+    opener: &dyn Opener<M>,
     path: &Path,
-    group: GroupId,
+    replica: Replica<'_>,
     trees: Vec<Tree>,
 ) -> Result<M, StorageError> {
-    let mut machine = M::open(group, trees)?;
+    assert!(
+        !M::TREES.contains(&TreeKind(ROOT_TREE)),
+        "tree {ROOT_TREE} is reserved for the engine"
+    );
+    let mut machine = opener.open(replica, trees)?;
     let returned: Vec<TreeKind> = machine.trees().iter().map(|tree| tree.kind()).collect();
     match M::TREES.iter().find(|kind| !returned.contains(kind)) {
         Some(TreeKind(kind)) => Err(mismatch::<M>(
@@ -58,7 +67,8 @@ pub(super) fn open<M: StateMachine>(
 }
 
 fn mismatch<M: StateMachine>(path: &Path, found: String) -> StorageError {
-    let known: Vec<u8> = M::TREES.iter().map(|kind| kind.0).collect();
+    let known = M::TREES.iter().map(|kind| kind.0);
+    let known: Vec<u8> = known.filter(|kind| *kind != SERVICES_TREE.0).collect();
     let expected = format!("the trees {known:?} (`StateMachine::TREES`)");
     StorageError::Mismatch { path: path.into(), what: "set of trees", expected, found }
 }

@@ -18,12 +18,15 @@ mod compaction;
 pub mod defragment;
 mod entries;
 mod eviction;
-mod known_trees;
+pub(crate) mod installer;
+pub(crate) mod known_trees;
 mod large;
 pub mod meta;
 pub mod policy;
+mod promotions;
 mod quarantine;
 mod ranges;
+pub mod records;
 pub mod reports;
 pub mod snapshot_steps;
 pub mod snapshots;
@@ -37,6 +40,8 @@ pub use reports::Pressure;
 use crate::StateMachine;
 use crate::cluster::state::{ClusterState, ROOT_TREE};
 use crate::extension::ApplyHooks;
+use crate::extension::opener::{FromTrees, Opener, Replica, Source};
+use crate::types::group::ROOT_GROUP_NAME;
 use crate::types::{Entry, EntryKind, GroupId, LogIndex, StorageError};
 use checkpoint::Running;
 use defragment::Defragmentation;
@@ -111,12 +116,21 @@ fn used_bytes<M: StateMachine>(machine: &mut M) -> u64 {
 
 /// Opens a group's state machine as of the store's latest checkpoint.
 pub fn open_machine<M: StateMachine>(group: GroupId, store: &Store) -> Result<M, StorageError> {
-    assert!(
-        !M::TREES.contains(&TreeKind(ROOT_TREE)),
-        "tree {ROOT_TREE} is reserved for the engine"
-    );
-    let trees = M::TREES.iter().map(|kind| store.tree(group, *kind)).collect();
-    known_trees::open(store.path(), group, trees)
+    let (meta, member) = (&GroupMeta::default(), store.identity().node);
+    let replica = Replica {
+        group,
+        name: "",
+        member,
+        applied: meta.applied,
+        installed: meta.installed.0,
+        source: Source::Store,
+    };
+    known_trees::open(&FromTrees, store.path(), replica, stored_trees::<M>(group, store))
+}
+
+/// Returns a group's trees as of the store's latest checkpoint.
+pub(crate) fn stored_trees<M: StateMachine>(group: GroupId, store: &Store) -> Vec<Tree> {
+    M::TREES.iter().map(|kind| store.tree(group, *kind)).collect()
 }
 
 /// Flushes a state machine, and returns immutable views of its trees.
@@ -133,6 +147,7 @@ pub fn flushed_trees<M: StateMachine>(
 pub struct Applier<M: StateMachine> {
     store: Store,
     path: PathBuf,
+    opener: Arc<dyn Opener<M>>,
     origin: u64,
     /// The groups that are loaded in memory, as opposed to evicted.
     groups: BTreeMap<GroupId, Box<GroupState<M>>>,
@@ -190,7 +205,8 @@ impl<M: StateMachine> Applier<M> {
         policy: CheckpointPolicy,
         cache_bytes_max: u64,
     ) -> Result<Applier<M>, StorageError> {
-        Applier::open_with(store, path, origin, policy, cache_bytes_max, false)
+        let opener = Arc::new(FromTrees);
+        Applier::open_with(store, path, opener, origin, policy, cache_bytes_max, false)
     }
 
     /// Like `open`, but `quarantines` chooses how the applier handles a damaged page, both while
@@ -199,6 +215,7 @@ impl<M: StateMachine> Applier<M> {
     pub(crate) fn open_with(
         store: Store,
         path: PathBuf,
+        opener: Arc<dyn Opener<M>>,
         origin: u64,
         policy: CheckpointPolicy,
         cache_bytes_max: u64,
@@ -212,6 +229,7 @@ impl<M: StateMachine> Applier<M> {
         let mut applier = Applier {
             store,
             path,
+            opener,
             origin,
             compacting: BTreeSet::new(),
             unfinished: BTreeSet::new(),
@@ -243,7 +261,7 @@ impl<M: StateMachine> Applier<M> {
         };
         for (group, bytes) in applier.store.group_metas() {
             let meta = GroupMeta::decode(&bytes, &applier.path)?;
-            let opened = open_machine(group, &applier.store);
+            let opened = applier.open_stored(group, &meta);
             let Some(machine) = applier.unless_unrepairable(group, opened)? else {
                 applier.quarantine_unopened(group, &meta)?;
                 continue;
@@ -254,7 +272,34 @@ impl<M: StateMachine> Applier<M> {
         }
         applier.measure_disk();
         applier.checkpoint_if_replica_left();
+        applier.delete_unused_records()?;
         Ok(applier)
+    }
+
+    /// Opens a group's state machine from the store's latest checkpoint, whose metadata is `meta`.
+    #[doc(hidden)]
+    pub fn open_stored(&self, group: GroupId, meta: &GroupMeta) -> Result<M, StorageError> {
+        self.open_from(group, meta, Source::Store, stored_trees::<M>(group, &self.store))
+    }
+
+    fn open_from(
+        &self,
+        group: GroupId,
+        meta: &GroupMeta,
+        source: Source,
+        trees: Vec<Tree>,
+    ) -> Result<M, StorageError> {
+        let listed = self.root.catalogue.groups.get(&group);
+        let name = listed.map_or(ROOT_GROUP_NAME, |it| &it.keyspace.name);
+        let replica = Replica {
+            group,
+            name,
+            member: self.store.identity().node,
+            applied: meta.applied,
+            installed: meta.installed.0,
+            source,
+        };
+        known_trees::open(&*self.opener, &self.path, replica, trees)
     }
 
     /// Returns the store that holds the trees of all groups.
@@ -408,6 +453,7 @@ impl<M: StateMachine> Applier<M> {
                 state.prefetch(&entries[i + 1..prefetched_until]);
             }
         }
+        M::Extension::on_applied(&mut state.machine, state.meta.applied)?;
         state.used_bytes = used_bytes(&mut state.machine);
         self.space.set_reserved_bytes(group, M::Extension::reserved_bytes(&state.machine));
         Ok((batch, last))
@@ -522,6 +568,7 @@ impl<M: StateMachine> Applier<M> {
         if applied.or(self.quarantines.published(group)).is_none_or(|applied| meta.index < applied)
         {
             probe("raft/snapshot-refused-by-applier");
+            self.opener.discard(group, meta.index)?;
             return Ok(None);
         }
         debug_assert!(
@@ -547,14 +594,14 @@ impl<M: StateMachine> Applier<M> {
             })
         };
         let trees = M::TREES.iter().map(take).collect::<Result<_, _>>()?;
-        let machine: M = known_trees::open(&self.path, group, trees)?;
+        let installed = (meta.index, meta.term);
+        let conf = meta.conf.clone();
+        let known = GroupMeta { applied: meta.index, term: meta.term, conf, installed };
+        let machine = self.open_from(group, &known, Source::Snapshot, trees)?;
         // The snapshot's data may be in the format of a cluster version that this member has not
         // applied yet. Raise the store's format to cover that data.
         self.prepare_version(M::Extension::data_version(&machine));
         self.space.set_reserved_bytes(group, M::Extension::reserved_bytes(&machine));
-        let installed = (meta.index, meta.term);
-        let conf = meta.conf.clone();
-        let known = GroupMeta { applied: meta.index, term: meta.term, conf, installed };
         // Some replies may be waiting for the group's background compaction to finish. Move them
         // from the group's old state to its new state, so that they are still sent.
         let before = self.groups.remove(&group).map(|state| state.deferred);
@@ -620,12 +667,12 @@ impl<M: StateMachine> Applier<M> {
     }
 
     /// Pins the group's current state as a Raft snapshot for another member to fetch. Returns
-    /// `None` while the group is partway through a command that is applied in steps. Raft then asks
-    /// for a snapshot again later.
+    /// `None` while the group is partway through a command that is applied in steps, or has state
+    /// beyond its applied index. Raft then asks for a snapshot again later.
     pub fn pin(&mut self, group: GroupId) -> Result<Option<Pin>, StorageError> {
         self.load(group)?;
         let state = self.groups.get_mut(&group).filter(|state| state.unfinished.is_none());
-        let Some(state) = state else { return Ok(None) };
+        let Some(state) = state.filter(|state| !state.is_ahead()) else { return Ok(None) };
         let (trees, meta) = (M::Extension::snapshot_trees(&mut state.machine), state.meta.clone());
         let Some(mut trees) = self.guard(group, meta.applied, trees)? else { return Ok(None) };
         if group == GroupId::ROOT {

@@ -13,12 +13,11 @@
 //! wait for its repair.
 
 use super::meta::GroupMeta;
-use super::{
-    AppliedBatch, AppliedEntry, Applier, BatchBuilder, GroupState, Membership, open_machine,
-};
+use super::{AppliedBatch, AppliedEntry, Applier, BatchBuilder, GroupState, Membership};
 use crate::StateMachine;
 use crate::cluster::state::{ClusterState, ROOT_TREE};
 use crate::extension::ApplyHooks;
+use crate::extension::opener::Source;
 use crate::types::{Entry, GroupId, LogIndex, StorageError};
 use quorate_raft::probes::probe;
 use quorate_raft::types::message::SnapshotMeta;
@@ -181,7 +180,8 @@ impl<M: StateMachine> Applier<M> {
     ) -> Result<(), StorageError> {
         probe("repair/quarantined-at-start");
         let trees = M::TREES.iter().map(|kind| self.store.empty_tree(group, *kind)).collect();
-        let placeholder = GroupState::new(group, M::open(group, trees)?, GroupMeta::default());
+        let machine = self.open_from(group, &GroupMeta::default(), Source::Store, trees)?;
+        let placeholder = GroupState::new(group, machine, GroupMeta::default());
         self.quarantine(group, meta.applied, Some(placeholder));
         Ok(())
     }
@@ -312,6 +312,7 @@ impl<M: StateMachine> Applier<M> {
                 self.apply_again(state, entry, root.as_mut())?;
             }
         }
+        M::Extension::on_applied(&mut state.machine, state.meta.applied)?;
         Ok(replay)
     }
 
@@ -326,6 +327,6 @@ impl<M: StateMachine> Applier<M> {
             Ok::<_, StorageError>((Arc::new(ClusterState::load(&tree)?), tree))
         };
         let root = (group == GroupId::ROOT).then(open_root).transpose()?;
-        Ok(Replay { state: GroupState::new(group, open_machine(group, &self.store)?, meta), root })
+        Ok(Replay { state: GroupState::new(group, self.open_stored(group, &meta)?, meta), root })
     }
 }

@@ -1,9 +1,11 @@
 //! The values that the core and the workers pass to each other while a Raft snapshot is sent or
 //! installed. `snapshots` describes the procedure.
 
-use crate::multiraft::wire::SnapshotChunk;
+use crate::codec::checksum::crc32;
+use crate::codec::varint::{put_bytes, put_varint};
+use crate::multiraft::wire::{SnapshotChunk, SnapshotItem};
 use crate::types::GroupId;
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use quorate_raft::types::message::SnapshotMeta;
 use quorate_storage::btree::{Tree, TreeKind, View};
 use std::collections::BTreeMap;
@@ -71,4 +73,19 @@ pub struct InstallReady {
     pub meta: SnapshotMeta,
     /// The trees that were built from the snapshot's chunks. No checkpoint includes them yet.
     pub trees: BTreeMap<TreeKind, Tree>,
+}
+
+/// Returns the checksum of a chunk's items, with which the receiver verifies them end to end.
+pub fn checksum(items: &[SnapshotItem]) -> u32 {
+    let mut out = BytesMut::new();
+    let mut crc = 0;
+    for item in items {
+        out.clear();
+        put_varint(&mut out, u64::from(crc));
+        put_varint(&mut out, u64::from(item.kind) << 1 | u64::from(item.live));
+        put_bytes(&mut out, &item.key);
+        put_bytes(&mut out, &item.value);
+        crc = crc32(&out);
+    }
+    crc
 }

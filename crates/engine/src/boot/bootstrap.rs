@@ -14,11 +14,17 @@
 //! The caller generates a new incarnation (the data directory's random ID) for every attempt. That
 //! is safe because an incomplete bootstrap never published its incarnation to the cluster.
 
+use super::state_dir::{STATE_DIR, remove_all};
 use super::{BootConfig, BootError, Bootstrap, init_store, init_wal};
 use crate::StateMachine;
-use crate::apply::open_machine;
+use crate::apply::meta::GroupMeta;
+use crate::apply::{known_trees, stored_trees};
+use crate::cluster::catalogue::unnamed;
+use crate::extension::CoreHooks;
+use crate::extension::opener::{Replica, Source};
 use crate::io::Disk;
 use crate::multiraft::output::{BOOT_INDEX, BOOT_TERM};
+use crate::types::group::ROOT_GROUP_NAME;
 use crate::types::{GroupId, LogIndex, StorageError, Term};
 use quorate_raft::probes::probe;
 use quorate_storage::btree::{Store, StoreIdentity, StoreOptions};
@@ -80,6 +86,7 @@ pub(super) fn run<M: StateMachine>(
         if disk.exists(&wal_path)? {
             Wal::remove(&**disk, &wal_path)?;
         }
+        remove_all(&**disk, &config.data_dir.join(STATE_DIR))?;
         disk.unlink(&path)?;
         disk.sync_dir(snap_dir)?;
     }
@@ -88,7 +95,22 @@ pub(super) fn run<M: StateMachine>(
     let groups: BTreeSet<GroupId> = groups.into_iter().chain([GroupId::ROOT]).collect();
     let identity = StoreIdentity { cluster, node, incarnation };
     let store = Store::create(disk.clone(), &path, identity, config.store)?;
-    let opened = groups.iter().map(|&group| Ok((group, open_machine::<M>(group, &store)?)));
+    let opener = M::Extension::opener(&config.extension, disk, &config.data_dir)?;
+    let (applied, term) = initial;
+    let meta = &GroupMeta { applied, term, installed: initial, ..GroupMeta::default() };
+    let opened = groups.iter().map(|&group| {
+        let name = if group == GroupId::ROOT { ROOT_GROUP_NAME } else { &unnamed(group).name };
+        let replica = Replica {
+            group,
+            name,
+            member: node,
+            applied: meta.applied,
+            installed: meta.installed.0,
+            source: Source::Bootstrap,
+        };
+        let trees = stored_trees::<M>(group, &store);
+        Ok((group, known_trees::open(&*opener, &path, replica, trees)?))
+    });
     let mut machines = opened.collect::<Result<Vec<_>, StorageError>>()?;
     init_store(&store, &mut machines, initial, members, &BTreeMap::new(), &BTreeMap::new())?;
     drop((machines, store));

@@ -104,7 +104,7 @@ pub fn stand_alone<M: StateMachine>(
     config: BootConfig<M>,
     tail: Tail,
 ) -> Result<(), BootError> {
-    stand_alone_reporting(disk, config, tail, |group, holders| {
+    stand_alone_reporting(disk, config, tail, &mut |group, holders| {
         tracing::warn!(group, "replicas-on" = holders, "dropping a group that has no replica here");
     })
 }
@@ -115,7 +115,7 @@ pub fn stand_alone_reporting<M: StateMachine>(
     disk: Arc<dyn Disk>,
     config: BootConfig<M>,
     tail: Tail,
-    on_dropped: fn(&str, &str),
+    on_dropped: &mut dyn FnMut(&str, &str),
 ) -> Result<(), BootError> {
     let path = config.store_path();
     let mut member = caught_up(disk, config, tail)?;
@@ -148,7 +148,10 @@ pub fn stand_alone_reporting<M: StateMachine>(
 
 /// Reports each group that has no replica on this member. Such a group's data exists
 /// only on the other members, so the forced new cluster loses it.
-fn report_dropped_groups<M: StateMachine>(applier: &Applier<M>, on_dropped: fn(&str, &str)) {
+fn report_dropped_groups<M: StateMachine>(
+    applier: &Applier<M>,
+    on_dropped: &mut dyn FnMut(&str, &str),
+) {
     let root = applier.root();
     for (&group, listed) in &root.catalogue.groups {
         if applier.meta(group).is_some_and(|meta| !meta.is_empty()) {

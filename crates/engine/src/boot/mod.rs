@@ -4,6 +4,7 @@
 //! <data-dir>/member/lock        held while the process runs
 //! <data-dir>/member/snap/db     the store
 //! <data-dir>/member/wal/*.wal   the WAL
+//! <data-dir>/member/state/      the stores that the application keeps itself, if any
 //! <data-dir>/member/wal-dir     where the WAL was at the last start, if not in the default place
 //! ```
 //!
@@ -19,8 +20,10 @@ pub mod force_new_cluster;
 #[doc(hidden)]
 pub mod probation;
 mod recovery;
+pub mod restore;
 pub mod rewrite;
 pub mod side_file;
+pub(crate) mod state_dir;
 
 pub use error::BootError;
 
@@ -34,6 +37,7 @@ use crate::core::config::CoreConfig;
 use crate::extension::ConfigOf;
 use crate::io::{Disk, DiskLock, OpenMode};
 use crate::multiraft::output::hard_state_at;
+use crate::types::version::ClusterVersion;
 use crate::types::{
     ConfState, GroupId, GroupInfo, LogIndex, Member as MemberRow, StorageError, Term, limits,
 };
@@ -269,7 +273,9 @@ fn examine<M: StateMachine>(
     if !is_vacant {
         probe("startup/wal-without-store-refused");
     }
-    match is_vacant && !matches!(config.bootstrap, Bootstrap::Never) {
+    let has_state = disk.exists(&config.data_dir.join(state_dir::STATE_DIR))?
+        && !disk.exists(&bootstrap::store_path(&config.data_dir))?;
+    match is_vacant && !has_state && !matches!(config.bootstrap, Bootstrap::Never) {
         true => Ok(None),
         false => Err(BootError::NoData { path: store_path }),
     }
@@ -301,6 +307,19 @@ pub fn init_store<M: StateMachine>(
     listed: &BTreeMap<GroupId, GroupInfo>,
     replicas: &BTreeMap<GroupId, u64>,
 ) -> Result<(), StorageError> {
+    init_store_at(ClusterVersion::V1, store, machines, initial, members, listed, replicas)
+}
+
+/// Like `init_store`, for a cluster that begins at `version`. The store must have that version's format.
+pub(crate) fn init_store_at<M: StateMachine>(
+    version: ClusterVersion,
+    store: &Store,
+    machines: &mut [(GroupId, M)],
+    initial: (LogIndex, Term),
+    members: Vec<MemberRow>,
+    listed: &BTreeMap<GroupId, GroupInfo>,
+    replicas: &BTreeMap<GroupId, u64>,
+) -> Result<(), StorageError> {
     let voters = members.iter().filter(|member| !member.is_learner).map(|member| member.id);
     let conf = ConfState::of_voters(voters.collect());
     let mut root_tree = store.tree(GroupId::ROOT, TreeKind(ROOT_TREE));
@@ -312,6 +331,7 @@ pub fn init_store<M: StateMachine>(
         root.catalogue.place_on_initial_voters(group, count);
     }
     root.store_all(&mut root_tree)?;
+    root.raise_version(&mut root_tree, version)?;
     let mut trees = vec![(GroupId::ROOT, TreeKind(ROOT_TREE), root_tree.view())];
     let mut metas = BTreeMap::new();
     for (group, machine) in machines {

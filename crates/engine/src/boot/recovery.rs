@@ -24,6 +24,7 @@ use crate::apply::{Applier, check_stored_trees};
 use crate::cluster::state::{ClusterState, ROOT_TREE};
 use crate::core::effect::Effect;
 use crate::core::{Core, GroupStart};
+use crate::extension::CoreHooks;
 use crate::io::{Disk, DiskLock, OpenMode};
 use crate::multiraft::output::BOOT_INDEX;
 use crate::types::{ClusterId, GroupId, HardState, LogIndex, NodeId, StorageError, Term};
@@ -172,9 +173,11 @@ impl Recovery {
         let had_damage = store.keep_copies(GroupId::ROOT, TreeKind(ROOT_TREE))?;
         // Opening the applier reads store pages, and may fail if they are damaged. Do that before
         // modifying the WAL, so that such a failure leaves the WAL unchanged.
+        let opener = M::Extension::opener(&config.extension, &disk, &config.data_dir)?;
         let mut applier = Applier::open_with(
             store.clone(),
             path,
+            opener.clone(),
             config.core.origin,
             config.checkpoint,
             config.store.cache_bytes as u64,
@@ -226,7 +229,7 @@ impl Recovery {
             core.structure_rebuilt(ESSENTIAL_PAGE);
         }
         let snapshots = SnapshotServer::new(config.chunk_bytes);
-        let installer = Installer::new::<M>(store.clone());
+        let installer = Installer::with_opener(store.clone(), opener);
         let (mut state, mut effects) = (ApplyWorker::new(applier), Vec::new());
         state.follow_quarantines(&mut effects);
         for effect in effects {

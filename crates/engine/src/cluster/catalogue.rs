@@ -107,6 +107,15 @@ impl Catalogue {
         self.has_placed = true;
     }
 
+    /// Returns a group's name for messages, which is its ID if the group is not listed.
+    pub(crate) fn name_of(&self, group: GroupId) -> String {
+        match self.groups.get(&group) {
+            Some(entry) => entry.keyspace.name.clone(),
+            None if group == GroupId::ROOT => ROOT_GROUP_NAME.to_string(),
+            None => format!("#{group}"),
+        }
+    }
+
     /// Returns whether the group once existed and has been destroyed.
     pub fn is_destroyed(&self, group: GroupId) -> bool {
         group != GroupId::ROOT && group <= self.newest && !self.groups.contains_key(&group)

@@ -289,6 +289,11 @@ impl ClusterState {
 
     fn apply_plain(&mut self, tree: &mut Tree, change: RootChange) -> Result<(), StorageError> {
         let id = change.id();
+        if matches!(change, RootChange::Remove(_) | RootChange::Promote(_))
+            && self.version >= ClusterVersion::V3
+        {
+            tree.remove(&row(PROMOTION, id.0))?;
+        }
         match change {
             RootChange::Add(member) => {
                 debug_assert!(!self.removed.contains(&id), "the ID of a removed member is reused");
@@ -354,7 +359,21 @@ impl ClusterState {
             ClusterCommand::SetClusterVersion { version, members } => {
                 self.set_version(tree, at, version, &members)?.map(|()| ClusterReply::Done)
             }
+            ClusterCommand::PromoteWhenReady { id } => match self.members.get(&id) {
+                Some(member) if member.is_learner => {
+                    tree.put(&row(PROMOTION, id.0), Bytes::new(), true)?;
+                    Ok(ClusterReply::Done)
+                }
+                Some(_) => Ok(ClusterReply::Done),
+                None => Err(Error::MemberNotFound),
+            },
         })
+    }
+
+    /// Returns whether the learner `id` is to be promoted once it has caught up. Only the tree
+    /// records this, because a released struct cannot gain a field.
+    pub(crate) fn awaits_promotion(tree: &Tree, id: NodeId) -> Result<bool, StorageError> {
+        Ok(tree.get(&row(PROMOTION, id.0))?.is_some())
     }
 
     fn set_version(
@@ -380,12 +399,20 @@ impl ClusterState {
             );
             return Err(StorageError::UnknownEntry { group: GroupId::ROOT, index: at, cause });
         }
+        self.raise_version(tree, version).map(Ok)
+    }
+
+    pub(crate) fn raise_version(
+        &mut self,
+        tree: &mut Tree,
+        version: ClusterVersion,
+    ) -> Result<(), StorageError> {
         if version > self.version {
             probe("upgrade/version-raised");
             tree.put(&row(VERSION, 0), Bytes::copy_from_slice(&version.0.to_le_bytes()), true)?;
             self.version = version;
         }
-        Ok(Ok(()))
+        Ok(())
     }
 
     /// Records a member's name and client URLs, and ties its member ID to its data directory
@@ -478,6 +505,7 @@ impl ClusterState {
                         ));
                     }
                 }
+                PROMOTION => {}
                 tag => root.catalogue.load_row(tag, number, &value).map_err(damaged)?,
             }
         }
@@ -523,6 +551,7 @@ const REMOVED: u8 = b'r';
 const DEPARTING: u8 = b'd';
 const DOWNGRADE: u8 = b'v';
 const VERSION: u8 = b'V';
+const PROMOTION: u8 = b'P';
 
 impl AsRef<BTreeMap<NodeId, Member>> for ClusterState {
     fn as_ref(&self) -> &BTreeMap<NodeId, Member> {

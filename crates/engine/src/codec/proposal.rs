@@ -37,6 +37,7 @@ const GROUP_LOADED: u8 = 20;
 const PLACE: u8 = 21;
 const CREATE_TO_LOAD_WITH_ID: u8 = 22;
 const SET_CLUSTER_VERSION: u8 = 23;
+const PROMOTE_WHEN_READY: u8 = 24;
 // Tags for the `only_in` condition of `DestroyGroup`.
 const IN_ANY_PHASE: u8 = 0;
 const IF_DELETED: u8 = 1;
@@ -70,7 +71,20 @@ pub fn encode_serde_proposal(id: RequestId, command: &impl Serialize) -> Bytes {
     let mut out = BytesMut::with_capacity(64);
     encode_header(FORMAT, id, &mut out);
     out.put_u8(MACHINE_COMMAND);
+    append_serde(out, command)
+}
+
+/// Appends `command` to the start of a proposal. Returns no bytes if serde cannot encode it.
+pub(crate) fn append_serde(out: BytesMut, command: &impl Serialize) -> Bytes {
     postcard::serialize_with_flavor(command, Append(out)).unwrap_or_default()
+}
+
+/// Decodes a value in the postcard format that takes up all of `bytes`.
+pub(crate) fn decode_serde<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    match postcard::take_from_bytes(bytes) {
+        Ok((value, [])) => Some(value),
+        _ => None,
+    }
 }
 
 /// Makes postcard append to a buffer. `postcard::to_extend` would copy strings byte by byte.
@@ -103,10 +117,8 @@ pub fn decode_serde_proposal<C: DeserializeOwned>(
     let unknown = r.error("known command");
     let tag = r.u8("command tag")?;
     if tag == MACHINE_COMMAND {
-        return match postcard::take_from_bytes(&bytes[bytes.len() - r.remaining()..]) {
-            Ok((command, [])) => Ok(Proposal { id, payload: Payload::Machine(command) }),
-            _ => Err(unknown),
-        };
+        let command = decode_serde(&bytes[r.offset()..]).ok_or(unknown)?;
+        return Ok(Proposal { id, payload: Payload::Machine(command) });
     }
     let command = decode_cluster_command(tag, r)?.ok_or(unknown)?;
     r.finish()?;
@@ -180,6 +192,10 @@ pub fn encode_cluster_command(command: &ClusterCommand, out: &mut BytesMut) {
             put_varint(out, members.len() as u64);
             members.iter().for_each(|id| out.put_u64_le(id.0));
         }
+        ClusterCommand::PromoteWhenReady { id } => {
+            out.put_u8(PROMOTE_WHEN_READY);
+            out.put_u64_le(id.0);
+        }
     }
 }
 
@@ -233,6 +249,9 @@ pub fn decode_cluster_command(
             version: ClusterVersion(r.u32_le("cluster version")?),
             members: r.list(8, "prepared members", |r| r.u64_le("member id").map(NodeId))?,
         },
+        PROMOTE_WHEN_READY => {
+            ClusterCommand::PromoteWhenReady { id: NodeId(r.u64_le("member id")?) }
+        }
         _ => return Ok(None),
     }))
 }

@@ -250,6 +250,15 @@ pub enum Action<M: StateMachine> {
     /// Sets `CoreConfig::waiting_bytes_max`. Writes that are already waiting stay queued.
     #[doc(hidden)]
     LimitWaitingWrites(usize),
+    /// Asks for applied entries, starting at `from`. Answered with `AnswerOf::Entries`.
+    #[doc(hidden)]
+    ReadApplied { token: Token, group: GroupId, from: LogIndex },
+    /// The WAL worker has read the entries for `ReadApplied`.
+    #[doc(hidden)]
+    AppliedRead { token: Token, group: GroupId, entries: Vec<Entry> },
+    /// This member is a learner that is to be promoted once it has caught up.
+    #[doc(hidden)]
+    SeekPromotion,
     /// An input for the state machine's extension.
     Extension(ActionOf<M>),
 }
@@ -302,6 +311,10 @@ pub enum AnswerOf<R, Q> {
     },
     /// The progress of the cluster's upgrade.
     Upgrade(Box<UpgradeStatus>),
+    /// Consecutive applied entries, and the index of the last entry that was trimmed from the log.
+    /// There are none if the first that was asked for is trimmed, damaged or not applied yet.
+    #[doc(hidden)]
+    Entries { trimmed: LogIndex, entries: Vec<Entry> },
 }
 
 /// The reason why the core rejects a peer's messages.

@@ -55,7 +55,7 @@ pub struct Group<M: StateMachine> {
     pub(super) transfers: Vec<(Token, NodeId, u64)>,
     /// Bytes that the group's trees use in the store. `pending_bytes` estimates how many more the
     /// group's pending proposals will add.
-    pub(super) used_bytes: u64,
+    pub(crate) used_bytes: u64,
     pub(super) pending_bytes: u64,
     pub(super) nospace_proposed_ms: Option<u64>,
     /// Whether NOSPACE was disarmed and the group has not grown since.

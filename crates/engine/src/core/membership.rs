@@ -12,7 +12,7 @@ use crate::cluster::membership::{
     Health, MembershipChange, check_change, check_learners, decode_change, encode_change,
 };
 use crate::multiraft::wire::NodeMessage;
-use crate::types::{ClusterCommand, ConfChange, Error, GroupId, NodeId, RequestId};
+use crate::types::{ClusterCommand, ConfChange, Error, GroupId, LogIndex, NodeId, RequestId};
 use bytes::Bytes;
 use quorate_raft::{Dropped, Input};
 use std::collections::{BTreeSet, VecDeque};
@@ -24,19 +24,38 @@ type WaitingConf = (RequestId, RootChange, u64);
 /// Maximum number of waiting membership changes. More would only time out.
 const WAITING_CONFS_MAX: usize = 64;
 
+/// A request that is validated again once `index` is applied, or at `until_ms`.
+#[derive(Debug)]
+struct Doubtful {
+    from: NodeId,
+    id: RequestId,
+    change: MembershipChange,
+    index: LogIndex,
+    until_ms: u64,
+}
+
 /// The membership requests that this member is working on.
 #[derive(Debug, Default)]
 pub(super) struct Membership {
     /// Validated membership changes that are waiting for another change to finish.
     confs_waiting: VecDeque<WaitingConf>,
+    /// Changes that look invalid, but may not be once this leader has applied its log.
+    doubtful: Vec<Doubtful>,
     /// The sequence number of the pending request that publishes this member's name, URLs and data
     /// directory ID.
     publishing: Option<u64>,
     /// Whether this process has seen a proposal to create a group.
     has_seen_creation: bool,
+    /// When this learner next asks to be promoted, if it is to be promoted automatically.
+    promotion_at_ms: Option<u64>,
 }
 
 impl Membership {
+    /// Makes this learner ask for its promotion once it has caught up.
+    pub fn seek_promotion(&mut self) {
+        self.promotion_at_ms = Some(0);
+    }
+
     /// Records a cluster command that may be appended to the root group's log.
     pub fn note_proposal(&mut self, command: &ClusterCommand) {
         self.has_seen_creation |= command.creates_group();
@@ -64,6 +83,26 @@ impl<M: StateMachine> Core<M> {
         self.dispatch(seq);
     }
 
+    /// Asks the leader to promote this learner, if that is wanted and it has caught up. The learner
+    /// decides, because only it knows the state of all its groups.
+    pub(super) fn tick_promotion(&mut self) {
+        let (id, now) = (self.config.node, self.now_ms);
+        let Some(at_ms) = self.membership.promotion_at_ms else { return };
+        let Some(member) = self.root.members.get(&id).filter(|_| now >= at_ms) else { return };
+        self.membership.promotion_at_ms =
+            member.is_learner.then(|| now + self.config.election_ms());
+        let has_state = |group: GroupId| self.applied_index(group) > Some(LogIndex::ZERO);
+        if member.is_learner
+            && member.incarnation.is_some()
+            && !self.is_leaving()
+            && self.group_ids().all(has_state)
+        {
+            let kind = RequestKind::Membership { change: Some(MembershipChange::Promote { id }) };
+            let seq = self.begin(None, GroupId::ROOT, kind, None);
+            self.dispatch(seq);
+        }
+    }
+
     /// Validates and proposes a membership change on the leader. On a follower, forwards it to the
     /// leader, once.
     pub(super) fn dispatch_membership(&mut self, seq: u64) {
@@ -72,9 +111,7 @@ impl<M: StateMachine> Core<M> {
         let (leads, leader) = (entry.leads(), entry.soft.leader);
         let Some(change) = self.requests.take_change(seq) else { return };
         if leads {
-            if let Err(error) = self.propose_change(id, change) {
-                self.finish(seq, Err(error));
-            }
+            self.handle_change(self.config.node, id, change, true);
         } else {
             let change = encode_change(&change);
             self.send(leader, NodeMessage::MembershipRequest { id, change });
@@ -87,13 +124,40 @@ impl<M: StateMachine> Core<M> {
         id: RequestId,
         change: &Bytes,
     ) {
-        let leads = self.groups.get(&GroupId::ROOT).is_some_and(|entry| entry.leads());
-        let result = match decode_change(change) {
-            Some(_) if !leads => Err(Error::NotLeader),
-            Some(change) => self.propose_change(id, change),
-            None => Err(Error::BadMemberUrls),
+        match decode_change(change) {
+            Some(change) => self.handle_change(from, id, change, true),
+            None => self.refuse_change(from, id, Error::BadMemberUrls),
+        }
+    }
+
+    /// Proposes or refuses the change that the member `from` has requested.
+    ///
+    /// A follower may have applied and acknowledged a change that this leader has yet to apply, such
+    /// as the removal that frees a URL. With `may_wait`, a refusal therefore waits for that.
+    fn handle_change(
+        &mut self,
+        from: NodeId,
+        id: RequestId,
+        change: MembershipChange,
+        may_wait: bool,
+    ) {
+        let Some(root) = self.groups.get(&GroupId::ROOT).filter(|entry| entry.leads()) else {
+            return self.refuse_change(from, id, Error::NotLeader);
         };
-        if let Err(error) = result {
+        let (applied, index) = (root.applied, self.logged(GroupId::ROOT).unwrap_or_default().1);
+        let Err(error) = self.propose_change(id, change.clone()) else { return };
+        if may_wait && applied < index && self.membership.doubtful.len() < WAITING_CONFS_MAX {
+            let until_ms = self.now_ms + self.config.election_ms();
+            self.membership.doubtful.push(Doubtful { from, id, change, index, until_ms });
+        } else {
+            self.refuse_change(from, id, error);
+        }
+    }
+
+    fn refuse_change(&mut self, from: NodeId, id: RequestId, error: Error) {
+        if from == self.config.node {
+            self.finish(id.seq, Err(error));
+        } else {
             self.send(from, NodeMessage::MembershipRefused { id, error });
         }
     }
@@ -194,7 +258,11 @@ impl<M: StateMachine> Core<M> {
 
     pub(super) fn retry_confs(&mut self) {
         let leads = self.groups.get(&GroupId::ROOT).is_some_and(|entry| entry.leads());
-        let now = self.now_ms;
+        let (now, applied) = (self.now_ms, self.applied_index(GroupId::ROOT));
+        let is_due = |it: &mut Doubtful| applied >= Some(it.index) || now >= it.until_ms;
+        for it in self.membership.doubtful.extract_if(.., is_due).collect::<Vec<_>>() {
+            self.handle_change(it.from, it.id, it.change, false);
+        }
         self.membership.confs_waiting.retain(|(_, _, until)| leads && now < *until);
         if let Some((id, change, _)) = self.membership.confs_waiting.pop_front() {
             // Validate this change again. Another change was applied while it waited, and may have

@@ -27,6 +27,7 @@ mod leader_balance;
 mod leaderless;
 mod leadership;
 mod lifecycle;
+mod log_reads;
 mod log_repair;
 mod membership;
 mod outdated;
@@ -341,6 +342,11 @@ impl<M: StateMachine> Core<M> {
             Action::SnapshotRefused { group, meta } => self.refuse_fetch(group, meta.index),
             Action::RemovalReported { by, agreed } => self.peer_reported_removal(by, agreed),
             Action::Repair(action) => self.on_repair_action(action),
+            Action::ReadApplied { token, group, from } => self.read_applied(token, group, from),
+            Action::AppliedRead { token, group, entries } => {
+                self.answer_entries(token, group, entries)
+            }
+            Action::SeekPromotion => self.membership.seek_promotion(),
             Action::Stop => self.stop(),
             Action::LimitWaitingWrites(bytes) => self.config.waiting_bytes_max = bytes,
         }

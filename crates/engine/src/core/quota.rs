@@ -73,7 +73,7 @@ impl<M: StateMachine> Core<M> {
 
     /// Returns whether more than a quarter of the member's quota is free, and its disks have ample
     /// space.
-    pub(super) fn is_roomy(&self) -> bool {
+    pub(crate) fn is_roomy(&self) -> bool {
         is_roomy(self.pressure.in_use_bytes, self.config.quota_bytes) && self.has_spare_disk()
     }
 

@@ -247,7 +247,13 @@ impl<M: StateMachine> Core<M> {
         let MessageBody::Propose { data } = &mut message.body else { return true };
         let (count, version_max) = (data.len(), self.forwarded_version_max());
         data.retain(|data| {
-            M::Extension::decode(data).is_ok_and(|proposal| {
+            let decoded = M::Extension::decode(data);
+            if decoded.is_err()
+                && let Ok((_, id)) = decode_header(&mut ByteReader::new(data))
+            {
+                M::Extension::on_undecodable(self, message.from, id);
+            }
+            decoded.is_ok_and(|proposal| {
                 version_max
                     >= match &proposal.payload {
                         Payload::Cluster(command) => {
@@ -513,7 +519,7 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Removes a request and returns its client's token, if it has one.
-    pub(super) fn forget(&mut self, seq: u64) -> Option<Token> {
+    pub(crate) fn forget(&mut self, seq: u64) -> Option<Token> {
         self.remove(seq)?.token
     }
 

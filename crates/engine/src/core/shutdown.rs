@@ -77,7 +77,7 @@ impl Shutdown {
 
 impl<M: StateMachine> Core<M> {
     /// Returns whether the member is about to stop, and therefore refuses new requests.
-    pub(super) fn is_leaving(&self) -> bool {
+    pub(crate) fn is_leaving(&self) -> bool {
         self.shutdown.stopping_since_ms.is_some()
             || self.shutdown.removal.is_some()
             || self.shutdown.outdated_copy_stop.is_some()

@@ -64,6 +64,7 @@ impl<M: StateMachine> Core<M> {
         self.report_forgotten();
         self.tick_leaders();
         self.publish();
+        self.tick_promotion();
         self.release_throttled();
         self.tick_upgrade();
         self.tick_repair();

@@ -156,7 +156,7 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Refuses a request that needs a newer cluster version.
-    pub(super) fn check_version(&self, needed: ClusterVersion) -> Result<(), Error> {
+    pub(crate) fn check_version(&self, needed: ClusterVersion) -> Result<(), Error> {
         if needed <= self.root.version {
             return Ok(());
         }

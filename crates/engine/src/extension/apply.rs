@@ -1,5 +1,6 @@
 //! The hooks that run on the apply worker.
 
+use super::opener::RecordSource;
 use crate::apply::policy::CheckpointPolicy;
 use crate::apply::{AppliedBatch, Applier, BatchBuilder, Outcome};
 use crate::codec::DecodeError;
@@ -7,7 +8,7 @@ use crate::core::effect::Effect;
 use crate::types::version::ClusterVersion;
 use crate::types::{Error, LogIndex, Proposal, RequestId, StorageError};
 use crate::{ApplyContext, StateMachine};
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use quorate_storage::btree::{TreeKind, View};
 use std::fmt::Debug;
 use std::path::Path;
@@ -66,6 +67,18 @@ pub trait ApplyHooks<M: StateMachine>: Debug + Sized + Send + 'static {
     /// state machine, and the implementation must handle both.
     fn decode(bytes: &Bytes) -> Result<Proposal<M::Command>, DecodeError>;
 
+    /// Appends `command` alone to the start of a proposal. Only the empty extension can.
+    #[doc(hidden)]
+    fn append_command(out: BytesMut, command: &M::Command) -> Bytes {
+        Bytes::new()
+    }
+
+    /// Decodes what `append_command` has appended.
+    #[doc(hidden)]
+    fn decode_command(bytes: &[u8]) -> Option<M::Command> {
+        None
+    }
+
     /// Turns the state machine's reply into the outcome for the client, and records the command's
     /// changes in `batch`.
     fn collect(
@@ -122,6 +135,25 @@ pub trait ApplyHooks<M: StateMachine>: Debug + Sized + Send + 'static {
     /// Starts reading the pages that `command` will need (`View::prefetch`). Called for the
     /// remaining commands of a batch once one of them has had to wait for the disk.
     fn prefetch(machine: &M, command: &M::Command) {}
+
+    /// Runs once the entries up to `index` are applied, before readers get a view of them.
+    #[doc(hidden)]
+    fn on_applied(machine: &mut M, index: LogIndex) -> Result<(), StorageError> {
+        Ok(())
+    }
+
+    /// Returns the index that the state outside the trees has reached. After a crash it can exceed
+    /// the applied index.
+    #[doc(hidden)]
+    fn stored_index(machine: &M) -> LogIndex {
+        LogIndex::ZERO
+    }
+
+    /// Returns the state outside the trees, to be sent in a Raft snapshot after them.
+    #[doc(hidden)]
+    fn snapshot_records(machine: &mut M) -> Result<Option<RecordSource>, StorageError> {
+        Ok(None)
+    }
 
     /// Runs after the commands of a batch are applied, and may add to `batch`. `before` is the
     /// applied index before the batch.

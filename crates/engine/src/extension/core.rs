@@ -1,13 +1,17 @@
 //! The hooks that run in the core.
 
 use super::ApplyHooks;
+use super::opener::{FromTrees, Opener};
 use crate::StateMachine;
 use crate::core::action::Token;
 use crate::core::config::CoreConfig;
 use crate::core::{Admission, Core};
-use crate::types::{AlarmKind, GroupId, NodeId};
+use crate::io::Disk;
+use crate::types::{AlarmKind, GroupId, NodeId, RequestId, StorageError};
 use bytes::Bytes;
 use std::fmt::Debug;
+use std::path::Path;
+use std::sync::Arc;
 
 /// Extends the core with requests, timers and messages. Each core has one value of this type, in
 /// [`Core::extension`].
@@ -32,6 +36,20 @@ pub trait CoreHooks<M: StateMachine>: ApplyHooks<M> {
 
     /// Creates the extension's state for one core.
     fn new(config: Self::Config, core: &CoreConfig) -> Self;
+
+    /// Returns what opens the state machines of the member in `data_dir`.
+    #[doc(hidden)]
+    fn opener(
+        config: &Self::Config,
+        disk: &Arc<dyn Disk>,
+        data_dir: &Path,
+    ) -> Result<Arc<dyn Opener<M>>, StorageError> {
+        Ok(Arc::new(FromTrees))
+    }
+
+    /// Runs when this member drops a proposal that `from` has forwarded, because it cannot decode it.
+    #[doc(hidden)]
+    fn on_undecodable(core: &mut Core<M>, from: NodeId, id: RequestId) {}
 
     /// Called before the core evicts a quiesced group from memory. Returns a compact form of the
     /// extension's state for that group, or `None` to prevent the eviction.

@@ -17,6 +17,8 @@
 
 mod apply;
 mod core;
+#[doc(hidden)]
+pub mod opener;
 mod plain;
 
 pub use self::core::CoreHooks;

@@ -4,11 +4,13 @@ use super::{ApplyHooks, CoreHooks};
 use crate::StateMachine;
 use crate::apply::{Applier, BatchBuilder, Outcome};
 use crate::codec::DecodeError;
-use crate::codec::proposal::{decode_serde_proposal, encode_serde_proposal};
+use crate::codec::proposal::{
+    append_serde, decode_serde, decode_serde_proposal, encode_serde_proposal,
+};
 use crate::core::config::CoreConfig;
 use crate::core::effect::Effect;
 use crate::types::{Error, Proposal, RequestId, StorageError};
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::convert::Infallible;
@@ -29,6 +31,14 @@ where
 
     fn decode(bytes: &Bytes) -> Result<Proposal<M::Command>, DecodeError> {
         decode_serde_proposal(bytes)
+    }
+
+    fn append_command(out: BytesMut, command: &M::Command) -> Bytes {
+        append_serde(out, command)
+    }
+
+    fn decode_command(bytes: &[u8]) -> Option<M::Command> {
+        decode_serde(bytes)
     }
 
     fn collect(reply: M::Reply, _: &mut BatchBuilder<M>) -> Result<Outcome<M::Reply>, Error> {

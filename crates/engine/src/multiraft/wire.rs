@@ -392,7 +392,7 @@ fn read_cursor(r: &mut Reader<'_>) -> Result<Option<(u8, Bytes)>, DecodeError> {
     r.option("cursor", |r| Ok((r.u8("cursor kind")?, r.bytes("cursor key")?)))
 }
 
-fn read_item(r: &mut Reader<'_>) -> Result<SnapshotItem, DecodeError> {
+pub(crate) fn read_item(r: &mut Reader<'_>) -> Result<SnapshotItem, DecodeError> {
     Ok(SnapshotItem {
         kind: r.u8("item kind")?,
         live: r.bool("item live")?,

@@ -1,9 +1,11 @@
 //! A member's settings, their validation, and their translation for `boot`.
 
 use super::StartError;
+use crate::Context;
 use crate::StateMachine;
 use crate::boot::{BootConfig, Bootstrap};
 use crate::core::config::CoreConfig;
+use crate::managed::Managed;
 use crate::tls::TlsContext;
 use crate::types::{Url, limits};
 use std::path::PathBuf;
@@ -68,6 +70,11 @@ pub struct Config {
     /// version for 24 hours. [`Node::finalize_upgrade`](crate::Node::finalize_upgrade) raises it
     /// manually. Default: true.
     pub auto_finalize_upgrade: bool,
+    /// The maximum number of learners. The leader's setting applies. Default: 8.
+    pub learners_max: usize,
+    /// Values for the state machines, such as handles and settings, which they get in
+    /// [`OpenContext::values`](crate::OpenContext::values). Default: none.
+    pub context: Context,
 }
 
 /// The PEM files for mutual TLS between members. Changed files are used for new connections.
@@ -132,12 +139,19 @@ impl Config {
             evict_after: Duration::from_secs(5),
             replace_after: Duration::from_secs(300),
             auto_finalize_upgrade: true,
+            learners_max: 8,
+            context: Context::default(),
         }
     }
 
     /// Checks every setting, and returns the parsed URLs.
     pub(super) fn validate(&self) -> Result<Urls, StartError> {
-        self.check_values().and_then(|()| self.parse_urls()).map_err(StartError::Config)
+        self.check().map_err(StartError::Config)
+    }
+
+    /// Like `validate`, but the error is only the broken rule.
+    pub(super) fn check(&self) -> Result<Urls, String> {
+        self.check_values().and_then(|()| self.parse_urls())
     }
 
     fn check_values(&self) -> Result<(), String> {
@@ -173,9 +187,11 @@ impl Config {
 
     fn parse_urls(&self) -> Result<Urls, String> {
         let parse = |text: &String| {
+            if !text.starts_with("http://") && !text.starts_with("https://") {
+                return Err(format!("{text} must be an http or https URL"));
+            }
             let url = Url::parse(text)?;
             match (url.scheme().is_secure(), self.tls.is_some()) {
-                _ if url.scheme().is_unix() => Err(format!("{url} must be an http or https URL")),
                 (true, false) => Err(format!(
                     "{url} is an https URL, but tls is not set in this member's configuration; \
                          set the `tls` field or use an http URL"
@@ -243,7 +259,7 @@ impl Config {
         &self,
         mut core: CoreConfig,
         bootstrap: Bootstrap,
-    ) -> BootConfig<M> {
+    ) -> BootConfig<Managed<M>> {
         // Cap the durations, because the core adds them to timestamps and `Duration::MAX` would
         // overflow.
         let ms = |duration: Duration| duration.as_millis().min(1 << 42) as u64;
@@ -256,7 +272,9 @@ impl Config {
         core.quota_bytes = self.quota_bytes.unwrap_or(0);
         core.lost_ms = ms(self.replace_after);
         core.upgrade.hold = !self.auto_finalize_upgrade;
-        let mut boot = BootConfig::new(&self.data_dir, core, bootstrap);
+        core.learners_max = self.learners_max;
+        let mut boot = BootConfig::<Managed<M>>::new(&self.data_dir, core, bootstrap);
+        boot.extension.values = self.context.clone();
         boot.store.cache_bytes = self.cache_bytes;
         boot.checkpoint.buffer_bytes = limits::buffer_bytes(self.cache_bytes);
         boot.checkpoint.fold_ms = ms(self.evict_after);

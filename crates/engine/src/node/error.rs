@@ -1,8 +1,9 @@
-//! Why a member did not start, failed a request, or stopped.
+//! Why a member did not start, or has stopped.
 
 use crate::boot::BootError;
-use crate::types::{LogIndex, Member};
-use crate::{Error, StorageError, transport};
+use crate::managed::VersionError;
+use crate::types::LogIndex;
+use crate::{StorageError, transport};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -69,8 +70,11 @@ pub enum StartError {
         error: io::Error,
     },
     /// The data directory is in use or damaged, or the disk has failed.
-    #[error("cannot open the data directory: {}", describe(.0))]
+    #[error("{}", describe(.0))]
     Storage(BootError),
+    /// This binary does not support the application version of the stored state.
+    #[error(transparent)]
+    Version(VersionError),
     /// The member's thread or its event loop could not be created.
     #[error("cannot start the member's thread: {0}")]
     Thread(io::Error),
@@ -85,99 +89,33 @@ impl StartError {
 
 impl From<BootError> for StartError {
     fn from(error: BootError) -> StartError {
-        StartError::Storage(error)
+        match &error {
+            BootError::Storage(cause) => VersionError::behind(cause).map(StartError::Version),
+            _ => None,
+        }
+        .unwrap_or(StartError::Storage(error))
     }
 }
 
 /// Adds the remedies that depend on how the member is configured.
 fn describe(error: &BootError) -> String {
-    match error {
+    let cause = match error {
+        BootError::Storage(StorageError::Application(cause)) => {
+            return format!("cannot open the state machine: {cause}");
+        }
         BootError::OtherCluster { .. } | BootError::OtherMember { .. } => {
             format!("{error}; check that `Config::data_dir` is this member's directory")
         }
         BootError::Mixed { .. } => format!("{error}. Restore the original files, or {REPLACE}"),
         _ => error.to_string(),
-    }
+    };
+    format!("cannot open the data directory: {cause}")
 }
 
 impl From<StorageError> for StartError {
     fn from(error: StorageError) -> StartError {
-        StartError::Storage(error.into())
+        BootError::from(error).into()
     }
-}
-
-/// Why a request to a [`Node`](crate::Node) or a [`Group`](crate::Group) failed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum RequestError {
-    /// The engine refused the request, or could not complete it in time.
-    #[error(transparent)]
-    Engine(#[from] Error),
-    /// This member has no replica of the group. Send the request to one of `hosts`.
-    #[error(
-        "this member has no replica of group {group:?}; send the request to one of these members: \
-         {}",
-        urls(hosts)
-    )]
-    NotHosted {
-        /// The group's name.
-        group: String,
-        /// The members that serve the group.
-        hosts: Vec<Member>,
-    },
-    /// This member's replica is new or was not shut down gracefully, and has yet to catch up.
-    #[error(
-        "this member has not caught up with the latest writes to Raft group {group:?}: {}",
-        if *has_leader { "it is applying the leader's log" } else { "it knows of no leader" }
-    )]
-    CatchingUp {
-        /// The name of the group that has not caught up. It is either the requested group or the
-        /// default group, because requests wait for both.
-        group: String,
-        /// Whether this member knows a leader of that group. If not, a quorum may be down.
-        has_leader: bool,
-    },
-    /// The default group cannot be created or deleted.
-    #[error("the default Raft group always exists, and cannot be created or deleted")]
-    DefaultGroup,
-}
-
-impl RequestError {
-    /// Returns whether the request may have taken effect, or may still do so. Retrying such a
-    /// command is safe only if the state machine recognizes duplicates.
-    pub fn is_outcome_unknown(&self) -> bool {
-        matches!(
-            self,
-            RequestError::Engine(
-                Error::Stopped
-                    | Error::Timeout
-                    | Error::TimeoutLeaderFail
-                    | Error::TimeoutConnectionLost
-                    | Error::TimeoutLeaderTransfer
-            )
-        )
-    }
-
-    /// Returns whether the same request to the same member may succeed after a short wait.
-    pub fn is_transient(&self) -> bool {
-        match self {
-            RequestError::Engine(Error::Stopped) => false,
-            RequestError::Engine(
-                Error::TooManyRequests
-                | Error::NoLeader
-                | Error::LeaderChanged
-                | Error::Unhealthy
-                | Error::NotEnoughStarted
-                | Error::LearnerNotReady,
-            )
-            | RequestError::CatchingUp { .. } => true,
-            other => other.is_outcome_unknown(),
-        }
-    }
-}
-
-pub(super) fn urls(members: &[Member]) -> String {
-    members.iter().map(|member| member.peer_urls.join(",")).collect::<Vec<_>>().join(", ")
 }
 
 /// Why a member stopped without being asked to. Restarting it does not help until the cause is fixed.
@@ -208,6 +146,9 @@ pub enum ExitError {
         /// The position at which the outdated data directory ends, in the same unit as `acked`.
         last: LogIndex,
     },
+    /// The cluster is at an application version that this binary does not support.
+    #[error(transparent)]
+    Version(VersionError),
     /// The disk failed, a file is damaged, or the state machine returned an error.
     #[error("storage failure: {0}")]
     Storage(Arc<StorageError>),

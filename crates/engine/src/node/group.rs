@@ -1,20 +1,23 @@
 //! Writes, reads and leadership of one Raft group.
 
-use super::RequestError;
+use super::frontend::NodeFrontend;
 use super::lifecycle::Handle;
-use super::logger::Logger;
+use super::versions::Needs;
+use super::watch::{Commands, Watch};
+use crate::cluster::catalogue::CatalogueEntry;
 use crate::cluster::state::ClusterState;
 use crate::core::action::{Action, Answer, AnswerOf, Token};
-use crate::io::TaskKind;
-use crate::runtime::shared::lock;
+use crate::io::Mono;
+use crate::managed::{Indexed, Managed, Operation, RequestError};
+use crate::runtime::shared::{Shared, lock};
 use crate::runtime::slots::GroupSlot;
 use crate::types::Member;
-use crate::{Error, GroupId, NodeId, StateMachine};
-use serde::{Serialize, de::DeserializeOwned};
+use crate::types::group::ROOT_GROUP_NAME;
+use crate::{Error, GroupId, LogIndex, NodeId, SessionId, StateMachine};
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tokio::sync::oneshot;
+use std::time::Duration;
 
 /// Number of times that a linearizable read is retried after a leader change, before it fails.
 const READ_RETRIES: usize = 3;
@@ -29,10 +32,7 @@ pub struct Group<M: StateMachine> {
     name: Arc<str>,
 }
 
-impl<M> Group<M>
-where
-    M: StateMachine<Extension = (), Command: Serialize + DeserializeOwned>,
-{
+impl<M: StateMachine> Group<M> {
     pub(super) fn new(member: Arc<Handle<M>>, id: GroupId, name: &str) -> Group<M> {
         Group { member, id, name: name.into() }
     }
@@ -53,17 +53,70 @@ where
     /// One call applies the command at most once. If [`RequestError::is_outcome_unknown`] is true,
     /// or the future is dropped, the command may still be applied later.
     pub async fn propose(&self, command: M::Command) -> Result<M::Reply, RequestError> {
+        self.submit(Operation::Apply(command)).await.map(|reply| reply.expect("a command's reply"))
+    }
+
+    /// Opens a client session in this group, which expires after `ttl` without a command. Any member
+    /// accepts its ID. The state machine must set [`SESSIONS`](StateMachine::SESSIONS).
+    ///
+    /// The call may be retried freely: an unused session just expires.
+    pub async fn open_session(&self, ttl: Duration) -> Result<SessionId, RequestError> {
+        let id = SessionId(self.shared().io.entropy.u64());
+        let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+        self.submit(Operation::OpenSession { id, ttl_ms }).await.map(|_| id)
+    }
+
+    /// Like [`propose`](Self::propose), but any number of calls with the same `session`, `sequence`
+    /// and command apply it at most once, and return the same reply.
+    ///
+    /// A session has one command in progress at a time. Its sequence numbers start at 1 and grow.
+    pub async fn propose_once(
+        &self,
+        session: SessionId,
+        sequence: u64,
+        command: M::Command,
+    ) -> Result<M::Reply, RequestError> {
+        let once = Operation::ApplyOnce { id: session, sequence, digest: 0, command };
+        self.submit(once).await.map(|reply| reply.expect("a command's reply"))
+    }
+
+    pub(super) async fn submit(
+        &self,
+        operation: Operation<M::Command>,
+    ) -> Result<Option<M::Reply>, RequestError> {
         self.check_hosted()?;
-        match self.request(|token| Action::Propose { group: self.id, token, command }).await? {
-            AnswerOf::Applied { response, .. } => Ok(response),
-            other => unreachable!("a proposal was answered with {other:?}"),
+        if let Some(needs) = Needs::of::<M>(&operation) {
+            // Boxed, so that this rare path does not enlarge the future of every proposal.
+            Box::pin(self.prepare(needs)).await?;
+        }
+        let propose = |token| Action::Propose { group: self.id, token, command: operation.into() };
+        match self.request(propose).await {
+            Ok(AnswerOf::Applied { response, .. }) => Ok(response),
+            Ok(other) => unreachable!("a proposal was answered with {other:?}"),
+            Err(error) => {
+                self.shared().frontend.counters.failed_proposals.fetch_add(1, Ordering::Relaxed);
+                Err(error)
+            }
         }
     }
 
     /// Returns a view for a linearizable read: it includes every command that any member had
     /// acknowledged before the call. This needs a quorum, but writes nothing to disk.
     pub async fn read(&self) -> Result<M::View, RequestError> {
+        self.read_indexed().await.map(Indexed::into_inner)
+    }
+
+    /// Like [`read`](Self::read), but the view also tells its log index, time and version.
+    pub async fn read_indexed(&self) -> Result<Indexed<M::View>, RequestError> {
+        if M::VERSION > 1 {
+            Box::pin(self.settle_new_cluster()).await?;
+        }
         self.barrier().await?;
+        let view = self.load().await?.view();
+        if view.version() >= M::VERSION {
+            return Ok(view);
+        }
+        Box::pin(self.migrate_from(view.version())).await?;
         Ok(self.load().await?.view())
     }
 
@@ -73,8 +126,25 @@ where
     /// ensure that, the call waits for a new or crashed replica to catch up, which needs a quorum.
     /// Once the replica has caught up, calls need no quorum.
     pub async fn stale_read(&self) -> Result<M::View, RequestError> {
+        self.stale_read_indexed().await.map(Indexed::into_inner)
+    }
+
+    /// Like [`stale_read`](Self::stale_read), but the view also tells its log index, time and version.
+    pub async fn stale_read_indexed(&self) -> Result<Indexed<M::View>, RequestError> {
         self.wait_current().await?;
         Ok(self.load().await?.view())
+    }
+
+    /// Starts watching for changes of this replica's state or leader. Create the watch before the read
+    /// whose result it is to follow.
+    pub fn watch(&self) -> Watch<M> {
+        Watch::new(self)
+    }
+
+    /// Returns the commands that this replica applies after the log entry `index`, including those
+    /// that it has already applied. `LogIndex::ZERO` asks for all of them.
+    pub fn commands_after(&self, index: LogIndex) -> Commands<M> {
+        Commands::new(self, index)
     }
 
     /// Returns the group's leader as far as this member knows, or `None` if it knows of none.
@@ -123,23 +193,34 @@ where
         if shared.is_current(id) {
             return Ok(());
         }
-        // Wait on the member's runtime, because the caller's executor may have no Tokio timers.
-        let (sender, receiver) = oneshot::channel();
         let waiter = shared.clone();
-        let wait = async move { drop(sender.send(waiter.wait_current(id).await)) };
-        shared.io.tasks.spawn("wait-current", TaskKind::Shared, Box::pin(wait));
-        match receiver.await {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(why)) if !shared.is_stopping() => {
-                Err(RequestError::CatchingUp { group: why.group, has_leader: why.has_leader })
-            }
-            _ => Err(Error::Stopped.into()),
-        }
+        let waited = self.member.run(async move { waiter.wait_current(id).await }).await?;
+        waited.map_err(|it| RequestError::CatchingUp { group: it.group, has_leader: it.has_leader })
+    }
+
+    pub(super) fn shared(&self) -> &Shared<NodeFrontend<M>> {
+        &self.member.shared
+    }
+
+    pub(super) fn root(&self) -> Group<M> {
+        Group::new(self.member.clone(), GroupId::ROOT, ROOT_GROUP_NAME)
+    }
+
+    /// Returns the index up to which readers see the log.
+    pub(super) fn applied(&self) -> LogIndex {
+        self.shared().applied(self.id).unwrap_or_default()
+    }
+
+    /// Starts a wait that lasts as long as a request may.
+    pub(super) fn patience(&self) -> Patience<'_, M> {
+        let election_ms = self.shared().election_ms.load(Ordering::Relaxed);
+        let until = self.shared().io.clock.now() + Duration::from_millis(5_000 + 2 * election_ms);
+        Patience { member: &self.member, until, pause: Duration::from_millis(1) }
     }
 
     /// Returns the group's state as the runtime shares it with readers. Loads the group first if it
     /// was evicted from memory.
-    pub(super) async fn load(&self) -> Result<Arc<GroupSlot<Logger<M>>>, RequestError> {
+    pub(super) async fn load(&self) -> Result<Arc<GroupSlot<NodeFrontend<M>>>, RequestError> {
         let slot = self.member.shared.load(self.id).await;
         // Check after loading, because the group may have left this member while it was being
         // loaded.
@@ -149,16 +230,18 @@ where
 
     pub(super) async fn request(
         &self,
-        action: impl FnOnce(Token) -> Action<M>,
-    ) -> Result<Answer<M>, RequestError> {
+        action: impl FnOnce(Token) -> Action<Managed<M>>,
+    ) -> Result<Answer<Managed<M>>, RequestError> {
         self.member.shared.request(None, action).await.map_err(|error| match error {
-            Error::GroupElsewhere => self.not_hosted(&self.member.cluster_state()),
-            error => error.into(),
+            RequestError::Engine(Error::GroupElsewhere) => {
+                self.not_hosted(&self.member.cluster_state())
+            }
+            error => error,
         })
     }
 
     /// Fails if the member has stopped, or the group was deleted or is served by other members.
-    fn check_hosted(&self) -> Result<(), RequestError> {
+    pub(super) fn check_hosted(&self) -> Result<(), RequestError> {
         let shared = &self.member.shared;
         if shared.is_stopping() {
             return Err(Error::Stopped.into());
@@ -167,19 +250,42 @@ where
             return Ok(());
         }
         let state = lock(&shared.root);
-        let entry = state.catalogue.groups.get(&self.id).ok_or(Error::GroupNotFound)?;
-        // Check `homes`, the list of members that serve the group. Having a replica is not enough:
-        // while a group moves between members, a new member has a replica before it starts serving,
-        // and an old member keeps its replica after it has stopped serving.
-        match entry.placement.as_ref().is_none_or(|it| it.homes.contains(&shared.node)) {
-            true => Ok(()),
-            false => Err(self.not_hosted(&state)),
+        match state.catalogue.groups.get(&self.id) {
+            Some(entry) if is_home(entry, shared.node) => Ok(()),
+            Some(_) => Err(self.not_hosted(&state)),
+            None => Err(Error::GroupNotFound.into()),
         }
     }
 
     fn not_hosted(&self, state: &ClusterState) -> RequestError {
         RequestError::NotHosted { group: self.name.to_string(), hosts: hosts(state, self.id) }
     }
+}
+
+/// Polls for a condition that is normally true at once, with growing pauses.
+pub(super) struct Patience<'a, M: StateMachine> {
+    member: &'a Handle<M>,
+    until: Mono,
+    pause: Duration,
+}
+
+impl<M: StateMachine> Patience<'_, M> {
+    /// Pauses, or returns false if the time is up.
+    pub async fn wait(&mut self) -> Result<bool, Error> {
+        if self.member.shared.io.clock.now() >= self.until {
+            return Ok(false);
+        }
+        self.member.sleep(self.pause).await?;
+        self.pause = (2 * self.pause).min(self.member.heartbeat);
+        Ok(true)
+    }
+}
+
+/// Returns whether `member` serves the group. Having a replica is not enough: while a group moves
+/// between members, a new member has a replica before it starts serving, and an old member keeps its
+/// replica after it has stopped serving.
+pub(super) fn is_home(entry: &CatalogueEntry, member: NodeId) -> bool {
+    entry.placement.as_ref().is_none_or(|it| it.homes.contains(&member))
 }
 
 /// Returns the members that serve `group`.

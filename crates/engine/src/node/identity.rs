@@ -15,6 +15,8 @@ use crate::transport::handshake::{Fingerprint, PROTOCOL_VERSION, PROTOCOL_VERSIO
 use crate::transport::wire::ANSWERS_IN_HTTP;
 use crate::types::version::QUORATE_VERSION;
 use crate::types::{ClusterId, Member, StorageError, Url};
+use quorate_storage::btree::StoreIdentity;
+use std::sync::Arc;
 
 /// The magic number of etcd's database (bbolt), which follows a page header of 16 bytes.
 const BBOLT_MAGIC: [u8; 4] = 0xed0c_daed_u32.to_le_bytes();
@@ -25,20 +27,15 @@ pub(super) async fn identify(
     config: &Config,
     urls: &Urls,
 ) -> Result<Decision, StartError> {
-    if is_foreign(&*io.disk, config)? {
-        return Err(StartError::ForeignDirectory { data_dir: config.data_dir.clone() });
-    }
-    if let Some((stored, _)) = boot::whose(&io.disk, &config.data_dir, None)? {
-        check_name(&*io.disk, config, stored.cluster)?;
-    }
+    stored(&io.disk, config)?;
     let settings = Settings {
         data_dir: config.data_dir.clone(),
         wal_dir: config.data_dir.join("member/wal"),
         advertised: vec![urls.own.clone()],
         listen: vec![urls.listen.clone()],
-        members: urls.peers.iter().map(|url| initial_member(config, url)).collect(),
+        members: urls.peers.iter().map(|url| member_at(url, &token(config))).collect(),
         token: token(config),
-        own: Some(initial_member(config, &urls.own)),
+        own: Some(member_at(&urls.own, &token(config))),
         peers: urls.others().cloned().collect(),
         must_join: !urls.peers.contains(&urls.own),
         expects_calls: urls.own.port() != 0,
@@ -60,6 +57,19 @@ pub(super) async fn identify(
     Ok(decision)
 }
 
+/// Returns the identity in the data directory, if it holds a member. Fails if that member belongs
+/// to another program or to a cluster of another name.
+pub(super) fn stored(
+    disk: &Arc<dyn Disk>,
+    config: &Config,
+) -> Result<Option<StoreIdentity>, StartError> {
+    if is_foreign(&**disk, config)? {
+        return Err(StartError::ForeignDirectory { data_dir: config.data_dir.clone() });
+    }
+    let Some((stored, _)) = boot::whose(disk, &config.data_dir, None)? else { return Ok(None) };
+    check_name(&**disk, config, stored.cluster).map(|()| Some(stored))
+}
+
 /// Writes the cluster's ID and name to `member/cluster-name` for a new member. The file must be
 /// durable before the member is bootstrapped.
 pub(super) fn record_name(
@@ -75,11 +85,17 @@ pub(super) fn record_name(
     if disk.exists(&dir.join("member/snap/db"))? {
         return Ok(());
     }
-    side_file::set(
-        disk,
-        &dir.join(CLUSTER_NAME_FILE),
-        Some(&format!("{cluster} {}", config.cluster_name)),
-    )
+    write_name(disk, config, cluster)
+}
+
+/// Like `record_name`, for a caller that holds the data directory's lock.
+pub(super) fn write_name(
+    disk: &dyn Disk,
+    config: &Config,
+    cluster: ClusterId,
+) -> Result<(), StorageError> {
+    let line = format!("{cluster} {}", config.cluster_name);
+    side_file::set(disk, &config.data_dir.join(CLUSTER_NAME_FILE), Some(&line))
 }
 
 /// Returns the server version to send in handshakes and member lists. The peer protocol has no
@@ -95,13 +111,14 @@ fn fingerprint(config: &Config) -> Fingerprint {
 
 /// Returns the cluster token that is hashed into the member IDs. The prefix keeps the IDs distinct
 /// from those of an etcd cluster with the same URLs and token.
-fn token(config: &Config) -> String {
+pub(super) fn token(config: &Config) -> String {
     format!("quorate-engine/{}", config.cluster_name)
 }
 
-fn initial_member(config: &Config, url: &Url) -> Member {
+/// Returns the initial member at `url`, in the cluster with this token.
+pub(super) fn member_at(url: &Url, token: &str) -> Member {
     let peer_urls = vec![url.to_string()];
-    Member { id: member_id(&peer_urls, &token(config), None), peer_urls, ..Member::default() }
+    Member { id: member_id(&peer_urls, token, None), peer_urls, ..Member::default() }
 }
 
 fn is_foreign(disk: &dyn Disk, config: &Config) -> Result<bool, StorageError> {
@@ -163,7 +180,7 @@ fn refused(config: &Config, url: String, refusal: Refusal) -> StartError {
         Refusal::NotAdded { roster, .. } => StartError::Join(format!(
             "the cluster has no member with this member's URL {url}; its members are at {}. Add \
              this member to the cluster first, or correct this member's URL",
-            super::error::urls(&roster.members)
+            crate::managed::urls(&roster.members)
         )),
         Refusal::AlreadyStarted(_) | Refusal::Superseded { has_data: false, .. } => {
             StartError::DataLost { data_dir, url }

@@ -5,30 +5,42 @@
 //! member has exited.
 
 use super::config::Urls;
+use super::frontend::{NodeFrontend, clock_offset_ms};
 use super::identity;
-use super::logger::Logger;
 use super::{Config, ExitError, StartError};
 use crate::StateMachine;
 use crate::boot::{self, BootConfig, Bootstrap};
 use crate::cluster::state::ClusterState;
 use crate::core::config::CoreConfig;
-use crate::io::{Io, biased_select, tokio_backend};
+use crate::io::{Io, TaskKind, biased_select, tokio_backend};
+use crate::managed::VersionError;
 use crate::runtime::shared::{ExitReason, Shared, lock};
 use crate::runtime::startup::Decision;
 use crate::runtime::tasks::Running;
 use crate::runtime::{self, OpenError, PeerConfig};
 use crate::tls::PeerNet;
 use crate::transport::first_contact::FirstContact;
-use crate::types::{Incarnation, Url};
+use crate::types::{Error, Incarnation, Url};
 use quorate_storage::wal::WalOptions;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
-use tokio::sync::{Notify, oneshot};
+use std::time::Duration;
+use tokio::sync::{Mutex, Notify, oneshot};
 
 /// The connection to a running member, shared by its `Node` and `Group` values. Dropping it stops
 /// the member.
 pub(super) struct Handle<M: StateMachine> {
-    pub shared: Arc<Shared<Logger<M>>>,
+    pub shared: Arc<Shared<NodeFrontend<M>>>,
     pub uses_tls: bool,
+    pub cluster_name: String,
+    pub heartbeat: Duration,
+    pub auto_finalize_upgrade: bool,
+    /// Whether the cluster is known to be at cluster version 3 or later.
+    pub has_services: AtomicBool,
+    /// Whether the application version of a new cluster has been chosen, or the cluster is not new.
+    pub is_settled: AtomicBool,
+    /// Held while that version is being chosen.
+    pub settling: Mutex<()>,
     signals: Arc<Signals>,
 }
 
@@ -53,6 +65,20 @@ impl Signals {
 type Started<M> = oneshot::Sender<Result<Handle<M>, StartError>>;
 
 impl<M: StateMachine> Handle<M> {
+    fn new(shared: Arc<Shared<NodeFrontend<M>>>, config: &Config, signals: Arc<Signals>) -> Self {
+        Handle {
+            shared,
+            uses_tls: config.tls.is_some(),
+            cluster_name: config.cluster_name.clone(),
+            heartbeat: config.heartbeat_interval,
+            auto_finalize_upgrade: config.auto_finalize_upgrade,
+            has_services: false.into(),
+            is_settled: false.into(),
+            settling: Mutex::new(()),
+            signals,
+        }
+    }
+
     /// Starts the member's thread, and waits until the member listens for peers.
     #[allow(clippy::disallowed_methods, reason = "this thread provides the member's `Io`")]
     pub async fn start(config: Config) -> Result<Handle<M>, StartError> {
@@ -69,15 +95,31 @@ impl<M: StateMachine> Handle<M> {
         let urls = config.validate()?;
         let running = open::<M>(io.clone(), &config, &urls, wal).await?;
         let (shared, signals) = (running.shared.clone(), Arc::new(Signals::default()));
-        let handle = Handle { shared, uses_tls: false, signals: signals.clone() };
+        let handle = Handle::new(shared, &config, signals.clone());
         let task = async move { signals.report(supervise(&running, &signals).await) };
-        io.tasks.spawn("supervise", crate::io::TaskKind::Shared, Box::pin(task));
+        io.tasks.spawn("supervise", TaskKind::Shared, Box::pin(task));
         Ok(handle)
     }
 
     /// Returns the cluster's membership and its list of groups, as this member has applied them.
     pub fn cluster_state(&self) -> Arc<ClusterState> {
         lock(&self.shared.root).clone()
+    }
+
+    /// Runs `future` on the member's runtime, because the caller's executor may have no Tokio timers.
+    pub async fn run<T: Send + 'static>(
+        &self,
+        future: impl Future<Output = T> + Send + 'static,
+    ) -> Result<T, Error> {
+        let (sender, receiver) = oneshot::channel();
+        let task = async move { drop(sender.send(future.await)) };
+        self.shared.io.tasks.spawn("wait", TaskKind::Shared, Box::pin(task));
+        receiver.await.ok().filter(|_| !self.shared.is_stopping()).ok_or(Error::Stopped)
+    }
+
+    pub async fn sleep(&self, duration: Duration) -> Result<(), Error> {
+        let clock = self.shared.io.clock.clone();
+        self.run(async move { clock.sleep_until(clock.now() + duration).await }).await
     }
 
     /// Starts a graceful shutdown.
@@ -125,7 +167,7 @@ fn run<M: StateMachine>(config: &Config, started: Started<M>) {
         }
     };
     let (shared, signals) = (running.shared.clone(), Arc::new(Signals::default()));
-    let handle = Handle { shared, uses_tls: config.tls.is_some(), signals: signals.clone() };
+    let handle = Handle::new(shared, config, signals.clone());
     // If the caller has gone away, this drops the handle, which stops the member.
     drop(started.send(Ok(handle)));
     let exit = runtime.block_on(supervise(&running, &signals));
@@ -139,7 +181,7 @@ async fn open<M: StateMachine>(
     config: &Config,
     urls: &Urls,
     wal: WalOptions,
-) -> Result<Running<Logger<M>>, StartError> {
+) -> Result<Running<NodeFrontend<M>>, StartError> {
     let Decision { cluster, node, bootstrap, ask, .. } =
         identity::identify(&mut io, config, urls).await?;
     // Bind the port before the member is created, so that a wrong address leaves no data behind.
@@ -150,17 +192,19 @@ async fn open<M: StateMachine>(
     }
     let nonzero = || io.entropy.u64().max(1);
     let core = CoreConfig::new(cluster, node, Incarnation(nonzero()), nonzero());
-    let boot = BootConfig { wal, ..config.boot_config(core, bootstrap) };
-    let engine = boot::boot::<M>(io.disk.clone(), boot)?;
+    let mut boot = BootConfig { wal, ..config.boot_config::<M>(core, bootstrap) };
+    boot.extension.clock_offset_ms = clock_offset_ms(&*io.clock);
+    let frontend = NodeFrontend::new(boot.extension.clock_offset_ms);
+    let engine = boot::boot(io.disk.clone(), boot)?;
     let peers = PeerConfig {
         listen,
         peer_urls: vec![urls.own.to_string()],
         ask: ask.unwrap_or_else(|| urls.others().map(Url::address).collect()),
         server_version: identity::server_version(config),
     };
-    let started = runtime::start(&io, engine, Logger::new(), &config.data_dir, peers).await;
+    let started = runtime::start(&io, engine, frontend, &config.data_dir, peers).await;
     let running = started.map_err(|error| match error {
-        OpenError::Boot(error) => StartError::Storage(error),
+        OpenError::Boot(error) => error.into(),
         OpenError::Peers(error) => StartError::listen(error),
     })?;
     let data_dir = config.data_dir.display();
@@ -170,7 +214,7 @@ async fn open<M: StateMachine>(
 
 /// Waits until the member is asked to stop or stops by itself, and then for all of its tasks.
 async fn supervise<M: StateMachine>(
-    running: &Running<Logger<M>>,
+    running: &Running<NodeFrontend<M>>,
     signals: &Signals,
 ) -> Result<(), ExitError> {
     let shared = &running.shared;
@@ -187,14 +231,17 @@ async fn supervise<M: StateMachine>(
         ExitReason::Removed => Err(ExitError::Removed),
         ExitReason::IncarnationRefused => Err(ExitError::DataLost),
         ExitReason::OlderCopy { acked, last } => Err(ExitError::OutdatedCopy { acked, last }),
-        ExitReason::Storage(error) => Err(ExitError::Storage(Arc::new(error))),
+        ExitReason::Storage(error) => Err(match VersionError::behind(&error) {
+            Some(error) => ExitError::Version(error),
+            None => ExitError::Storage(Arc::new(error)),
+        }),
     }
 }
 
 #[cfg(test)]
 impl<M: StateMachine> Handle<M> {
     /// Returns a handle to a member that has no thread, so that a test can act as its core.
-    pub fn without_thread(shared: Arc<Shared<Logger<M>>>) -> Handle<M> {
-        Handle { shared, uses_tls: false, signals: Arc::default() }
+    pub fn without_thread(shared: Arc<Shared<NodeFrontend<M>>>) -> Handle<M> {
+        Handle::new(shared, &Config::new("test", "", "", [""]), Arc::default())
     }
 }

@@ -1,11 +1,11 @@
 //! Listing and changing the members of a cluster, and finalizing an upgrade.
 
-use super::{Node, RequestError};
+use super::Node;
 use crate::cluster::membership::MembershipChange;
 use crate::core::action::{Action, AnswerOf};
 use crate::types::version::ClusterVersion;
-use crate::types::{Member, Url};
-use crate::{Error, NodeId, StateMachine};
+use crate::types::{ClusterCommand, Member, Url};
+use crate::{Error, NodeId, RequestError, StateMachine};
 use serde::{Serialize, de::DeserializeOwned};
 
 impl<M> Node<M>
@@ -25,7 +25,7 @@ where
     /// Adds a learner, which replicates but does not vote, and returns its ID. Then start a process
     /// with this peer URL and an empty data directory, and [`promote`](Self::promote) it.
     ///
-    /// A cluster has at most one learner.
+    /// A cluster has at most [`Config::learners_max`](crate::Config::learners_max) learners.
     pub async fn add_learner(&self, url: &str) -> Result<NodeId, RequestError> {
         self.add(url, true).await
     }
@@ -41,6 +41,13 @@ where
     /// up in the default group.
     pub async fn promote(&self, id: NodeId) -> Result<(), RequestError> {
         self.change_membership(MembershipChange::Promote { id }).await.map(drop)
+    }
+
+    /// Has a learner promoted as soon as it has caught up in every group. The request is replicated,
+    /// so it survives restarts, and this returns without waiting for the promotion.
+    pub async fn promote_when_ready(&self, id: NodeId) -> Result<(), RequestError> {
+        self.root.wait_for_cluster_version().await?;
+        self.propose_cluster(ClusterCommand::PromoteWhenReady { id }).await
     }
 
     /// Removes a member permanently. Its replicas of groups from
@@ -69,6 +76,14 @@ where
 
     async fn add(&self, url: &str, learner: bool) -> Result<NodeId, RequestError> {
         let peer_urls = self.peer_urls(url)?;
+        // A new cluster raises its version at once only if it still has just its initial members.
+        let (member, root) = (&self.root.member, self.root.member.cluster_state());
+        if member.auto_finalize_upgrade
+            && root.members.len() == 1
+            && root.version == ClusterVersion::V1
+        {
+            self.root.wait_for_cluster_version().await?;
+        }
         // `unix_seconds` is used only as input to the hash that becomes the new member's ID, so
         // pass a random number. With the real time, a URL that is added, removed and added again
         // within one second would get the removed member's ID.

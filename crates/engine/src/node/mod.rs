@@ -1,26 +1,34 @@
 //! [`Node`], the interface through which an application runs one member of a cluster.
 //!
-//! This is a thin layer over `boot` and `runtime`, and has no consensus logic. `identity` finds out
+//! This is a thin layer over `boot`, `runtime` and `managed`, and has no consensus logic. `identity` finds out
 //! which member a process is, `lifecycle` starts and stops it, and the other files turn method
 //! calls into requests to the core.
 
+mod backup;
 mod config;
 mod error;
+mod frontend;
 mod group;
 mod identity;
 mod lifecycle;
-mod logger;
+mod log;
 mod membership;
+mod metrics;
+mod status;
+mod versions;
+mod watch;
 
 pub use config::{Config, PeerTls};
-pub use error::{ExitError, RequestError, StartError};
+pub use error::{ExitError, StartError};
 pub use group::Group;
+pub use status::{Damage, Status};
+pub use watch::{Commands, Watch};
 
 use crate::core::action::{Action, AnswerOf};
 use crate::types::group::ROOT_GROUP_NAME;
 use crate::types::placement::PlaceCommand;
 use crate::types::{ClusterCommand, ClusterId, Member};
-use crate::{Error, GroupId, NodeId, StateMachine};
+use crate::{Error, GroupId, NodeId, RequestError, StateMachine};
 use lifecycle::Handle;
 use serde::{Serialize, de::DeserializeOwned};
 use std::fmt;
@@ -78,6 +86,11 @@ where
         self.root.member.shared.cluster
     }
 
+    /// Returns the handle of the default group.
+    pub fn default_group(&self) -> &Group<M> {
+        &self.root
+    }
+
     /// Calls [`Group::propose`] on the default group.
     pub async fn propose(&self, command: M::Command) -> Result<M::Reply, RequestError> {
         self.root.propose(command).await
@@ -110,6 +123,7 @@ where
     /// hyphen. `default` is reserved.
     pub async fn create_group(&self, name: &str) -> Result<(), RequestError> {
         let name = unreserved(name)?.to_string();
+        self.root.settle_new_cluster().await?;
         self.propose_cluster(ClusterCommand::CreateGroup { name, quota_bytes: 0 }).await
     }
 
@@ -118,6 +132,7 @@ where
     /// removed or lost.
     pub async fn create_placed_group(&self, name: &str, replicas: u64) -> Result<(), RequestError> {
         let (name, shared) = (unreserved(name)?.to_string(), &self.root.member.shared);
+        self.root.settle_new_cluster().await?;
         let peers = shared.streams.get().map(|streams| streams.now()).unwrap_or_default();
         let away = peers.into_iter().filter(|(_, peer)| !peer.is_up).map(|(id, _)| id).collect();
         let create =

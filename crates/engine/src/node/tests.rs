@@ -1,6 +1,6 @@
 //! Tests of the parts of a `Node` that need no running cluster.
 
-use super::logger::Logger;
+use super::frontend::NodeFrontend;
 use super::*;
 use crate::InMemory;
 use crate::apply::Pressure;
@@ -8,12 +8,14 @@ use crate::boot::Bootstrap;
 use crate::core::config::CoreConfig;
 use crate::core::events::Event;
 use crate::core::full_disk::DiskReport;
-use crate::io::tokio_backend;
+use crate::io::{Mono, tokio_backend};
+use crate::managed::Managed;
 use crate::memory::tests::Blob;
+use crate::multiraft::output::ApplyJob;
 use crate::repair::RepairAction;
 use crate::runtime::shared::Shared;
 use crate::runtime::{Frontend as _, Observation, lock};
-use crate::types::Incarnation;
+use crate::types::{Entry, EntryKind, Incarnation};
 use futures_util::FutureExt as _;
 use std::pin::pin;
 use std::sync::Mutex;
@@ -23,14 +25,21 @@ use tracing::{Level, Metadata, span};
 type Machine = InMemory<Blob>;
 
 /// Returns the shared state of a member whose tasks do not run.
-fn shared() -> Arc<Shared<Logger<Machine>>> {
+fn shared() -> Arc<Shared<NodeFrontend<Machine>>> {
     let (io, pressure) =
         (tokio_backend::io(tokio::runtime::Handle::current()), Pressure::default());
-    Arc::new(Shared::new(io, ClusterId(1), NodeId(1), Arc::default(), pressure, Logger::new()))
+    Arc::new(Shared::new(
+        io,
+        ClusterId(1),
+        NodeId(1),
+        Arc::default(),
+        pressure,
+        NodeFrontend::new(0),
+    ))
 }
 
 /// Takes the actions that are queued for the core.
-fn actions(shared: &Shared<Logger<Machine>>) -> Vec<Action<Machine>> {
+fn actions(shared: &Shared<NodeFrontend<Machine>>) -> Vec<Action<Managed<Machine>>> {
     let mut actions = Vec::new();
     shared.core.take(&mut actions);
     actions
@@ -83,7 +92,7 @@ async fn a_read_is_retried_three_times_and_only_after_leader_changes() {
             assert!(read.as_mut().now_or_never().is_none(), "{error} after {attempt} attempts");
             let [Action::Read { token, .. }] = actions(&shared)[..] else { panic!("no read") };
             let (answer, _) = shared.waiters.remove(token).expect("the read is waiting");
-            answer.send(Err(error.clone())).expect("the read is waiting");
+            answer.send(Err(error.clone().into())).expect("the read is waiting");
         }
         let result = read.now_or_never();
         assert!(matches!(result, Some(Err(RequestError::Engine(found))) if found == error));
@@ -120,24 +129,48 @@ impl tracing::Subscriber for Levels {
     fn exit(&self, _: &span::Id) {}
 }
 
-/// Returns the levels of the lines that a member logs for `observation`.
-fn logged(observation: Observation<'_, Machine>) -> Vec<Level> {
+/// Returns the levels of the lines that `run` logs.
+fn logged(run: impl FnOnce()) -> Vec<Level> {
     let levels = Arc::new(Levels::default());
-    tracing::subscriber::with_default(levels.clone(), || Logger::observe(&shared(), observation));
+    tracing::subscriber::with_default(levels.clone(), run);
     lock(&levels.0).clone()
 }
 
 #[tokio::test]
 async fn only_a_wal_sync_of_more_than_a_second_is_logged() {
-    let synced = |ms| logged(Observation::WalSynced(Duration::from_millis(ms)));
+    let synced = |ms| {
+        logged(|| {
+            NodeFrontend::observe(&shared(), Observation::WalSynced(Duration::from_millis(ms)))
+        })
+    };
     assert_eq!([synced(1), synced(1_000), synced(1_001)], [vec![], vec![], vec![Level::WARN]]);
 }
 
 #[tokio::test]
-async fn a_full_disk_is_logged_as_an_error_and_its_recovery_is_not() {
-    let changed = |report| logged(Observation::Event(Event::DiskChanged(report)));
-    let free = DiskReport::default();
+async fn only_a_disk_that_becomes_full_or_recovers_is_logged() {
+    let (shared, free) = (shared(), DiskReport::default());
+    let changed = |report| {
+        logged(|| NodeFrontend::observe(&shared, Observation::Event(Event::DiskChanged(report))))
+    };
+    assert_eq!(changed(free), [Level::DEBUG]);
     assert_eq!(changed(DiskReport { store_lacks_bytes: 1, ..free }), [Level::ERROR]);
-    assert_eq!(changed(DiskReport { wal_lacks_bytes: 1, ..free }), [Level::ERROR]);
     assert_eq!(changed(free), [Level::INFO]);
+    assert_eq!(changed(DiskReport { wal_lacks_bytes: 1, ..free }), [Level::ERROR]);
+}
+
+#[test]
+fn a_slow_apply_is_logged_once_while_it_runs() {
+    let (log, at) = (log::Log::default(), |ms: u64| Mono(ms * 1_000_000));
+    let (term, index) = (crate::Term(1), crate::LogIndex(2));
+    let entry = Entry { term, index, kind: EntryKind::Empty, data: crate::Bytes::new() };
+    let job = ApplyJob { group: GroupId::ROOT, entries: vec![entry] };
+    let checked = |ms| logged(|| log.check_apply(at(ms), &|_| String::new()));
+    log.begin_apply(&job, at(0));
+    log.end_apply();
+    assert!(checked(5_000).is_empty());
+    log.begin_apply(&job, at(5_000));
+    assert_eq!(
+        [checked(6_000), checked(6_001), checked(9_000)],
+        [vec![], vec![Level::WARN], vec![]]
+    );
 }

@@ -147,6 +147,11 @@ pub trait Frontend: Sized + Send + Sync + 'static {
     /// that proposed them were answered.
     fn after_publish(shared: &Shared<Self>, group: GroupId) {}
 
+    /// Runs after a change of the group's leader or role became visible to clients. With `None`, the
+    /// membership or the list of groups has changed instead.
+    #[doc(hidden)]
+    fn after_change(shared: &Shared<Self>, group: Option<GroupId>) {}
+
     /// Spawns the frontend's own tasks. The member's shutdown waits for them to exit.
     fn spawn_tasks(shared: &Arc<Shared<Self>>) -> Vec<TaskHandle> {
         Vec::new()

@@ -40,6 +40,7 @@ use crate::workers::apply::{ApplyWorker, ApplyWorkerJob, ApplyWorkerStep};
 use crate::workers::store::{StoreJob, StoreStep, StoreWorker};
 use crate::workers::wal::{Maintenance, WalJob, WalWorker};
 use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -197,6 +198,7 @@ impl<F: Frontend> Router<F> {
             Effect::Root(root) => {
                 self.streams.membership(&root);
                 shared.follow(root);
+                F::after_change(shared, None);
             }
             Effect::Refuse(peer, refusal) => self.streams.refuse(peer, refusal),
             Effect::Publish(batch) => self.execute_all(publish(batch)),
@@ -366,6 +368,7 @@ impl<F: Frontend> CoreTask<F> {
             }
             shown.term.store(soft.term.0, Ordering::Release);
         });
+        roles.iter().for_each(|soft| F::after_change(shared, Some(soft.group)));
         shared.update_statuses(stepped.iter().map(|it| (*it.0, it)), |shown, (group, stepped)| {
             shown.commit.store(stepped.commit.0, Ordering::Relaxed);
             // The `alone` flag says that this member is the group's only replica, and lets reads
@@ -412,13 +415,19 @@ impl<F: Frontend> ApplyTask<F> {
             inbox.drain(..).for_each(|job| self.worker.add(job));
             let began = clock.now();
             let now_ms = began.0 / 1_000_000;
+            let mut applying = None;
             if let Some(ApplyWorkerStep::Job(ApplyWorkerJob::Apply(job))) = self.worker.next(now_ms)
             {
                 F::inspect(&shared, job);
                 let group = job.group;
                 F::before_apply(&shared, &mut self.worker.applier, group);
+                applying = Some(group);
             }
-            let effects = self.worker.step(now_ms)?;
+            let effects = catch_unwind(AssertUnwindSafe(|| self.worker.step(now_ms)))
+                .unwrap_or_else(|panic| {
+                    applying.into_iter().for_each(|group| self.report_panic(group));
+                    resume_unwind(panic)
+                })?;
             if let Some(Effect::Publish(batch)) = effects.last() {
                 F::observe(&shared, Observation::Applied(batch, clock.now() - began));
             }
@@ -431,6 +440,16 @@ impl<F: Frontend> ApplyTask<F> {
             }
         }
         Ok(())
+    }
+
+    /// Names the entry of `group` that has caused a panic.
+    fn report_panic(&self, group: GroupId) {
+        let (applier, root) = (&self.worker.applier, self.worker.applier.root());
+        let Some(index) = applier.meta(group).map(|meta| meta.applied.next()) else { return };
+        let name = root.catalogue.name_of(group);
+        tracing::error!(group = name, %index, "applying a log entry has caused a panic");
+        // The panic's own message goes to standard error, and the program may log nothing.
+        eprintln!("the panic occurred while applying log entry {index} of Raft group {name:?}");
     }
 }
 

@@ -111,6 +111,9 @@ pub enum ClusterCommand {
         /// format.
         members: Vec<NodeId>,
     },
+    /// Makes a learner a voter once it has caught up. Does nothing if the member is a voter.
+    #[doc(hidden)]
+    PromoteWhenReady { id: NodeId },
 }
 
 impl ClusterCommand {
@@ -137,6 +140,7 @@ impl ClusterCommand {
             | ClusterCommand::Place(_)
             | ClusterCommand::SetDowngrade { .. } => ClusterVersion::V1,
             ClusterCommand::SetClusterVersion { version, .. } => ClusterVersion::V2.max(*version),
+            ClusterCommand::PromoteWhenReady { .. } => ClusterVersion::V3,
         }
     }
 
@@ -153,6 +157,7 @@ impl ClusterCommand {
             ClusterCommand::Place(_) => "PlaceKeyspace",
             ClusterCommand::SetDowngrade { .. } => "DowngradeInfoSet",
             ClusterCommand::SetClusterVersion { .. } => "ClusterVersionSet",
+            ClusterCommand::PromoteWhenReady { .. } => "PromoteWhenReady",
         }
     }
 }

@@ -10,7 +10,10 @@ pub enum Error {
     #[error("the storage quota is exceeded, or the disk is nearly full")]
     NoSpace,
     /// The command is larger than the request size limit.
-    #[error("the command is larger than the request size limit")]
+    #[error(
+        "the command is larger than the request size limit, `Config::command_bytes_max`, which \
+         is 1.5 MiB by default"
+    )]
     RequestTooLarge,
     /// The command could be encoded, but the result cannot be decoded, so no member could apply it.
     #[error(

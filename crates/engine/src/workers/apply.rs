@@ -124,6 +124,7 @@ pub struct ApplyWorker<M: StateMachine> {
     spill_retry_ms: Option<u64>,
     reported_space: StoreSpace,
     reported_version: ClusterVersion,
+    is_promotion_reported: bool,
     defragment_began_ms: Option<u64>,
     /// When the worker last ran a step. Its idle time counts from then.
     busy_ms: u64,
@@ -139,6 +140,7 @@ impl<M: StateMachine> ApplyWorker<M> {
     pub fn new(applier: Applier<M>) -> ApplyWorker<M> {
         ApplyWorker {
             reported_version: applier.prepared_version(),
+            is_promotion_reported: false,
             applier,
             bounds: ApplyWorkerLimits::default(),
             changes: VecDeque::new(),
@@ -404,6 +406,10 @@ impl<M: StateMachine> ApplyWorker<M> {
             ..0,
             opened.map(|(group, applied, view)| Effect::View { group, applied, view }),
         );
+        if !self.is_promotion_reported && self.applier.awaits_promotion()? {
+            self.is_promotion_reported = true;
+            effects.insert(0, Effect::Core(Action::SeekPromotion));
+        }
         let space = self.applier.space();
         if std::mem::replace(&mut self.reported_space, space) != space {
             effects.insert(0, Effect::Core(Action::StoreSpace(space)));
@@ -527,6 +533,10 @@ impl<M: StateMachine> ApplyWorker<M> {
                     None => effects.push(Effect::Core(Action::SnapshotRefused { group, meta })),
                 }
             }
+            ApplyWorkerJob::Pin { group, to } if self.applier.is_first_peer_unsaved(group) => {
+                self.applier.request_checkpoint();
+                effects.push(Effect::Core(Action::SnapshotFailed { group, to }));
+            }
             ApplyWorkerJob::Pin { group, to } => match self.applier.pin(group)? {
                 Some(pin) => {
                     let meta = pin.meta.clone();
@@ -534,7 +544,10 @@ impl<M: StateMachine> ApplyWorker<M> {
                     effects.push(Effect::Report(event));
                     // Register the snapshot with the store worker before the follower can learn of
                     // it.
-                    effects.push(Effect::Store(StoreJob::Offer(pin)));
+                    effects.push(Effect::Store(match self.applier.records(group)? {
+                        Some(records) => StoreJob::OfferStreamed(pin, records),
+                        None => StoreJob::Offer(pin),
+                    }));
                     effects.push(Effect::Core(Action::SnapshotReady { group, to, meta }));
                 }
                 None => effects.push(Effect::Core(Action::SnapshotFailed { group, to })),

@@ -1,12 +1,13 @@
 //! The jobs that the core and the workers queue for each worker.
 
 use crate::apply::policy::SpacePolicy;
+use crate::apply::records::RecordStream;
 use crate::apply::snapshot_steps::{InstallReady, InstallStep, Pin};
 use crate::multiraft::output::{ApplyJob, BatchId, LogRead, WalBatch};
 use crate::multiraft::wire::SnapshotFetch;
 use crate::repair::{ApplyRepairJob, StoreRepairJob, WalRepairJob};
 use crate::types::version::ClusterVersion;
-use crate::types::{GroupId, NodeId};
+use crate::types::{GroupId, LogIndex, NodeId};
 use quorate_storage::btree::{CheckpointDone, CheckpointJob};
 use std::any::Any;
 
@@ -19,6 +20,9 @@ pub enum WalJob {
     Sync(BatchId),
     /// Reads entries back for Raft.
     Read(LogRead),
+    /// Reads the applied entries `from..=to` for the request with the number `token`.
+    #[doc(hidden)]
+    ReadApplied { token: u64, group: GroupId, from: LogIndex, to: LogIndex },
     /// Measures the WAL's free disk space and reports it with `Action::WalMeasured`. If `is_short`
     /// is set, it first deletes most of the segment files that were preallocated for future use.
     Measure {
@@ -87,6 +91,9 @@ pub enum StoreJob {
     Checkpoint(Box<CheckpointJob>),
     /// Makes a pinned Raft snapshot available for followers to fetch.
     Offer(Pin),
+    /// Like `Offer`, for a snapshot that ends with records.
+    #[doc(hidden)]
+    OfferStreamed(Pin, RecordStream),
     /// Answers a follower's request for a chunk of a Raft snapshot.
     Serve {
         /// The follower.

@@ -128,8 +128,12 @@ impl StoreWorker {
                     self.server.offer(pin);
                     None
                 }
+                Some(StoreJob::OfferStreamed(pin, records)) => {
+                    self.server.offer_with(pin, Some(records));
+                    None
+                }
                 Some(StoreJob::Serve { to, fetch }) => {
-                    Some(Effect::SendChunk { to, message: self.server.serve(&fetch)? })
+                    Some(Effect::SendChunk { to, message: self.server.serve_at(to, &fetch, None)? })
                 }
                 Some(StoreJob::Install(step)) => self.install(step)?,
                 Some(StoreJob::Repair(job)) => self.repair(job)?,
@@ -165,7 +169,7 @@ impl StoreWorker {
             }
             StoreRepairJob::ReadRange(to, RangeFetch { group, id, index, position, after }) => {
                 let fetch = SnapshotFetch { group, id, meta_index: index, cursor: after };
-                let message = self.server.serve_at(&fetch, Some(position))?;
+                let message = self.server.serve_at(to, &fetch, Some(position))?;
                 if to != store.identity().node {
                     return Ok(Some(Effect::SendChunk { to, message }));
                 }

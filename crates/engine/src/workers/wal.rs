@@ -4,7 +4,7 @@
 
 pub use super::jobs::WalJob;
 use crate::StateMachine;
-use crate::core::action::Action;
+use crate::core::action::{Action, Token};
 use crate::multiraft::output::LogRead;
 use crate::repair::{RepairAction, WalRepairJob};
 use crate::types::{StorageError, limits};
@@ -106,6 +106,11 @@ impl WalWorker {
                 let entries = self.wal.read_intact(group, from, to, bytes_max)?;
                 self.queue_damage_report();
                 Some(Action::EntriesRead { group, purpose, from, entries })
+            }
+            Some(WalJob::ReadApplied { token, group, from, to }) => {
+                let entries = self.wal.read_intact(group, from, to, limits::APPEND_BYTES_MAX)?;
+                self.queue_damage_report();
+                Some(Action::AppliedRead { token: Token(token), group, entries })
             }
             Some(WalJob::Repair(job)) => {
                 let action = self.repair(job)?;

@@ -1,6 +1,7 @@
 //! Changes to the membership, and to the set of members that host a group.
 
 use super::*;
+use quorate_engine::core::action::AnswerOf;
 use quorate_engine::core::effect::Effect;
 use quorate_engine::types::placement::Placement;
 use quorate_engine::types::{Message, Phase};
@@ -249,4 +250,55 @@ fn a_new_group_is_led_at_once_and_a_deleted_one_is_destroyed_after_its_grace_per
     cluster.run(1_900);
     assert!(exists(&cluster));
     cluster.run_until("its destruction", 1_200, |cluster| !exists(cluster));
+}
+
+#[test]
+fn a_leader_that_lags_behind_an_acknowledged_removal_does_not_refuse_the_freed_url() {
+    let (mut cluster, leader) = healthy();
+    let [asked, lost] = cluster.others(leader)[..] else { panic!("two followers") };
+    let peer_urls = cluster.member(asked).core.root().members[&lost].peer_urls.clone();
+    cluster.crash(lost);
+    cluster.hold_applies(leader);
+    cluster.reconfigure(asked, MembershipChange::Remove { id: lost }).unwrap();
+    let change = MembershipChange::Add { peer_urls, learner: true, unix_seconds: 1 };
+    let token = cluster.ask(asked, |token| Action::Membership { token, change });
+    cluster.run(100);
+    cluster.release_applies(leader);
+    cluster.wait(token).unwrap();
+}
+
+/// Adds a learner through `asked`, and starts it.
+fn add_learner(cluster: &mut Cluster, asked: NodeId) -> NodeId {
+    let change = MembershipChange::Add { peer_urls: url(9), learner: true, unix_seconds: 1 };
+    let Ok(AnswerOf::Members { member: Some(new), .. }) = cluster.reconfigure(asked, change) else {
+        panic!("no member was added")
+    };
+    cluster.join(new.id);
+    new.id
+}
+
+#[test]
+fn a_first_peer_gets_its_copy_only_once_a_checkpoint_lists_it() {
+    let (mut cluster, first) = Cluster::led(1, 1, |config| config.core.healthy_ms = 100);
+    cluster.member_mut(first).state.bounds.idle_ms = 60_000;
+    let new = add_learner(&mut cluster, first);
+    cluster.step_until("a snapshot", |it| it.member(new).core.is_fetching(ROOT));
+    cluster.restart(first);
+    assert_eq!(cluster.applier(first).root().members.len(), 2);
+}
+
+#[test]
+fn a_learner_is_promoted_automatically_only_once_it_has_every_group() {
+    let mut cluster = Cluster::settled(3, 2, |config| config.core.healthy_ms = 100);
+    cluster.run(1_000);
+    cluster.intercepts = |it| matches!(it, NodeMessage::SnapshotChunk(it) if it.group == GROUP);
+    let asked = cluster.follower(ROOT);
+    let id = add_learner(&mut cluster, asked);
+    propose(&mut cluster, ClusterCommand::PromoteWhenReady { id });
+    let is_learner = |it: &Cluster| it.member(asked).core.root().members[&id].is_learner;
+    cluster.run(5_000);
+    assert!(is_learner(&cluster) && cluster.member(id).core.root().members.contains_key(&id));
+    cluster.intercepts = |_| false;
+    cluster.restart(id);
+    cluster.run_until("the promotion", 60_000, |it| !is_learner(it));
 }

@@ -6,7 +6,7 @@ use super::node::Node;
 use super::view::View;
 use crate::types::StorageError;
 use bytes::Bytes;
-use std::ops::Range;
+use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 
 /// Iterates over a view in key order, in both directions.
@@ -41,6 +41,41 @@ impl View {
     /// other readers' nodes are not evicted.
     pub fn cursor_once(&self) -> Cursor {
         Cursor::new(self.clone(), 0)
+    }
+
+    /// Returns the keys in `keys` and their values, in ascending order. The iterator ends after an
+    /// error.
+    pub fn range<K: AsRef<[u8]>, R: RangeBounds<K>>(
+        &self,
+        keys: R,
+    ) -> impl Iterator<Item = Result<(Bytes, Bytes), StorageError>> + use<K, R> {
+        let (mut cursor, mut is_first) = (Some(self.cursor()), true);
+        std::iter::from_fn(move || {
+            let mut walk = cursor.take()?;
+            let mut step = || {
+                if std::mem::take(&mut is_first) {
+                    match keys.start_bound() {
+                        Bound::Included(key) => walk.seek(key.as_ref())?,
+                        Bound::Excluded(key) => walk.seek(&[key.as_ref(), &[0]].concat())?,
+                        Bound::Unbounded => walk.seek_first()?,
+                    }
+                }
+                walk.next()
+            };
+            let (key, value, _) = match step().transpose()? {
+                Ok(entry) => entry,
+                Err(error) => return Some(Err(error)),
+            };
+            let is_inside = match keys.end_bound() {
+                Bound::Included(end) => key[..] <= *end.as_ref(),
+                Bound::Excluded(end) => key[..] < *end.as_ref(),
+                Bound::Unbounded => true,
+            };
+            is_inside.then(|| {
+                cursor = Some(walk);
+                Ok((key, value))
+            })
+        })
     }
 }
 

@@ -136,6 +136,7 @@ impl Tree {
     /// Merges leaves that removals since the last checkpoint have left partly empty, within the key
     /// range `from` to `to`. Use this for a tree whose new keys are always the highest, because
     /// inserts never refill its older leaves.
+    #[doc(hidden)]
     pub fn pack(&mut self, from: &[u8], to: &[u8]) {
         let before = self.root.pages;
         pack::pack(self.store.pager(), &mut self.root, from, to);
@@ -147,6 +148,7 @@ impl Tree {
     /// while a checkpoint is running, or if the disk lacks the space.
     ///
     /// After an error, the caller must stop using the handle.
+    #[doc(hidden)]
     pub fn spill(&mut self) -> Result<(), StorageError> {
         self.try_spill().map(drop)
     }
@@ -184,6 +186,7 @@ impl Tree {
     ///
     /// Each call examines about `budget` pages of nodes, starting at key `from`. Returns the key at
     /// which to continue, or `None` at the end of the tree.
+    #[doc(hidden)]
     pub fn relocate(
         &mut self,
         offset: u64,
@@ -195,6 +198,7 @@ impl Tree {
     }
 
     /// Returns true if the tree is unchanged since the newest checkpoint.
+    #[doc(hidden)]
     pub fn is_stored(&self) -> bool {
         let state = self.store.0.state();
         let stored = state.catalogue.trees.get(&(self.group, self.kind)).and_then(Root::page);
@@ -205,6 +209,7 @@ impl Tree {
 
     /// Evicts the root node, which for a small tree is the whole tree, from the cache. Call this
     /// when the tree will not be read for a while.
+    #[doc(hidden)]
     pub fn evict_from_cache(&self) {
         if let Some(at) = self.root.page() {
             self.store.pager().cache.remove(&at);
@@ -214,6 +219,7 @@ impl Tree {
     /// Adopts the pages that the finished checkpoint `done` wrote for this tree. Each node that was
     /// written is replaced with a reference to its page, so that the node's memory can be freed.
     /// Visits only the nodes that changed since that checkpoint began.
+    #[doc(hidden)]
     pub fn adopt(&mut self, done: &CheckpointDone) {
         let upto = done.checkpoint();
         self.loose.retain(|pages| !pages.is_owned());

@@ -134,7 +134,7 @@ pub trait File: Send + Sync + Debug {
         CachedRead::Unknown
     }
     /// Like `read_exact_at`, but reads the device even if the range is cached, and no more sectors
-    /// than necessary.
+    /// than necessary, where the system allows it.
     #[doc(hidden)]
     fn read_direct(&self, buf: &mut [u8], offset: u64) -> Result<(), StorageError> {
         self.drop_cache(offset, buf.len() as u64);
@@ -188,6 +188,6 @@ pub trait File: Send + Sync + Debug {
         true
     }
     /// Waits until everything written through this handle, and the length, is durable
-    /// (fdatasync). An error poisons the handle.
+    /// (fdatasync, or `F_FULLFSYNC` on macOS). An error poisons the handle.
     fn sync_data(&self) -> Result<(), StorageError>;
 }

@@ -64,7 +64,8 @@ pub enum StorageError {
     #[error(
         "cannot apply committed log entry {index} of Raft group {group}: {cause}. The entry was \
          probably written by a newer release: start this member with the release that the other \
-         members run"
+         members run. If this member's release is the newer one, it has changed the encoding of \
+         an existing command"
     )]
     UnknownEntry {
         /// The group whose log contains the entry.
@@ -74,9 +75,17 @@ pub enum StorageError {
         /// Why the entry cannot be applied.
         cause: String,
     },
+    /// The application's state machine has failed.
+    #[error("{0}")]
+    Application(Box<dyn std::error::Error + Send + Sync>),
 }
 
 impl StorageError {
+    /// Creates an error for a state machine that cannot continue, for example because it cannot
+    /// decode one of its own records. `cause` is a message or any error.
+    pub fn application(cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> StorageError {
+        StorageError::Application(cause.into())
+    }
     /// Creates an `Io` error for the operation `op` on `path`.
     pub fn io(op: &'static str, path: impl Into<PathBuf>, source: std::io::Error) -> StorageError {
         StorageError::Io { op, path: path.into(), source }

@@ -159,6 +159,7 @@ impl Services {
                 quorate::keyspaces_server::serve(&self.keyspaces, method, call).await
             }
             "quorate.Storage" => quorate::storage_server::serve(&self.storage, method, call).await,
+            "quorate.Members" => quorate::members_server::serve(&self.cluster, method, call).await,
             "quorate.Upgrade" => quorate::upgrade_server::serve(&self.upgrade, method, call).await,
             other => unreachable!("{other} is listed in RPCS and has no service"),
         }

@@ -27,7 +27,7 @@ pub fn is_spool_error(error: &StorageError) -> bool {
         | StorageError::Mismatch { path, .. }
         | StorageError::Locked { path }
         | StorageError::Poisoned { path } => path.ends_with(FILE_NAME),
-        StorageError::UnknownEntry { .. } => false,
+        StorageError::UnknownEntry { .. } | StorageError::Application(_) => false,
     }
 }
 

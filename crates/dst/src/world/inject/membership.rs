@@ -15,6 +15,7 @@ use crate::world::{Application, Condition, Gone, Probe, SLOTS_MAX, World};
 use quorate_engine::Error;
 use quorate_engine::cluster::membership::{MembershipChange, member_id};
 use quorate_engine::core::action::{Action, RequestResult, Token};
+use quorate_engine::types::version::ClusterVersion;
 use quorate_engine::types::{
     ClusterCommand, ConfChange, ConfChangeKind, ConfState, GroupId, NodeId, Phase,
 };
@@ -375,6 +376,38 @@ impl<A: Application> World<A> {
             let change = MembershipChange::Promote { id };
             self.request_change(Fault::Promote, change, one(ConfChangeKind::AddVoter, id));
         }
+    }
+
+    /// Asks for a learner of the healed cluster to be promoted once it is ready, and restarts a member.
+    /// The request must survive that.
+    pub fn promote_automatically(&mut self) -> Checked {
+        let (root, mut rng) = (self.chaos.roster.root.clone(), self.plan.stream("auto-promotion"));
+        let learner = root.members.values().find(|member| member.is_learner);
+        let is_up =
+            |id| self.index_of(self.cluster, id).is_some_and(|m| self.slots[m].live.is_some());
+        let is_sound = root.members.keys().copied().all(is_up)
+            && self.slots.iter().all(|slot| slot.damaged.is_none());
+        let Some(id) =
+            learner.map(|it| it.id).filter(|_| is_sound && root.version >= ClusterVersion::V3)
+        else {
+            return Ok(());
+        };
+        let waited = self.wait(Some(GroupId::ROOT), &mut |w, progress| {
+            if progress.is_new_round() && !w.chaos.roster.promotions.contains(&id) {
+                w.propose_root_after(1, Fault::Promote, ClusterCommand::PromoteWhenReady { id });
+            }
+            Ok(w.chaos.roster.promotions.contains(&id))
+        })?;
+        waited.or_fail(rule!("no-service"), "the request to promote a learner to commit")?;
+        let up = self.up();
+        self.restart_idle_member(up[rng.below(up.len() as u64) as usize])?;
+        let is_voter =
+            |w: &World<A>| w.chaos.roster.root.members.get(&id).is_none_or(|it| !it.is_learner);
+        let goal = format!("the learner {id} to be promoted automatically");
+        self.wait_for(rule!("not-converged"), &goal, is_voter)?;
+        self.report.faults.mattered(Fault::Promote);
+        self.wait_for_stable_placement()?;
+        self.settle()
     }
 
     /// Requests a joint change, which replaces one member or combines random changes.

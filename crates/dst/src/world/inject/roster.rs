@@ -55,6 +55,8 @@ pub struct Roster {
     pub(super) expected: BTreeSet<NodeId>,
     /// The unanswered cluster commands, each with the member and the process that it was sent to.
     pub(super) proposals: BTreeMap<u64, (usize, u64)>,
+    /// The learners whose automatic promotion has been committed.
+    pub(super) promotions: BTreeSet<NodeId>,
     pub(super) tokens: u64,
     pub(super) urls: u64,
     pub(super) created: u64,
@@ -70,6 +72,7 @@ impl Roster {
             asked: None,
             expected: BTreeSet::new(),
             proposals: BTreeMap::new(),
+            promotions: BTreeSet::new(),
             tokens: TOKENS,
             urls: 100,
             created: 0,
@@ -167,6 +170,7 @@ impl<A: Application> World<A> {
             }) => {
                 self.checkers.early.drained_members.on_drain(index, member, is_drained);
             }
+            ClusterCommand::PromoteWhenReady { id } => _ = self.chaos.roster.promotions.insert(id),
             _ => {}
         }
         Ok(())

@@ -57,7 +57,9 @@ impl<A: Application> World<A> {
         if !self.plan.on(Fault::UnknownTree) || !is_intact || A::Machine::TREES.contains(&UNKNOWN) {
             return Ok(());
         }
-        self.check_unknown_tree(m, rng.next_u64(), rng.chance(1, 2))
+        // Right after a start, a store of the application's own may be too new for a snapshot.
+        let has_own_store = self.slots[m].has_own_store();
+        self.check_unknown_tree(m, rng.next_u64(), rng.chance(1, 2) || has_own_store)
     }
 
     /// `draw` selects the group that gets the tree.

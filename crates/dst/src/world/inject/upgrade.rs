@@ -188,7 +188,7 @@ impl<A: Application> World<A> {
         }
     }
 
-    fn ask_to_finalize(&mut self, m: usize) -> Checked {
+    pub(crate) fn ask_to_finalize(&mut self, m: usize) -> Checked {
         // The release of cluster version 1 has no such command.
         if self.runs(m) > Some(ClusterVersion::V1) {
             // Connect to all peers first. The real transport stays connected, but the simulator

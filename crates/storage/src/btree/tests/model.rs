@@ -3,6 +3,7 @@
 use super::super::node::{Node, Shape};
 use super::super::page::PAGE_BYTES;
 use super::*;
+use crate::btree::View;
 use proptest::prelude::*;
 use std::ops::Bound;
 
@@ -42,6 +43,11 @@ pub fn key(n: u16) -> Vec<u8> {
     let mut key = format!("key/{:03}", n / 3).into_bytes();
     key.extend(std::iter::repeat_n(b'x', (n % 3) as usize * 7));
     key
+}
+
+fn check_range(view: &View, model: &Model, bounds: (Bound<&[u8]>, Bound<&[u8]>)) {
+    let found = view.range::<&[u8], _>(bounds).map(|entry| entry.unwrap().0.to_vec());
+    assert!(found.eq(model.range::<[u8], _>(bounds).map(|(key, _)| key.clone())));
 }
 
 fn live_between(model: &Model, lower: Bound<&[u8]>, upper: Bound<&[u8]>) -> u64 {
@@ -131,8 +137,10 @@ fn run(ops: Vec<Op>, shape: Shape) {
                 for (lower, upper) in bounds {
                     let found = view.count_live(lower, upper).unwrap();
                     assert_eq!(found, live_between(&model, lower, upper));
+                    check_range(&view, &model, (lower, upper));
                 }
                 if a < b {
+                    check_range(&view, &model, (Bound::Excluded(&a), Bound::Excluded(&b)));
                     let (lower, upper) = (Bound::Excluded(&a[..]), Bound::Excluded(&b[..]));
                     let found = view.count_live(lower, upper).unwrap();
                     assert_eq!(found, live_between(&model, lower, upper));

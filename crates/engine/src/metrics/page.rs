@@ -20,8 +20,11 @@ use std::fmt::{Display, Write as _};
 /// The type of a Prometheus metric family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Type {
+    /// A number that only grows.
     Counter,
+    /// A current value.
     Gauge,
+    /// A distribution.
     Histogram,
 }
 

@@ -1,46 +1,72 @@
-//! The runtime's `Frontend` for a `Node`. It keeps no state, and logs events through `tracing`.
+//! What a `Node` logs through `tracing`. An idle member logs nothing above the debug level.
 
 use crate::core::events::Event;
-use crate::runtime::shared::{Shared, lock};
-use crate::runtime::slots::GroupSlot;
-use crate::runtime::{Frontend, Observation};
+use crate::io::Mono;
+use crate::multiraft::output::ApplyJob;
+use crate::runtime::{Observation, lock};
 use crate::types::Member;
-use crate::types::group::ROOT_GROUP_NAME;
-use crate::{GroupId, StateMachine};
-use std::marker::PhantomData;
+use crate::{GroupId, LogIndex, StateMachine};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tracing::{debug, error, info, warn};
 
 /// A WAL sync that takes longer than this is logged.
 const SLOW_SYNC: Duration = Duration::from_secs(1);
+/// A batch of entries that takes longer than this to apply is logged.
+const SLOW_APPLY: Duration = Duration::from_secs(1);
 
-pub(super) struct Logger<M>(PhantomData<fn() -> M>);
-
-impl<M> Logger<M> {
-    pub fn new() -> Logger<M> {
-        Logger(PhantomData)
-    }
+#[derive(Default)]
+pub(super) struct Log {
+    /// The group and first index of the batch that is being applied, and when it began.
+    applying: Mutex<Option<(GroupId, LogIndex, Mono)>>,
+    is_disk_full: AtomicBool,
 }
 
-impl<M: StateMachine> Frontend for Logger<M> {
-    type Machine = M;
-    type Slot = ();
-    type Summary = ();
+impl Log {
+    pub fn begin_apply(&self, job: &ApplyJob, now: Mono) {
+        *lock(&self.applying) = job.entries.first().map(|first| (job.group, first.index, now));
+    }
 
-    fn open_slot(_: &Shared<Self>, _: GroupId, _: &M::View, _: Option<&()>) {}
+    pub fn end_apply(&self) {
+        *lock(&self.applying) = None;
+    }
 
-    fn summarize(_: &GroupSlot<Self>) {}
+    /// Logs a slow batch once while it runs, because it may never end.
+    pub fn check_apply(&self, now: Mono, name: &dyn Fn(GroupId) -> String) {
+        let slow = lock(&self.applying).take_if(|(_, _, began)| now - *began > SLOW_APPLY);
+        if let Some((group, first, _)) = slow {
+            warn!(group = name(group), %first, "`apply` is slow, and delays all groups");
+        }
+    }
 
-    fn observe(shared: &Shared<Self>, observation: Observation<'_, M>) {
-        let name = |group| match lock(&shared.root).catalogue.groups.get(&group) {
-            Some(entry) => entry.keyspace.name.clone(),
-            None if group == GroupId::ROOT => ROOT_GROUP_NAME.to_string(),
-            None => format!("#{group}"),
-        };
+    pub fn observe<M: StateMachine>(
+        &self,
+        observation: Observation<'_, M>,
+        name: &dyn Fn(GroupId) -> String,
+    ) {
         match observation {
-            Observation::Event(event) => log_event(&event, &name),
+            Observation::Event(Event::DiskChanged(report)) => {
+                match (
+                    self.is_disk_full.swap(report.is_full(), Ordering::Relaxed),
+                    report.is_full(),
+                ) {
+                    (false, true) => error!(
+                        missing_bytes = report.store_lacks_bytes.max(report.wal_lacks_bytes),
+                        "the disk is nearly full; this member refuses commands until space is freed"
+                    ),
+                    (true, false) => info!("the disk has enough free space again"),
+                    _ => debug!(?report, "the disk's free space has changed"),
+                }
+            }
+            Observation::Event(event) => log_event(&event, name),
             Observation::WalSynced(took) if took > SLOW_SYNC => {
                 warn!(?took, "slow WAL fsync; the disk may be overloaded");
+            }
+            Observation::Published(ApplyJob { group, entries }, took) if took > SLOW_APPLY => {
+                let last = entries.last().map(|entry| entry.index.0);
+                let entries = entries.len();
+                warn!(group = name(*group), last, entries, ?took, "a slow `apply` has ended");
             }
             Observation::CatchingUp { count, names, first } => warn!(
                 count,
@@ -102,11 +128,6 @@ fn log_event(event: &Event, name: &dyn Fn(GroupId) -> String) {
             "replicas have different state hashes: the state machine is not deterministic, or a \
              member's data is damaged"
         ),
-        Event::DiskChanged(report) if report.is_full() => error!(
-            missing_bytes = report.store_lacks_bytes.max(report.wal_lacks_bytes),
-            "the disk is nearly full; this member refuses commands until space is freed"
-        ),
-        Event::DiskChanged(report) => info!(?report, "the disk's free space has changed"),
         Event::SnapshotTooLarge(group) => {
             warn!(group = name(*group), "the disk has no space for a snapshot; retrying later");
         }

@@ -1,0 +1,116 @@
+//! Backs up a member, and restores the backup on another disk under power failures and damage.
+//!
+//! The restored member is only opened and compared, so the main run is not disturbed.
+
+use super::User;
+use super::binaries::Simulated;
+use crate::kit::invariants::{Checked, Violation};
+use crate::world::World;
+use crate::{Machine, ensure};
+use quorate_engine::boot::{BootConfig, Bootstrap, boot};
+use quorate_engine::core::config::CoreConfig;
+use quorate_engine::io::{Disk, MemDisk};
+use quorate_engine::managed::backup::{BackupWriter, Backups, Pinned, restore};
+use quorate_engine::types::Incarnation;
+use quorate_engine::{BackupError, ClusterId, GroupId, LogIndex, Member, NodeId, StorageError};
+use std::path::Path;
+use std::sync::Arc;
+
+const BACKUP: &str = "/backup";
+const NAME: &str = "simulation";
+
+fn violation(what: &str, error: impl std::fmt::Display) -> Violation {
+    Violation { rule: "backup-restore", detail: format!("{what}: {error}") }
+}
+
+fn config<M: Machine>(bootstrap: Bootstrap) -> BootConfig<Simulated<M>> {
+    let core = CoreConfig::new(ClusterId(2), NodeId(2), Incarnation(2), 2);
+    let mut config = BootConfig::new("/data", core, bootstrap);
+    config.wal.segment_bytes = 16 << 10;
+    config
+}
+
+fn new_member() -> Bootstrap {
+    Bootstrap::New { members: vec![Member { id: NodeId(2), ..Member::default() }], groups: vec![] }
+}
+
+fn restore_on<M: Machine>(disk: &MemDisk) -> Result<(), BackupError> {
+    let disk: Arc<dyn Disk> = Arc::new(disk.clone());
+    let backups = Backups::open(&*disk, &[BACKUP], NAME)?;
+    restore(&disk, &config::<M>(new_member()), &backups, || Ok(()))
+}
+
+impl<M: Machine> World<User<'_, M>> {
+    pub(super) fn check_backup(&mut self) -> Checked {
+        let mut rng = self.plan.stream("backup");
+        let (groups, m) = (self.groups(), rng.below(self.slots.len() as u64) as usize);
+        let slot = &self.slots[m];
+        let is_sound =
+            slot.live.is_some() && slot.damaged.is_none() && slot.armed_disk_fault.is_none();
+        if !is_sound || !self.is_member(m) || self.groups_on(m) != groups {
+            return Ok(());
+        }
+        let disk = MemDisk::new(rng.next_u64());
+        let Some(indexes) = self.save_backup(m, &disk)? else { return Ok(()) };
+        self.report.count("backups", 1);
+
+        let damaged = disk.fork();
+        let bits = 8 * damaged.contents(BACKUP).map_or(1, |bytes| bytes.len() as u64);
+        damaged.flip_bit(BACKUP, rng.below(bits));
+        let refused = restore_on::<M>(&damaged);
+        ensure!(
+            matches!(refused, Err(BackupError::Invalid { .. })) && damaged.files().len() == 1,
+            "backup-restore",
+            "restoring a damaged backup gave {refused:?}, and left {:?}",
+            damaged.files()
+        );
+
+        disk.set_crash_after(1 + rng.below(60));
+        let interrupted = restore_on::<M>(&disk);
+        disk.clear_crash_after();
+        disk.crash();
+        let open = || boot(Arc::new(disk.clone()), config::<M>(Bootstrap::Never));
+        let member = match (open(), interrupted) {
+            (Ok(member), _) => member,
+            (Err(error), Ok(())) => {
+                return Err(violation("a restored member does not start", error));
+            }
+            (Err(_), Err(_)) => {
+                restore_on::<M>(&disk)
+                    .map_err(|error| violation("a second restore fails", error))?;
+                disk.crash();
+                open().map_err(|error| violation("a restored member does not start", error))?
+            }
+        };
+        for (group, index) in indexes {
+            let view = member.state.applier.view(group);
+            let view = view.ok_or_else(|| violation("a restored member lacks a group", group))?;
+            self.app.references[&group].check_state("a restored member", index, &view)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the index of each group's state in the backup, or `None` if the member has failed.
+    fn save_backup(
+        &mut self,
+        m: usize,
+        disk: &MemDisk,
+    ) -> Result<Option<Vec<(GroupId, LogIndex)>>, Violation> {
+        let (cluster, live) = (self.cluster, self.live(m));
+        let (root, groups) = (live.root(), live.group_ids());
+        let applier = &mut live.member.state.applier;
+        let mut save = || {
+            let (disk, path) = (Arc::new(disk.clone()), Path::new(BACKUP));
+            let mut writer = BackupWriter::create(disk, path, 1, (cluster, NAME), &root)?;
+            let mut indexes = Vec::new();
+            for &group in groups.iter().rev() {
+                let Some(pinned) = Pinned::of(applier, group)? else { return Ok(None) };
+                writer.add(pinned)?;
+                indexes.extend(applier.meta(group).map(|meta| (group, meta.applied)));
+            }
+            writer.finish().map(|()| Some(indexes))
+        };
+        let saved: Result<_, StorageError> = save();
+        saved.or_else(|error| self.storage_error(m, "a backup", &error).map(|()| None))
+    }
+}

@@ -1,0 +1,319 @@
+//! What an application's operator does during a run, and the checks of those actions: upgrading and
+//! rolling back binaries, activating a version, setting clocks, and following the applied commands.
+
+use super::User;
+use super::binaries::{Simulated, settings};
+use crate::faults::Fault;
+use crate::kit::invariants::Checked;
+use crate::plan::{MS, Plan, SECOND};
+use crate::world::{Event, World};
+use crate::{Machine, ensure, rule};
+use quorate_engine::core::action::{Action, AnswerOf, RequestResult, Token};
+use quorate_engine::managed::{Request, Settings};
+use quorate_engine::types::version::ClusterVersion;
+use quorate_engine::{GroupId, LogIndex, RequestError, StorageError, VersionError};
+use quorate_raft::types::prng::Prng;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The true time at which a run begins, in milliseconds since the Unix epoch. It is far from the real
+/// time, so that a machine that mixes the two behaves oddly.
+const EPOCH_MS: u64 = 1_000_000_000_000;
+/// The most that a wall clock is ahead or behind.
+const SKEW_MS: u64 = 2_000;
+/// The first token of the operator's requests.
+const TOKENS: u64 = 1 << 50;
+/// The final check waits for the deadlines that are at most this far away.
+const DEADLINE_HORIZON_MS: u64 = 10_000;
+
+pub struct Operator {
+    rng: Prng,
+    /// The members that start the previous binary next.
+    previous: BTreeSet<usize>,
+    /// The members whose process runs the previous binary.
+    running_previous: BTreeSet<usize>,
+    /// How far each member's wall clock is ahead.
+    skews_ms: BTreeMap<usize, i64>,
+    /// The group and first index of each read of the log, by token.
+    reads: BTreeMap<u64, (GroupId, LogIndex)>,
+    next_token: u64,
+    are_deadlines_paused: bool,
+}
+
+impl Operator {
+    pub fn new(plan: &Plan, has_previous: bool) -> Operator {
+        Operator {
+            rng: plan.stream("operator"),
+            previous: (0..plan.members).filter(|_| has_previous).collect(),
+            running_previous: BTreeSet::new(),
+            skews_ms: BTreeMap::new(),
+            reads: BTreeMap::new(),
+            next_token: TOKENS,
+            are_deadlines_paused: false,
+        }
+    }
+
+    fn token(&mut self) -> Token {
+        self.next_token += 1;
+        Token(self.next_token)
+    }
+
+    pub fn runs_previous(&self, m: usize) -> bool {
+        self.running_previous.contains(&m)
+    }
+}
+
+impl<M: Machine> User<'_, M> {
+    pub(super) fn settings(&self, m: usize) -> Settings {
+        settings(self.spec.previous.as_deref().filter(|_| self.operator.previous.contains(&m)))
+    }
+
+    pub(super) fn active_version(&self) -> u32 {
+        self.references[&GroupId::ROOT].version()
+    }
+}
+
+impl<M: Machine> World<User<'_, M>> {
+    /// Returns the true time, in milliseconds since the Unix epoch.
+    pub(super) fn wall_ms(&self) -> u64 {
+        EPOCH_MS + self.now_us / MS
+    }
+
+    fn set_clock(&mut self, m: usize) {
+        let skew_ms = self.app.operator.skews_ms.get(&m).copied().unwrap_or(0);
+        let core_ms = self.slots[m].now_ms(self.now_us);
+        let offset_ms = self.wall_ms() as i64 + skew_ms - core_ms as i64;
+        self.live(m).member.core.handle(Action::Extension(Request::SetClock(offset_ms)));
+    }
+
+    /// Completes the start of a member's process.
+    pub(super) fn on_member_start(&mut self, m: usize) {
+        let Operator { previous, running_previous, are_deadlines_paused, .. } =
+            &mut self.app.operator;
+        _ = if previous.contains(&m) {
+            running_previous.insert(m)
+        } else {
+            running_previous.remove(&m)
+        };
+        let is_paused = *are_deadlines_paused;
+        self.live(m).member.core.extension.pause_deadlines(is_paused);
+        self.set_clock(m);
+    }
+
+    /// Checks that a group's time is no further ahead than the members' clocks can be.
+    pub(super) fn check_time(&self, group: GroupId, time_ms: u64) -> Checked {
+        // A clock that has followed a fast one keeps running, and may drift by this much more.
+        let drift_ms = self.now_us / MS * self.plan.drift_ppm() / 1_000_000;
+        let limit_ms = self.wall_ms() + SKEW_MS + drift_ms + self.now_us / SECOND + 100;
+        ensure!(
+            time_ms <= limit_ms,
+            "time-runs-ahead",
+            "group {group} is at time {time_ms}, but no member's clock is beyond {limit_ms}"
+        );
+        Ok(())
+    }
+
+    /// Brings a new cluster to the versions that `Node` waits for before its first request. The
+    /// faults begin afterwards, because the cluster would refuse every command until then.
+    pub(super) fn begin_operating(&mut self) -> Checked {
+        if self.app.spec.needs_services() {
+            self.net.set_fault_free(true);
+            let waited = self.wait(Some(GroupId::ROOT), &mut |w, progress| {
+                if progress.is_new_round() {
+                    w.up().into_iter().try_for_each(|m| w.dial_all(m))?;
+                    // A member that has lost power in its first start needs the operator.
+                    if w.report.restarts > 0 {
+                        w.leader_of(GroupId::ROOT).map_or(Ok(()), |m| w.ask_to_finalize(m))?;
+                    }
+                }
+                Ok(w.chaos.roster.root.version >= ClusterVersion::V3)
+            })?;
+            waited.or_fail(rule!("not-finalized"), "a new cluster to reach cluster version 3")?;
+            let previous = self.app.spec.previous.as_ref();
+            self.activate_and_wait(previous.map_or(M::VERSION, |it| it.release.newest))?;
+            self.net.set_fault_free(false);
+        }
+        self.schedule_operator_step();
+        Ok(())
+    }
+
+    fn schedule_operator_step(&mut self) {
+        let gap_us = self.app.operator.rng.between(1, (self.plan.chaos_us / 8).max(1));
+        self.after(gap_us, Event::Application { of: None, event: () });
+    }
+
+    pub(super) fn operator_step(&mut self) -> Checked {
+        if !self.chaos.is_on {
+            return Ok(());
+        }
+        self.schedule_operator_step();
+        let rng = &mut self.app.operator.rng;
+        let (what, draw, down_us) = (rng.below(10), rng.next_u64(), rng.between(1, 500 * MS));
+        let up = self.up();
+        let Some(&any) = up.get(draw as usize % up.len().max(1)) else { return Ok(()) };
+        self.read_log(any, draw >> 8);
+        if self.plan.on(Fault::ClockOffset) && self.app.spec.needs_services() && what < 3 {
+            let skew_ms = (draw >> 16) as i64 % (2 * SKEW_MS as i64) - SKEW_MS as i64;
+            self.note(|| format!("{any}'s wall clock is set to the true time {skew_ms:+} ms"));
+            self.app.operator.skews_ms.insert(any, skew_ms);
+            self.set_clock(any);
+        }
+        let is_calm = self.service.phase.is_some() || self.chaos.frozen_until_us > self.now_us;
+        if self.app.spec.previous.is_none() || is_calm {
+            return Ok(());
+        }
+        let behind = up.iter().copied().find(|m| self.app.operator.runs_previous(*m));
+        match (what, behind) {
+            (0..=5, Some(m)) => self.swap_application(m, false, down_us),
+            (6 | 7, _) => self.swap_application(any, true, down_us),
+            _ => {
+                self.ask_to_activate(any, M::VERSION)?;
+                // A rollback that races with the activation must end in a clear refusal.
+                if what == 9 {
+                    self.swap_application(up[(draw >> 32) as usize % up.len()], true, down_us);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn swap_application(&mut self, m: usize, is_previous: bool, down_us: u64) {
+        if !self.is_full_member(m) || self.slots[m].damaged.is_some() || self.slots[m].wiped {
+            return;
+        }
+        let (previous, name) = (&mut self.app.operator.previous, ["current", "previous"]);
+        _ = if is_previous { previous.insert(m) } else { previous.remove(&m) };
+        self.note(|| format!("{m} is given the {} binary", name[usize::from(is_previous)]));
+        self.report.count(if is_previous { "rollbacks" } else { "upgrades" }, 1);
+        self.power_off(m);
+        self.schedule_restart(m, self.now_us + down_us);
+    }
+
+    fn ask_to_activate(&mut self, m: usize, version: u32) -> Checked {
+        self.dial_all(m)?;
+        self.note(|| format!("{m} is asked to activate application version {version}"));
+        let token = self.app.operator.token();
+        self.deliver_after(
+            1,
+            m,
+            Action::Extension(Request::Versions { token, activate: Some(version) }),
+        );
+        Ok(())
+    }
+
+    /// Checks that `version` can be activated, and that every group is then migrated.
+    fn activate_and_wait(&mut self, version: u32) -> Checked {
+        let waited = self.wait(None, &mut |w, progress| {
+            if w.app.active_version() < version
+                && progress.is_new_round()
+                && let Some(m) = w.leader_of(GroupId::ROOT)
+            {
+                w.ask_to_activate(m, version)?;
+            }
+            let served = w.chaos.roster.served();
+            Ok(served.iter().all(|group| w.app.references[group].version() >= version))
+        })?;
+        waited.or_fail(
+            rule!("not-migrated"),
+            &format!("every group to reach application version {version}"),
+        )
+    }
+
+    /// Returns whether `error` is a previous binary's refusal of an activated version. The operator
+    /// then installs the current binary.
+    pub(super) fn is_too_old(&mut self, m: usize, error: &StorageError) -> bool {
+        let is_too_old = matches!(
+            VersionError::behind(error),
+            Some(VersionError::BinaryTooOld { version, .. }) if version <= self.app.active_version()
+        );
+        let Operator { previous, running_previous, .. } = &mut self.app.operator;
+        let is_expected = is_too_old && (previous.remove(&m) | running_previous.contains(&m));
+        self.report.count("refused rollbacks", is_expected.into());
+        is_expected
+    }
+
+    /// Upgrades the remaining members of the healed cluster, and activates the current version.
+    pub(super) fn finish_upgrade(&mut self) -> Checked {
+        self.app.operator.previous.clear();
+        for m in self.up() {
+            if self.app.operator.runs_previous(m) && !self.is_removed(m) {
+                self.restart_idle_member(m)?;
+            }
+        }
+        // A member that is lost for good holds the version back, until the operator removes it.
+        let mut members = self.chaos.roster.root.members.keys();
+        if members.all(|id| self.index_of(self.cluster, *id).is_some_and(|m| self.is_member(m))) {
+            self.activate_and_wait(M::VERSION)?;
+        }
+        self.settle()
+    }
+
+    /// Checks that the near deadlines of the idle cluster fire, and then stops those that follow, so
+    /// that the cluster can become quiet.
+    pub(super) fn check_deadlines(&mut self) -> Checked {
+        for group in self.chaos.roster.served() {
+            let due_ms = self.app.references[&group].due_ms();
+            let Some(due_ms) = due_ms.filter(|it| *it <= self.wall_ms() + DEADLINE_HORIZON_MS)
+            else {
+                continue;
+            };
+            // A clock may be slow, or have stood still while its machine was suspended.
+            self.app.operator.skews_ms.clear();
+            self.run_until(self.now_us + due_ms.saturating_sub(self.wall_ms()) * MS)?;
+            self.up().into_iter().for_each(|m| self.set_clock(m));
+            let goal = format!("an entry in group {group} after its deadline {due_ms}");
+            self.wait_for(rule!("deadline-ignored"), &goal, |w| {
+                let reference = &w.app.references[&group];
+                reference.time_ms() >= due_ms
+                    || reference.due_ms() != Some(due_ms)
+                    || !w.chaos.roster.served().contains(&group)
+            })?;
+        }
+        self.app.operator.are_deadlines_paused = true;
+        self.up()
+            .into_iter()
+            .for_each(|m| self.live(m).member.core.extension.pause_deadlines(true));
+        self.settle()
+    }
+
+    /// Asks a member for some of the applied entries of one of its groups.
+    fn read_log(&mut self, m: usize, draw: u64) {
+        let groups = self.live(m).group_ids();
+        let group = groups[draw as usize % groups.len()];
+        let from = LogIndex(self.live(m).applied(group).0.saturating_sub((draw >> 8) % 12).max(1));
+        let token = self.app.operator.token();
+        self.app.operator.reads.insert(token.0, (group, from));
+        self.deliver_after(1, m, Action::ReadApplied { token, group, from });
+    }
+
+    /// Checks the answer to a request of the operator.
+    pub(super) fn check_operator_answer(
+        &mut self,
+        m: usize,
+        token: u64,
+        answer: RequestResult<Simulated<M>>,
+    ) -> Checked {
+        let read = self.app.operator.reads.remove(&token);
+        let (Some((group, from)), Ok(AnswerOf::Entries { entries, .. })) = (read, answer) else {
+            return Ok(());
+        };
+        let view = self.live(m).view(group);
+        let (Some(view), Some(last)) = (view, entries.last()) else { return Ok(()) };
+        // The replica has been created again, or is being repaired.
+        if view.index() < last.index {
+            return Ok(());
+        }
+        let found = match view.applied_commands::<super::binaries::Binary<M>>(&entries) {
+            Err(RequestError::LogTrimmed { .. }) => return Ok(()),
+            found => found
+                .map(|all| all.iter().map(|it| (it.0, quorate_engine::encode(&it.1))).collect()),
+        };
+        let expected = self.app.references[&group].applied_commands(from..=last.index);
+        self.report.count("streamed commands", expected.len() as u64);
+        ensure!(
+            found.as_ref() == Ok(&expected),
+            "command-stream",
+            "member {m} group {group} streams {found:?} from index {from}, but applied {expected:?}"
+        );
+        Ok(())
+    }
+}

@@ -1,0 +1,35 @@
+//! What `InMemory` and `InStore` need from a member beyond the methods of `StateMachine`.
+
+use crate::context::{Context, StoreDir};
+use crate::extension::opener::{RecordSink, RecordSource};
+use crate::types::{LogIndex, StorageError};
+
+/// Starts building the state at a log index in an empty directory.
+pub type Restore = fn(&Context, StoreDir, LogIndex) -> Result<Box<dyn RecordSink>, StorageError>;
+
+/// The storage behind a state machine.
+pub trait Backing {
+    /// Publishes the changes of the entries up to `index` to readers.
+    fn commit(&mut self, index: LogIndex) -> Result<(), StorageError>;
+
+    /// Returns the last index that was committed to a store of the application's own.
+    fn stored_index(&self) -> LogIndex {
+        LogIndex::ZERO
+    }
+
+    /// Returns the content of that store.
+    fn records(&mut self) -> Result<Option<RecordSource>, StorageError> {
+        Ok(None)
+    }
+
+    /// Allows a journal of commands in the trees, which needs cluster version 3.
+    fn allow_journal(&mut self) {}
+
+    /// Returns whether the trees have such a journal, or are about to.
+    fn has_journal(&self) -> bool {
+        false
+    }
+
+    /// Makes the next flush as small as possible, because the store is short of space.
+    fn reclaim(&mut self) {}
+}

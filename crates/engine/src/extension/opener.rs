@@ -1,0 +1,87 @@
+//! How state machines are opened, and the hooks for state that is not in their trees.
+
+use crate::StateMachine;
+use crate::types::{GroupId, LogIndex, NodeId, StorageError};
+use quorate_storage::btree::Tree;
+use std::fmt::Debug;
+
+/// The state that a state machine keeps outside its trees, as a sequence of opaque records.
+pub type RecordSource = Box<dyn Iterator<Item = Result<Vec<u8>, StorageError>> + Send>;
+
+/// Builds state from the records of a `RecordSource`.
+pub trait RecordSink: Send {
+    /// Adds the next record.
+    fn push(&mut self, record: &[u8]) -> Result<(), StorageError>;
+    /// Makes the state durable, and ready for `Opener::open`.
+    fn finish(self: Box<Self>) -> Result<(), StorageError>;
+}
+
+/// Where the state of a replica comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Source {
+    /// The member is being bootstrapped.
+    Bootstrap,
+    /// The store's last checkpoint, which may lack the group.
+    Store,
+    /// A snapshot or a backup that has just been loaded.
+    Snapshot,
+}
+
+/// The replica whose state machine is to be opened.
+#[derive(Clone, Copy, Debug)]
+pub struct Replica<'a> {
+    /// The replica's group.
+    pub group: GroupId,
+    /// The group's name.
+    pub name: &'a str,
+    /// The member that holds the replica.
+    pub member: NodeId,
+    /// The last entry that the state includes.
+    pub applied: LogIndex,
+    /// The index of the replica's last snapshot.
+    pub installed: LogIndex,
+    /// Where the state comes from.
+    pub source: Source,
+}
+
+/// Returns the values of `GroupMeta::installed` that a group's loaded or checkpointed states have,
+/// or `None` if they are not known.
+pub type InUse<'a> = &'a dyn Fn(GroupId) -> Option<Vec<LogIndex>>;
+
+/// Opens the state machines of one member. The apply worker and the store worker share it.
+#[expect(unused_variables, reason = "the default hooks ignore their arguments")]
+pub trait Opener<M>: Debug + Send + Sync {
+    /// Opens a state machine from its trees.
+    fn open(&self, replica: Replica<'_>, trees: Vec<Tree>) -> Result<M, StorageError>;
+
+    /// Starts receiving the records of the snapshot at `index`, or returns `None` if the state
+    /// machine has only trees. `open` or `discard` must follow.
+    fn receive(
+        &self,
+        group: GroupId,
+        index: LogIndex,
+    ) -> Result<Option<Box<dyn RecordSink>>, StorageError> {
+        Ok(None)
+    }
+
+    /// Deletes the records of a snapshot that will not be installed.
+    fn discard(&self, group: GroupId, index: LogIndex) -> Result<(), StorageError> {
+        Ok(())
+    }
+
+    /// Deletes the state outside the trees that is no longer in use. Called at startup and after
+    /// each checkpoint.
+    fn retain(&self, in_use: InUse<'_>) -> Result<(), StorageError> {
+        Ok(())
+    }
+}
+
+/// The opener that only calls `StateMachine::open`.
+#[derive(Debug)]
+pub(crate) struct FromTrees;
+
+impl<M: StateMachine> Opener<M> for FromTrees {
+    fn open(&self, replica: Replica<'_>, trees: Vec<Tree>) -> Result<M, StorageError> {
+        M::open(replica.group, trees)
+    }
+}

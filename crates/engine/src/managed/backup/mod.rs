@@ -1,0 +1,61 @@
+//! Backups of an application's groups, and restoring a member from them.
+//!
+//! A backup holds a Raft snapshot of each group, and the list of all groups. It holds no membership,
+//! because a restore creates a new cluster.
+
+mod format;
+mod restore;
+mod save;
+
+pub use restore::{Backups, restore};
+pub use save::{BackupWriter, PinJob, Pinned};
+
+use super::VersionError;
+use crate::types::StorageError;
+use std::path::PathBuf;
+
+/// Why a backup was not saved or restored. Neither leaves a partial result.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum BackupError {
+    /// The member could not read a group's latest state.
+    #[error("cannot back up group {group:?}: {error}")]
+    Request {
+        /// The group's name.
+        group: String,
+        /// Why it could not be read.
+        error: super::RequestError,
+    },
+    /// The file is not a backup, or is damaged or incomplete.
+    #[error("{path} is not a usable backup: {reason}")]
+    Invalid {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong with it.
+        reason: String,
+    },
+    /// Some groups are in none of the files, or have no replica on the member that saves one.
+    #[error(
+        "the backup lacks the groups {groups:?}, whose replicas are on other members. Call \
+         `Node::backup_hosted` on enough members to cover every group, and restore from all the files"
+    )]
+    Incomplete {
+        /// The names of the missing groups.
+        groups: Vec<String>,
+    },
+    /// The data directory already holds a member.
+    #[error("{path} already holds a member; restore into an empty data directory")]
+    Exists {
+        /// The existing data.
+        path: PathBuf,
+    },
+    /// The configuration is invalid.
+    #[error("invalid configuration: {0}")]
+    Config(String),
+    /// This binary does not support the application version of the backup.
+    #[error(transparent)]
+    Version(#[from] VersionError),
+    /// A file could not be read or written, or the state machine could not load its state.
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+}

@@ -1,0 +1,208 @@
+//! Creates the data directory of an initial member from backups.
+
+use super::BackupError;
+use super::format::{Frame, Frames, Manifest, Position};
+use crate::StateMachine;
+use crate::apply::installer::Loading;
+use crate::apply::known_trees;
+use crate::boot::restore::{Destination, Refusal};
+use crate::boot::{BootConfig, Bootstrap, init_store_at, init_wal};
+use crate::extension::CoreHooks;
+use crate::extension::opener::{Opener, Replica, Source};
+use crate::io::Disk;
+use crate::managed::{Managed, Release, Services};
+use crate::types::group::ROOT_GROUP_NAME;
+use crate::types::version::ClusterVersion;
+use crate::types::{GroupId, GroupInfo, LogIndex, StorageError, Term};
+use quorate_raft::types::message::SnapshotMeta;
+use quorate_storage::btree::{Store, StoreIdentity};
+use quorate_storage::wal::{Wal, WalIdentity};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+/// Indexes and terms above this are refused, so that a restored cluster cannot overflow them.
+const POSITION_MAX: u64 = 1 << 62;
+
+/// One group's snapshot in a verified file.
+#[derive(Clone, Debug)]
+struct Part {
+    position: Position,
+    /// The file, at the group's first items.
+    frames: Frames,
+    /// The checksum of the whole file.
+    checksum: u32,
+}
+
+/// Verified backups that together hold every group.
+#[derive(Debug)]
+pub struct Backups {
+    manifest: Manifest,
+    parts: BTreeMap<GroupId, Part>,
+}
+
+/// Reads a whole file, and returns its manifest and its groups.
+fn verify(mut frames: Frames) -> Result<(Manifest, Vec<Part>), BackupError> {
+    let Frame::Manifest(manifest) = frames.read()? else {
+        return Err(frames.invalid("it has no manifest"));
+    };
+    let mut parts = Vec::new();
+    loop {
+        match frames.read()? {
+            Frame::Group(position) if position.index.0.max(position.term.0) < POSITION_MAX => {
+                parts.push(Part { position, frames: frames.clone(), checksum: 0 })
+            }
+            Frame::Items(_) if !parts.is_empty() => {}
+            Frame::End if parts.last().is_some_and(|it| it.position.group == GroupId::ROOT) => {
+                break;
+            }
+            _ => return Err(frames.invalid("its content is malformed")),
+        }
+    }
+    parts.iter_mut().for_each(|part| part.checksum = frames.checksum());
+    Ok((manifest, parts))
+}
+
+impl Backups {
+    /// Verifies the files, which must be backups of one cluster named `cluster_name`. Each group is
+    /// taken from the file that has its newest state, and the list of groups with the default group.
+    pub fn open(
+        disk: &dyn Disk,
+        paths: &[impl AsRef<Path>],
+        cluster_name: &str,
+    ) -> Result<Backups, BackupError> {
+        let (mut newest, mut parts) = (None::<Manifest>, BTreeMap::<GroupId, Part>::new());
+        for path in paths {
+            let frames = Frames::open(disk, path.as_ref())?;
+            let (manifest, found) = verify(frames.clone())?;
+            if manifest.cluster_name != cluster_name {
+                let found = &manifest.cluster_name;
+                return Err(frames.invalid(format!(
+                    "it is a backup of a cluster named {found:?}, not {cluster_name:?}"
+                )));
+            }
+            if newest.as_ref().is_some_and(|other| other.cluster != manifest.cluster) {
+                return Err(
+                    frames.invalid("it is a backup of another cluster than the other files")
+                );
+            }
+            for part in found {
+                // The checksum breaks a tie, so that the order of the files does not matter.
+                let (group, rank) =
+                    (part.position.group, |it: &Part| (it.position.index, it.checksum));
+                if parts.get(&group).is_none_or(|other| rank(other) < rank(&part)) {
+                    newest = if group == GroupId::ROOT { Some(manifest.clone()) } else { newest };
+                    parts.insert(group, part);
+                }
+            }
+        }
+        let manifest = newest.ok_or(BackupError::Config("no backup file is given".into()))?;
+        let listed: BTreeMap<_, _> = manifest.groups.iter().map(|it| (it.0, &it.1)).collect();
+        parts.retain(|group, _| *group == GroupId::ROOT || listed.contains_key(group));
+        let missing = listed.iter().filter(|(group, _)| !parts.contains_key(group));
+        let groups: Vec<String> = missing.map(|(_, name)| name.to_string()).collect();
+        if !groups.is_empty() {
+            return Err(BackupError::Incomplete { groups });
+        }
+        Ok(Backups { manifest, parts })
+    }
+
+    /// Returns a text that differs between backups with different content. A restored cluster's IDs
+    /// are derived from it, so members that were restored from different backups refuse each other.
+    pub fn identity(&self) -> String {
+        let mut crc = crc32fast::Hasher::new();
+        self.parts.values().for_each(|part| crc.update(&part.checksum.to_le_bytes()));
+        format!("{}/{:08x}", self.manifest.cluster, crc.finalize())
+    }
+
+    /// Returns the position at which every restored log starts. It is beyond those in the backups,
+    /// so the indexes and terms that a state machine has stored stay in the past.
+    fn start(&self) -> (LogIndex, Term) {
+        let positions = || self.parts.values().map(|part| part.position);
+        let index = positions().map(|it| it.index).max().unwrap_or_default();
+        (index.next(), positions().map(|it| it.term).max().unwrap_or_default().next())
+    }
+}
+
+/// Creates the member that `config` describes, with the state in `backups`. `prepare` runs before the
+/// member appears. After an error or a crash the directory holds no member.
+pub fn restore<M: StateMachine>(
+    disk: &Arc<dyn Disk>,
+    config: &BootConfig<Managed<M>>,
+    backups: &Backups,
+    prepare: impl FnOnce() -> Result<(), StorageError>,
+) -> Result<(), BackupError> {
+    let release = config.extension.release.unwrap_or(Release::of::<M>());
+    for Part { position, .. } in backups.parts.values() {
+        release.check(position.group, position.version)?;
+    }
+    let destination = Destination::claim(disk.clone(), &config.data_dir, config.wal_path())
+        .map_err(|refusal| match refusal {
+            Refusal::Exists(path) => BackupError::Exists { path },
+            Refusal::Storage(error) => error.into(),
+        })?;
+    let built = build(disk, config, backups, &destination.store_path);
+    destination.finish(built.and_then(|()| Ok(prepare()?)))
+}
+
+fn build<M: StateMachine>(
+    disk: &Arc<dyn Disk>,
+    config: &BootConfig<Managed<M>>,
+    backups: &Backups,
+    path: &Path,
+) -> Result<(), BackupError> {
+    let Bootstrap::New { members, .. } = &config.bootstrap else {
+        unreachable!("a restore creates an initial member")
+    };
+    let (cluster, node, incarnation) =
+        (config.core.cluster, config.core.node, config.core.incarnation);
+    let identity = StoreIdentity { cluster, node, incarnation };
+    let store = Store::create(disk.clone(), path, identity, config.store)?;
+    store.raise_format(ClusterVersion::V3.store_format());
+    while store.is_raising_format() {
+        store.begin_empty_checkpoint().run()?;
+    }
+    let opener =
+        <Services as CoreHooks<Managed<M>>>::opener(&config.extension, disk, &config.data_dir)?;
+    let (mut listed, mut replicas) = (BTreeMap::new(), BTreeMap::new());
+    for (group, name, count) in &backups.manifest.groups {
+        listed.insert(*group, GroupInfo { name: name.clone(), ..GroupInfo::default() });
+        replicas.extend((*count > 0).then_some((*group, *count)));
+    }
+    let start = backups.start();
+    let (applied, installed) = (start.0, start.0);
+    let mut machines = Vec::new();
+    for (&group, part) in &backups.parts {
+        let name = listed.get(&group).map_or(ROOT_GROUP_NAME, |it| &it.name);
+        let replica =
+            Replica { group, name, member: node, applied, installed, source: Source::Snapshot };
+        machines.push((group, load(&store, &*opener, replica, part.frames.clone())?));
+    }
+    // Every release that reads a backup has this version, so a quorum need not wait for the others.
+    let version = ClusterVersion::V3;
+    init_store_at(version, &store, &mut machines, start, members.clone(), &listed, &replicas)?;
+    let identity = WalIdentity { cluster, node, incarnation };
+    let mut wal = Wal::create(disk.clone(), &config.wal_path(), identity, config.wal)?;
+    Ok(init_wal(&mut wal, backups.parts.keys().copied(), start)?)
+}
+
+/// Loads one group's items, and opens its state machine.
+fn load<M: StateMachine>(
+    store: &Store,
+    opener: &dyn Opener<M>,
+    replica: Replica<'_>,
+    mut frames: Frames,
+) -> Result<M, BackupError> {
+    let (group, index) = (replica.group, replica.applied);
+    let mut loading = Loading::new(opener, group, SnapshotMeta { index, ..Default::default() })?;
+    while let Frame::Items(items) = frames.read()? {
+        items.into_iter().try_for_each(|item| loading.push(store, group, item))?;
+    }
+    let mut trees = loading.finish(store, group, M::TREES.iter().copied())?.trees;
+    let known = M::TREES.iter().filter_map(|kind| trees.remove(kind)).collect();
+    if let Some(kind) = trees.keys().next() {
+        let reason = format!("this state machine has no place for its data of kind {}", kind.0);
+        return Err(frames.invalid(reason));
+    }
+    Ok(known_trees::open(opener, frames.file.path(), replica, known)?)
+}

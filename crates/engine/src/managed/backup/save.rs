@@ -1,0 +1,133 @@
+//! Writes a backup, one pinned group at a time.
+
+use super::format::{Frame, Frames, Manifest, Position};
+use crate::StateMachine;
+use crate::apply::Applier;
+use crate::apply::records::RecordStream;
+use crate::apply::snapshots::{Pin, read_chunk};
+use crate::cluster::state::{ClusterState, ROOT_TREE};
+use crate::io::Disk;
+use crate::managed::Managed;
+use crate::types::{ClusterId, GroupId, StorageError, limits};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// One group's state at one log index.
+#[derive(Debug)]
+pub struct Pinned {
+    pin: Pin,
+    records: Option<RecordStream>,
+    version: u32,
+}
+
+impl Pinned {
+    /// Pins the group's current state. Returns `None` if the replica is missing, damaged or still
+    /// replaying its log.
+    pub fn of<M: StateMachine>(
+        applier: &mut Applier<Managed<M>>,
+        group: GroupId,
+    ) -> Result<Option<Pinned>, StorageError> {
+        let Some(mut pin) = applier.pin(group)? else { return Ok(None) };
+        // The membership holds the secrets with which members authenticate each other.
+        pin.trees.retain(|(kind, _)| (group, kind.0) != (GroupId::ROOT, ROOT_TREE));
+        let version = applier.machine(group).map_or(1, Managed::state_version);
+        Ok(Some(Pinned { pin, records: applier.records(group)?, version }))
+    }
+}
+
+/// Asks the apply worker for `Pinned::of`.
+pub struct PinJob(pub GroupId, pub Box<dyn FnOnce(Option<Pinned>) + Send + Sync>);
+
+impl std::fmt::Debug for PinJob {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("PinJob").field(&self.0).finish_non_exhaustive()
+    }
+}
+
+impl PinJob {
+    pub(in crate::managed) fn run<M: StateMachine>(
+        self,
+        applier: &mut Applier<Managed<M>>,
+    ) -> Result<GroupId, StorageError> {
+        self.1(Pinned::of(applier, self.0)?);
+        Ok(self.0)
+    }
+}
+
+/// A backup that is being written. It appears under its name only when it is complete.
+#[derive(Debug)]
+pub struct BackupWriter {
+    disk: Arc<dyn Disk>,
+    path: PathBuf,
+    /// The file's name until it is complete.
+    temporary: Option<PathBuf>,
+    frames: Frames,
+}
+
+impl BackupWriter {
+    /// Begins a backup of the cluster whose state is `root`. `nonce` keeps concurrent backups to the
+    /// same path apart.
+    pub fn create(
+        disk: Arc<dyn Disk>,
+        path: &Path,
+        nonce: u64,
+        (cluster, cluster_name): (ClusterId, &str),
+        root: &ClusterState,
+    ) -> Result<BackupWriter, StorageError> {
+        // Name the missing directory, not a temporary file in it.
+        path.parent()
+            .filter(|it| !it.as_os_str().is_empty())
+            .map_or(Ok(()), |it| disk.sync_dir(it))?;
+        let temporary = path.with_added_extension(format!("{nonce:016x}.partial"));
+        let frames = Frames::create(&*disk, &temporary)?;
+        let mut writer =
+            BackupWriter { disk, path: path.into(), temporary: Some(temporary), frames };
+        let groups = root.catalogue.groups.iter().map(|(group, listed)| {
+            let replicas = listed.placement.as_ref().map_or(0, |it| it.copies);
+            (*group, listed.keyspace.name.clone(), replicas)
+        });
+        let (cluster_name, groups) = (cluster_name.to_string(), groups.collect());
+        writer.frames.write(&Frame::Manifest(Manifest { cluster, cluster_name, groups }))?;
+        Ok(writer)
+    }
+
+    /// Adds a group. Add the root group last, so that its version covers those of the others.
+    pub fn add(&mut self, Pinned { pin, records, version }: Pinned) -> Result<(), StorageError> {
+        let (group, index, term) = (pin.group, pin.meta.index, pin.meta.term);
+        self.frames.write(&Frame::Group(Position { group, index, term, version }))?;
+        let (mut cursor, mut is_last) = (None, false);
+        while !is_last {
+            let items;
+            (items, is_last) = read_chunk(&pin, cursor.as_ref(), limits::SNAPSHOT_CHUNK_BYTES)?;
+            cursor = items.last().map(|item| (item.kind, item.key.clone()));
+            self.frames.write(&Frame::Items(items))?;
+        }
+        drop(pin);
+        let Some(mut records) = records else { return Ok(()) };
+        loop {
+            let mut items = Vec::new();
+            let is_last = records.fill(&mut items, limits::SNAPSHOT_CHUNK_BYTES)?;
+            self.frames.write(&Frame::Items(items))?;
+            if is_last {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Makes the backup durable, and replaces any file of its name.
+    pub fn finish(mut self) -> Result<(), StorageError> {
+        self.frames.write(&Frame::End)?;
+        self.frames.file.sync_data()?;
+        self.disk.rename(self.frames.file.path(), &self.path)?;
+        self.temporary = None;
+        let dir = self.path.parent().filter(|dir| !dir.as_os_str().is_empty());
+        self.disk.sync_dir(dir.unwrap_or(Path::new(".")))
+    }
+}
+
+impl Drop for BackupWriter {
+    fn drop(&mut self) {
+        // The caller already has the error that ended the backup.
+        let _ = self.temporary.as_ref().map(|path| self.disk.unlink(path));
+    }
+}

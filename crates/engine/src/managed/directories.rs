@@ -1,0 +1,134 @@
+//! The directories of the stores that applications keep themselves.
+//!
+//! ```text
+//! member/state/GROUP-INDEX              the store that began with the snapshot at INDEX
+//! member/state/GROUP-INDEX.N.partial    a snapshot that is being received
+//! member/state/GROUP-INDEX.old          a store that is being deleted
+//! ```
+//!
+//! A snapshot never overwrites a store. Each checkpoint names its directory through
+//! `GroupMeta::installed`, so a snapshot takes effect atomically with the checkpoint that follows
+//! it. A directory is deleted once neither checkpoint names it.
+
+use crate::boot::state_dir::{STATE_DIR, remove_all};
+use crate::context::StoreDir;
+use crate::extension::opener::{InUse, Replica, Source};
+use crate::io::Disk;
+use crate::runtime::lock;
+use crate::types::{GroupId, LogIndex, StorageError};
+use quorate_raft::probes::probe;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+type Name = (GroupId, LogIndex);
+
+#[derive(Debug)]
+pub(super) struct Directories {
+    disk: Arc<dyn Disk>,
+    root: PathBuf,
+    listing: Mutex<Listing>,
+}
+
+#[derive(Debug, Default)]
+struct Listing {
+    complete: BTreeSet<Name>,
+    /// The snapshots that are being received or are waiting to be installed, oldest first.
+    staged: Vec<(Name, PathBuf)>,
+    staged_count: u64,
+    /// What an earlier process has left unfinished.
+    leftovers: Vec<PathBuf>,
+}
+
+impl Listing {
+    /// Returns the directory of a replica whose last snapshot is at `installed`. Forcing a new cluster
+    /// raises that index without a snapshot, so the name may have a lower one.
+    fn resolve(&self, group: GroupId, installed: LogIndex) -> Name {
+        let lowest = installed.min(LogIndex(1));
+        let found = self.complete.range((group, lowest)..=(group, installed)).next_back();
+        found.copied().unwrap_or((group, installed))
+    }
+
+    fn take_staged(&mut self, name: Name) -> Option<PathBuf> {
+        let at = self.staged.iter().position(|(other, _)| *other == name)?;
+        Some(self.staged.remove(at).1)
+    }
+}
+
+impl Directories {
+    /// Reads the names of the existing directories, and changes nothing.
+    pub fn list(disk: Arc<dyn Disk>, data_dir: &Path) -> Result<Directories, StorageError> {
+        let (root, mut listing) = (data_dir.join(STATE_DIR), Listing::default());
+        let names = if disk.exists(&root)? { disk.list(&root)? } else { Vec::new() };
+        for name in names {
+            let numbers = name.split_once('-').and_then(|(group, index)| {
+                Some((GroupId(group.parse().ok()?), LogIndex(index.parse().ok()?)))
+            });
+            listing.complete.extend(numbers);
+            if name.ends_with(".partial") || name.ends_with(".old") {
+                listing.leftovers.push(root.join(name));
+            }
+        }
+        Ok(Directories { disk, root, listing: Mutex::new(listing) })
+    }
+
+    fn path(&self, (group, index): Name, suffix: &str) -> PathBuf {
+        self.root.join(format!("{}-{}{suffix}", group.0, index.0))
+    }
+
+    /// Returns the replica's directory, which is created if necessary.
+    pub fn open(&self, replica: Replica<'_>) -> Result<StoreDir, StorageError> {
+        let (mut name, mut listing) = ((replica.group, replica.installed), lock(&self.listing));
+        match (replica.source == Source::Snapshot).then(|| listing.take_staged(name)).flatten() {
+            // The replica has installed this snapshot before, and its store may be open.
+            Some(staged) if listing.complete.contains(&name) => remove_all(&*self.disk, &staged)?,
+            Some(staged) => self.disk.rename(&staged, &self.path(name, ""))?,
+            None => {
+                name = listing.resolve(name.0, name.1);
+                self.disk.create_dir_all(&self.path(name, ""))?;
+            }
+        }
+        // The process that renamed the directory may have been killed before this sync.
+        self.disk.sync_dir(&self.root)?;
+        listing.complete.insert(name);
+        Ok(StoreDir::new(self.disk.clone(), self.path(name, "")))
+    }
+
+    /// Creates an empty directory for the snapshot at `index`.
+    pub fn stage(&self, group: GroupId, index: LogIndex) -> Result<StoreDir, StorageError> {
+        let mut listing = lock(&self.listing);
+        listing.staged_count += 1;
+        let path = self.path((group, index), &format!(".{}.partial", listing.staged_count));
+        self.disk.create_dir_all(&path)?;
+        listing.staged.push(((group, index), path.clone()));
+        Ok(StoreDir::new(self.disk.clone(), path))
+    }
+
+    pub fn discard(&self, group: GroupId, index: LogIndex) -> Result<(), StorageError> {
+        let staged = lock(&self.listing).take_staged((group, index));
+        staged.map_or(Ok(()), |path| remove_all(&*self.disk, &path))
+    }
+
+    /// Deletes the directories that are not in use.
+    pub fn retain(&self, in_use: InUse<'_>) -> Result<(), StorageError> {
+        let mut listing = lock(&self.listing);
+        let is_unused = |name: &Name| {
+            let names =
+                |all: Vec<_>| all.into_iter().any(|it| listing.resolve(name.0, it) == *name);
+            !in_use(name.0).is_none_or(names)
+        };
+        let unused: Vec<Name> = listing.complete.iter().copied().filter(is_unused).collect();
+        listing.complete.retain(|name| !unused.contains(name));
+        let leftovers = std::mem::take(&mut listing.leftovers);
+        drop(listing);
+        leftovers.iter().try_for_each(|path| remove_all(&*self.disk, path))?;
+        for name in unused {
+            probe("managed/store-deleted");
+            // Rename first, so that a crash cannot leave part of a store under a valid name.
+            self.disk.rename(&self.path(name, ""), &self.path(name, ".old"))?;
+            self.disk.sync_dir(&self.root)?;
+            remove_all(&*self.disk, &self.path(name, ".old"))?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,177 @@
+//! Why a request failed, and why a binary cannot run a group.
+
+use crate::types::{Error, GroupId, LogIndex, Member, NodeId, StorageError};
+
+/// Why a request to a [`Node`](crate::Node) or a [`Group`](crate::Group) failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum RequestError {
+    /// The engine refused the request, or could not complete it in time.
+    #[error(transparent)]
+    Engine(#[from] Error),
+    /// This member has no replica of the group. Send the request to one of `hosts`.
+    #[error(
+        "this member has no replica of group {group:?}; send the request to one of these members: \
+         {}",
+        urls(hosts)
+    )]
+    NotHosted {
+        /// The group's name.
+        group: String,
+        /// The members that serve the group.
+        hosts: Vec<Member>,
+    },
+    /// This member's replica is new or was not shut down gracefully, and has yet to catch up.
+    #[error(
+        "this member has not caught up with the latest writes to Raft group {group:?}: {}",
+        if *has_leader { "it is applying the leader's log" } else { "it knows of no leader" }
+    )]
+    CatchingUp {
+        /// The name of the group that has not caught up. It is either the requested group or the
+        /// default group, because requests wait for both.
+        group: String,
+        /// Whether this member knows a leader of that group. If not, a quorum may be down.
+        has_leader: bool,
+    },
+    /// The default group cannot be created or deleted.
+    #[error("the default Raft group always exists, and cannot be created or deleted")]
+    DefaultGroup,
+    /// The command needs an application version that is not active yet.
+    #[error(
+        "the command needs application version {needed}, but version {active} is active. Upgrade \
+         every member, and then call `Node::activate_version`"
+    )]
+    VersionNotActive {
+        /// The version that the command needs.
+        needed: u32,
+        /// The active version.
+        active: u32,
+    },
+    /// An application version was not activated.
+    #[error("cannot activate application version {version}: {reason}")]
+    VersionRefused {
+        /// The requested version.
+        version: u32,
+        /// Why it was refused, with the names of any members that hold it back.
+        reason: String,
+    },
+    /// The leader has dropped the command, because its binary cannot decode it.
+    #[error(
+        "the leader, member {leader}, cannot decode the command, so it runs another release of the \
+         application. Give a new command a `command_version`"
+    )]
+    UnknownToLeader {
+        /// The leader.
+        leader: NodeId,
+    },
+    /// The state machine does not support sessions.
+    #[error("the state machine does not support sessions; set its `SESSIONS` to `Sessions::ON`")]
+    SessionsOff,
+    /// The session has expired, or belongs to another group. This call did not apply the command, but
+    /// an earlier call with the same sequence number may have.
+    #[error("the session has expired, or does not belong to this group")]
+    SessionExpired,
+    /// The session has already used this or a higher sequence number, for another command. Numbers
+    /// start at 1.
+    #[error("the session's next command needs a sequence number above {latest}")]
+    SequenceUsed {
+        /// The session's highest sequence number.
+        latest: u64,
+    },
+    /// An earlier call has applied the command, but this member does not have its reply.
+    #[error("the command has been applied once, but this member does not have its reply")]
+    ReplyLost,
+    /// This member's log no longer has the requested commands. Read the state instead, and continue
+    /// from the index of that view.
+    #[error("this member's log no longer has the commands up to index {up_to}")]
+    LogTrimmed {
+        /// The last entry that is gone.
+        up_to: LogIndex,
+    },
+}
+
+impl RequestError {
+    /// Returns whether the request may have taken effect, or may still do so. Retrying such a
+    /// command is safe only if the state machine recognizes duplicates.
+    pub fn is_outcome_unknown(&self) -> bool {
+        matches!(
+            self,
+            RequestError::Engine(
+                Error::Stopped
+                    | Error::Timeout
+                    | Error::TimeoutLeaderFail
+                    | Error::TimeoutConnectionLost
+                    | Error::TimeoutLeaderTransfer
+            )
+        )
+    }
+
+    /// Returns whether the same request to the same member may succeed after a short wait.
+    pub fn is_transient(&self) -> bool {
+        match self {
+            RequestError::Engine(Error::Stopped) => false,
+            RequestError::Engine(
+                Error::TooManyRequests
+                | Error::NoLeader
+                | Error::LeaderChanged
+                | Error::Unhealthy
+                | Error::NotEnoughStarted
+                | Error::LearnerNotReady,
+            )
+            | RequestError::CatchingUp { .. } => true,
+            other => other.is_outcome_unknown(),
+        }
+    }
+}
+
+pub(crate) fn urls(members: &[Member]) -> String {
+    members.iter().map(|member| member.peer_urls.join(",")).collect::<Vec<_>>().join(", ")
+}
+
+/// A binary does not support the application version of a group's state or log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum VersionError {
+    /// The group has been migrated beyond this binary's `VERSION`.
+    #[error(
+        "this binary is too old: {} is at application version {version}, but the binary supports \
+         only versions up to {newest}. Use a release that supports version {version}",
+        name(*group)
+    )]
+    BinaryTooOld {
+        /// The group.
+        group: GroupId,
+        /// The group's version.
+        version: u32,
+        /// The binary's `VERSION`.
+        newest: u32,
+    },
+    /// The group has not been migrated to this binary's `OLDEST_VERSION`.
+    #[error(
+        "this binary is too new: {} is at application version {version}, but the binary supports \
+         only versions from {oldest} on. Use an earlier release, and activate version {oldest} with \
+         it first",
+        name(*group)
+    )]
+    BinaryTooNew {
+        /// The group.
+        group: GroupId,
+        /// The group's version.
+        version: u32,
+        /// The binary's `OLDEST_VERSION`.
+        oldest: u32,
+    },
+}
+
+fn name(group: GroupId) -> String {
+    if group == GroupId::ROOT { "the default group".into() } else { format!("Raft group {group}") }
+}
+
+impl VersionError {
+    /// Returns the version error that has caused `error`, if any.
+    #[doc(hidden)]
+    pub fn behind(error: &StorageError) -> Option<VersionError> {
+        let StorageError::Application(cause) = error else { return None };
+        cause.downcast_ref().copied()
+    }
+}

@@ -1,0 +1,129 @@
+//! The row of the services tree that holds a group's version and time.
+
+use crate::codec::varint::{put_bool, put_varint};
+use crate::codec::{DecodeError, Reader};
+use crate::types::{LogIndex, StorageError};
+use bytes::{Bytes, BytesMut};
+use quorate_storage::btree::Tree;
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+const KEY: &[u8] = b"h";
+const FORMAT: u64 = 1;
+/// Number of skipped entries that are remembered.
+const SKIPPED_MAX: usize = 1024;
+
+/// The latest entries whose command was not applied, because its session refused it or had applied
+/// it before. A stream of applied commands leaves them out.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Skipped {
+    /// The entries up to this index are not listed.
+    pub forgotten: LogIndex,
+    pub indexes: VecDeque<LogIndex>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Header {
+    /// The highest application version in the group's log.
+    pub version: u32,
+    /// The application version of the group's initial state. It is above 1 if the binary that
+    /// created the replica no longer supported version 1.
+    pub initial_version: u32,
+    /// Whether this is the root group of a new cluster, and has applied no command yet.
+    pub is_unused: bool,
+    /// The highest time in the group's log.
+    pub time_ms: u64,
+    /// The index that the application's own store must have reached.
+    pub stored_index: LogIndex,
+    pub skipped: Option<Arc<Skipped>>,
+}
+
+impl Default for Header {
+    fn default() -> Header {
+        Header {
+            version: 1,
+            initial_version: 1,
+            is_unused: false,
+            time_ms: 0,
+            stored_index: LogIndex::ZERO,
+            skipped: None,
+        }
+    }
+}
+
+impl Header {
+    /// Returns the application version of the machine's state.
+    pub fn state_version(&self) -> u32 {
+        self.version.max(self.initial_version)
+    }
+
+    pub fn skip(&mut self, index: LogIndex) {
+        let skipped = Arc::make_mut(self.skipped.get_or_insert_default());
+        skipped.indexes.push_back(index);
+        if skipped.indexes.len() > SKIPPED_MAX {
+            skipped.forgotten = skipped.indexes.pop_front().unwrap_or_default();
+        }
+    }
+
+    pub fn load(tree: &Tree) -> Result<Option<Header>, StorageError> {
+        let decode = |item: quorate_storage::btree::Item| Header::decode(&item.value);
+        tree.get(KEY)?.map(decode).transpose().map_err(|error| unreadable("header", &error))
+    }
+
+    pub fn store(&self, tree: &mut Tree) -> Result<(), StorageError> {
+        if *self == Header::default() {
+            return tree.remove(KEY).map(drop);
+        }
+        let (mut out, none) = (BytesMut::new(), Skipped::default());
+        let skipped = self.skipped.as_deref().unwrap_or(&none);
+        let numbers = [self.version.into(), self.initial_version.into(), self.time_ms];
+        let indexes = [self.stored_index.0, skipped.forgotten.0, skipped.indexes.len() as u64];
+        let listed = skipped.indexes.iter().map(|index| index.0);
+        for number in [FORMAT].into_iter().chain(numbers).chain(indexes).chain(listed) {
+            put_varint(&mut out, number);
+        }
+        put_bool(&mut out, self.is_unused);
+        tree.put(KEY, out.freeze(), true).map(drop)
+    }
+
+    fn decode(bytes: &Bytes) -> Result<Header, DecodeError> {
+        let r = &mut Reader::new(bytes);
+        if r.varint("format")? != FORMAT {
+            return Err(r.error("a known format"));
+        }
+        let mut version = || u32::try_from(r.varint("version")?).map_err(|_| r.error("version"));
+        let (version, initial_version) = (version()?, version()?);
+        let (time_ms, stored_index) = (r.varint("time")?, LogIndex(r.varint("stored index")?));
+        let forgotten = LogIndex(r.varint("forgotten index")?);
+        let indexes = r.list(1, "skipped entries", |r| r.varint("index").map(LogIndex))?;
+        let skipped =
+            (!indexes.is_empty()).then(|| Arc::new(Skipped { forgotten, indexes: indexes.into() }));
+        let is_unused = r.bool("unused flag")?;
+        r.finish()?;
+        Ok(Header { version, initial_version, is_unused, time_ms, stored_index, skipped })
+    }
+}
+
+/// Returns the error for a row of the services tree that cannot be decoded.
+pub(super) fn unreadable(row: &str, error: &DecodeError) -> StorageError {
+    StorageError::corrupt("member/snap/db", 0, format!("a group's {row}"), error.what)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::GroupId;
+    use quorate_storage::btree::{Store, TreeKind};
+
+    #[test]
+    fn a_header_is_stored_only_if_it_says_something() {
+        let mut tree = Store::in_memory().tree(GroupId::ROOT, TreeKind(1));
+        let mut header = Header { version: 3, time_ms: 9, is_unused: true, ..Header::default() };
+        (1..=SKIPPED_MAX as u64 + 2).for_each(|index| header.skip(LogIndex(index)));
+        assert_eq!(header.skipped.as_ref().map(|it| it.forgotten), Some(LogIndex(2)));
+        header.store(&mut tree).unwrap();
+        assert_eq!(Header::load(&tree).unwrap(), Some(header));
+        Header::default().store(&mut tree).unwrap();
+        assert!(tree.is_empty());
+    }
+}

@@ -1,0 +1,333 @@
+//! The state machine that wraps an application's.
+
+use super::header::Header;
+use super::opener::Release;
+use super::sessions::{Session, SessionTable};
+use super::timers::Summary;
+use super::{Command, Indexed, Operation, Reply, RequestError, Services, Stamp};
+use crate::apply::known_trees::SERVICES_TREE;
+use crate::backing::Backing;
+use crate::context::OpenContext;
+use crate::extension::opener::Source;
+use crate::types::version::ClusterVersion;
+use crate::types::{GroupId, LogIndex, StorageError};
+use crate::{ApplyContext, SessionId, StateMachine};
+use quorate_raft::probes::probe;
+use quorate_storage::btree::{Tree, TreeKind};
+
+/// An application's state machine, with its version, its time and its sessions.
+#[derive(Debug)]
+pub struct Managed<M> {
+    machine: M,
+    group: GroupId,
+    release: Release,
+    /// `None` if `M` uses the ID of the services tree itself, as programs written before that ID was
+    /// reserved may. They use no service.
+    tree: Option<Tree>,
+    header: Header,
+    is_header_dirty: bool,
+    sessions: SessionTable,
+    applied: LogIndex,
+    /// The index that the application's own store had when it was opened. The entries up to it are
+    /// replayed only for the services.
+    opened_at: LogIndex,
+    has_journal: bool,
+}
+
+impl<M: StateMachine> Managed<M> {
+    /// `M::TREES` and the services tree, and their number.
+    const KINDS: &'static ([TreeKind; 256], usize) = &{
+        assert!(
+            1 <= M::OLDEST_VERSION && M::OLDEST_VERSION <= M::VERSION,
+            "`OLDEST_VERSION` must be between 1 and `VERSION`"
+        );
+        let (mut kinds, mut at, mut is_taken) = ([SERVICES_TREE; 256], 0, false);
+        while at < M::TREES.len() {
+            kinds[at] = M::TREES[at];
+            is_taken |= kinds[at].0 == SERVICES_TREE.0;
+            at += 1;
+        }
+        assert!(
+            !is_taken || M::VERSION == 1 && !M::USES_TIME && M::SESSIONS.0.is_none(),
+            "versions, time and sessions need tree 254, so `TREES` must not list it"
+        );
+        (kinds, if is_taken { at } else { at + 1 })
+    };
+
+    /// Opens the machine. The version in `context` is replaced with the stored one.
+    pub(super) fn open_replica(
+        mut context: OpenContext,
+        release: Release,
+        source: Source,
+        mut trees: Vec<Tree>,
+    ) -> Result<Managed<M>, StorageError> {
+        let (group, is_empty) = (context.group, trees.iter().all(Tree::is_empty));
+        let tree = if trees.len() > M::TREES.len() { trees.pop() } else { None };
+        let stored = tree.as_ref().map(Header::load).transpose()?.flatten();
+        let mut header = stored.clone().unwrap_or_default();
+        if is_empty {
+            header.initial_version = release.oldest;
+            let is_new_root = source == Source::Bootstrap && context.applied > LogIndex::ZERO;
+            header.is_unused = is_new_root && group == GroupId::ROOT && release.newest > 1;
+        }
+        context.version = header.state_version();
+        release.check(group, context.version).map_err(StorageError::application)?;
+        let sessions = tree.as_ref().map(SessionTable::load).transpose()?.unwrap_or_default();
+        let mut machine = M::open_with(&context, trees)?;
+        let backing = machine.backing().map(|it| (it.stored_index(), it.has_journal()));
+        let (opened_at, has_journal) = backing.unwrap_or_default();
+        check_store(&context, source, header.stored_index, opened_at)?;
+        Ok(Managed {
+            machine,
+            group,
+            release,
+            tree,
+            is_header_dirty: header != stored.unwrap_or_default(),
+            header,
+            sessions,
+            applied: context.applied,
+            opened_at,
+            has_journal,
+        })
+    }
+
+    /// Returns the application's state machine.
+    pub fn inner(&self) -> &M {
+        &self.machine
+    }
+
+    pub(super) fn state_version(&self) -> u32 {
+        self.header.state_version()
+    }
+
+    fn header_mut(&mut self) -> &mut Header {
+        self.is_header_dirty = true;
+        &mut self.header
+    }
+
+    /// Returns the application's machine, unless its store already has the effects of the entry.
+    fn machine_at(&mut self, at: ApplyContext) -> Option<&mut M> {
+        (at.index > self.opened_at).then_some(&mut self.machine)
+    }
+
+    fn unsupported(&self) -> StorageError {
+        StorageError::application(format!(
+            "the log of Raft group {} uses sessions, time or versions, but this binary's state \
+             machine does not support them; start the member with the binary that the others run",
+            self.group
+        ))
+    }
+
+    /// The first part of `apply`: migrates the state.
+    pub fn migrate_to(&mut self, stamp: Stamp, at: ApplyContext) -> Result<(), StorageError> {
+        if stamp.version <= self.header.version
+            && self.header.initial_version <= self.header.version
+        {
+            return Ok(());
+        }
+        // A replica that began at a later version cannot follow a log that begins at an earlier one.
+        let oldest = self.header.initial_version.max(self.release.oldest);
+        let allowed = Release { oldest, ..self.release };
+        allowed.check(self.group, stamp.version).map_err(StorageError::application)?;
+        for version in self.header.state_version() + 1..=stamp.version {
+            probe("managed/state-migrated");
+            self.machine_at(at).map_or(Ok(()), |machine| machine.migrate(version))?;
+        }
+        self.header_mut().version = stamp.version;
+        Ok(())
+    }
+
+    /// The second part of `apply`: advances the time.
+    pub fn advance_to(&mut self, stamp: Stamp, at: ApplyContext) -> Result<(), StorageError> {
+        if stamp != Stamp::NONE {
+            let now_ms = self.header.time_ms.max(stamp.time_ms);
+            self.header_mut().time_ms = now_ms;
+            let Some(tree) = &mut self.tree else { return Err(self.unsupported()) };
+            self.sessions.expire(tree, now_ms)?;
+            if let Some(backing) = self.machine.backing().filter(|_| stamp.reclaims) {
+                backing.reclaim();
+            }
+        }
+        let (uses_time, now_ms) = (self.release.uses_time, self.header.time_ms);
+        self.machine_at(at).filter(|_| uses_time).map_or(Ok(()), |machine| machine.advance(now_ms))
+    }
+
+    /// The last part of `apply`: runs the operation.
+    pub fn run(
+        &mut self,
+        operation: Operation<M::Command>,
+        at: ApplyContext,
+    ) -> Result<Reply<M::Reply>, StorageError> {
+        if self.header.is_unused && !matches!(operation, Operation::Advance) {
+            self.header_mut().is_unused = false;
+        }
+        match operation {
+            Operation::Apply(command) => match self.machine_at(at) {
+                Some(machine) => machine.apply(command, at).map(Reply::Applied),
+                None => Ok(Reply::Refused(RequestError::ReplyLost)),
+            },
+            Operation::Advance => Ok(Reply::Done),
+            Operation::OpenSession { id, ttl_ms } => {
+                let Some(tree) = &mut self.tree else { return Err(self.unsupported()) };
+                self.sessions.open(tree, id, ttl_ms, self.header.time_ms).map(|()| Reply::Done)
+            }
+            Operation::ApplyOnce { id, sequence, digest, command } => {
+                self.apply_once((id, sequence, digest), command, at)
+            }
+            Operation::Unknown => {
+                unreachable!("`migrate_to` refuses the version of such a command")
+            }
+        }
+    }
+
+    fn apply_once(
+        &mut self,
+        (id, sequence, digest): (SessionId, u64, u32),
+        command: M::Command,
+        at: ApplyContext,
+    ) -> Result<Reply<M::Reply>, StorageError> {
+        let (Some(tree), Some(codec)) = (&mut self.tree, M::SESSIONS.0) else {
+            return Err(self.unsupported());
+        };
+        let now_ms = self.header.time_ms;
+        let Some(mut session) = Session::get(tree, id, now_ms)? else {
+            probe("managed/expired-session-refused");
+            self.header_mut().skip(at.index);
+            return Ok(Reply::Refused(RequestError::SessionExpired));
+        };
+        if sequence > session.sequence {
+            let is_new = at.index > self.opened_at;
+            let reply = is_new.then(|| self.machine.apply(command, at)).transpose()?;
+            (session.sequence, session.digest) = (sequence, digest);
+            session.reply = reply.as_ref().and_then(codec.encode).map(Into::into);
+            session.renew(tree, id, now_ms)?;
+            return Ok(reply.map_or(Reply::Refused(RequestError::ReplyLost), Reply::Applied));
+        }
+        session.renew(tree, id, now_ms)?;
+        self.header_mut().skip(at.index);
+        if (sequence, digest) != (session.sequence, session.digest) || sequence == 0 {
+            return Ok(Reply::Refused(RequestError::SequenceUsed { latest: session.sequence }));
+        }
+        probe("managed/retry-recognized");
+        let reply = session.reply.as_deref().and_then(codec.decode);
+        Ok(reply.map_or(Reply::Refused(RequestError::ReplyLost), Reply::Applied))
+    }
+
+    /// Ends a batch of entries at `index`.
+    pub fn end_batch(&mut self, index: LogIndex) -> Result<(), StorageError> {
+        self.applied = index;
+        if !self.release.uses_time && self.machine.deadline().is_some() {
+            let cause = "the state machine has a deadline, but does not set `USES_TIME`";
+            return Err(StorageError::application(cause));
+        }
+        let Some(backing) = self.machine.backing() else { return Ok(()) };
+        backing.commit(index)?;
+        self.has_journal = backing.has_journal();
+        let stored_index = backing.stored_index().min(index);
+        if stored_index > self.header.stored_index {
+            self.header_mut().stored_index = stored_index;
+        }
+        Ok(())
+    }
+
+    pub(super) fn backing_mut(&mut self) -> Option<&mut dyn Backing> {
+        self.machine.backing()
+    }
+
+    pub(super) fn opened_at(&self) -> LogIndex {
+        self.opened_at
+    }
+
+    pub(super) fn is_flushed(&self) -> bool {
+        !self.is_header_dirty
+    }
+
+    /// Returns the oldest cluster version whose releases lose nothing when they open this state.
+    pub(super) fn data_version(&self) -> ClusterVersion {
+        let is_plain = self.header.version == 1 && self.header.time_ms == 0 && !self.has_journal;
+        if is_plain { ClusterVersion::V1 } else { ClusterVersion::V3 }
+    }
+
+    /// Returns the time at which the group next needs a log entry.
+    pub fn due_ms(&self) -> Option<u64> {
+        self.machine.deadline().into_iter().chain(self.sessions.due_ms).min()
+    }
+
+    pub(super) fn summary(&self) -> Summary {
+        Summary {
+            version: self.header.version,
+            time_ms: self.header.time_ms,
+            due_ms: self.due_ms(),
+        }
+    }
+}
+
+/// Checks the index `found` in the application's own store against the index that it had synced.
+fn check_store(
+    context: &OpenContext,
+    source: Source,
+    synced: LogIndex,
+    found: LogIndex,
+) -> Result<(), StorageError> {
+    let OpenContext { name, dir: Some(dir), .. } = context else { return Ok(()) };
+    let problem = if source == Source::Snapshot && found < context.applied {
+        format!(
+            "reports index {found} after it was restored at index {}. `Restorer::finish` must store \
+             its index durably",
+            context.applied
+        )
+    } else if found < synced {
+        format!(
+            "reports index {found}, but had synced index {synced}. Either its files were deleted or \
+             replaced, or its `sync` does not make them durable. Replace this member"
+        )
+    } else {
+        return Ok(());
+    };
+    let dir = dir.location().display();
+    Err(StorageError::application(format!("the store of group {name:?} in {dir} {problem}")))
+}
+
+impl<M: StateMachine> StateMachine for Managed<M> {
+    type Command = Command<M::Command>;
+    type Reply = Reply<M::Reply>;
+    type View = Indexed<M::View>;
+    type Extension = Services;
+
+    const TREES: &'static [TreeKind] = Self::KINDS.0.split_at(Self::KINDS.1).0;
+
+    fn apply(
+        &mut self,
+        Command { stamp, operation }: Self::Command,
+        at: ApplyContext,
+    ) -> Result<Self::Reply, StorageError> {
+        self.migrate_to(stamp, at)?;
+        self.advance_to(stamp, at)?;
+        self.run(operation, at)
+    }
+
+    fn view(&self) -> Self::View {
+        let Header { version, time_ms, is_unused, .. } = self.header;
+        let (view, skipped) = (self.machine.view(), self.header.skipped.clone());
+        Indexed { view, index: self.applied, time_ms, version, is_unused, skipped }
+    }
+
+    fn trees(&mut self) -> Vec<&mut Tree> {
+        let mut trees = self.machine.trees();
+        trees.extend(&mut self.tree);
+        trees
+    }
+
+    fn flush(&mut self) -> Result<(), StorageError> {
+        self.machine.flush()?;
+        if let Some(tree) = self.tree.as_mut().filter(|_| self.is_header_dirty) {
+            self.header.store(tree)?;
+        }
+        self.is_header_dirty = false;
+        Ok(())
+    }
+
+    fn state_hash(&self) -> u64 {
+        self.machine.state_hash()
+    }
+}

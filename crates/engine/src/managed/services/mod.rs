@@ -1,0 +1,397 @@
+//! The extension of a `Managed` machine: it stamps and checks commands in the core, and connects the
+//! machine to the applier.
+
+mod versions;
+
+pub use versions::Versions;
+
+use super::backup::PinJob;
+use super::opener::{ManagedOpener, Release, Settings};
+use super::timers::{Clock, Summary, Timers};
+use super::{Command, GroupStatus, Managed, Operation, Reply, RequestError, Stamp, status};
+use crate::StateMachine;
+use crate::apply::{AppliedBatch, Applier, BatchBuilder, Outcome};
+use crate::codec::{DecodeError, Reader};
+use crate::core::action::{AnswerOf, Token};
+use crate::core::config::CoreConfig;
+use crate::core::effect::Effect;
+use crate::core::{Admission, Core};
+use crate::extension::opener::{Opener, RecordSource};
+use crate::extension::{ApplyHooks, CoreHooks};
+use crate::io::Disk;
+use crate::multiraft::output::BOOT_INDEX;
+use crate::multiraft::wire::{EXTENSION_TAGS, put_request, read_request};
+use crate::types::version::ClusterVersion;
+use crate::types::{Error, GroupId, LogIndex, NodeId, Phase, Proposal, RequestId, StorageError};
+use bytes::{BufMut, Bytes, BytesMut};
+use quorate_raft::probes::probe;
+use std::convert::Infallible;
+use std::path::Path;
+use std::sync::Arc;
+use versions::Round;
+
+/// The estimated size of a session in the store, without its reply.
+const SESSION_BYTES: u64 = 64;
+
+/// An input for `Services`.
+#[derive(Debug)]
+pub enum Request {
+    /// Sets `Settings::clock_offset_ms`.
+    SetClock(i64),
+    /// Asks every member for its version, and then activates `activate` or answers with them.
+    Versions { token: Token, activate: Option<u32> },
+    /// Asks for the state of all replicas.
+    Status { token: Token },
+}
+
+/// The answer to a `Request`.
+#[derive(Clone, Debug)]
+pub enum Answer {
+    Done,
+    Versions(Versions),
+    Status(Vec<GroupStatus>),
+}
+
+/// A message between the services of two members. Releases without them ignore it.
+enum Message {
+    AskVersion(RequestId),
+    Version(RequestId, u32),
+    /// The sender has dropped this forwarded proposal, because it cannot decode it.
+    Undecodable(RequestId),
+}
+
+impl Message {
+    pub fn encode(&self) -> Bytes {
+        let (kind, id, version) = match *self {
+            Message::AskVersion(id) => (0, id, 0),
+            Message::Version(id, version) => (1, id, version),
+            Message::Undecodable(id) => (2, id, 0),
+        };
+        let mut out = BytesMut::from(&[EXTENSION_TAGS[0], kind][..]);
+        put_request(&mut out, id);
+        out.put_u32_le(version);
+        out.freeze()
+    }
+
+    fn decode(bytes: &Bytes) -> Option<Message> {
+        let r = &mut Reader::new(bytes);
+        let (tag, kind) = (r.u8("tag").ok()?, r.u8("kind").ok()?);
+        let (id, version) = (read_request(r).ok()?, r.u32_le("version").ok()?);
+        match (tag == EXTENSION_TAGS[0], kind) {
+            (true, 0) => Some(Message::AskVersion(id)),
+            (true, 1) => Some(Message::Version(id, version)),
+            (true, 2) => Some(Message::Undecodable(id)),
+            _ => None,
+        }
+    }
+}
+
+/// The state of the services in the core.
+#[derive(Debug)]
+pub struct Services {
+    pub(super) release: Release,
+    /// The root group's application version.
+    active: u32,
+    rounds: Vec<Round>,
+    /// The commands in sessions that may be pending: each one's token, its group, and the leader that
+    /// it went to.
+    in_sessions: Vec<(Token, GroupId, NodeId)>,
+    clock: Clock,
+    timers: Timers,
+    is_paused: bool,
+}
+
+impl Services {
+    /// Returns the time that a command would get when the core's clock reads `core_ms`.
+    pub fn now_ms(&mut self, core_ms: u64) -> u64 {
+        self.clock.now_ms(core_ms)
+    }
+
+    /// Stops or resumes proposing entries for deadlines, so that a simulated cluster can be idle.
+    #[cfg(feature = "inside")]
+    pub fn pause_deadlines(&mut self, is_paused: bool) {
+        self.is_paused = is_paused;
+        self.timers.review();
+    }
+
+    /// Returns the version of a group that has applied the entry `applied`.
+    pub(super) fn version(&self, group: GroupId, applied: LogIndex) -> u32 {
+        let unlisted = if applied > BOOT_INDEX { self.release.newest } else { 1 };
+        self.timers.version(group).unwrap_or(unlisted)
+    }
+}
+
+impl<M: StateMachine> Managed<M> {
+    /// Returns whether every command needs the time. A store of the application's own does not, but
+    /// the stamp keeps such a machine from running before cluster version 3.
+    pub(crate) const ALWAYS_STAMPS: bool = M::USES_TIME || M::RESTORE.is_some();
+
+    /// Returns the application version that must be active for `operation`.
+    pub fn needed_version(operation: &Operation<M::Command>) -> u32 {
+        let uses_session = !matches!(operation, Operation::Apply(_) | Operation::Advance);
+        let sessions = M::SESSIONS.0.filter(|_| uses_session).map_or(1, |codec| codec.since);
+        operation.command().map_or(1, M::command_version).max(sessions)
+    }
+}
+
+/// Returns the stamp for a command that is proposed now.
+fn stamp<M: StateMachine>(core: &mut Core<Managed<M>>, has_time: bool) -> Stamp {
+    let core_ms = core.now_ms();
+    let time_ms = if has_time { core.extension.now_ms(core_ms) } else { 0 };
+    Stamp { version: core.extension.active, time_ms, reclaims: false }
+}
+
+/// Checks and stamps a client's command. Returns the bytes that it adds to the store.
+fn admit<M: StateMachine>(
+    core: &mut Core<Managed<M>>,
+    group: GroupId,
+    command: &mut Command<M::Command>,
+) -> Result<u64, RequestError> {
+    core.check_open(group)?;
+    let (operation, Services { release, active, .. }) = (&command.operation, &core.extension);
+    let is_plain = matches!(operation, Operation::Apply(_));
+    if !is_plain && !matches!(operation, Operation::Advance) && M::SESSIONS.0.is_none() {
+        return Err(RequestError::SessionsOff);
+    }
+    let needed = Managed::<M>::needed_version(operation).max(release.oldest);
+    if needed > *active {
+        probe("managed/newer-command-refused");
+        return Err(RequestError::VersionNotActive { needed, active: *active });
+    }
+    let has_time = !is_plain || release.uses_time || M::RESTORE.is_some();
+    let growth = <Services as ApplyHooks<Managed<M>>>::growth(command);
+    core.check_space(group, growth)?;
+    command.stamp = stamp(core, has_time);
+    command.stamp.reclaims =
+        growth == 0 && core.root().version >= ClusterVersion::V3 && !core.is_roomy();
+    Ok(growth)
+}
+
+fn leader_of<M: StateMachine>(core: &Core<Managed<M>>, group: GroupId) -> NodeId {
+    core.soft(group).map_or(NodeId::NONE, |soft| soft.leader)
+}
+
+/// Fails the commands in sessions whose leader has been replaced. They are probably lost, and their
+/// clients can retry safely, so they need not wait for the timeout.
+fn fail_orphaned_commands<M: StateMachine>(core: &mut Core<Managed<M>>) {
+    let mut commands = std::mem::take(&mut core.extension.in_sessions);
+    commands.retain_mut(|(token, group, sent_to)| {
+        let leader = leader_of(core, *group);
+        *sent_to = if sent_to.is_none() { leader } else { *sent_to };
+        if !leader.is_none()
+            && leader != *sent_to
+            && let Some(token) = core.forget(token.0)
+        {
+            probe("managed/orphaned-command-failed");
+            core.respond(token, Err(Error::TimeoutLeaderFail.into()));
+        }
+        core.is_pending(token.0)
+    });
+    core.extension.in_sessions = commands;
+}
+
+/// Proposes an entry in each group that this member leads and that needs one.
+fn advance_due_groups<M: StateMachine>(core: &mut Core<Managed<M>>) {
+    if core.root().version < ClusterVersion::V3 || core.is_leaving() {
+        return;
+    }
+    let stamp = stamp(core, true);
+    let Services { timers, is_paused, .. } = &mut core.extension;
+    for group in timers.due(if *is_paused { 0 } else { stamp.time_ms }, stamp.version) {
+        match core.group(group).map(|entry| entry.leads()) {
+            None => core.extension.timers.remove(group),
+            Some(true) if core.root().catalogue.phase(group) == Phase::Serving => {
+                probe("managed/idle-group-advanced");
+                core.propose_internal(group, &Command { stamp, operation: Operation::Advance });
+                let retry_ms = stamp.time_ms.saturating_add(core.config().election_ms());
+                core.extension.timers.postpone(group, retry_ms);
+            }
+            Some(_) => {}
+        }
+    }
+}
+
+impl<M: StateMachine> CoreHooks<Managed<M>> for Services {
+    type Config = Settings;
+    type Action = Request;
+    type Query = Infallible;
+    type Answer = Answer;
+    type Reader = Infallible;
+    type Group = ();
+    type EvictedGroup = ();
+
+    fn new(settings: Settings, _: &CoreConfig) -> Services {
+        Services {
+            release: settings.release.unwrap_or(Release::of::<M>()),
+            active: 1,
+            rounds: Vec::new(),
+            in_sessions: Vec::new(),
+            clock: Clock::new(settings.clock_offset_ms),
+            timers: Timers::default(),
+            is_paused: false,
+        }
+    }
+
+    fn opener(
+        settings: &Settings,
+        disk: &Arc<dyn Disk>,
+        data_dir: &Path,
+    ) -> Result<Arc<dyn Opener<Managed<M>>>, StorageError> {
+        Ok(Arc::new(ManagedOpener::new::<M>(settings, disk, data_dir)?))
+    }
+
+    fn evict_group((): &()) -> Option<()> {
+        Some(())
+    }
+
+    fn load_group((): &(), _: bool) {}
+
+    fn submit(
+        core: &mut Core<Managed<M>>,
+        group: GroupId,
+        token: Token,
+        mut command: Command<M::Command>,
+    ) {
+        match admit(core, group, &mut command) {
+            Ok(growth) => {
+                if !matches!(command.operation, Operation::Apply(_) | Operation::Advance) {
+                    let leader = leader_of(core, group);
+                    core.extension.in_sessions.push((token, group, leader));
+                }
+                core.propose(group, token, &command, Admission { growth, ..Admission::default() })
+            }
+            Err(error) => core.respond(token, Err(error)),
+        }
+    }
+
+    fn on_action(core: &mut Core<Managed<M>>, request: Request) {
+        match request {
+            Request::SetClock(offset_ms) => core.extension.clock.wall_offset_ms = offset_ms,
+            Request::Versions { token, activate } => versions::begin(core, token, activate),
+            Request::Status { token } => {
+                let groups = Answer::Status(status::of_groups(core));
+                core.respond(token, Ok(AnswerOf::Extension(groups)));
+            }
+        }
+    }
+
+    fn on_undecodable(core: &mut Core<Managed<M>>, from: NodeId, id: RequestId) {
+        core.send_extension(from, Message::Undecodable(id).encode());
+    }
+
+    fn on_message(core: &mut Core<Managed<M>>, from: NodeId, message: &Bytes) {
+        match Message::decode(message) {
+            Some(Message::AskVersion(id)) => {
+                let version = Message::Version(id, core.extension.release.newest);
+                core.send_extension(from, version.encode());
+            }
+            Some(Message::Version(id, version)) if id == core.request_id(id.seq) => {
+                versions::answered(core, from, id.seq, version);
+            }
+            Some(Message::Undecodable(id)) if id == core.request_id(id.seq) => {
+                if let Some(token) = core.forget(id.seq) {
+                    core.respond(token, Err(RequestError::UnknownToLeader { leader: from }));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn on_tick(core: &mut Core<Managed<M>>) {
+        versions::review(core, true);
+        fail_orphaned_commands(core);
+        advance_due_groups(core);
+    }
+
+    fn on_changes(core: &mut Core<Managed<M>>, group: GroupId, summary: Summary, _: bool) {
+        let Services { release, active, clock, timers, .. } = &mut core.extension;
+        clock.observe(summary.time_ms);
+        timers.update(group, summary, release.newest);
+        if group == GroupId::ROOT && summary.version > *active {
+            *active = summary.version;
+            timers.review();
+        }
+    }
+}
+
+impl<M: StateMachine> ApplyHooks<Managed<M>> for Services {
+    /// `None` for an operation without a command of the application.
+    type Response = Option<M::Reply>;
+    type Error = RequestError;
+    type Changes = Summary;
+    type Job = PinJob;
+    type Effect = Infallible;
+
+    fn encode(id: RequestId, command: &Command<M::Command>) -> Bytes {
+        command.encode::<M>(id)
+    }
+
+    fn decode(bytes: &Bytes) -> Result<Proposal<Command<M::Command>>, DecodeError> {
+        Command::decode::<M>(bytes, M::VERSION)
+    }
+
+    fn collect(
+        reply: Reply<M::Reply>,
+        _: &mut BatchBuilder<Managed<M>>,
+    ) -> Result<Outcome<Self::Response>, RequestError> {
+        match reply {
+            Reply::Applied(reply) => Ok(Outcome::Reply(Some(reply))),
+            // The entry may activate a version, which the client's next command may need.
+            Reply::Done => Ok(Outcome::Followed(None)),
+            Reply::Refused(error) => Err(error),
+        }
+    }
+
+    fn run_job(
+        applier: &mut Applier<Managed<M>>,
+        job: PinJob,
+    ) -> Result<Effect<Managed<M>>, StorageError> {
+        job.run(applier).map(Effect::Wake)
+    }
+
+    fn min_version(command: &Command<M::Command>) -> ClusterVersion {
+        if command.is_plain() { ClusterVersion::V1 } else { ClusterVersion::V3 }
+    }
+
+    fn growth(command: &Command<M::Command>) -> u64 {
+        match &command.operation {
+            Operation::OpenSession { .. } => SESSION_BYTES,
+            other => other.command().map_or(0, M::Extension::growth),
+        }
+    }
+
+    fn on_cluster_version(machine: &mut Managed<M>, version: ClusterVersion) {
+        if let Some(backing) = machine.backing_mut().filter(|_| version >= ClusterVersion::V3) {
+            backing.allow_journal();
+        }
+    }
+
+    fn data_version(machine: &Managed<M>) -> ClusterVersion {
+        machine.data_version()
+    }
+
+    fn on_applied(machine: &mut Managed<M>, index: LogIndex) -> Result<(), StorageError> {
+        machine.end_batch(index)
+    }
+
+    fn stored_index(machine: &Managed<M>) -> LogIndex {
+        machine.opened_at()
+    }
+
+    fn snapshot_records(machine: &mut Managed<M>) -> Result<Option<RecordSource>, StorageError> {
+        machine.backing_mut().map_or(Ok(None), |backing| backing.records())
+    }
+
+    fn end_batch(machine: &Managed<M>, _: LogIndex, batch: &mut AppliedBatch<Managed<M>>) {
+        batch.changes = machine.summary();
+    }
+
+    fn is_flushed(machine: &Managed<M>) -> bool {
+        machine.is_flushed()
+    }
+
+    /// A store stays open, because views that the application still holds may keep it locked.
+    fn may_evict(_: &Managed<M>) -> bool {
+        M::RESTORE.is_none()
+    }
+}

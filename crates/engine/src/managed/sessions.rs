@@ -1,0 +1,153 @@
+//! Client sessions, which apply a retried command once.
+//!
+//! ```text
+//! 's' | id           →  TTL | expiry | sequence | digest | has reply | reply
+//! 'e' | time | id    →  nothing
+//! ```
+//!
+//! A command renews its session without moving the `e` row. When that row comes due, the session is
+//! either removed or listed again at its real expiry.
+
+use super::RequestError;
+use super::header::unreadable;
+use crate::SessionId;
+use crate::codec::varint::{put_bool, put_varint};
+use crate::codec::{DecodeError, Reader};
+use crate::types::StorageError;
+use bytes::{BufMut, Bytes, BytesMut};
+use quorate_raft::buggify;
+use quorate_storage::btree::Tree;
+use std::fmt;
+
+/// Number of sessions that one log entry examines for expiry.
+const EXPIRIES_PER_ENTRY: usize = 1024;
+
+/// The result of an operation.
+#[derive(PartialEq, Eq)]
+pub enum Reply<R> {
+    /// The state machine's reply.
+    Applied(R),
+    /// The operation has no result.
+    Done,
+    /// The session has refused the command.
+    Refused(RequestError),
+}
+
+impl<R: fmt::Debug> fmt::Debug for Reply<R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Reply::Applied(reply) => reply.fmt(f),
+            Reply::Done => f.write_str("()"),
+            Reply::Refused(error) => error.fmt(f),
+        }
+    }
+}
+
+pub(super) struct Session {
+    ttl_ms: u64,
+    expires_ms: u64,
+    /// The number, checksum and reply of the latest command. The reply is missing if this replica
+    /// did not run the command, because its store already had the result.
+    pub sequence: u64,
+    pub digest: u32,
+    pub reply: Option<Bytes>,
+}
+
+/// The sessions of one group.
+#[derive(Debug, Default)]
+pub(super) struct SessionTable {
+    /// The time of the first `e` row.
+    pub due_ms: Option<u64>,
+}
+
+fn session_key(id: SessionId) -> Vec<u8> {
+    [&b"s"[..], &id.0.to_be_bytes()].concat()
+}
+
+fn expiry_key(time_ms: u64, id: SessionId) -> Vec<u8> {
+    [&b"e"[..], &time_ms.to_be_bytes(), &id.0.to_be_bytes()].concat()
+}
+
+fn first_expiry(tree: &Tree) -> Result<Option<(u64, SessionId)>, StorageError> {
+    if tree.is_empty() {
+        return Ok(None);
+    }
+    let Some((key, _)) = tree.view().range("e".."f").next().transpose()? else { return Ok(None) };
+    let number = |at: usize| key.get(at..at + 8)?.try_into().ok().map(u64::from_be_bytes);
+    let found = number(1).zip(number(9).map(SessionId));
+    found.map(Some).ok_or_else(|| unreadable("session", &Reader::new(&key).error("a short key")))
+}
+
+impl SessionTable {
+    pub fn load(tree: &Tree) -> Result<SessionTable, StorageError> {
+        Ok(SessionTable { due_ms: first_expiry(tree)?.map(|(time_ms, _)| time_ms) })
+    }
+
+    /// Opens a session, unless one with this ID exists.
+    pub fn open(
+        &mut self,
+        tree: &mut Tree,
+        id: SessionId,
+        ttl_ms: u64,
+        now_ms: u64,
+    ) -> Result<(), StorageError> {
+        if Session::read(tree, id)?.is_some() {
+            return Ok(());
+        }
+        let session = Session { ttl_ms, expires_ms: 0, sequence: 0, digest: 0, reply: None };
+        let expires_ms = session.renew(tree, id, now_ms)?;
+        self.due_ms = Some(self.due_ms.map_or(expires_ms, |due_ms| due_ms.min(expires_ms)));
+        tree.put(&expiry_key(expires_ms, id), Bytes::new(), true).map(drop)
+    }
+
+    /// Removes some of the sessions that have expired.
+    pub fn expire(&mut self, tree: &mut Tree, now_ms: u64) -> Result<(), StorageError> {
+        if self.due_ms.is_none_or(|due_ms| due_ms > now_ms) {
+            return Ok(());
+        }
+        for _ in 0..buggify::limit("session-expiries", EXPIRIES_PER_ENTRY, 1) {
+            let Some((time_ms, id)) = first_expiry(tree)?.filter(|it| it.0 <= now_ms) else {
+                break;
+            };
+            tree.remove(&expiry_key(time_ms, id))?;
+            match Session::get(tree, id, now_ms)? {
+                Some(session) => tree.put(&expiry_key(session.expires_ms, id), Bytes::new(), true),
+                None => tree.remove(&session_key(id)),
+            }?;
+        }
+        *self = SessionTable::load(tree)?;
+        Ok(())
+    }
+}
+
+impl Session {
+    /// Returns the session, unless it has expired.
+    pub fn get(tree: &Tree, id: SessionId, now_ms: u64) -> Result<Option<Session>, StorageError> {
+        Ok(Session::read(tree, id)?.filter(|session| session.expires_ms > now_ms))
+    }
+
+    fn read(tree: &Tree, id: SessionId) -> Result<Option<Session>, StorageError> {
+        let decode = |bytes: Bytes| {
+            let r = &mut Reader::new(&bytes);
+            Ok::<_, DecodeError>(Session {
+                ttl_ms: r.varint("TTL")?,
+                expires_ms: r.varint("expiry")?,
+                sequence: r.varint("sequence")?,
+                digest: r.u32_le("digest")?,
+                reply: r.option("reply flag", |r| r.raw(r.remaining(), "reply"))?,
+            })
+        };
+        let found = tree.get(&session_key(id))?.map(|item| decode(item.value)).transpose();
+        found.map_err(|error| unreadable("session", &error))
+    }
+
+    /// Stores the session with a new expiry, which it returns.
+    pub fn renew(&self, tree: &mut Tree, id: SessionId, now_ms: u64) -> Result<u64, StorageError> {
+        let (expires_ms, mut out) = (now_ms.saturating_add(self.ttl_ms), BytesMut::new());
+        [self.ttl_ms, expires_ms, self.sequence].into_iter().for_each(|n| put_varint(&mut out, n));
+        out.put_u32_le(self.digest);
+        put_bool(&mut out, self.reply.is_some());
+        out.put_slice(self.reply.as_deref().unwrap_or_default());
+        tree.put(&session_key(id), out.freeze(), true).map(|_| expires_ms)
+    }
+}

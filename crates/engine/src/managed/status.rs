@@ -1,0 +1,71 @@
+//! The state of a member's replicas, for operators.
+
+use super::Managed;
+use crate::StateMachine;
+use crate::core::Core;
+use crate::types::{GroupId, LogIndex, NodeId, Term};
+
+/// The state of this member's replica of one group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupStatus {
+    /// The group's ID.
+    pub id: GroupId,
+    /// The group's name.
+    pub name: String,
+    /// The leader, if this member knows of one.
+    pub leader: Option<NodeId>,
+    /// The Raft term.
+    pub term: Term,
+    /// The index of the last entry that was trimmed from the log.
+    pub trimmed: LogIndex,
+    /// The index of the last applied entry.
+    pub applied: LogIndex,
+    /// The index of the last entry that this member knows to be committed.
+    pub committed: LogIndex,
+    /// The index of the last entry in the log.
+    pub last: LogIndex,
+    /// The size of the group's trees. It does not include a store of the application's own.
+    pub bytes: u64,
+    /// The application version to which the group has been migrated.
+    pub version: u32,
+    /// The progress of the other replicas. It is empty unless this member is the leader.
+    pub peers: Vec<PeerProgress>,
+}
+
+/// How far a follower has got, as its leader knows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PeerProgress {
+    /// The follower.
+    pub id: NodeId,
+    /// The number of the leader's entries that the follower has not acknowledged.
+    pub lag: u64,
+    /// Whether the follower needs a snapshot.
+    pub needs_snapshot: bool,
+}
+
+pub(super) fn of_groups<M: StateMachine>(core: &Core<Managed<M>>) -> Vec<GroupStatus> {
+    let status = |id| {
+        let (raft, group) = (core.status(id)?, core.group(id)?);
+        let progress = |peer: &quorate_raft::PeerStatus| PeerProgress {
+            id: peer.id,
+            lag: raft.last.0.saturating_sub(peer.matched.0),
+            needs_snapshot: peer.state == quorate_raft::PeerState::Snapshot,
+        };
+        Some(GroupStatus {
+            id,
+            name: core.root().catalogue.name_of(id),
+            leader: Some(raft.leader).filter(|leader| !leader.is_none()),
+            term: raft.term,
+            trimmed: raft.start,
+            applied: raft.applied,
+            committed: raft.commit,
+            last: raft.last,
+            bytes: group.used_bytes,
+            version: core.extension.version(id, raft.applied),
+            peers: raft.progress.iter().map(progress).collect(),
+        })
+    };
+    core.group_ids().filter_map(status).collect()
+}

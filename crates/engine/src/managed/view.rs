@@ -1,0 +1,80 @@
+//! A view together with its position in the log.
+
+use super::header::Skipped;
+use super::{Command, RequestError};
+use crate::StateMachine;
+use crate::types::{Entry, EntryKind, Error, LogIndex, Payload};
+use std::ops::Deref;
+use std::sync::Arc;
+
+/// A state machine's view, which it dereferences to, and the position of that view in the log.
+///
+/// The view of a [`MemoryMachine`](crate::MemoryMachine) or a [`StoreMachine`](crate::StoreMachine)
+/// shows the latest state, which may be newer than this position.
+#[derive(Clone, Debug)]
+pub struct Indexed<V> {
+    pub(super) view: V,
+    pub(super) index: LogIndex,
+    pub(super) time_ms: u64,
+    pub(super) version: u32,
+    pub(crate) is_unused: bool,
+    pub(super) skipped: Option<Arc<Skipped>>,
+}
+
+impl<V> Indexed<V> {
+    /// Returns the index of the last log entry that the view includes.
+    pub fn index(&self) -> LogIndex {
+        self.index
+    }
+
+    /// Returns the group's time at that entry, in milliseconds since the Unix epoch. It is 0 if the
+    /// group has never used time.
+    pub fn time_ms(&self) -> u64 {
+        self.time_ms
+    }
+
+    /// Returns the application version to which the group has been migrated.
+    pub fn version(&self) -> u32 {
+        self.version
+    }
+
+    /// Returns the state machine's view.
+    pub fn into_inner(self) -> V {
+        self.view
+    }
+
+    /// Returns the commands that the state machine has applied in `entries`, which this view must
+    /// include.
+    #[doc(hidden)]
+    pub fn applied_commands<M: StateMachine>(
+        &self,
+        entries: &[Entry],
+    ) -> Result<Vec<(LogIndex, M::Command)>, RequestError> {
+        let (mut commands, none) = (Vec::new(), Skipped::default());
+        let skipped = self.skipped.as_deref().unwrap_or(&none);
+        for entry in entries.iter().filter(|entry| entry.kind == EntryKind::Command) {
+            assert!(
+                entry.index <= self.index,
+                "the view does not say whether an entry was skipped"
+            );
+            if entry.index <= skipped.forgotten {
+                return Err(RequestError::LogTrimmed { up_to: skipped.forgotten });
+            }
+            let proposal = Command::decode::<M>(&entry.data, u32::MAX);
+            if let Payload::Machine(it) = proposal.map_err(|_| Error::UndecodableCommand)?.payload
+                && skipped.indexes.binary_search(&entry.index).is_err()
+            {
+                commands.extend(it.operation.into_command().map(|command| (entry.index, command)));
+            }
+        }
+        Ok(commands)
+    }
+}
+
+impl<V> Deref for Indexed<V> {
+    type Target = V;
+
+    fn deref(&self) -> &V {
+        &self.view
+    }
+}

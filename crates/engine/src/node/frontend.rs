@@ -1,0 +1,133 @@
+//! The runtime's `Frontend` for a `Node`. It logs, counts, wakes the tasks that wait for changes, and
+//! gives the core the wall clock.
+
+use super::log::Log;
+use super::metrics::Counters;
+use crate::GroupId;
+use crate::StateMachine;
+use crate::core::action::Action;
+use crate::io::Clock;
+use crate::managed::{Indexed, Managed, Request};
+use crate::multiraft::output::ApplyJob;
+use crate::runtime::shared::{Shared, lock};
+use crate::runtime::slots::GroupSlot;
+use crate::runtime::{Frontend, Observation};
+use quorate_storage::types::map::Map;
+use std::marker::PhantomData;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use tokio::sync::Notify;
+
+/// The wall clock must move this far against the monotonic clock before the core is told.
+const CLOCK_STEP_MS: u64 = 5;
+
+pub(super) struct NodeFrontend<M> {
+    pub counters: Counters,
+    log: Log,
+    clock_offset_ms: AtomicI64,
+    /// The active application version, for the log.
+    version: AtomicU32,
+    /// What wakes the watches of each group. They outlive its eviction, so they are not in its slot.
+    watched: Mutex<Map<GroupId, Weak<Notify>>>,
+    is_watched: AtomicBool,
+    machine: PhantomData<fn() -> M>,
+}
+
+/// Returns the wall clock minus the core's clock.
+pub(super) fn clock_offset_ms(clock: &dyn Clock) -> i64 {
+    clock.wall_ms().wrapping_sub(clock.now().0 / 1_000_000) as i64
+}
+
+impl<M> NodeFrontend<M> {
+    /// Creates the frontend of a core that starts with this `clock_offset_ms`.
+    pub fn new(clock_offset_ms: i64) -> NodeFrontend<M> {
+        NodeFrontend {
+            counters: Counters::new(),
+            log: Log::default(),
+            clock_offset_ms: clock_offset_ms.into(),
+            version: 1.into(),
+            watched: Mutex::default(),
+            is_watched: false.into(),
+            machine: PhantomData,
+        }
+    }
+
+    /// Returns what is notified when the group's state, leader or placement may have changed.
+    pub fn watch(&self, group: GroupId) -> Arc<Notify> {
+        let mut watched = lock(&self.watched);
+        self.is_watched.store(true, Ordering::SeqCst);
+        let notify = watched.get(&group).and_then(Weak::upgrade).unwrap_or_default();
+        watched.insert(group, Arc::downgrade(&notify));
+        notify
+    }
+
+    fn wake(&self, group: Option<GroupId>) {
+        // A watch that this misses is created later, and so reads the change itself.
+        std::sync::atomic::fence(Ordering::SeqCst);
+        if !self.is_watched.load(Ordering::SeqCst) {
+            return;
+        }
+        let mut watched = lock(&self.watched);
+        let woken: Vec<Arc<Notify>> = match group {
+            Some(group) => watched.get(&group).and_then(Weak::upgrade).into_iter().collect(),
+            None => {
+                watched.retain(|_, notify| notify.strong_count() > 0);
+                watched.values().filter_map(Weak::upgrade).collect()
+            }
+        };
+        drop(watched);
+        woken.iter().for_each(|notify| notify.notify_waiters());
+    }
+}
+
+impl<M: StateMachine> Frontend for NodeFrontend<M> {
+    type Machine = Managed<M>;
+    type Slot = ();
+    type Summary = ();
+
+    fn open_slot(shared: &Shared<Self>, group: GroupId, view: &Indexed<M::View>, _: Option<&()>) {
+        if group == GroupId::ROOT {
+            shared.frontend.version.store(view.version(), Ordering::Relaxed);
+        }
+    }
+
+    fn summarize(_: &GroupSlot<Self>) {}
+
+    fn inspect(shared: &Shared<Self>, job: &ApplyJob) {
+        shared.frontend.log.begin_apply(job, shared.io.clock.now());
+    }
+
+    fn observe(shared: &Shared<Self>, observation: Observation<'_, Managed<M>>) {
+        let (frontend, clock) = (&shared.frontend, &*shared.io.clock);
+        let name = |group| lock(&shared.root).catalogue.name_of(group);
+        frontend.counters.observe(&observation);
+        match observation {
+            Observation::Ticked(_) => {
+                frontend.log.check_apply(clock.now(), &name);
+                let offset_ms = clock_offset_ms(clock);
+                let known_ms = frontend.clock_offset_ms.load(Ordering::Relaxed);
+                if offset_ms.abs_diff(known_ms) >= CLOCK_STEP_MS {
+                    frontend.clock_offset_ms.store(offset_ms, Ordering::Relaxed);
+                    shared.core.send(Action::Extension(Request::SetClock(offset_ms)));
+                }
+            }
+            Observation::Applied(batch, _) if M::VERSION > 1 && batch.group == GroupId::ROOT => {
+                let (version, index) = (batch.view.version(), batch.index.0);
+                if frontend.version.swap(version, Ordering::Relaxed) < version {
+                    tracing::info!(version, index, "activated an application version");
+                }
+            }
+            // This follows every step of the apply worker.
+            Observation::StoreBehindSince(_) => frontend.log.end_apply(),
+            other => frontend.log.observe(other, &name),
+        }
+    }
+
+    fn after_publish(shared: &Shared<Self>, group: GroupId) {
+        shared.frontend.wake(Some(group));
+    }
+
+    fn after_change(shared: &Shared<Self>, group: Option<GroupId>) {
+        shared.frontend.wake(group);
+    }
+}

@@ -1,0 +1,242 @@
+//! State machines that keep their state in a store of their own, such as SQLite.
+
+use crate::backing::{Backing, Restore};
+use crate::context::{Context, OpenContext, StoreDir};
+use crate::extension::opener::{RecordSink, RecordSource};
+use crate::types::{LogIndex, StorageError};
+use crate::{ApplyContext, Sessions, StateMachine};
+use quorate_storage::btree::{Tree, TreeKind};
+use serde::{Serialize, de::DeserializeOwned};
+use std::fmt::{self, Debug};
+
+/// Why a store has failed. It stops the member.
+pub type StoreError = Box<dyn std::error::Error + Send + Sync>;
+
+/// A snapshot of a store: a sequence of records of up to 16 MiB each, in any format.
+pub type Records = Box<dyn Iterator<Item = Result<Vec<u8>, StoreError>> + Send>;
+
+/// A replicated state in the application's own store. Run it as [`InStore<T>`].
+///
+/// The store must change atomically from one [`commit`](Self::commit) to the next. After a crash it
+/// may be at any commit since the last [`sync`](Self::sync), and the engine applies the entries that
+/// follow that commit.
+///
+/// The items for versions, time and sessions are those of [`StateMachine`].
+pub trait StoreMachine: Sized + Send + 'static {
+    /// A change to the state.
+    type Command: Serialize + DeserializeOwned + Debug + Send;
+    /// The result of a command, for the client that proposed it.
+    type Reply: Debug + Send;
+    /// A handle with which other threads read the committed state. It must be cheap to clone.
+    type View: Clone + Debug + Send + Sync;
+
+    /// See [`StateMachine::VERSION`].
+    const VERSION: u32 = 1;
+    /// See [`StateMachine::OLDEST_VERSION`].
+    const OLDEST_VERSION: u32 = 1;
+    /// See [`StateMachine::USES_TIME`].
+    const USES_TIME: bool = false;
+    /// See [`StateMachine::SESSIONS`].
+    const SESSIONS: Sessions<Self::Reply> = Sessions::OFF;
+
+    /// Opens the store in `dir`, which is empty for a new group. Returns it with the index of its
+    /// last commit, or `LogIndex::ZERO` if it has none.
+    fn open(context: &OpenContext, dir: &StoreDir) -> Result<(Self, LogIndex), StoreError>;
+
+    /// Applies one committed command. It must be deterministic. To refuse a command, return a reply
+    /// that says so.
+    fn apply(&mut self, command: Self::Command) -> Result<Self::Reply, StoreError>;
+
+    /// Stores the changes since the last commit together with `index`, atomically, and shows them
+    /// to readers. They need not be durable yet.
+    fn commit(&mut self, index: LogIndex) -> Result<(), StoreError>;
+
+    /// Makes every commit durable, including those that `open` found. The engine calls this about
+    /// once a second while commands arrive, and then trims its log.
+    fn sync(&mut self) -> Result<(), StoreError>;
+
+    /// Returns a view of the committed state.
+    fn view(&self) -> Self::View;
+
+    /// Returns the state as of the last commit. This call must be quick. Another thread reads the
+    /// records while later commands are applied, and must not see their changes.
+    fn snapshot(&mut self) -> Result<Records, StoreError>;
+
+    /// Starts building a store from a snapshot's records, in the empty directory `dir`. The engine
+    /// later opens that store with [`open`](Self::open).
+    fn restore(values: &Context, dir: &StoreDir) -> Result<Box<dyn Restorer>, StoreError>;
+
+    /// See [`StateMachine::command_version`].
+    fn command_version(_command: &Self::Command) -> u32 {
+        1
+    }
+
+    /// See [`StateMachine::migrate`].
+    fn migrate(&mut self, _version: u32) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    /// See [`StateMachine::advance`].
+    fn advance(&mut self, _now_ms: u64) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    /// See [`StateMachine::deadline`].
+    fn deadline(&self) -> Option<u64> {
+        None
+    }
+
+    /// See [`StateMachine::frees_space`].
+    fn frees_space(_command: &Self::Command) -> bool {
+        false
+    }
+}
+
+/// Builds a store from the records of [`StoreMachine::snapshot`].
+pub trait Restorer: Send {
+    /// Adds the next record.
+    fn push(&mut self, record: &[u8]) -> Result<(), StoreError>;
+
+    /// Records `index` as the store's last commit, makes the store durable, and closes it.
+    fn finish(self: Box<Self>, index: LogIndex) -> Result<(), StoreError>;
+}
+
+/// Runs a [`StoreMachine`] as a [`StateMachine`].
+pub struct InStore<T> {
+    store: T,
+    dir: StoreDir,
+    committed: LogIndex,
+    has_uncommitted: bool,
+    is_synced: bool,
+}
+
+impl<T> Debug for InStore<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("InStore").field("committed", &self.committed).finish_non_exhaustive()
+    }
+}
+
+/// Returns a function that adds the name of the method that has failed to its error.
+fn failed(method: &'static str) -> impl Fn(StoreError) -> StorageError {
+    move |error| match error.downcast::<StorageError>() {
+        Ok(error) => *error,
+        Err(error) => StorageError::application(format!("the store's `{method}` failed: {error}")),
+    }
+}
+
+impl<T: StoreMachine> InStore<T> {
+    fn change(&mut self) -> &mut T {
+        self.has_uncommitted = true;
+        &mut self.store
+    }
+}
+
+impl<T: StoreMachine> StateMachine for InStore<T> {
+    type Command = T::Command;
+    type Reply = T::Reply;
+    type View = T::View;
+    type Extension = ();
+
+    const TREES: &'static [TreeKind] = &[];
+    const VERSION: u32 = T::VERSION;
+    const OLDEST_VERSION: u32 = T::OLDEST_VERSION;
+    const USES_TIME: bool = T::USES_TIME;
+    const SESSIONS: Sessions<T::Reply> = T::SESSIONS;
+    const RESTORE: Option<Restore> = Some(|values, dir, index| {
+        let dir = dir.for_machine(values)?;
+        let restorer = T::restore(values, &dir).map_err(failed("restore"))?;
+        Ok(Box::new(Sink { restorer, dir, index }))
+    });
+
+    fn open_with(context: &OpenContext, _: Vec<Tree>) -> Result<InStore<T>, StorageError> {
+        let dir =
+            context.dir.clone().expect("a member gives a directory to a machine with a store");
+        let dir = dir.for_machine(&context.values)?;
+        let (store, committed) = T::open(context, &dir).map_err(failed("open"))?;
+        // After a process was killed, its last commits may be only in the operating system's cache.
+        let is_synced = committed == LogIndex::ZERO;
+        Ok(InStore { store, dir, committed, has_uncommitted: false, is_synced })
+    }
+
+    fn apply(&mut self, command: T::Command, _: ApplyContext) -> Result<T::Reply, StorageError> {
+        self.change().apply(command).map_err(failed("apply"))
+    }
+
+    fn view(&self) -> T::View {
+        self.store.view()
+    }
+
+    fn trees(&mut self) -> Vec<&mut Tree> {
+        Vec::new()
+    }
+
+    fn flush(&mut self) -> Result<(), StorageError> {
+        assert!(!self.has_uncommitted, "a batch is committed before a checkpoint");
+        if !self.is_synced {
+            self.store.sync().map_err(failed("sync"))?;
+            self.dir.synced()?;
+            self.is_synced = true;
+        }
+        Ok(())
+    }
+
+    fn frees_space(command: &T::Command) -> bool {
+        T::frees_space(command)
+    }
+
+    fn command_version(command: &T::Command) -> u32 {
+        T::command_version(command)
+    }
+
+    fn migrate(&mut self, version: u32) -> Result<(), StorageError> {
+        self.change().migrate(version).map_err(failed("migrate"))
+    }
+
+    fn advance(&mut self, now_ms: u64) -> Result<(), StorageError> {
+        self.change().advance(now_ms).map_err(failed("advance"))
+    }
+
+    fn deadline(&self) -> Option<u64> {
+        self.store.deadline()
+    }
+
+    fn backing(&mut self) -> Option<&mut dyn Backing> {
+        Some(self)
+    }
+}
+
+impl<T: StoreMachine> Backing for InStore<T> {
+    fn commit(&mut self, index: LogIndex) -> Result<(), StorageError> {
+        if std::mem::take(&mut self.has_uncommitted) {
+            self.store.commit(index).map_err(failed("commit"))?;
+            (self.committed, self.is_synced) = (index, false);
+        }
+        Ok(())
+    }
+
+    fn stored_index(&self) -> LogIndex {
+        self.committed
+    }
+
+    fn records(&mut self) -> Result<Option<RecordSource>, StorageError> {
+        let records = self.store.snapshot().map_err(failed("snapshot"))?;
+        Ok(Some(Box::new(records.map(|record| record.map_err(failed("snapshot"))))))
+    }
+}
+
+struct Sink {
+    restorer: Box<dyn Restorer>,
+    dir: StoreDir,
+    index: LogIndex,
+}
+
+impl RecordSink for Sink {
+    fn push(&mut self, record: &[u8]) -> Result<(), StorageError> {
+        self.restorer.push(record).map_err(failed("push"))
+    }
+
+    fn finish(self: Box<Self>) -> Result<(), StorageError> {
+        self.restorer.finish(self.index).map_err(failed("finish"))?;
+        self.dir.synced()
+    }
+}

@@ -1,0 +1,93 @@
+//! An example that runs as real processes.
+
+use crate::temporary::{PATIENCE, POLL_INTERVAL, TempDir, free_address, free_url};
+use std::io::{BufRead, BufReader, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::process::{Child, Command};
+use std::time::Instant;
+
+pub struct Service {
+    program: &'static str,
+    pub addresses: Vec<SocketAddr>,
+    urls: Vec<String>,
+    children: Vec<Option<Child>>,
+    dir: TempDir,
+}
+
+impl Service {
+    pub fn start(name: &str, program: &'static str) -> Service {
+        let (addresses, urls) =
+            ([(); 3].map(|()| free_address()).into(), [(); 3].map(|()| free_url()).into());
+        let (children, dir) = (vec![None, None, None], TempDir::new(name));
+        let mut service = Service { program, addresses, urls, children, dir };
+        (0..3).for_each(|member| service.spawn(member));
+        service
+    }
+
+    pub fn spawn(&mut self, member: usize) {
+        let mut command = Command::new(self.program);
+        command.arg(self.dir.0.join(member.to_string())).arg(self.addresses[member].to_string());
+        self.children[member] =
+            Some(command.arg(&self.urls[member]).args(&self.urls[..3]).spawn().unwrap());
+    }
+
+    pub fn kill(&mut self, member: usize) {
+        if let Some(mut child) = self.children[member].take() {
+            child.kill().unwrap();
+            child.wait().unwrap();
+        }
+    }
+
+    /// Adds a member with the request `add-member`, starts it, and returns its number.
+    #[allow(dead_code, reason = "only the SQLite example has that request")]
+    pub fn add_member(&mut self) -> usize {
+        let (member, url) = (self.urls.len(), free_url());
+        let reply = self.ask(0, &format!("add-member {url}"));
+        assert!(!reply.starts_with("error"), "{reply}");
+        self.urls.push(url);
+        self.addresses.push(free_address());
+        self.children.push(None);
+        self.spawn(member);
+        member
+    }
+
+    /// Returns the most memory that the member has used, if the system says.
+    #[allow(dead_code, reason = "only the test of the SQLite example reports it")]
+    pub fn peak_memory(&self, member: usize) -> Option<String> {
+        let status = format!("/proc/{}/status", self.children[member].as_ref()?.id());
+        let status = std::fs::read_to_string(status).ok()?;
+        status.lines().find_map(|line| Some(line.strip_prefix("VmHWM:")?.trim().to_owned()))
+    }
+
+    fn send(&self, member: usize, line: &str) -> std::io::Result<String> {
+        let mut stream = TcpStream::connect(self.addresses[member])?;
+        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.write_all(format!("{line}\n").as_bytes())?;
+        let reply = BufReader::new(stream).lines().next();
+        reply.unwrap_or_else(|| Err(std::io::ErrorKind::UnexpectedEof.into()))
+    }
+
+    /// Sends a command line to a member and returns the reply. Retries while the member is starting
+    /// or has no leader.
+    pub fn ask(&self, member: usize, line: &str) -> String {
+        let deadline = Instant::now() + PATIENCE;
+        let is_transient = |reply: &str| {
+            ["timed out", "leader", "caught up", "too few members"]
+                .iter()
+                .any(|cause| reply.contains(cause))
+        };
+        loop {
+            match self.send(member, line) {
+                Ok(reply) if !is_transient(&reply) => return reply,
+                failed => assert!(Instant::now() < deadline, "{line}: {failed:?}"),
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+}
+
+impl Drop for Service {
+    fn drop(&mut self) {
+        (0..self.children.len()).for_each(|member| self.kill(member));
+    }
+}
