@@ -608,6 +608,7 @@ impl Effects {
     }
     /// Adds an effect, merging it with the previous one where possible: a newer hard state replaces
     /// an older one, and contiguous `Append`s or `Apply`s are joined.
+    #[inline]
     pub fn push(&mut self, effect: Effect) {
         match (self.0.last_mut(), effect) {
             (Some(Effect::SaveHardState(old)), Effect::SaveHardState(new)) => *old = new,

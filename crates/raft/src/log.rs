@@ -242,7 +242,7 @@ impl Log {
         let skip = (from.0 - first.0) as usize;
         let take = (to.0 - from.0 + 1).min(count_max.max(1) as u64) as usize;
         let mut bytes = 0_usize;
-        let mut entries = Vec::new();
+        let mut entries = Vec::with_capacity(take.min(bytes_max / 32 + 1));
         for entry in self.cache.range(skip..skip + take) {
             bytes = bytes.saturating_add(entry.cost());
             if bytes > bytes_max && !entries.is_empty() {

@@ -44,6 +44,7 @@ const IF_DELETED: u8 = 1;
 const IN_PHASE: u8 = 2;
 
 /// Writes the start of a proposal: its format number and request ID.
+#[inline]
 pub fn encode_header(format: u8, id: RequestId, out: &mut BytesMut) {
     out.put_u8(format);
     out.put_u64_le(id.origin);
@@ -51,6 +52,7 @@ pub fn encode_header(format: u8, id: RequestId, out: &mut BytesMut) {
 }
 
 /// Reads the format number and request ID of a proposal.
+#[inline]
 pub fn decode_header(r: &mut Reader<'_>) -> Result<(u8, RequestId), DecodeError> {
     let format = r.u8("proposal format")?;
     let id = RequestId { origin: r.u64_le("request origin")?, seq: r.varint("request sequence")? };
@@ -80,6 +82,7 @@ pub(crate) fn append_serde(out: BytesMut, command: &impl Serialize) -> Bytes {
 }
 
 /// Decodes a value in the postcard format that takes up all of `bytes`.
+#[inline]
 pub(crate) fn decode_serde<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     match postcard::take_from_bytes(bytes) {
         Ok((value, [])) => Some(value),
@@ -108,6 +111,7 @@ impl postcard::ser_flavors::Flavor for Append {
 }
 
 /// Decodes a proposal from `encode_cluster_proposal` or `encode_serde_proposal`.
+#[inline]
 pub fn decode_serde_proposal<C: DeserializeOwned>(
     bytes: &Bytes,
 ) -> Result<Proposal<C>, DecodeError> {

@@ -29,31 +29,37 @@ pub struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     /// Creates a reader at the start of `buf`.
+    #[inline]
     pub fn new(buf: &'a Bytes) -> Reader<'a> {
         Reader { buf, at: 0 }
     }
 
     /// Returns the number of bytes read so far.
+    #[inline]
     pub fn offset(&self) -> usize {
         self.at
     }
 
     /// Returns the number of unread bytes.
+    #[inline]
     pub fn remaining(&self) -> usize {
         self.buf.len() - self.at
     }
 
     /// Creates an error at the current position.
+    #[inline]
     pub fn error(&self, what: &'static str) -> DecodeError {
         DecodeError { what, offset: self.at }
     }
 
     /// Fails if any bytes are unread, because trailing bytes indicate a different format.
+    #[inline]
     pub fn finish(&self) -> Result<(), DecodeError> {
         if self.remaining() == 0 { Ok(()) } else { Err(self.error("end")) }
     }
 
     /// Reads the next `n` bytes without copying them.
+    #[inline]
     pub fn raw(&mut self, n: usize, what: &'static str) -> Result<Bytes, DecodeError> {
         if n > self.remaining() {
             return Err(self.error(what));
@@ -63,6 +69,7 @@ impl<'a> Reader<'a> {
         Ok(slice)
     }
 
+    #[inline]
     fn array<const N: usize>(&mut self, what: &'static str) -> Result<[u8; N], DecodeError> {
         let array = self.buf[self.at..].first_chunk::<N>().copied().ok_or(self.error(what))?;
         self.at += N;
@@ -70,21 +77,25 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads one byte.
+    #[inline]
     pub fn u8(&mut self, what: &'static str) -> Result<u8, DecodeError> {
         Ok(self.array::<1>(what)?[0])
     }
 
     /// Reads a little-endian `u32`.
+    #[inline]
     pub fn u32_le(&mut self, what: &'static str) -> Result<u32, DecodeError> {
         self.array(what).map(u32::from_le_bytes)
     }
 
     /// Reads a little-endian `u64`.
+    #[inline]
     pub fn u64_le(&mut self, what: &'static str) -> Result<u64, DecodeError> {
         self.array(what).map(u64::from_le_bytes)
     }
 
     /// Reads a byte that must be 0 or 1.
+    #[inline]
     pub fn bool(&mut self, what: &'static str) -> Result<bool, DecodeError> {
         let error = self.error(what);
         match self.u8(what)? {
@@ -98,6 +109,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads an unsigned varint.
+    #[inline]
     pub fn varint(&mut self, what: &'static str) -> Result<u64, DecodeError> {
         let (value, len) = split_varint(&self.buf[self.at..]).ok_or(self.error(what))?;
         self.at += len;
@@ -121,6 +133,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a length-prefixed byte string without copying it.
+    #[inline]
     pub fn bytes(&mut self, what: &'static str) -> Result<Bytes, DecodeError> {
         let start = self.at;
         let len = self.varint(what)?;

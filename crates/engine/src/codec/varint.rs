@@ -8,6 +8,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 pub const VARINT_BYTES_MAX: usize = 10;
 
 /// Appends an unsigned varint.
+#[inline]
 pub fn put_varint(out: &mut BytesMut, mut value: u64) {
     while value >= 0x80 {
         out.put_u8(value as u8 | 0x80);
@@ -22,12 +23,14 @@ pub fn put_zigzag(out: &mut BytesMut, value: i64) {
 }
 
 /// Returns the number of bytes that `put_varint` writes.
+#[inline]
 pub fn varint_len(value: u64) -> usize {
     (64 - (value | 1).leading_zeros() as usize).div_ceil(7)
 }
 
 /// Decodes the varint at the start of `bytes`. Returns its value and length, or `None` if it is
 /// truncated or invalid.
+#[inline]
 pub fn split_varint(bytes: &[u8]) -> Option<(u64, usize)> {
     let mut value = 0_u64;
     for (i, byte) in bytes.iter().take(VARINT_BYTES_MAX).enumerate() {
@@ -51,6 +54,7 @@ pub fn unzigzag(value: u64) -> i64 {
 }
 
 /// Appends a length-prefixed byte string.
+#[inline]
 pub fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
     put_varint(out, bytes.len() as u64);
     out.put_slice(bytes);

@@ -370,9 +370,10 @@ impl<M: StateMachine> Core<M> {
         effects.extend(self.shutdown.take_reason().map(Effect::Stop));
         if !effects.is_empty() || !self.roles.is_empty() {
             let (roles, stepped) = (std::mem::take(&mut self.roles), self.host.take_stepped());
-            effects.insert(0, Effect::Roles { roles, stepped });
+            effects.push(Effect::Roles { roles, stepped });
         }
-        effects.sort_by_key(Effect::sort_key);
+        // Effects are large, and this sort moves each of them only once.
+        effects.sort_by_cached_key(Effect::sort_key);
         self.check();
         effects
     }

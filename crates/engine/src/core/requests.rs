@@ -22,6 +22,7 @@ use crate::cluster::membership::MembershipChange;
 use crate::codec::Reader as ByteReader;
 use crate::codec::proposal::{decode_header, encode_cluster_proposal};
 use crate::extension::{ApplyHooks, CoreHooks, ErrorOf, QueryAnswerOf, QueryOf};
+use crate::types::sequence_map::SequenceMap;
 use crate::types::{
     AlarmKind, ClusterCommand, Error, GroupId, Message, MessageBody, NodeId, Payload, RequestId,
 };
@@ -70,7 +71,7 @@ pub(super) enum RequestKind<M: StateMachine> {
 /// The pending requests of all groups, other than reads, by sequence number.
 #[derive(Debug)]
 pub(super) struct Requests<M: StateMachine> {
-    pending: Map<u64, Request<M>>,
+    pending: SequenceMap<Request<M>>,
     /// Maps a client's token to the sequence number of the proposal that has replaced its query
     /// (`Core::propose_for_query`). Other client requests need no such mapping, because their token
     /// is their sequence number.
@@ -90,7 +91,7 @@ pub(super) struct Requests<M: StateMachine> {
 impl<M: StateMachine> Requests<M> {
     pub fn new() -> Requests<M> {
         Requests {
-            pending: Map::default(),
+            pending: SequenceMap::default(),
             replaced: Map::default(),
             deadlines: VecDeque::new(),
             parked_bytes: 0,

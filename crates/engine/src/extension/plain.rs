@@ -29,6 +29,7 @@ where
         encode_serde_proposal(id, command)
     }
 
+    #[inline]
     fn decode(bytes: &Bytes) -> Result<Proposal<M::Command>, DecodeError> {
         decode_serde_proposal(bytes)
     }

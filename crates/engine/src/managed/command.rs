@@ -140,6 +140,7 @@ impl<C> Command<C> {
     }
 
     /// Decodes a proposal in a binary that supports application versions up to `newest`.
+    #[inline]
     pub(super) fn decode<M: StateMachine<Command = C>>(
         bytes: &Bytes,
         newest: u32,

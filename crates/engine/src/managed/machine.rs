@@ -106,6 +106,7 @@ impl<M: StateMachine> Managed<M> {
     }
 
     /// Returns the application's machine, unless its store already has the effects of the entry.
+    #[inline]
     fn machine_at(&mut self, at: ApplyContext) -> Option<&mut M> {
         (at.index > self.opened_at).then_some(&mut self.machine)
     }
@@ -119,6 +120,7 @@ impl<M: StateMachine> Managed<M> {
     }
 
     /// The first part of `apply`: migrates the state.
+    #[inline]
     pub fn migrate_to(&mut self, stamp: Stamp, at: ApplyContext) -> Result<(), StorageError> {
         if stamp.version <= self.header.version
             && self.header.initial_version <= self.header.version
@@ -138,6 +140,7 @@ impl<M: StateMachine> Managed<M> {
     }
 
     /// The second part of `apply`: advances the time.
+    #[inline]
     pub fn advance_to(&mut self, stamp: Stamp, at: ApplyContext) -> Result<(), StorageError> {
         if stamp != Stamp::NONE {
             let now_ms = self.header.time_ms.max(stamp.time_ms);
@@ -153,6 +156,7 @@ impl<M: StateMachine> Managed<M> {
     }
 
     /// The last part of `apply`: runs the operation.
+    #[inline]
     pub fn run(
         &mut self,
         operation: Operation<M::Command>,

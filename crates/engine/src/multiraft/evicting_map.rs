@@ -33,6 +33,7 @@ impl<T: Evictable> Entry<T> {
         T::load(group, self.evicted.as_ref().expect("a value is loaded or evicted"))
     }
 
+    #[inline]
     fn whole(&self, group: GroupId, loaded: &RefCell<BTreeSet<GroupId>>) -> &T {
         self.whole.get_or_init(|| {
             loaded.borrow_mut().insert(group);
@@ -75,6 +76,7 @@ impl<T: Evictable> EvictingMap<T> {
     }
 
     /// Returns whether the group is present, without loading its value.
+    #[inline]
     pub fn contains_key(&self, group: &GroupId) -> bool {
         self.entries.contains_key(group)
     }
@@ -85,11 +87,13 @@ impl<T: Evictable> EvictingMap<T> {
     }
 
     /// Returns the group's value, loading it if it is evicted.
+    #[inline]
     pub fn get(&self, group: &GroupId) -> Option<&T> {
         Some(self.entries.get(group)?.whole(*group, &self.loaded))
     }
 
     /// Returns the group's value mutably, loading it if it is evicted.
+    #[inline]
     pub fn get_mut(&mut self, group: &GroupId) -> Option<&mut T> {
         let entry = self.entries.get_mut(group)?;
         entry.whole(*group, &self.loaded);

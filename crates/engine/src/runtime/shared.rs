@@ -19,10 +19,10 @@ use crate::core::action::{Action, RequestResult, Token};
 use crate::extension::ErrorOf;
 use crate::io::Io;
 use crate::types::limits::PENDING_PROPOSALS_MAX;
+use crate::types::sequence_map::SequenceMap;
 use crate::types::{ClusterId, Error, LogIndex, NodeId, StorageError};
 use crate::workers::apply::ApplyWorkerJob;
 use peers::Streams;
-use quorate_storage::types::map::Map;
 use repair::Repairs;
 use slots::Slots;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -32,13 +32,15 @@ use tokio::sync::{Notify, oneshot};
 /// Number of lock shards for the map of waiting requests, so that answering a batch rarely contends
 /// with registering new requests.
 const WAITER_SHARDS: usize = 16;
+/// Number of consecutive tokens that share a shard, so that a batch touches little memory.
+const TOKENS_PER_SHARD: u64 = 64;
 
 /// A request's response channel, and the wake-up queue of the thread that serves the request.
 pub type Waiter<M> = (AnswerSender<M>, Option<Arc<WakeQueue<M>>>);
 
 /// The requests that are waiting for a response, by token.
 pub struct Waiters<M: StateMachine> {
-    shards: [Mutex<Map<u64, Waiter<M>>>; WAITER_SHARDS],
+    shards: [Mutex<SequenceMap<Waiter<M>>>; WAITER_SHARDS],
     next: AtomicU64,
     count: AtomicU64,
 }
@@ -46,7 +48,7 @@ pub struct Waiters<M: StateMachine> {
 impl<M: StateMachine> Default for Waiters<M> {
     fn default() -> Waiters<M> {
         Waiters {
-            shards: std::array::from_fn(|_| Mutex::new(Map::default())),
+            shards: std::array::from_fn(|_| Mutex::default()),
             next: AtomicU64::new(1),
             count: AtomicU64::new(0),
         }
@@ -54,8 +56,12 @@ impl<M: StateMachine> Default for Waiters<M> {
 }
 
 impl<M: StateMachine> Waiters<M> {
-    fn shard(&self, token: Token) -> &Mutex<Map<u64, Waiter<M>>> {
-        &self.shards[token.0 as usize % WAITER_SHARDS]
+    /// Returns the token's shard, and its position among the tokens of that shard.
+    #[inline]
+    fn shard(&self, token: Token) -> (&Mutex<SequenceMap<Waiter<M>>>, u64) {
+        let (run, shards) = (token.0 / TOKENS_PER_SHARD, WAITER_SHARDS as u64);
+        let position = run / shards * TOKENS_PER_SHARD + token.0 % TOKENS_PER_SHARD;
+        (&self.shards[(run % shards) as usize], position)
     }
     /// Registers a new request, and returns its token and the receiver for its response.
     pub fn register(
@@ -64,7 +70,8 @@ impl<M: StateMachine> Waiters<M> {
     ) -> (Token, oneshot::Receiver<RequestResult<M>>) {
         let token = Token(self.next.fetch_add(1, Ordering::Relaxed));
         let (sender, receiver) = oneshot::channel();
-        lock(self.shard(token)).insert(token.0, (sender, wake_queue));
+        let (shard, position) = self.shard(token);
+        lock(shard).insert(position, (sender, wake_queue));
         self.count.fetch_add(1, Ordering::Relaxed);
         (token, receiver)
     }
@@ -77,7 +84,8 @@ impl<M: StateMachine> Waiters<M> {
     }
     /// Removes and returns the waiter for `token`, if it is still registered.
     pub fn remove(&self, token: Token) -> Option<Waiter<M>> {
-        let sender = lock(self.shard(token)).remove(&token.0);
+        let (shard, position) = self.shard(token);
+        let sender = lock(shard).remove(&position);
         if sender.is_some() {
             self.count.fetch_sub(1, Ordering::Relaxed);
         }
@@ -90,10 +98,9 @@ impl<M: StateMachine> Waiters<M> {
     /// Fails every waiting request with `error`. Called when the member stops.
     pub fn fail_all(&self, error: &ErrorOf<M>) {
         for shard in &self.shards {
-            let senders: Vec<AnswerSender<M>> =
-                lock(shard).drain().map(|(_, (sender, _))| sender).collect();
-            self.count.fetch_sub(senders.len() as u64, Ordering::Relaxed);
-            for sender in senders {
+            let waiters = std::mem::take(&mut *lock(shard));
+            self.count.fetch_sub(waiters.len() as u64, Ordering::Relaxed);
+            for (_, (sender, _)) in waiters.into_entries() {
                 let _ = sender.send(Err(error.clone()));
             }
         }

@@ -284,9 +284,15 @@ impl<F: Frontend> CoreTask<F> {
                 self.core.handle(action);
             }
             is_busy = false;
-            let mut answered = WakeBatch::default();
+            let (mut answered, mut applies) = (WakeBatch::default(), Vec::new());
             for effect in self.core.end_iteration() {
+                // The apply jobs are consecutive, and wake their thread once.
+                if !matches!(effect, Effect::State(ApplyWorkerJob::Apply(_))) && !applies.is_empty()
+                {
+                    shared.state.send_all(std::mem::take(&mut applies));
+                }
                 match effect {
+                    Effect::State(job @ ApplyWorkerJob::Apply(_)) => applies.push(job),
                     Effect::Log(job) => self.log.add(job),
                     Effect::Roles { roles, stepped } => self.publish_roles(&roles, &stepped),
                     effect => {
@@ -299,6 +305,7 @@ impl<F: Frontend> CoreTask<F> {
                 }
                 is_busy = true;
             }
+            shared.state.send_all(applies);
             answered.wake();
             self.run_wal_jobs()?;
             shared.iterations.fetch_add(1, Ordering::Relaxed);

@@ -6,6 +6,7 @@ pub mod group;
 pub mod limits;
 pub mod member;
 pub mod placement;
+pub(crate) mod sequence_map;
 pub mod url;
 pub mod version;
 

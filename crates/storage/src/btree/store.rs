@@ -497,6 +497,7 @@ impl Store {
     }
 
     /// Returns the store's current disk and memory usage.
+    #[inline]
     pub fn sizes(&self) -> Sizes {
         let pager = &self.0.pager;
         let dirty_bytes = pager.counters.dirty_bytes.load(Ordering::Relaxed);

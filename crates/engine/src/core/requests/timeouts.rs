@@ -34,9 +34,7 @@ impl<M: StateMachine> Core<M> {
             self.membership.publication_ended(seq);
             self.finish(seq, Err(error));
         }
-        if self.requests.pending.is_empty() {
-            self.requests.pending.shrink_to(QUEUE_CAPACITY_KEPT);
-        }
+        self.requests.pending.shrink_if_empty(QUEUE_CAPACITY_KEPT);
     }
 
     /// Chooses the timeout error by etcd's heuristic for the likely cause.
