@@ -117,6 +117,15 @@ pub fn server_config(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Result<(server::config::Config, Vec<String>), Exit> {
+    server_settings(args, env).map(|(config, _, warnings)| (config, warnings))
+}
+
+/// Like `server_config`, and also returns the value of `--apply-threads`.
+#[doc(hidden)]
+pub fn server_settings(
+    args: impl IntoIterator<Item = OsString>,
+    env: impl IntoIterator<Item = (OsString, OsString)>,
+) -> Result<(server::config::Config, usize, Vec<String>), Exit> {
     let mut raw_flags = server::config::flags::parse(args, env)?;
     if let Some(path) = raw_flags.path("config-file") {
         raw_flags = server::config::file::read(&path, raw_flags);
@@ -130,7 +139,9 @@ pub fn server_config(
     let warnings = warnings.iter().map(escaped).collect();
     let mut problems: Vec<String> = raw_flags.problems.iter().map(escaped).collect();
     match checked {
-        Ok(config) if problems.is_empty() => return Ok((config, warnings)),
+        Ok(config) if problems.is_empty() => {
+            return Ok((config, server::config::apply_threads(&raw_flags), warnings));
+        }
         Ok(_) => {}
         Err(error) => problems.extend(error.to_string().lines().map(str::to_string)),
     }

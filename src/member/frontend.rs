@@ -38,6 +38,9 @@ pub trait Observer: Send + Sync {
     fn installing(&self, _step: &InstallStep) {}
 }
 
+/// Maximum number of threads for long reads. A smaller machine gives them half of its cores.
+const READ_THREADS_MAX: usize = 8;
+
 /// Maximum number of concurrent CPU-heavy computations. Password checks are slow by design, and a
 /// flood of them must not starve other requests.
 const COMPUTING_MAX: usize = 4;
@@ -207,13 +210,13 @@ impl Frontend for KvFrontend {
 
     fn spawn_tasks(shared: &Arc<Shared>) -> Vec<TaskHandle> {
         let tasks = &shared.io.tasks;
-        vec![
-            tasks.spawn("reads", TaskKind::Dedicated, Box::pin(long_reads::run(shared.clone()))),
-            tasks.spawn(
-                "watch-upkeep",
-                TaskKind::Shared,
-                Box::pin(watches::watch_upkeep(shared.clone())),
-            ),
-        ]
+        let reader = |_| {
+            tasks.spawn("reads", TaskKind::Dedicated, Box::pin(long_reads::run(shared.clone())))
+        };
+        let mut spawned: Vec<_> =
+            (0..(tasks.cores() / 2).clamp(1, READ_THREADS_MAX)).map(reader).collect();
+        let upkeep = Box::pin(watches::watch_upkeep(shared.clone()));
+        spawned.push(tasks.spawn("watch-upkeep", TaskKind::Shared, upkeep));
+        spawned
     }
 }

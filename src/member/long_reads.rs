@@ -6,7 +6,7 @@
 //!                 └─ unfinished ─► permit (FIFO) ─► time slices on the worker ─► chunked response
 //! ```
 //!
-//! A client thread runs short reads itself. Longer ones continue on this worker's thread,
+//! A client thread runs short reads itself. Longer ones continue on this worker's threads,
 //! round-robin in slices of about 0.5 ms. So they do not delay leases, health checks, watches or
 //! small requests, and a long range does not block a shorter one. A keyspace with many jobs gets no
 //! more slices than a keyspace with one.
@@ -179,7 +179,7 @@ impl LongReadQueue {
     }
 }
 
-/// Runs the jobs round-robin, one time slice each, until the member stops.
+/// Runs the jobs round-robin, one time slice each, until the member stops. Several threads may do so.
 pub async fn run(shared: Arc<Shared>) {
     let reads = &shared.frontend.long_reads;
     while !shared.is_stopping() {

@@ -171,7 +171,7 @@ pub fn conf_kind(conf: &ConfState) -> u8 {
 }
 
 /// The product's probes begin with one of these. Any other is an application's.
-pub const AREAS: [&str; 9] = [
+pub const AREAS: [&str; 10] = [
     "raft/",
     "recovery/",
     "repair/",
@@ -181,6 +181,7 @@ pub const AREAS: [&str; 9] = [
     "restore/",
     "backup/",
     "managed/",
+    "apply/",
 ];
 /// For this long, what happens counts as part of the recovery from a fault.
 const RECOVERY_US: u64 = 3 * SECOND;

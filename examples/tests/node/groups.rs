@@ -1,7 +1,7 @@
 //! Named groups: creation, placement, eviction and deletion.
 
 use crate::harness::*;
-use crate::machine::is_loaded;
+use crate::machine::{SLOW, is_loaded};
 use quorate_engine::{Error, RequestError};
 use std::time::Duration;
 
@@ -76,5 +76,27 @@ async fn an_evicted_group_is_loaded_and_a_deleted_one_is_gone() {
     assert_eq!(get(&group(&node, "a").await, "key").await, None);
     assert_eq!(old.propose(put_command("key", "x")).await, Err(Error::GroupNotFound.into()));
     assert_eq!(old.stale_read().await.unwrap_err(), Error::GroupNotFound.into());
+    stop_all([node]).await;
+}
+
+#[tokio::test]
+async fn a_blocked_apply_does_not_stop_the_other_groups() {
+    let (dir, urls) = (TempDir::new("slow"), [free_url()]);
+    let node = start_all(&dir.configs(&urls)).await.remove(0);
+    settle(async || node.create_group("slow").await).await.unwrap();
+    let (slow, other) = (group(&node, "slow").await, node.default_group());
+    let gate = crate::machine::GATE.lock().await;
+    let meanwhile = async {
+        // Long enough for a checkpoint to become due.
+        for number in 0..30 {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            other.propose(put_command("key", &number.to_string())).await.unwrap();
+            assert_eq!(get(other, "key").await, Some(number.to_string()));
+        }
+        assert_eq!(crate::sharded_kv::get(&slow.stale_read().await.unwrap(), SLOW).unwrap(), None);
+        drop(gate);
+    };
+    tokio::join!(put(&slow, SLOW, "done"), meanwhile);
+    assert_eq!(get(&slow, SLOW).await.unwrap(), "done");
     stop_all([node]).await;
 }

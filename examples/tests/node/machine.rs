@@ -11,6 +11,10 @@ pub const POISON: &str = "poisoned-key";
 /// Writing this key panics.
 pub const PANIC: &str = "panicking-key";
 
+/// Writing this key blocks while `GATE` is locked.
+pub const SLOW: &str = "slow-key";
+pub static GATE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
 /// The store file path and group ID of each `Shard` that is currently in memory.
 static LOADED: Mutex<Vec<(PathBuf, GroupId)>> = Mutex::new(Vec::new());
 
@@ -43,6 +47,12 @@ impl StateMachine for Shard {
                 Err(StorageError::Poisoned { path: key.into() })
             }
             Command::Put { key, .. } if key == PANIC => panic!("planted at index {}", at.index),
+            Command::Put { ref key, .. } if key == SLOW => {
+                while GATE.try_lock().is_err() {
+                    std::thread::sleep(crate::harness::POLL_INTERVAL);
+                }
+                self.inner.apply(command, at)
+            }
             command => self.inner.apply(command, at),
         }
     }

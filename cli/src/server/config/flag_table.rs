@@ -176,6 +176,9 @@ const MEMBER: &[Flag] = &[
         "etcd feature gates as NAME=true or NAME=false, comma-separated. Only LeaseCheckpoint and \
          InitialCorruptCheck can be turned on or off. CompactHashCheck and LeaseCheckpointPersist \
          are always on, and the other gates have no effect"),
+    flag("apply-threads", "N", "0",
+        "Number of threads that apply writes, up to 64; 0 means a quarter of the CPU cores, but 2 to \
+         8. Each keyspace uses one of them at a time"),
     flag("client-threads", "N", "0",
         "Number of threads that serve client requests; 0 means one per CPU core. If the value is \
          0 and the process has a cgroup memory limit, the member starts at most one thread per 64 \

@@ -33,6 +33,7 @@ pub(crate) use quorate::startup::joined;
 use quorate::startup::{ClusterOptions, Location, Names};
 pub use quorate::startup::{InitialClusterState, InitialMember};
 use quorate_engine::tls::TlsOptions;
+use quorate_engine::types::limits::APPLY_THREADS_MAX;
 use quorate_engine::types::url::Url;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -169,11 +170,28 @@ fn invalid<T>(text: impl Into<String>) -> Result<T, ConfigError> {
     Err(ConfigError(text.into()))
 }
 
+/// Returns `--apply-threads`, which `Config::new` has validated. `Config` is a released struct, and so
+/// cannot gain a field for it.
+pub(crate) fn apply_threads(raw_flags: &RawFlags) -> usize {
+    read_apply_threads(&mut FlagReader { raw_flags, problems: Vec::new(), warnings: Vec::new() })
+}
+
+fn read_apply_threads(flags: &mut FlagReader<'_>) -> usize {
+    let threads = flags.number("apply-threads", 0);
+    if threads > APPLY_THREADS_MAX {
+        flags.add_error(format!(
+            "--apply-threads={threads} is too large: it must be at most {APPLY_THREADS_MAX}"
+        ));
+    }
+    threads
+}
+
 impl Config {
     /// Validates the raw flags. The error has one line per problem.
     pub fn new(raw_flags: &RawFlags, warnings: &mut Vec<String>) -> Result<Config, ConfigError> {
         let mut reader = FlagReader { raw_flags, problems: Vec::new(), warnings: Vec::new() };
         let config = Config::read(&mut reader);
+        read_apply_threads(&mut reader);
         warnings.append(&mut reader.warnings);
         let lines: Vec<_> = reader.problems.iter().map(|it| escape_controls(it, &[])).collect();
         match lines.is_empty() {

@@ -316,7 +316,8 @@ impl<A: Application> World<A> {
             Some(_) => Some(write_us),
             None => log.needs_upkeep().then_some(sync_us),
         };
-        let step = if live.busy[1] { None } else { state.next(now_ms) };
+        let has_thread = !live.busy[1] && state.held() < live.apply_threads;
+        let step = if has_thread { state.next(now_ms) } else { None };
         let (state_is_due, is_change) =
             (step.is_some(), matches!(step, Some(ApplyWorkerStep::Job(_))));
         let store_us = match store.next() {

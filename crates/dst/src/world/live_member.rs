@@ -27,9 +27,11 @@ use quorate_engine::types::version::ClusterVersion;
 use quorate_engine::types::{
     ClusterId, GroupId, Incarnation, LogIndex, Member as MemberRow, NodeId, StorageError, Term,
 };
+use quorate_engine::workers::apply::LentJob;
 use quorate_engine::{StateMachine, boot};
 use quorate_raft::{PeerState, PeerStatus};
 use quorate_storage::btree::{Store, StoreOptions};
+use std::collections::VecDeque;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::path::Path;
@@ -92,6 +94,8 @@ pub enum Work {
     Publish,
     /// Runs the application's periodic work, and evicts unused groups.
     Upkeep,
+    /// Runs an apply job that a step of the apply worker has lent to one of its threads.
+    Apply,
 }
 
 impl Work {
@@ -103,8 +107,17 @@ impl Work {
             Work::Turn => "turn",
             Work::Publish => "publish",
             Work::Upkeep => "upkeep",
+            Work::Apply => "apply",
         }
     }
+}
+
+/// An apply job that one of the member's threads is running.
+pub struct Applying<M: StateMachine> {
+    pub job: LentJob<M>,
+    pub ends_us: u64,
+    /// Whether the group was in the middle of a large command when the job began.
+    pub took_steps: bool,
 }
 
 /// The in-memory state of a member's running process.
@@ -126,9 +139,12 @@ pub struct Live<M: StateMachine> {
     pub dirtied_by_compaction: u64,
     /// The root group's state at the beginning and at the end of the core's latest iteration.
     pub roots: [Arc<ClusterState>; 2],
-    /// The effects of the apply worker's last step that have not yet been passed to the application
-    /// and the core.
-    pub publishing: Vec<Effect<M>>,
+    /// The number of threads that share the apply worker.
+    pub apply_threads: usize,
+    pub applying: Vec<Applying<M>>,
+    /// The effects of the apply worker's steps that have not yet been passed to the application and
+    /// the core, each with the group that is held until then.
+    pub publishing: VecDeque<(Vec<Effect<M>>, Option<GroupId>)>,
     /// Each keyspace's stored state as of the last time it was evicted from memory. Readers and
     /// checkers use this copy, so that they do not load the keyspace again.
     evicted: BTreeMap<GroupId, (LogIndex, M)>,
@@ -218,6 +234,9 @@ impl<M: StateMachine> Live<M> {
             scrub.bytes_per_second = scrub.bytes_per_second * pick(&mut rng, &[1, 3, 100]) / 3;
         }
         member.core.configure_scrub(scrub);
+        // The number differs between members, so equal replicas show that it changes no result.
+        let mut rng = plan.stream(&format!("apply-threads-{}", member.core.config().origin));
+        let apply_threads = pick(&mut rng, &[1, 1, 2, 4]);
         // Read the state that would survive a power failure right now. The caller checks that the
         // member's in-memory state equals it, because a member must start only from durable state.
         let durable: Arc<dyn Disk> = Arc::new(disk.fork());
@@ -247,7 +266,9 @@ impl<M: StateMachine> Live<M> {
             full_check_at_us: 0,
             dirtied_by_compaction: 0,
             roots: Default::default(),
-            publishing: Vec::new(),
+            apply_threads,
+            applying: Vec::new(),
+            publishing: VecDeque::new(),
             evicted: BTreeMap::new(),
             published: BTreeMap::new(),
         };
@@ -272,13 +293,13 @@ impl<M: StateMachine> Live<M> {
         &mut self,
         now_ms: u64,
     ) -> Result<BTreeMap<GroupId, (LogIndex, u64)>, StorageError> {
-        let applier = &mut self.member.state.applier;
-
+        let applier = &self.member.state.applier;
         let mut before: BTreeMap<_, _> = applier
             .groups()
             .filter_map(|group| Some((group, applier.state_hash(group)?)))
             .collect();
-        applier.evict(now_ms, |_| true);
+        self.member.state.evict(now_ms, |_| true);
+        let applier = &self.member.state.applier;
         before.retain(|group, _| applier.is_evicted(*group));
         let mut unreadable = Vec::new();
         for &group in before.keys() {
@@ -312,6 +333,7 @@ impl<M: StateMachine> Live<M> {
             .core
             .group_ids()
             .chain(self.applier().groups())
+            .chain(self.applying.iter().map(|it| it.job.group()))
             .filter_map(current)
             .collect();
     }
@@ -323,21 +345,32 @@ impl<M: StateMachine> Live<M> {
     fn quarantined_state(&self, group: GroupId) -> Option<&((LogIndex, u64), M::View)> {
         self.published.get(&group).filter(|_| self.applier().is_quarantined(group))
     }
-    /// Returns the group's state machine, even if it is evicted.
+    /// Returns the job to which the group is lent. It changes nothing until its event.
+    fn lent(&self, group: GroupId) -> Option<&LentJob<M>> {
+        self.applying.iter().map(|it| &it.job).find(|job| job.group() == group)
+    }
+    /// Returns the group's state machine, even if it is evicted or lent.
     pub fn machine(&self, group: GroupId) -> Option<&M> {
-        self.applier().machine(group).or_else(|| Some(&self.evicted_state(group)?.1))
+        let loaded = self.applier().machine(group).or_else(|| Some(self.lent(group)?.machine()));
+        loaded.or_else(|| Some(&self.evicted_state(group)?.1))
     }
 
     pub fn view(&self, group: GroupId) -> Option<M::View> {
         let view = self.applier().view(group).or_else(|| Some(self.evicted_state(group)?.1.view()));
+        let view = view.or_else(|| Some(self.lent(group)?.view()));
         view.or_else(|| Some(self.quarantined_state(group)?.1.clone()))
     }
     pub fn state_hash(&self, group: GroupId) -> Option<(LogIndex, u64)> {
         let evicted = || self.evicted_state(group).map(|(applied, it)| (*applied, it.state_hash()));
         self.applier()
             .state_hash(group)
+            .or_else(|| self.lent(group).map(|job| (job.applied(), job.machine().state_hash())))
             .or_else(evicted)
             .or_else(|| Some(self.quarantined_state(group)?.0))
+    }
+    /// Returns whether a loaded group is in the middle of a large command.
+    pub fn has_unfinished_command(&self) -> bool {
+        self.applier().groups().any(|group| self.applier().has_unfinished_command(group))
     }
     /// Returns the number of records that each group holds.
     pub fn versions(&self) -> impl Iterator<Item = (GroupId, u64)> {
@@ -347,6 +380,9 @@ impl<M: StateMachine> Live<M> {
         self.applier()
             .groups()
             .map(|group| (group, self.applier().compaction(group).records))
+            .chain(self.applying.iter().map(|Applying { job, .. }| {
+                (job.group(), M::Extension::compaction(job.machine()).records)
+            }))
             .chain(evicted)
     }
 

@@ -141,6 +141,7 @@ impl<A: Application> World<A> {
                 Some(ApplyWorkerStep::Job(ApplyWorkerJob::Repair(job))) => brief(job),
                 _ => String::new(),
             },
+            Work::Apply => "an apply job ends".to_owned(),
             Work::Store => match store.next() {
                 Some(StoreStep::Checkpoint) => "checkpoint step".to_owned(),
                 Some(StoreStep::Job(StoreJob::Serve { to, .. })) => {

@@ -1,6 +1,6 @@
 //! Runs a member's workers as events, one step at a time. In production they run on threads.
 
-use super::live_member::{Live, Work};
+use super::live_member::{Applying, Live, Work};
 use crate::faults::Fault;
 use crate::faults::crash_points::Moment;
 use crate::kit::raft::{Checked, Violation};
@@ -12,8 +12,8 @@ use quorate_engine::core::action::Action;
 use quorate_engine::core::effect::{Effect, publish};
 use quorate_engine::core::events::Event as EngineEvent;
 use quorate_engine::repair::{RepairAction, WalRepairJob};
-use quorate_engine::types::{LogIndex, StorageError};
-use quorate_engine::workers::apply::{ApplyWorkerJob, ApplyWorkerStep};
+use quorate_engine::types::{GroupId, LogIndex, StorageError};
+use quorate_engine::workers::apply::{ApplyWorkerJob, ApplyWorkerStep, LentJob};
 use quorate_engine::workers::store::{StoreJob, StoreStep};
 use quorate_engine::workers::wal::{Maintenance, WalJob};
 use quorate_storage::wal::Record;
@@ -21,6 +21,9 @@ use std::cmp::Ordering;
 
 /// Time for a worker's result to reach another thread.
 const HAND_OVER_US: u64 = 20;
+/// The longest that a job on one of several threads takes, normally and if it is slow.
+const APPLY_US: u64 = 300;
+const SLOW_APPLY_US: u64 = 100 * MS;
 /// Interval at which a stalled step checks whether the stall has ended.
 const STALL_SLICE_US: u64 = 10 * MS;
 
@@ -61,10 +64,21 @@ impl<A: Application> World<A> {
             Work::Turn => return self.end_iteration(m),
             Work::Log => self.log_step(m)?,
             Work::State => self.state_step(m)?,
+            Work::Apply => {
+                let applying = &mut self.live(m).applying;
+                let first = (0..applying.len()).min_by_key(|at| applying[*at].ends_us);
+                self.end_apply(m, first.expect("each event has its job"), Vec::new())?
+            }
             Work::Store => self.store_step(m)?,
             Work::Publish => {
-                self.live(m).busy[1] = false;
-                let effects = std::mem::take(&mut self.live(m).publishing);
+                let now_ms = self.slots[m].now_ms(self.now_us);
+                let live = self.live(m);
+                let (effects, held) =
+                    live.publishing.pop_front().expect("each event has its effects");
+                match held {
+                    Some(group) => live.member.state.release(group, now_ms),
+                    None => live.busy[1] = false,
+                }
                 return self.perform(m, effects);
             }
             Work::Upkeep => {
@@ -102,6 +116,7 @@ impl<A: Application> World<A> {
                 Some(StoreStep::Job(StoreJob::Install(_))) => Moment::Install,
                 _ => Moment::Checkpoint,
             },
+            Work::Apply => Moment::Apply,
             Work::Turn => Moment::Turn,
             Work::Publish => Moment::Publish,
             Work::Upkeep => Moment::Upkeep,
@@ -251,10 +266,11 @@ impl<A: Application> World<A> {
         if is_damaged {
             live.keep_views();
         }
-        let effects = live.member.state.step(now_ms);
+        let begun = live.member.state.begin_step(now_ms);
         live.drop_views();
-        let effects = match effects {
-            Ok(effects) => effects,
+        let effects = match begun {
+            Ok((effects, Some(job))) => return self.begin_apply(m, job, took_steps, effects),
+            Ok((effects, None)) => effects,
             Err(error) => return Ok(Err(error)),
         };
         if !was_running && live.applier().is_checkpoint_running() {
@@ -262,15 +278,69 @@ impl<A: Application> World<A> {
         } else if compacts {
             live.dirtied_by_compaction += dirty_bytes(live).saturating_sub(dirty_before);
         }
-        let applier = self.live(m).applier();
-        if applier.groups().any(|group| applier.has_unfinished_command(group)) {
-            self.report.coverage.reached("large-command-paused");
-            if ends_checkpoint {
+        if ends_checkpoint {
+            if self.live(m).has_unfinished_command() {
                 self.report.coverage.reached("large-command-with-checkpoint");
             }
-        }
-        if ends_checkpoint {
             self.check_shrinks(m)?;
+        }
+        self.hand_over(m, effects, (before, took_steps), None)
+    }
+
+    /// Lets a thread run a job. With several threads, other steps can run before it ends.
+    fn begin_apply(
+        &mut self,
+        m: usize,
+        job: LentJob<A::Machine>,
+        took_steps: bool,
+        effects: Vec<Effect<A::Machine>>,
+    ) -> Done {
+        let is_calm = self.net.is_fault_free() || !self.plan.on(Fault::ApplyStall);
+        let rng = &mut self.decisions.latency_rng;
+        let most_us = if !is_calm && rng.chance(1, 16) { SLOW_APPLY_US } else { APPLY_US };
+        let ends_us = self.now_us + HAND_OVER_US + 1 + rng.below(most_us);
+        let live = self.live(m);
+        live.applying.push(Applying { job, ends_us, took_steps });
+        if live.apply_threads == 1 {
+            live.busy[1] = false;
+            return self.end_apply(m, 0, effects);
+        }
+        let p = self.slots[m].process;
+        self.at(ends_us, Event::Work { m, p, work: Work::Apply });
+        self.hand_over(m, effects, (LogIndex::ZERO, false), None)
+    }
+
+    /// Runs the job at position `at`. `effects` are those that precede its own.
+    fn end_apply(&mut self, m: usize, at: usize, mut effects: Vec<Effect<A::Machine>>) -> Done {
+        let (now_ms, is_damaged) =
+            (self.slots[m].now_ms(self.now_us), self.slots[m].damaged.is_some());
+        let live = self.live(m);
+        if is_damaged {
+            live.keep_views();
+        }
+        let Applying { mut job, took_steps, .. } = live.applying.remove(at);
+        let (group, before) = (job.group(), job.applied());
+        job.run();
+        let ended = live.member.state.end_step(job, now_ms);
+        live.drop_views();
+        match ended {
+            Ok(more) => effects.extend(more),
+            Err(error) => return Ok(Err(error)),
+        }
+        self.hand_over(m, effects, (before, took_steps), Some(group))
+    }
+
+    /// Checks a step's batch, which began after the index `before`, and schedules its effects. Until
+    /// they have run, the `held` group has no other step. If there is none, the worker has none.
+    fn hand_over(
+        &mut self,
+        m: usize,
+        effects: Vec<Effect<A::Machine>>,
+        (before, took_steps): (LogIndex, bool),
+        held: Option<GroupId>,
+    ) -> Done {
+        if self.live(m).has_unfinished_command() {
+            self.report.coverage.reached("large-command-paused");
         }
         let mut next = Vec::new();
         for effect in effects {
@@ -283,12 +353,12 @@ impl<A: Application> World<A> {
                 other => next.push(other),
             }
         }
-        // Keep the apply worker marked as busy until the `Work::Publish` event has passed these
-        // results to the application and the core.
         let live = self.live(m);
-        live.busy[1] = !next.is_empty();
-        if live.busy[1] {
-            live.publishing = next;
+        if held.is_none() {
+            live.busy[1] = !next.is_empty();
+        }
+        if held.is_some() || live.busy[1] {
+            live.publishing.push_back((next, held));
             let p = self.slots[m].process;
             self.after(HAND_OVER_US, Event::Work { m, p, work: Work::Publish });
         }

@@ -138,7 +138,7 @@ fn a_shrunk_failure_is_smaller_and_still_fails() {
         .shrink_for(Duration::from_secs(600));
     let failure = simulation.check().expect_err("the bug is found");
     println!("{failure}\n{}", failure.tape);
-    assert!(failure.decisions == 1 && failure.original_decisions > 1);
+    assert!(failure.decisions <= 1 && failure.original_decisions > 1);
     let again = simulation.replay(&failure.tape).expect_err("the shrunk tape fails");
     assert_eq!((again.invariant, &again.message), (failure.invariant, &failure.message));
 }

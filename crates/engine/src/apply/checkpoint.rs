@@ -179,6 +179,13 @@ impl<M: StateMachine> Applier<M> {
         self.running.is_some() && self.unsaved_bytes >= self.policy.tail_bytes.saturating_mul(4)
     }
 
+    /// Returns whether so much is not checkpointed that no more may be applied before a checkpoint has
+    /// begun.
+    pub(crate) fn is_checkpoint_overdue(&self) -> bool {
+        self.unsaved_bytes >= self.policy.tail_bytes.saturating_mul(4)
+            || self.store.sizes().dirty_bytes >= self.cache_bytes_max
+    }
+
     /// Returns whether the running checkpoint should write at full speed instead of being
     /// throttled. It should if a request or an installed snapshot is waiting for it, or if disk
     /// space or memory is short.
@@ -250,6 +257,7 @@ impl<M: StateMachine> Applier<M> {
         &mut self,
     ) -> Result<Vec<(GroupId, TreeKind, View)>, StorageError> {
         assert!(self.running.is_none(), "one checkpoint runs at a time");
+        self.assert_nothing_is_lent();
         let (mut trees, mut failed) = (Vec::new(), Vec::new());
         for (&group, state) in &mut self.groups {
             match state.checkpoint_trees() {
@@ -318,6 +326,7 @@ impl<M: StateMachine> Applier<M> {
         &mut self,
         done: &CheckpointDone,
     ) -> Result<CheckpointOutcome, StorageError> {
+        self.assert_nothing_is_lent();
         let running = self.running.take().expect("a checkpoint is finished once");
         for state in self.groups.values_mut() {
             adopt_checkpoint(&mut state.machine, done);

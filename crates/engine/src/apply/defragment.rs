@@ -172,6 +172,7 @@ impl<M: StateMachine> Applier<M> {
         if !self.has_defragment_step() {
             return Ok(None);
         }
+        self.assert_nothing_is_lent();
         let Some(mut running) = self.defragmentation.take() else { return Ok(None) };
         if self.is_checkpoint_postponed() {
             self.store.pack(None);

@@ -6,7 +6,8 @@ use crate::cluster::change::{RootChange, decode_context};
 use crate::codec::raft::decode_conf_change;
 use crate::extension::ApplyHooks;
 use crate::types::{
-    ConfChange, ConfState, Entry, EntryKind, Error, Payload, Proposal, RequestId, StorageError,
+    ConfChange, ConfState, Entry, EntryKind, Error, GroupId, Payload, Proposal, RequestId,
+    StorageError,
 };
 use crate::{ApplyContext, StateMachine};
 use quorate_raft::conf_change;
@@ -36,9 +37,12 @@ impl<M: StateMachine> GroupState<M> {
         match entry.kind {
             EntryKind::Empty => {}
             EntryKind::Command => progress = self.command(entry, origin, root, batch, steps)?,
+            EntryKind::ConfChange if group == GroupId::ROOT && root.is_none() => {
+                progress = Progress::NeedsMembership
+            }
             EntryKind::ConfChange => self.conf_change(entry, origin, root, batch)?,
         }
-        if progress != Progress::NotYet {
+        if progress.is_applied() {
             (self.meta.applied, self.meta.term) = (entry.index, entry.term);
         }
         Ok(progress)
@@ -68,6 +72,10 @@ impl<M: StateMachine> GroupState<M> {
         let (index, term) = (entry.index, entry.term);
         let mut progress = Progress::Applied;
         let result = match payload {
+            // A batch with the cluster's state holds up all groups, so leave the command to the next.
+            Payload::Machine(_) if steps.is_some() && batch.root_changed => {
+                return Ok(Progress::NotYet);
+            }
             Payload::Machine(command) => {
                 let reply;
                 (progress, reply) =
@@ -81,6 +89,7 @@ impl<M: StateMachine> GroupState<M> {
                     Some(membership) => {
                         Arc::make_mut(membership.root).run(membership.tree, index, command)?
                     }
+                    None if self.group == GroupId::ROOT => return Ok(Progress::NeedsMembership),
                     None => Err(Error::MemberNotFound),
                 };
                 batch.count(name, result.is_ok());

@@ -55,8 +55,17 @@ pub(super) enum Progress {
     /// applied in the same batch.
     AppliedLarge,
     /// The entry is a large command that is not yet fully applied. Either it needs more steps, or
-    /// it has not begun because it must be the first entry of a batch.
+    /// it has not begun because it must be the first entry of a batch. Any command must be that after
+    /// a change of the cluster's state.
     NotYet,
+    /// The entry changes the cluster's state, which the caller has not given.
+    NeedsMembership,
+}
+
+impl Progress {
+    pub fn is_applied(self) -> bool {
+        matches!(self, Progress::Applied | Progress::AppliedLarge)
+    }
 }
 
 impl<M: StateMachine> BatchBuilder<M> {

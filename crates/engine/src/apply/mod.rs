@@ -1,5 +1,5 @@
 //! The applier owns the store's trees, every group's state machine and the cluster's state, and
-//! applies committed entries to them, one job at a time.
+//! applies committed entries to them. It can lend groups to several threads (`loan`).
 //!
 //! The same entries produce the same state and results on every node. An entry at or below the
 //! applied index is skipped, since entries are replayed after a crash. A gap in the entries'
@@ -21,6 +21,7 @@ mod eviction;
 pub(crate) mod installer;
 pub(crate) mod known_trees;
 mod large;
+pub(crate) mod loan;
 pub mod meta;
 pub mod policy;
 mod promotions;
@@ -42,18 +43,17 @@ use crate::cluster::state::{ClusterState, ROOT_TREE};
 use crate::extension::ApplyHooks;
 use crate::extension::opener::{FromTrees, Opener, Replica, Source};
 use crate::types::group::ROOT_GROUP_NAME;
-use crate::types::{Entry, EntryKind, GroupId, LogIndex, StorageError};
+use crate::types::{Entry, GroupId, LogIndex, StorageError};
 use checkpoint::Running;
 use defragment::Defragmentation;
 use eviction::Eviction;
-use large::{Progress, Steps, Unfinished};
+use large::Unfinished;
 use meta::GroupMeta;
 use policy::CheckpointPolicy;
 use quarantine::Quarantines;
-use quorate_raft::buggify;
 use quorate_raft::probes::probe;
 use quorate_raft::types::message::SnapshotMeta;
-use quorate_storage::btree::{CheckpointDone, Store, Tree, TreeKind, View, cold_reads};
+use quorate_storage::btree::{CheckpointDone, Store, Tree, TreeKind, View};
 use reports::Causes;
 use snapshot_steps::{InstallReady, Pin};
 use space::Space;
@@ -61,8 +61,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Number of applied bytes after which the free disk space is checked again.
-const FREE_SPACE_CHECK_BYTES: u64 = 1 << 20;
 /// One call to `apply` may dirty B+tree nodes up to an eighth of the cache size, or this many bytes
 /// if that is more.
 ///
@@ -70,8 +68,6 @@ const FREE_SPACE_CHECK_BYTES: u64 = 1 << 20;
 /// disk space (`is_background_work_ahead`). Low disk space never reduces that limit below this many
 /// bytes.
 const STEP_BYTES: u64 = 256 << 10;
-/// Number of entries whose pages are prefetched after an entry has had to wait for the disk.
-const READ_AHEAD_ENTRIES: usize = 64;
 
 /// The cluster-wide state (the membership and the list of groups) and the B+tree that stores it.
 /// Only log entries of the root group may change them.
@@ -107,6 +103,29 @@ impl<M: StateMachine> GroupState<M> {
             is_used: true,
             unfinished: None,
         })
+    }
+
+    /// Like `Applier::batch`, but without the cluster's state and the store's usage.
+    fn batch(&self, built: BatchBuilder<M>, before: LogIndex) -> AppliedBatch<M> {
+        let mut batch = AppliedBatch {
+            group: self.group,
+            index: self.meta.applied,
+            term: self.meta.term,
+            results: built.results,
+            changes: built.changes,
+            commands: built.commands,
+            confs: built.confs,
+            alarms: None,
+            root: None,
+            view: self.machine.view(),
+            used_bytes: self.used_bytes,
+            state_hash: self.machine.state_hash(),
+            sampled_hashes: Vec::new(),
+            pressure: Pressure::default(),
+            replaced: None,
+        };
+        M::Extension::end_batch(&self.machine, before, &mut batch);
+        batch
     }
 }
 
@@ -151,6 +170,8 @@ pub struct Applier<M: StateMachine> {
     origin: u64,
     /// The groups that are loaded in memory, as opposed to evicted.
     groups: BTreeMap<GroupId, Box<GroupState<M>>>,
+    /// The number of groups that are lent, and so are missing from `groups`.
+    loans: usize,
     eviction: Eviction,
     quarantines: Quarantines<M>,
     root: Arc<ClusterState>,
@@ -234,6 +255,7 @@ impl<M: StateMachine> Applier<M> {
             compacting: BTreeSet::new(),
             unfinished: BTreeSet::new(),
             groups: BTreeMap::new(),
+            loans: 0,
             eviction: Eviction::default(),
             quarantines: Quarantines::new(quarantines),
             root,
@@ -369,94 +391,9 @@ impl<M: StateMachine> Applier<M> {
         entries: &[Entry],
         budget: Option<usize>,
     ) -> Result<Option<AppliedBatch<M>>, StorageError> {
-        assert!(!self.is_far_ahead(), "changes wait while a checkpoint cannot keep up");
-        self.load(group)?;
-        let Some(before) = self.groups.get(&group).map(|state| state.meta.applied) else {
-            return Ok(None);
-        };
-        let root_before = (group == GroupId::ROOT).then(|| self.root.clone());
-        let (version, dirty) = (self.root.version, self.store.sizes().dirty_bytes);
-        let result = self.apply_loaded(group, entries, budget);
-        if let Some(root) = root_before.filter(|_| result.is_err()) {
-            self.root = root;
-        }
-        let Some((batch, last)) = self.guard(group, before, result)? else { return Ok(None) };
-        let Some(last) = last else { return self.end_step(group, dirty).map(|()| None) };
-        self.unfinished.remove(&group);
-        if batch.starts_compaction || self.compaction(group).is_converting {
-            self.compacting.insert(group);
-        }
-        if batch.root_changed {
-            self.follow_version(version);
-            self.follow_catalogue()?;
-        }
-        self.store.enforce_cache_limit();
-        let check_bytes = buggify::limit("free-space-check", FREE_SPACE_CHECK_BYTES, 4 << 10);
-        if self.applied_bytes - self.free_checked_at_bytes >= check_bytes {
-            self.measure_disk();
-        }
-        let applied = self.batch(group, batch, before);
-        Ok(Some(AppliedBatch { index: last.index, term: last.term, ..applied }))
-    }
-
-    /// Applies entries to a group that is in memory. Returns their results and the last entry that
-    /// was processed. That entry is `None` if the first entry is a large command that needs more
-    /// steps.
-    fn apply_loaded<'e>(
-        &mut self,
-        group: GroupId,
-        entries: &'e [Entry],
-        budget: Option<usize>,
-    ) -> Result<(BatchBuilder<M>, Option<&'e Entry>), StorageError> {
-        assert!(!entries.is_empty(), "an apply job has entries");
-        let state = self.groups.get_mut(&group).expect("the group is loaded");
-        state.is_used = true;
-        if state.unfinished.is_none() {
-            M::Extension::on_cluster_version(&mut state.machine, self.root.version);
-            M::Extension::begin_batch(&mut state.machine, &self.policy);
-        }
-        let (mut last, mut prefetched_until) = (None, 0);
-        // Limit the bytes of pages that this call may dirty. Even a small entry can dirty several
-        // pages, and each of those pages stays in memory until it is checkpointed.
-        let dirty_max = self.store.sizes().dirty_bytes
-            + (self.cache_bytes_max / 8).max(buggify::limit("apply-step", STEP_BYTES, 4 << 10));
-        let mut batch = BatchBuilder::new(Default::default());
-        let mut root = (group == GroupId::ROOT)
-            .then_some(Membership { root: &mut self.root, tree: &mut self.root_tree });
-        for (i, entry) in entries.iter().enumerate() {
-            if last.is_some() && self.store.sizes().dirty_bytes > dirty_max {
-                break;
-            }
-            if entry.index <= state.meta.applied {
-                last = Some(entry);
-                if entry.kind == EntryKind::ConfChange {
-                    batch.confs.push((entry.index, None));
-                }
-                continue;
-            }
-            let steps = budget.map(|budget| Steps { budget, is_first: last.is_none() });
-            let cold_before = cold_reads();
-            let progress =
-                state.apply_entry(entry, self.origin, root.as_mut(), &mut batch, steps)?;
-            if progress == Progress::NotYet {
-                break;
-            }
-            last = Some(entry);
-            self.unsaved_bytes += entry.cost() as u64;
-            self.applied_bytes += entry.cost() as u64;
-            self.unsaved_entries += 1;
-            if progress == Progress::AppliedLarge || batch.is_full(budget) {
-                break;
-            }
-            if cold_reads() != cold_before && i >= prefetched_until {
-                prefetched_until = entries.len().min(i + 1 + READ_AHEAD_ENTRIES);
-                state.prefetch(&entries[i + 1..prefetched_until]);
-            }
-        }
-        M::Extension::on_applied(&mut state.machine, state.meta.applied)?;
-        state.used_bytes = used_bytes(&mut state.machine);
-        self.space.set_reserved_bytes(group, M::Extension::reserved_bytes(&state.machine));
-        Ok((batch, last))
+        let Some(mut loan) = self.lend(group, budget)? else { return Ok(None) };
+        self.apply_alone(&mut loan, entries);
+        self.take_back(loan)
     }
 
     /// Returns the group's state. If damage kept the state from being opened at startup, returns an
@@ -470,26 +407,8 @@ impl<M: StateMachine> Applier<M> {
     /// Builds the `AppliedBatch` for the entries after index `before`, from their collected results
     /// and the group's current state.
     fn batch(&self, group: GroupId, built: BatchBuilder<M>, before: LogIndex) -> AppliedBatch<M> {
-        let state = self.state(group);
-        let mut batch = AppliedBatch {
-            group,
-            index: state.meta.applied,
-            term: state.meta.term,
-            results: built.results,
-            changes: built.changes,
-            commands: built.commands,
-            confs: built.confs,
-            alarms: None,
-            root: built.root_changed.then(|| self.root.clone()),
-            view: state.machine.view(),
-            used_bytes: state.used_bytes,
-            state_hash: state.machine.state_hash(),
-            sampled_hashes: Vec::new(),
-            pressure: self.pressure(),
-            replaced: None,
-        };
-        M::Extension::end_batch(&state.machine, before, &mut batch);
-        batch
+        let root = built.root_changed.then(|| self.root.clone());
+        AppliedBatch { root, pressure: self.pressure(), ..self.state(group).batch(built, before) }
     }
 }
 
@@ -497,6 +416,7 @@ impl<M: StateMachine> Applier<M> {
     /// Creates and removes this member's replicas, to match the cluster's replicated list of groups
     /// (the catalogue).
     fn follow_catalogue(&mut self) -> Result<(), StorageError> {
+        self.assert_nothing_is_lent();
         let node = self.store.identity().node;
         let root = self.root.clone();
         let gone: Vec<GroupId> = self

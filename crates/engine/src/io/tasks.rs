@@ -22,6 +22,18 @@ pub enum TaskKind {
 pub trait Tasks: Send + Sync {
     /// Starts `task`. A dedicated task's thread is called `name`.
     fn spawn(&self, name: &'static str, kind: TaskKind, task: BoxFuture<()>) -> TaskHandle;
+
+    /// Returns the number of dedicated tasks that can run at once.
+    #[doc(hidden)]
+    fn cores(&self) -> usize {
+        4
+    }
+
+    /// Returns the number of tasks that should apply log entries, or 0 to follow `cores`.
+    #[doc(hidden)]
+    fn apply_threads(&self) -> usize {
+        0
+    }
 }
 
 /// Yields to the other ready tasks on this thread.

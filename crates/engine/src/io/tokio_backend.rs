@@ -32,11 +32,17 @@ const READ_BYTES_MIN: usize = 16 << 10;
 
 /// Returns an `Io` with real files, clocks, sockets and threads. Shared tasks run on `shared`.
 pub fn io(shared: Handle) -> Io {
+    io_with_apply_threads(shared, 0)
+}
+
+/// Like `io`, with this many threads that apply entries. 0 chooses by the number of cores.
+#[doc(hidden)]
+pub fn io_with_apply_threads(shared: Handle, apply_threads: usize) -> Io {
     Io {
         disk: Arc::new(OsDisk),
         clock: Arc::new(TokioClock::start()),
         net: Arc::new(TokioNet),
-        tasks: Arc::new(TokioTasks { shared }),
+        tasks: Arc::new(TokioTasks { shared, apply_threads }),
         entropy: Arc::new(OsEntropy),
     }
 }
@@ -99,9 +105,18 @@ impl Entropy for OsEntropy {
 #[derive(Clone, Debug)]
 pub struct TokioTasks {
     shared: Handle,
+    apply_threads: usize,
 }
 
 impl Tasks for TokioTasks {
+    fn cores(&self) -> usize {
+        std::thread::available_parallelism().map_or(1, usize::from)
+    }
+
+    fn apply_threads(&self) -> usize {
+        self.apply_threads
+    }
+
     fn spawn(&self, name: &'static str, kind: TaskKind, task: BoxFuture<()>) -> TaskHandle {
         let (task, handle) = tasks::supervise(task);
         match kind {
@@ -223,7 +238,7 @@ mod tests {
         let (_, module) = module_path!().split_once("::").expect("the crate's name is first");
         let name = format!("{module}::a_dedicated_task_that_panics_ends_the_process");
         if std::env::var_os("PANIC").is_some() {
-            let tasks = TokioTasks { shared: Handle::current() };
+            let tasks = TokioTasks { shared: Handle::current(), apply_threads: 0 };
             tasks.spawn("test", TaskKind::Dedicated, Box::pin(async { panic!("as told") }));
             tokio::time::sleep(Duration::from_secs(30)).await;
             return;

@@ -72,6 +72,9 @@ pub struct Config {
     pub auto_finalize_upgrade: bool,
     /// The maximum number of learners. The leader's setting applies. Default: 8.
     pub learners_max: usize,
+    /// The number of threads that apply commands, up to 64. Each group uses one at a time. Default: 0,
+    /// which means a quarter of the cores, but 2 to 8.
+    pub apply_threads: usize,
     /// Values for the state machines, such as handles and settings, which they get in
     /// [`OpenContext::values`](crate::OpenContext::values). Default: none.
     pub context: Context,
@@ -140,6 +143,7 @@ impl Config {
             replace_after: Duration::from_secs(300),
             auto_finalize_upgrade: true,
             learners_max: 8,
+            apply_threads: 0,
             context: Context::default(),
         }
     }
@@ -181,6 +185,7 @@ impl Config {
                 self.replace_after >= self.election_timeout,
                 "replace_after must be at least election_timeout",
             ),
+            (self.apply_threads <= limits::APPLY_THREADS_MAX, "apply_threads must be at most 64"),
         ];
         rules.iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, rule)| Err(rule.to_string()))
     }

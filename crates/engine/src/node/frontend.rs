@@ -97,6 +97,10 @@ impl<M: StateMachine> Frontend for NodeFrontend<M> {
         shared.frontend.log.begin_apply(job, shared.io.clock.now());
     }
 
+    fn after_apply(shared: &Shared<Self>, group: GroupId) {
+        shared.frontend.log.end_apply(group);
+    }
+
     fn observe(shared: &Shared<Self>, observation: Observation<'_, Managed<M>>) {
         let (frontend, clock) = (&shared.frontend, &*shared.io.clock);
         let name = |group| lock(&shared.root).catalogue.name_of(group);
@@ -117,8 +121,6 @@ impl<M: StateMachine> Frontend for NodeFrontend<M> {
                     tracing::info!(version, index, "activated an application version");
                 }
             }
-            // This follows every step of the apply worker.
-            Observation::StoreBehindSince(_) => frontend.log.end_apply(),
             other => frontend.log.observe(other, &name),
         }
     }

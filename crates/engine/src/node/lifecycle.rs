@@ -156,7 +156,10 @@ fn run<M: StateMachine>(config: &Config, started: Started<M>) {
     let opening = async {
         let urls = config.validate()?;
         let net = Arc::new(PeerNet::new(config.tls_context()?, None));
-        let io = Io { net, ..tokio_backend::io(runtime.handle().clone()) };
+        let io = Io {
+            net,
+            ..tokio_backend::io_with_apply_threads(runtime.handle().clone(), config.apply_threads)
+        };
         open(io, config, &urls, WalOptions::default()).await
     };
     let running = match runtime.block_on(opening) {

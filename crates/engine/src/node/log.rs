@@ -18,25 +18,26 @@ const SLOW_APPLY: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct Log {
-    /// The group and first index of the batch that is being applied, and when it began.
-    applying: Mutex<Option<(GroupId, LogIndex, Mono)>>,
+    /// The group and first index of each batch that is being applied, and when it began.
+    applying: Mutex<Vec<(GroupId, LogIndex, Mono)>>,
     is_disk_full: AtomicBool,
 }
 
 impl Log {
     pub fn begin_apply(&self, job: &ApplyJob, now: Mono) {
-        *lock(&self.applying) = job.entries.first().map(|first| (job.group, first.index, now));
+        lock(&self.applying).extend(job.entries.first().map(|first| (job.group, first.index, now)));
     }
 
-    pub fn end_apply(&self) {
-        *lock(&self.applying) = None;
+    pub fn end_apply(&self, group: GroupId) {
+        lock(&self.applying).retain(|(other, ..)| *other != group);
     }
 
     /// Logs a slow batch once while it runs, because it may never end.
     pub fn check_apply(&self, now: Mono, name: &dyn Fn(GroupId) -> String) {
-        let slow = lock(&self.applying).take_if(|(_, _, began)| now - *began > SLOW_APPLY);
-        if let Some((group, first, _)) = slow {
-            warn!(group = name(group), %first, "`apply` is slow, and delays all groups");
+        let is_slow = |(_, _, began): &mut (_, _, Mono)| now > *began + SLOW_APPLY;
+        let slow: Vec<_> = lock(&self.applying).extract_if(.., is_slow).collect();
+        for (group, first, _) in slow {
+            warn!(group = name(group), %first, "`apply` is slow, and delays checkpoints");
         }
     }
 

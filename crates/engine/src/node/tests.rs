@@ -166,7 +166,7 @@ fn a_slow_apply_is_logged_once_while_it_runs() {
     let job = ApplyJob { group: GroupId::ROOT, entries: vec![entry] };
     let checked = |ms| logged(|| log.check_apply(at(ms), &|_| String::new()));
     log.begin_apply(&job, at(0));
-    log.end_apply();
+    log.end_apply(GroupId::ROOT);
     assert!(checked(5_000).is_empty());
     log.begin_apply(&job, at(5_000));
     assert_eq!(

@@ -137,6 +137,10 @@ pub trait Frontend: Sized + Send + Sync + 'static {
     /// Runs on the apply worker before it applies a job of the group.
     fn before_apply(shared: &Shared<Self>, applier: &mut Applier<Self::Machine>, group: GroupId) {}
 
+    /// Runs on the same thread once that job has ended, whatever its result.
+    #[doc(hidden)]
+    fn after_apply(shared: &Shared<Self>, group: GroupId) {}
+
     /// Inspects committed entries just before they are applied.
     fn inspect(shared: &Shared<Self>, job: &ApplyJob) {}
 

@@ -5,7 +5,7 @@
 //!  clients ─► core mailbox ─► core task: handle, end_iteration ─► frames to peers
 //!                                │ WAL batch: write and fdatasync on this thread
 //!                                ▼ apply jobs
-//!                             apply task: apply, publish the view, run hooks, respond
+//!                             apply tasks: apply, publish the view, run hooks, respond
 //!                                │ frozen trees            ▲ checkpoint is durable
 //!                                ▼                         │
 //!                             store task: checkpoint steps, snapshot chunks in and out
@@ -20,6 +20,8 @@
 //! wrong. This module decides only *when* a step runs. What the step does is in `core` and
 //! `workers`, which the simulator can drive without this module.
 
+mod apply_threads;
+
 use super::clean_shutdown::{CleanShutdownFile, Position};
 use super::mailbox::Mailbox;
 use super::outdated_copy::OutdatedFile;
@@ -32,15 +34,15 @@ use crate::core::Core;
 use crate::core::action::{Action, StopReason};
 use crate::core::effect::{Effect, publish};
 use crate::core::events::Event;
-use crate::io::{Clock, DiskLock, Mono, TaskHandle, TaskKind, biased_select};
+use crate::io::{Clock, DiskLock, TaskHandle, TaskKind, biased_select};
 use crate::multiraft::output::{SoftState, Stepped};
 use crate::repair::RepairEvent;
 use crate::types::{GroupId, LogIndex, StorageError};
-use crate::workers::apply::{ApplyWorker, ApplyWorkerJob, ApplyWorkerStep};
+use crate::workers::apply::ApplyWorkerJob;
 use crate::workers::store::{StoreJob, StoreStep, StoreWorker};
 use crate::workers::wal::{Maintenance, WalJob, WalWorker};
+use apply_threads::Spares;
 use std::collections::BTreeMap;
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -128,17 +130,15 @@ pub fn spawn<F: Frontend>(
         streams: streams.clone(),
         store: Arc::default(),
         is_save_urgent: Arc::default(),
+        spares: Arc::default(),
     };
     let log_ends = LogEnds::default();
     let core = CoreTask { router: router.clone(), core, log, log_ends: log_ends.clone() };
-    let state = ApplyTask { router: router.clone(), worker: state };
-    let store = StoreTask { router, worker: store };
     let spawner = &shared.io.tasks;
-    let mut tasks = vec![
-        spawner.spawn("core", TaskKind::Dedicated, Box::pin(core.run())),
-        spawner.spawn("state", TaskKind::Dedicated, Box::pin(state.run())),
-        spawner.spawn("store", TaskKind::Dedicated, Box::pin(store.run())),
-    ];
+    let mut tasks = vec![spawner.spawn("core", TaskKind::Dedicated, Box::pin(core.run()))];
+    tasks.extend(apply_threads::spawn(&router, state));
+    let store = StoreTask { router, worker: store };
+    tasks.push(spawner.spawn("store", TaskKind::Dedicated, Box::pin(store.run())));
     tasks.extend(F::spawn_tasks(&shared));
     tasks.push(spawner.spawn(
         "readiness",
@@ -158,6 +158,7 @@ struct Router<F: Frontend> {
     streams: Arc<Streams<F>>,
     store: Arc<Mailbox<StoreJob>>,
     is_save_urgent: Arc<AtomicBool>,
+    spares: Arc<Spares>,
 }
 
 impl<F: Frontend> Clone for Router<F> {
@@ -167,6 +168,7 @@ impl<F: Frontend> Clone for Router<F> {
             streams: self.streams.clone(),
             store: self.store.clone(),
             is_save_urgent: self.is_save_urgent.clone(),
+            spares: self.spares.clone(),
         }
     }
 }
@@ -269,6 +271,7 @@ impl<F: Frontend> CoreTask<F> {
             // that heartbeats go out even under load. The clock is updated in every iteration,
             // because request deadlines and the extension's timers start from it.
             self.core.at(now.0 / 1_000_000);
+            self.router.spares.review(&shared, now);
             let is_tick = now >= next_tick;
             if is_tick {
                 let late = now - next_tick;
@@ -387,79 +390,6 @@ impl<F: Frontend> CoreTask<F> {
     }
 }
 
-struct ApplyTask<F: Frontend> {
-    router: Router<F>,
-    worker: ApplyWorker<F::Machine>,
-}
-
-impl<F: Frontend> ApplyTask<F> {
-    async fn run(mut self) {
-        if let Err(error) = self.run_loop().await {
-            tracing::error!(error = %error, "store operation failed; stopping the member");
-            self.router.shared.end(ExitReason::Storage(error));
-        }
-        self.router.store.send(StoreJob::Stop);
-    }
-
-    async fn run_loop(&mut self) -> Result<(), StorageError> {
-        let shared = self.router.shared.clone();
-        let clock = &shared.io.clock;
-        let mut inbox = Vec::new();
-        while !self.worker.is_over() {
-            let now = now_ms(&**clock);
-            self.worker.applier.evict(now, |group| shared.evict(group));
-            let is_busy =
-                self.worker.next(now).is_some() || self.worker.applier.is_eviction_due(now);
-            if shared.state.is_empty() && !is_busy {
-                let idle_at = crate::io::Mono(self.worker.wake_at_ms() * 1_000_000);
-                biased_select! {
-                    () = shared.state.filled() => {},
-                    // A stopping member needs no timer: it only waits for its final checkpoint.
-                    () = clock.sleep_until(idle_at), if !shared.is_stopping() => {},
-                }
-            }
-            shared.state.take(&mut inbox);
-            inbox.drain(..).for_each(|job| self.worker.add(job));
-            let began = clock.now();
-            let now_ms = began.0 / 1_000_000;
-            let mut applying = None;
-            if let Some(ApplyWorkerStep::Job(ApplyWorkerJob::Apply(job))) = self.worker.next(now_ms)
-            {
-                F::inspect(&shared, job);
-                let group = job.group;
-                F::before_apply(&shared, &mut self.worker.applier, group);
-                applying = Some(group);
-            }
-            let effects = catch_unwind(AssertUnwindSafe(|| self.worker.step(now_ms)))
-                .unwrap_or_else(|panic| {
-                    applying.into_iter().for_each(|group| self.report_panic(group));
-                    resume_unwind(panic)
-                })?;
-            if let Some(Effect::Publish(batch)) = effects.last() {
-                F::observe(&shared, Observation::Applied(batch, clock.now() - began));
-            }
-            let behind_since = self.worker.behind_since_ms().map(|ms| Mono(ms * 1_000_000));
-            F::observe(&shared, Observation::StoreBehindSince(behind_since));
-            self.router.is_save_urgent.store(self.worker.is_save_urgent(), Ordering::Relaxed);
-            self.router.execute_all(effects);
-            if let Some(job) = self.worker.newest() {
-                F::observe(&shared, Observation::Published(job, clock.now() - began));
-            }
-        }
-        Ok(())
-    }
-
-    /// Names the entry of `group` that has caused a panic.
-    fn report_panic(&self, group: GroupId) {
-        let (applier, root) = (&self.worker.applier, self.worker.applier.root());
-        let Some(index) = applier.meta(group).map(|meta| meta.applied.next()) else { return };
-        let name = root.catalogue.name_of(group);
-        tracing::error!(group = name, %index, "applying a log entry has caused a panic");
-        // The panic's own message goes to standard error, and the program may log nothing.
-        eprintln!("the panic occurred while applying log entry {index} of Raft group {name:?}");
-    }
-}
-
 struct StoreTask<F: Frontend> {
     router: Router<F>,
     worker: StoreWorker,
@@ -470,7 +400,7 @@ impl<F: Frontend> StoreTask<F> {
         if let Err(error) = self.run_loop().await {
             tracing::error!(error = %error, "store operation failed; stopping the member");
             self.router.shared.end(ExitReason::Storage(error));
-            // Make the apply task exit. It would otherwise wait forever for a checkpoint that this
+            // Make the apply tasks exit. They would otherwise wait forever for a checkpoint that this
             // task will never finish.
             self.router.shared.state.send(ApplyWorkerJob::Abandon);
         }

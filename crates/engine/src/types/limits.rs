@@ -86,3 +86,7 @@ pub const PEER_INBOUND_MAX: usize = 1024;
 pub const fn buffer_bytes(cache_bytes: usize) -> u64 {
     cache_bytes as u64 / 8
 }
+
+/// Maximum number of threads that apply log entries.
+#[doc(hidden)]
+pub const APPLY_THREADS_MAX: usize = 64;

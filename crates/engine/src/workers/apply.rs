@@ -10,7 +10,12 @@
 //!
 //! Groups are scheduled round-robin. A group moves behind the other waiting groups after
 //! `ApplyWorkerLimits::turn_entries` consecutive entries, and after each step of a large command
-//! that is applied in steps.
+//! that is applied in steps. Several threads can apply groups at once (see the module `sharing`).
+
+mod sharing;
+
+#[doc(hidden)]
+pub use sharing::LentJob;
 
 use super::compaction::{CompactionPacer, Running};
 use super::file_age::{CopyWindow, FileAge};
@@ -28,6 +33,8 @@ use crate::multiraft::output::ApplyJob;
 use crate::repair::{ApplyRepairJob, RepairAction};
 use crate::types::version::ClusterVersion;
 use crate::types::{GroupId, LogIndex, StorageError};
+use quorate_raft::probes::probe;
+use sharing::Held;
 use std::collections::VecDeque;
 
 /// Delay before retrying a checkpoint that could not reserve disk space.
@@ -56,6 +63,20 @@ pub enum ApplyWorkerStep<'a> {
     /// Do housekeeping after a period without activity.
     Idle,
 }
+
+/// Like `ApplyWorkerStep`, but says where the job is queued.
+#[derive(Clone, Copy)]
+enum Choice {
+    Other,
+    Change(usize),
+    Save,
+    Compact(GroupId),
+    Defragment,
+    Idle,
+}
+
+/// The effects of a step that has begun, and its job if that has yet to run.
+type Begun<M> = (Vec<Effect<M>>, Option<LentJob<M>>);
 
 /// Timing and batch sizes of the apply worker.
 #[derive(Clone, Copy, Debug)]
@@ -105,6 +126,7 @@ pub struct ApplyWorker<M: StateMachine> {
     /// The jobs that must wait until a damaged group is repaired, in their original order. They
     /// return to `changes` when the group's quarantine ends.
     parked: Vec<ApplyWorkerJob>,
+    held: Held,
     /// The group whose entries were applied last, and how many were applied consecutively.
     turn: (GroupId, usize),
     /// The queued jobs that change no group's state, such as `Saved` and `Stop`. They run before
@@ -145,6 +167,7 @@ impl<M: StateMachine> ApplyWorker<M> {
             bounds: ApplyWorkerLimits::default(),
             changes: VecDeque::new(),
             parked: Vec::new(),
+            held: Held::default(),
             turn: (GroupId::ROOT, 0),
             others: VecDeque::new(),
             changes_first: 0,
@@ -168,6 +191,7 @@ impl<M: StateMachine> ApplyWorker<M> {
     /// Queues a job.
     pub fn add(&mut self, job: ApplyWorkerJob) {
         match job {
+            ApplyWorkerJob::Abandon => self.is_abandoned = true,
             // Set the job aside in `parked` if its group is quarantined. The exception is a
             // quarantine that `follow_quarantines` has not handled yet. The group's earlier jobs
             // are then still in `changes`, so this job must go there too, to stay behind them.
@@ -232,9 +256,9 @@ impl<M: StateMachine> ApplyWorker<M> {
         jobs.into_iter().for_each(|job| self.add(job));
     }
 
-    /// Returns the number of queued jobs.
+    /// Returns the number of queued and running jobs.
     pub fn waiting(&self) -> usize {
-        self.changes.len() + self.others.len()
+        self.changes.len() + self.others.len() + self.held.len()
     }
 
     /// Returns whether the worker can exit: it was asked to stop, and its final checkpoint is done
@@ -249,6 +273,10 @@ impl<M: StateMachine> ApplyWorker<M> {
     /// If the worker's last step applied log entries, returns the job that held those entries.
     pub fn newest(&self) -> Option<&ApplyJob> {
         self.newest.as_ref()
+    }
+
+    pub(crate) fn take_newest(&mut self) -> Option<ApplyJob> {
+        self.newest.take()
     }
 
     /// Returns whether the running checkpoint should write at full speed, because something is
@@ -285,32 +313,76 @@ impl<M: StateMachine> ApplyWorker<M> {
 
     /// Returns the step that `step` would run at `now_ms`, or `None` if there is nothing to do.
     pub fn next(&self, now_ms: u64) -> Option<ApplyWorkerStep<'_>> {
-        if let Some(job) = self.others.front() {
-            return Some(ApplyWorkerStep::Job(job));
+        Some(match self.choose(now_ms)? {
+            Choice::Other => ApplyWorkerStep::Job(&self.others[0]),
+            Choice::Change(at) => ApplyWorkerStep::Job(&self.changes[at]),
+            Choice::Save => ApplyWorkerStep::Save,
+            Choice::Compact(group) => ApplyWorkerStep::Compact(group),
+            Choice::Defragment => ApplyWorkerStep::Defragment,
+            Choice::Idle => ApplyWorkerStep::Idle,
+        })
+    }
+
+    fn choose(&self, now_ms: u64) -> Option<Choice> {
+        let held = &self.held;
+        // Set if an exclusive step is due, and waits for the held groups.
+        let mut is_draining = false;
+        if let Some(job) = self.others.front().filter(|job| !held.has_group_of(job)) {
+            if held.is_empty() || !held.is_exclusive(job) {
+                return Some(Choice::Other);
+            }
+            is_draining = true;
         }
         if self.should_checkpoint(now_ms) || self.applier.is_empty_checkpoint_due() {
-            return Some(ApplyWorkerStep::Save);
+            if held.is_empty() {
+                return Some(Choice::Save);
+            }
+            is_draining = true;
         }
-        let change = self.changes.front().filter(|_| !self.applier.is_overfull());
+        let has_defragment_step = || !self.is_stopping && self.applier.has_defragment_step();
+        is_draining |= !held.is_empty() && self.changes_first == 0 && has_defragment_step();
+        let change = self.first_change(&mut is_draining).filter(|_| !self.applier.is_overfull());
+        if is_draining {
+            let is_slow = held.slow_at_ms().is_some_and(|at_ms| now_ms >= at_ms);
+            return change.filter(|_| is_slow && !self.applier.is_checkpoint_overdue());
+        }
         if let Some(change) = change.filter(|_| self.changes_first > 0) {
-            return Some(ApplyWorkerStep::Job(change));
+            return Some(change);
         }
-        if !self.is_stopping {
-            if let Some(group) = self.group_to_compact(now_ms) {
-                return Some(ApplyWorkerStep::Compact(group));
+        if let Some(group) = self.group_to_compact(now_ms).filter(|_| !self.is_stopping) {
+            return Some(Choice::Compact(group));
+        }
+        if held.is_empty() && has_defragment_step() {
+            return Some(Choice::Defragment);
+        }
+        if change.is_some() || !held.is_empty() {
+            return change;
+        }
+        (now_ms >= self.idle_at_ms() && !self.is_stopping).then_some(Choice::Idle)
+    }
+
+    /// Returns the first job in `changes` that can run beside those of the held groups. It is the
+    /// first of its group. Sets `is_draining` if it passes an exclusive one.
+    fn first_change(&self, is_draining: &mut bool) -> Option<Choice> {
+        let (held, mut skips_root) = (&self.held, false);
+        if held.is_empty() {
+            return self.changes.front().map(|_| Choice::Change(0));
+        }
+        let can_run = |job: &ApplyWorkerJob| {
+            let group = job.changes().expect("`changes` has only jobs that change a group");
+            if held.contains(group) {
+                return false;
             }
-            if self.applier.has_defragment_step() {
-                return Some(ApplyWorkerStep::Defragment);
-            }
-        }
-        if let Some(change) = change {
-            return Some(ApplyWorkerStep::Job(change));
-        }
-        (now_ms >= self.idle_at_ms() && !self.is_stopping).then_some(ApplyWorkerStep::Idle)
+            skips_root |= held.is_exclusive(job);
+            *is_draining |= skips_root;
+            !(skips_root && group == GroupId::ROOT || *is_draining && held.was_slow(group))
+        };
+        self.changes.iter().position(can_run).map(Choice::Change)
     }
 
     fn group_to_compact(&self, now_ms: u64) -> Option<GroupId> {
-        let mut candidates = self.applier.compacting().peekable();
+        let mut candidates =
+            self.applier.compacting().filter(|it| !self.held.contains(*it)).peekable();
         candidates.peek()?;
         self.pacer.choose(candidates, self.is_compaction_urgent(), now_ms)
     }
@@ -341,43 +413,82 @@ impl<M: StateMachine> ApplyWorker<M> {
 
     /// Runs the next step and returns its effects. The state is consistent between steps.
     pub fn step(&mut self, now_ms: u64) -> Result<Vec<Effect<M>>, StorageError> {
+        let (mut effects, lent) = self.begin_step(now_ms)?;
+        if let Some(mut lent) = lent {
+            let group = lent.group();
+            lent.run();
+            let ended = self.end_step(lent, now_ms);
+            self.release(group, now_ms);
+            effects.extend(ended?);
+        }
+        Ok(effects)
+    }
+
+    /// Like `step`, but returns an apply job instead of running it. Pass that to `end_step`.
+    #[doc(hidden)]
+    pub fn begin_step(&mut self, now_ms: u64) -> Result<Begun<M>, StorageError> {
         let mut effects = Vec::new();
         self.newest = None;
         self.update_pacing(now_ms);
-        match self.next(now_ms) {
-            None => {
-                debug_assert!(self.is_stopping || self.wake_at_ms() > now_ms, "a busy loop");
-                return Ok(effects);
-            }
-            Some(ApplyWorkerStep::Job(job)) if job.changes().is_some() => {
+        let Some(choice) = self.choose(now_ms) else {
+            debug_assert!(
+                self.is_stopping || self.wake_again_at_ms(now_ms) > now_ms,
+                "a busy loop"
+            );
+            return Ok((effects, None));
+        };
+        let is_exclusive = match choice {
+            Choice::Other => self.held.is_exclusive(&self.others[0]),
+            Choice::Change(at) => self.held.is_exclusive(&self.changes[at]),
+            Choice::Save | Choice::Defragment | Choice::Idle => true,
+            Choice::Compact(_) => false,
+        };
+        if is_exclusive {
+            self.held.exclude();
+        }
+        match choice {
+            Choice::Change(at) => {
                 // Jobs alternate with defragmentation steps. Assert that this job is not taking the
                 // turn of a defragmentation step that is due. There is no such assertion for
                 // compaction steps: whether one is due depends on the store's memory usage, which
                 // other threads may have changed since `next` checked it.
-                let has_priority = self.changes_first > 0 || self.is_stopping;
+                let has_priority =
+                    self.changes_first > 0 || self.is_stopping || !self.held.is_empty();
                 let waits = !has_priority && self.applier.has_defragment_step();
                 assert!(!waits, "upkeep gets its turn, however busy the writers are");
+                if !self.held.is_empty() && self.should_checkpoint(now_ms) {
+                    probe("apply/checkpoint-postponed-for-slow-group");
+                }
                 self.changes_first = self.changes_first.saturating_sub(1);
-                let job = self.changes.pop_front().expect("`next` has just returned this step");
-                let unsaved = self.applier.unsaved_entries();
-                self.job(job, now_ms, &mut effects)?;
-                self.age.applied(now_ms, self.applier.unsaved_entries() - unsaved);
-                self.pacer.applied(now_ms);
+                match self.changes.remove(at).expect("this job was just chosen") {
+                    ApplyWorkerJob::Apply(job) => {
+                        if let Some(lent) = self.lend(job, now_ms, &mut effects)? {
+                            self.publish_opened(&mut effects);
+                            return Ok((effects, Some(lent)));
+                        }
+                    }
+                    job => {
+                        let unsaved = self.applier.unsaved_entries();
+                        self.job(job, now_ms, &mut effects)?;
+                        self.age.applied(now_ms, self.applier.unsaved_entries() - unsaved);
+                        self.pacer.applied(now_ms);
+                    }
+                }
             }
-            Some(ApplyWorkerStep::Job(_)) => {
-                let job = self.others.pop_front().expect("`next` has just returned this step");
+            Choice::Other => {
+                let job = self.others.pop_front().expect("this job was just chosen");
                 self.job(job, now_ms, &mut effects)?;
             }
-            Some(ApplyWorkerStep::Save) => self.start_checkpoint(now_ms, &mut effects)?,
-            Some(ApplyWorkerStep::Compact(group)) => {
+            Choice::Save => self.start_checkpoint(now_ms, &mut effects)?,
+            Choice::Compact(group) => {
                 self.changes_first = self.changes.len();
                 self.compact(group, now_ms, &mut effects)?;
             }
-            Some(ApplyWorkerStep::Defragment) => {
+            Choice::Defragment => {
                 self.changes_first = self.changes.len();
                 self.defragment(now_ms, &mut effects)?;
             }
-            Some(ApplyWorkerStep::Idle) => {
+            Choice::Idle => {
                 self.changes.shrink_to_fit();
                 self.applier.request_checkpoint();
                 // Check here too whether the store file needs defragmenting. The usual check is at
@@ -391,21 +502,24 @@ impl<M: StateMachine> ApplyWorker<M> {
                 self.report_pressure(&mut effects);
             }
         }
+        self.finish_step(now_ms, &mut effects)?;
+        Ok((effects, None))
+    }
+
+    /// Runs after every step.
+    fn finish_step(
+        &mut self,
+        now_ms: u64,
+        effects: &mut Vec<Effect<M>>,
+    ) -> Result<(), StorageError> {
         // Entries can still be applied after `ApplyWorkerJob::Stop` has requested its checkpoint.
         // Request another one for them, or the store would lack writes that clients have seen.
         if self.is_stopping && self.changes.is_empty() && !self.applier.is_checkpoint_running() {
             self.applier.request_checkpoint();
         }
-        self.follow_quarantines(&mut effects);
+        self.follow_quarantines(effects);
         self.retry_spills(now_ms)?;
-        // If this step created or loaded groups, publish their read-only views before its other
-        // effects. A client that created a group then finds it as soon as the response arrives, and
-        // the group's watchers miss no events.
-        let opened = self.applier.take_opened().into_iter();
-        effects.splice(
-            ..0,
-            opened.map(|(group, applied, view)| Effect::View { group, applied, view }),
-        );
+        self.publish_opened(effects);
         if !self.is_promotion_reported && self.applier.awaits_promotion()? {
             self.is_promotion_reported = true;
             effects.insert(0, Effect::Core(Action::SeekPromotion));
@@ -415,7 +529,18 @@ impl<M: StateMachine> ApplyWorker<M> {
             effects.insert(0, Effect::Core(Action::StoreSpace(space)));
         }
         self.busy_ms = now_ms;
-        Ok(effects)
+        Ok(())
+    }
+
+    /// If this step has created or loaded groups, publishes their read-only views before its other
+    /// effects. A client that created a group then finds it as soon as the response arrives, and the
+    /// group's watchers miss no events.
+    fn publish_opened(&mut self, effects: &mut Vec<Effect<M>>) {
+        let opened = self.applier.take_opened().into_iter();
+        effects.splice(
+            ..0,
+            opened.map(|(group, applied, view)| Effect::View { group, applied, view }),
+        );
     }
 
     /// Updates the pacing of compactions and checkpoints, as `step` does first. That can change the
@@ -475,43 +600,6 @@ impl<M: StateMachine> ApplyWorker<M> {
         effects: &mut Vec<Effect<M>>,
     ) -> Result<(), StorageError> {
         match job {
-            ApplyWorkerJob::Apply(mut job) => {
-                let is_own = |other: &ApplyWorkerJob| other.changes() == Some(job.group);
-                let had = if self.turn.0 == job.group { self.turn.1 } else { 0 };
-                let left = self.bounds.turn_entries.saturating_sub(had).max(1);
-                let ends_time_slice = job.entries.len() >= left && !self.changes.iter().all(is_own);
-                let now = if ends_time_slice { &job.entries[..left] } else { &job.entries };
-                self.turn = (job.group, had.saturating_add(now.len()));
-                // `apply_within` returns no batch in three cases: the group was destroyed while the
-                // job was queued, the job met a damaged page, or the job's first entry is a large
-                // command that needs more steps.
-                let budget = Some(self.bounds.compact_entries.max(1));
-                if let Some(batch) = self.applier.apply_within(job.group, now, budget)? {
-                    let done = job.entries.partition_point(|entry| entry.index <= batch.index);
-                    let entries = job.entries.split_off(done);
-                    if !entries.is_empty() {
-                        let rest = ApplyJob { group: job.group, entries };
-                        self.changes.push_front(ApplyWorkerJob::Apply(rest));
-                    }
-                    if ends_time_slice {
-                        self.end_time_slice(job.group);
-                    }
-                    self.publish(batch, effects);
-                } else if self.applier.is_quarantined(job.group) {
-                    self.changes.push_front(ApplyWorkerJob::Apply(job));
-                    return Ok(());
-                } else if self.applier.has_unfinished_command(job.group) {
-                    let group = job.group;
-                    self.changes.push_front(ApplyWorkerJob::Apply(job));
-                    self.end_time_slice(group);
-                    if self.applier.awaits_space(group) {
-                        self.spill_retry_ms = Some(now_ms + RETRY_MS);
-                        self.requeue();
-                    }
-                    return Ok(());
-                }
-                self.newest = Some(job);
-            }
             ApplyWorkerJob::Install(ready) => {
                 let (group, meta) = (ready.group, ready.meta.clone());
                 match self.applier.install(*ready)? {
@@ -617,7 +705,7 @@ impl<M: StateMachine> ApplyWorker<M> {
                 self.is_stopping = true;
                 self.applier.request_checkpoint();
             }
-            ApplyWorkerJob::Abandon => self.is_abandoned = true,
+            ApplyWorkerJob::Apply(_) | ApplyWorkerJob::Abandon => unreachable!("handled earlier"),
         }
         Ok(())
     }

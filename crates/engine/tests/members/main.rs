@@ -1,6 +1,7 @@
 //! Tests of whole members in the simulated world. The only faults are those that a test injects.
 
 mod applier;
+mod apply_threads;
 mod backpressure;
 mod boots;
 mod damage;

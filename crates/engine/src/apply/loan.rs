@@ -1,0 +1,219 @@
+//! Lends a group's state out of the applier, so that its entries can be applied without it.
+//!
+//! Several groups may be lent at once, each to another thread. A loan touches only its own group's
+//! trees, so its result does not depend on the other loans. Until it is taken back, the applier
+//! lacks the group, and must do nothing that concerns all groups, such as a checkpoint.
+//!
+//! A loan has no access to the cluster's state. In the root group, it therefore stops before a
+//! cluster command or a configuration change.
+
+use super::large::{Progress, Steps};
+use super::meta::GroupMeta;
+use super::policy::CheckpointPolicy;
+use super::{AppliedBatch, Applier, BatchBuilder, GroupState, Membership, STEP_BYTES, used_bytes};
+use crate::StateMachine;
+use crate::extension::ApplyHooks;
+use crate::types::version::ClusterVersion;
+use crate::types::{Entry, EntryKind, GroupId, LogIndex, StorageError};
+use quorate_raft::buggify;
+use quorate_storage::btree::{Store, cold_reads};
+
+/// Number of applied bytes after which the free disk space is checked again.
+const FREE_SPACE_CHECK_BYTES: u64 = 1 << 20;
+/// Number of entries whose pages are prefetched after an entry has had to wait for the disk.
+const READ_AHEAD_ENTRIES: usize = 64;
+
+/// A group's state, with what is needed to apply one batch of entries to it.
+#[derive(Debug)]
+pub(crate) struct Loan<M: StateMachine> {
+    state: Box<GroupState<M>>,
+    store: Store,
+    origin: u64,
+    version: ClusterVersion,
+    policy: CheckpointPolicy,
+    /// The bytes of pages that the batch may dirty. Even a small entry can dirty several pages, and
+    /// each of those stays in memory until it is checkpointed.
+    step_bytes: u64,
+    budget: Option<usize>,
+    /// The group's applied index and the store's dirty bytes when the loan began.
+    before: (LogIndex, u64),
+    /// The number and size of the entries that have been applied.
+    applied: (u64, u64),
+    starts_compaction: bool,
+    root_changed: bool,
+    needs_membership: bool,
+    /// `Ok(None)` until at least one entry is done.
+    result: Result<Option<AppliedBatch<M>>, StorageError>,
+}
+
+impl<M: StateMachine> Loan<M> {
+    pub fn meta(&self) -> &GroupMeta {
+        &self.state.meta
+    }
+
+    #[cfg(feature = "inside")]
+    pub fn machine(&self) -> &M {
+        &self.state.machine
+    }
+
+    #[cfg(feature = "inside")]
+    pub fn view(&self) -> M::View {
+        self.state.view()
+    }
+
+    /// Returns whether the batch has ended before an entry that needs the cluster's state.
+    pub fn needs_membership(&self) -> bool {
+        self.needs_membership
+    }
+
+    /// Applies `entries`, or as many as fit in one batch. `Applier::take_back` returns the result.
+    pub fn apply(&mut self, entries: &[Entry]) {
+        self.result = self.apply_with(entries, None);
+    }
+
+    fn apply_with(
+        &mut self,
+        entries: &[Entry],
+        mut root: Option<Membership>,
+    ) -> Result<Option<AppliedBatch<M>>, StorageError> {
+        assert!(!entries.is_empty(), "an apply job has entries");
+        let (state, budget) = (&mut *self.state, self.budget);
+        state.is_used = true;
+        if state.unfinished.is_none() {
+            M::Extension::on_cluster_version(&mut state.machine, self.version);
+            M::Extension::begin_batch(&mut state.machine, &self.policy);
+        }
+        let (mut last, mut prefetched_until) = (None, 0);
+        let dirty_max = self.before.1 + self.step_bytes;
+        let mut batch = BatchBuilder::new(Default::default());
+        for (i, entry) in entries.iter().enumerate() {
+            if last.is_some() && self.store.sizes().dirty_bytes > dirty_max {
+                break;
+            }
+            if entry.index <= state.meta.applied {
+                last = Some(entry);
+                if entry.kind == EntryKind::ConfChange {
+                    batch.confs.push((entry.index, None));
+                }
+                continue;
+            }
+            let steps = budget.map(|budget| Steps { budget, is_first: last.is_none() });
+            let cold_before = cold_reads();
+            let progress =
+                state.apply_entry(entry, self.origin, root.as_mut(), &mut batch, steps)?;
+            self.needs_membership = progress == Progress::NeedsMembership;
+            if !progress.is_applied() {
+                break;
+            }
+            last = Some(entry);
+            self.applied = (self.applied.0 + 1, self.applied.1 + entry.cost() as u64);
+            if progress == Progress::AppliedLarge || batch.is_full(budget) {
+                break;
+            }
+            if cold_reads() != cold_before && i >= prefetched_until {
+                prefetched_until = entries.len().min(i + 1 + READ_AHEAD_ENTRIES);
+                state.prefetch(&entries[i + 1..prefetched_until]);
+            }
+        }
+        M::Extension::on_applied(&mut state.machine, state.meta.applied)?;
+        state.used_bytes = used_bytes(&mut state.machine);
+        (self.starts_compaction, self.root_changed) = (batch.starts_compaction, batch.root_changed);
+        Ok(last.map(|last| {
+            let applied = state.batch(batch, self.before.0);
+            AppliedBatch { index: last.index, term: last.term, ..applied }
+        }))
+    }
+}
+
+impl<M: StateMachine> Applier<M> {
+    /// Takes the group's state out of the applier. Returns `None` if the group no longer exists or is
+    /// quarantined. A command that changes more than `budget` records is applied in several steps,
+    /// one per loan (see the module `large`).
+    pub(crate) fn lend(
+        &mut self,
+        group: GroupId,
+        budget: Option<usize>,
+    ) -> Result<Option<Loan<M>>, StorageError> {
+        assert!(!self.is_far_ahead(), "changes wait while a checkpoint cannot keep up");
+        self.load(group)?;
+        let Some(state) = self.groups.remove(&group) else { return Ok(None) };
+        self.loans += 1;
+        let least_bytes = buggify::limit("apply-step", STEP_BYTES, 4 << 10);
+        Ok(Some(Loan {
+            before: (state.meta.applied, self.store.sizes().dirty_bytes),
+            state,
+            store: self.store.clone(),
+            origin: self.origin,
+            version: self.root.version,
+            policy: self.policy,
+            step_bytes: (self.cache_bytes_max / 8).max(least_bytes),
+            budget,
+            applied: (0, 0),
+            starts_compaction: false,
+            root_changed: false,
+            needs_membership: false,
+            result: Ok(None),
+        }))
+    }
+
+    /// Like `Loan::apply`, but the root group gets the cluster's state. No other group may be lent.
+    pub(crate) fn apply_alone(&mut self, loan: &mut Loan<M>, entries: &[Entry]) {
+        assert_eq!(self.loans, 1, "the list of groups changes while a group is lent");
+        if loan.state.group != GroupId::ROOT {
+            return loan.apply(entries);
+        }
+        let before = self.root.clone();
+        let root = Membership { root: &mut self.root, tree: &mut self.root_tree };
+        loan.result = loan.apply_with(entries, Some(root));
+        if loan.result.is_err() {
+            self.root = before;
+        }
+    }
+
+    /// Ends a loan, and returns its batch. There is none if the group has met a damaged page, or if
+    /// the first entry needs more steps or the cluster's state.
+    pub(crate) fn take_back(
+        &mut self,
+        loan: Loan<M>,
+    ) -> Result<Option<AppliedBatch<M>>, StorageError> {
+        let Loan { state, before: (before, dirty), applied: (entries, bytes), result, .. } = loan;
+        let group = state.group;
+        self.unsaved_entries += entries;
+        self.unsaved_bytes += bytes;
+        self.applied_bytes += bytes;
+        let mut is_converting = false;
+        if result.is_ok() {
+            self.space.set_reserved_bytes(group, M::Extension::reserved_bytes(&state.machine));
+            is_converting = M::Extension::compaction(&state.machine).is_converting;
+        }
+        self.groups.insert(group, state);
+        self.loans -= 1;
+        let mut batch = match self.guard(group, before, result)? {
+            Some(Some(batch)) => batch,
+            Some(None) if !loan.needs_membership => {
+                return self.end_step(group, dirty).map(|()| None);
+            }
+            _ => return Ok(None),
+        };
+        self.unfinished.remove(&group);
+        if loan.starts_compaction || is_converting {
+            self.compacting.insert(group);
+        }
+        if loan.root_changed {
+            self.follow_version(loan.version);
+            self.follow_catalogue()?;
+            batch.root = Some(self.root.clone());
+        }
+        self.store.enforce_cache_limit();
+        let check_bytes = buggify::limit("free-space-check", FREE_SPACE_CHECK_BYTES, 4 << 10);
+        if self.applied_bytes - self.free_checked_at_bytes >= check_bytes {
+            self.measure_disk();
+        }
+        batch.pressure = self.pressure();
+        Ok(Some(batch))
+    }
+
+    pub(super) fn assert_nothing_is_lent(&self) {
+        assert_eq!(self.loans, 0, "a step that concerns all groups runs while one is lent");
+    }
+}

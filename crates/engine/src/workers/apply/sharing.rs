@@ -1,0 +1,264 @@
+//! How several threads share the apply worker.
+//!
+//! The threads take turns on the worker under one lock, but apply entries outside it:
+//!
+//! ```text
+//! locked:    begin_step               end_step                   release
+//! unlocked:             LentJob::run           publish the batch
+//! ```
+//!
+//! A group is *held* from `begin_step` until `release`, and has no other step meanwhile. So its
+//! batches are applied and published in order, whichever threads do that.
+//!
+//! A step that concerns all groups, such as beginning a checkpoint, is *exclusive*: it runs only
+//! while no group is held. No job is lent while such a step waits, unless a held group is slow. The
+//! step is then postponed, and the groups that have not been slow continue while memory allows.
+
+use super::{ApplyWorker, ApplyWorkerJob};
+use crate::StateMachine;
+use crate::apply::loan::Loan;
+use crate::core::effect::Effect;
+use crate::multiraft::output::ApplyJob;
+use crate::types::{GroupId, LogIndex, StorageError};
+use quorate_raft::buggify;
+use quorate_raft::probes::probe;
+use std::collections::BTreeSet;
+
+/// A group that is held for this long is slow.
+const SLOW_MS: u64 = 5;
+
+/// The groups that threads hold.
+#[derive(Debug, Default)]
+pub(super) struct Held {
+    /// Each group with the time when it was lent, oldest first.
+    groups: Vec<(GroupId, u64)>,
+    /// The groups that were slow since the last exclusive step. They wait for the next one once it is
+    /// due, or two of them could postpone it for ever.
+    slow: BTreeSet<GroupId>,
+    /// Whether the root group's next entry needs the cluster's state.
+    is_root_exclusive: bool,
+}
+
+impl Held {
+    pub fn len(&self) -> usize {
+        self.groups.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.groups.is_empty()
+    }
+
+    pub fn contains(&self, group: GroupId) -> bool {
+        self.groups.iter().any(|(held, _)| *held == group)
+    }
+
+    pub fn was_slow(&self, group: GroupId) -> bool {
+        self.slow.contains(&group)
+    }
+
+    /// Returns the time from which a held group counts as slow.
+    pub fn slow_at_ms(&self) -> Option<u64> {
+        self.groups.first().map(|(_, since_ms)| since_ms + slow_ms())
+    }
+
+    /// Notes that an exclusive step runs.
+    pub fn exclude(&mut self) {
+        assert!(self.is_empty(), "an exclusive step runs while a group is held");
+        self.slow.clear();
+    }
+
+    /// Returns whether `job` may run only while no group is held.
+    pub fn is_exclusive(&self, job: &ApplyWorkerJob) -> bool {
+        match job {
+            ApplyWorkerJob::Apply(job) => job.group == GroupId::ROOT && self.is_root_exclusive,
+            ApplyWorkerJob::Install(ready) => ready.group == GroupId::ROOT,
+            ApplyWorkerJob::Saved(_)
+            | ApplyWorkerJob::Defragment
+            | ApplyWorkerJob::Extension(_)
+            | ApplyWorkerJob::Repair(_) => true,
+            ApplyWorkerJob::Pin { .. }
+            | ApplyWorkerJob::Unfold(_)
+            | ApplyWorkerJob::SpacePolicy(_)
+            | ApplyWorkerJob::ResizeCache(_)
+            | ApplyWorkerJob::PrepareVersion(_)
+            | ApplyWorkerJob::Stop
+            | ApplyWorkerJob::Abandon => false,
+        }
+    }
+
+    /// Returns whether `job` concerns a group that is held.
+    pub fn has_group_of(&self, job: &ApplyWorkerJob) -> bool {
+        match job {
+            ApplyWorkerJob::Pin { group, .. } => self.contains(*group),
+            other => other.changes().is_some_and(|group| self.contains(group)),
+        }
+    }
+}
+
+fn slow_ms() -> u64 {
+    buggify::limit("slow-apply", SLOW_MS, 0)
+}
+
+/// An apply job, together with its group's state.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct LentJob<M: StateMachine> {
+    loan: Loan<M>,
+    job: ApplyJob,
+    /// The number of the job's entries that are applied now, at most.
+    count: usize,
+    ends_time_slice: bool,
+}
+
+impl<M: StateMachine> LentJob<M> {
+    /// Applies the entries.
+    pub fn run(&mut self) {
+        self.loan.apply(&self.job.entries[..self.count]);
+    }
+
+    pub fn group(&self) -> GroupId {
+        self.job.group
+    }
+
+    pub fn applied(&self) -> LogIndex {
+        self.loan.meta().applied
+    }
+
+    #[cfg(feature = "inside")]
+    pub fn machine(&self) -> &M {
+        self.loan.machine()
+    }
+
+    #[cfg(feature = "inside")]
+    pub fn view(&self) -> M::View {
+        self.loan.view()
+    }
+}
+
+impl<M: StateMachine> ApplyWorker<M> {
+    /// Begins an apply job, and returns it unless it has ended already.
+    pub(super) fn lend(
+        &mut self,
+        job: ApplyJob,
+        now_ms: u64,
+        effects: &mut Vec<Effect<M>>,
+    ) -> Result<Option<LentJob<M>>, StorageError> {
+        let group = job.group;
+        let is_own = |other: &ApplyWorkerJob| other.changes() == Some(group);
+        let had = if self.turn.0 == group { self.turn.1 } else { 0 };
+        let left = self.bounds.turn_entries.saturating_sub(had).max(1);
+        let ends_time_slice = job.entries.len() >= left && !self.changes.iter().all(is_own);
+        let count = if ends_time_slice { left } else { job.entries.len() };
+        self.turn = (group, had.saturating_add(count));
+        let is_exclusive =
+            group == GroupId::ROOT && std::mem::take(&mut self.held.is_root_exclusive);
+        let Some(loan) = self.applier.lend(group, Some(self.bounds.compact_entries.max(1)))? else {
+            // Loading has met a damaged page, or the group was destroyed while the job was queued.
+            match self.applier.is_quarantined(group) {
+                true => self.put_back(job),
+                false => self.newest = Some(job),
+            }
+            return Ok(None);
+        };
+        let mut lent = LentJob { loan, job, count, ends_time_slice };
+        if is_exclusive {
+            self.applier.apply_alone(&mut lent.loan, &lent.job.entries[..count]);
+            return self.take_back(lent, now_ms, effects).map(|()| None);
+        }
+        if !self.held.is_empty() {
+            probe("apply/groups-applied-at-once");
+        }
+        self.held.groups.push((group, now_ms));
+        Ok(Some(lent))
+    }
+
+    /// Completes a step whose job has run. If the effects include an `Effect::Publish`, that one may
+    /// be executed without the lock. Call `release` afterwards.
+    #[doc(hidden)]
+    pub fn end_step(
+        &mut self,
+        lent: LentJob<M>,
+        now_ms: u64,
+    ) -> Result<Vec<Effect<M>>, StorageError> {
+        let mut effects = Vec::new();
+        self.newest = None;
+        self.take_back(lent, now_ms, &mut effects)?;
+        self.finish_step(now_ms, &mut effects)?;
+        Ok(effects)
+    }
+
+    fn take_back(
+        &mut self,
+        LentJob { loan, mut job, ends_time_slice, .. }: LentJob<M>,
+        now_ms: u64,
+        effects: &mut Vec<Effect<M>>,
+    ) -> Result<(), StorageError> {
+        let (group, unsaved) = (job.group, self.applier.unsaved_entries());
+        self.held.is_root_exclusive |= loan.needs_membership();
+        if let Some(batch) = self.applier.take_back(loan)? {
+            let done = job.entries.partition_point(|entry| entry.index <= batch.index);
+            let entries = job.entries.split_off(done);
+            if !entries.is_empty() {
+                self.put_back(ApplyJob { group, entries });
+            }
+            if ends_time_slice {
+                self.end_time_slice(group);
+            }
+            self.publish(batch, effects);
+            self.newest = Some(job);
+        } else {
+            self.put_back(job);
+            if self.applier.has_unfinished_command(group) {
+                self.end_time_slice(group);
+            }
+            if self.applier.awaits_space(group) {
+                self.spill_retry_ms = Some(now_ms + super::RETRY_MS);
+                self.requeue();
+            }
+        }
+        self.age.applied(now_ms, self.applier.unsaved_entries() - unsaved);
+        self.pacer.applied(now_ms);
+        Ok(())
+    }
+
+    /// Queues the rest of a job before the other jobs of its group.
+    fn put_back(&mut self, job: ApplyJob) {
+        // The root group's damage may have parked those jobs while this one was lent.
+        match self.applier.is_frozen() && job.group != GroupId::ROOT {
+            true => self.parked.insert(0, ApplyWorkerJob::Apply(job)),
+            false => self.changes.push_front(ApplyWorkerJob::Apply(job)),
+        }
+    }
+
+    /// Allows further steps of a group whose effects have all been executed.
+    #[doc(hidden)]
+    pub fn release(&mut self, group: GroupId, now_ms: u64) {
+        let at = self.held.groups.iter().position(|(held, _)| *held == group);
+        let (_, since_ms) = self.held.groups.remove(at.expect("a group is released once"));
+        if now_ms >= since_ms + slow_ms() {
+            self.held.slow.insert(group);
+        }
+    }
+
+    /// Like `Applier::evict`, but spares the groups that are held.
+    #[doc(hidden)]
+    pub fn evict(&mut self, now_ms: u64, mut try_release: impl FnMut(GroupId) -> bool) {
+        self.applier.evict(now_ms, |group| !self.held.contains(group) && try_release(group));
+    }
+
+    /// Returns the number of groups that are held.
+    #[doc(hidden)]
+    pub fn held(&self) -> usize {
+        self.held.len()
+    }
+
+    /// Like `wake_at_ms`, for a thread that has found no step at `now_ms`. The steps that wait for a
+    /// held group are left to the thread that holds it.
+    pub(crate) fn wake_again_at_ms(&self, now_ms: u64) -> u64 {
+        match self.held.slow_at_ms() {
+            None => self.wake_at_ms(),
+            Some(at_ms) if at_ms > now_ms && !self.changes.is_empty() => at_ms,
+            Some(_) => now_ms + self.bounds.idle_ms,
+        }
+    }
+}
