@@ -34,7 +34,19 @@ impl Cluster {
     pub const FLAGS: &[&str] = &["--log-level=error", "--quota-backend-bytes=68719476736"];
 
     pub fn start(kind: Kind, binary: &Path, count: usize, secure: bool) -> Cluster {
-        let mut inner = harness::Cluster::prepare(kind.name(), count, Cluster::FLAGS);
+        Cluster::start_with(kind, binary, count, secure, &[])
+    }
+
+    /// Like `start`, with more flags.
+    pub fn start_with(
+        kind: Kind,
+        binary: &Path,
+        count: usize,
+        secure: bool,
+        flags: &[&str],
+    ) -> Cluster {
+        let flags = [Cluster::FLAGS, flags].concat();
+        let mut inner = harness::Cluster::prepare(kind.name(), count, &flags);
         for member in &mut inner.members {
             member.binary = binary.to_path_buf();
             if secure {

@@ -109,15 +109,15 @@ async fn measure_etcd_per_tenant(binary: &Path) {
     println!("restart of all, until each has served a linearizable get: {:.2?}", began.elapsed());
 }
 
-fn name(n: u64) -> String {
+pub fn name(n: u64) -> String {
     format!("tenant-{n}")
 }
 
-async fn connect(cluster: &Cluster, member: usize) -> Connection {
+pub async fn connect(cluster: &Cluster, member: usize) -> Connection {
     Connection::open(&cluster.addresses()[member]).await.expect("the server accepts connections")
 }
 
-async fn create(member: &Connection, name: &str, quota_bytes: u64) {
+pub async fn create(member: &Connection, name: &str, quota_bytes: u64) {
     let request =
         quoratepb::KeyspaceCreateRequest { name: name.into(), quota_bytes, ..Default::default() };
     let made = member.call::<_, quoratepb::Keyspace>("/quorate.Keyspaces/Create", &request);
@@ -184,7 +184,7 @@ async fn measure_failover(cluster: &mut Cluster) {
 
 /// Creates `count` clients, spread over the members and over `keyspaces` keyspaces. Each client
 /// writes once, so that its keyspace is loaded.
-async fn clients(
+pub async fn clients(
     cluster: &Cluster,
     count: u64,
     connections: u64,
@@ -208,7 +208,7 @@ async fn clients(
 
 /// Returns the puts per second when `clients` take turns to write, with `concurrency` puts in
 /// flight. Each client overwrites its own key.
-async fn round_robin_puts(clients: Rc<[Connection]>, concurrency: usize, seconds: f64) -> f64 {
+pub async fn round_robin_puts(clients: Rc<[Connection]>, concurrency: usize, seconds: f64) -> f64 {
     let end = Instant::now() + Duration::from_secs_f64(seconds);
     let next_client = Rc::new(Cell::new(0));
     let mut writers = JoinSet::new();

@@ -209,3 +209,34 @@ pub async fn compact(connection: &Connection, revision: i64, physical: bool) {
     let done = connection.call::<_, pb::CompactionResponse>("/etcdserverpb.KV/Compact", &compact);
     done.await.expect("a compaction");
 }
+
+/// Sends a Kubernetes-style txn: puts `value` if the key's mod revision is still `seen`, and otherwise
+/// reads the key. Returns the key's mod revision afterwards.
+pub async fn update_if(
+    connection: &Connection,
+    key: Bytes,
+    value: Bytes,
+    seen: i64,
+) -> Outcome<i64> {
+    let compare = pb::Compare {
+        key: key.clone(),
+        target: pb::compare::CompareTarget::Mod.into(),
+        target_union: Some(pb::compare::TargetUnion::ModRevision(seen)),
+        ..Default::default()
+    };
+    let operation = |request| vec![pb::RequestOp { request: Some(request) }];
+    let put = pb::PutRequest { key: key.clone(), value, ..Default::default() };
+    let get = pb::RangeRequest { key, ..Default::default() };
+    let txn = pb::TxnRequest {
+        compare: vec![compare],
+        success: operation(pb::request_op::Request::RequestPut(put)),
+        failure: operation(pb::request_op::Request::RequestRange(get)),
+    };
+    let done: pb::TxnResponse = connection.call("/etcdserverpb.KV/Txn", &txn).await?;
+    Ok(match done.responses.into_iter().next().and_then(|one| one.response) {
+        Some(pb::response_op::Response::ResponseRange(got)) => {
+            got.kvs.first().map_or(0, |kv| kv.mod_revision)
+        }
+        _ => done.header.map_or(0, |header| header.revision),
+    })
+}

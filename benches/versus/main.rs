@@ -26,9 +26,11 @@ mod kubernetes;
 mod large;
 mod loads;
 mod mix;
+mod nodes;
 mod objects;
 mod plot;
 mod shrink;
+mod threads;
 mod throughput;
 mod tls;
 mod watch;
@@ -79,6 +81,13 @@ struct Options {
     /// about twice that much disk space.
     #[arg(long)]
     kubernetes: Option<f64>,
+    /// Only run the load of a Kubernetes cluster with this many nodes. With FIRST,LAST, the cluster
+    /// grows until the server is too slow for it.
+    #[arg(long, value_delimiter = ',', value_name = "FIRST,LAST")]
+    nodes: Vec<std::num::NonZeroUsize>,
+    /// Only measure each thread's CPU time per put, with each of these values of --apply-threads.
+    #[arg(long, value_delimiter = ',')]
+    threads: Vec<usize>,
     /// Only measure the deletion of --keys keys in one request.
     #[arg(long)]
     delete: bool,
@@ -135,6 +144,14 @@ async fn run(options: &Options) -> bool {
     }
     if let Some(gigabytes) = options.kubernetes {
         kubernetes::run(options, gigabytes).await;
+        return false;
+    }
+    if let (Some(first), Some(last)) = (options.nodes.iter().min(), options.nodes.iter().max()) {
+        nodes::run(options, first.get(), last.get()).await;
+        return false;
+    }
+    if !options.threads.is_empty() {
+        threads::run(options, &options.threads).await;
         return false;
     }
     if options.delete {

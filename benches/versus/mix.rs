@@ -13,7 +13,7 @@
 
 use crate::cluster::Cluster;
 use crate::grpc::{Connection, Outcome};
-use crate::loads::{compact, revision, wait_ready};
+use crate::loads::{compact, revision, update_if, wait_ready};
 use crate::{Options, kinds, written_mb};
 use bytes::Bytes;
 use quorate::api::proto::etcdserverpb as pb;
@@ -224,8 +224,7 @@ impl Client {
         &self.connections[at % self.connections.len()]
     }
 
-    /// Updates object `at` with a Kubernetes-style txn: puts a new value if the mod revision is
-    /// unchanged, and otherwise reads the current value.
+    /// Updates object `at`.
     async fn update(
         &self,
         object_kind: &ObjectKind,
@@ -234,27 +233,8 @@ impl Client {
     ) -> Outcome<()> {
         let key = Bytes::from(format!("{}{at:06}", object_kind.key_prefix));
         let value = vec![b'v'; object_kind.value_bytes].into();
-        let compare = pb::Compare {
-            key: key.clone(),
-            target: pb::compare::CompareTarget::Mod.into(),
-            target_union: Some(pb::compare::TargetUnion::ModRevision(seen.borrow()[at])),
-            ..Default::default()
-        };
-        let operation = |request| vec![pb::RequestOp { request: Some(request) }];
-        let put = pb::PutRequest { key: key.clone(), value, ..Default::default() };
-        let get = pb::RangeRequest { key, ..Default::default() };
-        let txn = pb::TxnRequest {
-            compare: vec![compare],
-            success: operation(pb::request_op::Request::RequestPut(put)),
-            failure: operation(pb::request_op::Request::RequestRange(get)),
-        };
-        let done: pb::TxnResponse = self.connection(at).call("/etcdserverpb.KV/Txn", &txn).await?;
-        let revision = match done.responses.into_iter().next().and_then(|one| one.response) {
-            Some(pb::response_op::Response::ResponseRange(got)) => {
-                got.kvs.first().map_or(0, |kv| kv.mod_revision)
-            }
-            _ => done.header.map_or(0, |header| header.revision),
-        };
+        let before = seen.borrow()[at];
+        let revision = update_if(self.connection(at), key, value, before).await?;
         seen.borrow_mut()[at] = revision;
         Ok(())
     }

@@ -208,6 +208,15 @@ pub fn pod(number: u64, version: u64) -> (String, Bytes) {
 }
 
 fn node(number: u64, version: u64) -> (String, Bytes) {
+    node_with_images(number, version, 50)
+}
+
+/// Returns a version of a node that lists enough images to take 10 to 55 kB.
+pub fn large_node(number: u64, version: u64) -> Bytes {
+    node_with_images(number, version, 50 + number * 37 % 250).1
+}
+
+fn node_with_images(number: u64, version: u64, images: u64) -> (String, Bytes) {
     let mut own = Draws::of(4, number);
     let name = format!("node-{}", own.hex(8));
     let mut meta = own.metadata(&name, "").pair(11, "kubernetes.io/hostname", &name);
@@ -220,7 +229,7 @@ fn node(number: u64, version: u64) -> (String, Bytes) {
         let condition = message().bytes(1, kind).bytes(2, "False").time(3, 300 * version);
         status = status.bytes(4, condition.bytes(6, format!("kubelet has no {kind}")));
     }
-    for _ in 0..50 {
+    for _ in 0..images {
         let mut shared = Draws::of(5, own.0.below(2_000));
         let image = shared.image();
         let names =
@@ -235,12 +244,24 @@ fn node(number: u64, version: u64) -> (String, Bytes) {
 
 /// Returns the key and the value of a version of the Lease object of node number `number`.
 pub fn lease(number: u64, version: u64) -> (String, Bytes) {
+    lease_with_labels(number, version, 0)
+}
+
+/// Returns a version of a node's Lease object of 0.9 kB.
+pub fn long_lease(number: u64, version: u64) -> Bytes {
+    lease_with_labels(number, version, 14).1
+}
+
+fn lease_with_labels(number: u64, version: u64, labels: usize) -> (String, Bytes) {
     let mut own = Draws::of(6, number);
     let (name, owner) = (format!("node-{}", own.hex(8)), own.uid());
     let fields = format!(
         r#"{{"f:metadata":{{"f:ownerReferences":{{".":{{}},"k:{{\"uid\":\"{owner}\"}}":{{}}}}}},"f:spec":{{"f:holderIdentity":{{}},"f:leaseDurationSeconds":{{}},"f:renewTime":{{}}}}}}"#
     );
-    let meta = own.metadata(&name, "kube-node-lease");
+    let mut meta = own.metadata(&name, "kube-node-lease");
+    for _ in 0..labels {
+        meta = meta.pair(11, &format!("example.com/{}", own.word()), own.word());
+    }
     let meta = meta.bytes(13, message().bytes(1, "Node").bytes(3, &name).bytes(4, owner));
     let spec = message().bytes(1, &name).number(2, 40).time(4, 10 * version);
     let lease = message().bytes(1, meta.managed("kubelet", 10 * version, &fields)).bytes(2, spec);
@@ -248,7 +269,8 @@ pub fn lease(number: u64, version: u64) -> (String, Bytes) {
     (key, envelope("coordination.k8s.io/v1", "Lease", lease))
 }
 
-fn event(number: u64, version: u64) -> (String, Bytes) {
+/// Returns the key and the value of a version of event number `number`.
+pub fn event(number: u64, version: u64) -> (String, Bytes) {
     let mut own = Draws::of(7, number);
     let namespace = format!("{}-{}", own.word(), own.0.below(30));
     let pod = format!("{}-{}-{}-{}", own.word(), own.word(), own.hex(10), own.hex(5));

@@ -148,6 +148,12 @@ impl ResponseStream {
         })
     }
 
+    /// Sends another request on a bidirectional stream.
+    pub fn send(&mut self, request: &impl Message) -> Outcome<()> {
+        let body = self.request_body.as_mut().ok_or("the call has no stream of requests")?;
+        body.send_data(frame(request), false).map_err(context("body"))
+    }
+
     /// Appends the next data frame to the buffer. Returns false at the end of the stream.
     async fn fill(&mut self) -> Outcome<bool> {
         let Some(chunk) = self.stream.data().await else { return Ok(false) };
