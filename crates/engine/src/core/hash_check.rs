@@ -90,6 +90,8 @@ impl HashHistory {
 pub struct PeerHashes {
     others: BTreeMap<NodeId, HashHistory>,
     undecided_since_ms: Option<u64>,
+    /// Whether all of `others` have been found to match, so that only a new report can differ.
+    are_matched: bool,
 }
 
 impl PeerHashes {
@@ -101,6 +103,7 @@ impl PeerHashes {
     /// Records the hashes that a follower has sent.
     pub fn record(&mut self, from: NodeId, hashes: Vec<(LogIndex, u64)>) {
         self.others.entry(from).or_default().extend(hashes);
+        self.are_matched = false;
     }
 
     /// Compares `own`, the hashes of member `me`, with those of the other `members`. Returns the
@@ -136,6 +139,8 @@ impl PeerHashes {
         }
         let Some(difference) = unclear else {
             self.undecided_since_ms = None;
+            // The hash of a replica that is ahead cannot be compared yet.
+            self.are_matched = self.others.values().all(|other| other.newest.0 <= own.newest.0);
             return None;
         };
         let since = *self.undecided_since_ms.get_or_insert(now_ms);
@@ -165,6 +170,9 @@ impl<M: StateMachine> Core<M> {
                 let hashes = entry.hash_history.recent();
                 self.send(leader, NodeMessage::StateHashes { group, hashes });
             }
+            return;
+        }
+        if entry.peer_hashes.are_matched {
             return;
         }
         let members = entry.conf.members();

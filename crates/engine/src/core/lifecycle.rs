@@ -299,7 +299,7 @@ impl<M: StateMachine> Core<M> {
 
     /// Returns the target configuration of non-root groups: the membership without the departing
     /// members.
-    fn wanted_conf(&self) -> ConfState {
+    pub(super) fn wanted_conf(&self) -> ConfState {
         let departing = self.root.departing();
         let mut conf = ConfState::default();
         for member in self.root.members.values().filter(|m| !departing.contains(&m.id)) {

@@ -32,6 +32,7 @@ mod log_repair;
 mod membership;
 mod outdated;
 mod peers;
+mod prefetch;
 pub mod quiescence;
 pub mod quota;
 mod raft_output;

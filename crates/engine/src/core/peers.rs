@@ -5,8 +5,9 @@ use super::action::NotAdmitted;
 use super::effect::Effect;
 use crate::StateMachine;
 use crate::extension::CoreHooks;
+use crate::multiraft::host::PREFETCH_GROUPS;
 use crate::multiraft::wire::{EXTENSION_TAGS, NodeMessage};
-use crate::types::{Incarnation, MessageBody, NodeId};
+use crate::types::{Incarnation, Message, MessageBody, NodeId};
 use bytes::Bytes;
 use quorate_raft::Input;
 use quorate_raft::probes::probe;
@@ -78,26 +79,11 @@ impl<M: StateMachine> Core<M> {
         match message {
             NodeMessage::NodeHeartbeat(heartbeat) => self.on_node_heartbeat(from, heartbeat),
             NodeMessage::Raft(messages) => {
-                for mut message in messages {
-                    if message.from != from {
-                        self.counters.frames_refused += 1;
-                    } else if self.is_for_current_replica(&message)
-                        && self.admits_forwarded(&mut message)
-                        && self.disk_admits(&mut message)
-                    {
-                        match message.body {
-                            MessageBody::Propose { data } if self.is_behind() => {
-                                for data in data {
-                                    self.throttle_forwarded(message.group, data);
-                                }
-                            }
-                            MessageBody::Propose { data }
-                                if self.must_buffer_proposals(message.group) =>
-                            {
-                                self.buffer_proposals(message.group, data);
-                            }
-                            _ => self.host.receive(message),
-                        }
+                let mut messages = messages.into_iter();
+                while !messages.as_slice().is_empty() {
+                    self.host.prefetch(messages.as_slice().iter().map(|message| message.group));
+                    for message in messages.by_ref().take(PREFETCH_GROUPS) {
+                        self.raft_message(from, message);
                     }
                 }
             }
@@ -125,6 +111,28 @@ impl<M: StateMachine> Core<M> {
                 if id.origin == self.config.origin && self.requests.is_membership(id.seq) {
                     self.finish(id.seq, Err(error));
                 }
+            }
+        }
+    }
+
+    #[inline]
+    fn raft_message(&mut self, from: NodeId, mut message: Message) {
+        if message.from != from {
+            self.counters.frames_refused += 1;
+        } else if self.is_for_current_replica(&message)
+            && self.admits_forwarded(&mut message)
+            && self.disk_admits(&mut message)
+        {
+            match message.body {
+                MessageBody::Propose { data } if self.is_behind() => {
+                    for data in data {
+                        self.throttle_forwarded(message.group, data);
+                    }
+                }
+                MessageBody::Propose { data } if self.must_buffer_proposals(message.group) => {
+                    self.buffer_proposals(message.group, data);
+                }
+                _ => self.host.receive(message),
             }
         }
     }

@@ -61,13 +61,18 @@ impl<M: StateMachine> Core<M> {
     /// handling of a full disk and of NOSPACE alarms. It visits the `awake` groups, and the
     /// quiesced groups that have timers or alarms.
     pub(super) fn run_timers(&mut self, awake: Vec<GroupId>) {
-        self.quiescence.timed.extend(awake);
-        for group in self.quiescence.timed.iter().copied().collect::<Vec<_>>() {
+        let mut groups = awake;
+        groups.extend(std::mem::take(&mut self.quiescence.timed));
+        groups.sort();
+        groups.dedup();
+        for group in groups {
             M::Extension::on_scan(self, group);
             self.offer_leadership(group);
             self.review_nospace(group);
+            if self.groups[&group].has_timed_work() {
+                self.quiescence.timed.insert(group);
+            }
         }
-        self.quiescence.timed.retain(|group| self.groups[group].has_timed_work());
     }
 
     /// Wakes up to `QuiescenceConfig::woken_per_tick` of the groups that are queued to wake. If a

@@ -3,8 +3,10 @@
 use super::{Core, REQUESTS_COUNTED_MAX};
 use crate::StateMachine;
 use crate::extension::CoreHooks;
+use crate::multiraft::host::PREFETCH_GROUPS;
 use crate::multiraft::wire::NodeHeartbeat;
-use crate::types::GroupId;
+use crate::types::{ConfState, GroupId};
+
 /// Maximum number of Raft ticks to catch up after a pause. With more, a paused member would start
 /// an election before reading the messages that arrived in the meantime.
 const TICKS_AT_ONCE_MAX: u64 = 2;
@@ -39,12 +41,16 @@ impl<M: StateMachine> Core<M> {
         let mut heartbeat = (due > 0 && self.sends_node_heartbeats()).then(NodeHeartbeat::default);
         // Review quiescence and tick each group in the same loop. With thousands of groups, a
         // second loop would no longer find their state in the CPU cache.
-        for &group in &groups {
+        let wanted = self.wanted_conf();
+        for (at, &group) in groups.iter().enumerate() {
+            if at % PREFETCH_GROUPS == 0 {
+                self.prefetch(groups[at..].iter().copied());
+            }
             if let Some(heartbeat) = heartbeat.as_mut().filter(|_| group != GroupId::ROOT) {
                 self.review_quiescence(group, heartbeat);
             }
             if self.host.is_awake(group) {
-                self.tick_group(group, due);
+                self.tick_group(group, due, &wanted);
             }
         }
         if let Some(heartbeat) = heartbeat {
@@ -56,10 +62,12 @@ impl<M: StateMachine> Core<M> {
             self.ticker.scanned_ms = now;
             self.scan_disk();
             self.measure_wal_position();
+            // A group that has quiesced since the last scan counts as timed until `run_timers`. This
+            // order thus spares it for one scan, in which a group with a light load often wakes.
+            self.evict();
             self.run_timers(groups);
             self.destroy_deleted();
             self.plan_moves();
-            self.evict();
         }
         self.report_forgotten();
         self.tick_leaders();
@@ -74,16 +82,25 @@ impl<M: StateMachine> Core<M> {
         self.check_deadlines();
     }
 
-    fn tick_group(&mut self, group: GroupId, ticks: u64) {
+    /// Ticks one group. With thousands of groups, the cost is that of the memory that this touches, so
+    /// it skips whatever cannot be due. `wanted` is the result of `wanted_conf`.
+    fn tick_group(&mut self, group: GroupId, ticks: u64, wanted: &ConfState) {
         (0..ticks).for_each(|_| self.host.tick_group(group));
-        self.time_out_transfers(group);
-        self.time_out_reads(group);
-        self.hurry_first_election(group);
-        self.retry_parked(group);
-        self.tick_fetch(group);
+        let entry = &self.groups[&group];
+        let is_on_all_members = group != GroupId::ROOT && !self.root.catalogue.has_placed;
+        let may_reconfigure = entry.leads() && !(is_on_all_members && entry.conf == *wanted);
+        if entry.has_pending_work() || entry.soft.leader.is_none() {
+            self.time_out_transfers(group);
+            self.time_out_reads(group);
+            self.hurry_first_election(group);
+            self.retry_parked(group);
+            self.tick_fetch(group);
+            self.report_leaderless(group);
+        }
         self.compare_replicas(group);
-        self.report_leaderless(group);
-        self.lead_membership(group);
+        if may_reconfigure {
+            self.lead_membership(group);
+        }
     }
 
     /// Asserts that, after a tick, no read, request or membership change is past its deadline.

@@ -18,6 +18,10 @@
 //! - An iteration visits only the groups that had input, however many groups there are.
 //! - A quiesced group gets no ticks, and is woken before it is given any work.
 
+mod prefetch;
+
+pub(crate) use prefetch::PREFETCH_GROUPS;
+
 use super::evicting_map::{Evictable, EvictingMap};
 use super::liveness::Liveness;
 use super::output::{
@@ -29,7 +33,7 @@ use crate::types::{
 };
 use quorate_raft::probes::probe;
 use quorate_raft::{Config, Effect, Effects, EvictedReplica, Input, Replica};
-use quorate_storage::types::map::Map;
+use quorate_storage::types::map::{Map, Set};
 use quorate_storage::wal::{Batch, Record};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -78,6 +82,10 @@ struct Slot {
     /// commit index.
     hard: HardState,
     sizes: LogSizes,
+    /// The number of ticks since the group last had work, or `None` while it is quiesced.
+    idle_ticks: Option<u32>,
+    /// The group's position in `Host::stepped`, unless that has another group there.
+    stepped_at: usize,
 }
 
 #[derive(Debug)]
@@ -143,8 +151,8 @@ struct InFlight {
 pub struct Host {
     node: NodeId,
     slots: EvictingMap<Slot>,
-    /// The groups that are not quiesced, each with the number of ticks since it last had work.
-    awake: Map<GroupId, u32>,
+    /// The groups that are not quiesced.
+    awake: Set<GroupId>,
     /// How long each peer has been silent.
     pub silence: Liveness,
     effects: Effects,
@@ -154,7 +162,7 @@ pub struct Host {
     /// The latest WAL batch that contains a `drop_log` record. `None` once that batch is persisted.
     dropping: Option<BatchId>,
     /// The groups that were stepped since the last `take_stepped`.
-    stepped: Map<GroupId, Stepped>,
+    stepped: Vec<(GroupId, Stepped)>,
     /// The groups with committed entries that are not yet handed out for applying.
     waiting: BTreeSet<GroupId>,
     lazy_ticks: u32,
@@ -170,14 +178,14 @@ impl Host {
         Host {
             node,
             slots: EvictingMap::default(),
-            awake: Map::default(),
+            awake: Set::default(),
             silence: Liveness::new(election_ticks),
             effects: Effects::default(),
             forming: Forming::default(),
             in_flight: None,
             last_batch: BatchId(0),
             dropping: None,
-            stepped: Map::default(),
+            stepped: Vec::new(),
             waiting: BTreeSet::new(),
             lazy_ticks: 0,
             turn: HostOutput::default(),
@@ -193,9 +201,10 @@ impl Host {
         for entry in &boot.tail {
             sizes.append(entry.index, entry.cost() as u64);
         }
-        self.awake.insert(group, 0);
+        self.awake.insert(group);
         let slot = Slot::new(boot.hard, Replica::new(config, boot), sizes);
-        self.stepped.insert(group, slot.stepped());
+        let mut slot = Slot { idle_ticks: Some(0), ..slot };
+        slot.note_step(group, &mut self.stepped);
         self.slots.insert(group, slot);
     }
 
@@ -264,7 +273,7 @@ impl Host {
 
     /// Returns the groups that are not quiesced, in ascending order.
     pub fn awake(&self) -> Vec<GroupId> {
-        let mut awake: Vec<GroupId> = self.awake.keys().copied().collect();
+        let mut awake: Vec<GroupId> = self.awake.iter().copied().collect();
         awake.sort_unstable();
         awake
     }
@@ -274,12 +283,12 @@ impl Host {
     }
     /// Returns whether the group has a replica on this node and is not quiesced.
     pub fn is_awake(&self, group: GroupId) -> bool {
-        self.awake.contains_key(&group)
+        self.awake.contains(&group)
     }
     /// Returns for how many ticks a group has had no work except heartbeats. The group must be
     /// awake.
     pub fn idle_ticks(&self, group: GroupId) -> u32 {
-        self.awake[&group]
+        self.slots[&group].idle_ticks.expect("the group is awake")
     }
 
     /// Returns whether the group has nothing left to persist, to apply, or to send. Peers that have
@@ -293,7 +302,9 @@ impl Host {
     pub fn quiesce(&mut self, group: GroupId) {
         assert!(self.is_quiet(group), "group {group} quiesces with work in progress");
         self.step(group, Input::Rest);
-        self.slot(group).waiting.shrink_to_fit();
+        let slot = self.slot(group);
+        slot.waiting.shrink_to_fit();
+        slot.idle_ticks = None;
         self.awake.remove(&group);
     }
 
@@ -304,11 +315,9 @@ impl Host {
         let (config, mut voters) = (Arc::new(config), Arc::default());
         self.awake.shrink_to(2 * self.awake.len());
         self.stepped.shrink_to(2 * self.awake.len());
-        self.slots.evict(|group, slot| {
+        self.slots.evict(|_, slot| {
             let last = slot.replica.last();
-            if self.awake.contains_key(&group)
-                || (slot.durable, slot.durable_commit) != (last, last)
-            {
+            if slot.idle_ticks.is_some() || (slot.durable, slot.durable_commit) != (last, last) {
                 return None;
             }
             let replica = slot.replica.evict(&mut voters)?;
@@ -320,8 +329,9 @@ impl Host {
     /// Wakes the group if it is quiesced, and resets its idle time. Does nothing without a local
     /// replica.
     pub fn wake(&mut self, group: GroupId) {
-        let Some(slot) = self.slots.get(&group) else { return };
-        if self.awake.insert(group, 0).is_none() {
+        let Some(slot) = self.slots.get_mut(&group) else { return };
+        if slot.idle_ticks.replace(0).is_none() {
+            self.awake.insert(group);
             let silent_ticks = self.silence.ticks(slot.replica.leader());
             self.step(group, Input::Wake { silent_ticks });
         }
@@ -329,7 +339,8 @@ impl Host {
 
     /// Ticks one group, which must be awake.
     pub fn tick_group(&mut self, group: GroupId) {
-        let idle_ticks = self.awake.get_mut(&group).expect("a quiesced group gets no ticks");
+        let idle_ticks = self.slots.get_mut(&group).and_then(|slot| slot.idle_ticks.as_mut());
+        let idle_ticks = idle_ticks.expect("a quiesced group gets no ticks");
         *idle_ticks = idle_ticks.saturating_add(1);
         self.step(group, Input::Tick);
     }
@@ -362,7 +373,7 @@ impl Host {
         let mut effects = std::mem::take(&mut self.effects);
         slot.replica.step(input, &mut effects);
         if !may_be_routine || effects.iter().any(|effect| !matches!(effect, Effect::Send(_))) {
-            self.stepped.insert(group, slot.stepped());
+            slot.note_step(group, &mut self.stepped);
         }
         for effect in effects.drain() {
             self.perform(group, effect);
@@ -382,7 +393,7 @@ impl Host {
         let mut effects = Effects::new();
         let slot = self.slots.get_mut(&group).expect("this node has a replica of the group");
         let result = call(&mut slot.replica, &mut effects);
-        self.stepped.insert(group, slot.stepped());
+        slot.note_step(group, &mut self.stepped);
         effects.drain().for_each(|effect| self.perform(group, effect));
         result
     }
@@ -405,7 +416,8 @@ impl Host {
     /// Takes the groups whose Raft state may have changed since the last call. A tick or an
     /// incoming message does not count as a change if its only effect was to send messages.
     pub fn take_stepped(&mut self) -> BTreeMap<GroupId, Stepped> {
-        self.stepped.drain().collect()
+        // A replica that was created or loaded again is listed twice, and its last state wins.
+        self.stepped.drain(..).collect()
     }
 
     /// Reports that a batch is written and synced, and releases the messages that waited for it.
@@ -414,7 +426,10 @@ impl Host {
         let batch = self.in_flight.take().expect("a batch is reported persisted once");
         assert_eq!(batch.id, id, "batches are persisted in the order they were yielded");
         self.dropping.take_if(|dropping| *dropping == id);
-        for (group, part) in batch.parts {
+        for (at, &(group, part)) in batch.parts.iter().enumerate() {
+            if at % PREFETCH_GROUPS == 0 {
+                self.prefetch(batch.parts[at..].iter().map(|(group, _)| *group));
+            }
             let slot = self.slots.get_mut(&group).expect("a removed group is in no batch");
             slot.durable_commit = slot.durable_commit.max(part.commit);
             slot.in_flight = false;
@@ -610,7 +625,8 @@ impl Host {
                 // The leader, role or term changed, so mark the group as awake. It may still be
                 // quiesced here, because a heartbeat reply does not wake a group but can carry a
                 // newer term.
-                self.awake.insert(group, 0);
+                self.slot(group).idle_ticks = Some(0);
+                self.awake.insert(group);
                 self.turn.soft.push(SoftState { group, leader, role, term });
             }
             Effect::Conf(conf) => self.turn.confs.push((group, conf)),
@@ -737,11 +753,22 @@ impl Slot {
             append_at: None,
             hard,
             sizes,
+            idle_ticks: None,
+            stepped_at: usize::MAX,
         }
     }
 
-    fn stepped(&self) -> Stepped {
-        Stepped { commit: self.replica.commit(), leads_alone: self.replica.leads_alone() }
+    /// Records the replica's state in `stepped`, the list for `Host::take_stepped`.
+    fn note_step(&mut self, group: GroupId, stepped: &mut Vec<(GroupId, Stepped)>) {
+        let now =
+            Stepped { commit: self.replica.commit(), leads_alone: self.replica.leads_alone() };
+        match stepped.get_mut(self.stepped_at) {
+            Some((listed, state)) if *listed == group => *state = now,
+            _ => {
+                self.stepped_at = stepped.len();
+                stepped.push((group, now));
+            }
+        }
     }
 
     /// Records that the log was truncated after `index`. Later entries are not durable until they

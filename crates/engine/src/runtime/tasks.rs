@@ -283,9 +283,7 @@ impl<F: Frontend> CoreTask<F> {
                 next_tick = now + tick;
             }
             shared.core.take(&mut inbox);
-            for action in inbox.drain(..) {
-                self.core.handle(action);
-            }
+            self.core.handle_all(&mut inbox);
             is_busy = false;
             let (mut answered, mut applies) = (WakeBatch::default(), Vec::new());
             for effect in self.core.end_iteration() {
