@@ -8,6 +8,7 @@
 )]
 
 mod api_reference_pages;
+mod apply_threads;
 mod attacks;
 mod auth;
 mod bad_input;

@@ -104,6 +104,7 @@ pub use apply::Applied;
 pub use check::{check_delete, check_put, check_range, check_txn, is_read_only, quota_cost};
 #[cfg(any(test, feature = "inside"))]
 pub use compression::incompressible_text;
+pub(crate) use compression::{Frames, VALUE_BYTES_MIN as COMPRESSED_BYTES_MIN};
 pub use deferred_range::DeferredRange;
 pub use delete_cost::{DeleteCost, Deletion};
 pub use error::ReadError;
@@ -168,4 +169,6 @@ pub struct Keyspace {
     stored_progress: Option<(LogIndex, i64, Revision, Compression)>,
     /// The large command that `apply_step` has begun and not finished.
     suspended: Option<Box<WriteState>>,
+    /// The next command's values, if another thread has compressed them.
+    pub(crate) frames: Frames,
 }

@@ -27,7 +27,7 @@ use quorate_engine::types::version::ClusterVersion;
 use quorate_engine::types::{
     ClusterId, GroupId, Incarnation, LogIndex, Member as MemberRow, NodeId, StorageError, Term,
 };
-use quorate_engine::workers::apply::LentJob;
+use quorate_engine::workers::apply::{LentJob, Preparation};
 use quorate_engine::{StateMachine, boot};
 use quorate_raft::{PeerState, PeerStatus};
 use quorate_storage::btree::{Store, StoreOptions};
@@ -142,6 +142,8 @@ pub struct Live<M: StateMachine> {
     /// The number of threads that share the apply worker.
     pub apply_threads: usize,
     pub applying: Vec<Applying<M>>,
+    /// The work of idle apply threads that has yet to end.
+    preparing: Vec<Preparation<M>>,
     /// The effects of the apply worker's steps that have not yet been passed to the application and
     /// the core, each with the group that is held until then.
     pub publishing: VecDeque<(Vec<Effect<M>>, Option<GroupId>)>,
@@ -268,6 +270,7 @@ impl<M: StateMachine> Live<M> {
             roots: Default::default(),
             apply_threads,
             applying: Vec::new(),
+            preparing: Vec::new(),
             publishing: VecDeque::new(),
             evicted: BTreeMap::new(),
             published: BTreeMap::new(),
@@ -345,6 +348,22 @@ impl<M: StateMachine> Live<M> {
     fn quarantined_state(&self, group: GroupId) -> Option<&((LogIndex, u64), M::View)> {
         self.published.get(&group).filter(|_| self.applier().is_quarantined(group))
     }
+    /// Lets an idle apply thread prepare the entries that wait for held groups. If it `is_late`, its
+    /// results arrive only with the next call.
+    pub fn prepare_entries(&mut self, is_late: bool) {
+        let worker = &mut self.member.state;
+        self.preparing.drain(..).for_each(|preparation| worker.end_preparation(preparation));
+        while worker.held() < self.apply_threads
+            && let Some(mut preparation) = worker.begin_preparation()
+        {
+            preparation.run();
+            match is_late {
+                true => self.preparing.push(preparation),
+                false => worker.end_preparation(preparation),
+            }
+        }
+    }
+
     /// Returns the job to which the group is lent. It changes nothing until its event.
     fn lent(&self, group: GroupId) -> Option<&LentJob<M>> {
         self.applying.iter().map(|it| &it.job).find(|job| job.group() == group)

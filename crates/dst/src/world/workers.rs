@@ -318,7 +318,8 @@ impl<A: Application> World<A> {
         if is_damaged {
             live.keep_views();
         }
-        let Applying { mut job, took_steps, .. } = live.applying.remove(at);
+        let Applying { mut job, took_steps, ends_us } = live.applying.remove(at);
+        live.prepare_entries(ends_us.is_multiple_of(4));
         let (group, before) = (job.group(), job.applied());
         job.run();
         let ended = live.member.state.end_step(job, now_ms);

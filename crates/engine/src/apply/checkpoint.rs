@@ -28,6 +28,8 @@ use std::sync::Arc;
 /// A checkpoint counts as cheap if it writes at most this many bytes plus twice the size of the
 /// entries that it covers (`is_checkpoint_cheap`).
 const CHEAP_BYTES: u64 = 1 << 20;
+/// What flushing a changed group adds to a checkpoint, at least: one page.
+const FLUSH_BYTES: u64 = 4 << 10;
 /// While the disk is short of space, a checkpoint is due once this many entry bytes are applied but
 /// not yet checkpointed. The usual threshold is `CheckpointPolicy::tail_bytes`.
 const SHORT_TAIL_BYTES: u64 = 4 << 20;
@@ -146,9 +148,11 @@ impl<M: StateMachine> Applier<M> {
     /// startup.
     ///
     /// Small changes scattered over a large store are not cheap, because each rewrites a whole
-    /// page. Waiting lets several of them share one page write.
+    /// page. Waiting lets several of them share one page write. The same goes for changes scattered
+    /// over many groups.
     pub fn is_checkpoint_cheap(&self) -> bool {
-        self.store.sizes().dirty_bytes <= 2 * self.unsaved_bytes + CHEAP_BYTES
+        let bytes = self.store.sizes().dirty_bytes + self.changed_groups * FLUSH_BYTES;
+        bytes <= 2 * self.unsaved_bytes + CHEAP_BYTES
     }
 
     /// Returns whether there are changes to checkpoint. This does not use the store's count of
@@ -308,6 +312,8 @@ impl<M: StateMachine> Applier<M> {
             pending_snapshots: self.pending_snapshots.len(),
         });
         self.checkpoint_wanted = false;
+        self.groups.values_mut().for_each(|state| state.is_changed = false);
+        self.changed_groups = 0;
         self.eviction.rounds = 0;
         self.quarantines.has_unsaved_groups = false;
         debug_assert!(

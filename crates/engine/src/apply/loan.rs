@@ -12,11 +12,13 @@ use super::meta::GroupMeta;
 use super::policy::CheckpointPolicy;
 use super::{AppliedBatch, Applier, BatchBuilder, GroupState, Membership, STEP_BYTES, used_bytes};
 use crate::StateMachine;
-use crate::extension::ApplyHooks;
+use crate::extension::{ApplyHooks, Prepared};
 use crate::types::version::ClusterVersion;
 use crate::types::{Entry, EntryKind, GroupId, LogIndex, StorageError};
 use quorate_raft::buggify;
+use quorate_raft::probes::probe;
 use quorate_storage::btree::{Store, cold_reads};
+use std::collections::BTreeMap;
 
 /// Number of applied bytes after which the free disk space is checked again.
 const FREE_SPACE_CHECK_BYTES: u64 = 1 << 20;
@@ -35,6 +37,8 @@ pub(crate) struct Loan<M: StateMachine> {
     /// each of those stays in memory until it is checkpointed.
     step_bytes: u64,
     budget: Option<usize>,
+    /// What other threads have prepared for some of the entries.
+    pub prepared: BTreeMap<LogIndex, Prepared>,
     /// The group's applied index and the store's dirty bytes when the loan began.
     before: (LogIndex, u64),
     /// The number and size of the entries that have been applied.
@@ -98,6 +102,10 @@ impl<M: StateMachine> Loan<M> {
                 continue;
             }
             let steps = budget.map(|budget| Steps { budget, is_first: last.is_none() });
+            if let Some(prepared) = self.prepared.remove(&entry.index) {
+                probe("apply/prepared-entry-applied");
+                M::Extension::use_prepared(&mut state.machine, prepared);
+            }
             let cold_before = cold_reads();
             let progress =
                 state.apply_entry(entry, self.origin, root.as_mut(), &mut batch, steps)?;
@@ -148,6 +156,7 @@ impl<M: StateMachine> Applier<M> {
             policy: self.policy,
             step_bytes: (self.cache_bytes_max / 8).max(least_bytes),
             budget,
+            prepared: BTreeMap::new(),
             applied: (0, 0),
             starts_compaction: false,
             root_changed: false,
@@ -176,8 +185,12 @@ impl<M: StateMachine> Applier<M> {
         &mut self,
         loan: Loan<M>,
     ) -> Result<Option<AppliedBatch<M>>, StorageError> {
-        let Loan { state, before: (before, dirty), applied: (entries, bytes), result, .. } = loan;
+        let Loan { mut state, before: (before, dirty), applied: (entries, bytes), result, .. } =
+            loan;
         let group = state.group;
+        if entries > 0 && !std::mem::replace(&mut state.is_changed, true) {
+            self.changed_groups += 1;
+        }
         self.unsaved_entries += entries;
         self.unsaved_bytes += bytes;
         self.applied_bytes += bytes;

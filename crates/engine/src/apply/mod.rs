@@ -88,6 +88,8 @@ struct GroupState<M: StateMachine> {
     deferred: Vec<AppliedEntry<M>>,
     /// Whether an apply job has run since the group was last considered for eviction.
     is_used: bool,
+    /// Whether an entry has been applied since the last checkpoint began.
+    is_changed: bool,
     unfinished: Option<Unfinished<M>>,
 }
 
@@ -101,6 +103,7 @@ impl<M: StateMachine> GroupState<M> {
             used_bytes,
             deferred: Vec::new(),
             is_used: true,
+            is_changed: false,
             unfinished: None,
         })
     }
@@ -184,6 +187,8 @@ pub struct Applier<M: StateMachine> {
     checkpoint_wanted: bool,
     unsaved_bytes: u64,
     unsaved_entries: u64,
+    /// Number of groups that have applied an entry since the last checkpoint began.
+    changed_groups: u64,
     /// Number of compaction and defragmentation steps that are not yet checkpointed. They are
     /// counted separately because they change trees without applying an entry.
     pending_background_steps: u64,
@@ -266,6 +271,7 @@ impl<M: StateMachine> Applier<M> {
             checkpoint_wanted: false,
             unsaved_bytes: 0,
             unsaved_entries: 0,
+            changed_groups: 0,
             pending_background_steps: 0,
             dirtied: Causes::default(),
             defragmentation: None,

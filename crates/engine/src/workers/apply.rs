@@ -10,10 +10,14 @@
 //!
 //! Groups are scheduled round-robin. A group moves behind the other waiting groups after
 //! `ApplyWorkerLimits::turn_entries` consecutive entries, and after each step of a large command
-//! that is applied in steps. Several threads can apply groups at once (see the module `sharing`).
+//! that is applied in steps. Several threads can apply groups at once (see the module `sharing`),
+//! and help with one group (`preparing`).
 
+mod preparing;
 mod sharing;
 
+#[doc(hidden)]
+pub use preparing::Preparation;
 #[doc(hidden)]
 pub use sharing::LentJob;
 
@@ -33,6 +37,7 @@ use crate::multiraft::output::ApplyJob;
 use crate::repair::{ApplyRepairJob, RepairAction};
 use crate::types::version::ClusterVersion;
 use crate::types::{GroupId, LogIndex, StorageError};
+use preparing::PreparedEntries;
 use quorate_raft::probes::probe;
 use sharing::Held;
 use std::collections::VecDeque;
@@ -127,6 +132,7 @@ pub struct ApplyWorker<M: StateMachine> {
     /// return to `changes` when the group's quarantine ends.
     parked: Vec<ApplyWorkerJob>,
     held: Held,
+    prepared: PreparedEntries,
     /// The group whose entries were applied last, and how many were applied consecutively.
     turn: (GroupId, usize),
     /// The queued jobs that change no group's state, such as `Saved` and `Stop`. They run before
@@ -168,6 +174,7 @@ impl<M: StateMachine> ApplyWorker<M> {
             changes: VecDeque::new(),
             parked: Vec::new(),
             held: Held::default(),
+            prepared: PreparedEntries::default(),
             turn: (GroupId::ROOT, 0),
             others: VecDeque::new(),
             changes_first: 0,
@@ -490,6 +497,8 @@ impl<M: StateMachine> ApplyWorker<M> {
             }
             Choice::Idle => {
                 self.changes.shrink_to_fit();
+                // These are left from jobs that a snapshot has replaced.
+                self.prepared = PreparedEntries::default();
                 self.applier.request_checkpoint();
                 // Check here too whether the store file needs defragmenting. The usual check is at
                 // the end of each checkpoint, and a member that gets no writes after startup may

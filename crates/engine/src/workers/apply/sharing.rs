@@ -14,6 +14,7 @@
 //! while no group is held. No job is lent while such a step waits, unless a held group is slow. The
 //! step is then postponed, and the groups that have not been slow continue while memory allows.
 
+use super::preparing::is_worth_preparing;
 use super::{ApplyWorker, ApplyWorkerJob};
 use crate::StateMachine;
 use crate::apply::loan::Loan;
@@ -50,6 +51,10 @@ impl Held {
 
     pub fn contains(&self, group: GroupId) -> bool {
         self.groups.iter().any(|(held, _)| *held == group)
+    }
+
+    pub fn groups(&self) -> impl Iterator<Item = GroupId> {
+        self.groups.iter().map(|(group, _)| *group)
     }
 
     pub fn was_slow(&self, group: GroupId) -> bool {
@@ -116,6 +121,11 @@ impl<M: StateMachine> LentJob<M> {
         self.loan.apply(&self.job.entries[..self.count]);
     }
 
+    /// Returns whether another thread could help with further jobs like this one.
+    pub(crate) fn is_worth_preparing(&self) -> bool {
+        is_worth_preparing::<M>(&self.job.entries)
+    }
+
     pub fn group(&self) -> GroupId {
         self.job.group
     }
@@ -152,7 +162,9 @@ impl<M: StateMachine> ApplyWorker<M> {
         self.turn = (group, had.saturating_add(count));
         let is_exclusive =
             group == GroupId::ROOT && std::mem::take(&mut self.held.is_root_exclusive);
-        let Some(loan) = self.applier.lend(group, Some(self.bounds.compact_entries.max(1)))? else {
+        let prepared = self.prepared.take(group, job.entries[count - 1].index);
+        let budget = Some(self.bounds.compact_entries.max(1));
+        let Some(mut loan) = self.applier.lend(group, budget)? else {
             // Loading has met a damaged page, or the group was destroyed while the job was queued.
             match self.applier.is_quarantined(group) {
                 true => self.put_back(job),
@@ -160,6 +172,7 @@ impl<M: StateMachine> ApplyWorker<M> {
             }
             return Ok(None);
         };
+        loan.prepared = prepared;
         let mut lent = LentJob { loan, job, count, ends_time_slice };
         if is_exclusive {
             self.applier.apply_alone(&mut lent.loan, &lent.job.entries[..count]);
