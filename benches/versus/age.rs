@@ -34,8 +34,7 @@ struct Round {
 }
 
 pub async fn run(options: &Options) {
-    let alone = [options.quorate.clone()];
-    let builds = if options.builds.is_empty() { &alone[..] } else { &options.builds };
+    let builds = crate::builds(options);
     let keys = options.keys.max(1);
     for &members in &options.members {
         let mut clusters = Vec::new();

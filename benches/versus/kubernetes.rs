@@ -34,6 +34,7 @@ pub async fn run(options: &Options, gigabytes: f64) {
         each as f64 / raw as f64,
         zstd(&sample.concat()) as f64 / raw as f64
     );
+    println!("With each old version as a delta against the next: {:.3}.", delta_ratio());
     let count = (gigabytes * 1e9 / 2.0 / (raw as f64 / SAMPLE as f64)) as u64;
     let mut all = Vec::new();
     for (kind, binary) in kinds(options) {
@@ -43,6 +44,22 @@ pub async fn run(options: &Options, gigabytes: f64) {
         all.push((kind.name(), measure(&mut cluster, count, options).await));
     }
     figures::print(&format!("{gigabytes} GB of Kubernetes objects, one member"), &all);
+}
+
+/// Returns the share of their size that two versions of each object take, if zstd compresses the
+/// current one alone, and the old one with the current one as its dictionary.
+fn delta_ratio() -> f64 {
+    let (mut raw, mut compressed) = (0, 0);
+    for number in 0..SAMPLE {
+        let [old, current] = [0, 1].map(|version| objects::object(number, version).1);
+        for (value, dictionary) in [(&current, &[][..]), (&old, &current[..])] {
+            let zstd = zstd::bulk::Compressor::with_dictionary(3, dictionary);
+            let frame = zstd.and_then(|mut zstd| zstd.compress(value)).expect("zstd works");
+            raw += value.len();
+            compressed += frame.len().min(value.len());
+        }
+    }
+    compressed as f64 / raw as f64
 }
 
 async fn connect(cluster: &Cluster) -> Connection {

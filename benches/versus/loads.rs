@@ -4,6 +4,7 @@ use crate::cluster::Cluster;
 use crate::grpc::{Connection, Outcome};
 use bytes::Bytes;
 use quorate::api::proto::etcdserverpb as pb;
+use quorate_raft::types::prng::Prng;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -142,6 +143,11 @@ pub async fn request(connection: &Connection, load: Load, key: Bytes, value: Byt
         }
     }
     Ok(())
+}
+
+/// Returns a value that cannot be compressed.
+pub fn random_value(prng: &mut Prng, bytes: usize) -> Bytes {
+    std::iter::repeat_with(|| prng.next_u64().to_le_bytes()).flatten().take(bytes).collect()
 }
 
 /// Waits until every member serves a linearizable get.

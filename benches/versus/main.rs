@@ -17,6 +17,7 @@
 
 mod age;
 mod cluster;
+mod compaction;
 mod counters;
 mod delete;
 mod figures;
@@ -30,6 +31,7 @@ mod nodes;
 mod objects;
 mod plot;
 mod shrink;
+mod steady;
 mod threads;
 mod throughput;
 mod tls;
@@ -86,8 +88,16 @@ struct Options {
     #[arg(long, value_delimiter = ',', value_name = "FIRST,LAST")]
     nodes: Vec<std::num::NonZeroUsize>,
     /// Only measure each thread's CPU time per put, with each of these values of --apply-threads.
+    /// Compares --builds if they are given.
     #[arg(long, value_delimiter = ',')]
     threads: Vec<usize>,
+    /// Only measure the bytes written for 200 puts of 2 kB a second.
+    #[arg(long)]
+    steady: bool,
+    /// Only measure overwrites during a compaction, in a store with this many GB of 15 kB values.
+    /// Needs three times that much disk space.
+    #[arg(long)]
+    compaction: Option<f64>,
     /// Only measure the deletion of --keys keys in one request.
     #[arg(long)]
     delete: bool,
@@ -154,6 +164,14 @@ async fn run(options: &Options) -> bool {
         threads::run(options, &options.threads).await;
         return false;
     }
+    if options.steady {
+        steady::run(options).await;
+        return false;
+    }
+    if let Some(gigabytes) = options.compaction {
+        compaction::run(options, gigabytes).await;
+        return false;
+    }
     if options.delete {
         delete::run(options).await;
         return false;
@@ -208,6 +226,14 @@ async fn servers(options: &Options, members: usize, secure: bool, has_floor: boo
         loads::wait_ready(cluster).await;
     }
     clusters
+}
+
+/// Returns the Quorate binaries to compare.
+fn builds(options: &Options) -> &[PathBuf] {
+    match options.builds.is_empty() {
+        true => std::slice::from_ref(&options.quorate),
+        false => &options.builds,
+    }
 }
 
 fn kinds(options: &Options) -> Vec<(Kind, PathBuf)> {

@@ -1,11 +1,11 @@
 //! Measures the CPU time that each thread of a member spends on a put, with one keyspace and with many.
 //! The busiest thread that cannot be multiplied limits a member of any size.
 
-use crate::Options;
 use crate::cluster::{Cluster, Kind};
 use crate::harness::Member;
 use crate::keyspaces::{clients, connect, create, name, round_robin_puts};
 use crate::loads::wait_ready;
+use crate::{Options, builds};
 use std::collections::BTreeMap;
 
 const KEYSPACES: u64 = 100;
@@ -31,12 +31,15 @@ fn threads(member: &Member) -> Threads {
 /// Runs the load on three members, once for each of `counts`, which are values of `--apply-threads`.
 pub async fn run(options: &Options, counts: &[usize]) {
     println!(
-        "| apply threads | keyspaces | puts/s | the busiest member's threads: µs of CPU per put (waits per 1,000 puts) |"
+        "| build | apply threads | keyspaces | puts/s | the busiest member's threads: µs of CPU per put (waits per 1,000 puts) |"
     );
-    println!("|---|---|---|---|");
-    for count in counts {
+    println!("|---|---|---|---|---|");
+    for (build, count) in counts.iter().flat_map(|n| builds(options).iter().map(move |it| (it, n)))
+    {
+        // Releases without the flag can run with its default.
         let flag = format!("--apply-threads={count}");
-        let cluster = Cluster::start_with(Kind::Quorate, &options.quorate, 3, false, &[&flag]);
+        let flags = if *count == 0 { &[][..] } else { &[flag.as_str()] };
+        let cluster = Cluster::start_with(Kind::Quorate, build, 3, false, flags);
         wait_ready(&cluster).await;
         let member = connect(&cluster, 0).await;
         for number in 0..KEYSPACES {
@@ -62,7 +65,8 @@ pub async fn run(options: &Options, counts: &[usize]) {
                     (us >= 0.05)
                         .then(|| format!("{name} {us:.1} ({:.0})", waits as f64 / thousands))
                 });
-            println!("| {count} | {keyspaces} | {rate:.0} | {} |", Vec::from_iter(each).join(", "));
+            let (build, each) = (build.display(), Vec::from_iter(each).join(", "));
+            println!("| {build} | {count} | {keyspaces} | {rate:.0} | {each} |");
         }
     }
 }
