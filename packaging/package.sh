@@ -4,8 +4,8 @@
 #
 #   packaging/package.sh [x86_64] [aarch64]       # both, if none is named
 #
-# Needs python3 with venv, which brings a compiler for both (zig), and dpkg. Where packaging/fast.sh has run before, the
-# binaries are optimised by the profile that it has taken.
+# Needs python3 with venv, which brings a compiler for both (zig), and dpkg. packaging/fast.sh builds the binaries.
+# It can take a profile only for this machine's architecture, so make a release on a machine of each.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 [ $# -gt 0 ] || set -- x86_64 aarch64
@@ -22,18 +22,14 @@ python3 -c 'import ziglang' 2>/dev/null || pip install -q ziglang==0.15.2 cargo-
 command -v cargo-sbom >/dev/null || cargo install -q --locked cargo-sbom --root "$tools"
 
 build() { # target
-  CARGO_PROFILE_RELEASE_LTO=fat CARGO_PROFILE_RELEASE_CODEGEN_UNITS=1 CARGO_PROFILE_RELEASE_STRIP=debuginfo \
-    cargo zigbuild --release --features cloud --bin quorate --target "$1"
+  rustup target add "$1"
+  packaging/fast.sh "$1"
+  install -D "target/fast/release/$1/release/quorate" "target/$1/release/quorate"
 }
-profile=$PWD/target/fast/merged.profdata
-# For every crate, also those that Cargo.toml spares for the sake of a quick build.
-export RUSTFLAGS=-Copt-level=3
-if [ -f "$profile" ]; then RUSTFLAGS+=" -Cprofile-use=$profile"; fi
 
 for arch in "$@"; do
   target=$arch-unknown-linux-musl
   case $arch in x86_64) debian=amd64 ;; aarch64) debian=arm64 ;; *) echo "no $arch" >&2; exit 2 ;; esac
-  rustup target add "$target"
   build "$target"
   built=target/$target/release/quorate
 
