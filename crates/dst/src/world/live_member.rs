@@ -348,19 +348,15 @@ impl<M: StateMachine> Live<M> {
     fn quarantined_state(&self, group: GroupId) -> Option<&((LogIndex, u64), M::View)> {
         self.published.get(&group).filter(|_| self.applier().is_quarantined(group))
     }
-    /// Lets an idle apply thread prepare the entries that wait for held groups. If it `is_late`, its
-    /// results arrive only with the next call.
-    pub fn prepare_entries(&mut self, is_late: bool) {
+    /// Lets the idle apply threads prepare entries of the held groups. If they `are_late`, they do the
+    /// work only at the next call.
+    pub fn prepare_entries(&mut self, are_late: bool) {
+        self.preparing.drain(..).for_each(Preparation::run);
         let worker = &mut self.member.state;
-        self.preparing.drain(..).for_each(|preparation| worker.end_preparation(preparation));
-        while worker.held() < self.apply_threads
-            && let Some(mut preparation) = worker.begin_preparation()
-        {
-            preparation.run();
-            match is_late {
-                true => self.preparing.push(preparation),
-                false => worker.end_preparation(preparation),
-            }
+        let idle = self.apply_threads.saturating_sub(worker.held());
+        self.preparing.extend(std::iter::from_fn(|| worker.take_preparation()).take(2 * idle));
+        if !are_late {
+            self.preparing.drain(..).for_each(Preparation::run);
         }
     }
 

@@ -10,15 +10,15 @@
 use super::large::{Progress, Steps};
 use super::meta::GroupMeta;
 use super::policy::CheckpointPolicy;
+use super::prepared::PreparedEntries;
 use super::{AppliedBatch, Applier, BatchBuilder, GroupState, Membership, STEP_BYTES, used_bytes};
 use crate::StateMachine;
-use crate::extension::{ApplyHooks, Prepared};
+use crate::extension::ApplyHooks;
 use crate::types::version::ClusterVersion;
 use crate::types::{Entry, EntryKind, GroupId, LogIndex, StorageError};
 use quorate_raft::buggify;
-use quorate_raft::probes::probe;
 use quorate_storage::btree::{Store, cold_reads};
-use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// Number of applied bytes after which the free disk space is checked again.
 const FREE_SPACE_CHECK_BYTES: u64 = 1 << 20;
@@ -37,8 +37,8 @@ pub(crate) struct Loan<M: StateMachine> {
     /// each of those stays in memory until it is checkpointed.
     step_bytes: u64,
     budget: Option<usize>,
-    /// What other threads have prepared for some of the entries.
-    pub prepared: BTreeMap<LogIndex, Prepared>,
+    /// Set if other threads may prepare some of the entries.
+    pub prepared: Option<Arc<PreparedEntries>>,
     /// The group's applied index and the store's dirty bytes when the loan began.
     before: (LogIndex, u64),
     /// The number and size of the entries that have been applied.
@@ -102,8 +102,7 @@ impl<M: StateMachine> Loan<M> {
                 continue;
             }
             let steps = budget.map(|budget| Steps { budget, is_first: last.is_none() });
-            if let Some(prepared) = self.prepared.remove(&entry.index) {
-                probe("apply/prepared-entry-applied");
+            if let Some(prepared) = self.prepared.as_ref().and_then(|it| it.reach(entry.index)) {
                 M::Extension::use_prepared(&mut state.machine, prepared);
             }
             let cold_before = cold_reads();
@@ -156,7 +155,7 @@ impl<M: StateMachine> Applier<M> {
             policy: self.policy,
             step_bytes: (self.cache_bytes_max / 8).max(least_bytes),
             budget,
-            prepared: BTreeMap::new(),
+            prepared: None,
             applied: (0, 0),
             starts_compaction: false,
             root_changed: false,

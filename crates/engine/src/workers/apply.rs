@@ -37,7 +37,7 @@ use crate::multiraft::output::ApplyJob;
 use crate::repair::{ApplyRepairJob, RepairAction};
 use crate::types::version::ClusterVersion;
 use crate::types::{GroupId, LogIndex, StorageError};
-use preparing::PreparedEntries;
+use preparing::Preparations;
 use quorate_raft::probes::probe;
 use sharing::Held;
 use std::collections::VecDeque;
@@ -132,7 +132,7 @@ pub struct ApplyWorker<M: StateMachine> {
     /// return to `changes` when the group's quarantine ends.
     parked: Vec<ApplyWorkerJob>,
     held: Held,
-    prepared: PreparedEntries,
+    preparations: Preparations,
     /// The group whose entries were applied last, and how many were applied consecutively.
     turn: (GroupId, usize),
     /// The queued jobs that change no group's state, such as `Saved` and `Stop`. They run before
@@ -174,7 +174,7 @@ impl<M: StateMachine> ApplyWorker<M> {
             changes: VecDeque::new(),
             parked: Vec::new(),
             held: Held::default(),
-            prepared: PreparedEntries::default(),
+            preparations: Preparations::default(),
             turn: (GroupId::ROOT, 0),
             others: VecDeque::new(),
             changes_first: 0,
@@ -497,8 +497,8 @@ impl<M: StateMachine> ApplyWorker<M> {
             }
             Choice::Idle => {
                 self.changes.shrink_to_fit();
-                // These are left from jobs that a snapshot has replaced.
-                self.prepared = PreparedEntries::default();
+                // Any that are left belong to jobs that were dropped.
+                self.preparations = Preparations::default();
                 self.applier.request_checkpoint();
                 // Check here too whether the store file needs defragmenting. The usual check is at
                 // the end of each checkpoint, and a member that gets no writes after startup may

@@ -1,8 +1,9 @@
 //! The threads that drive the apply worker. `workers::apply` says how they share it.
 //!
 //! Only one idle thread waits for the worker's queue, so a light load stays on one thread and its
-//! CPU's cache. Another is woken when the worker has been busy for a while and a second job can run
-//! or be prepared, or when the core sees that jobs are waiting and no thread has looked at them.
+//! CPU's cache. Another is woken when the worker has been busy for a while and a second job can run,
+//! when a job has enough entries to prepare, or when the core sees that jobs are waiting and no thread
+//! has looked at them.
 
 use super::Router;
 use crate::core::effect::{Effect, publish};
@@ -151,16 +152,13 @@ impl<F: Frontend> ApplyThread<F> {
             None if worker.applier.is_eviction_due(now_ms) => return true,
             None => {
                 if self.shares_load
-                    && let Some(mut preparation) = worker.begin_preparation()
+                    && let Some(preparation) = worker.take_preparation()
                 {
-                    // Another thread takes the next entries, or waits for the queue.
-                    if *idle > 0 && !*has_listener {
+                    if *idle > 0 && worker.has_lent_entries_to_prepare() {
                         spares.wanted.notify_one();
                     }
-                    self.busy_since.get_or_insert(began);
                     drop(common);
                     preparation.run();
-                    lock(mutex).worker.end_preparation(preparation);
                     return true;
                 }
                 spares.has_backlog.store(false, Relaxed);
@@ -187,10 +185,11 @@ impl<F: Frontend> ApplyThread<F> {
             && let Some(mut lent) = lent.take()
         {
             spares.has_backlog.store(worker.waiting() > worker.held(), Relaxed);
-            // Jobs that arrive meanwhile can be prepared only if a thread waits for the queue.
-            let has_work =
-                || worker.next(now_ms).is_some() || !*has_listener && lent.is_worth_preparing();
-            if is_busy && self.shares_load && *idle > 0 && has_work() {
+            if self.shares_load
+                && *idle > 0
+                && (is_busy && worker.next(now_ms).is_some()
+                    || worker.has_lent_entries_to_prepare())
+            {
                 spares.wanted.notify_one();
             }
             self.router.execute_all(std::mem::take(effects));

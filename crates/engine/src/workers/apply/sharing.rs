@@ -14,7 +14,6 @@
 //! while no group is held. No job is lent while such a step waits, unless a held group is slow. The
 //! step is then postponed, and the groups that have not been slow continue while memory allows.
 
-use super::preparing::is_worth_preparing;
 use super::{ApplyWorker, ApplyWorkerJob};
 use crate::StateMachine;
 use crate::apply::loan::Loan;
@@ -121,11 +120,6 @@ impl<M: StateMachine> LentJob<M> {
         self.loan.apply(&self.job.entries[..self.count]);
     }
 
-    /// Returns whether another thread could help with further jobs like this one.
-    pub(crate) fn is_worth_preparing(&self) -> bool {
-        is_worth_preparing::<M>(&self.job.entries)
-    }
-
     pub fn group(&self) -> GroupId {
         self.job.group
     }
@@ -162,7 +156,6 @@ impl<M: StateMachine> ApplyWorker<M> {
         self.turn = (group, had.saturating_add(count));
         let is_exclusive =
             group == GroupId::ROOT && std::mem::take(&mut self.held.is_root_exclusive);
-        let prepared = self.prepared.take(group, job.entries[count - 1].index);
         let budget = Some(self.bounds.compact_entries.max(1));
         let Some(mut loan) = self.applier.lend(group, budget)? else {
             // Loading has met a damaged page, or the group was destroyed while the job was queued.
@@ -172,7 +165,7 @@ impl<M: StateMachine> ApplyWorker<M> {
             }
             return Ok(None);
         };
-        loan.prepared = prepared;
+        loan.prepared = self.preparations.offer::<M>(group, &job.entries[..count]);
         let mut lent = LentJob { loan, job, count, ends_time_slice };
         if is_exclusive {
             self.applier.apply_alone(&mut lent.loan, &lent.job.entries[..count]);
@@ -208,6 +201,7 @@ impl<M: StateMachine> ApplyWorker<M> {
     ) -> Result<(), StorageError> {
         let (group, unsaved) = (job.group, self.applier.unsaved_entries());
         self.held.is_root_exclusive |= loan.needs_membership();
+        self.preparations.withdraw(group, loan.meta().applied);
         if let Some(batch) = self.applier.take_back(loan)? {
             let done = job.entries.partition_point(|entry| entry.index <= batch.index);
             let entries = job.entries.split_off(done);
