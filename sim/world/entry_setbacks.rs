@@ -64,7 +64,7 @@ pub(crate) impl World {
         self.restart_idle_member(peer)?;
         for it in [m, peer] {
             if self.slots[it].live.is_some() {
-                self.damage_entry(it, group, index, false, rng);
+                self.lose_entry(it, group, index, rng);
             }
         }
         self.restart_idle_member(m)?;
@@ -84,7 +84,7 @@ pub(crate) impl World {
         self.restart_idle_member(m)?;
         self.dial_all(m)?;
         if let Some(index) = self.replicate_put(group, members)? {
-            self.damage_entry(m, group, index, false, rng);
+            self.lose_entry(m, group, index, rng);
         }
         self.put_and_wait(group, key(KEY))
     }
@@ -105,7 +105,7 @@ pub(crate) impl World {
             && let Some(index) = self.replicate_put(group, members)?
         {
             for it in [m, peer] {
-                self.damage_entry(it, group, index, false, rng);
+                self.lose_entry(it, group, index, rng);
                 self.power_off(it);
                 self.restart(it)?;
             }

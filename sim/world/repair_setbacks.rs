@@ -14,6 +14,7 @@ use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_dst::world::live_member::STORE;
 use quorate_engine::core::effect::Effect;
 use quorate_engine::repair::{RepairAction, StoreRepairJob};
+use quorate_engine::types::LogIndex;
 use quorate_engine::workers::store::{StoreJob, StoreStep};
 use quorate_raft::types::prng::Prng;
 use quorate_storage::btree::LostLeaf;
@@ -101,6 +102,21 @@ pub(crate) impl World {
     fn erase_page(&mut self, m: usize, at: u64) {
         self.slots[m].disk.overwrite(STORE, at, &[0; 4096]);
         self.note(|| format!("{m}: the page at {at} is erased"));
+    }
+
+    fn lose_entry(&mut self, m: usize, group: GroupId, index: LogIndex, rng: &mut Prng) {
+        if self.damage_entry(m, group, index, false, rng).is_some() {
+            self.expect_damage(m);
+        }
+    }
+
+    /// Tells the checkers that `m`'s disk is damaged. A member that has become a replica or a source
+    /// since the ranges were damaged is still taken for intact.
+    fn expect_damage(&mut self, m: usize) {
+        let slot = &mut self.slots[m];
+        if slot.damaged.is_none() {
+            (slot.damaged, slot.must_restart) = (Some(Fault::RangeDamage), true);
+        }
     }
 
     fn repair_in_place(&mut self, m: usize, at: u64) -> Checked {
@@ -262,6 +278,7 @@ pub(crate) impl World {
             && let Some((path, data)) = live.member.log.wal.location_of(group, index)
         {
             self.slots[leader].disk.flip_bit(path, 8 * data.start);
+            self.expect_damage(leader);
             self.note(|| format!("{leader}: entry {index} of group {group} is damaged"));
         }
         self.settle()
