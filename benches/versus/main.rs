@@ -38,27 +38,32 @@ mod tls;
 mod watch;
 
 use clap::Parser;
+use clap::builder::RangedU64ValueParser;
 use cluster::{Cluster, Kind};
 use quorate_test_support::{grpc, harness, pki};
 use std::path::PathBuf;
 
-/// Measures Quorate and etcd alternately in one run, and reports the ratios.
+/// Measures Quorate and etcd alternately in one run, and reports the ratios. The servers keep
+/// their data in $TMPDIR, so put that on the disk to be measured.
 #[derive(Parser)]
 struct Options {
     /// Path of the etcd server. Without it, only Quorate is measured.
     #[arg(long)]
     etcd: Option<PathBuf>,
+    /// Path of the Quorate server.
     #[arg(long, default_value = env!("CARGO_BIN_EXE_quorate"))]
     quorate: PathBuf,
     /// Cluster sizes for the put and get cases.
     #[arg(long, value_delimiter = ',', default_value = "1,3")]
     members: Vec<usize>,
+    /// Numbers of concurrent clients for the put and get cases.
     #[arg(long, value_delimiter = ',', default_value = "1,100,1000")]
     clients: Vec<usize>,
     /// Duration of each case in each round, in seconds.
-    #[arg(long, default_value_t = 4.0)]
+    #[arg(long, default_value_t = 4.0, value_parser = positive)]
     seconds: f64,
-    #[arg(long, default_value_t = 3)]
+    /// How often each case is measured, in the benchmarks that alternate between servers.
+    #[arg(long, default_value_t = 3, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     rounds: usize,
     /// Also run the 100-client cases over TLS.
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set)]
@@ -70,46 +75,46 @@ struct Options {
     #[arg(long, default_value_t = 1_000_000)]
     keys: u64,
     /// Only count the work per put, and compare it with benches/counters.txt or write it there.
-    #[arg(long, value_parser = ["compare", "write"])]
+    #[arg(long, value_parser = ["compare", "write"], group = "mode")]
     counters: Option<String>,
     /// Only run a Kubernetes-like load for this many minutes, on etcd if --etcd is given.
-    #[arg(long)]
+    #[arg(long, group = "mode")]
     mix: Option<u64>,
     /// Only measure this many keyspaces on three members, one of which holds --keys keys. With
     /// --etcd, also measure 100 etcd servers.
-    #[arg(long)]
+    #[arg(long, group = "mode")]
     keyspaces: Option<u64>,
     /// Only measure a store with this many GB of Kubernetes objects, half of which is history. Needs
     /// about twice that much disk space.
-    #[arg(long)]
+    #[arg(long, group = "mode", value_parser = positive)]
     kubernetes: Option<f64>,
     /// Only run the load of a Kubernetes cluster with this many nodes. With FIRST,LAST, the cluster
     /// grows until the server is too slow for it.
-    #[arg(long, value_delimiter = ',', value_name = "FIRST,LAST")]
+    #[arg(long, value_delimiter = ',', value_name = "FIRST,LAST", group = "mode")]
     nodes: Vec<std::num::NonZeroUsize>,
     /// Only measure each thread's CPU time per put, with each of these values of --apply-threads.
     /// Compares --builds if they are given.
-    #[arg(long, value_delimiter = ',')]
+    #[arg(long, value_delimiter = ',', group = "mode", value_parser = RangedU64ValueParser::<usize>::new().range(..=64))]
     threads: Vec<usize>,
     /// Only measure the bytes written for 200 puts of 2 kB a second.
-    #[arg(long)]
+    #[arg(long, group = "mode")]
     steady: bool,
     /// Only measure overwrites during a compaction, in a store with this many GB of 15 kB values.
     /// Needs three times that much disk space.
-    #[arg(long)]
+    #[arg(long, group = "mode", value_parser = positive)]
     compaction: Option<f64>,
     /// Only measure the deletion of --keys keys in one request.
-    #[arg(long)]
+    #[arg(long, group = "mode")]
     delete: bool,
     /// Only measure puts while a store file with --keys keys shrinks.
-    #[arg(long)]
+    #[arg(long, group = "mode")]
     shrink: bool,
     /// Only measure the age of the store file and the bytes written per put, at 1,000 puts per
     /// second and at saturation, with --keys keys. Compares --builds if they are given.
-    #[arg(long)]
+    #[arg(long, group = "mode")]
     age: bool,
     /// Only measure TLS throughput and handshakes per second, including each of --builds.
-    #[arg(long)]
+    #[arg(long, group = "mode")]
     tls_only: bool,
     /// Only measure puts, on each of these Quorate binaries in turn.
     #[arg(long, value_delimiter = ',')]
@@ -123,6 +128,11 @@ struct Options {
     /// Passed by `cargo bench`, and ignored.
     #[arg(long, hide = true)]
     bench: bool,
+}
+
+fn positive(text: &str) -> Result<f64, &'static str> {
+    let number = text.parse().ok().filter(|number: &f64| number.is_finite() && *number > 0.0);
+    number.ok_or("expected a positive number")
 }
 
 #[global_allocator]

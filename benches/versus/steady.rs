@@ -29,7 +29,7 @@ async fn measure(cluster: &Cluster, seconds: f64) -> Figures {
     let connection = Connection::open(&cluster.addresses()[0]).await.expect("a connection");
     let mut prng = Prng::new(1);
     let mut puts = async |duration: Duration| {
-        let (begun, count) = (Instant::now(), (duration * PUTS_PER_SECOND).as_secs() as u32);
+        let (begun, count) = (Instant::now(), (duration * PUTS_PER_SECOND).as_secs().max(1) as u32);
         for n in 0..count {
             let due = begun + Duration::from_secs(n.into()) / PUTS_PER_SECOND;
             tokio::time::sleep_until(due.into()).await;
