@@ -177,6 +177,21 @@ fn a_damaged_meta_page_is_reported() {
 }
 
 #[test]
+fn a_replacement_waits_for_a_member_that_is_exiting() {
+    let mut cluster = filled("damage-replace-exiting", 3);
+    let [first, _, last] = &mut cluster.members[..] else { unreachable!() };
+    let urls = format!("--peer-urls={}", last.peer_url());
+    let settings = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            std::thread::sleep(std::time::Duration::from_millis(500));
+            last.kill();
+        });
+        ok(first, &["member", "replace", "m3", &urls])
+    });
+    assert!(settings.contains("ETCD_NAME=\"m3\""), "{settings}");
+}
+
+#[test]
 fn a_lost_member_is_replaced_by_a_command_that_can_be_repeated() {
     let mut cluster = filled("damage-replace", 3);
     let urls = format!("--peer-urls={}", cluster.members[2].peer_url());

@@ -18,6 +18,8 @@ use tonic::Code;
 
 /// How long to retry a membership change that fails with one of the errors in `TEMPORARY`.
 const PATIENCE: Duration = Duration::from_secs(15);
+/// How long to wait for the member to disconnect. `kill` returns before the process has exited.
+const EXIT_PATIENCE: Duration = Duration::from_secs(3);
 /// Errors of a membership change that go away on a retry. "unhealthy cluster" is returned for five
 /// seconds after any member has connected. "member not found" is returned if the new member would
 /// get the ID of a member that was just removed. That can happen because the ID is derived in part
@@ -191,22 +193,28 @@ fn normalized(urls: &[String]) -> Result<BTreeSet<String>, String> {
 /// Fails if the member to replace is running. A running member with that name may be the
 /// replacement that an earlier `member replace` added.
 async fn check_disconnected(ctl: &Ctl, lost: &pb::Member) -> CommandResult {
-    let members = match UpgradeClient::new(ctl.member().await?)
-        .status(UpgradeStatusRequest {})
-        .await
-    {
-        Err(status) if status.code() == Code::Unimplemented => {
-            return Err("etcd and Quorate 0.1 do not support this command; use `member remove` and `member add`".to_string().into());
+    let deadline = Instant::now() + EXIT_PATIENCE;
+    while is_connected(ctl, lost).await? {
+        if Instant::now() >= deadline {
+            let name = lost.name.escape_debug();
+            return Err(format!(
+                "member {:x} ({name}) is running; stop it before you replace it",
+                lost.id
+            )
+            .into());
         }
-        status => status?.into_inner().members,
-    };
-    if members.iter().any(|it| it.id == lost.id && it.connected) {
-        let name = lost.name.escape_debug();
-        return Err(format!(
-            "member {:x} ({name}) is running; stop it before you replace it",
-            lost.id
-        )
-        .into());
+        tokio::time::sleep(RETRY_DELAY).await;
     }
     Ok(())
+}
+
+async fn is_connected(ctl: &Ctl, member: &pb::Member) -> Result<bool, Failure> {
+    match UpgradeClient::new(ctl.member().await?).status(UpgradeStatusRequest {}).await {
+        Err(status) if status.code() == Code::Unimplemented => {
+            Err("etcd and Quorate 0.1 do not support this command; use `member remove` and `member add`".to_string().into())
+        }
+        status => {
+            Ok(status?.into_inner().members.iter().any(|it| it.id == member.id && it.connected))
+        }
+    }
 }
