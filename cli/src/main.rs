@@ -20,7 +20,7 @@ fn main() -> ExitCode {
 }
 
 fn serve(args: Vec<OsString>) -> ExitCode {
-    let (config, apply_threads, warnings) =
+    let (config, threads, warnings) =
         match cli::server_settings(args.into_iter().skip(1), std::env::vars_os()) {
             Ok(checked) => checked,
             Err(exit) => return exit.finish(),
@@ -32,7 +32,7 @@ fn serve(args: Vec<OsString>) -> ExitCode {
     for warning in warnings {
         tracing::warn!("{warning}");
     }
-    match cli::server::serve_with(&config, apply_threads) {
+    match cli::server::serve_with(&config, threads) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             let code = if failure.is_final { cli::EXIT_NO_RESTART } else { 1 };

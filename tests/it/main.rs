@@ -8,7 +8,6 @@
 )]
 
 mod api_reference_pages;
-mod apply_threads;
 mod attacks;
 mod auth;
 mod bad_input;
@@ -55,6 +54,7 @@ mod slow_readers;
 mod source_rules;
 mod space;
 mod startup;
+mod threads;
 mod tls;
 mod tool_output;
 mod upgrade;

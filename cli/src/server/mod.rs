@@ -41,6 +41,7 @@ use quorate::startup::{Action, Options, Plan};
 use quorate::telemetry::logger::SlowThresholds;
 use quorate_engine::boot::{Bootstrap, probation};
 use quorate_engine::core::config::CoreConfig;
+use quorate_engine::io::tasks::Threads;
 use quorate_engine::io::{
     BoxFuture, Io, TaskKind, UnsyncedDisk, biased_select, descriptors, tokio_backend,
 };
@@ -63,18 +64,18 @@ const LEASE_CHECKPOINT_MS: u64 = 300_000;
 
 /// Runs the member until it receives a stop signal or fails.
 pub fn serve(config: &Config) -> Result<(), Failure> {
-    serve_with(config, 0)
+    serve_with(config, Threads::default())
 }
 
-/// Like `serve`, with the value of `--apply-threads`.
+/// Like `serve`, with these numbers of threads.
 #[doc(hidden)]
-pub fn serve_with(config: &Config, apply_threads: usize) -> Result<(), Failure> {
+pub fn serve_with(config: &Config, threads: Threads) -> Result<(), Failure> {
     let mut restart = None;
-    let mut outcome = serve_once(config, apply_threads, &mut restart);
+    let mut outcome = serve_once(config, threads, &mut restart);
     // A member that has stopped a second cluster joins the first one if it has already been replaced.
     // Otherwise this start is refused, with the remedy.
     if restart.is_some() {
-        outcome = serve_once(config, apply_threads, &mut restart);
+        outcome = serve_once(config, threads, &mut restart);
     }
     lifecycle_log::closed(config, outcome.as_ref().err().map(|failure| failure.text.as_str()));
     logging::flush();
@@ -84,13 +85,13 @@ pub fn serve_with(config: &Config, apply_threads: usize) -> Result<(), Failure> 
 /// A request to start the member again. It holds a `stop_signal`, so that none is lost in between.
 type Restart = Option<BoxFuture<()>>;
 
-fn serve_once(config: &Config, apply_threads: usize, restart: &mut Restart) -> Result<(), Failure> {
+fn serve_once(config: &Config, threads: Threads, restart: &mut Restart) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .on_thread_park(quorate_engine::io::memory::release_freed)
         .build()
         .map_err(|error| format!("cannot start the async runtime: {error}"))?;
-    let mut io = tokio_backend::io_with_apply_threads(runtime.handle().clone(), apply_threads);
+    let mut io = tokio_backend::io_with_threads(runtime.handle().clone(), threads);
     if config.unsafe_no_fsync {
         tracing::warn!("--unsafe-no-fsync is set: a power failure can lose or corrupt all data");
         io.disk = Arc::new(UnsyncedDisk);

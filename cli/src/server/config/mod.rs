@@ -32,8 +32,9 @@ use quorate::kv::types::limits::QUOTA_BYTES_DEFAULT;
 pub(crate) use quorate::startup::joined;
 use quorate::startup::{ClusterOptions, Location, Names};
 pub use quorate::startup::{InitialClusterState, InitialMember};
+use quorate_engine::io::tasks::Threads;
 use quorate_engine::tls::TlsOptions;
-use quorate_engine::types::limits::APPLY_THREADS_MAX;
+use quorate_engine::types::limits::{APPLY_THREADS_MAX, RAFT_THREADS_MAX};
 use quorate_engine::types::url::Url;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -170,20 +171,22 @@ fn invalid<T>(text: impl Into<String>) -> Result<T, ConfigError> {
     Err(ConfigError(text.into()))
 }
 
-/// Returns `--apply-threads`, which `Config::new` has validated. `Config` is a released struct, and so
-/// cannot gain a field for it.
-pub(crate) fn apply_threads(raw_flags: &RawFlags) -> usize {
-    read_apply_threads(&mut FlagReader { raw_flags, problems: Vec::new(), warnings: Vec::new() })
+/// Returns `--apply-threads` and `--raft-threads`, which `Config::new` has validated. `Config` is a
+/// released struct, and so cannot gain fields for them.
+pub(crate) fn threads(raw_flags: &RawFlags) -> Threads {
+    read_threads(&mut FlagReader { raw_flags, problems: Vec::new(), warnings: Vec::new() })
 }
 
-fn read_apply_threads(flags: &mut FlagReader<'_>) -> usize {
-    let threads = flags.number("apply-threads", 0);
-    if threads > APPLY_THREADS_MAX {
-        flags.add_error(format!(
-            "--apply-threads={threads} is too large: it must be at most {APPLY_THREADS_MAX}"
-        ));
-    }
-    threads
+fn read_threads(flags: &mut FlagReader<'_>) -> Threads {
+    let mut read = |name: &str, max: usize| {
+        let threads: i64 = flags.number(name, 0);
+        if threads > max as i64 {
+            flags.add_error(format!("--{name}={threads} is too large: it must be at most {max}"));
+        }
+        threads as usize
+    };
+    let apply = read("apply-threads", APPLY_THREADS_MAX);
+    Threads { apply, raft: read("raft-threads", RAFT_THREADS_MAX) }
 }
 
 impl Config {
@@ -191,7 +194,7 @@ impl Config {
     pub fn new(raw_flags: &RawFlags, warnings: &mut Vec<String>) -> Result<Config, ConfigError> {
         let mut reader = FlagReader { raw_flags, problems: Vec::new(), warnings: Vec::new() };
         let config = Config::read(&mut reader);
-        read_apply_threads(&mut reader);
+        read_threads(&mut reader);
         warnings.append(&mut reader.warnings);
         let lines: Vec<_> = reader.problems.iter().map(|it| escape_controls(it, &[])).collect();
         match lines.is_empty() {

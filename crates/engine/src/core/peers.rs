@@ -81,7 +81,10 @@ impl<M: StateMachine> Core<M> {
             NodeMessage::Raft(messages) => {
                 let mut messages = messages.into_iter();
                 while !messages.as_slice().is_empty() {
-                    self.host.prefetch(messages.as_slice().iter().map(|message| message.group));
+                    // Only a forwarded proposal needs its replica before the step.
+                    let next = messages.as_slice().iter().take(PREFETCH_GROUPS);
+                    let next = next.filter(|it| matches!(it.body, MessageBody::Propose { .. }));
+                    self.host.prefetch(next.map(|message| message.group));
                     for message in messages.by_ref().take(PREFETCH_GROUPS) {
                         self.raft_message(from, message);
                     }
@@ -132,7 +135,7 @@ impl<M: StateMachine> Core<M> {
                 MessageBody::Propose { data } if self.must_buffer_proposals(message.group) => {
                     self.buffer_proposals(message.group, data);
                 }
-                _ => self.host.receive(message),
+                _ => self.host.queue_message(message),
             }
         }
     }

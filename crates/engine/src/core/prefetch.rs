@@ -24,7 +24,7 @@ impl<M: StateMachine> Core<M> {
     pub(crate) fn handle_all(&mut self, actions: &mut Vec<Action<M>>) {
         let mut actions = actions.drain(..);
         while !actions.as_slice().is_empty() {
-            self.prefetch(actions.as_slice().iter().take(PREFETCH_GROUPS).filter_map(group_of));
+            self.prefetch_own(actions.as_slice().iter().take(PREFETCH_GROUPS).filter_map(group_of));
             for action in actions.by_ref().take(PREFETCH_GROUPS) {
                 self.handle(action);
             }
@@ -33,10 +33,14 @@ impl<M: StateMachine> Core<M> {
 
     /// Like `Host::prefetch`, and includes the core's own state of the groups.
     pub(super) fn prefetch(&self, groups: impl Iterator<Item = GroupId> + Clone) {
+        self.host.prefetch(groups.clone());
+        self.prefetch_own(groups);
+    }
+
+    fn prefetch_own(&self, groups: impl Iterator<Item = GroupId>) {
         if !self.host.is_prefetching() {
             return;
         }
-        self.host.prefetch(groups.clone());
         let mut sum = 0;
         for it in groups.take(PREFETCH_GROUPS).filter_map(|group| self.groups.get_loaded(group)) {
             let queues = it.outgoing.len() ^ it.parked.len() ^ it.transfers.len();

@@ -29,11 +29,21 @@ pub trait Tasks: Send + Sync {
         4
     }
 
-    /// Returns the number of tasks that should apply log entries, or 0 to follow `cores`.
+    /// Returns the numbers of dedicated tasks that the user has chosen.
     #[doc(hidden)]
-    fn apply_threads(&self) -> usize {
-        0
+    fn threads(&self) -> Threads {
+        Threads::default()
     }
+}
+
+/// How many threads share each kind of work. 0 follows `Tasks::cores`.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Threads {
+    /// The threads that apply log entries.
+    pub apply: usize,
+    /// The threads that step Raft replicas, including the core's.
+    pub raft: usize,
 }
 
 /// Yields to the other ready tasks on this thread.

@@ -11,6 +11,7 @@
 
 use super::descriptors::PEERS;
 use super::sockets::{self, Acceptor, SocketAddress, SocketOptions};
+use super::tasks::Threads;
 use super::{
     BoxFuture, BoxFutureRef, Clock, Connection, Entropy, Io, Listener, Mono, Net, OsDisk, ReadHalf,
     TaskHandle, TaskKind, Tasks, WriteHalf, parked, tasks,
@@ -32,17 +33,17 @@ const READ_BYTES_MIN: usize = 16 << 10;
 
 /// Returns an `Io` with real files, clocks, sockets and threads. Shared tasks run on `shared`.
 pub fn io(shared: Handle) -> Io {
-    io_with_apply_threads(shared, 0)
+    io_with_threads(shared, Threads::default())
 }
 
-/// Like `io`, with this many threads that apply entries. 0 chooses by the number of cores.
+/// Like `io`, with these numbers of threads.
 #[doc(hidden)]
-pub fn io_with_apply_threads(shared: Handle, apply_threads: usize) -> Io {
+pub fn io_with_threads(shared: Handle, threads: Threads) -> Io {
     Io {
         disk: Arc::new(OsDisk),
         clock: Arc::new(TokioClock::start()),
         net: Arc::new(TokioNet),
-        tasks: Arc::new(TokioTasks { shared, apply_threads }),
+        tasks: Arc::new(TokioTasks { shared, threads }),
         entropy: Arc::new(OsEntropy),
     }
 }
@@ -105,7 +106,7 @@ impl Entropy for OsEntropy {
 #[derive(Clone, Debug)]
 pub struct TokioTasks {
     shared: Handle,
-    apply_threads: usize,
+    threads: Threads,
 }
 
 impl Tasks for TokioTasks {
@@ -113,8 +114,8 @@ impl Tasks for TokioTasks {
         std::thread::available_parallelism().map_or(1, usize::from)
     }
 
-    fn apply_threads(&self) -> usize {
-        self.apply_threads
+    fn threads(&self) -> Threads {
+        self.threads
     }
 
     fn spawn(&self, name: &'static str, kind: TaskKind, task: BoxFuture<()>) -> TaskHandle {
@@ -238,7 +239,7 @@ mod tests {
         let (_, module) = module_path!().split_once("::").expect("the crate's name is first");
         let name = format!("{module}::a_dedicated_task_that_panics_ends_the_process");
         if std::env::var_os("PANIC").is_some() {
-            let tasks = TokioTasks { shared: Handle::current(), apply_threads: 0 };
+            let tasks = TokioTasks { shared: Handle::current(), threads: Threads::default() };
             tasks.spawn("test", TaskKind::Dedicated, Box::pin(async { panic!("as told") }));
             tokio::time::sleep(Duration::from_secs(30)).await;
             return;

@@ -17,26 +17,32 @@
 //! - A message never creates a replica.
 //! - An iteration visits only the groups that had input, however many groups there are.
 //! - A quiesced group gets no ticks, and is woken before it is given any work.
+//!
+//! The groups are divided among `SHARDS` shards. Frequent inputs wait in their shard's queue until the
+//! iteration ends, so that the driver can run the shards on several threads (`Host::lend`). Any other
+//! change first runs its shard's queue, so each group gets its inputs in the order of the calls. The
+//! number of shards is fixed, and the output is therefore the same with any number of threads.
 
 mod prefetch;
+mod shard;
+mod slot;
 
 pub(crate) use prefetch::PREFETCH_GROUPS;
 
-use super::evicting_map::{Evictable, EvictingMap};
 use super::liveness::Liveness;
-use super::output::{
-    ApplyJob, BatchId, HostOutput, InstallWanted, LogRead, SoftState, Stepped, WalBatch,
-};
+use super::output::{BatchId, HostOutput, Stepped, WalBatch};
 use super::trim::LogSizes;
-use crate::types::{
-    ConfChange, Entry, EntryKind, GroupId, HardState, LogIndex, Message, MessageBody, NodeId, Term,
-};
+use crate::types::limits::RAFT_THREADS_MAX;
+use crate::types::{ConfChange, GroupId, LogIndex, Message, NodeId};
 use quorate_raft::probes::probe;
-use quorate_raft::{Config, Effect, Effects, EvictedReplica, Input, Replica};
-use quorate_storage::types::map::{Map, Set};
+use quorate_raft::{Config, Effects, Input, Replica};
 use quorate_storage::wal::{Batch, Record};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use shard::{Queued, Shard, is_work};
+use slot::{EvictedSlot, Slot};
+use std::collections::BTreeMap;
 use std::sync::Arc;
+
+const SHARDS: usize = RAFT_THREADS_MAX;
 
 /// Number of ticks after which a WAL batch is written even though nothing waits for it. Such a
 /// batch holds only commit indexes and log trims.
@@ -54,95 +60,19 @@ pub struct TrimPolicy {
     pub step_entries: u64,
 }
 
+/// The replicas of some groups with their queued inputs, borrowed from the host.
+#[doc(hidden)]
 #[derive(Debug)]
-struct Slot {
-    replica: Replica,
-    /// Committed entries, in log order, that are not yet handed out for applying because they are
-    /// not yet durable on this node.
-    waiting: VecDeque<Entry>,
-    /// All entries up to this index are synced in the WAL. It decreases when the log's suffix is
-    /// replaced.
-    durable: LogIndex,
-    /// The commit index that is durable in the WAL.
-    durable_commit: LogIndex,
-    /// The lowest index after which the Raft log was written to since the last WAL batch was handed
-    /// over for writing. If that batch has entries after this index, they have since been replaced,
-    /// and must not count as durable when the batch is persisted.
-    cut: Option<LogIndex>,
-    /// Whether this group's messages must wait for the next WAL batch, the one that is still
-    /// collecting records.
-    forming: bool,
-    /// Whether this group's messages must wait for the WAL batch that is being written.
-    in_flight: bool,
-    /// Position of the group's hard state record in `Forming::records`, the next WAL batch, if it
-    /// has one. `append_at` is likewise the position of the group's latest append record.
-    hard_at: Option<usize>,
-    append_at: Option<usize>,
-    /// The hard state last sent to the WAL, used to distinguish a new term or vote from a new
-    /// commit index.
-    hard: HardState,
-    sizes: LogSizes,
-    /// The number of ticks since the group last had work, or `None` while it is quiesced.
-    idle_ticks: Option<u32>,
-    /// The group's position in `Host::stepped`, unless that has another group there.
-    stepped_at: usize,
+pub struct LentShard {
+    number: usize,
+    shard: Box<Shard>,
 }
 
-#[derive(Debug)]
-struct EvictedSlot {
-    config: Arc<Config>,
-    replica: EvictedReplica,
-    sizes: Option<Box<LogSizes>>,
-}
-
-impl Evictable for Slot {
-    type Evicted = EvictedSlot;
-    fn load(group: GroupId, evicted: &EvictedSlot) -> Slot {
-        let replica = Replica::load(Config { group, ..*evicted.config }, &evicted.replica);
-        Slot::new(
-            replica.hard_state(),
-            replica,
-            evicted.sizes.as_deref().cloned().unwrap_or_default(),
-        )
+impl LentShard {
+    /// Steps the replicas. Their output stays in the shard until the host has it back.
+    pub fn run(&mut self) {
+        self.shard.finish();
     }
-}
-
-#[derive(Debug, Default)]
-struct Forming {
-    records: Vec<Record>,
-    /// Whether anything is waiting for this batch, so that it must be written as soon as possible.
-    urgent: bool,
-    held: Vec<Message>,
-    /// What this batch makes durable for each group. The `Slot` (per-replica state) of each of
-    /// these groups is updated when the batch is sealed, and again when it is persisted.
-    parts: Map<GroupId, GroupPart>,
-}
-
-/// One group's share of a WAL batch: the end of its Raft log and its commit index, which become
-/// durable with the batch.
-#[derive(Clone, Copy, Debug, Default)]
-struct GroupPart {
-    end: Option<LogEnd>,
-    commit: LogIndex,
-}
-
-/// The last entry of a group's Raft log once a WAL batch is written.
-#[derive(Clone, Copy, Debug)]
-struct LogEnd {
-    term: Term,
-    index: LogIndex,
-    /// True if the WAL batch appends this entry. False if it restarts the log after this entry, as
-    /// when a Raft snapshot is installed.
-    appended: bool,
-}
-
-#[derive(Debug)]
-struct InFlight {
-    id: BatchId,
-    held: Vec<Message>,
-    /// What the batch makes durable for each group. Sorted by group, so that the replicas are
-    /// notified in a deterministic order.
-    parts: Vec<(GroupId, GroupPart)>,
 }
 
 /// Drives all Raft replicas of one node, and batches their WAL writes. The module documentation
@@ -150,48 +80,68 @@ struct InFlight {
 #[derive(Debug)]
 pub struct Host {
     node: NodeId,
-    slots: EvictingMap<Slot>,
-    /// The groups that are not quiesced.
-    awake: Set<GroupId>,
+    /// `None` while the shard is lent.
+    shards: [Option<Box<Shard>>; SHARDS],
     /// How long each peer has been silent.
     pub silence: Liveness,
-    effects: Effects,
-    forming: Forming,
-    in_flight: Option<InFlight>,
+    in_flight: Option<BatchId>,
     last_batch: BatchId,
     /// The latest WAL batch that contains a `drop_log` record. `None` once that batch is persisted.
     dropping: Option<BatchId>,
-    /// The groups that were stepped since the last `take_stepped`.
-    stepped: Vec<(GroupId, Stepped)>,
-    /// The groups with committed entries that are not yet handed out for applying.
-    waiting: BTreeSet<GroupId>,
     lazy_ticks: u32,
-    turn: HostOutput,
     policy: TrimPolicy,
     /// Number of Raft messages that `drain` has returned for sending.
     messages_out: u64,
 }
+
+/// Group IDs are consecutive, so this spreads the groups evenly.
+fn shard_number(group: GroupId) -> usize {
+    group.0 as usize % SHARDS
+}
+
+const IS_LENT: &str = "the host is not used while a shard is lent";
 
 impl Host {
     /// Creates a host without replicas. A peer counts as absent after `election_ticks` of silence.
     pub fn new(node: NodeId, policy: TrimPolicy, election_ticks: u32) -> Host {
         Host {
             node,
-            slots: EvictingMap::default(),
-            awake: Set::default(),
+            shards: std::array::from_fn(|_| Some(Box::new(Shard::new(node)))),
             silence: Liveness::new(election_ticks),
-            effects: Effects::default(),
-            forming: Forming::default(),
             in_flight: None,
             last_batch: BatchId(0),
             dropping: None,
-            stepped: Vec::new(),
-            waiting: BTreeSet::new(),
             lazy_ticks: 0,
-            turn: HostOutput::default(),
             policy,
             messages_out: 0,
         }
+    }
+
+    fn shards(&self) -> impl Iterator<Item = &Shard> + Clone {
+        self.shards.iter().map(|shard| shard.as_deref().expect(IS_LENT))
+    }
+
+    fn shards_mut(&mut self) -> impl Iterator<Item = &mut Shard> {
+        self.shards.iter_mut().map(|shard| shard.as_deref_mut().expect(IS_LENT))
+    }
+
+    #[inline]
+    fn shard(&self, group: GroupId) -> &Shard {
+        self.shards[shard_number(group)].as_deref().expect(IS_LENT)
+    }
+
+    /// Returns the group's shard for a change that must follow the queued inputs.
+    #[inline]
+    fn shard_mut(&mut self, group: GroupId) -> &mut Shard {
+        let shard = self.shards[shard_number(group)].as_deref_mut().expect(IS_LENT);
+        shard.run();
+        shard.has_changed = true;
+        shard
+    }
+
+    #[inline]
+    fn push(&mut self, group: GroupId, queued: Queued) {
+        self.shards[shard_number(group)].as_deref_mut().expect(IS_LENT).queue.push(queued);
     }
 
     /// Adds this node's replica of an existing group, from its recovered log and state machine.
@@ -201,52 +151,37 @@ impl Host {
         for entry in &boot.tail {
             sizes.append(entry.index, entry.cost() as u64);
         }
-        self.awake.insert(group);
+        let shard = self.shard_mut(group);
+        shard.awake.insert(group);
         let slot = Slot::new(boot.hard, Replica::new(config, boot), sizes);
         let mut slot = Slot { idle_ticks: Some(0), ..slot };
-        slot.note_step(group, &mut self.stepped);
-        self.slots.insert(group, slot);
+        slot.note_step(group, &mut shard.stepped);
+        shard.slots.insert(group, slot);
     }
 
     /// Adds a newly created replica, and queues its initial state for the WAL. Until that is
     /// persisted, the host holds back the replica's messages that depend on durable state, such as
     /// votes.
     pub fn create(&mut self, config: Config, boot: quorate_raft::Boot) {
-        let (group, hard, (index, term)) = (config.group, boot.hard, boot.start);
+        let (group, hard, start) = (config.group, boot.hard, boot.start);
         self.add(config, boot);
-        let slot = self.slots.get_mut(&group).expect("the group was just added");
-        slot.forming = true;
-        slot.hard_at = Some(self.forming.records.len());
-        self.forming.parts.entry(group).or_default();
-        self.forming.records.push(Record::HardState { group, hard });
-        self.forming.records.push(Record::LogStart { group, index, term });
-        self.forming.urgent = true;
+        self.shard_mut(group).log_creation(group, hard, start);
     }
 
     /// Removes a replica, and discards its pending messages and apply jobs. Its log stays in the
     /// WAL until `drop_log`.
     pub fn remove(&mut self, group: GroupId) {
-        if self.slots.remove(&group).is_none() {
-            return;
-        }
-        self.turn.forget(group);
-        self.awake.remove(&group);
-        self.forming.held.retain(|message| message.group != group);
-        self.forming.parts.remove(&group);
-        self.waiting.remove(&group);
-        if let Some(batch) = &mut self.in_flight {
-            batch.held.retain(|message| message.group != group);
-            batch.parts.retain(|(other, _)| *other != group);
-        }
+        self.shard_mut(group).remove(group);
     }
 
     /// Drops the log of a removed group from the WAL. The group must no longer be in any
     /// checkpoint.
     pub fn drop_log(&mut self, group: GroupId) {
         probe("raft/log-dropped");
-        assert!(!self.slots.contains_key(&group), "group {group} still has a replica");
-        self.forming.records.push(Record::DropGroup { group });
-        self.forming.urgent = true;
+        let shard = self.shard_mut(group);
+        assert!(!shard.slots.contains_key(&group), "group {group} still has a replica");
+        shard.forming.records.push(Record::DropGroup { group });
+        shard.forming.urgent = true;
         self.dropping = Some(BatchId(self.last_batch.0 + 1));
     }
 
@@ -257,12 +192,13 @@ impl Host {
 
     /// Returns all groups with a replica on this node, in ascending order.
     pub fn groups(&self) -> impl Iterator<Item = GroupId> + '_ {
-        self.slots.keys().copied()
+        sorted(self.shards().flat_map(|shard| shard.slots.keys())).into_iter()
     }
 
-    /// Returns this node's replica of the group, loading it if it is evicted.
+    /// Returns this node's replica of the group, loading it if it is evicted. It does not yet
+    /// reflect queued inputs.
     pub fn replica(&self, group: GroupId) -> Option<&Replica> {
-        self.slots.get(&group).map(|slot| &slot.replica)
+        self.shard(group).slots.get(&group).map(|slot| &slot.replica)
     }
 
     /// Returns the number of Raft messages that `drain` has returned for sending.
@@ -273,39 +209,42 @@ impl Host {
 
     /// Returns the groups that are not quiesced, in ascending order.
     pub fn awake(&self) -> Vec<GroupId> {
-        let mut awake: Vec<GroupId> = self.awake.iter().copied().collect();
-        awake.sort_unstable();
-        awake
+        sorted(self.shards().flat_map(|shard| &shard.awake))
     }
+
     /// Returns the number of groups that are not quiesced.
     pub fn awake_count(&self) -> usize {
-        self.awake.len()
+        self.shards().map(|shard| shard.awake.len()).sum()
     }
+
     /// Returns whether the group has a replica on this node and is not quiesced.
     pub fn is_awake(&self, group: GroupId) -> bool {
-        self.awake.contains(&group)
+        self.shard(group).awake.contains(&group)
     }
+
     /// Returns for how many ticks a group has had no work except heartbeats. The group must be
     /// awake.
     pub fn idle_ticks(&self, group: GroupId) -> u32 {
-        self.slots[&group].idle_ticks.expect("the group is awake")
+        self.shard(group).slots[&group].idle_ticks.expect("the group is awake")
     }
 
     /// Returns whether the group has nothing left to persist, to apply, or to send. Peers that have
     /// been silent for an election timeout are ignored.
     pub fn is_quiet(&self, group: GroupId) -> bool {
-        let slot = &self.slots[&group];
+        let slot = &self.shard(group).slots[&group];
         !slot.forming && !slot.in_flight && slot.replica.is_quiet(|id| self.silence.is_present(id))
     }
 
     /// Quiesces a group, which stops its ticks. Panics unless `is_quiet` is true.
     pub fn quiesce(&mut self, group: GroupId) {
+        self.shard_mut(group).run();
         assert!(self.is_quiet(group), "group {group} quiesces with work in progress");
         self.step(group, Input::Rest);
-        let slot = self.slot(group);
+        let shard = self.shard_mut(group);
+        let slot = shard.slot(group);
         slot.waiting.shrink_to_fit();
         slot.idle_ticks = None;
-        self.awake.remove(&group);
+        shard.awake.remove(&group);
     }
 
     /// Replaces each quiesced replica with a compact form, provided that its whole log and its
@@ -313,72 +252,133 @@ impl Host {
     /// only their own random seeds.
     pub fn evict(&mut self, config: Config) {
         let (config, mut voters) = (Arc::new(config), Arc::default());
-        self.awake.shrink_to(2 * self.awake.len());
-        self.stepped.shrink_to(2 * self.awake.len());
-        self.slots.evict(|_, slot| {
-            let last = slot.replica.last();
-            if slot.idle_ticks.is_some() || (slot.durable, slot.durable_commit) != (last, last) {
-                return None;
-            }
-            let replica = slot.replica.evict(&mut voters)?;
-            let sizes = (!slot.sizes.is_small()).then(|| Box::new(slot.sizes.clone()));
-            Some(EvictedSlot { config: config.clone(), replica, sizes })
-        });
+        for shard in self.shards_mut() {
+            shard.run();
+            shard.awake.shrink_to(2 * shard.awake.len());
+            shard.stepped.shrink_to(2 * shard.awake.len());
+            shard.slots.evict(|_, slot| {
+                let last = slot.replica.last();
+                if slot.idle_ticks.is_some() || (slot.durable, slot.durable_commit) != (last, last)
+                {
+                    return None;
+                }
+                let replica = slot.replica.evict(&mut voters)?;
+                let sizes = (!slot.sizes.is_small()).then(|| Box::new(slot.sizes.clone()));
+                Some(EvictedSlot { config: config.clone(), replica, sizes })
+            });
+        }
     }
 
     /// Wakes the group if it is quiesced, and resets its idle time. Does nothing without a local
     /// replica.
     pub fn wake(&mut self, group: GroupId) {
-        let Some(slot) = self.slots.get_mut(&group) else { return };
+        self.unquiesce(group);
+        // This need not follow the queued inputs, which never raise the idle time.
+        let shard = self.shards[shard_number(group)].as_deref_mut().expect(IS_LENT);
+        if let Some(slot) = shard.slots.get_mut(&group) {
+            slot.idle_ticks = Some(0);
+        }
+    }
+
+    /// Like `wake`, but does not touch a replica that is awake.
+    #[inline]
+    pub(crate) fn unquiesce(&mut self, group: GroupId) {
+        if self.is_awake(group) {
+            return;
+        }
+        let shard = self.shard_mut(group);
+        let Some(slot) = shard.slots.get_mut(&group) else { return };
+        let leader = slot.replica.leader();
         if slot.idle_ticks.replace(0).is_none() {
-            self.awake.insert(group);
-            let silent_ticks = self.silence.ticks(slot.replica.leader());
-            self.step(group, Input::Wake { silent_ticks });
+            shard.awake.insert(group);
+            let silent_ticks = self.silence.ticks(leader);
+            self.shard_mut(group).step(group, Input::Wake { silent_ticks });
         }
     }
 
     /// Ticks one group, which must be awake.
     pub fn tick_group(&mut self, group: GroupId) {
-        let idle_ticks = self.slots.get_mut(&group).and_then(|slot| slot.idle_ticks.as_mut());
+        let shard = self.shard_mut(group);
+        let idle_ticks = shard.slots.get_mut(&group).and_then(|slot| slot.idle_ticks.as_mut());
         let idle_ticks = idle_ticks.expect("a quiesced group gets no ticks");
         *idle_ticks = idle_ticks.saturating_add(1);
-        self.step(group, Input::Tick);
+        shard.step(group, Input::Tick);
     }
 
     /// Ticks the timer that flushes non-urgent WAL records, which all groups share.
     pub fn tick(&mut self) {
-        if !self.forming.records.is_empty() && !self.forming.urgent {
-            self.lazy_ticks += 1;
-            self.forming.urgent = self.lazy_ticks >= LAZY_TICKS;
-        }
+        self.run_queued();
+        let has_records = self.shards().any(|shard| !shard.forming.records.is_empty());
+        self.lazy_ticks = self.lazy_ticks.saturating_add(has_records.into());
     }
 
     /// Steps a message from another node. The caller must have verified the sender.
     pub fn receive(&mut self, message: Message) {
-        if message.to == self.node && message.from != self.node {
-            self.step(message.group, Input::Message(message));
-        }
+        let group = message.group;
+        self.queue_message(message);
+        self.shard_mut(group).run();
     }
 
     /// Steps one group, if this node has a replica of it.
     pub fn step(&mut self, group: GroupId, input: Input) {
         if is_work(&input) {
-            self.wake(group);
+            self.unquiesce(group);
         }
-        let Some(slot) = self.slots.get_mut(&group) else { return };
-        if let Input::SnapshotInstalled { meta } = &input {
-            slot.waiting.retain(|entry| entry.index > meta.index);
+        self.shard_mut(group).step(group, input);
+    }
+
+    /// Like `receive`, but only queues the step.
+    #[inline]
+    pub(crate) fn queue_message(&mut self, message: Message) {
+        if message.to == self.node && message.from != self.node {
+            self.queue(message.group, Input::Message(message));
         }
-        let may_be_routine = matches!(input, Input::Tick | Input::Message(_));
-        let mut effects = std::mem::take(&mut self.effects);
-        slot.replica.step(input, &mut effects);
-        if !may_be_routine || effects.iter().any(|effect| !matches!(effect, Effect::Send(_))) {
-            slot.note_step(group, &mut self.stepped);
+    }
+
+    /// Like `step`, but only queues the step.
+    #[inline]
+    pub(crate) fn queue(&mut self, group: GroupId, input: Input) {
+        if is_work(&input) {
+            self.unquiesce(group);
         }
-        for effect in effects.drain() {
-            self.perform(group, effect);
+        self.push(group, Queued::Input(group, input));
+    }
+
+    /// Runs the queued steps on this thread, so that the replicas reflect all inputs so far.
+    pub(crate) fn run_queued(&mut self) {
+        self.shards_mut().for_each(Shard::run);
+    }
+
+    /// Lends the shards that thread `thread` of `threads` should run, if together they have at least
+    /// `steps_min` queued steps. A shard always goes to the same thread, whose cache holds its
+    /// replicas. Give all shards back before any other use of the host, and then call `drain`.
+    pub(crate) fn lend(
+        &mut self,
+        thread: usize,
+        threads: usize,
+        steps_min: usize,
+    ) -> Vec<LentShard> {
+        let numbers = (thread..SHARDS).step_by(threads);
+        let steps = |number: usize| self.shards[number].as_ref().map_or(0, |it| it.queued_steps());
+        if numbers.clone().map(steps).sum::<usize>() < steps_min {
+            return Vec::new();
         }
-        self.effects = effects;
+        let lend = |number: usize| {
+            let shard = self.shards[number].take_if(|shard| !shard.queue.is_empty())?;
+            Some(LentShard { number, shard })
+        };
+        numbers.filter_map(lend).collect()
+    }
+
+    /// Returns the number of queued steps outside the busiest shard.
+    pub(crate) fn divisible_steps(&self) -> usize {
+        let steps = self.shards().map(Shard::queued_steps);
+        let (sum, max) = steps.fold((0, 0), |(sum, max), it| (sum + it, max.max(it)));
+        sum - max
+    }
+
+    pub(crate) fn give_back(&mut self, LentShard { number, shard }: LentShard) {
+        assert!(self.shards[number].replace(shard).is_none(), "shard {number} was not lent");
     }
 
     /// Wakes a group, runs `call` on its replica, and carries out the resulting effects. Use it for
@@ -390,26 +390,24 @@ impl Host {
         call: impl FnOnce(&mut Replica, &mut Effects) -> R,
     ) -> R {
         self.wake(group);
-        let mut effects = Effects::new();
-        let slot = self.slots.get_mut(&group).expect("this node has a replica of the group");
-        let result = call(&mut slot.replica, &mut effects);
-        slot.note_step(group, &mut self.stepped);
-        effects.drain().for_each(|effect| self.perform(group, effect));
-        result
+        self.shard_mut(group).with_replica(group, call)
     }
 
     /// Returns whether the batch that is still collecting records has entries or a vote of the
     /// group.
     pub fn has_unsealed_writes(&self, group: GroupId) -> bool {
-        self.slots[&group].forming
+        let shard = self.shard(group);
+        // The replica's flag stays set after `seal`, until its shard runs.
+        shard.slots[&group].forming && shard.forming.parts.contains_key(&group)
     }
 
     /// Truncates the group's Raft log, starting with the damaged entry at `from`. The caller must
     /// truncate the log in the WAL too, before the next WAL batch is written. That batch must not
     /// yet contain any of the group's entries.
     pub fn discard_damaged(&mut self, group: GroupId, from: LogIndex) {
+        self.shard_mut(group).run();
         assert!(!self.has_unsealed_writes(group), "group {group}: a write would follow the cut");
-        self.slot(group).cut_back(from.prev());
+        self.shard_mut(group).slot(group).cut_back(from.prev());
         self.with_replica(group, |replica, effects| replica.discard_damaged(from, effects));
     }
 
@@ -417,33 +415,23 @@ impl Host {
     /// incoming message does not count as a change if its only effect was to send messages.
     pub fn take_stepped(&mut self) -> BTreeMap<GroupId, Stepped> {
         // A replica that was created or loaded again is listed twice, and its last state wins.
-        self.stepped.drain(..).collect()
+        self.shards_mut().flat_map(|shard| shard.stepped.drain(..)).collect()
     }
 
     /// Reports that a batch is written and synced, and releases the messages that waited for it.
     /// Batches must be reported in order.
     pub fn persisted(&mut self, id: BatchId) {
-        let batch = self.in_flight.take().expect("a batch is reported persisted once");
-        assert_eq!(batch.id, id, "batches are persisted in the order they were yielded");
+        self.queue_persisted(id);
+        self.run_queued();
+    }
+
+    /// Like `persisted`, but only queues the steps.
+    pub(crate) fn queue_persisted(&mut self, id: BatchId) {
+        let in_flight = self.in_flight.take().expect("a batch is reported persisted once");
+        assert_eq!(in_flight, id, "batches are persisted in the order they were yielded");
         self.dropping.take_if(|dropping| *dropping == id);
-        for (at, &(group, part)) in batch.parts.iter().enumerate() {
-            if at % PREFETCH_GROUPS == 0 {
-                self.prefetch(batch.parts[at..].iter().map(|(group, _)| *group));
-            }
-            let slot = self.slots.get_mut(&group).expect("a removed group is in no batch");
-            slot.durable_commit = slot.durable_commit.max(part.commit);
-            slot.in_flight = false;
-            let cut = slot.cut.take();
-            if let Some(end) = part.end {
-                let kept = cut.map_or(end.index, |cut| cut.min(end.index));
-                slot.durable = slot.durable.max(kept);
-            }
-            if let Some(LogEnd { term, index, appended: true }) = part.end {
-                self.step(group, Input::Persisted { term, index });
-            }
-        }
-        for message in batch.held {
-            self.release(message);
+        for shard in self.shards_mut().filter(|shard| shard.in_flight.is_some()) {
+            shard.queue.push(Queued::Persisted);
         }
     }
 
@@ -458,11 +446,17 @@ impl Host {
         for (index, change) in confs {
             self.step(group, Input::ConfApplied { index, change });
         }
-        // Raft's applied index may already be past `index`, if a snapshot was installed while these
-        // entries were being applied.
-        let behind = self.replica(group).is_some_and(|replica| replica.applied() < index);
-        if behind {
+        if self.shard_mut(group).is_behind(group, index) {
             self.step(group, Input::Applied { index });
+        }
+    }
+
+    /// Like `applied` for entries without a configuration change, but only queues the step.
+    #[inline]
+    pub(crate) fn queue_applied(&mut self, group: GroupId, index: LogIndex) {
+        match self.is_awake(group) {
+            true => self.push(group, Queued::Applied(group, index)),
+            false => self.applied(group, index, Vec::new()),
         }
     }
 
@@ -474,7 +468,7 @@ impl Host {
             true => TrimPolicy { keep_entries: 0, keep_bytes: 0, step_entries: 1 },
             false => self.policy,
         };
-        let Some(slot) = self.slots.get_mut(&group) else { return };
+        let Some(slot) = self.shard_mut(group).slots.get_mut(&group) else { return };
         let applied = slot.replica.applied();
         let by_entries = LogIndex(applied.0.saturating_sub(policy.keep_entries));
         let by_bytes = slot.sizes.index_with_at_most(policy.keep_bytes);
@@ -498,286 +492,36 @@ impl Host {
     /// the output and step replicas again before it calls `seal`. The resulting WAL records then
     /// join the same batch.
     pub fn drain(&mut self) -> Option<HostOutput> {
-        let (turn, slots) = (&mut self.turn, &mut self.slots);
-        self.waiting.retain(|&group| {
-            let slot = slots.get_mut(&group).expect("a removed group has no waiting entries");
-            let mut ready = slot.waiting.partition_point(|entry| entry.index <= slot.durable);
-            let unsure = |entry: &Entry| {
-                entry.kind == EntryKind::ConfChange && entry.index > slot.durable_commit
-            };
-            if let Some(at) = slot.waiting.iter().take(ready).position(unsure) {
-                probe("raft/conf-change-waits-for-durable-commit");
-                // A configuration change may be applied only once a commit index that covers it is
-                // durable. That commit index may be in the batch that is still forming, so mark the
-                // batch as urgent instead of letting it wait for the timer.
-                self.forming.urgent |= !self.forming.records.is_empty();
-                ready = at;
-            }
-            if ready > 0 {
-                debug_assert!(
-                    slot.waiting
-                        .range(..ready)
-                        .all(|it| it.index <= slot.durable_commit
-                            || it.kind != EntryKind::ConfChange),
-                    "group {group}: a configuration change is applied before its commit is durable"
-                );
-                turn.applies
-                    .push(ApplyJob { group, entries: slot.waiting.drain(..ready).collect() });
-            }
-            !slot.waiting.is_empty()
-        });
-        self.messages_out += turn.messages.len() as u64;
-        (!turn.is_empty()).then(|| std::mem::take(turn))
+        let mut output = HostOutput::default();
+        for shard in self.shards_mut() {
+            shard.finish();
+            output.append(&mut shard.turn);
+        }
+        self.messages_out += output.messages.len() as u64;
+        (!output.is_empty()).then_some(output)
     }
 
     /// Closes the WAL batch that is collecting records, and returns it for writing. Returns `None`
     /// if another batch is in flight, or if the batch is not urgent yet (see `LAZY_TICKS`).
     pub fn seal(&mut self) -> Option<WalBatch> {
-        self.check();
-        if self.in_flight.is_some() || !self.forming.urgent {
+        self.run_queued();
+        let is_due = self.lazy_ticks >= LAZY_TICKS || self.shards().any(|it| it.forming.urgent);
+        if self.in_flight.is_some() || !is_due {
             return None;
         }
-        let Forming { records, held, parts, .. } = std::mem::take(&mut self.forming);
-        // The next batch is likely to be as large as this one.
-        self.forming.parts.reserve(parts.len());
-        let mut parts: Vec<_> = parts.into_iter().collect();
-        parts.sort_unstable_by_key(|(group, _)| *group);
+        let mut records = Vec::new();
+        self.shards_mut().for_each(|shard| shard.seal(&mut records));
         self.lazy_ticks = 0;
         self.last_batch = BatchId(self.last_batch.0 + 1);
-        for (group, _) in &parts {
-            let slot = self.slots.get_mut(group).expect("a removed group is in no batch");
-            slot.in_flight = slot.forming;
-            slot.forming = false;
-            slot.cut = None;
-            slot.hard_at = None;
-            slot.append_at = None;
-        }
-        let id = self.last_batch;
-        self.in_flight = Some(InFlight { id, held, parts });
-        Some(WalBatch { id, batch: Batch { records } })
-    }
-
-    /// Asserts the invariants that hold at the end of every iteration. Release builds check only
-    /// the groups with pending WAL records or entries to apply. Debug builds check all loaded
-    /// groups.
-    fn check(&self) {
-        let due: &mut dyn Iterator<Item = &GroupId> = match cfg!(debug_assertions) {
-            true => &mut self.slots.loaded().map(|(group, _)| group),
-            false => &mut self.forming.parts.keys().chain(&self.waiting),
-        };
-        for group in due {
-            let slot = &self.slots[group];
-            let replica = &slot.replica;
-            assert!(slot.durable <= replica.last(), "group {group}: durable beyond the log's end");
-            assert!(
-                slot.durable_commit <= replica.commit(),
-                "group {group}: a commit was forgotten"
-            );
-            assert!(
-                !slot.in_flight || self.in_flight.is_some(),
-                "group {group} waits for no batch"
-            );
-            assert!(!slot.forming || self.forming.urgent, "group {group} waits for a lazy batch");
-            let (Some(first), Some(last)) = (slot.waiting.front(), slot.waiting.back()) else {
-                continue;
-            };
-            assert!(first.index > replica.applied(), "group {group}: applied, and still waiting");
-            let count = last.index.0 - first.index.0 + 1;
-            assert_eq!(count, slot.waiting.len() as u64, "group {group}: a hole before apply");
-            assert!(last.index <= replica.commit(), "group {group}: to be applied, not committed");
-        }
-    }
-
-    fn perform(&mut self, group: GroupId, effect: Effect) {
-        match effect {
-            Effect::SaveHardState(hard) => self.save_hard_state(group, hard),
-            Effect::Append(entries) => self.append(group, entries),
-            Effect::LogStart { index, term } => self.start_log(group, index, term),
-            Effect::Trim { index, term } => {
-                self.forming.records.push(Record::Trim { group, index, term });
-            }
-            Effect::Send(message) => self.send(message),
-            Effect::SendOncePersisted(message) => self.send_once_persisted(group, message),
-            Effect::ReadEntries { purpose, from, to, bytes_max } => {
-                self.turn.log_reads.push(LogRead { group, purpose, from, to, bytes_max });
-            }
-            Effect::Apply(entries) => {
-                self.waiting.insert(group);
-                self.slot(group).waiting.extend(entries);
-            }
-            Effect::ReadReady { context, index } => {
-                self.turn.reads_ready.push((group, context, index));
-            }
-            Effect::ReadDropped { context } => self.turn.reads_dropped.push((group, context)),
-            Effect::ProposalsDropped { data, reason } => {
-                self.turn.dropped.push((group, data, reason));
-            }
-            Effect::ConfChangeDropped { change, reason } => {
-                self.turn.conf_dropped.push((group, change, reason));
-            }
-            Effect::MakeSnapshot { to } => {
-                self.turn.snapshots_wanted.push((group, to));
-            }
-            Effect::InstallSnapshot { from, meta } => {
-                self.turn.installs_wanted.push(InstallWanted { group, from, meta });
-            }
-            Effect::SoftState { leader, role, term } => {
-                // The leader, role or term changed, so mark the group as awake. It may still be
-                // quiesced here, because a heartbeat reply does not wake a group but can carry a
-                // newer term.
-                self.slot(group).idle_ticks = Some(0);
-                self.awake.insert(group);
-                self.turn.soft.push(SoftState { group, leader, role, term });
-            }
-            Effect::Conf(conf) => self.turn.confs.push((group, conf)),
-            Effect::Note(note) => self.turn.notes.push((group, note)),
-        }
-    }
-
-    fn slot(&mut self, group: GroupId) -> &mut Slot {
-        self.slots.get_mut(&group).expect("effects come from groups of this host")
-    }
-
-    fn save_hard_state(&mut self, group: GroupId, hard: HardState) {
-        let slot = self.slots.get_mut(&group).expect("effects come from groups of this host");
-        let before = slot.hard;
-        assert!(hard.term >= before.term, "group {group}: the term falls");
-        let must_be_durable = (hard.term, hard.vote) != (before.term, before.vote);
-        slot.hard = hard;
-        self.forming.parts.entry(group).or_default().commit = hard.commit;
-        if must_be_durable {
-            slot.forming = true;
-            self.forming.urgent = true;
-        }
-        match slot.hard_at {
-            // A batch is atomic, so only its latest hard state matters.
-            Some(at) => self.forming.records[at] = Record::HardState { group, hard },
-            None => {
-                slot.hard_at = Some(self.forming.records.len());
-                self.forming.records.push(Record::HardState { group, hard });
-            }
-        }
-    }
-
-    fn append(&mut self, group: GroupId, mut entries: Vec<Entry>) {
-        let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
-            return;
-        };
-        let end = LogEnd { term: last.term, index: last.index, appended: true };
-        let first = first.index;
-        let slot = self.slots.get_mut(&group).expect("effects come from groups of this host");
-        slot.cut_back(first.prev());
-        for entry in &entries {
-            slot.sizes.append(entry.index, entry.cost() as u64);
-        }
-        slot.forming = true;
-        self.forming.urgent = true;
-        let before = self.forming.parts.entry(group).or_default().end.replace(end);
-        let continues = before.is_some_and(|before| before.index.next() == first);
-        if let (true, Some(at)) = (continues, slot.append_at)
-            && let Record::Append { entries: before, .. } = &mut self.forming.records[at]
-        {
-            before.append(&mut entries);
-            return;
-        }
-        slot.append_at = Some(self.forming.records.len());
-        self.forming.records.push(Record::Append { group, entries });
-    }
-
-    fn start_log(&mut self, group: GroupId, index: LogIndex, term: Term) {
-        let slot = self.slots.get_mut(&group).expect("effects come from groups of this host");
-        slot.cut_back(index);
-        slot.sizes.restart();
-        slot.append_at = None;
-        slot.forming = true;
-        self.forming.urgent = true;
-        let end = LogEnd { term, index, appended: false };
-        self.forming.parts.entry(group).or_default().end = Some(end);
-        self.forming.records.push(Record::LogStart { group, index, term });
-    }
-
-    fn send(&mut self, message: Message) {
-        assert_ne!(message.to, self.node, "a message to this node must wait for its own disk");
-        self.turn.messages.push(message);
-    }
-
-    fn send_once_persisted(&mut self, group: GroupId, message: Message) {
-        let &mut Slot { forming, in_flight, .. } = self.slot(group);
-        if forming {
-            self.forming.held.push(message);
-        } else if in_flight {
-            let batch = self.in_flight.as_mut().expect("the group says a batch is in flight");
-            batch.held.push(message);
-        } else {
-            self.release(message);
-        }
-    }
-
-    /// Sends a message that no longer has to wait for the WAL.
-    fn release(&mut self, message: Message) {
-        if message.to == self.node {
-            // A candidate votes for itself by a message, so that the vote counts only once it is
-            // durable. That happens at most once per term, so this recursion through `step` is
-            // bounded.
-            let group = message.group;
-            self.step(group, Input::Message(message));
-        } else {
-            self.turn.messages.push(message);
-        }
+        self.in_flight = Some(self.last_batch);
+        Some(WalBatch { id: self.last_batch, batch: Batch { records } })
     }
 }
 
-/// Returns whether an input counts as work, which wakes a quiesced group and resets its idle time.
-/// Ticks, log trims and heartbeat replies, for example, do not count.
-fn is_work(input: &Input) -> bool {
-    match input {
-        Input::Tick | Input::Rest | Input::Wake { .. } => false,
-        Input::Trim { .. } | Input::Unreachable(_) => false,
-        Input::Message(message) => !matches!(message.body, MessageBody::HeartbeatReply { .. }),
-        _ => true,
-    }
-}
-
-impl Slot {
-    /// Creates the host's state for a replica whose hard state, `hard`, and whole log are durable.
-    fn new(hard: HardState, replica: Replica, sizes: LogSizes) -> Slot {
-        Slot {
-            durable: replica.last(),
-            replica,
-            waiting: VecDeque::new(),
-            durable_commit: hard.commit,
-            cut: None,
-            forming: false,
-            in_flight: false,
-            hard_at: None,
-            append_at: None,
-            hard,
-            sizes,
-            idle_ticks: None,
-            stepped_at: usize::MAX,
-        }
-    }
-
-    /// Records the replica's state in `stepped`, the list for `Host::take_stepped`.
-    fn note_step(&mut self, group: GroupId, stepped: &mut Vec<(GroupId, Stepped)>) {
-        let now =
-            Stepped { commit: self.replica.commit(), leads_alone: self.replica.leads_alone() };
-        match stepped.get_mut(self.stepped_at) {
-            Some((listed, state)) if *listed == group => *state = now,
-            _ => {
-                self.stepped_at = stepped.len();
-                stepped.push((group, now));
-            }
-        }
-    }
-
-    /// Records that the log was truncated after `index`. Later entries are not durable until they
-    /// are written again.
-    fn cut_back(&mut self, index: LogIndex) {
-        self.durable = self.durable.min(index);
-        self.cut = Some(self.cut.map_or(index, |cut| cut.min(index)));
-        self.sizes.truncate(index);
-    }
+fn sorted<'a>(groups: impl Iterator<Item = &'a GroupId>) -> Vec<GroupId> {
+    let mut groups: Vec<GroupId> = groups.copied().collect();
+    groups.sort_unstable();
+    groups
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use crate::StateMachine;
 use crate::boot::{self, BootConfig, Bootstrap};
 use crate::cluster::state::ClusterState;
 use crate::core::config::CoreConfig;
+use crate::io::tasks::Threads;
 use crate::io::{Io, TaskKind, biased_select, tokio_backend};
 use crate::managed::VersionError;
 use crate::runtime::shared::{ExitReason, Shared, lock};
@@ -158,7 +159,10 @@ fn run<M: StateMachine>(config: &Config, started: Started<M>) {
         let net = Arc::new(PeerNet::new(config.tls_context()?, None));
         let io = Io {
             net,
-            ..tokio_backend::io_with_apply_threads(runtime.handle().clone(), config.apply_threads)
+            ..tokio_backend::io_with_threads(
+                runtime.handle().clone(),
+                Threads { apply: config.apply_threads, raft: config.raft_threads },
+            )
         };
         open(io, config, &urls, WalOptions::default()).await
     };

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  clients ─► core mailbox ─► core task: handle, end_iteration ─► frames to peers
-//!                                │ WAL batch: write and fdatasync on this thread
+//!                                │ WAL batch: write and fdatasync, here or on a helper
 //!                                ▼ apply jobs
 //!                             apply tasks: apply, publish the view, run hooks, respond
 //!                                │ frozen trees            ▲ checkpoint is durable
@@ -11,16 +11,13 @@
 //!                             store task: checkpoint steps, snapshot chunks in and out
 //! ```
 //!
-//! The core task waits for its own fdatasync on purpose. The next batch accumulates in the mailbox
-//! meanwhile, so the disk's latency provides the batching, and a batch needs no wake-up of another
-//! thread. Also, a leader whose disk stalls stops sending heartbeats and is replaced. Messages to
-//! followers are sent before the write.
-//!
 //! A disk error stops the member: nothing is retried, and no client gets a response that might be
 //! wrong. This module decides only *when* a step runs. What the step does is in `core` and
 //! `workers`, which the simulator can drive without this module.
 
 mod apply_threads;
+mod core_task;
+mod helper;
 
 use super::clean_shutdown::{CleanShutdownFile, Position};
 use super::mailbox::Mailbox;
@@ -30,29 +27,19 @@ use super::shared::{ExitReason, Shared, lock};
 use super::wake_queue::WakeBatch;
 use super::{Frontend, Observation, catch_up};
 use crate::boot::engine::Engine;
-use crate::core::Core;
 use crate::core::action::{Action, StopReason};
 use crate::core::effect::{Effect, publish};
 use crate::core::events::Event;
 use crate::io::{Clock, DiskLock, TaskHandle, TaskKind, biased_select};
-use crate::multiraft::output::{SoftState, Stepped};
 use crate::repair::RepairEvent;
 use crate::types::{GroupId, LogIndex, StorageError};
 use crate::workers::apply::ApplyWorkerJob;
 use crate::workers::store::{StoreJob, StoreStep, StoreWorker};
-use crate::workers::wal::{Maintenance, WalJob, WalWorker};
 use apply_threads::Spares;
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// Maximum number of WAL maintenance steps per tick. Each writes about a megabyte and syncs.
-const WAL_UPKEEP_STEPS_PER_TICK: usize = 4;
-/// WAL maintenance, which preallocates segment files, is skipped in any tick in which at least this
-/// many bytes were appended. Under such a load, the appends themselves allocate segments, and old
-/// segments soon become available for reuse.
-const BUSY_BYTES_PER_TICK: u64 = 64 << 10;
 /// A checkpoint that is not urgent is written and synced in small chunks. After each chunk it
 /// pauses for this many times as long as the chunk took. Without the pauses, WAL syncs would queue
 /// behind the checkpoint's writes to the same disk.
@@ -133,9 +120,8 @@ pub fn spawn<F: Frontend>(
         spares: Arc::default(),
     };
     let log_ends = LogEnds::default();
-    let core = CoreTask { router: router.clone(), core, log, log_ends: log_ends.clone() };
     let spawner = &shared.io.tasks;
-    let mut tasks = vec![spawner.spawn("core", TaskKind::Dedicated, Box::pin(core.run()))];
+    let mut tasks = core_task::spawn(&router, core, log, log_ends.clone());
     tasks.extend(apply_threads::spawn(&router, state));
     let store = StoreTask { router, worker: store };
     tasks.push(spawner.spawn("store", TaskKind::Dedicated, Box::pin(store.run())));
@@ -226,165 +212,6 @@ impl<F: Frontend> Router<F> {
                 StopReason::OlderCopy { acked, last } => ExitReason::OlderCopy { acked, last },
             }),
         }
-    }
-}
-
-/// The task that drives the core and writes the WAL.
-struct CoreTask<F: Frontend> {
-    router: Router<F>,
-    core: Core<F::Machine>,
-    log: WalWorker,
-    log_ends: LogEnds,
-}
-
-impl<F: Frontend> CoreTask<F> {
-    async fn run(mut self) {
-        if let Err(error) = self.run_loop().await {
-            tracing::error!(error = %error, "WAL operation failed; stopping the member");
-            self.router.shared.end(ExitReason::Storage(error));
-        }
-        self.router.shared.state.send(ApplyWorkerJob::Stop);
-        let end = |group| Some((group, self.core.logged(group)?.1));
-        *lock(&self.log_ends) = self.core.group_ids().filter_map(end).collect();
-    }
-
-    async fn run_loop(&mut self) -> Result<(), StorageError> {
-        let shared = self.router.shared.clone();
-        let clock = &shared.io.clock;
-        let tick = Duration::from_millis(self.core.config().tick_ms);
-        let mut next_tick = clock.now();
-        let mut inbox = Vec::new();
-        let mut appended = 0;
-        // Whether to start the next iteration without waiting for an action or a tick. The flag is
-        // set after any iteration that produced effects. Those effects may include WAL jobs, whose
-        // results bypass the core's queue. The core needs another iteration to act on such results.
-        let mut is_busy = false;
-        while !shared.is_stopping() {
-            if !is_busy && shared.core.is_empty() {
-                biased_select! {
-                    () = shared.core.filled() => {},
-                    () = clock.sleep_until(next_tick) => {},
-                }
-            }
-            let now = clock.now();
-            // Update the core's clock and run a due tick before handling the queued actions, so
-            // that heartbeats go out even under load. The clock is updated in every iteration,
-            // because request deadlines and the extension's timers start from it.
-            self.core.at(now.0 / 1_000_000);
-            self.router.spares.review(&shared, now);
-            let is_tick = now >= next_tick;
-            if is_tick {
-                let late = now - next_tick;
-                if late > tick && self.core.leads_others(GroupId::ROOT) {
-                    F::observe(&shared, Observation::HeartbeatLate(tick, tick + late));
-                }
-                self.core.handle(Action::Tick { now_ms: now.0 / 1_000_000 });
-                // Ticks that were missed while the disk was slow are skipped.
-                next_tick = now + tick;
-            }
-            shared.core.take(&mut inbox);
-            self.core.handle_all(&mut inbox);
-            is_busy = false;
-            let (mut answered, mut applies) = (WakeBatch::default(), Vec::new());
-            for effect in self.core.end_iteration() {
-                // The apply jobs are consecutive, and wake their thread once.
-                if !matches!(effect, Effect::State(ApplyWorkerJob::Apply(_))) && !applies.is_empty()
-                {
-                    shared.state.send_all(std::mem::take(&mut applies));
-                }
-                match effect {
-                    Effect::State(job @ ApplyWorkerJob::Apply(_)) => applies.push(job),
-                    Effect::Log(job) => self.log.add(job),
-                    Effect::Roles { roles, stepped } => self.publish_roles(&roles, &stepped),
-                    effect => {
-                        if let Effect::Stop(_) = &effect {
-                            answered.wake();
-                            self.run_wal_jobs()?;
-                        }
-                        self.router.execute(effect, &mut answered);
-                    }
-                }
-                is_busy = true;
-            }
-            shared.state.send_all(applies);
-            answered.wake();
-            self.run_wal_jobs()?;
-            shared.iterations.fetch_add(1, Ordering::Relaxed);
-            if is_tick {
-                shared.repairs.tick();
-                F::observe(&shared, Observation::Ticked(self.core.awake_groups()));
-                let before = std::mem::replace(&mut appended, self.log.wal.appended_bytes());
-                self.maintain_wal(appended - before)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Runs the pending WAL jobs and passes their results to the core.
-    fn run_wal_jobs(&mut self) -> Result<(), StorageError> {
-        let shared = &*self.router.shared;
-        let io = &shared.io;
-        while let Some(job) = self.log.next() {
-            let (is_write, is_sync) =
-                (matches!(job, WalJob::Write(_)), matches!(job, WalJob::Sync(_)));
-            let (began, before) = (io.clock.now(), self.log.wal.appended_bytes());
-            let result = self.log.step()?;
-            let took = io.clock.now() - began;
-            if is_write {
-                let written = self.log.wal.appended_bytes() - before;
-                F::observe(shared, Observation::WalWritten(took, written));
-            } else if is_sync {
-                F::observe(shared, Observation::WalSynced(took));
-            }
-            if let Some(action) = result {
-                self.core.handle(action);
-            }
-        }
-        Ok(())
-    }
-
-    /// Runs a few steps of WAL maintenance while the core's queue is empty. `bytes` is the amount
-    /// appended since the last call. Does nothing while the root group has no leader, because there
-    /// are no writes then and maintenance would delay the election.
-    fn maintain_wal(&mut self, bytes: u64) -> Result<(), StorageError> {
-        if self.core.soft(GroupId::ROOT).is_some_and(|soft| soft.leader.is_none()) {
-            return Ok(());
-        }
-        let steps = match bytes {
-            0 => WAL_UPKEEP_STEPS_PER_TICK,
-            1..BUSY_BYTES_PER_TICK => 1,
-            _ => 0,
-        };
-        for _ in 0..steps {
-            if !self.log.needs_upkeep() || !self.router.shared.core.is_empty() {
-                break;
-            }
-            if let Maintenance::NoRoom(error) = self.log.maintain()? {
-                tracing::warn!(%error, "not enough disk space to preallocate the next WAL segment");
-            }
-        }
-        Ok(())
-    }
-
-    /// Publishes leaders, terms and commit indexes to the client tasks.
-    fn publish_roles(&self, roles: &[SoftState], stepped: &BTreeMap<GroupId, Stepped>) {
-        let shared = &self.router.shared;
-        shared.update_statuses(roles.iter().map(|soft| (soft.group, soft)), |shown, soft| {
-            let before = shown.leader.swap(soft.leader.0, Ordering::AcqRel);
-            if before != soft.leader.0 {
-                shown.leader_changes.fetch_add(1, Ordering::Relaxed);
-            }
-            shown.term.store(soft.term.0, Ordering::Release);
-        });
-        roles.iter().for_each(|soft| F::after_change(shared, Some(soft.group)));
-        shared.update_statuses(stepped.iter().map(|it| (*it.0, it)), |shown, (group, stepped)| {
-            shown.commit.store(stepped.commit.0, Ordering::Relaxed);
-            // The `alone` flag says that this member is the group's only replica, and lets reads
-            // skip the read index. The flag must be cleared before a second replica appears. So
-            // update it here, before the apply task can make a configuration change visible.
-            let is_alone = stepped.leads_alone && self.core.reads_alone(*group);
-            shown.alone.store(is_alone, Ordering::Release);
-        });
     }
 }
 

@@ -1,0 +1,215 @@
+//! A shard's part of the WAL batches, and the messages that wait for them.
+
+use super::{PREFETCH_GROUPS, Queued, Shard, Slot};
+use crate::types::{Entry, GroupId, HardState, LogIndex, Message, Term};
+use quorate_raft::Input;
+use quorate_storage::types::map::Map;
+use quorate_storage::wal::Record;
+
+#[derive(Debug, Default)]
+pub struct Forming {
+    pub records: Vec<Record>,
+    /// Whether anything is waiting for this batch, so that it must be written as soon as possible.
+    pub urgent: bool,
+    pub held: Vec<Message>,
+    /// What this batch makes durable for each group. The `Slot` (per-replica state) of each of
+    /// these groups is updated when the batch is sealed, and again when it is persisted.
+    pub parts: Map<GroupId, GroupPart>,
+}
+
+/// One group's share of a WAL batch: the end of its Raft log and its commit index, which become
+/// durable with the batch.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct GroupPart {
+    end: Option<LogEnd>,
+    commit: LogIndex,
+}
+
+/// The last entry of a group's Raft log once a WAL batch is written.
+#[derive(Clone, Copy, Debug)]
+struct LogEnd {
+    term: Term,
+    index: LogIndex,
+    /// True if the WAL batch appends this entry. False if it restarts the log after this entry, as
+    /// when a Raft snapshot is installed.
+    appended: bool,
+}
+
+#[derive(Debug)]
+pub struct InFlight {
+    held: Vec<Message>,
+    /// What the batch makes durable for each group. Sorted by group, so that the replicas are
+    /// notified in a deterministic order.
+    parts: Vec<(GroupId, GroupPart)>,
+}
+
+impl InFlight {
+    pub fn groups(&self) -> usize {
+        self.parts.len()
+    }
+}
+
+impl Shard {
+    /// Moves the records of the forming batch to `sealed`. The replicas are updated at the next
+    /// `run`, by the thread that has them in its cache.
+    pub fn seal(&mut self, sealed: &mut Vec<Record>) {
+        assert!(self.queue.is_empty(), "a batch is sealed before the steps that belong to it");
+        let Forming { mut records, held, parts, .. } = std::mem::take(&mut self.forming);
+        if sealed.is_empty() {
+            std::mem::swap(sealed, &mut records);
+        }
+        sealed.append(&mut records);
+        // The next batch is likely to be as large as this one.
+        self.forming.parts.reserve(parts.len());
+        if !parts.is_empty() {
+            self.in_flight = Some(InFlight { held, parts: parts.into_iter().collect() });
+            self.queue.push(Queued::Sealed);
+        }
+    }
+
+    pub(super) fn on_sealed(&mut self) {
+        let parts = &mut self.in_flight.as_mut().expect("a batch was sealed").parts;
+        parts.sort_unstable_by_key(|(group, _)| *group);
+        for (group, _) in parts {
+            let slot = self.slots.get_mut(group).expect("a removed group is in no batch");
+            slot.in_flight = slot.forming;
+            slot.forming = false;
+            slot.cut = None;
+            slot.hard_at = None;
+            slot.append_at = None;
+        }
+    }
+
+    pub(super) fn on_persisted(&mut self) {
+        let batch = self.in_flight.take().expect("a batch is reported persisted once");
+        for (at, &(group, part)) in batch.parts.iter().enumerate() {
+            if at % PREFETCH_GROUPS == 0 {
+                self.prefetch(batch.parts[at..].iter().map(|(group, _)| *group));
+            }
+            let slot = self.slots.get_mut(&group).expect("a removed group is in no batch");
+            slot.durable_commit = slot.durable_commit.max(part.commit);
+            slot.in_flight = false;
+            let cut = slot.cut.take();
+            if let Some(end) = part.end {
+                let kept = cut.map_or(end.index, |cut| cut.min(end.index));
+                slot.durable = slot.durable.max(kept);
+            }
+            if let Some(LogEnd { term, index, appended: true }) = part.end {
+                self.step(group, Input::Persisted { term, index });
+            }
+        }
+        for message in batch.held {
+            self.release(message);
+        }
+    }
+
+    /// Queues the initial state of a new replica for the WAL.
+    pub fn log_creation(&mut self, group: GroupId, hard: HardState, start: (LogIndex, Term)) {
+        let (index, term) = start;
+        let slot = self.slots.get_mut(&group).expect("the group was just added");
+        slot.forming = true;
+        slot.hard_at = Some(self.forming.records.len());
+        self.forming.parts.entry(group).or_default();
+        self.forming.records.push(Record::HardState { group, hard });
+        self.forming.records.push(Record::LogStart { group, index, term });
+        self.forming.urgent = true;
+    }
+
+    /// Drops the messages of a removed group. Its WAL records are still written.
+    pub(super) fn forget_batches(&mut self, group: GroupId) {
+        self.forming.held.retain(|message| message.group != group);
+        self.forming.parts.remove(&group);
+        if let Some(batch) = &mut self.in_flight {
+            batch.held.retain(|message| message.group != group);
+            batch.parts.retain(|(other, _)| *other != group);
+        }
+    }
+
+    pub(super) fn save_hard_state(&mut self, group: GroupId, hard: HardState) {
+        let slot = self.slots.get_mut(&group).expect("effects come from groups of this host");
+        let before = slot.hard;
+        assert!(hard.term >= before.term, "group {group}: the term falls");
+        let must_be_durable = (hard.term, hard.vote) != (before.term, before.vote);
+        slot.hard = hard;
+        self.forming.parts.entry(group).or_default().commit = hard.commit;
+        if must_be_durable {
+            slot.forming = true;
+            self.forming.urgent = true;
+        }
+        match slot.hard_at {
+            // A batch is atomic, so only its latest hard state matters.
+            Some(at) => self.forming.records[at] = Record::HardState { group, hard },
+            None => {
+                slot.hard_at = Some(self.forming.records.len());
+                self.forming.records.push(Record::HardState { group, hard });
+            }
+        }
+    }
+
+    pub(super) fn append(&mut self, group: GroupId, mut entries: Vec<Entry>) {
+        let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
+            return;
+        };
+        let end = LogEnd { term: last.term, index: last.index, appended: true };
+        let first = first.index;
+        let slot = self.slots.get_mut(&group).expect("effects come from groups of this host");
+        slot.cut_back(first.prev());
+        for entry in &entries {
+            slot.sizes.append(entry.index, entry.cost() as u64);
+        }
+        slot.forming = true;
+        self.forming.urgent = true;
+        let before = self.forming.parts.entry(group).or_default().end.replace(end);
+        let continues = before.is_some_and(|before| before.index.next() == first);
+        if let (true, Some(at)) = (continues, slot.append_at)
+            && let Record::Append { entries: before, .. } = &mut self.forming.records[at]
+        {
+            before.append(&mut entries);
+            return;
+        }
+        slot.append_at = Some(self.forming.records.len());
+        self.forming.records.push(Record::Append { group, entries });
+    }
+
+    pub(super) fn start_log(&mut self, group: GroupId, index: LogIndex, term: Term) {
+        let slot = self.slots.get_mut(&group).expect("effects come from groups of this host");
+        slot.cut_back(index);
+        slot.sizes.restart();
+        slot.append_at = None;
+        slot.forming = true;
+        self.forming.urgent = true;
+        let end = LogEnd { term, index, appended: false };
+        self.forming.parts.entry(group).or_default().end = Some(end);
+        self.forming.records.push(Record::LogStart { group, index, term });
+    }
+
+    pub(super) fn send(&mut self, message: Message) {
+        assert_ne!(message.to, self.node, "a message to this node must wait for its own disk");
+        self.turn.messages.push(message);
+    }
+
+    pub(super) fn send_once_persisted(&mut self, group: GroupId, message: Message) {
+        let &mut Slot { forming, in_flight, .. } = self.slot(group);
+        if forming {
+            self.forming.held.push(message);
+        } else if in_flight {
+            let batch = self.in_flight.as_mut().expect("the group says a batch is in flight");
+            batch.held.push(message);
+        } else {
+            self.release(message);
+        }
+    }
+
+    /// Sends a message that no longer has to wait for the WAL.
+    fn release(&mut self, message: Message) {
+        if message.to == self.node {
+            // A candidate votes for itself by a message, so that the vote counts only once it is
+            // durable. That happens at most once per term, so this recursion through `step` is
+            // bounded.
+            let group = message.group;
+            self.step(group, Input::Message(message));
+        } else {
+            self.turn.messages.push(message);
+        }
+    }
+}
