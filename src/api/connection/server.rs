@@ -226,7 +226,15 @@ impl Server {
                     client_thread.run(inbox, accept);
                     // The receiver may have been dropped already.
                     let _ = ending.send(());
-                })?;
+                });
+            // Linux reports both limits as EAGAIN.
+            let thread = thread.map_err(|error| {
+                let cause = "the limit on memory or on threads may be too low";
+                std::io::Error::new(
+                    error.kind(),
+                    format!("cannot start a thread: {error}; {cause}"),
+                )
+            })?;
             server.threads.push((thread, ended));
         }
         Ok(server)
