@@ -43,26 +43,25 @@ fn seeds() -> Vec<Seed> {
     let mut cut_short = long;
     cut_short[0].1.truncate(1000);
     seeds.push(("wrong-length", false, fuzz_input(false, &cut_short)));
-    let mirrored = log_in_format(true, 4, 0, 40);
+    let mirrored = log_in_format(2, 4, 0, 40);
     seeds.push(("format-2", true, fuzz_input(false, &mirrored)));
     seeds.push(("format-2-resealed", true, fuzz_input(true, &mirrored)));
+    seeds.push(("format-3", true, fuzz_input(true, &log_in_format(3, 4, 0, 40))));
     seeds
 }
 
 /// Returns the files of a WAL with `batches` batches, whose first `trim` entries are trimmed.
 fn log(batches: u64, trim: u64, data_bytes: usize) -> Files {
-    log_in_format(false, batches, trim, data_bytes)
+    log_in_format(1, batches, trim, data_bytes)
 }
 
-fn log_in_format(has_mirrors: bool, batches: u64, trim: u64, data_bytes: usize) -> Files {
+fn log_in_format(format: u32, batches: u64, trim: u64, data_bytes: usize) -> Files {
     let (disk, dir) = (MemDisk::new(1), Path::new("/wal"));
     let identity =
         WalIdentity { cluster: ClusterId(1), node: NodeId(2), incarnation: Incarnation(3) };
     let options = WalOptions { segment_bytes: 1024, spare_segments: 1 };
     let mut wal = Wal::create(Arc::new(disk.clone()), dir, identity, options).expect("a new log");
-    if has_mirrors {
-        wal.raise_format().expect("a healthy disk");
-    }
+    wal.raise_format_to(format).expect("a healthy disk");
     let entry = |term, index, kind, data: Vec<u8>| Entry {
         term: Term(term),
         index: LogIndex(index),

@@ -135,10 +135,12 @@ impl<A: Application> World<A> {
                 Effect::Log(WalJob::Repair(WalRepairJob::Discard(group, index))) => {
                     live.check_discard(m, *group, *index)?
                 }
-                Effect::Log(WalJob::Repair(WalRepairJob::RaiseFormat)) => ensure!(
-                    live.root().version >= ClusterVersion::V2,
+                // Each cluster version so far has introduced the WAL format of the same number.
+                &Effect::Log(WalJob::Repair(WalRepairJob::RaiseFormat(format))) => ensure!(
+                    live.root().version >= ClusterVersion(format),
                     "rollback-lost",
-                    "member {m} raises its WAL's format at cluster version 1"
+                    "member {m} raises its WAL to format {format} at cluster version {}",
+                    live.root().version
                 ),
                 Effect::State(ApplyWorkerJob::PrepareVersion(version)) => {
                     finalization.check_prepares(m, *version, has_led)?;

@@ -37,7 +37,7 @@ pub(super) struct Repair {
     /// The counts of repairs since the member started. `repair_status` fills in the other fields.
     pub totals: RepairStatus,
     reported: RepairStatus,
-    has_raised_format: bool,
+    wal_format: u32,
 }
 
 impl Repair {
@@ -55,7 +55,7 @@ impl Repair {
             scrubber: Scrubber::default(),
             totals: RepairStatus::default(),
             reported: RepairStatus::default(),
-            has_raised_format: false,
+            wal_format: ClusterVersion::V1.wal_format(),
         }
     }
 
@@ -157,11 +157,12 @@ impl<M: StateMachine> Core<M> {
     }
 
     pub(super) fn tick_repair(&mut self) {
-        // Switch the WAL to the format that stores its metadata twice. Older releases cannot read
-        // that format, so wait for cluster version 2, which rules out a rollback to them.
-        if !self.repair.has_raised_format && self.root.version >= ClusterVersion::V2 {
-            self.repair.has_raised_format = true;
-            self.on_wal_worker(WalRepairJob::RaiseFormat);
+        // Older releases cannot read a newer WAL format, so it follows the cluster version, which rules
+        // out a rollback to them.
+        let format = self.root.version.wal_format();
+        if self.repair.wal_format < format {
+            self.repair.wal_format = format;
+            self.on_wal_worker(WalRepairJob::RaiseFormat(format));
         }
         self.repair.log.groups().into_iter().for_each(|group| self.review_log(group));
         self.repair.store.groups().into_iter().for_each(|group| self.review_store(group));

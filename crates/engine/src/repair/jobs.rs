@@ -12,8 +12,8 @@ use std::path::PathBuf;
 /// A job for the WAL worker.
 #[derive(Debug)]
 pub enum WalRepairJob {
-    /// Switches the WAL to the format that stores its metadata twice.
-    RaiseFormat,
+    /// Switches the WAL to this file format.
+    RaiseFormat(u32),
     /// Reports the number of synced batches, with `RepairAction::BatchesCounted`.
     CountBatches,
     /// Reports the WAL's damaged entries to the core. Unlike the other jobs, this one is queued by

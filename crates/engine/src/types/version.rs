@@ -17,7 +17,8 @@ impl ClusterVersion {
     /// The cluster version of Quorate 0.2. It adds compression, version 5 of the store file format,
     /// and the cluster version mechanism itself.
     pub const V2: ClusterVersion = ClusterVersion(2);
-    /// The cluster version of Quorate 0.3. It adds version 6 of the store file format.
+    /// The cluster version of Quorate 0.3. It adds version 6 of the store file format, and version 3 of
+    /// the WAL format.
     pub const V3: ClusterVersion = ClusterVersion(3);
     /// The newest version that this build supports.
     pub const LATEST: ClusterVersion = ClusterVersion::V3;
@@ -36,6 +37,15 @@ impl ClusterVersion {
             ClusterVersion::V2 => 5,
             ClusterVersion::V3 => 6,
             _ => panic!("cluster version {self} has no store format"),
+        }
+    }
+
+    /// Returns the WAL format that members switch to once this cluster version is in force.
+    pub(crate) fn wal_format(self) -> u32 {
+        match self {
+            ClusterVersion::V1 => 1,
+            ClusterVersion::V2 => 2,
+            _ => 3,
         }
     }
 

@@ -159,9 +159,9 @@ impl WalWorker {
     ) -> Result<Option<Action<M>>, StorageError> {
         let bytes_max = limits::APPEND_BYTES_MAX;
         let action = match job {
-            WalRepairJob::RaiseFormat => {
+            WalRepairJob::RaiseFormat(format) => {
                 self.needs_upkeep = true;
-                return self.wal.raise_format().map(|()| None);
+                return self.wal.raise_format_to(format).map(|()| None);
             }
             WalRepairJob::CheckFiles => {
                 let deleted = self.wal.check_files()?;

@@ -28,6 +28,8 @@ pub(super) const HEAD_BYTES: usize = 24;
 pub(super) const COMMIT_BYTES: usize = RECORD_HEAD_BYTES + 4;
 /// Alignment of batches in a segment, in bytes.
 pub(super) const ALIGN: usize = 8;
+/// Size of a disk block, the unit in which the operating system writes a file.
+pub(super) const BLOCK_BYTES: u64 = 4096;
 /// Maximum size of a batch's head, commit record and padding.
 pub(super) const FRAME_BYTES_MAX: usize = HEAD_BYTES + COMMIT_BYTES + ALIGN - 1;
 /// Size of a batch that holds only a seal, the record that ends a segment. Every segment reserves
@@ -148,12 +150,26 @@ impl BatchWriter {
         &self.slots
     }
 
-    /// Adds the commit record and the padding, and fills in the head.
-    pub fn finish(mut self) -> FinishedBatch {
+    /// Returns the padding that would extend the batch to the end of its last block, if a next batch
+    /// of the same size would not fit there. That batch then need not write this block again.
+    pub fn useful_padding(&self, block_bytes: u64) -> u64 {
+        let bytes = (self.bytes() + COMMIT_BYTES).next_multiple_of(ALIGN) as u64;
+        let rest = (self.at + bytes).next_multiple_of(block_bytes) - (self.at + bytes);
+        if rest < bytes { rest } else { 0 }
+    }
+
+    /// Adds the commit record, aligns the batch, and fills in the head.
+    pub fn finish(self) -> FinishedBatch {
+        self.finish_padded(0)
+    }
+
+    /// Like `finish`, and appends `padding` zeros.
+    pub fn finish_padded(mut self, padding: u64) -> FinishedBatch {
         assert!(!self.is_empty(), "a batch without records");
         let sum = self.sum.clone().finalize();
         self.put_payload(Kind::Commit, GroupId(0), &sum.to_le_bytes());
-        let (unpadded, bytes) = (self.buffer.len(), self.bytes().next_multiple_of(ALIGN));
+        let unpadded = self.buffer.len();
+        let bytes = (self.bytes() + padding as usize).next_multiple_of(ALIGN);
         self.buffer.resize(bytes - self.gathered_bytes, 0);
         let head = marker(HEAD_MAGIC, self.seed, self.number, bytes as u64);
         self.buffer[..HEAD_BYTES].copy_from_slice(&head);
@@ -268,7 +284,7 @@ impl ValidBatch {
                 if sum.finalize() != expected {
                     return Err(invalid(next, "a batch of WAL records that fails its checksum"));
                 }
-                if end - raw.end() >= ALIGN {
+                if end - raw.end() >= BLOCK_BYTES as usize {
                     return Err(invalid(raw.end(), "extra data after a commit record"));
                 }
                 let is_unconfirmed = magic == UNCONFIRMED_MAGIC;

@@ -26,7 +26,7 @@
 //!             | group count 8 |
 //!             | group 8 | term 8 | vote 8 | commit 8 | start 8 | start term 8 | last 8 |  per group
 //!
-//! batch       | head | record | record | ... | commit record | 0..7 zeros |    at a multiple of 8
+//! batch       | head | record | record | ... | commit record | padding |       at a multiple of 8
 //!
 //! head        | "BTCH" 4 | crc 4 | number 8 | length of the batch 8 |
 //!
@@ -51,6 +51,9 @@
 //! Every checksum in a batch starts from that seed, so its bytes are not valid in another WAL, in
 //! another segment or at another offset. Each entry's data has a plain CRC32, stored in the
 //! record's (seeded) table. The in-memory index keeps this CRC, and every read verifies it.
+//!
+//! Padding is up to 7 zeros. From format 3 it may extend to the end of a 4 KiB block, so that the next
+//! batch does not write that block again. Nothing reads it.
 //!
 //! # Invariants
 //!

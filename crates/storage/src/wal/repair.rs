@@ -187,6 +187,7 @@ impl Wal {
     fn write_now(&mut self, write: Write<'_>) -> Result<bool, StorageError> {
         self.guarded(|wal| {
             wal.try_sync()?;
+            wal.leave_damaged_segment()?;
             if !wal.ensure_space(Need::of(write))? {
                 probe("repair/wal-write-lacks-space");
                 return Ok(false);
@@ -196,12 +197,19 @@ impl Wal {
         })
     }
 
-    /// Switches to the newest file format, which stores all metadata twice. Releases that know only
-    /// format 1 cannot open the WAL afterwards. If the disk is too full for a new segment, the
-    /// switch happens with the next one.
+    /// Switches to the newest file format, which stores all metadata twice. Releases that do not know
+    /// it cannot open the WAL afterwards. If the disk is too full for a new segment, the switch happens
+    /// with the next one.
     pub fn raise_format(&mut self) -> Result<(), StorageError> {
+        self.raise_format_to(FORMAT)
+    }
+
+    /// Like `raise_format`, but goes no further than `format`. It never lowers the format.
+    #[doc(hidden)]
+    pub fn raise_format_to(&mut self, format: u32) -> Result<(), StorageError> {
+        assert!(format <= FORMAT, "there is no WAL format {format}");
         probe("upgrade/wal-format-raised");
-        self.format = FORMAT;
+        self.format = self.format.max(format);
         self.guarded(Wal::replace_current).map(drop)
     }
 
@@ -216,6 +224,15 @@ impl Wal {
     pub fn synced_batches(&self) -> Option<u64> {
         let written = self.next_batch - 1;
         self.has_mirrors().then(|| written - u64::from(self.unsynced.is_some()))
+    }
+
+    /// Keeps the next batch out of a damaged segment, whose bad sector it might share, if the disk has
+    /// space for another.
+    pub(super) fn leave_damaged_segment(&mut self) -> Result<(), StorageError> {
+        if self.current().is_damaged && !self.is_short_of_space() {
+            self.replace_current()?;
+        }
+        Ok(())
     }
 
     /// Starts a new segment early if the current one is damaged or has an older format. Returns

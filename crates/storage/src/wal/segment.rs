@@ -18,7 +18,11 @@ use std::sync::Arc;
 
 const MAGIC: &[u8; 8] = b"QUORWAL\n";
 /// The newest version of the WAL's file format. This release also reads every older one.
-pub const FORMAT: u32 = 2;
+pub const FORMAT: u32 = 3;
+/// The first format that stores metadata twice.
+pub(super) const MIRRORED_FORMAT: u32 = 2;
+/// The first format in which a batch may be padded to the end of a disk block.
+pub(super) const PADDED_FORMAT: u32 = 3;
 /// The file format of a new WAL, until `Wal::raise_format` is called. This format stores metadata
 /// only once.
 pub(super) const BASE_FORMAT: u32 = 1;
@@ -89,7 +93,7 @@ impl Header {
 
     /// Returns whether the segment stores its header and each batch's metadata twice.
     pub fn is_mirrored(&self) -> bool {
-        self.format > BASE_FORMAT
+        self.format >= MIRRORED_FORMAT
     }
 
     /// Returns the offset at which the segment's usable space ends. That is where the second copy
@@ -350,7 +354,7 @@ impl Segment {
     }
 
     pub fn is_mirrored(&self) -> bool {
-        self.format > BASE_FORMAT
+        self.format >= MIRRORED_FORMAT
     }
 }
 

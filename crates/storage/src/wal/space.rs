@@ -97,8 +97,11 @@ impl Wal {
 
     /// Returns whether `bytes` can be written at each end of the current segment's unused part.
     pub(super) fn can_overwrite(&self, bytes: u64) -> bool {
-        let is_tight = self.hazards.has_shared_blocks || self.hazards.may_fill && self.is_tight();
-        !is_tight || self.unshare_ends(bytes)
+        !self.is_short_of_space() || self.unshare_ends(bytes)
+    }
+
+    pub(super) fn is_short_of_space(&self) -> bool {
+        self.hazards.has_shared_blocks || self.hazards.may_fill && self.is_tight()
     }
 
     fn is_tight(&self) -> bool {

@@ -1,6 +1,8 @@
 //! Writing the WAL: appending a batch, syncing it, and rotating to the next segment.
 
-use super::batch::{BatchWriter, FRAME_BYTES_MAX, FinishedBatch, HEAD_BYTES, SEAL_BATCH_BYTES};
+use super::batch::{
+    BLOCK_BYTES, BatchWriter, FRAME_BYTES_MAX, FinishedBatch, HEAD_BYTES, SEAL_BATCH_BYTES,
+};
 use super::index::{GroupIndex, LiveCounts};
 use super::mirror::{self, SEAL_MIRROR_BYTES};
 use super::record::{
@@ -8,7 +10,8 @@ use super::record::{
 };
 use super::recycle::Spares;
 use super::segment::{
-    BASE_FORMAT, Header, SEGMENT_BYTES_MAX, Segment, segment_name, sequence_of_name,
+    BASE_FORMAT, Header, MIRRORED_FORMAT, PADDED_FORMAT, SEGMENT_BYTES_MAX, Segment, segment_name,
+    sequence_of_name,
 };
 use super::torn;
 use super::{Batch, Record, Wal, WalIdentity, WalOptions};
@@ -75,13 +78,19 @@ impl Need {
     /// Returns how many free bytes a segment of this `format` must have to take the batch. This
     /// includes space for the seal, the final batch that ends a segment.
     pub fn in_segment(self, options: WalOptions, format: u32) -> u64 {
-        // Keep a batch and the second copy of its metadata one disk block (4096 bytes) apart, so
-        // that one damaged block cannot destroy both. The tiny segments that tests use get a
-        // smaller gap, of at least one sector.
-        let gap = (options.segment_bytes / 8).clamp(SECTOR_BYTES as u64, 4096);
-        let mirrors = if format > BASE_FORMAT { gap + self.mirror + SEAL_MIRROR_BYTES } else { 0 };
+        // Keep a batch and the second copy of its metadata one disk block apart, so that one damaged
+        // block cannot destroy both.
+        let gap = block_bytes(options);
+        let mirrors =
+            if format >= MIRRORED_FORMAT { gap + self.mirror + SEAL_MIRROR_BYTES } else { 0 };
         self.batch + SEAL_BATCH_BYTES + mirrors
     }
+}
+
+/// Returns the size of a disk block. The tiny segments that tests use get a smaller one, of at least
+/// one sector.
+fn block_bytes(options: WalOptions) -> u64 {
+    (options.segment_bytes / 8).clamp(SECTOR_BYTES as u64, BLOCK_BYTES)
 }
 
 pub(super) fn create(
@@ -136,7 +145,7 @@ pub(super) fn create(
 /// to hold the header, a first batch with this `need`, and the seal batch that ends every segment.
 pub(super) fn segment_length(options: WalOptions, format: u32, groups: usize, need: Need) -> u64 {
     let header = Header::bytes_for(groups);
-    let headers = if format > BASE_FORMAT { 2 * header + 16 } else { header };
+    let headers = if format >= MIRRORED_FORMAT { 2 * header + 16 } else { header };
     options.segment_bytes.max(headers + need.in_segment(options, format))
 }
 
@@ -221,6 +230,7 @@ impl Wal {
     /// Like `write_with_maintenance`, but returns false and writes nothing if the disk is too full.
     pub(super) fn write_if_space(&mut self, records: &[Record]) -> Result<bool, StorageError> {
         self.try_sync()?;
+        self.leave_damaged_segment()?;
         let mut copies = self.next_copies()?;
         while (!copies.is_empty() && !records.is_empty() && buggify::sometimes("wal-copy-full", 4))
             || !self.ensure_space(Need::of(Write { copies: &copies, truncation: None, records }))?
@@ -280,8 +290,10 @@ impl Wal {
         if sink.out.is_empty() {
             return Ok(());
         }
-        let batch = sink.out.finish();
-        assert!(batch.bytes <= need.batch, "a batch of {} bytes exceeds {need:?}", batch.bytes);
+        let out = sink.out;
+        let padding = self.padding(&out, need);
+        let batch = out.finish_padded(padding);
+        assert!(batch.bytes <= need.batch + padding, "{} bytes exceed {need:?}", batch.bytes);
         let number = self.next_batch;
         write_batch(self.current_mut(), &batch, number)?;
         debug_assert!(
@@ -303,6 +315,19 @@ impl Wal {
             self.buffer = batch.buffer;
         }
         Ok(())
+    }
+
+    /// Returns the padding for the batch in `out`. It at most doubles the batch, and is omitted if space
+    /// is short.
+    fn padding(&self, out: &BatchWriter, need: Need) -> u64 {
+        let &Segment { end, back, format, .. } = self.current();
+        let padding = out.useful_padding(block_bytes(self.options).next_power_of_two());
+        let fits = end + need.in_segment(self.options, format) + padding <= back;
+        if format < PADDED_FORMAT || padding == 0 || !fits || self.is_short_of_space() {
+            return 0;
+        }
+        probe("recovery/wal-batch-padded");
+        padding
     }
 
     /// Ends the current segment with its final batch (the seal), and starts a new segment of

@@ -283,7 +283,12 @@ impl<A: Application> World<A> {
 
 /// Returns whether the WAL segment with these contents stores its metadata twice.
 pub(super) fn has_mirrors(segment: &[u8]) -> bool {
-    segment.get(FORMAT_AT) == Some(&2)
+    (2..=quorate_storage::wal::FORMAT).contains(&segment_format(segment))
+}
+
+/// Returns the format of the WAL segment with these contents.
+pub(super) fn segment_format(segment: &[u8]) -> u32 {
+    segment.get(FORMAT_AT).copied().map_or(0, u32::from)
 }
 
 fn pop_any(from: &mut Vec<usize>, rng: &mut Prng) -> Option<usize> {

@@ -6,7 +6,7 @@
 //! refuses a newer store format, drops unknown peer messages, and must never apply an entry or a
 //! Raft snapshot of a newer version. The tests in tests/upgrade/ run the real old binary.
 
-use super::disk_corruption::has_mirrors;
+use super::disk_corruption::{has_mirrors, segment_format};
 use crate::checkers::invariants::is_corrupted;
 use crate::faults::{Act, Fault};
 use crate::kit::raft::{Checked, Violation};
@@ -246,10 +246,12 @@ impl<A: Application> World<A> {
                 );
             }
         }
-        if supported == ClusterVersion::V1 && self.chaos.roster.root.version == supported {
+        if self.chaos.roster.root.version <= supported {
+            // Each cluster version so far has introduced the WAL format of the same number.
+            let is_too_new = |it: &[u8]| has_mirrors(it) && segment_format(it) > supported.0;
             let is_new = |path: &PathBuf| {
                 path.starts_with(WAL_DIR)
-                    && slot.disk.contents(path).is_some_and(|it| has_mirrors(&it))
+                    && slot.disk.contents(path).is_some_and(|it| is_too_new(&it))
             };
             let segment = slot
                 .disk
@@ -260,7 +262,7 @@ impl<A: Application> World<A> {
             ensure!(
                 too_new > 0 || segment.is_none(),
                 "rollback-lost",
-                "member {m} has {segment:?} in a format that release 0.1 cannot read"
+                "member {m} has {segment:?} in a format that its previous release cannot read"
             );
         }
         if too_new > 0 {

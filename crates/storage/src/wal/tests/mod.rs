@@ -4,6 +4,7 @@
 mod crash;
 mod damage;
 mod model;
+mod padding;
 mod real_disks;
 mod repair;
 mod tail;

@@ -52,8 +52,8 @@ fn a_scrub_finds_damage_behind_the_page_cache_and_repairs_it_from_there() {
 
 #[test]
 fn bad_sectors_cost_only_the_entries_in_them() {
-    // The large error is rounded up to a whole block.
-    for (skip, length, lost) in [(1000, 1, 1..=1), (0, 64 << 10, 31..=35), (200_000, 8192, 0..=0)] {
+    // The large error is rounded up to a whole block, and each entry has its own.
+    for (skip, length, lost) in [(1000, 1, 1..=1), (0, 64 << 10, 17..=17), (210_000, 8192, 0..=0)] {
         let (disk, wal) = filled(50, 2000);
         let (path, data) = location(&wal, 5);
         disk.make_unreadable(&path, data.start + skip, length);

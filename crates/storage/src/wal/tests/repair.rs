@@ -1,4 +1,4 @@
-//! Tests of format 2: what survives damage, which entries are reported, and how they are repaired.
+//! Tests of the mirrored formats: what survives damage, which entries are reported, and how they are repaired.
 
 use super::model::Model;
 use super::work::{Mix, random_batch};
@@ -105,7 +105,9 @@ fn votes_and_the_identity_of_entries_survive_any_damaged_sector() {
 #[test]
 fn the_scrubber_finds_every_damaged_sector_that_matters() {
     let disk = MemDisk::new(1);
-    let (wal, model) = filled(&disk);
+    let (mut wal, model) = filled(&disk);
+    // A pass skips unused space, so it cannot find a bad sector that later maintenance writes to.
+    while wal.prepare_spare().unwrap() {}
     for (path, at, how) in every_damage(&wal) {
         let copy = disk.fork();
         let mut wal = scan(&copy).0.open().unwrap();
@@ -117,7 +119,8 @@ fn the_scrubber_finds_every_damaged_sector_that_matters() {
         while wal.prepare_spare().unwrap() {}
         let (again, logs) = scan(&copy);
         assert_eq!(logs, model.logs(), "{path:?} at {at}, kind {how}");
-        assert_eq!(again.segments_with_damaged_metadata(), [] as [PathBuf; 0]);
+        let left = again.segments_with_damaged_metadata();
+        assert!(left.is_empty(), "{path:?} at {at}, kind {how}: {left:?}");
     }
 }
 
@@ -292,5 +295,24 @@ fn a_segment_that_is_too_short_for_both_copies_of_its_header_is_corrupt() {
                 assert!(length < shortest && matches!(error, StorageError::Corrupt { .. }));
             }
         }
+    }
+}
+
+#[test]
+fn nothing_more_is_written_to_a_segment_that_is_known_to_be_damaged() {
+    for is_repair in [true, false] {
+        let disk = MemDisk::new(1);
+        let (mut wal, first) = (mirrored(&disk), entry(1, 1, vec![7; 20]));
+        put(&mut wal, vec![append(1, vec![first.clone()])]);
+        let (path, data) = wal.location_of(group(1), LogIndex(1)).unwrap();
+        disk.flip_bit(&path, data.start * 8);
+        assert_eq!(wal.read_intact(group(1), LogIndex(1), LogIndex(1), 0).unwrap(), []);
+        let next = Batch { records: vec![append(1, vec![entry(1, 2, "next")])] };
+        match is_repair {
+            true => assert_eq!(wal.repair(group(1), vec![first]).unwrap().len(), 1),
+            false => assert!(wal.try_write(&next).unwrap()),
+        }
+        let written = LogIndex(if is_repair { 1 } else { 2 });
+        assert_ne!(wal.location_of(group(1), written).unwrap().0, path);
     }
 }
