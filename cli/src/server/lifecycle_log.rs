@@ -4,13 +4,14 @@
 use super::config::{Config, InitialClusterState, joined};
 use super::memory_limit::Memory;
 use quorate::kv::types::etcd_version::ETCD_VERSION;
+use quorate_engine::io::tasks::Threads;
 use quorate_engine::types::version::QUORATE_VERSION;
 use std::time::Duration;
 
 /// Logs the version and the settings at startup. `initialized` is true if the data directory
 /// already belongs to a member, in which case the stored identity overrides the `--initial-*`
 /// flags.
-pub fn starting(config: &Config, initialized: bool) {
+pub fn starting(config: &Config, threads: Threads, initialized: bool) {
     let members: Vec<String> = config
         .initial_cluster
         .iter()
@@ -44,6 +45,8 @@ pub fn starting(config: &Config, initialized: bool) {
         "cgroup-memory-limit" = Memory::of_this_process().limit_bytes.unwrap_or(0),
         "cache-bytes" = config.cache_bytes,
         "client-threads" = config.client_threads,
+        "apply-threads" = threads.apply,
+        "raft-threads" = threads.raft,
         "starting an etcd server"
     );
 }

@@ -132,7 +132,8 @@ async fn run(config: &Config, mut io: Io, restart: &mut Restart) -> Result<(), S
     let data_dir = plan.as_ref().map_or(&config.data_dir, |plan| &plan.data_dir).clone();
     let config = &Config { data_dir, fallback_data_dir: None, ..config.clone() };
     let store = config.data_dir.join("member/snap/db");
-    lifecycle_log::starting(config, io.disk.exists(&store).unwrap_or(false));
+    let threads = io.tasks.threads().on(io.tasks.cores());
+    lifecycle_log::starting(config, threads, io.disk.exists(&store).unwrap_or(false));
     let Plan { action, .. } = plan?;
     descriptors::raise_limit();
     let listeners = Listeners::open(config)?;

@@ -46,6 +46,18 @@ pub struct Threads {
     pub raft: usize,
 }
 
+impl Threads {
+    /// Replaces each 0 with the default for a machine with this many cores.
+    pub fn on(self, cores: usize) -> Threads {
+        let or = |given: usize, default: usize| if given == 0 { default } else { given };
+        Threads {
+            // Even a small machine gets two, so that one slow group does not stop the others.
+            apply: or(self.apply, (cores / 4).clamp(2, 8)),
+            raft: or(self.raft, (cores / 4).clamp(1, 4)),
+        }
+    }
+}
+
 /// Yields to the other ready tasks on this thread.
 pub async fn yield_now() {
     let mut has_waited = false;

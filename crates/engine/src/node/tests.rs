@@ -81,6 +81,38 @@ async fn a_start_on_a_port_in_use_leaves_no_data_behind() {
     assert!(!has_written);
 }
 
+#[cfg(feature = "inside")]
+#[tokio::test]
+#[allow(clippy::disallowed_methods, reason = "a `Node` uses the real file system")]
+async fn a_member_that_lacks_a_thread_exits_with_the_cause() {
+    use crate::io::tasks::{self, Threads};
+    use crate::io::{BoxFuture, Io, TaskHandle, TaskKind, Tasks};
+
+    /// Drops the tasks with this name, as a failed spawn does.
+    struct Without(&'static str, Arc<dyn Tasks>);
+    impl Tasks for Without {
+        fn spawn(&self, name: &'static str, kind: TaskKind, task: BoxFuture<()>) -> TaskHandle {
+            if name == self.0 { tasks::supervise(task).1 } else { self.1.spawn(name, kind, task) }
+        }
+        fn threads(&self) -> Threads {
+            Threads { apply: 2, raft: 2 }
+        }
+    }
+    for name in ["core", "raft", "wal", "state", "store"] {
+        let io = tokio_backend::io(tokio::runtime::Handle::current());
+        let free = io.net.listen("127.0.0.1:0".to_string()).await.expect("a free port");
+        let url = format!("http://{}", free.local_addr());
+        drop(free);
+        let dir = std::env::temp_dir().join(format!("quorate-node-{}-{name}", std::process::id()));
+        let io = Io { tasks: Arc::new(Without(name, io.tasks.clone())), ..io };
+        let config = Config::new("test", &dir, &url, [&url]);
+        let member = Handle::<Machine>::start_on(io, config, 64 << 10).await.expect("a start");
+        let error = member.exited().await.expect_err(name).to_string();
+        assert!(error.contains("cannot start a thread: the limit on memory"), "{error}");
+        std::fs::remove_dir_all(&dir).expect("the data directory");
+    }
+}
+
 #[tokio::test]
 async fn a_read_is_retried_three_times_and_only_after_leader_changes() {
     let shared = shared();

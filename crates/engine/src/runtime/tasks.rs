@@ -123,9 +123,17 @@ pub fn spawn<F: Frontend>(
     let spawner = &shared.io.tasks;
     let mut tasks = core_task::spawn(&router, core, log, log_ends.clone());
     tasks.extend(apply_threads::spawn(&router, state));
-    let store = StoreTask { router, worker: store };
+    let store = StoreTask { router: router.clone(), worker: store };
     tasks.push(spawner.spawn("store", TaskKind::Dedicated, Box::pin(store.run())));
     tasks.extend(F::spawn_tasks(&shared));
+    // No task returns before the member stops, so a finished one has not started.
+    if tasks.iter().any(TaskHandle::is_finished) && !shared.is_stopping() {
+        // `ExitReason` is released, and has no better variant.
+        let cause = std::io::Error::other("the limit on memory or on threads may be too low");
+        shared.end(ExitReason::Storage(StorageError::io("cannot start", "a thread", cause)));
+        shared.state.send(ApplyWorkerJob::Abandon);
+        router.store.send(StoreJob::Stop);
+    }
     tasks.push(spawner.spawn(
         "readiness",
         TaskKind::Shared,

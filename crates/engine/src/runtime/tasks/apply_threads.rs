@@ -78,11 +78,7 @@ pub(super) fn spawn<F: Frontend>(
     worker: ApplyWorker<F::Machine>,
 ) -> Vec<TaskHandle> {
     let tasks = &router.shared.io.tasks;
-    // Even a small machine gets two, so that one slow group does not stop the others.
-    let threads = match tasks.threads().apply {
-        0 => (tasks.cores() / 4).clamp(2, 8),
-        given => given,
-    };
+    let threads = tasks.threads().on(tasks.cores()).apply;
     let shares_load = tasks.cores() >= 4 || tasks.threads().apply > 0;
     let common = Common { worker, inbox: Vec::new(), threads, idle: 0, has_listener: false };
     let common = Arc::new(Mutex::new(common));

@@ -19,7 +19,6 @@ use crate::multiraft::output::{SoftState, Stepped};
 use crate::runtime::shared::{ExitReason, Shared, lock};
 use crate::runtime::wake_queue::WakeBatch;
 use crate::runtime::{Frontend, Observation};
-use crate::types::limits::RAFT_THREADS_MAX;
 use crate::types::{GroupId, StorageError};
 use crate::workers::apply::ApplyWorkerJob;
 use crate::workers::wal::{Maintenance, WalJob, WalWorker};
@@ -99,14 +98,11 @@ pub(super) fn spawn<F: Frontend>(
     log_ends: LogEnds,
 ) -> Vec<TaskHandle> {
     let (tasks, shared) = (&*router.shared.io.tasks, router.shared.clone());
-    let threads = match tasks.threads().raft {
-        0 => (tasks.cores() / 4).clamp(1, 4),
-        given => given.min(RAFT_THREADS_MAX),
-    };
+    let threads = tasks.threads().on(tasks.cores()).raft;
     let mut handles = Vec::new();
     let step = |shards: &mut Vec<LentShard>| shards.iter_mut().for_each(LentShard::run);
     let raft_threads =
-        (1..threads).filter_map(|_| Helper::spawn(tasks, "raft", &mut handles, step)).collect();
+        (1..threads).map(|_| Helper::spawn(tasks, "raft", &mut handles, step)).collect();
     let write = move |log: &mut Box<Log<F>>| log.run_jobs(&shared);
     let wal_thread = (threads > 1).then(|| Helper::spawn(tasks, "wal", &mut handles, write));
     let task = CoreTask {
@@ -115,7 +111,7 @@ pub(super) fn spawn<F: Frontend>(
         inbox: Vec::new(),
         log: Some(Box::new(Log { worker, results: Vec::new(), error: None })),
         wal_jobs: Vec::new(),
-        wal_thread: wal_thread.flatten(),
+        wal_thread,
         raft_threads,
     };
     handles.insert(0, tasks.spawn("core", TaskKind::Dedicated, Box::pin(task.run(log_ends))));

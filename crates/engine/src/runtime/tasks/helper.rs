@@ -13,14 +13,13 @@ pub(super) struct Helper<T> {
 }
 
 impl<T: Send + 'static> Helper<T> {
-    /// Starts a thread that calls `work` on each value, and adds it to `handles`. Returns `None` if
-    /// the thread cannot be started.
+    /// Starts a thread that calls `work` on each value, and adds it to `handles`.
     pub fn spawn(
         tasks: &dyn Tasks,
         name: &'static str,
         handles: &mut Vec<TaskHandle>,
         work: impl Fn(&mut T) + Send + 'static,
-    ) -> Option<Helper<T>> {
+    ) -> Helper<T> {
         let helper = Helper { lent: Arc::default(), returned: Arc::default(), is_working: false };
         let (lent, returned) = (helper.lent.clone(), helper.returned.clone());
         let run = async move {
@@ -29,8 +28,8 @@ impl<T: Send + 'static> Helper<T> {
                 returned.send(value);
             }
         };
-        let handle = tasks.spawn(name, TaskKind::Dedicated, Box::pin(run));
-        (!handle.is_finished()).then(|| handles.push(handle)).map(|()| helper)
+        handles.push(tasks.spawn(name, TaskKind::Dedicated, Box::pin(run)));
+        helper
     }
 
     pub fn lend(&mut self, value: T) {
