@@ -49,6 +49,9 @@ pub(crate) impl World {
         self.settle()?;
         let (members, is_same_range) = (self.range_sources(group), rng.chance(1, 4));
         self.save_replicas(group, &members)?;
+        if self.range_sources(group) != members {
+            return Ok(());
+        }
         let [first, second, ..] = members[..] else { return Ok(()) };
         let (latest, ..) = self.live(first).revisions_and_alarms(group);
         // Such a copy cannot fill a gap in the history, but still has the current values.
@@ -59,10 +62,10 @@ pub(crate) impl World {
                 self.start_call_with_timeout(0, group, Call::Write(compact), self.plan.timeout_us);
             self.wait_for_call(call)?;
             self.settle()?;
+            self.save_replicas(group, &members)?;
             if self.range_sources(group) != members {
                 return Ok(());
             }
-            self.save_replicas(group, &members)?;
         }
         let same = rng.clone();
         let places: Vec<_> = members
@@ -132,12 +135,17 @@ pub(crate) impl World {
         self.dial_all(m)
     }
 
-    /// Forces checkpoints until both of each store have all of the group's entries.
+    /// Forces checkpoints until both of each store have all of the group's entries. A replica that
+    /// moves away meanwhile has nothing to save.
     fn save_replicas(&mut self, group: GroupId, members: &[usize]) -> Checked {
         let index = self.checkers.safety.committed_index(group);
         let waited = self.wait(Some(group), &mut |world, _| {
             let mut is_saved = true;
+            let replicas = world.checkers.safety.confs.newest(group).members();
             for &m in members {
+                if !replicas.contains(&world.slots[m].node) {
+                    continue;
+                }
                 let live = world.live(m);
                 if live.applier().is_checkpoint_running() {
                     is_saved = false;

@@ -219,9 +219,10 @@ impl<A: Application> World<A> {
     /// Returns whether the damage injected into the member's files explains `error`.
     pub fn is_damage(&self, m: usize, error: &StorageError) -> bool {
         match (self.slots[m].damaged, error) {
-            (Some(Fault::LatentSector | Fault::LostFiles), StorageError::Io { op, source, .. }) => {
-                *op == "read" && source.raw_os_error() == Some(EIO)
-            }
+            (
+                Some(Fault::LatentSector | Fault::LostFiles | Fault::AimedDamage),
+                StorageError::Io { op, source, .. },
+            ) => *op == "read" && source.raw_os_error() == Some(EIO),
             (Some(_), StorageError::Corrupt { .. }) => true,
             _ => false,
         }
