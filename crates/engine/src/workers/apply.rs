@@ -348,7 +348,8 @@ impl<M: StateMachine> ApplyWorker<M> {
         }
         let has_defragment_step = || !self.is_stopping && self.applier.has_defragment_step();
         is_draining |= !held.is_empty() && self.changes_first == 0 && has_defragment_step();
-        let change = self.first_change(&mut is_draining).filter(|_| !self.applier.is_overfull());
+        let change =
+            self.first_change(now_ms, &mut is_draining).filter(|_| !self.applier.is_overfull());
         if is_draining {
             let is_slow = held.slow_at_ms().is_some_and(|at_ms| now_ms >= at_ms);
             return change.filter(|_| is_slow && !self.applier.is_checkpoint_overdue());
@@ -370,7 +371,7 @@ impl<M: StateMachine> ApplyWorker<M> {
 
     /// Returns the first job in `changes` that can run beside those of the held groups. It is the
     /// first of its group. Sets `is_draining` if it passes an exclusive one.
-    fn first_change(&self, is_draining: &mut bool) -> Option<Choice> {
+    fn first_change(&self, now_ms: u64, is_draining: &mut bool) -> Option<Choice> {
         let (held, mut skips_root) = (&self.held, false);
         if held.is_empty() {
             return self.changes.front().map(|_| Choice::Change(0));
@@ -382,7 +383,8 @@ impl<M: StateMachine> ApplyWorker<M> {
             }
             skips_root |= held.is_exclusive(job);
             *is_draining |= skips_root;
-            !(skips_root && group == GroupId::ROOT || *is_draining && held.was_slow(group))
+            let must_wait = || held.waits_until_ms(group).is_some_and(|at_ms| now_ms < at_ms);
+            !(skips_root && group == GroupId::ROOT || *is_draining && must_wait())
         };
         self.changes.iter().position(can_run).map(Choice::Change)
     }

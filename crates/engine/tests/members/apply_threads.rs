@@ -102,6 +102,22 @@ fn a_slow_group_postpones_a_checkpoint_but_two_cannot_take_turns_at_that() {
 }
 
 #[test]
+fn a_group_that_was_slow_once_does_not_wait_for_a_blocked_one() {
+    with_threads(|it| {
+        it.queue(&[A, B, B]);
+        let (a, b) = (it.begin(A), it.begin(B));
+        it.worker.applier.force_checkpoint(ROOT).unwrap();
+        it.now_ms += 10;
+        it.end(b);
+        assert!(it.next().is_none());
+        it.now_ms += 20;
+        let b = it.begin(B);
+        [a, b].into_iter().for_each(|job| it.end(job));
+        assert!(matches!(it.next(), Some(ApplyWorkerStep::Save)));
+    });
+}
+
+#[test]
 fn a_cluster_command_waits_until_no_group_is_held() {
     with_threads(|it| {
         let destroy = ClusterCommand::DestroyGroup { group: A, only_in: None };

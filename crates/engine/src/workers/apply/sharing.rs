@@ -12,7 +12,7 @@
 //!
 //! A step that concerns all groups, such as beginning a checkpoint, is *exclusive*: it runs only
 //! while no group is held. No job is lent while such a step waits, unless a held group is slow. The
-//! step is then postponed, and the groups that have not been slow continue while memory allows.
+//! step is then postponed, and the groups that have been much faster continue while memory allows.
 
 use super::{ApplyWorker, ApplyWorkerJob};
 use crate::StateMachine;
@@ -22,7 +22,7 @@ use crate::multiraft::output::ApplyJob;
 use crate::types::{GroupId, LogIndex, StorageError};
 use quorate_raft::buggify;
 use quorate_raft::probes::probe;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 /// A group that is held for this long is slow.
 const SLOW_MS: u64 = 5;
@@ -32,9 +32,8 @@ const SLOW_MS: u64 = 5;
 pub(super) struct Held {
     /// Each group with the time when it was lent, oldest first.
     groups: Vec<(GroupId, u64)>,
-    /// The groups that were slow since the last exclusive step. They wait for the next one once it is
-    /// due, or two of them could postpone it for ever.
-    slow: BTreeSet<GroupId>,
+    /// The groups that were slow since the last exclusive step, each with its longest job in ms.
+    slow: BTreeMap<GroupId, u64>,
     /// Whether the root group's next entry needs the cluster's state.
     is_root_exclusive: bool,
 }
@@ -56,8 +55,11 @@ impl Held {
         self.groups.iter().map(|(group, _)| *group)
     }
 
-    pub fn was_slow(&self, group: GroupId) -> bool {
-        self.slow.contains(&group)
+    /// Returns the time before which a group that was slow must not postpone an exclusive step, as two
+    /// such groups could take turns at that for ever. It may continue once a held group has taken twice
+    /// as long, because any group can be slow once on a busy machine.
+    pub fn waits_until_ms(&self, group: GroupId) -> Option<u64> {
+        Some(self.slow_at_ms()? + 2 * self.slow.get(&group)? + 1)
     }
 
     /// Returns the time from which a held group counts as slow.
@@ -243,7 +245,8 @@ impl<M: StateMachine> ApplyWorker<M> {
         let at = self.held.groups.iter().position(|(held, _)| *held == group);
         let (_, since_ms) = self.held.groups.remove(at.expect("a group is released once"));
         if now_ms >= since_ms + slow_ms() {
-            self.held.slow.insert(group);
+            let longest_ms = self.held.slow.entry(group).or_default();
+            *longest_ms = (now_ms - since_ms).max(*longest_ms);
         }
     }
 
@@ -262,10 +265,9 @@ impl<M: StateMachine> ApplyWorker<M> {
     /// Like `wake_at_ms`, for a thread that has found no step at `now_ms`. The steps that wait for a
     /// held group are left to the thread that holds it.
     pub(crate) fn wake_again_at_ms(&self, now_ms: u64) -> u64 {
-        match self.held.slow_at_ms() {
-            None => self.wake_at_ms(),
-            Some(at_ms) if at_ms > now_ms && !self.changes.is_empty() => at_ms,
-            Some(_) => now_ms + self.bounds.idle_ms,
-        }
+        let Some(slow_at_ms) = self.held.slow_at_ms() else { return self.wake_at_ms() };
+        let groups = self.changes.iter().filter_map(ApplyWorkerJob::changes);
+        let times = groups.flat_map(|group| [Some(slow_at_ms), self.held.waits_until_ms(group)]);
+        times.flatten().filter(|at_ms| *at_ms > now_ms).fold(now_ms + self.bounds.idle_ms, u64::min)
     }
 }
