@@ -30,11 +30,16 @@ use quorate::kv::types::reply::KeyValue;
 use quorate::kv::types::{Command, KeyRange, LeaseId, Term};
 use quorate_dst::ensure;
 use quorate_dst::faults::Fault;
+use quorate_dst::kit::progress::CALL_INTERVAL_US;
 use quorate_dst::kit::raft::Checked;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use tonic::Status;
 
 const CONTENDERS: u64 = 4;
+/// A contender's most writes in one round. Like other clients, contenders must not saturate a link
+/// while replicas are required to catch up.
+const WRITES_PER_ROUND: u64 = 6;
 const LOCK: &str = "lock";
 const ELECTION: &str = "poll";
 /// First lease ID of the contenders, above those of the random workload.
@@ -49,7 +54,11 @@ pub fn spawn(world: &Arc<World>) {
             let world = &contender.world;
             let mut lease = LeaseId(FIRST_LEASE * (number as i64 + 1));
             while !world.is_quiet() {
-                world.sleep_us(contender.session.draw(200 * MS)).await;
+                let pause_us_max = match world.liveness.is_required.load(Ordering::Relaxed) {
+                    true => 2 * CALL_INTERVAL_US * WRITES_PER_ROUND * CONTENDERS,
+                    false => 200 * MS,
+                };
+                world.sleep_us(contender.session.draw(pause_us_max)).await;
                 let Some(keyspace) = world.keyspace() else { continue };
                 lease.0 += 1;
                 let round = async {
