@@ -83,8 +83,13 @@ async fn an_evicted_group_is_loaded_and_a_deleted_one_is_gone() {
 async fn a_blocked_apply_does_not_stop_the_other_groups() {
     let (dir, urls) = (TempDir::new("slow"), [free_url()]);
     let node = start_all(&dir.configs(&urls)).await.remove(0);
-    settle(async || node.create_group("slow").await).await.unwrap();
-    let (slow, other) = (group(&node, "slow").await, node.default_group());
+    // Not the default group: a cluster command in its log does wait for the blocked group.
+    for name in ["slow", "other"] {
+        settle(async || node.create_group(name).await).await.unwrap();
+        assert_eq!(get(&group(&node, name).await, SLOW).await, None);
+    }
+    let (slow, other) = (group(&node, "slow").await, &group(&node, "other").await);
+    eventually("the group serves stale reads", async || slow.stale_read().await.ok()).await;
     let gate = crate::machine::GATE.lock().await;
     let meanwhile = async {
         // Long enough for a checkpoint to become due.
