@@ -11,8 +11,11 @@ pub mod backup;
 pub mod bbolt;
 mod compat;
 pub mod continuous;
+mod follower;
 pub mod kv;
 pub mod member;
+#[doc(hidden)]
+pub mod migration;
 pub mod startup;
 pub mod telemetry;
 

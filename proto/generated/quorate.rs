@@ -469,6 +469,9 @@ pub struct KeyspaceProbeRequest {
     /// Also return the hash that `Maintenance.HashKV` gives for this revision.
     #[prost(int64, optional, tag = "8")]
     pub hash_revision: ::core::option::Option<i64>,
+    /// Return only `client_idle_ms` and `watchers`, as the responding member knows them.
+    #[prost(bool, tag = "9")]
+    pub clients: bool,
 }
 impl ::prost::Name for KeyspaceProbeRequest {
     const NAME: &'static str = "KeyspaceProbeRequest";
@@ -518,6 +521,13 @@ pub struct KeyspaceProbeResponse {
     /// the default keyspace.
     #[prost(uint64, repeated, packed = "false", tag = "11")]
     pub members: ::prost::alloc::vec::Vec<u64>,
+    /// The time since a client last used the keyspace's keys or leases on this member. A keyspace that follows this one is no
+    /// client. Set only if the request sets `clients`.
+    #[prost(uint64, optional, tag = "12")]
+    pub client_idle_ms: ::core::option::Option<u64>,
+    /// The number of the clients' watchers on this member. Set only if the request sets `clients`.
+    #[prost(uint64, tag = "13")]
+    pub watchers: u64,
 }
 impl ::prost::Name for KeyspaceProbeResponse {
     const NAME: &'static str = "KeyspaceProbeResponse";
@@ -717,6 +727,290 @@ crate::api::grpc::service! {
     "quorate.Members", members_server::Members, members_client::MembersClient, unary {
     "PromoteWhenReady" promote_when_ready(PromoteWhenReadyRequest) ->
     PromoteWhenReadyResponse; } server_stream {} bidi_stream {}
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MigrationRequest {
+    /// The keyspace. Empty means `default`.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+}
+impl ::prost::Name for MigrationRequest {
+    const NAME: &'static str = "MigrationRequest";
+    const PACKAGE: &'static str = "quorate";
+    fn full_name() -> ::prost::alloc::string::String {
+        "quorate.MigrationRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/quorate.MigrationRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MigrationStartRequest {
+    /// The keyspace that is to follow. Empty means `default`.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// The source's client endpoints, as `host:port` or as HTTP or HTTPS URLs. Name every member.
+    #[prost(string, repeated, tag = "2")]
+    pub endpoints: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The keyspace to follow, if the source is a Quorate cluster. Empty means the one that the endpoints select.
+    #[prost(string, tag = "3")]
+    pub source_keyspace: ::prost::alloc::string::String,
+    /// Also follow each named keyspace of a Quorate source, now and later. Only for the default keyspace.
+    #[prost(bool, tag = "4")]
+    pub all_keyspaces: bool,
+    /// A user of the source with the root role.
+    #[prost(string, tag = "5")]
+    pub user: ::prost::alloc::string::String,
+    /// That user's password.
+    #[prost(string, tag = "6")]
+    pub password: ::prost::alloc::string::String,
+    /// The CA certificates that verify the source, as PEM.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub ca: ::prost::bytes::Bytes,
+    /// The client certificate for the source, as PEM.
+    #[prost(bytes = "bytes", tag = "8")]
+    pub certificate: ::prost::bytes::Bytes,
+    /// That certificate's private key, as PEM.
+    #[prost(bytes = "bytes", tag = "9")]
+    pub key: ::prost::bytes::Bytes,
+    /// Do not verify the source's certificate.
+    #[prost(bool, tag = "10")]
+    pub skip_tls_verify: bool,
+}
+impl ::prost::Name for MigrationStartRequest {
+    const NAME: &'static str = "MigrationStartRequest";
+    const PACKAGE: &'static str = "quorate";
+    fn full_name() -> ::prost::alloc::string::String {
+        "quorate.MigrationStartRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/quorate.MigrationStartRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MigrationCheckResponse {
+    /// etcd's response header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::etcdserverpb::ResponseHeader>,
+    /// The source's cluster ID.
+    #[prost(uint64, tag = "2")]
+    pub source_cluster_id: u64,
+    /// The etcd version that the source reports.
+    #[prost(string, tag = "3")]
+    pub version: ::prost::alloc::string::String,
+    /// The source's revision.
+    #[prost(int64, tag = "4")]
+    pub revision: i64,
+    /// The size of the source's data.
+    #[prost(uint64, tag = "5")]
+    pub bytes: u64,
+    /// Findings that do not prevent a start.
+    #[prost(string, repeated, tag = "6")]
+    pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for MigrationCheckResponse {
+    const NAME: &'static str = "MigrationCheckResponse";
+    const PACKAGE: &'static str = "quorate";
+    fn full_name() -> ::prost::alloc::string::String {
+        "quorate.MigrationCheckResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/quorate.MigrationCheckResponse".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MigrationSwitchRequest {
+    /// The keyspace. Empty means `default`.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// Switch even if the source has other clients, or if that cannot be determined.
+    #[prost(bool, tag = "2")]
+    pub ignore_other_clients: bool,
+}
+impl ::prost::Name for MigrationSwitchRequest {
+    const NAME: &'static str = "MigrationSwitchRequest";
+    const PACKAGE: &'static str = "quorate";
+    fn full_name() -> ::prost::alloc::string::String {
+        "quorate.MigrationSwitchRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/quorate.MigrationSwitchRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MigrationPromoteRequest {
+    /// The keyspace. Empty means `default`.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// The keyspace's revision. The call is refused if it differs. The source's later revisions are lost.
+    #[prost(int64, tag = "2")]
+    pub last_revision: i64,
+    /// The number of revisions to skip. It must exceed the number that is lost. 0 means 1,000,000,000.
+    #[prost(int64, tag = "3")]
+    pub bump_revision: i64,
+}
+impl ::prost::Name for MigrationPromoteRequest {
+    const NAME: &'static str = "MigrationPromoteRequest";
+    const PACKAGE: &'static str = "quorate";
+    fn full_name() -> ::prost::alloc::string::String {
+        "quorate.MigrationPromoteRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/quorate.MigrationPromoteRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MigrationFenceRequest {
+    /// The keyspace.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// If not 0, the keyspace must have this cluster ID.
+    #[prost(uint64, tag = "2")]
+    pub cluster_id: u64,
+    /// The request to run.
+    #[prost(message, optional, tag = "3")]
+    pub alarm: ::core::option::Option<super::etcdserverpb::AlarmRequest>,
+}
+impl ::prost::Name for MigrationFenceRequest {
+    const NAME: &'static str = "MigrationFenceRequest";
+    const PACKAGE: &'static str = "quorate";
+    fn full_name() -> ::prost::alloc::string::String {
+        "quorate.MigrationFenceRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/quorate.MigrationFenceRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MigrationStatus {
+    /// etcd's response header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::etcdserverpb::ResponseHeader>,
+    /// The keyspace's name.
+    #[prost(string, tag = "2")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// The current phase.
+    #[prost(enumeration = "MigrationPhase", tag = "3")]
+    pub phase: i32,
+    /// The source's endpoints.
+    #[prost(string, repeated, tag = "4")]
+    pub endpoints: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The source's keyspace, if one was named.
+    #[prost(string, tag = "5")]
+    pub source_keyspace: ::prost::alloc::string::String,
+    /// The source's cluster ID.
+    #[prost(uint64, tag = "6")]
+    pub source_cluster_id: u64,
+    /// True if the source's named keyspaces are followed too.
+    #[prost(bool, tag = "7")]
+    pub all_keyspaces: bool,
+    /// The keyspace's revision.
+    #[prost(int64, tag = "8")]
+    pub revision: i64,
+    /// The newest revision that the source is known to have. In `PRIMARY`, the last one that came from it.
+    #[prost(int64, tag = "9")]
+    pub source_revision: i64,
+    /// For how long the keyspace has not been known to have all of the source's revisions.
+    #[prost(uint64, tag = "10")]
+    pub lag_ms: u64,
+    /// The revision at which the keyspace's current leader last found the source's data equal, or 0.
+    #[prost(int64, tag = "11")]
+    pub verified_revision: i64,
+    /// True if a switch may have left its CORRUPT alarm on the source.
+    #[prost(bool, tag = "12")]
+    pub fenced: bool,
+    /// What a running copy is doing, or empty.
+    #[prost(string, tag = "13")]
+    pub progress: ::prost::alloc::string::String,
+    /// Why the keyspace does not follow its source, or empty.
+    #[prost(string, tag = "14")]
+    pub problem: ::prost::alloc::string::String,
+    /// Other findings.
+    #[prost(string, repeated, tag = "15")]
+    pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// What the operator can do next.
+    #[prost(string, tag = "16")]
+    pub next_step: ::prost::alloc::string::String,
+    /// In the response to the `Switch` call that made the switch, for how long writes waited.
+    #[prost(uint64, tag = "17")]
+    pub pause_us: u64,
+    /// True if the keyspace has caught up since its leader last connected to the source. With `all_keyspaces`, the source's
+    /// named keyspaces must exist here too.
+    #[prost(bool, tag = "18")]
+    pub caught_up: bool,
+}
+impl ::prost::Name for MigrationStatus {
+    const NAME: &'static str = "MigrationStatus";
+    const PACKAGE: &'static str = "quorate";
+    fn full_name() -> ::prost::alloc::string::String {
+        "quorate.MigrationStatus".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/quorate.MigrationStatus".into()
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum MigrationPhase {
+    /// The keyspace has never had a source.
+    NoSource = 0,
+    /// The keyspace is copying a snapshot of the source, and refuses reads.
+    Copying = 1,
+    /// The keyspace serves reads and watches, and refuses writes.
+    Following = 2,
+    /// The keyspace serves all requests, and the source decides every write.
+    Forwarding = 3,
+    /// A switch is running, and writes wait.
+    Switching = 4,
+    /// The operator has stopped the migration. The keyspace serves only serializable reads.
+    Stopped = 5,
+    /// Like `STOPPED`, because the source was restored or replaced, or has different data.
+    Diverged = 6,
+    /// The keyspace has taken over.
+    Primary = 7,
+}
+impl MigrationPhase {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::NoSource => "NO_SOURCE",
+            Self::Copying => "COPYING",
+            Self::Following => "FOLLOWING",
+            Self::Forwarding => "FORWARDING",
+            Self::Switching => "SWITCHING",
+            Self::Stopped => "STOPPED",
+            Self::Diverged => "DIVERGED",
+            Self::Primary => "PRIMARY",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "NO_SOURCE" => Some(Self::NoSource),
+            "COPYING" => Some(Self::Copying),
+            "FOLLOWING" => Some(Self::Following),
+            "FORWARDING" => Some(Self::Forwarding),
+            "SWITCHING" => Some(Self::Switching),
+            "STOPPED" => Some(Self::Stopped),
+            "DIVERGED" => Some(Self::Diverged),
+            "PRIMARY" => Some(Self::Primary),
+            _ => None,
+        }
+    }
+}
+crate::api::grpc::service! {
+    "quorate.Migration", migration_server::Migration, migration_client::MigrationClient,
+    unary { "Check" check(MigrationStartRequest) -> MigrationCheckResponse; "Start"
+    start(MigrationStartRequest) -> MigrationStatus; "Status" status(MigrationRequest) ->
+    MigrationStatus; "Forward" forward(MigrationRequest) -> MigrationStatus; "Switch"
+    switch(MigrationSwitchRequest) -> MigrationStatus; "Abort" abort(MigrationRequest) ->
+    MigrationStatus; "Promote" promote(MigrationPromoteRequest) -> MigrationStatus;
+    "Stop" stop(MigrationRequest) -> MigrationStatus; "Fence"
+    fence(MigrationFenceRequest) -> crate ::api::proto::etcdserverpb::AlarmResponse; }
+    server_stream {} bidi_stream {}
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StorageStatusRequest {}

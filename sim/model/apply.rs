@@ -95,7 +95,9 @@ impl Write<'_> {
                 Ok(Reply::LeaseGrant { id: *id, ttl_seconds: *ttl_seconds })
             }
             Command::LeaseRevoke { ids, leader } => self.revoke(ids, *leader, term),
-            Command::Load(_) => unreachable!("no simulated client loads a keyspace"),
+            Command::Load(_) | Command::Migration(_) => {
+                unreachable!("no simulated client loads or migrates a keyspace")
+            }
             Command::LeaseCheckpoint { remaining, leader } => {
                 if leader.is_some_and(|by| by.term != term) {
                     return Err(ApiError::NotLeader);

@@ -137,6 +137,7 @@ impl Users {
             | Command::LeaseGrant { .. }
             | Command::LeaseCheckpoint { .. }
             | Command::Load(_)
+            | Command::Migration(_)
             | Command::Alarm(_) => Ok(()),
         }
     }

@@ -175,6 +175,9 @@ async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) 
         Ok(running) => Arc::new(running),
         Err(error) => return End::Refused(error.to_string()),
     };
+    if let Some(dialer) = world.upgrade().and_then(|it| Some(it.dialers.get()?[host].clone())) {
+        quorate::migration::start(&running.handle, dialer);
+    }
     let shards = Counters::shards(config.client_threads);
     // Use the minimum bcrypt cost, to keep runs fast.
     let options = Arc::new(AuthOptions { bcrypt_cost: 4, ..AuthOptions::default() });

@@ -11,7 +11,8 @@
 //! Start with `world` (machines and processes), `net` and `process`, then read `checker` and
 //! `nemesis`. `clients`, `watch` and `locks` make up the workload, whose keyspace `keyspaces`
 //! administers. In half of the seeds, `operator` runs after the main cluster has ended. It starts a
-//! second cluster, backs it up, wipes all its disks, and restores it.
+//! second cluster, backs it up, wipes all its disks, and restores it. `migration` runs two more
+//! clusters, one of which follows the other.
 
 mod auth;
 mod checker;
@@ -30,6 +31,7 @@ mod locks;
 mod log_capture;
 mod lost_disk;
 mod membership;
+mod migration;
 mod nemesis;
 mod net;
 mod operator;
@@ -82,6 +84,7 @@ pub fn self_check() {
     locks::self_check();
     damage::self_check();
     lost_disk::self_check();
+    migration::self_check();
 }
 
 /// Runs one seed. Must be called inside a madsim runtime, on a dedicated thread.
@@ -127,6 +130,19 @@ pub async fn run_seed(job: Job) -> Outcome {
         worlds.push(Arc::downgrade(&world));
         recorder.check(embedded::run(&world).await);
         world.hosts().for_each(|host| world.kill(host, false));
+    }
+    if runs(&world.plan, Part::Migration) && !recorder.is_broken() {
+        let new = |side| {
+            World::new(
+                migration::plan(&world.plan, side),
+                recorder.clone(),
+                world.log_counts.clone(),
+            )
+        };
+        let pair = [new(0), new(1)];
+        worlds.extend(pair.iter().map(Arc::downgrade));
+        recorder.check(migration::run(pair.clone()).await);
+        pair.iter().for_each(|world| world.hosts().for_each(|host| world.kill(host, false)));
     }
     let (trace, events) = recorder.trace_hash();
     let acked = lock(&world.checker).history.acked();

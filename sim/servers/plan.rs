@@ -33,6 +33,7 @@ pub const FAULTS: &[Fault] = &[
     Fault::WallJump,
     Fault::CreateGroup,
     Fault::Operator,
+    Fault::Migration,
     Fault::NoSpace,
     Fault::BitRot,
     Fault::LatentSector,
@@ -79,6 +80,7 @@ pub const PERMANENT: &[Fault] = &[
     Fault::WallJump,
     Fault::CreateGroup,
     Fault::Operator,
+    Fault::Migration,
     Fault::AddMember,
     Fault::AddLearner,
     Fault::MoveGroup,
@@ -139,23 +141,28 @@ pub enum Part {
     Operator,
     LostDisk,
     Embedded,
+    Migration,
 }
 
 const ONLY: &str = "only";
 
 pub fn runs(plan: &Plan, part: Part) -> bool {
     match (quorate_dst::plan::variation::value(&plan.name, ONLY), part) {
-        (Some(only), _) if only <= Part::Embedded as u64 => only == part as u64,
+        (Some(only), _) if only <= Part::Migration as u64 => only == part as u64,
         (_, Part::Main) => true,
         (_, Part::Operator) => plan.on(Fault::Operator),
         (_, Part::LostDisk) => plan.on(Fault::Wipe),
+        (_, Part::Migration) => plan.on(Fault::Migration),
         (_, Part::Embedded) => plan.on(Fault::Wipe) && plan.on(Fault::Crash),
     }
 }
 
 pub fn space() -> Space {
     use Part::*;
-    let parts = [Main, Operator, LostDisk, Operator, Main, Operator, Embedded, Operator];
+    let parts = [
+        Main, Operator, LostDisk, Operator, Main, Operator, Embedded, Operator, Migration,
+        Migration,
+    ];
     // The others would change the run before the branch.
     let can_aim =
         |it: &Fault| !PERMANENT.contains(it) && !DAMAGES.contains(it) && *it != Fault::RemoveMember;

@@ -32,6 +32,10 @@ impl Client {
     /// Creates a client that gives up on an attempt soon, for use while faults are injected.
     pub fn impatient(world: Arc<World>, purpose: &str) -> Client {
         let attempt_us = SECOND + world.plan.election_us();
+        Client::with_timeout(world, purpose, attempt_us)
+    }
+
+    pub fn with_timeout(world: Arc<World>, purpose: &str, attempt_us: u64) -> Client {
         Client { attempt_us, ..Client::new(world, purpose) }
     }
 

@@ -13,11 +13,12 @@ use quorate::api::routing::dispatch::Front;
 use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use quorate::kv::types::{GroupId, NodeId};
 use quorate::member::{NodeHandle, Running};
+use quorate::migration::Dialer;
 use quorate_dst::faults::Fault;
 use quorate_engine::io::MemDisk;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 /// The kind of process that runs on a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -125,6 +126,8 @@ pub struct World {
     keyspace: Mutex<Option<Keyspace>>,
     /// The token that each user last received in each keyspace.
     pub tokens: Mutex<BTreeMap<(GroupId, &'static str), String>>,
+    /// Connects the members to another cluster, for keyspaces that follow it.
+    pub dialers: OnceLock<Vec<Arc<dyn Dialer>>>,
 }
 
 impl World {
@@ -157,6 +160,7 @@ impl World {
             needs_login: AtomicBool::new(false),
             keyspace: Mutex::default(),
             tokens: Mutex::default(),
+            dialers: OnceLock::new(),
             plan,
             recorder,
         })

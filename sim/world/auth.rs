@@ -93,7 +93,7 @@ fn rpc_of(command: &Command) -> Option<&'static str> {
             AuthCommand::RoleGrantPermission { .. } => "/etcdserverpb.Auth/RoleGrantPermission",
             AuthCommand::RoleRevokePermission { .. } => "/etcdserverpb.Auth/RoleRevokePermission",
         },
-        Command::LeaseCheckpoint { .. } | Command::Load(_) => return None,
+        Command::LeaseCheckpoint { .. } | Command::Load(_) | Command::Migration(_) => return None,
     })
 }
 

@@ -348,6 +348,55 @@ pub fn reply_op_to_proto(op: ReplyOp) -> pb::ResponseOp {
     pb::ResponseOp { response: Some(response) }
 }
 
+/// Converts a previous key-value pair. One without a key would be taken for a placeholder.
+fn previous_from_proto(kv: mvccpb::KeyValue) -> Option<KeyValue> {
+    Some(key_value_from_proto(kv)).filter(|kv| !kv.is_placeholder())
+}
+
+pub(crate) fn put_reply_from_proto(response: pb::PutResponse) -> PutReply {
+    PutReply { prev_kv: response.prev_kv.and_then(previous_from_proto) }
+}
+
+pub(crate) fn delete_reply_from_proto(response: pb::DeleteRangeResponse) -> DeleteRangeReply {
+    let prev_kvs = response.prev_kvs.into_iter().filter_map(previous_from_proto).collect();
+    DeleteRangeReply { deleted: response.deleted, prev_kvs }
+}
+
+/// Converts another server's response to `txn`. Returns `None` unless it answers each operation.
+pub(crate) fn txn_reply_from_proto(
+    txn: &TxnRequest,
+    response: pb::TxnResponse,
+) -> Option<TxnReply> {
+    use pb::response_op::Response;
+    let pb::TxnResponse { succeeded, responses, .. } = response;
+    let ops = Some(if succeeded { &txn.success } else { &txn.failure });
+    let ops = ops.filter(|ops| ops.len() == responses.len())?;
+    let at = |header: Option<pb::ResponseHeader>| header.unwrap_or_default().revision;
+    let reply = |(op, response): (&RequestOp, pb::ResponseOp)| {
+        Some(match (op, response.response?) {
+            (RequestOp::Range(_), Response::ResponseRange(it)) => {
+                let kvs = it.kvs.into_iter().map(key_value_from_proto).collect();
+                let reply = RangeReply { kvs, more: it.more, count: it.count };
+                ReplyOp::Range { revision: at(it.header), reply }
+            }
+            (RequestOp::Put(_), Response::ResponsePut(it)) => {
+                ReplyOp::Put { revision: at(it.header), reply: put_reply_from_proto(it) }
+            }
+            (RequestOp::DeleteRange(_), Response::ResponseDeleteRange(it)) => {
+                ReplyOp::DeleteRange { revision: at(it.header), reply: delete_reply_from_proto(it) }
+            }
+            (RequestOp::Txn(nested), Response::ResponseTxn(it)) => {
+                ReplyOp::Txn(txn_reply_from_proto(nested, it)?)
+            }
+            _ => return None,
+        })
+    };
+    Some(TxnReply {
+        succeeded,
+        replies: ops.iter().zip(responses).map(reply).collect::<Option<_>>()?,
+    })
+}
+
 pub fn member_to_proto(member: &Member) -> pb::Member {
     pb::Member {
         id: member.id.0,

@@ -111,6 +111,10 @@ table! {
     /// the upgrade.
     ClusterVersionTooLow { needed: ClusterVersion::V2, held_back_by: String::new() } => FailedPrecondition, "quorate: the cluster version is too low";
     Damaged => Unavailable, "quorate: the data is damaged on this member and is not repaired yet";
+    Following => FailedPrecondition, "quorate: keyspace is a read-only copy of another cluster; see \"quorate ctl migrate status\"";
+    Copying => Unavailable, "quorate: keyspace is copying the data of its source cluster";
+    SourceUnavailable => Unavailable, "quorate: the source cluster of this keyspace does not respond; see \"quorate ctl migrate status\"";
+    Superseded => Aborted, "quorate: the state of the migration has changed; try again";
     OnlyInDefaultKeyspace => PermissionDenied, "quorate: cluster-wide requests are not allowed in a named keyspace: ask in the default keyspace";
     /// etcd defines no gRPC code for this error. It therefore sends `Unknown`, with the text of the
     /// internal Go error.

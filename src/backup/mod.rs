@@ -49,6 +49,7 @@ pub use chunks::LoadChunks;
 pub use contents::Contents;
 pub use directory::EtcdDirectory;
 pub use image::Image;
+pub(crate) use reader::open_snapshot;
 pub use reader::{Checksum, Series, Snapshot};
 pub use replay::{KeyspaceMeta, Replay, Versions};
 pub use restore::{BackgroundHash, RestoreOptions, RestoreReport, restore_file, restore_source};

@@ -50,7 +50,7 @@ pub struct Checksum {
 }
 
 /// Opens a file that must be a snapshot.
-pub(super) fn open_snapshot(file: Arc<dyn File>) -> Result<Snapshot, RestoreError> {
+pub(crate) fn open_snapshot(file: Arc<dyn File>) -> Result<Snapshot, RestoreError> {
     let path = &file.path().to_path_buf();
     let len = file.len()?;
     let has_sum = len % SECTOR_BYTES == SHA256_OUTPUT_LEN as u64;
@@ -161,7 +161,7 @@ impl Snapshot {
     }
 
     /// Returns the compact revision, and whether that compaction still has versions to remove.
-    pub(super) fn compaction(&self, group: GroupId) -> Result<(i64, bool), RestoreError> {
+    pub(crate) fn compaction(&self, group: GroupId) -> Result<(i64, bool), RestoreError> {
         let meta = self.rows(&bucket_of(group, "meta"))?;
         let finished = self.compacted(&meta, rows::FINISHED_COMPACT)?;
         let scheduled = self.compacted(&meta, rows::SCHEDULED_COMPACT)?;

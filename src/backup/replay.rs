@@ -16,6 +16,7 @@ use bytes::Bytes;
 use quorate_raft::buggify;
 use quorate_storage::btree::Store;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 const CHUNK_BYTES: usize = 128 << 10;
 const CHUNK_LEASES: usize = 2_000;
@@ -48,6 +49,15 @@ impl Snapshot {
             leases: self.leases(group)?.iter().map(|it| (it.id, it.ttl_seconds)).collect(),
             users: self.users(group)?,
         })
+    }
+
+    /// Returns the default keyspace's history.
+    pub(crate) fn versions(self: Arc<Snapshot>) -> Result<Versions, RestoreError> {
+        let mut cursor = self.reader.bucket(b"key").map_err(damaged)?;
+        Ok(Box::new(std::iter::from_fn(move || {
+            let entry = cursor.next_entry().map_err(damaged).transpose()?;
+            Some(entry.and_then(|(key, value)| self.version("key", &key, value)))
+        })))
     }
 
     /// Returns the last version in the history of `group`.

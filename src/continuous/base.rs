@@ -2,10 +2,11 @@
 //! checksums.
 
 use super::Error;
-use super::state::witness;
 use super::store::{Location, ScratchFile};
 use crate::api::proto::mvccpb::KeyValue;
 use crate::backup::{self, Snapshot, Source};
+use crate::follower::snapshot::SnapshotFile;
+use crate::follower::source::witness;
 use crate::kv::types::GroupId;
 use crate::member::restore::RestoreError;
 use bytes::Bytes;
@@ -13,43 +14,10 @@ use flate2::Compression;
 use flate2::read::GzEncoder;
 use quorate_engine::io::OpenMode;
 use quorate_raft::probes::probe;
-use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use std::io::Read;
 use std::sync::Arc;
 
 const CHUNK_BYTES: u64 = 128 << 10;
-
-/// Writes a snapshot to a scratch file, and verifies the SHA-256 checksum at the end of the
-/// snapshot.
-pub struct SnapshotFile {
-    file: Arc<dyn quorate_engine::io::File>,
-    length: u64,
-    digest: Context,
-    /// The last 32 bytes received. They are not hashed yet, because they may be the trailing
-    /// checksum.
-    tail: Vec<u8>,
-}
-
-impl SnapshotFile {
-    pub fn create(scratch: &ScratchFile) -> Result<SnapshotFile, Error> {
-        let file = scratch.create()?;
-        Ok(SnapshotFile { file, length: 0, digest: Context::new(&SHA256), tail: Vec::new() })
-    }
-
-    pub fn append(&mut self, bytes: &[u8]) -> Result<(), Error> {
-        self.file.write_at(&[bytes], self.length)?;
-        self.length += bytes.len() as u64;
-        self.tail.extend_from_slice(bytes);
-        let body = self.tail.len().saturating_sub(SHA256_OUTPUT_LEN);
-        self.digest.update(&self.tail[..body]);
-        self.tail.drain(..body);
-        Ok(())
-    }
-
-    pub fn checksum_matches(self) -> bool {
-        self.digest.finish().as_ref() == self.tail
-    }
-}
 
 /// Returns the name of the scratch file that `object` is downloaded to.
 pub fn scratch_name(object: &str) -> String {
@@ -64,7 +32,7 @@ pub fn open(file: &ScratchFile) -> Result<Snapshot, RestoreError> {
 }
 
 /// Returns the snapshot's newest key version with its value replaced by a checksum (see
-/// `state::witness`), or `None` if that version is not a put.
+/// `source::witness`), or `None` if that version is not a put.
 pub fn newest_put(snapshot: &Snapshot) -> Result<Option<KeyValue>, RestoreError> {
     let version = snapshot.newest_version(GroupId::ROOT)?.filter(|it| !it.key.is_empty());
     Ok(version.and_then(|version| {
@@ -117,8 +85,8 @@ impl Location {
         revision: i64,
     ) -> Result<ScratchFile, Error> {
         let scratch = self.scratch_file(&scratch_name(name));
-        let mut file = SnapshotFile::create(&scratch)?;
-        self.download(name, &mut |bytes| file.append(bytes)).await?;
+        let mut file = SnapshotFile::new(scratch.create()?);
+        self.download(name, &mut |bytes| Ok(file.append(bytes)?)).await?;
         if !file.checksum_matches() {
             probe("backup/base-checksum-refused");
             return Err(Error::damaged(name, "the snapshot's SHA-256 checksum does not match"));

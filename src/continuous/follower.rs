@@ -3,7 +3,7 @@
 //!
 //! Four loops run concurrently, so that a slow loop does not delay the others:
 //!
-//! - `read` records each revision as the watch delivers it.
+//! - `revisions::read` records each revision as the watch delivers it.
 //! - `probe` polls the newest revision, leases and users. Once `read` has reached that revision,
 //!   `probe` marks the backup of the keyspace as up to date.
 //! - `take_bases` uploads base snapshots (full copies of the keyspace). The watch continues during
@@ -16,27 +16,30 @@
 
 mod continuity;
 
-use super::connection::Client;
 use super::format::{
     Anchor, Base, Change, DEFAULT, Entry, KeyspaceState, Leases, Members, Name, NewBase, Settings,
     Users,
 };
 use super::journal::{Journal, Now};
 use super::shared::Shared;
-use super::source::{Known, Probe, Protocol, Source, UsersPoller, Watch};
 use super::{Error, base, lock, millis};
 use crate::api::proto::mvccpb::{Event, KeyValue};
+use crate::api::proto::quorate::{Keyspace, KeyspacePhase};
 use crate::backup::KeyspaceMeta;
+use crate::follower::Stop;
+use crate::follower::connection::Client;
+use crate::follower::revisions::{self, Destination, Position};
+use crate::follower::snapshot::SnapshotFile;
+use crate::follower::source::{Known, Probe, Protocol, Source, UsersPoller};
 use crate::kv::types::GroupId;
-use quorate_engine::io::{Mono, biased_select, until, yield_now};
+use quorate_engine::io::{Mono, biased_select, yield_now};
 use quorate_raft::buggify;
 use quorate_raft::probes;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::Notify;
-use tonic::Status;
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between reads of leases and users. In clusters with many keyspaces, each keyspace's
@@ -48,28 +51,6 @@ const BASE_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(120);
 /// it has more, the backup does not watch or wake idle named keyspaces, so that the servers can
 /// evict those keyspaces from memory.
 const ALWAYS_WATCHED_MAX: usize = 64;
-/// A watch that delivers nothing for this long is considered idle, or stuck if the server has newer
-/// revisions.
-const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The reason why an attempt to follow a keyspace ended.
-pub enum Stop {
-    Failed(String),
-    /// The server has compacted the next revision that the backup needs, so the follower must start
-    /// again from a new base snapshot.
-    Compacted,
-    /// The server's revision history differs from the backup's.
-    Diverged(String),
-}
-
-impl From<Status> for Stop {
-    fn from(status: Status) -> Stop {
-        Stop::Failed(match status.message() {
-            "" => status.code().to_string(),
-            message => message.to_string(),
-        })
-    }
-}
 
 impl From<Error> for Stop {
     fn from(error: Error) -> Stop {
@@ -112,13 +93,16 @@ async fn attempt(
     let stored = shared.journal(|journal, _| journal.state.keyspaces.get(&id).cloned());
     let stored = stored.ok_or_else(|| Stop::Failed("the keyspace has been deleted".to_string()))?;
     let timeout = shared.options.request_timeout;
-    let (source, head) = Source::open(client, timeout, id, &stored.settings).await?;
+    let Settings { name, phase, .. } = &stored.settings;
+    let is_serving = *phase == KeyspacePhase::Serving as i32;
+    let (source, head) = Source::open(client, timeout, id, name, is_serving).await?;
+    let position = Position { server_revision: head.revision, ..Position::default() };
     let follower = Follower {
         shared,
         id,
         name: stored.settings.name.clone(),
         source,
-        progress: Mutex::new(Progress { server_revision: head.revision, ..Progress::default() }),
+        progress: Mutex::new(Progress { position, ..Progress::default() }),
         changed: Notify::new(),
         probe_now: Notify::new(),
     };
@@ -143,7 +127,7 @@ async fn attempt(
     drop(permit);
     follower.liveness(|liveness| liveness.is_verifying = false);
     biased_select! {
-        stop = follower.read(watch) => stop,
+        stop = revisions::read(&follower, watch) => stop,
         stop = follower.probe() => stop,
         stop = follower.take_bases() => stop,
         stop = follower.anchor() => stop,
@@ -165,12 +149,10 @@ struct Follower<'a> {
 #[derive(Default)]
 struct Progress {
     chain: u64,
-    /// The newest revision that has been added to the journal. The field `digest` below is the sum
-    /// of `Change::digest` over all changes up to this revision, since the backup's last gap.
-    revision: i64,
+    /// `position.revision` is the newest revision in the journal.
+    position: Position,
+    /// The sum of `Change::digest` over all changes in the journal since the backup's last gap.
     digest: u64,
-    /// The newest revision that the server is known to have.
-    server_revision: i64,
     /// The newest base snapshot in the journal. `None` if the backup has had a gap in its revisions
     /// and no snapshot has been recorded since.
     base: Option<Base>,
@@ -188,11 +170,6 @@ struct Progress {
     is_anchor_due: bool,
     /// The server's compact revision at the time when the backup last obtained a HashKV result.
     compact_revision: i64,
-    /// TTL in seconds, by lease ID, from the last probe that listed the leases.
-    leases: Arc<BTreeMap<i64, i64>>,
-    /// Leases that appeared in watch events but were missing when the server last listed its
-    /// leases. Maps each lease ID to (TTL in seconds, revision of the last event with that lease).
-    new_leases: BTreeMap<i64, (i64, i64)>,
 }
 
 struct Uploaded {
@@ -200,6 +177,34 @@ struct Uploaded {
     meta: KeyspaceMeta,
     witness: Option<KeyValue>,
     users_version: u64,
+}
+
+impl Destination for Follower<'_> {
+    fn source(&self) -> &Source {
+        &self.source
+    }
+
+    fn position<T>(&self, act: impl FnOnce(&mut Position) -> T) -> T {
+        act(&mut lock(&self.progress).position)
+    }
+
+    fn accept(&self, revision: i64, events: Vec<Event>, leases: BTreeMap<i64, i64>) {
+        self.update(|progress| {
+            let change = Change { chain: progress.chain, revision, events, leases };
+            progress.digest = progress.digest.wrapping_add(change.digest());
+            let entry = Entry::Change(change);
+            self.shared.journal(|journal, now| journal.record(self.id, entry, now));
+        });
+    }
+
+    async fn wait_for_space(&self) {
+        self.shared.wait_for_buffer_space().await;
+    }
+
+    fn idle(&self) -> Option<impl Future<Output = ()> + Send> {
+        let is_behind = |it: &Progress| it.position.server_revision > it.position.revision;
+        self.may_go_idle().then(|| self.wait(is_behind))
+    }
 }
 
 impl Follower<'_> {
@@ -238,73 +243,6 @@ impl Follower<'_> {
         self.id != DEFAULT && self.has_many_keyspaces()
     }
 
-    async fn read(&self, mut watch: Watch) -> Result<Infallible, Stop> {
-        let clock = &*self.shared.clock;
-        loop {
-            self.shared.wait_for_buffer_space().await;
-            let expected = self.get(|progress| progress.server_revision);
-            match until(clock, clock.now() + WATCH_IDLE_TIMEOUT, watch.next()).await {
-                Some(batch) => self.record(batch?.ok_or(Stop::Compacted)?).await?,
-                None if self.get(|progress| progress.revision) < expected => {
-                    probes::probe("backup/stuck-watch-given-up");
-                    return Err(Stop::Failed("the watch stopped delivering events".to_string()));
-                }
-                None if self.may_go_idle() => {
-                    probes::probe("backup/idle-watch-closed");
-                    drop(watch);
-                    self.wait(|progress| progress.server_revision > progress.revision).await;
-                    watch = self.source.watch(self.get(|progress| progress.revision) + 1).await?;
-                }
-                None => {}
-            }
-            yield_now().await;
-        }
-    }
-
-    async fn record(&self, batch: Vec<(i64, Vec<Event>)>) -> Result<(), Stop> {
-        fn leases(events: &[Event]) -> impl Iterator<Item = i64> {
-            events.iter().filter_map(|event| Some(event.kv.as_ref()?.lease)).filter(|id| *id != 0)
-        }
-        let unknown: BTreeSet<i64> = self.get(|progress| {
-            let is_known =
-                |id: &i64| progress.leases.contains_key(id) || progress.new_leases.contains_key(id);
-            batch.iter().flat_map(|(_, events)| leases(events)).filter(|id| !is_known(id)).collect()
-        });
-        let mut ttls = BTreeMap::new();
-        for ids in unknown.iter().copied().collect::<Vec<_>>().chunks(10_000) {
-            ttls.extend(self.source.lease_ttls(ids.to_vec()).await?);
-        }
-        self.update(|progress| {
-            for (revision, events) in batch {
-                if revision != progress.revision + 1 {
-                    probes::probe("backup/skipped-revision-refused");
-                    // The watch skipped a revision. etcd does that if a compaction has removed all
-                    // of the revision's events.
-                    return Err(Stop::Compacted);
-                }
-                let (chain, new) = (progress.chain, BTreeMap::new());
-                let mut change = Change { chain, revision, events, leases: new };
-                for id in leases(&change.events) {
-                    if let Some((_, mentioned)) = progress.new_leases.get_mut(&id) {
-                        *mentioned = revision;
-                    } else if unknown.contains(&id) {
-                        probes::probe("backup/unlisted-lease-recorded");
-                        // A lease that no longer exists gets a TTL of 1 s, so that it also expires
-                        // promptly in a restored cluster.
-                        let ttl = ttls.get(&id).copied().unwrap_or(1);
-                        progress.new_leases.insert(id, (ttl, revision));
-                        change.leases.insert(id, ttl);
-                    }
-                }
-                progress.revision = revision;
-                progress.digest = progress.digest.wrapping_add(change.digest());
-                let entry = Entry::Change(change);
-                self.shared.journal(|journal, now| journal.record(self.id, entry, now));
-            }
-            Ok(())
-        })
-    }
-
     async fn probe(&self) -> Result<Infallible, Stop> {
         let (shared, clock) = (self.shared, &*self.shared.clock);
         let (mut known, mut details_due) = (Known::default(), Mono::default());
@@ -326,11 +264,13 @@ impl Follower<'_> {
             }
             self.get(|progress| {
                 known.compact_revision = progress.compact_revision;
-                known.leases = progress.leases.clone();
+                known.leases = progress.position.leases.clone();
             });
             let probe = self.source.probe(&known).await?;
             self.check_identity(&probe)?;
             let catalogue = if has_catalogue { self.source.catalogue().await? } else { None };
+            let settings = |it: &Keyspace| (it.cluster_id, Settings::of(it));
+            let catalogue = catalogue.map(|all| all.iter().map(settings).collect());
             has_catalogue = catalogue.is_some();
             if known.details {
                 details_due = began + DETAILS_INTERVAL;
@@ -341,7 +281,7 @@ impl Follower<'_> {
                 self.update(|progress| progress.users_version = Some(poller.version));
             }
             if self.source.protocol == Protocol::Frozen
-                && probe.revision != self.get(|it| it.server_revision)
+                && probe.revision != self.get(|it| it.position.server_revision)
             {
                 probes::probe("backup/frozen-keyspace-changed");
                 return Err(Stop::Compacted);
@@ -350,10 +290,11 @@ impl Follower<'_> {
                 let compared = progress.anchor.map(|_| progress.compact_revision);
                 progress.is_anchor_due |=
                     probe.is_compacted && compared == Some(known.compact_revision);
-                progress.server_revision = progress.server_revision.max(probe.revision);
-                progress.server_revision
+                progress.position.server_revision =
+                    progress.position.server_revision.max(probe.revision);
+                progress.position.server_revision
             });
-            self.wait(|progress| progress.revision >= server_revision).await;
+            self.wait(|progress| progress.position.revision >= server_revision).await;
             if uploaded.is_some() || self.get(|progress| progress.base.is_some()) {
                 known.applied_index = probe.applied_index;
                 known.users_version =
@@ -388,7 +329,7 @@ impl Follower<'_> {
     ) {
         let ProbeResults { began, is_last, mut probe, catalogue, uploaded } = results;
         debug_assert!(
-            progress.revision >= probe.revision,
+            progress.position.revision >= probe.revision,
             "a write is covered before it is recorded"
         );
         let id = self.id;
@@ -397,8 +338,11 @@ impl Follower<'_> {
         let mut stored_anchor = stored.anchor;
         if let Some(Uploaded { base, meta, witness, users_version }) = uploaded {
             probes::probe("backup/base-recorded");
-            debug_assert!(base.revision <= progress.revision, "a base is ahead of its chain");
-            let (revision, digest) = (progress.revision, progress.digest);
+            debug_assert!(
+                base.revision <= progress.position.revision,
+                "a base is ahead of its chain"
+            );
+            let (revision, digest) = (progress.position.revision, progress.digest);
             let new =
                 NewBase { base, revision, digest, witness, previous_revision: stored.revision };
             entries.push(Entry::Base(Box::new(new)));
@@ -418,9 +362,9 @@ impl Follower<'_> {
         }
         entries.extend(progress.anchor.filter(|it| Some(*it) != stored_anchor).map(Entry::Anchor));
         entries.extend(probe.users.filter(|users| *users != stored.users).map(Entry::Users));
-        let has_new_leases = !progress.new_leases.is_empty();
+        let has_new_leases = !progress.position.new_leases.is_empty();
         if let Some((_, leases)) = probe.leases.take() {
-            progress.leases = Arc::new(leases);
+            progress.position.leases = Arc::new(leases);
             let listed = probe.leases_revision.unwrap_or(probe.revision);
             entries.extend(lease_changes(progress, stored, listed));
         } else if has_new_leases && probe.has_details {
@@ -498,13 +442,19 @@ impl Follower<'_> {
         let shared = self.shared;
         let _permit = shared.upload_permits.acquire().await;
         let (chain, recorded, users_version) =
-            self.get(|it| (it.chain, it.revision, it.users_version));
+            self.get(|it| (it.chain, it.position.revision, it.users_version));
         let (history, sequence) = shared.journal(|it, _| (it.history.clone(), it.sequence));
         self.liveness(|liveness| liveness.uploading_from = Some(sequence));
         let time_ms = shared.clock.wall_ms();
         let file = shared.location.scratch_file(&format!("base-{:x}", self.id));
         probes::probe("backup/base-begun");
-        self.source.snapshot(&file).await?;
+        let mut download = self.source.snapshot().await?;
+        let mut received = SnapshotFile::new(file.create()?);
+        while let Some(chunk) = download.next().await? {
+            received.append(&chunk.blob).map_err(Error::from)?;
+            yield_now().await;
+        }
+        received.verify()?;
         let (meta, witness) = base::open(&file)
             .and_then(|it| Ok((it.keyspace_meta(GroupId::ROOT)?, base::newest_put(&it)?)))
             .map_err(Error::from)?;
@@ -520,7 +470,7 @@ impl Follower<'_> {
         let name = Name::Base { keyspace: self.id, base }.object_name(&history);
         shared.location.upload_base(&name, &file).await?;
         self.update(|progress| {
-            progress.server_revision = progress.server_revision.max(base.revision)
+            progress.position.server_revision = progress.position.server_revision.max(base.revision)
         });
         Ok(Uploaded { base, meta, witness, users_version: users_version.unwrap_or(0) })
     }
@@ -537,14 +487,9 @@ struct ProbeResults {
 }
 
 /// Returns the journal entry that brings the leases in `stored` up to date, or `None` if nothing
-/// changed. `listed` is the revision at which the server last listed its leases. A lease counts as
-/// live if it was in that list, or if it appears in a later event.
+/// changed. See `Position::live_leases` for `listed`.
 fn lease_changes(progress: &mut Progress, stored: &KeyspaceState, listed: i64) -> Option<Entry> {
-    progress.new_leases.retain(|_, (_, mentioned)| *mentioned > listed);
-    let mut current = BTreeMap::clone(&progress.leases);
-    for (id, (ttl, _)) in &progress.new_leases {
-        current.entry(*id).or_insert(*ttl);
-    }
+    let mut current = progress.position.live_leases(listed);
     let ended: Vec<i64> =
         stored.leases.keys().filter(|id| !current.contains_key(id)).copied().collect();
     current.retain(|id, ttl| stored.leases.get(id) != Some(ttl));

@@ -3,7 +3,6 @@
 //! docs/reference/formats.md describes the format. Field numbers are persisted and must not change.
 
 use crate::api::proto::mvccpb::{Event, KeyValue};
-use crate::api::proto::quorate::KeyspaceRow;
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -12,10 +11,10 @@ use quorate_engine::io::yield_now;
 use std::collections::BTreeMap;
 use std::io::Write as _;
 
+pub use crate::follower::DEFAULT;
+pub use crate::follower::source::Users;
+
 pub const FORMAT: u32 = 2;
-/// Keyspace ID of the default keyspace. A named keyspace's ID is the cluster ID that its clients
-/// see.
-pub const DEFAULT: u64 = 0;
 /// The time of the horizon marker in a history that is being deleted. It is the largest time that
 /// an object name can hold.
 pub const ALL_EXPIRED: u64 = (1 << 62) - 1;
@@ -144,16 +143,6 @@ pub struct Anchor {
     /// (`KeyspaceState::digest`).
     #[prost(fixed64, tag = "4")]
     pub digest: u64,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct Users {
-    /// A number that changes whenever users or roles change, or auth is enabled or disabled.
-    #[prost(uint64, tag = "1")]
-    pub version: u64,
-    /// The auth state, as returned by `AuthState::rows`.
-    #[prost(message, repeated, tag = "2")]
-    pub rows: Vec<KeyspaceRow>,
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -5,12 +5,12 @@
 
 use super::format::{DEFAULT, KeyspaceState, State};
 use super::selection::Target;
-use super::state::witness;
 use super::store::Location;
 use super::{Error, base, format_time};
 use crate::api::proto::mvccpb::event::EventType;
 use crate::api::proto::mvccpb::{Event, KeyValue};
 use crate::backup::{Change, Changes};
+use crate::follower::source::witness;
 use prost::Message as _;
 
 /// A format 1 object, named `<revision>.<time>.<users>.base.gz` or

@@ -7,7 +7,7 @@
 //! format.
 //!
 //! ```text
-//!             source        follower        journal          run
+//!          crate::follower  follower        journal          run
 //! cluster ──► RPCs ──► one per keyspace ──► records ──► segments, pruning ──► ObjectStore
 //!                                                                                  │
 //! member::restore ◄── prepared ◄── restore ◄── timeline ◄── history ◄──────────────┘
@@ -32,7 +32,6 @@
 //! point leaves the backup consistent.
 
 mod base;
-mod connection;
 mod follower;
 mod format;
 mod format1;
@@ -47,14 +46,13 @@ mod restore;
 mod run;
 mod selection;
 mod shared;
-mod source;
 mod state;
 mod store;
 #[cfg(test)]
 mod tests;
 mod timeline;
 
-pub use connection::{Connection, Connector};
+pub use crate::follower::connection::{Connection, Connector};
 pub use format::FORMAT;
 #[doc(hidden)]
 pub use history::is_history_name;

@@ -1,7 +1,7 @@
 //! The settings of a backup process, and the interfaces that its caller supplies.
 
-use super::connection::Connector;
 use super::journal::Status;
+use crate::follower::connection::Connector;
 use quorate_engine::io::{Clock, Entropy};
 use std::sync::Arc;
 use std::time::Duration;

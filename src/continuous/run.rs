@@ -3,16 +3,17 @@
 
 mod writer;
 
-use super::connection::Client;
-use super::follower::{RETRY_INTERVAL, Stop, follow};
+use super::follower::{RETRY_INTERVAL, follow};
 use super::format::{DEFAULT, Settings, State};
 use super::history::{History, histories};
 use super::journal::Journal;
 use super::options::Backup;
 use super::shared::{Inner, Shared, TICK};
-use super::source::Source;
 use super::store::Location;
 use super::{Error, format1};
+use crate::follower::Stop;
+use crate::follower::connection::Client;
+use crate::follower::source::Source;
 use crate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use futures_util::StreamExt as _;
 use futures_util::future::{AbortHandle, abortable};
@@ -226,7 +227,8 @@ impl Shared {
         let client = Arc::new(client);
         let settings = Settings { name: DEFAULT_KEYSPACE.to_string(), ..Settings::default() };
         let (_, probe) =
-            Source::open(&client, self.options.request_timeout, DEFAULT, &settings).await?;
+            Source::open(&client, self.options.request_timeout, DEFAULT, &settings.name, true)
+                .await?;
         let known = self.with(|inner, _| inner.journal.as_ref().map(|journal| journal.cluster_id));
         if *has_diverged || known != Some(probe.cluster_id) {
             let journal = self.open_journal(probe.cluster_id, *has_diverged).await?;

@@ -1,11 +1,11 @@
 //! The state that all tasks of a backup process share: the followers (one per keyspace), and the
 //! loops that connect, write and prune.
 
-use super::connection::Connector;
 use super::journal::{Journal, Now, SealedSegment};
 use super::lock;
 use super::options::{Observer, Options};
 use super::store::Location;
+use crate::follower::connection::Connector;
 use quorate_engine::io::{Clock, Entropy, Mono};
 use quorate_raft::buggify;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -1,14 +1,13 @@
 //! Applies records to a `State`. The backup process and all readers share this code.
 
 use super::format::{Change, DEFAULT, Entry, KeyspaceState, Record, Settings, State, Users};
-use crate::api::proto::mvccpb::event::EventType;
-use crate::api::proto::mvccpb::{Event, KeyValue};
+use crate::api::proto::mvccpb::Event;
 use crate::api::proto::quorate::{self as pb, KeyspacePhase, KeyspaceRow};
+use crate::follower::source::{is_delete, witness};
 use crate::kv::auth::AuthState;
 use crate::kv::types::keyspace::Limits;
 use crate::kv::types::load::Version;
 use crate::kv::types::{KeyspaceInfo, LeaseId, Phase, Revision};
-use bytes::Bytes;
 use prost::Message as _;
 use ring::digest::{Context, SHA256};
 use std::ops::RangeInclusive;
@@ -131,20 +130,6 @@ impl Change {
         };
         let versions: Option<Vec<_>> = self.events.iter().enumerate().map(version).collect();
         versions.filter(|versions| !versions.is_empty() && (1..1 << 62).contains(&self.revision))
-    }
-}
-
-pub fn is_delete(event: &Event) -> bool {
-    event.r#type == EventType::Delete as i32
-}
-
-/// Returns a copy of `put` with the value replaced by its CRC-32, for `KeyspaceState::witness`. The
-/// copy shares no buffer with `put`.
-pub fn witness(put: &KeyValue) -> KeyValue {
-    KeyValue {
-        key: Bytes::copy_from_slice(&put.key),
-        value: Bytes::copy_from_slice(&crc32fast::hash(&put.value).to_be_bytes()),
-        ..*put
     }
 }
 

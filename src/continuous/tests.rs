@@ -4,6 +4,7 @@ use super::*;
 use crate::api::connection::server::{ConnectionInfo, RequestHandler};
 use crate::api::routing::dispatch::{Front, Setup};
 use crate::api::routing::rpc_table::Counters;
+use crate::follower::{connection, source};
 use crate::kv::types::Command;
 use crate::kv::types::command::{CompactRequest, PutRequest};
 use crate::member::handle::RequestLimits;
@@ -241,7 +242,13 @@ async fn a_list_of_leases_does_not_count_for_a_later_write() {
     let client =
         Arc::new(connection::Client::new(Arc::new(member.clone()), io().clock, String::new()));
     let settings = format::Settings { name: "default".into(), ..Default::default() };
-    let opened = source::Source::open(&client, Duration::from_secs(60), format::DEFAULT, &settings);
+    let opened = source::Source::open(
+        &client,
+        Duration::from_secs(60),
+        format::DEFAULT,
+        &settings.name,
+        true,
+    );
     let (mut source, _) = opened.await.unwrap();
     source.protocol = source::Protocol::Etcd;
     let probe = source.probe(&source::Known { details: true, ..Default::default() }).await.unwrap();

@@ -5,7 +5,7 @@ use super::mvcc::quota_cost;
 use super::request::Unproposed;
 use super::types::auth::AuthCommand;
 use super::types::command::RequestOp;
-use super::types::{ApiError, Command, GroupId, LeaseId};
+use super::types::{ApiError, Command, GroupId, LeaseId, Phase};
 use crate::kv::types::limits;
 use quorate_engine::core::Admission;
 use quorate_engine::core::config::CoreConfig;
@@ -20,8 +20,9 @@ pub(super) fn propose(core: &mut Core, Unproposed { group, token, request }: Unp
         refusal: refused_by_state(core, group, command),
         adds_metadata: adds_users_or_roles(command),
         // A backup chunk may exceed the request size limit, because it can hold the largest
-        // possible put plus some overhead. gRPC has already limited the chunk's size.
-        may_be_oversized: matches!(command, Command::Load(_)),
+        // possible put plus some overhead. gRPC has already limited the chunk's size. The same
+        // holds for a source's revisions, which `crate::migration` divides.
+        may_be_oversized: is_administrative(command),
         // The core normally test-decodes a command before proposing it, because the decoder
         // enforces limits. No such limit applies to a put, so a put skips the test.
         is_decodable: matches!(command, Command::Put(_)),
@@ -41,9 +42,12 @@ pub(super) fn prepare_proposal(
     group: GroupId,
     command: &mut Command,
 ) -> Result<(), ApiError> {
-    let loads = matches!(command, Command::Load(_)) && core.group(group).is_some();
-    // A `Load` (one chunk of a restore) is sent by a client of the default keyspace, so check that
-    // the root group is open to clients. The keyspace being restored need not be open.
+    // Such a command comes from a client of the default keyspace, so only that need be open. A client
+    // of a closed keyspace is refused before it can send an alarm; a standby's fence is not.
+    let loads = is_administrative(command)
+        || matches!(command, Command::Alarm(_))
+            && core.root().catalogue.phase(group) == Phase::Suspended;
+    let loads = loads && core.group(group).is_some();
     core.check_open(if loads { GroupId::ROOT } else { group })?;
     if let Command::LeaseGrant { id, ttl_seconds } = command {
         *ttl_seconds = (*ttl_seconds).max(ttl_seconds_min(core.config()));
@@ -72,6 +76,12 @@ fn refused_by_state(core: &Core, group: GroupId, command: &Command) -> Option<Ap
     }
 }
 
+/// Returns whether the command belongs to a restore or a migration, which clients of the default
+/// keyspace begin.
+fn is_administrative(command: &Command) -> bool {
+    matches!(command, Command::Load(_) | Command::Migration(_))
+}
+
 fn adds_users_or_roles(command: &Command) -> bool {
     matches!(
         command,
@@ -95,6 +105,7 @@ pub fn changes_data(command: &Command) -> bool {
         | Command::LeaseGrant { .. }
         | Command::LeaseRevoke { .. } => true,
         Command::Txn(txn) => has_write(&txn.success) || has_write(&txn.failure),
+        Command::Migration(command) => command.step.changes_data(),
         Command::LeaseCheckpoint { .. } | Command::Alarm(_) | Command::Auth(_) => false,
     }
 }

@@ -9,6 +9,7 @@ use super::mvcc::{COMPRESSED_BYTES_MIN, Frames};
 use super::request::Response;
 use super::types::auth::TokenChange;
 use super::types::command::CompactRequest;
+use super::types::migration::Step;
 use super::types::{AnyCommand, ApiError, Command, LogIndex, RequestId, StorageError};
 use super::{AppliedBatch, AppliedCommand, Applier, Effect, KvExtension, Outcome, Request};
 use bytes::Bytes;
@@ -114,8 +115,15 @@ impl ApplyHooks<Keyspace> for KvExtension {
         batch: &mut BatchBuilder<Keyspace>,
     ) -> Result<Outcome, ApiError> {
         batch.count(command.name(), applied.reply.is_ok());
-        batch.starts_compaction |=
-            matches!(command, Command::Compact(_) | Command::Load(_)) && applied.reply.is_ok();
+        let (has_no_events, may_compact) = match &command {
+            Command::Load(_) => (true, true),
+            Command::Migration(it) => {
+                let has_no_events = it.step.has_no_events();
+                (has_no_events, has_no_events || matches!(it.step, Step::Compact { .. }))
+            }
+            other => (false, matches!(other, Command::Compact(_))),
+        };
+        batch.starts_compaction |= may_compact && applied.reply.is_ok();
         batch.hold(match unreported {
             // This ends the batch, because watchers must not get later events before they have caught up.
             Some(_) => usize::MAX,
@@ -136,7 +144,7 @@ impl ApplyHooks<Keyspace> for KvExtension {
         changes.lease_changes.extend(applied.lease_changes);
         changes.tokens.extend(applied.tokens);
         changes.alarms_changed |= applied.alarm_changed;
-        let has_leapt = changes.events.has_leapt || matches!(command, Command::Load(_));
+        let has_leapt = changes.events.has_leapt || has_no_events;
         changes.events.has_leapt = has_leapt || unreported.is_some();
         changes.unreported = unreported.filter(|_| !has_leapt);
 
@@ -170,7 +178,8 @@ impl ApplyHooks<Keyspace> for KvExtension {
         path: &Path,
         is_snapshot: bool,
     ) -> Result<Changes, StorageError> {
-        let mut lease_changes = Vec::new();
+        let mut lease_changes =
+            Vec::from_iter(keyspace.has_source().then_some(LeaseChange::HasSource(true)));
         for info in keyspace.view().leases()? {
             if info.granted > applied {
                 // The store holds a lease whose granting entry has not been applied, so the data is
@@ -208,11 +217,15 @@ impl ApplyHooks<Keyspace> for KvExtension {
     /// event.
     fn publish(batch: &mut AppliedBatch, effects: &mut Vec<Effect>) {
         let (group, applied) = (batch.group, batch.index);
+        let ends_source = || batch.changes.lease_changes.contains(&LeaseChange::HasSource(false));
+        let concerns_source = batch.view.source().is_some()
+            || batch.view.migration().is_some() && (batch.replaced.is_some() || ends_source());
         let (changes, events) =
             (std::mem::take(&mut batch.changes.tokens), std::mem::take(&mut batch.changes.events));
         effects.push(Effect::Extension(KvEffect::Tokens { group, applied, changes }));
         let unreported = batch.changes.unreported.take();
         effects.push(Effect::Extension(KvEffect::Events { group, events, unreported }));
+        effects.extend(concerns_source.then(|| Effect::Extension(KvEffect::Followed(group))));
     }
 
     fn run_job(applier: &mut Applier, counting: Box<Counting>) -> Result<Effect, StorageError> {
@@ -259,6 +272,6 @@ impl ApplyHooks<Keyspace> for KvExtension {
     }
 
     fn may_evict(keyspace: &Keyspace) -> bool {
-        keyspace.opens_quickly()
+        keyspace.opens_quickly() && !keyspace.has_source()
     }
 }

@@ -111,7 +111,8 @@ impl Compactor {
     }
 }
 
-/// Proposes an automatic compaction if one is due. Skips a keyspace that is not serving clients.
+/// Proposes an automatic compaction if one is due. Skips a keyspace that is not serving clients,
+/// or that follows another cluster.
 pub(super) fn compact_history(core: &mut Core, group: GroupId) {
     let default = core.extension.config.auto_compaction;
     let retention = match core.root().catalogue.groups.get(&group).map(|it| &it.keyspace) {
@@ -122,6 +123,7 @@ pub(super) fn compact_history(core: &mut Core, group: GroupId) {
     let now = core.now_ms();
     let entry = core.group_mut(group);
     let (leads, state) = (entry.leads(), &mut entry.extension);
+    let retention = retention.filter(|_| !state.leases.has_source);
     let Some(retention) = retention else { return state.compactor = None };
     let compactor = state.compactor.get_or_insert_with(|| Compactor::new(retention));
     // When the retention changes, update the compactor instead of replacing it. It keeps its

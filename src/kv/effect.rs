@@ -50,4 +50,7 @@ pub enum KvEffect {
     Events { group: GroupId, events: Events, unreported: Option<KeyRange> },
     /// An automatic compaction has begun or ended. It is only logged.
     AutoCompaction(GroupId, Progress),
+    /// A keyspace that has a source, or had one before this batch, has a new view.
+    #[doc(hidden)]
+    Followed(GroupId),
 }

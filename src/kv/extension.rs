@@ -94,7 +94,7 @@ impl CoreHooks<Keyspace> for KvExtension {
     }
 
     fn evict_group(group: &KvGroup) -> Option<EvictedKvGroup> {
-        group.leases.is_empty().then(|| EvictedKvGroup {
+        (group.leases.is_empty() && !group.leases.has_source).then(|| EvictedKvGroup {
             timers_start_at: group.leases.timers_start_at(),
             revision: group.revision,
             compacted: group.compacted,

@@ -23,6 +23,9 @@ pub(super) struct GroupLeases {
     /// The log index that a new leader must apply before it starts the lease timers. Entries up to
     /// that index may still change a lease's remaining TTL.
     timers_start_at: Option<LogIndex>,
+    /// Whether the keyspace follows another cluster. No timer runs then, so each lease has its full
+    /// TTL when the keyspace takes over.
+    pub has_source: bool,
 }
 
 impl GroupLeases {
@@ -35,7 +38,7 @@ impl GroupLeases {
             // there are no leases to apply them to.
             lessor.promote(0, 0);
         }
-        GroupLeases { lessor, timers_start_at }
+        GroupLeases { lessor, timers_start_at, has_source: false }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -51,8 +54,18 @@ impl GroupLeases {
     pub fn apply(&mut self, changes: Vec<LeaseChange>, is_snapshot: bool, now_ms: u64) {
         if is_snapshot {
             self.lessor.clear();
+            self.has_source = false;
         }
-        changes.into_iter().for_each(|change| self.lessor.changed(change, now_ms));
+        for change in changes {
+            if let LeaseChange::HasSource(has_source) = change {
+                self.has_source = has_source;
+                if self.lessor.is_promoted() {
+                    self.lessor.demote();
+                    self.timers_start_at = Some(LogIndex::ZERO);
+                }
+            }
+            self.lessor.changed(change, now_ms);
+        }
     }
 }
 
@@ -183,7 +196,7 @@ pub(super) fn confirmed(core: &mut Core, group: GroupId, reader: LeaseReader) {
     let LeaseReader { asker, lease, renew, term } = reader;
     let now = core.now_ms();
     let entry = core.group_mut(group);
-    if !entry.leads() || entry.soft().term != term {
+    if !entry.leads() || entry.soft().term != term || entry.extension.leases.has_source {
         return unconfirmed(core, group, asker);
     }
     let lessor = &mut entry.extension.leases.lessor;
@@ -283,6 +296,7 @@ pub(super) fn start_timers(core: &mut Core, group: GroupId) {
     let (now, grace) = (core.now_ms(), core.config().election_ms());
     let Some(entry) = core.group(group) else { return };
     if entry.extension.leases.timers_start_at.is_some_and(|first| first <= entry.applied())
+        && !entry.extension.leases.has_source
         && core.root().catalogue.phase(group) == Phase::Serving
     {
         let state = leases(core, group);

@@ -140,6 +140,11 @@ impl Lessor {
         self.deadlines.clear();
     }
 
+    /// Returns whether the timers run.
+    pub(super) fn is_promoted(&self) -> bool {
+        self.leading
+    }
+
     /// Removes all leases, before those of an installed snapshot are added.
     pub fn clear(&mut self) {
         self.leases.clear();
@@ -162,6 +167,7 @@ impl Lessor {
                 let before = self.leases.insert(id, lease);
                 self.deadline_moved(id, before.map(|lease| lease.deadline_ms), lease.deadline_ms);
             }
+            LeaseChange::HasSource(_) => {}
             LeaseChange::Revoked { id } => {
                 if let Some(lease) = self.leases.remove(&id) {
                     self.deadlines.remove(&(lease.deadline_ms, id));

@@ -64,6 +64,7 @@ impl KvFrontend {
             progress_interval_ms,
             watch_bytes_max: limits::WATCH_BUFFERS_BYTES_MAX.into(),
             growths: growth::Growths::default(),
+            sources: Default::default(),
             eviction_delay_ms: CheckpointPolicy::default().fold_ms,
             long_reads: LongReadQueue::default(),
             upkeep: Notify::new(),
@@ -102,6 +103,9 @@ impl Frontend for KvFrontend {
         let mut watches = WatchRegistry::new(view.revision(), progress_interval_ms);
         watches.set_total_bytes_max(shared.frontend.watch_bytes_max.load(Ordering::Relaxed));
         watches.defer_large_revisions();
+        if view.source().is_some() {
+            shared.frontend.sources.note(group);
+        }
         let refused = evicted.map_or(0, |stats| stats.refused);
         KeyspaceSlot {
             cluster: keyspace_id(shared.cluster, group),
@@ -193,6 +197,7 @@ impl Frontend for KvFrontend {
                     lock(&slot.frontend.watches).publish_within(events, unreported.as_ref());
                 }
             }
+            KvEffect::Followed(group) => shared.frontend.sources.note(group),
             KvEffect::AutoCompaction(group, progress) => {
                 shared.frontend.logger.auto_compaction(group, progress)
             }

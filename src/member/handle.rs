@@ -35,7 +35,7 @@ use quorate_engine::transport::{Peers, Tunnel};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{SemaphorePermit, mpsc, oneshot};
 
 /// Number of consecutive checks without a leader after which streams that require a leader are
 /// closed.
@@ -308,12 +308,7 @@ impl NodeHandle {
         caller: Option<Caller>,
         command: Command,
     ) -> Result<Response, ApiError> {
-        let _writing = match self.limiter() {
-            Some(limiter) => {
-                Some(Box::pin(self.admit_command(limiter, caller.is_some(), &command)).await?)
-            }
-            None => None,
-        };
+        let _writing = self.admit(caller.is_some(), &command).await?;
         let group = self.slot.group;
         let action = |token| Action::Propose { group, token, command: Request { caller, command } };
         match self.request(action).await {
@@ -324,6 +319,16 @@ impl NodeHandle {
                 Err(error)
             }
         }
+    }
+
+    /// Applies a named keyspace's limits to `command`. Hold the permit until the command is done.
+    pub(crate) async fn admit(
+        &self,
+        has_caller: bool,
+        command: &Command,
+    ) -> Result<Option<SemaphorePermit<'_>>, ApiError> {
+        let Some(limiter) = self.limiter() else { return Ok(None) };
+        Box::pin(self.admit_command(limiter, has_caller, command)).await.map(Some)
     }
 
     /// Proposes a command to the root group and waits until this member has applied it.
@@ -372,11 +377,15 @@ impl NodeHandle {
     }
 
     /// Like `view`, but fails if the keyspace's replica has been removed from this member. `view`
-    /// then looks like an empty keyspace, and must not be used to answer a client.
+    /// then looks like an empty keyspace, and must not be used to answer a client. Also fails while
+    /// the keyspace has copied only a part of its source's data.
     pub fn hosted_view(&self) -> Result<KeyspaceView, ApiError> {
         // Take the view first, so that a removal just before it is detected.
         let view = self.view();
         let is_hosted = self.is_default() || self.has_state();
+        if view.is_copying() {
+            return Err(ApiError::Copying);
+        }
         is_hosted.then_some(view).ok_or(ApiError::KeyspaceElsewhere)
     }
 

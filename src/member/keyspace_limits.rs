@@ -60,12 +60,15 @@ pub struct KeyspaceLimiter {
     pub(super) read_queue_permits: Arc<Semaphore>,
     refused: AtomicU64,
     pub(super) growth: Arc<Growth>,
+    /// See `NodeHandle::note_client`.
+    pub(super) last_client_ms: AtomicU64,
 }
 
 impl KeyspaceLimiter {
     pub(super) fn new(refused: u64, growth: Arc<Growth>) -> KeyspaceLimiter {
         KeyspaceLimiter {
             rates: Mutex::default(),
+            last_client_ms: AtomicU64::new(0),
             request_permits: Semaphore::new(PENDING_PROPOSALS_MAX / SHARE_DIVISOR),
             write_permits: Semaphore::new(WRITING_BYTES_MAX),
             read_permits: Arc::new(Semaphore::new(LONG_READS_MAX / SHARE_DIVISOR)),

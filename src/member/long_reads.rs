@@ -23,6 +23,7 @@
 
 use super::keyspace_limits::WAITING_READS_MAX;
 use super::{NodeHandle, Shared};
+use crate::kv::mvcc::{KeyspaceView, LeaseInfo};
 use crate::kv::types::limits::{LONG_READS_MAX, LONG_READS_WAITING_MAX, ORDER_BYTES_MAX};
 use crate::kv::types::{ApiError, GroupId};
 use quorate_engine::io::{Disk, Mono, biased_select, until, yield_now};
@@ -287,6 +288,15 @@ impl NodeHandle {
     /// Returns the member's disk, for work that runs on the long-read worker (`run_in_slices`).
     pub fn disk(&self) -> Arc<dyn Disk> {
         self.shared.io.disk.clone()
+    }
+
+    /// Lists the view's leases, on the long-read worker if they are many.
+    pub(crate) async fn leases_of(&self, view: KeyspaceView) -> Result<Vec<LeaseInfo>, ApiError> {
+        let leases = match view.lease_count() <= slice_steps() as u64 {
+            true => view.leases(),
+            false => self.run_in_slices(move || Some(view.leases())).await?,
+        };
+        leases.map_err(|error| self.read_failed(error.into()))
     }
 
     /// Calls `work` on the long-read worker, once per time slice, until it returns a value. The

@@ -15,6 +15,7 @@ pub mod keyspace_limits;
 pub mod long_reads;
 mod resize;
 pub mod restore;
+pub(crate) mod sources;
 pub mod start;
 pub(crate) mod stored_events;
 pub mod tokens;
@@ -69,6 +70,7 @@ pub struct KvFrontend {
     pub progress_interval_ms: u64,
     watch_bytes_max: AtomicUsize,
     growths: growth::Growths,
+    sources: sources::Sources,
     /// Idle time after which a keyspace is evicted from memory; a copy of
     /// `CheckpointPolicy::fold_ms`.
     pub eviction_delay_ms: u64,

@@ -247,8 +247,9 @@ fn claim(slot: &GroupSlot) -> bool {
 fn pass(shared: &Arc<Shared>, slot: &GroupSlot) -> bool {
     let now_ms = shared.io.clock.now().0 / 1_000_000;
     let view = slot.view();
-    // The view of a removed replica is empty, so lagging watchers would skip their events.
-    if slot.applied().0 == 0 {
+    // The view of a removed replica is empty, so lagging watchers would skip their events. A
+    // copy from a source may end in the middle of a revision.
+    if slot.applied().0 == 0 || view.is_copying() {
         return false;
     }
     let outcome = lock(&slot.frontend.watches).upkeep(&view, now_ms);

@@ -31,11 +31,15 @@ fn assert_current(path: &str, generated: &str) {
     );
 }
 
-/// Label names of the metrics that have no series in a healthy cluster, so that the test cannot
+/// Label names of the metrics that have no series in a healthy cluster without a source, so that the test cannot
 /// read their labels from `/metrics`.
 const LABELS_WHEN_UNHEALTHY: &[(&str, &[&str])] = &[
     ("etcd_debugging_server_alarms", &["alarm_type", "server_id"]),
     ("quorate_keyspace_unhealthy", &["keyspace", "state"]),
+    ("quorate_migration_failing", &["keyspace"]),
+    ("quorate_migration_lag_revisions", &["keyspace"]),
+    ("quorate_migration_lag_seconds", &["keyspace"]),
+    ("quorate_migration_phase", &["keyspace", "phase"]),
     ("quorate_operation_pending", &["operation", "subject"]),
     ("quorate_peer_refused", &["Remote", "by", "reason"]),
     ("quorate_peer_initial_state_mismatch", &["Remote"]),
@@ -45,6 +49,7 @@ const LABELS_WHEN_UNHEALTHY: &[(&str, &[&str])] = &[
 /// the first section that has a matching prefix.
 const SECTIONS: &[(&str, &[&str])] = &[
     ("Keyspaces", &["quorate_keyspace"]),
+    ("Migration and standbys", &["quorate_migration_"]),
     ("Disk", &["quorate_disk_", "quorate_checkpoint_", "quorate_store_"]),
     (
         "Client requests",
@@ -209,7 +214,7 @@ fn field_row(declaration: &str, comment: &str, is_first: bool) -> String {
 
 #[test]
 fn the_keyspace_api_reference_is_current() {
-    let source = ["keyspaces", "members", "upgrade", "storage"]
+    let source = ["keyspaces", "members", "upgrade", "migration", "storage"]
         .map(|name| read(&format!("proto/{name}.proto")))
         .concat();
     let (mut services, mut messages) = (String::new(), String::new());

@@ -156,7 +156,7 @@ const NONDETERMINISM: [Ban; 8] = [
 /// The modules that implement I/O and TLS. No ban applies to them.
 const IO_MODULES: [&str; 2] = ["crates/engine/src/io/", "crates/engine/src/tls/"];
 /// The modules that may use async code. All others are synchronous.
-const ASYNC_MODULES: [&str; 10] = [
+const ASYNC_MODULES: [&str; 12] = [
     "crates/engine/src/compat.rs",
     "crates/engine/src/node/",
     "crates/engine/src/runtime/",
@@ -164,13 +164,16 @@ const ASYNC_MODULES: [&str; 10] = [
     "src/api/",
     "src/compat.rs",
     "src/continuous/",
+    "src/follower/",
     "src/member/",
+    "src/migration/",
     "src/startup/",
     "src/telemetry/",
 ];
 /// The modules that may use protobuf. The backup modules are included because the rows in snapshot
 /// files are protobuf messages.
-const PROTOBUF_MODULES: [&str; 3] = ["src/api/", "src/backup/", "src/continuous/"];
+const PROTOBUF_MODULES: [&str; 5] =
+    ["src/api/", "src/backup/", "src/continuous/", "src/follower/", "src/migration/"];
 /// Individual files that wrap the operating system or a library, each with the otherwise banned
 /// words that it may use.
 const EXCEPTIONS: &[(&str, &[&str])] = &[

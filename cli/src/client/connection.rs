@@ -23,7 +23,7 @@ use quorate_engine::tls::{Port, TlsContext, TlsOptions};
 use std::fmt;
 use std::future::Future;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -122,6 +122,9 @@ pub struct Connection {
     #[arg(long, global = true, env = "QUORATE_KEYSPACE")]
     pub keyspace: Option<String>,
 }
+
+/// Supplies the contents of the TLS files, in place of the file system.
+pub(crate) type Pems<'a> = Option<&'a (dyn Fn(&Path) -> Result<Vec<u8>, String> + Sync)>;
 
 impl Default for Connection {
     /// Returns each flag's default value, except that the endpoint list is empty. Environment
@@ -338,7 +341,7 @@ impl Connection {
         loop {
             let mut attempts = JoinSet::new();
             for endpoint in endpoints.iter().filter(|it| !has_valid || is_valid(it)) {
-                let (place, connect) = self.dialer(endpoint, Port::Clients)?;
+                let (place, connect) = self.dialer(endpoint, Port::Clients, None)?;
                 let place = request_timeout.into_iter().fold(place, Endpoint::timeout);
                 attempts.spawn(async move { place.connect_with_connector(connect).await });
             }
@@ -417,7 +420,12 @@ impl Connection {
     }
 
     /// Builds the tonic endpoint and the connector for `endpoint`.
-    fn dialer(&self, endpoint: &str, port: Port) -> Result<(Endpoint, Connect), Failure> {
+    pub(crate) fn dialer(
+        &self,
+        endpoint: &str,
+        port: Port,
+        pems: Pems<'_>,
+    ) -> Result<(Endpoint, Connect), Failure> {
         let Address { place, scheme, server_name, authority } = Address::parse(endpoint)?;
         let asks_for_tls =
             self.cacert.is_some() || self.cert_file.is_some() || !self.insecure_transport;
@@ -425,7 +433,7 @@ impl Connection {
             Scheme::Unstated => asks_for_tls || self.insecure_skip_tls_verify,
             stated => stated == Scheme::Tls,
         };
-        let tls_context = is_tls.then(|| self.tls_context(port)).transpose()?;
+        let tls_context = is_tls.then(|| self.tls_context(port, pems)).transpose()?;
         // Allow a fallback from TLS to plaintext only if the user does not expect the server to be
         // verified. That is so for a Unix socket, and when --insecure-skip-tls-verify is the only
         // TLS flag. With only that flag, etcdctl 3.5 uses plaintext and 3.6 uses TLS, so this
@@ -452,7 +460,7 @@ impl Connection {
         Ok((builder, Connect { place, host, tls_context, may_be_plain }))
     }
 
-    fn tls_context(&self, port: Port) -> Result<Arc<TlsContext>, String> {
+    fn tls_context(&self, port: Port, pems: Pems<'_>) -> Result<Arc<TlsContext>, String> {
         let options = TlsOptions {
             trusted_ca_file: self.cacert.clone(),
             client_cert_file: self.cert_file.clone(),
@@ -463,15 +471,27 @@ impl Connection {
             auto: self.insecure_skip_tls_verify,
             ..TlsOptions::default()
         };
-        TlsContext::open(&options, port)
+        match pems {
+            Some(load) => TlsContext::in_memory(&options, port, load),
+            None => TlsContext::open(&options, port),
+        }
     }
 
     /// Fetches an HTTP page, such as `/metrics`, from a member and returns its body.
     pub async fn http_get(&self, endpoint: &str, path: &str) -> Result<String, Failure> {
+        self.http_get_with(endpoint, path, None).await
+    }
+
+    pub(crate) async fn http_get_with(
+        &self,
+        endpoint: &str,
+        path: &str,
+        pems: Pems<'_>,
+    ) -> Result<String, Failure> {
         // This request uses HTTP/1.0, so TLS must not negotiate HTTP/2. Although this is a client
         // port, dial with the TLS settings for `Port::Peers`, which do not offer HTTP/2 through
         // ALPN.
-        let (_, mut connect) = self.dialer(endpoint, Port::Peers)?;
+        let (_, mut connect) = self.dialer(endpoint, Port::Peers, pems)?;
         let host = match &self.discovery_srv {
             Some(domain) => domain.clone(),
             None => Address::parse(endpoint)?.authority,
@@ -509,7 +529,7 @@ pub fn why_closed(status: &tonic::Status) -> Option<String> {
 }
 
 /// Returns the text of the innermost cause of `error`.
-fn root_cause(error: &dyn std::error::Error) -> String {
+pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
     let mut error = error;
     while let Some(source) = error.source() {
         error = source;
@@ -518,7 +538,7 @@ fn root_cause(error: &dyn std::error::Error) -> String {
 }
 
 #[derive(Clone)]
-struct Connect {
+pub(crate) struct Connect {
     place: SocketAddress,
     /// The host name that the member's certificate must be valid for.
     host: String,

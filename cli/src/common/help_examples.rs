@@ -84,6 +84,16 @@ diagnose --report=report.gz
 diagnose -w json
 upgrade status
 upgrade finalize
+migrate check --source-endpoints=10.1.0.1:2379,10.1.0.2:2379,10.1.0.3:2379
+migrate start --source-endpoints=https://10.1.0.1:2379 --source-cacert=ca.crt --source-user=root
+migrate start --source-endpoints=10.1.0.1:2379 --all-keyspaces
+migrate status --wait
+migrate forward
+migrate switch
+migrate abort
+migrate promote --all-keyspaces
+migrate promote --source-lost --last-revision=52310
+migrate stop
 du /registry/ --depth=1
 history config/app --full
 completion bash > quoratectl.bash";

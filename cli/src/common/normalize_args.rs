@@ -11,8 +11,8 @@ use std::os::unix::ffi::OsStrExt as _;
 /// Commands that were added recently: neither etcd's tools nor earlier Quorate releases have them.
 /// If an abbreviation matches both an older command and one of these, the older command wins. A
 /// command listed here therefore cannot break an abbreviation that users rely on.
-const NEWER_COMMANDS: [&str; 8] =
-    ["diagnose", "du", "history", "manual", "placement", "top", "upgrade", "verify"];
+const NEWER_COMMANDS: [&str; 9] =
+    ["diagnose", "du", "history", "manual", "migrate", "placement", "top", "upgrade", "verify"];
 
 /// Commands that take no positional arguments, and for which etcd's tools silently ignore any.
 const IGNORE_ARGUMENTS: [&str; 12] = [

@@ -26,6 +26,7 @@ mod locks;
 mod long_operations;
 mod maintenance;
 mod members;
+mod migrate;
 mod mirror;
 mod scrub;
 pub(super) mod snapshot;
@@ -169,6 +170,9 @@ enum Command {
     /// Show or finalize an upgrade to a newer Quorate release
     #[command(subcommand)]
     Upgrade(upgrade::Upgrade),
+    /// Move a running etcd cluster to Quorate, or keep a standby of another cluster
+    #[command(subcommand)]
+    Migrate(migrate::Migrate),
     /// Show the number and size of current keys and values, grouped by key prefix
     Du(du::Du),
     /// Show every change to a key since the last compaction
@@ -316,6 +320,7 @@ impl Cli {
             Command::Scrub(scrub) => wait_for(Box::pin(scrub.run(ctl))),
             Command::Top(top) => wait_for(Box::pin(top.run(ctl))),
             Command::Upgrade(upgrade) => wait_for(Box::pin(upgrade.run(ctl))),
+            Command::Migrate(migrate) => wait_for(Box::pin(migrate.run(ctl))),
             Command::Diagnose(diagnose) => wait_for(Box::pin(diagnose.run(ctl))),
             Command::Du(du) => wait_for(Box::pin(du.run(ctl))),
             Command::History(history) => wait_for(Box::pin(history.run(ctl))),

@@ -15,6 +15,7 @@ pub(crate) mod log_rotation;
 pub mod logging;
 pub(crate) mod memory_limit;
 pub(crate) mod reverse_dns;
+mod source_dialer;
 pub(crate) mod systemd;
 
 pub use failure::Failure;
@@ -224,6 +225,7 @@ async fn serve_clients(
             checked = check_for_corruption(config, &handle, io) => checked?,
         }
     }
+    quorate::migration::start(&handle, Arc::new(source_dialer::SourceDialer));
     let shards = Counters::shards(config.client_threads);
     let buffer_bytes = Memory::of_this_process().client_buffer_bytes(config.client_threads);
     shards.iter().for_each(|shard| shard.limit_buffers(buffer_bytes));

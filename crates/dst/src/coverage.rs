@@ -171,8 +171,9 @@ pub fn conf_kind(conf: &ConfState) -> u8 {
 }
 
 /// The product's probes begin with one of these. Any other is an application's.
-pub const AREAS: [&str; 10] = [
+pub const AREAS: [&str; 11] = [
     "raft/",
+    "migration/",
     "recovery/",
     "repair/",
     "scrub/",

@@ -12,7 +12,7 @@
 
 use super::TlsOptions;
 use super::certificate::CertificateSummary;
-use super::material::{Material, read};
+use super::material::{Load, Material, read, read_with};
 use super::verify::Rules;
 use rustls::ServerConfig;
 use rustls::crypto::{CryptoProvider, ring};
@@ -48,6 +48,19 @@ impl Files {
         let active = Arc::new(ActiveConfig::new(options, provider, read(options)?)?);
         let state = Mutex::new(State { stamp, active, bad: None });
         Ok(Files { options: options.clone(), provider: provider.clone(), state })
+    }
+
+    /// Like `open`, but `load` supplies the files' contents, which never change.
+    #[doc(hidden)]
+    pub fn fixed(
+        options: &TlsOptions,
+        provider: &Arc<CryptoProvider>,
+        load: Load<'_>,
+    ) -> Result<Files, String> {
+        let active = Arc::new(ActiveConfig::new(options, provider, read_with(options, load)?)?);
+        let options = TlsOptions::default();
+        let state = Mutex::new(State { stamp: stamp(&options), active, bad: None });
+        Ok(Files { options, provider: provider.clone(), state })
     }
 
     /// Returns the current TLS configuration, after reloading the files if they have changed.

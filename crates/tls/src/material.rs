@@ -42,26 +42,34 @@ impl Material {
     }
 }
 
+/// Returns a file's contents.
+pub type Load<'a> = &'a dyn Fn(&Path) -> Result<Vec<u8>, String>;
+
 /// Reads all files. An error names the file.
 pub fn read(options: &TlsOptions) -> Result<Material, String> {
-    let server = pair(options.cert_file.as_deref(), options.key_file.as_deref())?;
-    let client = pair(options.client_cert_file.as_deref(), options.client_key_file.as_deref())?;
-    Ok(Material {
-        client: client.or_else(|| server.clone()),
-        server,
-        trusted: options.trusted_ca_file.as_deref().map(trusted).transpose()?,
-        system: OnceLock::new(),
-        revoked: options.crl_file.as_deref().map(revoked).transpose()?.unwrap_or_default(),
+    read_with(options, &|path| {
+        std::fs::read(path).map_err(|error| format!("open {}: {error}", path.display()))
     })
 }
 
-fn bytes(path: &Path) -> Result<Vec<u8>, String> {
-    std::fs::read(path).map_err(|error| format!("open {}: {error}", path.display()))
+pub fn read_with(options: &TlsOptions, load: Load<'_>) -> Result<Material, String> {
+    let server = pair(options.cert_file.as_deref(), options.key_file.as_deref(), load)?;
+    let (certificate, key) = (&options.client_cert_file, &options.client_key_file);
+    let client = pair(certificate.as_deref(), key.as_deref(), load)?;
+    let revoked = options.crl_file.as_deref().map(|path| revoked(path, load)).transpose()?;
+    Ok(Material {
+        client: client.or_else(|| server.clone()),
+        server,
+        trusted: options.trusted_ca_file.as_deref().map(|path| trusted(path, load)).transpose()?,
+        system: OnceLock::new(),
+        revoked: revoked.unwrap_or_default(),
+    })
 }
 
 fn pair(
     certificate: Option<&Path>,
     key: Option<&Path>,
+    load: Load<'_>,
 ) -> Result<Option<Arc<CertifiedKey>>, String> {
     let (certificate, key) = match (certificate, key) {
         (None, None) => return Ok(None),
@@ -73,14 +81,14 @@ fn pair(
             ));
         }
     };
-    let pem = read_pem(certificate)?;
+    let pem = read_pem(certificate, load)?;
     let chain = pem.blocks.iter().filter(|block| block.label == "CERTIFICATE");
     let chain: Vec<_> = chain.map(|block| block.der.clone()).collect();
     let leaf = chain.first().ok_or_else(|| pem.missing("certificate"));
     let public = leaf.and_then(|der| Certificate::parse(der)?.public_key);
     let public = public.map_err(in_file(certificate))?;
 
-    let pem = read_pem(key)?;
+    let pem = read_pem(key, load)?;
     let is_key = |label: &str| label == "PRIVATE KEY" || label.ends_with(" PRIVATE KEY");
     let block = pem.blocks.iter().find(|block| is_key(&block.label));
     let private = block.ok_or_else(|| pem.missing("private key")).and_then(PrivateKey::from_block);
@@ -105,8 +113,8 @@ fn in_file(path: &Path) -> impl Fn(String) -> String {
     move |error| format!("{}: {error}", path.display())
 }
 
-fn read_pem(path: &Path) -> Result<Pem, String> {
-    let pem = Pem::parse(&bytes(path)?);
+fn read_pem(path: &Path, load: Load<'_>) -> Result<Pem, String> {
+    let pem = Pem::parse(&load(path)?);
     for label in pem.damaged.iter().filter(|_| !pem.blocks.is_empty()) {
         tracing::warn!(file = %path.display(), label, "skipped a damaged PEM block");
     }
@@ -115,8 +123,8 @@ fn read_pem(path: &Path) -> Result<Pem, String> {
 
 /// Reads the trusted CA file. As in etcd, a certificate is trusted whatever its PEM label. Keys and
 /// other blocks are ignored.
-fn trusted(path: &Path) -> Result<Vec<Certificate>, String> {
-    let pem = read_pem(path)?;
+fn trusted(path: &Path, load: Load<'_>) -> Result<Vec<Certificate>, String> {
+    let pem = read_pem(path, load)?;
     let mut all = Vec::new();
     for (index, block) in pem.blocks.iter().enumerate() {
         match Certificate::parse(&block.der) {
@@ -131,8 +139,8 @@ fn trusted(path: &Path) -> Result<Vec<Certificate>, String> {
 }
 
 /// Reads a revocation list in PEM or DER form.
-fn revoked(path: &Path) -> Result<BTreeSet<String>, String> {
-    let bytes = bytes(path)?;
+fn revoked(path: &Path, load: Load<'_>) -> Result<BTreeSet<String>, String> {
+    let bytes = load(path)?;
     let pem = Pem::parse(&bytes);
     let block = pem.blocks.iter().find(|block| block.label == "X509 CRL");
     x509::revoked_serials(block.map_or(&bytes, |block| &block.der)).map_err(in_file(path))

@@ -102,6 +102,12 @@ quorate_dst::rules! {
     "backup-growth": "a continuous backup begins one history for each cluster, takes base snapshots when they are due, and deletes what has expired",
     "refusal-destroys": "a failed start or restore leaves every file unchanged",
     "silent-stop": "a server that stops because of a disk failure reports the I/O error",
+    // Two clusters.
+    "both-writable": "a source commits no revision after the keyspace that followed it has taken over",
+    "migration-events": "watchers that move between a source and its follower see every revision once, with the same events on both",
+    "migration-lease": "a lease lasts for its TTL after each keep-alive, on whichever side it is renewed or expires",
+    "migration-state": "a follower has its source's keys, leases and users, and keeps every write that it has acknowledged",
+    "migration-diverged": "a follower stops if its source is restored, and only then",
     // Service.
     "stranger-stays": "a connection to the peer port that does not complete a handshake is closed within a time limit",
     "busy-loop" by "a task that spins": "no task of a server runs over and over without waiting",

@@ -26,8 +26,9 @@ pub fn leader_lost(node: &NodeHandle, headers: &http::HeaderMap) -> LeaderLost {
     Box::pin(async move { node.leader_lost().await })
 }
 
-/// Like `leader_lost`, but also resolves once a full disk has stopped this member from replicating.
-/// A watch would otherwise stay open without events, and its client would never try another member.
+/// Like `leader_lost`, but also resolves once a full disk has stopped this member from replicating,
+/// or the keyspace has stopped following its source. A watch would otherwise stay open without events,
+/// and its client would never try another member.
 pub(crate) fn updates_lost(node: &NodeHandle, headers: &http::HeaderMap) -> LeaderLost {
     if !needs_leader(headers) {
         return Box::pin(std::future::pending());
@@ -35,7 +36,11 @@ pub(crate) fn updates_lost(node: &NodeHandle, headers: &http::HeaderMap) -> Lead
     let node = node.clone();
     Box::pin(async move {
         let left_behind = async {
+            let has_stopped = || node.view().source().is_some_and(|it| !it.is_active());
             while !node.disk_report().is_left_behind {
+                if node.has_source() && has_stopped() {
+                    return;
+                }
                 node.sleep_until(node.now() + Duration::from_secs(1)).await;
             }
         };

@@ -3,6 +3,7 @@
 use super::facts::{Cluster, Member};
 use super::report::{AUTH_ERROR_PREFIX, EndpointReport};
 use super::{Diagnosis, printable};
+use crate::kv::types::keyspace::DEFAULT_KEYSPACE;
 
 const CHECK_PEER_URLS: &str = "check that the members can connect to each other's peer URLs. Each \
                                member logs why its connections fail";
@@ -148,7 +149,7 @@ fn service(cluster: &Cluster<'_>, member: &Member<'_>, found: &mut Diagnosis) {
     let is_unexplained =
         |id: &u64| cluster.running.contains(id) && !cluster.refused.contains_key(id);
     let missing: Vec<u64> = member.disconnected().filter(is_unexplained).collect();
-    let remedy = if member.is_damaged {
+    let mut remedy = if member.is_damaged {
         "the member has damaged data, so resolve that first"
     } else if member.full_disk.is_some() {
         "the member has a full disk, so resolve that first"
@@ -186,6 +187,15 @@ fn service(cluster: &Cluster<'_>, member: &Member<'_>, found: &mut Diagnosis) {
             && !member.is_learner
             && member.full_disk.is_none() =>
         {
+            let name = cluster.keyspace.unwrap_or(DEFAULT_KEYSPACE);
+            if member
+                .report
+                .series("quorate_migration_phase")
+                .any(|it| it.label("keyspace") == name)
+            {
+                remedy = "the keyspace has another cluster as its source, without which it serves \
+                          only serializable reads. Run `quorate ctl migrate status`";
+            }
             ("not-serving", format!("cannot serve linearizable reads{place}{links}"))
         }
         None => {

@@ -12,6 +12,7 @@ mod availability;
 mod facts;
 mod identity;
 pub mod keyspaces;
+mod migrations;
 mod operations;
 pub mod report;
 mod resources;
@@ -48,6 +49,7 @@ impl Diagnosis {
         resources::check(&cluster, &mut found);
         keyspaces::check(&cluster, &mut found);
         operations::check(&cluster, &mut found);
+        migrations::check(&cluster, &mut found);
         found
     }
 

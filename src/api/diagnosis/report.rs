@@ -27,7 +27,7 @@ pub struct EndpointReport {
 
 /// One line of `/metrics`.
 #[derive(Clone, Copy)]
-pub(super) struct Series<'a> {
+pub(crate) struct Series<'a> {
     labels: &'a str,
     pub value: f64,
 }
@@ -117,7 +117,7 @@ impl EndpointReport {
         })
     }
 
-    pub(super) fn series<'a>(&'a self, name: &'a str) -> impl Iterator<Item = Series<'a>> {
+    pub(crate) fn series<'a>(&'a self, name: &'a str) -> impl Iterator<Item = Series<'a>> {
         self.all_series(name).take(SERIES_MAX)
     }
 

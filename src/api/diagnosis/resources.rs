@@ -81,6 +81,14 @@ fn alarms(cluster: &Cluster<'_>, found: &mut Diagnosis) {
                  majority agrees, stop the members, copy their data directories, and see \
                  docs/recovery/README.md",
             ),
+            _ if !cluster.members.is_empty() && !cluster.members.contains_key(&id) => found.add(
+                "alarm-corrupt",
+                format!("a {alarm} alarm is active for {id:x}, which is not a member"),
+                format!(
+                    "{FENCE}. Otherwise it is left from a removed member: disarm it if `quorate ctl \
+                     endpoint hashkv --cluster` shows equal hashes"
+                ),
+            ),
             _ => found.add(
                 "alarm-corrupt",
                 format!("{} has a {alarm} alarm", cluster.name(id)),
@@ -100,10 +108,13 @@ fn alarms(cluster: &Cluster<'_>, found: &mut Diagnosis) {
         found.add(
             "keyspace-alarm",
             format!("keyspace {name} has an active alarm"),
-            format!("run `quorate ctl --keyspace={name} alarm list` to see the alarm. If it is NOSPACE, {for_nospace}"),
+            format!("run `quorate ctl --keyspace={name} alarm list` to see the alarm. If it is NOSPACE, {for_nospace}. If it is CORRUPT and names no member: {FENCE}"),
         );
     }
 }
+
+const FENCE: &str = "if another cluster has taken over from this one, the alarm is its fence, and \
+                     must stay (docs/migration.md)";
 
 /// NOSPACE is raised both for a full disk and for a reached quota, and the remedies differ.
 fn nospace(cluster: &Cluster<'_>, id: u64, found: &mut Diagnosis) {

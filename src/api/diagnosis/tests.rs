@@ -356,3 +356,23 @@ fn a_deleted_file_and_the_uncompressed_limit_are_reported() {
     assert!(text.contains("deleted-file") && text.contains("keyspace full on"), "{text}");
     assert!(!text.contains("keyspace small"), "{text}");
 }
+
+#[test]
+fn a_migration_is_a_problem_only_if_it_is_stuck_or_has_diverged() {
+    for (phase, lag, failing, expected) in [
+        ("forwarding", 0.2, 0, ""),
+        ("forwarding", 6.0, 0, "migration-behind"),
+        ("copying", 600.0, 0, ""),
+        ("copying", 600.0, 1, "migration-behind"),
+        ("diverged", 0.0, 0, "migration-diverged"),
+    ] {
+        let mut states = healthy([1, 2, 3]);
+        let series =
+            |name, labels| format!("quorate_migration_{name}{{keyspace=\"shop\"{labels}}}");
+        states[1].export(&format!("{} 1", series("phase", format!(",phase=\"{phase}\""))));
+        states[1].export(&format!("{} {lag}", series("lag_seconds", String::new())));
+        states[1].export(&format!("{} {failing}", series("failing", String::new())));
+        let (kinds, text) = diagnose(&states, false);
+        assert!(kinds == expected && text.contains("shop"), "{phase}: {text}");
+    }
+}

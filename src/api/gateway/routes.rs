@@ -87,6 +87,15 @@ const PATHS: &[(&str, &str)] = &[
     ("members/promote-when-ready", "/quorate.Members/PromoteWhenReady"),
     ("upgrade/status", "/quorate.Upgrade/Status"),
     ("upgrade/finalize", "/quorate.Upgrade/Finalize"),
+    ("migration/check", "/quorate.Migration/Check"),
+    ("migration/start", "/quorate.Migration/Start"),
+    ("migration/status", "/quorate.Migration/Status"),
+    ("migration/forward", "/quorate.Migration/Forward"),
+    ("migration/switch", "/quorate.Migration/Switch"),
+    ("migration/abort", "/quorate.Migration/Abort"),
+    ("migration/promote", "/quorate.Migration/Promote"),
+    ("migration/stop", "/quorate.Migration/Stop"),
+    ("migration/fence", "/quorate.Migration/Fence"),
 ];
 
 /// Returns the descriptors of all messages and services in `proto/`.

@@ -119,6 +119,7 @@ pub fn keyspaces(page: &mut Page, node: &NodeHandle) {
         crate::api::services::upgrade::metrics(page, node);
         crate::api::services::storage::metrics(page, node);
         super::cluster_metrics::write(page, node);
+        crate::migration::report::metrics(page, node);
         let (in_memory, evictions) = node.eviction_counts();
         page.renamed(
             "quorate_keyspaces_unfolded",

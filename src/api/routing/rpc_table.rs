@@ -75,6 +75,11 @@ impl Rpc {
     pub fn needs_state(&self) -> bool {
         self.service() != "grpc.health.v1.Health"
     }
+    /// Returns whether the RPC reads or changes keys or leases.
+    pub(crate) fn uses_keys(&self) -> bool {
+        let services = ["/etcdserverpb.KV/", "/etcdserverpb.Lease/", "/etcdserverpb.Watch/", "/v3"];
+        services.iter().any(|service| self.path.starts_with(service))
+    }
     pub fn service(&self) -> &'static str {
         split(self.path).map_or("", |(service, _)| service)
     }
@@ -163,6 +168,15 @@ pub static RPCS: &[Rpc] = &[
     cluster(Access::AdminNow, "/quorate.Members/PromoteWhenReady"),
     Rpc { on_learner: true, ..cluster(Access::Known, "/quorate.Upgrade/Status") },
     cluster(Access::AdminNow, "/quorate.Upgrade/Finalize"),
+    cluster(Access::AdminNow, "/quorate.Migration/Check"),
+    cluster(Access::AdminNow, "/quorate.Migration/Start"),
+    cluster(Access::Admin, "/quorate.Migration/Status"),
+    cluster(Access::AdminNow, "/quorate.Migration/Forward"),
+    cluster(Access::AdminNow, "/quorate.Migration/Switch"),
+    cluster(Access::AdminNow, "/quorate.Migration/Abort"),
+    cluster(Access::AdminNow, "/quorate.Migration/Promote"),
+    cluster(Access::AdminNow, "/quorate.Migration/Stop"),
+    cluster(Access::AdminNow, "/quorate.Migration/Fence"),
     Rpc { on_learner: true, ..cluster(Access::Admin, "/quorate.Storage/Status") },
     Rpc { on_learner: true, ..cluster(Access::Admin, "/quorate.Storage/Scrub") },
 ];
@@ -348,6 +362,7 @@ mod tests {
             include_str!("../../../proto/storage.proto"),
             include_str!("../../../proto/members.proto"),
             include_str!("../../../proto/upgrade.proto"),
+            include_str!("../../../proto/migration.proto"),
             include_str!("../../../proto/v3lock.proto"),
             include_str!("../../../proto/v3election.proto"),
         ] {

@@ -6,13 +6,17 @@ use crate::api::admission::password;
 use crate::api::admission::tokens::{AuthOptions, TokenKind};
 use crate::api::proto::authpb;
 use crate::api::proto::etcdserverpb as pb;
+use crate::api::proto::etcdserverpb::auth_client::AuthClient;
 use crate::api::proto::etcdserverpb::auth_server::Auth;
 use crate::kv::mvcc::KeyspaceView;
 use crate::kv::types::auth::{AuthCommand, Caller, Permission, PermissionKind, ROOT};
 use crate::kv::types::reply::Reply;
 use crate::kv::types::{ApiError, Command, KeyRange};
 use crate::member::NodeHandle;
+use crate::migration::forward;
 use bytes::Bytes;
+use quorate_engine::io::BoxFutureRef;
+use std::any::Any;
 use std::sync::Arc;
 use tonic::codegen::async_trait;
 use tonic::{Request, Response, Status};
@@ -28,6 +32,28 @@ pub struct AuthService {
 }
 
 impl AuthService {
+    /// Refuses a change after which the members could no longer log in to the keyspace's source.
+    fn check_keeps_source_user(
+        &self,
+        caller: Option<&Caller>,
+        request: &dyn Any,
+    ) -> Result<(), Status> {
+        let revoked = request.downcast_ref::<pb::AuthUserRevokeRoleRequest>();
+        let name = (revoked.filter(|it| it.role == ROOT).map(|it| &it.name))
+            .or(request.downcast_ref::<pb::AuthUserChangePasswordRequest>().map(|it| &it.name))
+            .or(request.downcast_ref::<pb::AuthUserDeleteRequest>().map(|it| &it.name));
+        let view = self.node.view();
+        let source = view.source().filter(|it| it.is_active() && !it.source.user.is_empty());
+        if name.is_none() || name != source.map(|it| &it.source.user) {
+            return Ok(());
+        }
+        view.auth().check_admin(caller)?;
+        Err(Status::failed_precondition(
+            "quorate: the keyspace logs in to its source as this user. First run \"quorate ctl \
+             migrate start\" with another --source-user",
+        ))
+    }
+
     async fn change(
         &self,
         caller: Option<Caller>,
@@ -217,6 +243,22 @@ macro_rules! changes {
                 ) -> Result<Response<pb::$response>, Status> {
                     let caller = caller_of(&request);
                     let ($service, $r) = (self, request.into_inner());
+                    if self.node.has_source() {
+                        self.check_keeps_source_user(caller.as_ref(), &$r)?;
+                        // The source hashes passwords itself, so it gets the request, not the command.
+                        let call = |connection| {
+                            let request = Clone::clone(&$r);
+                            Box::pin(async move {
+                                let response = AuthClient::new(connection).$method(request).await?;
+                                Ok(response.into_inner().header.unwrap_or_default().revision)
+                            }) as BoxFutureRef<'_, _>
+                        };
+                        let forwarded = forward::change_users(&self.node, caller.as_ref(), &call);
+                        if let Some(revision) = forwarded.await? {
+                            let header = Some(header(&self.node, revision));
+                            return Ok(Response::new(pb::$response { header }));
+                        }
+                    }
                     let command = $command;
                     let header = Some(self.change(caller, command).await?);
                     Ok(Response::new(pb::$response { header }))

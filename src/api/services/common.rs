@@ -6,6 +6,7 @@ use crate::kv::types::ApiError;
 use crate::kv::types::command::AlarmKind;
 use crate::kv::types::reply::Reply;
 use crate::member::NodeHandle;
+use crate::migration::forward;
 
 /// Builds a response header with this member's IDs and Raft term. `revision` is the revision that
 /// the response reflects, or 0 for membership requests.
@@ -46,4 +47,13 @@ pub async fn fresh_view(node: &NodeHandle, serializable: bool) -> Result<Keyspac
         return Err(ApiError::Corrupt);
     }
     Ok(view)
+}
+
+/// Like `fresh_view`, for reading keys. If the keyspace follows another cluster, the view also has the
+/// writes that the source has acknowledged.
+pub(crate) async fn keys_view(
+    node: &NodeHandle,
+    serializable: bool,
+) -> Result<KeyspaceView, ApiError> {
+    forward::keys_view(node, fresh_view(node, serializable).await?, serializable).await
 }

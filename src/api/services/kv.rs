@@ -2,7 +2,7 @@
 
 pub(crate) mod range_stream;
 
-use super::common::{fresh_view, header, unexpected};
+use super::common::{header, keys_view, unexpected};
 use crate::api::admission::authentication::caller_of;
 use crate::api::convert;
 use crate::api::errors::{in_keyspace, not_for_learners};
@@ -18,6 +18,7 @@ use crate::kv::types::command::{Command, RangeRequest, RequestOp, TxnRequest};
 use crate::kv::types::reply::Reply;
 use crate::kv::types::summary;
 use crate::member::NodeHandle;
+use crate::migration::forward;
 use quorate_engine::io::Mono;
 use tonic::codegen::{BoxStream, async_trait};
 use tonic::{Request, Response, Status};
@@ -36,7 +37,7 @@ impl KvService {
         command: Command,
     ) -> Result<(pb::ResponseHeader, Reply, Vec<RangeRead>), Status> {
         let _permit = self.node.admit_growth(caller.is_some(), &command).await?;
-        let done = self.node.propose_as(caller, command).await;
+        let done = forward::propose(&self.node, caller, command).await;
         let done = done.map_err(|error| in_keyspace(&self.node, error))?;
         let late = done.late.into_iter().map(DeferredRange::read).collect::<Result<_, _>>()?;
         Ok((header(&self.node, done.revision), done.reply, late))
@@ -77,7 +78,7 @@ impl Kv for KvService {
         }
         let request = convert::range_from_proto(request.into_inner())?;
         let _timed = Timed { node: &self.node, began: self.node.now(), request: request.clone() };
-        let view = fresh_view(&self.node, request.serializable).await?;
+        let view = keys_view(&self.node, request.serializable).await?;
         view.auth().check_read(caller.as_ref(), &request)?;
         let header = Some(header(&self.node, view.revision()));
         match range_reads::ranges(&self.node, vec![view.read(request)?]).await? {
@@ -98,7 +99,7 @@ impl Kv for KvService {
     ) -> Result<Response<BoxStream<pb::RangeStreamResponse>>, Status> {
         let caller = caller_of(&request);
         let request = range_stream::check(request.into_inner())?;
-        let view = fresh_view(&self.node, request.serializable).await?;
+        let view = keys_view(&self.node, request.serializable).await?;
         view.auth().check_read(caller.as_ref(), &request)?;
         let read = view.read(request)?;
         Ok(Response::new(range_stream::stream(&self.node, read)))
@@ -144,7 +145,7 @@ impl Kv for KvService {
         let txn = convert::txn_from_proto(request.into_inner(), ops_max)?;
         mvcc::check_txn(&txn, ops_max)?;
         let (header, mut reply, late) = if mvcc::is_read_only(&txn) {
-            let view = fresh_view(&self.node, may_be_stale(&txn)).await?;
+            let view = keys_view(&self.node, may_be_stale(&txn)).await?;
             view.permits_txn(caller.as_ref(), &txn)
                 .map_err(|error| self.node.read_failed(error))?;
             let header = header(&self.node, view.revision());

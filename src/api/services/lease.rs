@@ -1,6 +1,6 @@
 //! The Lease service.
 
-use super::common::{fresh_view, header, unexpected};
+use super::common::{header, keys_view, unexpected};
 use crate::api::admission::authentication::{Credentials, caller_of};
 use crate::api::admission::require_leader::{LeaderLost, leader_lost};
 use crate::api::admission::tokens::AuthOptions;
@@ -17,6 +17,7 @@ use crate::kv::types::reply::Reply;
 use crate::kv::types::{ApiError, LeaseId};
 use crate::member::NodeHandle;
 use crate::member::long_reads::{ReadPermit, slice_steps};
+use crate::migration::{self, forward};
 use bytes::Bytes;
 use quorate_engine::io::biased_select;
 use std::sync::Arc;
@@ -42,8 +43,9 @@ impl Lease for LeaseService {
         // The node raises a TTL that is too short, rejects one that is too long, and chooses an ID
         // if the ID is 0.
         let command = Command::LeaseGrant { id: LeaseId(request.id), ttl_seconds: request.ttl };
-        let done =
-            self.node.propose(command).await.map_err(|error| in_keyspace(&self.node, error))?;
+        let done = forward::propose(&self.node, None, command)
+            .await
+            .map_err(|error| in_keyspace(&self.node, error))?;
         let Reply::LeaseGrant { id, ttl_seconds } = done.reply else { unexpected(&done.reply) };
         Ok(Response::new(pb::LeaseGrantResponse {
             header: Some(header(&self.node, done.revision)),
@@ -60,7 +62,7 @@ impl Lease for LeaseService {
         let caller = caller_of(&request);
         let ids = vec![LeaseId(request.into_inner().id)];
         let command = Command::LeaseRevoke { ids, leader: None };
-        let done = self.node.propose_as(caller, command).await?;
+        let done = forward::propose(&self.node, caller, command).await?;
         let header = Some(header(&self.node, done.revision));
         Ok(Response::new(pb::LeaseRevokeResponse { header }))
     }
@@ -74,6 +76,7 @@ impl Lease for LeaseService {
             options: self.options.clone(),
             credentials: Credentials::of(request.metadata().as_ref(), request.extensions()),
             counters: self.counters.clone(),
+            is_follower: migration::is_follower(request.metadata().as_ref()),
             leader_lost: leader_lost(&self.node, request.metadata().as_ref()),
             requests: request.into_inner(),
             is_finished: false,
@@ -92,10 +95,10 @@ impl Lease for LeaseService {
         if request.keys {
             // Read the lease's keys once, for both the permission check and the response. The
             // response then cannot contain a key that was not checked.
-            let view = fresh_view(&self.node, false).await?;
+            let view = keys_view(&self.node, false).await?;
             keys = check_keys(&self.node, &view, caller, Need::Read, lease, true).await?;
         }
-        let info = self.node.lease_time_to_live(lease).await?;
+        let info = forward::time_to_live(&self.node, lease).await?;
         if info.ttl < 0 {
             keys.clear();
         }
@@ -113,26 +116,24 @@ impl Lease for LeaseService {
         request: Request<pb::LeaseLeasesRequest>,
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
         // As in etcd, this reads the member's applied state without a read barrier.
+        let forwarded = forward::leases(&self.node).await?;
         let view = self.node.hosted_view()?;
-        let leases = if view.lease_count() <= slice_steps() as u64 {
-            view.leases()
-        } else {
-            let view = view.clone();
-            self.node.run_in_slices(move || Some(view.leases())).await?
+        let leases = match forwarded {
+            Some(leases) => leases,
+            None => self.node.leases_of(view.clone()).await?.iter().map(|it| it.id).collect(),
         };
-        let leases = leases.map_err(|error| self.node.read_failed(error.into()))?;
         let caller = caller_of(&request);
         if let Err(error) = view.auth().check_admin(caller.as_ref()) {
             if caller.is_none() {
                 return Err(error.into());
             }
-            for info in &leases {
-                check_keys(&self.node, &view, caller.clone(), Need::Read, info.id, false).await?;
+            for id in &leases {
+                check_keys(&self.node, &view, caller.clone(), Need::Read, *id, false).await?;
             }
         }
         Ok(Response::new(pb::LeaseLeasesResponse {
             header: Some(header(&self.node, view.revision())),
-            leases: leases.into_iter().map(|info| pb::LeaseStatus { id: info.id.0 }).collect(),
+            leases: leases.into_iter().map(|id| pb::LeaseStatus { id: id.0 }).collect(),
         }))
     }
 }
@@ -145,6 +146,8 @@ struct KeepAlive {
     counters: Arc<Counters>,
     requests: Streaming<pb::LeaseKeepAliveRequest>,
     leader_lost: LeaderLost,
+    /// Whether a keyspace that follows this one has opened the stream.
+    is_follower: bool,
     is_finished: bool,
 }
 
@@ -162,6 +165,9 @@ impl KeepAlive {
         let item = match message {
             Ok(Some(request)) => {
                 self.counters.received(KEEP_ALIVE);
+                if !self.is_follower {
+                    self.node.note_client(self.node.now());
+                }
                 self.renew(LeaseId(request.id)).await
             }
             Ok(None) => return None,
@@ -182,13 +188,13 @@ impl KeepAlive {
             let caller = self.credentials.caller(node, &self.options).await?;
             // Renewing needs write permission on every key of the lease. Use a linearizable view,
             // so that the check also sees a key that was just attached.
-            let view = fresh_view(node, false).await?;
+            let view = keys_view(node, false).await?;
             // Administrators may renew any lease, so the lease's keys need not be looked up.
             if view.auth().check_admin(caller.as_ref()).is_err() {
                 check_keys(node, &view, caller, Need::Write, lease, false).await?;
             }
         }
-        let ttl = node.keep_alive(lease).await?;
+        let ttl = forward::keep_alive(node, lease).await?;
         Ok(pb::LeaseKeepAliveResponse { header, id: lease.0, ttl })
     }
 }

@@ -27,6 +27,7 @@ use crate::kv::{Committed, mvcc};
 use crate::member::stored_events::StoredEvents;
 use crate::member::watches::WatchOutput;
 use crate::member::{NodeHandle, WatchStream};
+use crate::migration::forward;
 use bytes::Bytes;
 use tonic::Status;
 
@@ -38,10 +39,13 @@ const SESSION_TTL_SECONDS: i64 = 60;
 const OPS_MAX: usize = 2;
 
 /// Converts an error as etcd's internal client does: the code is `Unknown`, and the text is kept.
-/// Damage, for which etcd has no error, keeps its code, so that the client tries another member.
+/// Errors that etcd does not have keep their code, so that the client knows whether to try again.
 pub fn unknown(error: ApiError) -> Status {
     match error {
-        ApiError::Damaged => error.into(),
+        ApiError::Damaged
+        | ApiError::Following
+        | ApiError::Copying
+        | ApiError::SourceUnavailable => error.into(),
         _ => Status::unknown(row(&error).1),
     }
 }
@@ -60,7 +64,7 @@ impl Recipe {
 
     async fn propose(&self, command: Command) -> Result<Committed, Status> {
         let _permit = self.node.admit_growth(self.caller.is_some(), &command).await?;
-        self.node.propose_as(self.caller.clone(), command).await.map_err(unknown)
+        forward::propose(&self.node, self.caller.clone(), command).await.map_err(unknown)
     }
 
     /// Runs the transaction that `txn` builds for `lease`. If `lease` is 0, this first checks that
@@ -107,7 +111,8 @@ impl Recipe {
     }
 
     async fn linearizable_view(&self) -> Result<KeyspaceView, Status> {
-        any_view(&self.node, false).await.map_err(unknown)
+        let view = any_view(&self.node, false).await.map_err(unknown)?;
+        forward::keys_view(&self.node, view, false).await.map_err(unknown)
     }
 
     /// Runs a linearizable read, and returns the reply and its revision.
@@ -200,7 +205,7 @@ impl Drop for Undo {
         if let Some(undo) = self.undo.take().filter(|_| !self.recipe.node.is_closed()) {
             // Nothing waits for the result.
             let Recipe { node, caller } = &self.recipe;
-            node.propose_and_forget(caller.clone(), undo);
+            forward::propose_and_forget(node, caller.clone(), undo);
         }
     }
 }

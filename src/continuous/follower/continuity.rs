@@ -1,9 +1,11 @@
 //! Verifies that a server continues the backed-up history of a keyspace. Also maintains the anchor,
 //! a stored HashKV result that the next connection uses for this check.
 
-use super::{DETAILS_INTERVAL, Follower, PROBE_INTERVAL, Stop, WATCH_IDLE_TIMEOUT};
+use super::{DETAILS_INTERVAL, Follower, PROBE_INTERVAL};
 use crate::continuous::format::{Anchor, Change, DEFAULT, KeyspaceState};
-use crate::continuous::source::{Probe, Protocol, Watch};
+use crate::follower::Stop;
+use crate::follower::revisions::{self, WATCH_IDLE_TIMEOUT};
+use crate::follower::source::{Probe, Protocol, Watch};
 use quorate_engine::io::yield_now;
 use quorate_raft::buggify;
 use quorate_raft::probes;
@@ -105,13 +107,14 @@ impl Follower<'_> {
         probes::probe("backup/chain-resumed");
         self.liveness(|liveness| liveness.is_unmatched = false);
         self.update(|progress| {
-            (progress.chain, progress.revision, progress.digest) = (base.chain, revision, digest);
+            (progress.chain, progress.position.revision, progress.digest) =
+                (base.chain, revision, digest);
             (progress.base, progress.anchor) = (Some(base), Some(anchor));
             progress.compact_revision = anchor.compact_revision;
             progress.base_users_version = stored.users.version;
-            progress.leases = Arc::new(stored.leases.clone());
+            progress.position.leases = Arc::new(stored.leases.clone());
         });
-        self.record(newer).await?;
+        revisions::record(self, newer).await?;
         Ok(Some(watch))
     }
 
@@ -148,7 +151,8 @@ impl Follower<'_> {
             }
         });
         self.update(|progress| {
-            (progress.chain, progress.revision) = (self.shared.entropy.u64(), server_revision);
+            (progress.chain, progress.position.revision) =
+                (self.shared.entropy.u64(), server_revision);
             progress.is_anchor_due = true;
         });
         Ok(watch)
@@ -169,20 +173,20 @@ impl Follower<'_> {
                     if buggify::limit(
                         "backup-anchor",
                         false,
-                        progress.revision - anchor.revision > 8,
+                        progress.position.revision - anchor.revision > 8,
                     ) {
                         return true;
                     }
-                    progress.revision - anchor.revision
+                    progress.position.revision - anchor.revision
                         > if is_unusable { 0 } else { ANCHOR_REVISIONS }
                 };
                 let is_due = progress.is_anchor_due || progress.anchor.is_some_and(is_outdated);
-                is_due && progress.revision >= progress.server_revision
+                is_due && progress.position.revision >= progress.position.server_revision
             })
             .await;
             let permit = self.shared.hash_permits.acquire().await;
             let (began, (revision, digest)) =
-                (clock.now(), self.get(|it| (it.revision, it.digest)));
+                (clock.now(), self.get(|it| (it.position.revision, it.digest)));
             // Ignore a failure. Without a stored hash, the next reconnect takes a new base
             // snapshot, so no data is lost.
             let hash = self.source.hash(revision).await.ok().flatten();

@@ -145,9 +145,9 @@ impl AuthState {
             Command::Auth(_) | Command::Compact(_) => Ok(self.check_admin(caller)),
             // Any user may grant a lease. The proposing member has checked authentication.
             Command::LeaseGrant { .. } => Ok(Ok(())),
-            // `Load` is one chunk of a restore. Its sender was already checked for the root role in
-            // the default keyspace.
-            Command::Load(_) => Ok(Ok(())),
+            // A restore or a migration is begun by a client that has the root role in the default
+            // keyspace.
+            Command::Load(_) | Command::Migration(_) => Ok(Ok(())),
             Command::LeaseRevoke { leader: Some(_), .. }
             | Command::LeaseCheckpoint { .. }
             | Command::Alarm(_) => Ok(Ok(())),

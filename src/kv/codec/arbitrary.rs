@@ -9,6 +9,7 @@ use crate::kv::types::command::{
 };
 use crate::kv::types::keyspace::LoadId;
 use crate::kv::types::load::{End, LoadChunk, Version};
+use crate::kv::types::migration::{Access, Copying, MigrationCommand, Step};
 use crate::kv::types::{
     GroupId, Incarnation, KeyRange, LeaseId, LogIndex, NodeId, Phase, RequestId, Term,
 };
@@ -173,7 +174,46 @@ pub fn command() -> impl Strategy<Value = Command> {
         })),
         auth_command().prop_map(Command::Auth),
         load_chunk().prop_map(|piece| Command::Load(Box::new(piece))),
+        migration_command().prop_map(|command| Command::Migration(Box::new(command))),
     ]
+}
+
+fn migration_command() -> impl Strategy<Value = MigrationCommand> {
+    let parts = (0..18_usize, any::<[u64; 5]>(), load_chunk(), ".{0,8}", bytes(), any::<bool>());
+    parts.prop_map(
+        |(kind, [id, a, b, c, d], LoadChunk { versions, leases, .. }, text, data, flag)| {
+            let source = std::sync::Arc::new(Access {
+                endpoints: vec![text.clone()],
+                password: text.clone(),
+                key: data.clone(),
+                skips_verification: flag,
+                ..Access::default()
+            });
+            let (revision, ended) = (d as i64, leases.iter().map(|it| it.0).collect());
+            let copy = Copying { id: a, position: Revision::new(b as i64, c as i64), revision };
+            let steps = [
+                Step::Start { source, source_id: a, has_all_keyspaces: !flag },
+                Step::Revisions { versions: versions.clone(), leases: leases.clone() },
+                Step::BeginCopy { copy, compact_revision: !revision },
+                Step::Forget { copy: a, keys: vec![data.clone()] },
+                Step::Versions { copy: a, versions, leases: leases.clone() },
+                Step::EndCopy { copy: a, is_snapshot: flag },
+                Step::Leases { number: a, granted: leases, ended },
+                Step::Users { number: a, version: b, rows: vec![(data, text.clone().into())] },
+                Step::UsersChanged,
+                Step::Compact { revision },
+                Step::Forward,
+                Step::Hold { switch: a },
+                Step::Abort { switch: a },
+                Step::Unfenced { switch: a },
+                Step::Finish { switch: a, revision, lease_steps: b, user_steps: c },
+                Step::Promote { revision, skip_revisions: a as i64 },
+                Step::Stop,
+                Step::Diverge { reason: text },
+            ];
+            MigrationCommand { id, step: steps[kind].clone() }
+        },
+    )
 }
 
 fn load_chunk() -> impl Strategy<Value = LoadChunk> {

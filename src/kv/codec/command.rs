@@ -11,6 +11,7 @@
 use super::auth::{decode_auth, encode_auth};
 use super::key_range::{decode_range_of_keys, encode_range_of_keys};
 use super::load::{decode_chunk, encode_chunk};
+use super::migration::{decode_step, encode_step};
 use crate::kv::types::auth::Caller;
 use crate::kv::types::command::{
     AlarmAction, AlarmKind, AlarmRequest, AnyCommand, Command, CompactRequest, Compare,
@@ -40,6 +41,7 @@ const LEASE_CHECKPOINT: u8 = 7;
 const ALARM: u8 = 8;
 const AUTH: u8 = 12;
 const LOAD: u8 = 19;
+const MIGRATION: u8 = 25;
 
 /// Tag of a lease command that carries no leader term and applied index (`LeaseLeader`), such as a
 /// client's revoke.
@@ -133,6 +135,7 @@ fn payload_bytes(command: &Command) -> usize {
     match command {
         Command::Put(put) => put.key.len() + put.value.len(),
         Command::DeleteRange(delete) => delete.range.key.len() + delete.range.end.len(),
+        Command::Migration(it) => it.step.versions().iter().map(|it| it.cost_bytes()).sum(),
         _ => 192,
     }
 }
@@ -174,6 +177,10 @@ pub fn encode_command(command: &Command, out: &mut BytesMut) {
         Command::Load(chunk) => {
             out.put_u8(LOAD);
             encode_chunk(chunk, out);
+        }
+        Command::Migration(command) => {
+            out.put_u8(MIGRATION);
+            encode_step(command, out);
         }
         Command::Auth(auth) => {
             out.put_u8(AUTH);
@@ -236,6 +243,7 @@ fn decode_command(tag: u8, r: &mut Reader<'_>) -> Result<Option<Command>, Decode
         },
         ALARM => Command::Alarm(decode_alarm(r)?),
         LOAD => Command::Load(Box::new(decode_chunk(r)?)),
+        MIGRATION => Command::Migration(Box::new(decode_step(r)?)),
         AUTH => Command::Auth(decode_auth(r)?),
         _ => return Ok(None),
     }))

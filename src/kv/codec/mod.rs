@@ -9,5 +9,6 @@ mod auth;
 pub mod command;
 mod key_range;
 pub mod load;
+pub(crate) mod migration;
 #[cfg(test)]
 mod tests;

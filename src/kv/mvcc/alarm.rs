@@ -15,8 +15,11 @@ use std::sync::Arc;
 /// operator can still free space.
 pub(super) fn refused(alarms: &Alarms, command: &Command) -> Option<ApiError> {
     let raised = |kind| alarms.iter().any(|alarm| alarm.1 == kind);
-    let changes_data =
-        !matches!(command, Command::LeaseCheckpoint { .. } | Command::Alarm(_) | Command::Auth(_));
+    let changes_data = match command {
+        Command::LeaseCheckpoint { .. } | Command::Alarm(_) | Command::Auth(_) => false,
+        Command::Migration(command) => command.step.changes_data(),
+        _ => true,
+    };
     if changes_data && raised(AlarmKind::Corrupt) {
         return Some(ApiError::Corrupt);
     }
@@ -60,6 +63,11 @@ impl Write<'_> {
 }
 
 impl KeyspaceView {
+    /// Returns the error with which the raised alarms reject `command`, if any.
+    pub(crate) fn refused_by_alarm(&self, command: &Command) -> Option<ApiError> {
+        refused(self.raised_alarms(), command)
+    }
+
     /// Returns the raised alarms of `kind`, or all of them, ordered by member.
     pub fn alarms(&self, kind: Option<AlarmKind>) -> Vec<(NodeId, AlarmKind)> {
         list(self.raised_alarms(), kind)

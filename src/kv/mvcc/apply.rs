@@ -165,6 +165,7 @@ impl Write<'_> {
                 return Err(error.into());
             }
             self.keyspace.permits(caller, command)?;
+            self.keyspace.check_writable(command)?;
         }
         Ok(Some(match command {
             Command::Put(request) => {
@@ -193,6 +194,9 @@ impl Write<'_> {
             Command::Alarm(request) => Reply::Alarm(self.alarm(request)?),
             Command::Load(chunk) => {
                 return Ok(self.load(chunk, at)?.map(|()| Reply::Load));
+            }
+            Command::Migration(command) => {
+                return Ok(self.migrate(command, at)?.map(|()| Reply::Load));
             }
             Command::Auth(command) => self.auth(command, at.index)?,
         }))

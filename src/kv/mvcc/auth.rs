@@ -7,12 +7,13 @@ use super::lease::LeaseKeysRead;
 use super::view::KeyspaceView;
 use super::write::Write;
 use crate::kv::auth::{AuthState, Need};
-use crate::kv::types::auth::{AuthCommand, Caller};
+use crate::kv::types::auth::{AuthCommand, Caller, TokenChange};
 use crate::kv::types::command::{Command, TxnRequest};
 use crate::kv::types::reply::Reply;
 use crate::kv::types::{KeyRange, LeaseId, LogIndex, StorageError};
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_storage::btree::View;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Returns the META tree key under which an auth row is stored.
@@ -52,6 +53,22 @@ impl Keyspace {
 }
 
 impl KeyspaceView {
+    /// Checks that `caller` may run `command`. Also returns whether the result depends on the keys
+    /// of a lease.
+    pub(crate) fn permits(
+        &self,
+        caller: Option<&Caller>,
+        command: &Command,
+    ) -> (Result<(), ReadError>, bool) {
+        let has_lease = std::cell::Cell::new(false);
+        let keys = |id: LeaseId| {
+            has_lease.set(true);
+            first_denied(self.auth(), caller, self.lease_key_tree(), id)
+        };
+        let checked = self.auth().check_command(caller, command, &keys).map_err(ReadError::from);
+        (checked.and_then(|it| Ok(it?)), has_lease.get())
+    }
+
     /// Checks that `caller` may run a read-only txn.
     pub fn permits_txn(&self, caller: Option<&Caller>, txn: &TxnRequest) -> Result<(), ReadError> {
         let keys = |id: LeaseId| first_denied(self.auth(), caller, self.lease_key_tree(), id);
@@ -77,5 +94,29 @@ impl Write<'_> {
         }
         self.state.tokens = done.tokens;
         Ok(done.reply)
+    }
+
+    /// Replaces all users and roles, and revokes the tokens that the changes invalidate.
+    pub(super) fn replace_users(&mut self, users: AuthState) -> Result<(), StorageError> {
+        let old = std::mem::replace(&mut self.keyspace.auth, Arc::new(users));
+        let new = self.keyspace.auth.clone();
+        let rows = new.rows();
+        let kept: BTreeMap<_, _> = rows.iter().cloned().collect();
+        for (row, _) in old.rows().iter().filter(|(row, _)| !kept.contains_key(row)) {
+            self.keyspace.meta.remove(&auth_row_key(row))?;
+        }
+        for (row, value) in rows {
+            self.state.digest.row(&row, Some(&value));
+            self.keyspace.meta.put(&auth_row_key(&row), value, true)?;
+        }
+        if old.is_enabled() && !new.is_enabled() {
+            self.state.tokens.push(TokenChange::AllGone);
+        }
+        for (name, user) in old.users() {
+            if new.user(name).is_none_or(|it| it.password_hash != user.password_hash) {
+                self.state.tokens.push(TokenChange::UserGone { user: name.clone() });
+            }
+        }
+        Ok(())
     }
 }

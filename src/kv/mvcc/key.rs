@@ -5,6 +5,7 @@
 //! by key           the user key, unchanged
 //! meta             "s"                        the counters (`keyspace`)
 //!                  "l"                        the progress of a restore (`load`)
+//!                  "m"                        the keyspace's source (`migration`)
 //!                  "a" member (8, BE) kind    one raised alarm
 //!                  "u" row                    users, roles, whether auth is enabled (`auth`)
 //! leases           lease (8, BE)
@@ -19,6 +20,7 @@ pub(super) const META_STATE: &[u8] = b"s";
 /// The META key that stores the number of the next backup chunk, for a keyspace that is restored
 /// through its Raft log.
 pub(super) const META_LOADED: &[u8] = b"l";
+pub(super) const META_MIGRATION: &[u8] = b"m";
 pub(super) const META_ALARM: u8 = b'a';
 pub(super) const META_AUTH: u8 = b'u';
 

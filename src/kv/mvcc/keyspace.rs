@@ -177,6 +177,7 @@ impl Keyspace {
             auth: Arc::default(),
             pins: Arc::default(),
             next_chunk: 0,
+            migration: None,
             want_prev_kv: true,
             round: None,
             changes: 0,
@@ -237,7 +238,7 @@ impl Keyspace {
         let auth = AuthState::load(rows).map_err(|error| bad(error.what, "invalid data"))?;
         self.auth = Arc::new(auth);
         self.next_chunk = self.stored_next_chunk()?;
-        Ok(())
+        self.load_migration()
     }
 
     /// Checks the invariants that hold after every command and every compaction step. A violation

@@ -283,7 +283,7 @@ impl Write<'_> {
         Ok(())
     }
 
-    fn lease_change(&mut self, change: LeaseChange) {
+    pub(super) fn lease_change(&mut self, change: LeaseChange) {
         self.state.digest.lease(&change);
         self.state.lease_changes.push(change);
     }

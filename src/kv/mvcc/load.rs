@@ -5,7 +5,6 @@
 //! timeout, and a late duplicate changes nothing, even after clients have begun to write. The
 //! backup file is untrusted, so each chunk is validated in full before any of it is written.
 
-use super::auth::auth_row_key;
 use super::error::ReadError;
 use super::key::META_LOADED;
 use super::record::{NewRecord, Record};
@@ -17,7 +16,6 @@ use crate::kv::types::limits::LEASE_TTL_SECONDS_MAX;
 use crate::kv::types::load::{End, LoadChunk, NUMBER_MAX, Version};
 use crate::kv::types::{ApiError, LeaseId, Revision, StorageError};
 use bytes::Bytes;
-use std::sync::Arc;
 
 /// The value of `Keyspace::next_chunk` once the last chunk of a backup has been applied.
 pub(super) const ALL_LOADED: u64 = u64::MAX;
@@ -48,16 +46,8 @@ impl Write<'_> {
         {
             return Err(ApiError::BadPiece.into());
         }
-        for version in &chunk.versions[self.state.position.versions..] {
-            if self.budget == 0 {
-                return Ok(None);
-            }
-            self.state.position.versions += 1;
-            let latest = self.keyspace.latest_version(&version.key)?;
-            self.store_record(latest.as_ref(), &version.into())?;
-            self.detach(latest.map_or(LeaseId::NONE, |latest| latest.lease), &version.key)?;
-            self.attach(version.lease, &version.key)?;
-            self.keyspace.state.revision = version.revision.main;
+        if self.store_versions(&chunk.versions)?.is_none() {
+            return Ok(None);
         }
         for &(id, ttl_seconds) in &chunk.leases {
             if !self.keyspace.has_lease(id)? {
@@ -68,19 +58,40 @@ impl Write<'_> {
             self.end_load(end)?;
         }
         self.state.main = self.keyspace.state.revision + 1;
-        let next = if chunk.end.is_some() { ALL_LOADED } else { next + 1 };
-        self.keyspace.next_chunk = next;
-        self.keyspace.meta.put(META_LOADED, Bytes::copy_from_slice(&next.to_le_bytes()), true)?;
+        self.keyspace.set_next_chunk(if chunk.end.is_some() { ALL_LOADED } else { next + 1 })?;
         Ok(Some(()))
     }
 
-    fn end_load(&mut self, end: &End) -> Result<(), ReadError> {
-        let auth = AuthState::load(end.users.clone()).expect("the chunk was validated");
-        for (row, value) in auth.rows() {
-            self.state.digest.row(&row, Some(&value));
-            self.keyspace.meta.put(&auth_row_key(&row), value, true)?;
+    /// Stores versions without watch events. Returns `None` if the step's budget has run out.
+    pub(super) fn store_versions(
+        &mut self,
+        versions: &[Version],
+    ) -> Result<Option<()>, StorageError> {
+        for version in &versions[self.state.position.versions..] {
+            if self.budget == 0 {
+                return Ok(None);
+            }
+            self.state.position.versions += 1;
+            let latest = self.keyspace.latest_version(&version.key)?;
+            self.store_record(latest.as_ref(), &version.into())?;
+            self.reattach(latest, version)?;
+            self.keyspace.state.revision = self.keyspace.state.revision.max(version.revision.main);
         }
-        self.keyspace.auth = Arc::new(auth);
+        Ok(Some(()))
+    }
+
+    /// Moves a key from the lease of its `old` version to that of its `new` one.
+    pub(super) fn reattach(
+        &mut self,
+        old: Option<Record>,
+        new: &Version,
+    ) -> Result<(), StorageError> {
+        self.detach(old.map_or(LeaseId::NONE, |old| old.lease), &new.key)?;
+        self.attach(new.lease, &new.key)
+    }
+
+    fn end_load(&mut self, end: &End) -> Result<(), ReadError> {
+        self.replace_users(AuthState::load(end.users.clone()).expect("the chunk was validated"))?;
         if end.skip_revisions > 0 {
             self.keyspace.skip_revisions(end.skip_revisions)?;
         } else if end.compact_revision >= 0 {
@@ -97,6 +108,11 @@ impl Keyspace {
             ALL_LOADED => Loaded::All,
             _ => Loaded::Part,
         }
+    }
+
+    pub(super) fn set_next_chunk(&mut self, next: u64) -> Result<(), StorageError> {
+        self.next_chunk = next;
+        self.meta.put(META_LOADED, Bytes::copy_from_slice(&next.to_le_bytes()), true).map(drop)
     }
 
     pub(super) fn stored_next_chunk(&self) -> Result<u64, StorageError> {
@@ -131,7 +147,7 @@ impl Keyspace {
     }
 }
 
-fn is_valid(it: &Version) -> bool {
+pub(super) fn is_valid(it: &Version) -> bool {
     let numbers = [it.revision.main, it.revision.sub, it.create, it.version];
     numbers.iter().all(|number| (0..NUMBER_MAX).contains(number)) && it.is_consistent()
 }

@@ -21,7 +21,7 @@
 //! | `BY_REV` | main, sub | every version of every key (`record`), for old reads, watch catch-up and HashKV |
 //! | `BY_KEY` | user key | the key's latest version, which is *live* unless it is a tombstone |
 //! | `BY_KEY_BUFFER` | user key | recent overwrites in a large keyspace, read as part of `BY_KEY` until merged into it |
-//! | `META` | see `key` | counters, state hashes, alarms, users and roles |
+//! | `META` | see `key` | counters, state hashes, alarms, the source, users and roles |
 //! | `LEASES` | lease | TTL, checkpointed remaining TTL, index of the granting entry |
 //! | `LEASE_KEYS` | lease, key | empty; records that the key is attached to the lease |
 //!
@@ -82,10 +82,12 @@ mod key;
 mod keyspace;
 mod lease;
 mod load;
+mod migration;
 mod put;
 mod range;
 mod range_read;
 mod record;
+mod replica;
 mod salvage;
 mod state_hash;
 mod txn;
@@ -120,6 +122,7 @@ pub use lease::{LeaseInfo, LeaseKeysRead};
 pub use quorate_engine::ApplyContext;
 pub use range_read::{EntryCallback, RangeEntry, RangeRead, SuspendedRead, Totals};
 pub use record::NewRecord;
+pub(crate) use replica::LiveVersions;
 pub use salvage::Loss;
 pub use txn::TxnRead;
 #[cfg(any(test, feature = "inside"))]
@@ -129,6 +132,7 @@ pub(crate) use work::{long_keys, rewritten_keys};
 
 use super::auth::AuthState;
 use super::types::command::AlarmKind;
+use super::types::migration::Migration;
 use super::types::{GroupId, LogIndex, NodeId, Revision};
 use compact::CompactionRound;
 use conversion::Compression;
@@ -157,6 +161,8 @@ pub struct Keyspace {
     pins: Arc<Pins>,
     /// Number of the next backup chunk that `load` expects.
     next_chunk: u64,
+    /// Set if the keyspace follows another cluster, or has taken over from one.
+    migration: Option<Arc<Migration>>,
     /// Whether events carry previous values.
     want_prev_kv: bool,
     /// The batch of obsolete versions that physical compaction is collecting or removing.

@@ -15,7 +15,9 @@
 
 use super::Keyspace;
 use super::import::{Import, ImportedState};
-use super::key::{META_AUTH, META_LOADED, META_STATE, alarm_of, lease_key, lease_of, revision_key};
+use super::key::{
+    META_AUTH, META_LOADED, META_MIGRATION, META_STATE, alarm_of, lease_key, lease_of, revision_key,
+};
 use super::keyspace::{BY_KEY, BY_KEY_BUFFER, BY_REV, LEASES, META, State, TREE_KINDS};
 use super::lease::LeaseInfo;
 use super::load::ALL_LOADED;
@@ -56,6 +58,7 @@ pub enum Loss {
 struct Meta {
     counters: Option<State>,
     loaded: Option<Bytes>,
+    migration: Option<Bytes>,
     state: ImportedState,
 }
 
@@ -182,7 +185,7 @@ impl Keyspace {
             *gaps = replicas.scan(*kind, &mut |_, _| Ok(()))?;
         }
         let mut losses = Vec::new();
-        let Meta { counters, loaded, mut state } = read_meta(&replicas, &mut losses)?;
+        let Meta { counters, loaded, migration, mut state } = read_meta(&replicas, &mut losses)?;
         let mut latest = latest_in_gaps(group, from, &gaps[&BY_REV])?;
         let mut newest = latest.values().map(|it| it.revision.main).max().unwrap_or(1);
         replicas.scan(BY_REV, &mut |_, value| {
@@ -229,6 +232,10 @@ impl Keyspace {
         if let Some(loaded) = loaded.or(assumed) {
             keyspace.meta.put(META_LOADED, loaded, true)?;
         }
+        if let Some(migration) = migration {
+            keyspace.meta.put(META_MIGRATION, migration, true)?;
+            keyspace.load_migration()?;
+        }
         Ok((keyspace, losses))
     }
 
@@ -257,6 +264,7 @@ fn read_meta(replicas: &Replicas<'_>, losses: &mut Vec<Loss>) -> Result<Meta, St
         match &key[..] {
             META_STATE => meta.counters = State::decode(&value),
             META_LOADED => meta.loaded = Some(value),
+            META_MIGRATION => meta.migration = Some(value),
             [META_AUTH, ..] => auth.push((key.slice(1..), value)),
             key => meta.state.alarms.extend(alarm_of(key)),
         }

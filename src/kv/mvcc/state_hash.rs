@@ -140,6 +140,7 @@ impl Digest {
             LeaseChange::Granted { id, ttl_seconds } => (1, id, *ttl_seconds),
             LeaseChange::Revoked { id } => (2, id, 0),
             LeaseChange::Checkpoint { id, remaining_seconds } => (3, id, *remaining_seconds),
+            LeaseChange::HasSource(_) => return,
         };
         self.number(tag);
         self.number(id.0 as u64);

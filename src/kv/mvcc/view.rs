@@ -6,6 +6,7 @@ use super::{Alarms, Keyspace};
 use crate::kv::auth::AuthState;
 use crate::kv::types::StorageError;
 use crate::kv::types::command::{Command, PutRequest, RequestOp, TxnRequest};
+use crate::kv::types::migration::{Migration, Stage};
 use quorate_raft::buggify;
 use quorate_storage::btree::View;
 use std::collections::VecDeque;
@@ -100,6 +101,7 @@ struct Inner {
     changes: u64,
     compaction_pending: bool,
     loaded: Loaded,
+    migration: Option<Arc<Migration>>,
     bytes: u64,
     meta_bytes: u64,
     saved_bytes: u64,
@@ -117,6 +119,7 @@ impl KeyspaceView {
             changes: keyspace.changes,
             compaction_pending: keyspace.compaction_pending(),
             loaded: keyspace.loaded(),
+            migration: keyspace.migration.clone(),
             bytes: keyspace.bytes(),
             meta_bytes: keyspace.meta.bytes(),
             saved_bytes: keyspace.state.saved_bytes.unwrap_or(0),
@@ -130,6 +133,7 @@ impl KeyspaceView {
         let Inner { reads, leases, lease_keys, alarms, auth, changes, .. } = &*self.0;
         KeyspaceView(Arc::new(Inner {
             loaded: self.0.loaded,
+            migration: None,
             reads: TreeReader {
                 by_key: reads.by_key.emptied(),
                 by_rev: reads.by_rev.emptied(),
@@ -153,6 +157,22 @@ impl KeyspaceView {
     /// (`is_restore_target`), also false before the first chunk arrives.
     pub fn is_fully_restored(&self, is_restore_target: bool) -> bool {
         self.0.loaded == Loaded::All || self.0.loaded == Loaded::Nothing && !is_restore_target
+    }
+
+    /// Returns the keyspace's migration, even if it has finished.
+    #[doc(hidden)]
+    pub fn migration(&self) -> Option<&Arc<Migration>> {
+        self.0.migration.as_ref()
+    }
+
+    /// Returns the keyspace's migration, unless the keyspace decides its own writes.
+    pub(crate) fn source(&self) -> Option<&Arc<Migration>> {
+        self.migration().filter(|it| it.stage != Stage::Primary)
+    }
+
+    /// Returns whether the keys are partly copied from a source, and so must not be read.
+    pub(crate) fn is_copying(&self) -> bool {
+        self.migration().is_some_and(|it| it.copy.is_some())
     }
 
     /// Returns whether the keyspace has any version of `key`, even a deletion.
@@ -233,7 +253,7 @@ impl KeyspaceView {
     /// Keeps (pins) this view's version of the by-key tree, so that the next pages of a paginated
     /// list can be read from it.
     pub(super) fn pin(&self) {
-        if self.0.loaded == Loaded::Part {
+        if self.0.loaded == Loaded::Part || self.is_copying() {
             return;
         }
         self.0.pins.add(self.0.reads.revision, &self.0.reads.by_key, self.0.changes);

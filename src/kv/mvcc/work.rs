@@ -11,6 +11,7 @@ use super::units::{read_units, reads_values, units};
 use super::{Keyspace, KeyspaceView};
 use crate::kv::types::command::{Command, PutRequest, RequestOp, TxnRequest};
 use crate::kv::types::limits::{SHARED_PREFIX_BYTES_MAX, SMALL_INDEX_BYTES};
+use crate::kv::types::migration::Step;
 use crate::kv::types::{KeyRange, StorageError};
 use bytes::Bytes;
 
@@ -96,6 +97,12 @@ impl Keyspace {
             Command::DeleteRange(delete) => estimate.delete(&delete.range)?,
             Command::Txn(txn) => estimate.txn(txn)?,
             Command::Load(chunk) => estimate.writes = chunk.versions.len(),
+            Command::Migration(command) => {
+                estimate.writes = match &command.step {
+                    Step::Forget { keys, .. } => keys.len(),
+                    step => step.versions().len(),
+                }
+            }
             Command::LeaseRevoke { ids, .. } => {
                 let lease_keys = self.lease_keys.view();
                 for id in ids {

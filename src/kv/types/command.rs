@@ -8,6 +8,7 @@
 use super::LeaseId;
 use super::auth::{AuthCommand, Caller};
 use super::load::LoadChunk;
+use super::migration::MigrationCommand;
 use super::range::KeyRange;
 use bytes::Bytes;
 use quorate_engine::types::RequestId;
@@ -94,6 +95,8 @@ pub enum Command {
     Alarm(AlarmRequest),
     Auth(AuthCommand),
     Load(Box<LoadChunk>),
+    #[doc(hidden)]
+    Migration(Box<MigrationCommand>),
 }
 
 impl Command {
@@ -110,6 +113,7 @@ impl Command {
             | Command::Alarm(_)
             | Command::Load(_)
             | Command::Auth(_) => ClusterVersion::V1,
+            Command::Migration(_) => ClusterVersion::V3,
         }
     }
 
@@ -124,6 +128,7 @@ impl Command {
             Command::LeaseCheckpoint { .. } => "LeaseCheckpoint",
             Command::Alarm(_) => "Alarm",
             Command::Load(_) => "Load",
+            Command::Migration(_) => "Migration",
             Command::Auth(command) => command.name(),
         }
     }

@@ -172,6 +172,14 @@ pub enum ApiError {
     },
     /// The request needs data that is damaged on this member and not repaired yet.
     Damaged,
+    /// The keyspace follows another cluster, and does not forward requests to it.
+    Following,
+    /// The keyspace is incomplete, because it is copying the data of the cluster that it follows.
+    Copying,
+    /// The cluster that the keyspace follows has not answered. The request had no effect.
+    SourceUnavailable,
+    /// A step of a migration does not fit the keyspace's current state.
+    Superseded,
 }
 
 impl From<Error> for ApiError {

@@ -142,6 +142,7 @@ pub enum Reply {
     },
     LeaseRevoke,
     LeaseCheckpoint,
+    /// A chunk of a restore, or a step of a migration, was applied.
     Load,
     Alarm(Vec<(NodeId, AlarmKind)>),
     /// Users or roles were changed.
@@ -212,4 +213,7 @@ pub enum LeaseChange {
         id: LeaseId,
         remaining_seconds: i64,
     },
+    /// Whether the keyspace follows another cluster from now on, which then expires the leases.
+    #[doc(hidden)]
+    HasSource(bool),
 }

@@ -256,7 +256,7 @@ impl Metrics {
                     totals.lease_ttls.observe(ttl);
                 }
                 LeaseChange::Revoked { .. } => totals.leases_revoked += 1,
-                LeaseChange::Checkpoint { .. } => {}
+                LeaseChange::Checkpoint { .. } | LeaseChange::HasSource(_) => {}
             }
         }
         totals.leases_expired += batch.changes.leases_expired;

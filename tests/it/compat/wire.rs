@@ -28,7 +28,7 @@ const ROOTS: [&str; 10] = [
 /// The source paths that declare the types in `ROOTS` and their nested types. If two paths declare
 /// the same name, the later path wins. For example, `Proposal` is the server's type, not the
 /// engine's generic one.
-const SOURCES: [&str; 9] = [
+const SOURCES: [&str; 10] = [
     "crates/raft/src/types",
     "crates/engine/src/types",
     "crates/engine/src/transport",
@@ -38,6 +38,8 @@ const SOURCES: [&str; 9] = [
     "crates/engine/src/cluster/membership.rs",
     "src/kv/types",
     "src/kv/lease_messages.rs",
+    // Again, for its `Stage`. A migration's is in no message.
+    "crates/engine/src/types/placement.rs",
 ];
 /// Types and variants that were renamed after tests/compat/wire/ recorded them, as (current name,
 /// recorded name).

@@ -131,6 +131,7 @@ crate::faults! {
     #[doc(hidden)] Takeover "takeover": "the operator restores a member with etcd's tool, and the member converts the data directory",
     #[doc(hidden)] BackupOutage "backup-outage": "the operator's continuous backup is killed or stopped, or its object store is unavailable",
     #[doc(hidden)] Resize "resize": "a member's memory limit changes, and with it its cache and buffers",
+    #[doc(hidden)] Migration "migration": "a cluster follows another and takes over from it, with faults on both sides and between them; each takeover counts as an effect",
 }
 
 #[doc(hidden)]

@@ -68,6 +68,19 @@ impl TlsContext {
         Ok(Arc::new(TlsContext { port, options, provider, versions, files, lines, reverse_dns }))
     }
 
+    /// Like `open`, but `load` supplies the contents of the files that `options` names.
+    #[doc(hidden)]
+    pub fn in_memory(
+        options: &TlsOptions,
+        port: Port,
+        load: &dyn Fn(&std::path::Path) -> Result<Vec<u8>, String>,
+    ) -> Result<Arc<TlsContext>, String> {
+        let (versions, provider) = (suites::versions(options)?, suites::provider(options)?);
+        let files = Files::fixed(options, &provider, load)?;
+        let (options, lines, reverse_dns) = (options.clone(), LogLimiter::default(), None);
+        Ok(Arc::new(TlsContext { port, options, provider, versions, files, lines, reverse_dns }))
+    }
+
     /// Returns whether a caller needs a trusted certificate.
     pub(super) fn requires_client_certificate(&self) -> bool {
         self.files.current().rules.requires_client_certificate()

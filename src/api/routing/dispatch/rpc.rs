@@ -14,6 +14,7 @@ use crate::api::routing::rpc_table;
 use crate::api::routing::rpc_table::{RPCS, Rpc};
 use crate::api::services::grpc_health::HealthService;
 use crate::kv::types::ApiError;
+use crate::migration;
 use quorate_engine::io::BoxFuture;
 use std::sync::Arc;
 use tonic::Status;
@@ -39,6 +40,9 @@ impl Front {
             let tracer = services.setup.traces.as_ref();
             let span = tracer.and_then(|tracer| tracer.begin(&RPCS[rpc], request.headers()));
             let (front, began) = (self.clone(), services.node.now());
+            if RPCS[rpc].uses_keys() && !migration::is_follower(request.headers()) {
+                services.node.note_client(began);
+            }
             Call { rpc, front, began, span, is_finished: false, _in_flight: in_flight }
         });
         let deadline = Deadline::of(request.headers(), self);
@@ -157,6 +161,9 @@ impl Services {
             }
             "quorate.Keyspaces" => {
                 quorate::keyspaces_server::serve(&self.keyspaces, method, call).await
+            }
+            "quorate.Migration" => {
+                quorate::migration_server::serve(&self.keyspaces, method, call).await
             }
             "quorate.Storage" => quorate::storage_server::serve(&self.storage, method, call).await,
             "quorate.Members" => quorate::members_server::serve(&self.cluster, method, call).await,

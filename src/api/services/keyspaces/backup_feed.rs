@@ -55,6 +55,16 @@ impl KeyspacesService {
     ) -> Result<pb::KeyspaceProbeResponse, Status> {
         let params = request.get_ref();
         let group = self.identify(&params.name, params.cluster_id).await?;
+        if params.clients {
+            let activity = self.node.of_group(group).map(|it| it.client_activity());
+            let (idle, watchers) = activity.unwrap_or((Duration::MAX, 0));
+            let client_idle_ms = Some(u64::try_from(idle.as_millis()).unwrap_or(u64::MAX));
+            return Ok(pb::KeyspaceProbeResponse {
+                client_idle_ms,
+                watchers,
+                ..Default::default()
+            });
+        }
         if let Some((mut remote, request)) = self.forward_if_remote(group, &request, params) {
             return Ok(remote.probe(request).await?.into_inner());
         }

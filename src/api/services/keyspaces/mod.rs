@@ -3,6 +3,7 @@
 
 mod backup_feed;
 pub mod health;
+mod migration;
 mod placement;
 mod status;
 

@@ -101,7 +101,7 @@ pub async fn gather(node: &NodeHandle, fetcher: Fetcher) -> Result<Image, Status
     }
     node.check_served()?;
     let now = node.cluster_state();
-    let mut image = Image::from(Contents::of_default(node));
+    let mut image = Image::from(super::complete(Contents::of_default(node))?);
     image.set_time(unix_ms);
     if !gathering.is_confirmed {
         image.mark_default_unconfirmed();

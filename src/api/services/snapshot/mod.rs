@@ -15,8 +15,8 @@ use crate::api::responses::chunk_stream::{NextChunk, chunk_stream};
 use crate::api::routing::keyspace_selection::{LEFT_OUT_HEADER, MISSING_HEADER};
 use crate::api::routing::relay::Relay;
 use crate::backup::{Contents, Image, MissingKeyspace, Progress, SnapshotHasher, SnapshotWriter};
-use crate::kv::types::StorageError;
 use crate::kv::types::etcd_version::STORAGE_VERSION;
+use crate::kv::types::{ApiError, StorageError};
 use crate::member::NodeHandle;
 use crate::member::long_reads::{ReadPermit, ResponseTimeouts, SlicedWork, slice_steps};
 use quorate_engine::io::biased_select;
@@ -79,7 +79,7 @@ pub async fn stream(
 ) -> Result<Response<BoxStream<pb::SnapshotResponse>>, Status> {
     let permit = node.acquire_read_permit().await?;
     let contents = if of.is_default() { Contents::of_default(of) } else { Contents::of_node(of)? };
-    let mut image = Image::from(contents);
+    let mut image = Image::from(complete(contents)?);
     if let Some(listed) = node.cluster_state().catalogue.groups.get(&of.group()) {
         image.describe_export(listed);
     } else if of.is_default() {
@@ -113,6 +113,12 @@ pub async fn of_cluster(
         }
     }
     Ok(response)
+}
+
+/// Refuses the contents if they are only a part of a source's data.
+fn complete(contents: Contents) -> Result<Contents, ApiError> {
+    let is_copying = contents.groups.iter().any(|(_, view)| view.is_copying());
+    if is_copying { Err(ApiError::Copying) } else { Ok(contents) }
 }
 
 fn send(

@@ -7,7 +7,7 @@ use quorate_raft::types::prng::Prng;
 
 /// Builds a keyspace from 300 random writes and compactions, with leases. The last compaction may
 /// be only partly complete.
-fn random_history(draws: &mut Prng) -> Fixture {
+pub(super) fn random_history(draws: &mut Prng) -> Fixture {
     let mut fixture = Fixture::new();
     for id in 1..4 {
         fixture.apply(&Command::LeaseGrant { id: LeaseId(id), ttl_seconds: 60 });
@@ -46,7 +46,7 @@ fn random_history(draws: &mut Prng) -> Fixture {
     fixture
 }
 
-fn versions(of: &Keyspace) -> Vec<Version> {
+pub(super) fn versions(of: &Keyspace) -> Vec<Version> {
     let mut cursor = of.by_rev.view().cursor();
     cursor.seek_first().unwrap();
     let version = |(_, value, _)| {
@@ -91,7 +91,7 @@ fn imported(fixture: &Fixture, run_bytes: usize) -> Keyspace {
     import.finish(state).unwrap()
 }
 
-fn assert_same(from: &Keyspace, to: &Keyspace) {
+pub(super) fn assert_same(from: &Keyspace, to: &Keyspace) {
     let (from, to) = (from.view(), to.view());
     assert_eq!((from.revision(), from.compact_revision()), (to.revision(), to.compact_revision()));
     for revision in from.compact_revision().max(1)..=from.revision() {

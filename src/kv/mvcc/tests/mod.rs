@@ -9,6 +9,7 @@ mod leases;
 mod model;
 mod props;
 mod ranges;
+mod replica;
 mod salvage;
 mod steps;
 mod txns;

@@ -277,7 +277,9 @@ impl Model {
                 }
                 Reply::LeaseRevoke
             }
-            Command::Load(_) => unreachable!("compared with its source instead: see `import`"),
+            Command::Load(_) | Command::Migration(_) => {
+                unreachable!("compared with its source instead: see `import` and `replica`")
+            }
             Command::LeaseCheckpoint { remaining, leader } => {
                 if leader.is_some_and(|leader| leader.term != Term(1)) {
                     return Err(ApiError::NotLeader);

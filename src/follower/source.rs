@@ -1,27 +1,24 @@
 //! The RPCs that read one keyspace from a Quorate or etcd server.
 
-use super::base::SnapshotFile;
+use super::DEFAULT;
 use super::connection::{Client, Connection};
-use super::format::{DEFAULT, Settings, Users};
-use super::state::{is_delete, witness};
-use super::store::ScratchFile;
 use crate::api::proto::etcdserverpb as etcd;
 use crate::api::proto::etcdserverpb::auth_client::AuthClient;
 use crate::api::proto::etcdserverpb::kv_client::KvClient;
 use crate::api::proto::etcdserverpb::lease_client::LeaseClient;
 use crate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::api::proto::etcdserverpb::watch_client::WatchClient;
-use crate::api::proto::mvccpb::{Event, KeyValue};
+use crate::api::proto::mvccpb::{Event, KeyValue, event::EventType};
 use crate::api::proto::quorate as pb;
 use crate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use crate::kv::types::ApiError;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use quorate_engine::io::yield_now;
 use quorate_raft::probes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::oneshot;
 use tonic::{Code, Status, Streaming};
 
 /// Timeout for RPCs in which the server reads the whole keyspace before it responds.
@@ -39,6 +36,7 @@ macro_rules! rpc {
         })
     }};
 }
+pub(crate) use rpc;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
@@ -49,23 +47,23 @@ pub enum Protocol {
     Etcd,
     /// Takes snapshots only. This is for a suspended keyspace on a Quorate server that lacks
     /// `Keyspaces.Probe`. Such a keyspace refuses reads but can be exported. It cannot change, so
-    /// one snapshot is a complete backup.
+    /// one snapshot is a complete copy.
     Frozen,
 }
 
 pub struct Source {
     pub protocol: Protocol,
     /// A client that is connected to the default keyspace, for the `Keyspaces` and snapshot RPCs.
-    admin: Arc<Client>,
+    pub admin: Arc<Client>,
     /// The client for watches and other reads. With `Protocol::Etcd` it is connected to the
-    /// keyspace being backed up. Otherwise it is the same client as `admin`.
+    /// keyspace that is followed. Otherwise it is the same client as `admin`.
     pub client: Arc<Client>,
     pub timeout: Duration,
     id: u64,
     name: String,
 }
 
-/// The argument of `Source::probe`: what the backup already knows about the keyspace. It lets the
+/// The argument of `Source::probe`: what the follower already knows about the keyspace. It lets the
 /// server omit data that has not changed.
 #[derive(Clone, Debug, Default)]
 pub struct Known {
@@ -90,8 +88,10 @@ pub struct Probe {
     pub applied_index: u64,
     /// Whether the server's compact revision differs from `Known::compact_revision`.
     pub is_compacted: bool,
+    /// The server's compact revision, if the protocol reports it.
+    pub compact_revision: Option<i64>,
     pub members: Vec<u64>,
-    /// Whether the server compared its leases and users with those that the backup already has. If
+    /// Whether the server compared its leases and users with those that the follower already has. If
     /// so, `None` in the field `users` or `leases` means "unchanged". If not, it means "unknown".
     pub has_details: bool,
     /// The server's users, or `None` if they were not read or have not changed. The field `leases`
@@ -101,6 +101,31 @@ pub struct Probe {
     pub leases: Option<(u64, BTreeMap<i64, i64>)>,
     /// A revision from before the leases were listed, if `revision` was read afterwards.
     pub leases_revision: Option<i64>,
+}
+
+/// A keyspace's users and roles. A continuous backup stores this message.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Users {
+    /// A number that changes whenever users or roles change, or auth is enabled or disabled.
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+    /// The auth state, as returned by `AuthState::rows`.
+    #[prost(message, repeated, tag = "2")]
+    pub rows: Vec<pb::KeyspaceRow>,
+}
+
+pub fn is_delete(event: &Event) -> bool {
+    event.r#type == EventType::Delete as i32
+}
+
+/// Returns a copy of `put` with the value replaced by its CRC-32, for `Source::contradicts`. The
+/// copy shares no buffer with `put`.
+pub fn witness(put: &KeyValue) -> KeyValue {
+    KeyValue {
+        key: Bytes::copy_from_slice(&put.key),
+        value: Bytes::copy_from_slice(&crc32fast::hash(&put.value).to_be_bytes()),
+        ..*put
+    }
 }
 
 pub fn is_compacted(status: &Status) -> bool {
@@ -123,16 +148,17 @@ impl Source {
         admin: &Arc<Client>,
         timeout: Duration,
         id: u64,
-        settings: &Settings,
+        name: &str,
+        is_serving: bool,
     ) -> Result<(Source, Probe), Status> {
-        let (admin, client, name) = (admin.clone(), admin.clone(), settings.name.clone());
+        let (admin, client, name) = (admin.clone(), admin.clone(), name.to_string());
         let mut source = Source { protocol: Protocol::Native, admin, client, timeout, id, name };
         match source.probe(&Known::default()).await {
             Err(status) if lacks_keyspaces(&status) => source.protocol = Protocol::Etcd,
             probe => return Ok((source, probe?)),
         }
         probes::probe("backup/etcd-protocol-chosen");
-        if settings.phase != pb::KeyspacePhase::Serving as i32 {
+        if !is_serving {
             source.protocol = Protocol::Frozen;
         } else if id != DEFAULT {
             source.client = Arc::new(source.admin.for_keyspace(&source.name));
@@ -141,19 +167,27 @@ impl Source {
         Ok((source, probe))
     }
 
-    /// Lists the named keyspaces by ID, except those that are still being loaded. Returns `None` if
+    /// Lists the named keyspaces, except those that are still being loaded. Returns `None` if
     /// keyspaces are not available on this connection.
-    pub async fn catalogue(&self) -> Result<Option<BTreeMap<u64, Settings>>, Status> {
+    pub async fn catalogue(&self) -> Result<Option<Vec<pb::Keyspace>>, Status> {
         let request = pb::KeyspaceListRequest::default();
         let listed = match rpc!(self.admin, self.timeout, KeyspacesClient.list(request)).await {
             Err(status) if lacks_keyspaces(&status) => return Ok(None),
             listed => listed?.keyspaces,
         };
-        let loaded = listed.iter().filter(|it| it.phase() != pb::KeyspacePhase::Loading);
-        Ok(Some(loaded.map(|it| (it.cluster_id, Settings::of(it))).collect()))
+        Ok(Some(listed.into_iter().filter(|it| it.phase() != pb::KeyspacePhase::Loading).collect()))
     }
 
-    fn request(&self) -> pb::KeyspaceProbeRequest {
+    /// Returns the ID of the named keyspace `name`, if the server has it.
+    pub async fn keyspace_id(&self, name: &str) -> Result<Option<u64>, Status> {
+        let request = pb::KeyspaceListRequest { name: name.to_string() };
+        match rpc!(self.admin, self.timeout, KeyspacesClient.list(request)).await {
+            Err(status) if lacks_keyspaces(&status) || status.code() == Code::NotFound => Ok(None),
+            listed => Ok(listed?.keyspaces.first().map(|it| it.cluster_id)),
+        }
+    }
+
+    pub fn request(&self) -> pb::KeyspaceProbeRequest {
         pb::KeyspaceProbeRequest {
             name: self.name.clone(),
             cluster_id: self.id,
@@ -193,6 +227,7 @@ impl Source {
             revision: response.revision,
             applied_index: response.applied_index,
             is_compacted: response.compact_revision != known.compact_revision,
+            compact_revision: Some(response.compact_revision),
             leases: (known.details && response.leases_digest != known.leases_digest)
                 .then(|| (response.leases_digest, leases.collect())),
             leases_revision: None,
@@ -273,7 +308,16 @@ impl Source {
         // also its newest, a request for revision 0 (meaning "newest") returns the wanted hash. So
         // if the first request fails, ask for revision 0, and check that the server hashed
         // `revision`.
-        for hash_at in [revision, 0] {
+        self.hash_by(&[revision, 0], revision).await
+    }
+
+    /// Like `hash`, but requests each of `numbers` in turn. A request for 0 avoids etcd's cache.
+    pub async fn hash_by(
+        &self,
+        numbers: &[i64],
+        revision: i64,
+    ) -> Result<Option<(u32, i64)>, Status> {
+        for &hash_at in numbers {
             let response = match self.protocol {
                 Protocol::Native => {
                     let request =
@@ -322,8 +366,22 @@ impl Source {
         }
     }
 
+    /// Returns the server's compact revision, which `probe` has found to be above `known`. With etcd's
+    /// API that takes a binary search, because the only direct answer comes with a scan of all keys.
+    pub async fn compact_revision(&self, probe: &Probe, known: i64) -> Result<i64, Status> {
+        let (mut low, mut high) = (known.max(1), probe.revision);
+        while probe.compact_revision.is_none() && low < high {
+            let middle = high - (high - low) / 2;
+            match self.is_compact_revision(middle).await? {
+                true => low = middle,
+                false => high = middle - 1,
+            }
+        }
+        Ok(probe.compact_revision.unwrap_or(low))
+    }
+
     /// Returns true if the server's data proves that the put `expected` never happened in this
-    /// keyspace. `expected` has a checksum in place of its value (see `state::witness`).
+    /// keyspace. `expected` has a checksum in place of its value (see `witness`).
     pub async fn contradicts(&self, expected: &KeyValue) -> Result<bool, Status> {
         if self.protocol != Protocol::Etcd && self.id != DEFAULT {
             return Ok(false);
@@ -340,30 +398,33 @@ impl Source {
         }))
     }
 
-    /// Downloads a snapshot of the keyspace being backed up to the file `scratch`. Even a named
-    /// keyspace is stored in that file as the default keyspace.
-    pub async fn snapshot(&self, scratch: &ScratchFile) -> Result<(), Status> {
-        let request = pb::KeyspaceExportRequest { name: self.name.clone() };
-        let mut chunks = match rpc!(self.admin, SCAN_TIMEOUT, KeyspacesClient.export(request)).await
-        {
+    /// Begins the download of a snapshot. Even a named keyspace is the default keyspace in it.
+    pub async fn snapshot(&self) -> Result<Download, Status> {
+        // etcd with TLS reports an error only in the trailers, so the first message belongs to the call.
+        let begin = async |response: tonic::Response<Streaming<etcd::SnapshotResponse>>| {
+            let mut chunks = response.into_inner();
+            Ok(Download {
+                client: self.admin.clone(),
+                first: Some(chunks.message().await?),
+                chunks,
+            })
+        };
+        let export = async |connection| {
+            let request = pb::KeyspaceExportRequest { name: self.name.clone() };
+            begin(KeyspacesClient::new(connection).export(request).await?).await
+        };
+        let snapshot = async |connection| {
+            begin(MaintenanceClient::new(connection).snapshot(etcd::SnapshotRequest {}).await?)
+                .await
+        };
+        match self.admin.call(SCAN_TIMEOUT, export).await {
             Err(status)
                 if self.id == DEFAULT
                     && (lacks_keyspaces(&status) || status.code() == Code::NotFound) =>
             {
-                let request = etcd::SnapshotRequest {};
-                rpc!(self.admin, SCAN_TIMEOUT, MaintenanceClient.snapshot(request)).await?
+                self.admin.call(SCAN_TIMEOUT, snapshot).await
             }
-            chunks => chunks?,
-        };
-        let local = |error: super::Error| Status::internal(error.to_string());
-        let mut file = SnapshotFile::create(scratch).map_err(local)?;
-        while let Some(chunk) = self.admin.with_timeout(SCAN_TIMEOUT, chunks.message()).await? {
-            file.append(&chunk.blob).map_err(local)?;
-            yield_now().await;
-        }
-        match file.checksum_matches() {
-            true => Ok(()),
-            false => Err(Status::data_loss("the snapshot does not match its checksum")),
+            download => download,
         }
     }
 
@@ -378,6 +439,8 @@ impl Source {
             });
         }
         let open = |connection: Connection| async move {
+            // HTTP/2 keeps a stream open at the server for as long as its requests have not ended.
+            let (is_open, dropped) = oneshot::channel();
             let mut stream = if self.protocol == Protocol::Native {
                 let (name, cluster_id) = (self.name.clone(), self.id);
                 let request = pb::KeyspaceFollowRequest { name, cluster_id, start_revision };
@@ -393,7 +456,8 @@ impl Source {
                 let request_union = Some(etcd::watch_request::RequestUnion::CreateRequest(create));
                 let requests = stream::iter([etcd::WatchRequest { request_union }]);
                 let mut client = WatchClient::new(connection.clone());
-                client.watch(requests.chain(stream::pending())).await?.into_inner()
+                let end = stream::once(dropped).filter_map(|_| std::future::ready(None));
+                client.watch(requests.chain(end)).await?.into_inner()
             };
             let created = stream.message().await?.ok_or_else(ended)?;
             if created.canceled && created.compact_revision == 0 {
@@ -401,7 +465,7 @@ impl Source {
             }
             let compacted = created.canceled;
             Ok(Watch {
-                stream: Some((stream, connection)),
+                stream: Some((stream, connection, is_open)),
                 partial: Vec::new(),
                 partial_bytes: 0,
                 compacted,
@@ -411,18 +475,34 @@ impl Source {
     }
 }
 
+pub struct Download {
+    client: Arc<Client>,
+    /// The result of the first read, until `next` has returned it.
+    first: Option<Option<etcd::SnapshotResponse>>,
+    chunks: Streaming<etcd::SnapshotResponse>,
+}
+
+impl Download {
+    pub async fn next(&mut self) -> Result<Option<etcd::SnapshotResponse>, Status> {
+        match self.first.take() {
+            Some(first) => Ok(first),
+            None => self.client.with_timeout(SCAN_TIMEOUT, self.chunks.message()).await,
+        }
+    }
+}
+
 fn ended() -> Status {
     Status::unavailable("the server closed the watch stream")
 }
 
-/// Maximum memory for the events of one revision. A new base snapshot replaces a larger revision,
+/// Maximum memory for the events of one revision. A snapshot replaces a larger revision,
 /// which could exhaust this process's memory, or make a segment too large to restore.
 const REVISION_BYTES_MAX: usize = 128 << 20;
 
 pub struct Watch {
     /// The stream and its connection, which is kept open even if the client reconnects to renew its
     /// token.
-    stream: Option<(Streaming<etcd::WatchResponse>, Connection)>,
+    stream: Option<(Streaming<etcd::WatchResponse>, Connection, oneshot::Sender<()>)>,
     /// Events of a revision that may continue in the next fragment.
     partial: Vec<Event>,
     partial_bytes: usize,
@@ -433,7 +513,7 @@ impl Watch {
     /// Returns the next complete revisions with their events, or `None` if they have been
     /// compacted or exceed `REVISION_BYTES_MAX`. Cancel-safe.
     pub async fn next(&mut self) -> Result<Option<Vec<(i64, Vec<Event>)>>, Status> {
-        let Some((stream, _)) = &mut self.stream else { return std::future::pending().await };
+        let Some((stream, ..)) = &mut self.stream else { return std::future::pending().await };
         let mut revisions: Vec<(i64, Vec<Event>)> = Vec::new();
         while revisions.is_empty() {
             if self.compacted {
@@ -476,7 +556,7 @@ impl Watch {
 
 /// Clears the event fields that differ between server implementations, so that the event's digest
 /// is the same for all servers.
-fn canonical(event: Event) -> Event {
+pub fn canonical(event: Event) -> Event {
     let is_delete = is_delete(&event);
     let kv = event.kv.map(|kv| match is_delete {
         true => KeyValue { key: kv.key, mod_revision: kv.mod_revision, ..KeyValue::default() },
@@ -495,16 +575,21 @@ pub struct UsersPoller {
     /// cannot have changed. `None` forces the next poll to read them.
     index: Option<u64>,
     pub version: u64,
-    /// A random value that differs for each backup process. On etcd 3.4, polling cannot detect a
-    /// password change, and only a new base snapshot captures the new password. So if an etcd 3.4
-    /// cluster has users, this value is mixed into `version`. Each new backup process then sees a
-    /// changed version, and takes a base snapshot.
+    /// On etcd 3.4, polling cannot detect a password change, and only a snapshot has the new
+    /// password. So if an etcd 3.4 cluster has users, this value is mixed into `version`. A follower
+    /// that changes it sees a changed version, and takes a snapshot.
     salt: u64,
 }
 
 impl UsersPoller {
     pub fn new(salt: u64) -> UsersPoller {
         UsersPoller { index: None, version: 0, salt }
+    }
+
+    pub fn set_salt(&mut self, salt: u64) {
+        if std::mem::replace(&mut self.salt, salt) != salt {
+            self.index = None;
+        }
     }
 
     /// Checks the server for changes to users and roles, and updates `version`. Returns an upper

@@ -1,7 +1,7 @@
 //! Connections to the cluster, which re-authenticate when the auth token expires.
 
 use bytes::Bytes;
-use http::{Request, Response};
+use http::{HeaderValue, Request, Response};
 use quorate_engine::io::{BoxFuture, BoxFutureRef, Clock, until};
 use std::future::{Future, poll_fn};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use tonic::body::Body;
 use tonic::codegen::{Service, StdError};
 use tonic::{Code, Status};
 
-/// Opens the backup's connections to a cluster. Errors are messages for the operator.
+/// Opens a follower's connections to a cluster. Errors are messages for the operator.
 pub trait Connector: Send + Sync {
     /// Returns the endpoints to try, in order. Called before each connection attempt.
     fn endpoints(&self) -> BoxFutureRef<'_, Result<Vec<String>, String>>;
@@ -54,6 +54,14 @@ impl Connection {
             })
         }))
     }
+
+    /// Returns a connection that adds a header to each request.
+    pub(crate) fn with_header(self, name: &'static str, value: HeaderValue) -> Connection {
+        Connection(Arc::new(move |mut request| {
+            request.headers_mut().insert(name, value.clone());
+            self.0(request)
+        }))
+    }
 }
 
 impl Service<Request<Body>> for Connection {
@@ -71,7 +79,7 @@ impl Service<Request<Body>> for Connection {
 
 /// A client of one member that reconnects and re-authenticates when its token is rejected. Open
 /// streams stay on the old connection, so an expired token does not interrupt them.
-pub(super) struct Client {
+pub(crate) struct Client {
     connector: Arc<dyn Connector>,
     pub clock: Arc<dyn Clock>,
     endpoint: String,
@@ -138,7 +146,7 @@ impl Client {
     }
 }
 
-fn needs_new_token(status: &Status) -> bool {
+pub(crate) fn needs_new_token(status: &Status) -> bool {
     let texts = ["invalid auth token", "user name is empty", "revision of auth store is old"];
     status.code() == Code::Unauthenticated || texts.iter().any(|it| status.message().contains(it))
 }

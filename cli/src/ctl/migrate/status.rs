@@ -1,0 +1,140 @@
+//! Prints the state of migrations.
+
+use crate::client::CommandResult;
+use crate::client::output::{Format, Printer, Renderings};
+use crate::common::format::{human_size, table};
+use crate::ctl::Ctl;
+use quorate::api::proto::quorate::{MigrationCheckResponse, MigrationPhase, MigrationStatus};
+
+const COLUMNS: [&str; 6] = ["KEYSPACE", "PHASE", "REVISION", "SOURCE REVISION", "LAG", "NOTES"];
+/// A keyspace with less lag has caught up.
+const CAUGHT_UP_MS: u64 = 500;
+
+pub fn is_following(status: &MigrationStatus) -> bool {
+    use MigrationPhase::{Copying, Following, Forwarding, Switching};
+    matches!(status.phase(), Copying | Following | Forwarding | Switching)
+}
+
+pub fn has_caught_up(status: &MigrationStatus) -> bool {
+    match status.phase() {
+        MigrationPhase::Primary => true,
+        MigrationPhase::Following | MigrationPhase::Forwarding => {
+            status.caught_up && status.problem.is_empty() && status.lag_ms < CAUGHT_UP_MS
+        }
+        _ => false,
+    }
+}
+
+pub fn why_behind(status: &MigrationStatus) -> String {
+    let texts = [&status.progress, &status.problem];
+    texts.into_iter().find(|it| !it.is_empty()).cloned().unwrap_or_else(|| {
+        match is_following(status) {
+            true => format!(
+                "{}, at revision {} of {}",
+                phase(status),
+                status.revision,
+                status.source_revision
+            ),
+            false => format!("{}; {}", phase(status), status.next_step),
+        }
+    })
+}
+
+fn phase(status: &MigrationStatus) -> String {
+    status.phase().as_str_name().to_ascii_lowercase().replace('_', " ")
+}
+
+fn lag(status: &MigrationStatus) -> String {
+    match is_following(status) {
+        true => format!("{:.3} s", status.lag_ms as f64 / 1000.0),
+        false => String::new(),
+    }
+}
+
+fn pause(status: &MigrationStatus) -> String {
+    match status.pause_us {
+        0 => String::new(),
+        us => format!("writes waited for {:.1} ms", us as f64 / 1000.0),
+    }
+}
+
+fn row(status: &MigrationStatus) -> Vec<String> {
+    let pause = pause(status);
+    let notes = [&status.problem, &status.progress, &pause].into_iter().chain(&status.notes);
+    let notes: Vec<_> = notes.filter(|it| !it.is_empty()).map(|it| it.as_str()).collect();
+    let (revision, theirs) = (status.revision.to_string(), status.source_revision.to_string());
+    vec![status.keyspace.clone(), phase(status), revision, theirs, lag(status), notes.join("; ")]
+}
+
+fn describe(out: &mut Printer, status: &MigrationStatus) {
+    let mut line = |name: &str, value: &str| {
+        if !value.is_empty() {
+            out.line(format_args!("{:<17}{value}", format!("{name}:")));
+        }
+    };
+    line("Keyspace", &status.keyspace);
+    line("Phase", &phase(status));
+    line("Revision", &status.revision.to_string());
+    if status.phase() != MigrationPhase::NoSource {
+        let which = match status.source_keyspace.as_str() {
+            "" if status.all_keyspaces => ", all keyspaces".to_string(),
+            "" => String::new(),
+            name => format!(", keyspace {name}"),
+        };
+        let (endpoints, id) = (status.endpoints.join(","), status.source_cluster_id);
+        line("Source", &format!("{endpoints} (cluster {id:x}{which})"));
+        line("Source revision", &status.source_revision.to_string());
+        line("Lag", &lag(status));
+    }
+    if status.verified_revision > 0 {
+        line("Data", &format!("equal at revision {}", status.verified_revision));
+    }
+    line("Pause", &pause(status));
+    line(
+        "Fence",
+        match (status.fenced, status.phase()) {
+            (true, MigrationPhase::Primary) => "the source has a CORRUPT alarm, and refuses writes",
+            (true, _) => "the source may have a CORRUPT alarm, and refuse writes",
+            (false, _) => "",
+        },
+    );
+    line("Progress", &status.progress);
+    line("Problem", &status.problem);
+    status.notes.iter().for_each(|note| line("Note", note));
+    line("Next", &status.next_step);
+}
+
+/// Prints one status in full or, if `is_list`, a row for each. JSON has one line for each.
+pub fn print(ctl: &Ctl, all: &[MigrationStatus], is_list: bool) -> CommandResult {
+    let Some(last) = all.last() else { return Ok(()) };
+    if ctl.format == Format::Json {
+        return all.iter().try_for_each(|it| ctl.print(&Renderings::of(it, &|_| {})));
+    }
+    let rows: Vec<_> = all.iter().map(row).collect();
+    let simple = |out: &mut Printer| match is_list {
+        true => {
+            out.line(format_args!("{}", table(&COLUMNS, &rows).trim_end()));
+            let is_primary = |it: &&MigrationStatus| it.phase() == MigrationPhase::Primary;
+            let first = all.iter().find(|it| !has_caught_up(it));
+            let first = first.or(all.iter().rfind(|it| !is_primary(it))).unwrap_or(last);
+            if !first.next_step.is_empty() {
+                let (name, next) = (&first.keyspace, &first.next_step);
+                out.line(format_args!("Next for keyspace {name}: {next}"));
+                out.line(format_args!("With --all-keyspaces, a command acts on all of them."));
+            }
+        }
+        false => describe(out, last),
+    };
+    let table = (&COLUMNS[..], rows.clone());
+    ctl.print(&Renderings { table: Some(&table), ..Renderings::of(last, &simple) })
+}
+
+pub fn print_check(ctl: &Ctl, found: &MigrationCheckResponse) -> CommandResult {
+    let MigrationCheckResponse { source_cluster_id: id, version, revision, .. } = found;
+    let size = human_size(found.bytes, 0);
+    ctl.print(&Renderings::of(found, &|out| {
+        out.line(format_args!("The source is cluster {id:x} (etcd API {version}), at revision {revision}, with {size} of data."));
+        found.notes.iter().for_each(|note| out.line(format_args!("Note: {note}")));
+        out.line(format_args!("The keyspace can follow it. Next: run `migrate start` with the same flags."));
+    }))
+}

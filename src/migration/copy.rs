@@ -1,0 +1,335 @@
+//! Copies a snapshot of the source into the keyspace: at the start, and whenever the source has
+//! compacted revisions that the keyspace lacks. `kv::mvcc::replica` explains how it is merged.
+//!
+//! Files are read and written on the long-read worker, because this task shares its thread.
+
+use super::link::Link;
+use super::mirror::{Mirror, Service};
+use super::queue::{entry_bytes, take_entry};
+use crate::backup::{self, KeyspaceMeta, Snapshot, Versions};
+use crate::follower::Stop;
+use crate::follower::snapshot::SnapshotFile;
+use crate::kv::mvcc::{KeyspaceView, LiveVersions};
+use crate::kv::types::limits::DISK_RESERVE_BYTES;
+use crate::kv::types::load::Version;
+use crate::kv::types::migration::{Copying, Step, Ttls};
+use crate::kv::types::{GroupId, LeaseId, Revision};
+use crate::member::NodeHandle;
+use crate::member::long_reads::slice_steps;
+use bytes::Bytes;
+use quorate_engine::io::{File, OpenMode};
+use quorate_raft::buggify;
+use quorate_raft::probes::probe;
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::iter::Peekable;
+use std::sync::Arc;
+
+/// Bytes of a download that are written at once.
+const WRITE_BYTES: usize = 1 << 20;
+/// Maximum number of leases in one log entry.
+const LEASES_MAX: usize = 20_000;
+
+fn failed(error: impl Display) -> Stop {
+    Stop::Failed(format!("cannot use the source's snapshot: {error}"))
+}
+
+/// Runs `work` on the long-read worker.
+pub(super) async fn blocking<T: Send + 'static>(
+    node: &NodeHandle,
+    work: impl FnOnce() -> Result<T, Stop> + Send + 'static,
+) -> Result<T, Stop> {
+    let mut work = Some(work);
+    node.run_in_slices(move || Some(work.take()?())).await?
+}
+
+/// Creates a file beside the store. It has no name, so its space is freed however the process ends.
+pub(super) async fn create_file(
+    node: &NodeHandle,
+    extension: &str,
+    bytes: u64,
+) -> Result<Arc<dyn File>, Stop> {
+    let (disk, group) = (node.disk(), node.group());
+    let path = node.view().store_path().with_file_name(format!("source-{group}.{extension}"));
+    blocking(node, move || {
+        let dir = path.parent().expect("the store is in a directory");
+        let free = disk.free_bytes(dir).map_err(failed)?;
+        if free < bytes.saturating_add(DISK_RESERVE_BYTES) {
+            let (needed, free) = (bytes.div_ceil(1 << 20), free >> 20);
+            return Err(failed(format!("it has {needed} MiB, and the disk has {free} MiB free")));
+        }
+        if disk.exists(&path).map_err(failed)? {
+            disk.unlink(&path).map_err(failed)?;
+        }
+        let file = disk.open(&path, OpenMode::CreateNew).map_err(failed)?;
+        disk.unlink(&path).map_err(failed).map(|()| file)
+    })
+    .await
+}
+
+/// Downloads a snapshot that has every change which the link's member has applied.
+pub(super) async fn download(
+    node: &NodeHandle,
+    mirror: &Mirror,
+    link: &Link,
+) -> Result<(Arc<Snapshot>, KeyspaceMeta), Stop> {
+    let service = Service::of(node)?;
+    let _permit = service.snapshots.acquire().await;
+    let mut download = link.source.snapshot().await?;
+    let first = download.next().await?.unwrap_or_default();
+    let total = first.remaining_bytes.saturating_add(first.blob.len() as u64);
+    let file = create_file(node, "snapshot", total).await?;
+    let (mut written, mut bytes) = (SnapshotFile::new(file.clone()), 0);
+    let (mut buffer, mut is_last) = (Vec::from(first.blob), false);
+    while !is_last {
+        while buffer.len() < WRITE_BYTES && !is_last {
+            match download.next().await? {
+                Some(chunk) => buffer.extend_from_slice(&chunk.blob),
+                None => is_last = true,
+            }
+        }
+        bytes += buffer.len() as u64;
+        if bytes > total.saturating_add(WRITE_BYTES as u64) {
+            return Err(failed("it is longer than announced"));
+        }
+        (written, buffer) = blocking(node, move || {
+            written.append(&buffer).map_err(failed)?;
+            buffer.clear();
+            Ok((written, buffer))
+        })
+        .await?;
+        let text = format!("downloading a snapshot: {} of {} MiB", bytes >> 20, total >> 20);
+        mirror.update(|it| it.progress = Some(text));
+    }
+    mirror.update(|it| it.progress = None);
+    written.verify()?;
+    blocking(node, move || {
+        let snapshot = backup::open_snapshot(file).map_err(failed)?;
+        let meta = snapshot.keyspace_meta(GroupId::ROOT).map_err(failed)?;
+        Ok((Arc::new(snapshot), meta))
+    })
+    .await
+}
+
+/// Makes the keyspace's leases equal to `live`, apart from those that still have keys. `number` is
+/// `Migration::lease_steps` from before `live` was read. Returns its new value.
+pub(super) async fn store_leases(
+    node: &NodeHandle,
+    id: u64,
+    mut number: u64,
+    mut live: BTreeMap<i64, i64>,
+) -> Result<u64, Stop> {
+    let mut ended = Vec::new();
+    for lease in node.leases_of(node.view()).await? {
+        match live.get(&lease.id.0) {
+            Some(ttl) if *ttl == lease.ttl_seconds => drop(live.remove(&lease.id.0)),
+            Some(_) => {}
+            None => ended.push(lease.id),
+        }
+    }
+    let mut granted: Ttls = live.into_iter().map(|(id, ttl)| (LeaseId(id), ttl)).collect();
+    let most = buggify::limit("migration-leases", LEASES_MAX, 1);
+    while !granted.is_empty() || !ended.is_empty() {
+        let granted = granted.split_off(granted.len().saturating_sub(most));
+        let ended = ended.split_off(ended.len().saturating_sub(most));
+        node.propose_step(id, Step::Leases { number, granted, ended }).await?;
+        number += 1;
+    }
+    Ok(number)
+}
+
+/// Brings the keyspace's keys and leases to the state in a snapshot. `lease_steps` is from before the
+/// snapshot was requested.
+pub(super) async fn merge(
+    node: &NodeHandle,
+    mirror: &Mirror,
+    (snapshot, meta): (Arc<Snapshot>, KeyspaceMeta),
+    id: u64,
+    lease_steps: u64,
+) -> Result<(), Stop> {
+    let progress = |text: String| mirror.update(|it| it.progress = Some(text));
+    progress("comparing a snapshot with the keyspace".into());
+    // Compare everything before the first change, so that a restored source leaves the keyspace whole.
+    let view = node.view();
+    let mut comparison = Comparison::new(node, &view, &snapshot, &meta)?;
+    let copy = Copying {
+        id: node.random_id() as u64,
+        position: comparison.position,
+        revision: meta.revision,
+    };
+    let mut forgets = Some(Comparison::new(node, &view, &snapshot, &meta)?);
+    drop(view);
+    let compared = node.run_in_slices(move || comparison.verify().transpose()).await??;
+    forgets.take_if(|_| compared == 0);
+
+    let compact_revision = meta.compact_revision;
+    node.propose_step(id, Step::BeginCopy { copy, compact_revision }).await?;
+    while let Some(mut comparison) = forgets.take() {
+        let keys;
+        (keys, forgets) = blocking(node, move || {
+            let is_done = comparison.advance()?;
+            Ok((std::mem::take(&mut comparison.missing), (!is_done).then_some(comparison)))
+        })
+        .await?;
+        if !keys.is_empty() {
+            node.propose_step(id, Step::Forget { copy: copy.id, keys }).await?;
+        }
+    }
+
+    let read = |rest: Peekable<Versions>| {
+        let mut rest = Some(rest);
+        node.run_in_slices(move || {
+            let is_stored =
+                |it: &Result<Version, _>| it.as_ref().is_ok_and(|it| it.revision <= copy.position);
+            let versions = rest.as_mut()?;
+            if (0..slice_steps()).all(|_| versions.next_if(is_stored).is_some()) {
+                return None;
+            }
+            Some((take_entry(versions), rest.take()?))
+        })
+    };
+    let mut next = read(snapshot.versions().map_err(failed)?.peekable());
+    loop {
+        let (versions, rest) = next.await?;
+        let versions = versions.map_err(failed)?;
+        let Some(last) = versions.last() else { break };
+        progress(format!(
+            "storing a snapshot: revision {} of {}",
+            last.revision.main, meta.revision
+        ));
+        next = read(rest);
+        node.propose_step(id, Step::Versions { copy: copy.id, versions, leases: Vec::new() })
+            .await?;
+    }
+    let leases = meta.leases.iter().map(|(id, ttl)| (id.0, *ttl)).collect();
+    store_leases(node, id, lease_steps, leases).await?;
+    node.propose_step(id, Step::EndCopy { copy: copy.id, is_snapshot: true }).await?;
+    mirror.update(|it| it.progress = None);
+    Ok(())
+}
+
+/// Reads the keyspace's history and the snapshot's side by side. It finds the keys that the source has
+/// changed or deleted in compacted revisions, and the signs that the source is another one.
+struct Comparison {
+    node: NodeHandle,
+    /// `None` after the last version.
+    own: Option<LiveVersions>,
+    /// The next of the keyspace's live versions, if it has been read.
+    live: Option<Version>,
+    theirs: Peekable<Versions>,
+    /// The keyspace's last version.
+    position: Revision,
+    /// The newest revision that the source is known to have had, or 0 before the first copy.
+    known_revision: i64,
+    compact_revision: i64,
+    /// Whether every version in the snapshot up to `position` must be live in the keyspace.
+    is_compacted: bool,
+    /// Live keys whose latest version the snapshot lacks.
+    missing: Vec<Bytes>,
+    missing_count: u64,
+}
+
+fn restored(evidence: String) -> Stop {
+    probe("migration/snapshot-diverges");
+    Stop::Diverged(format!("the source has been restored or replaced: {evidence}"))
+}
+
+impl Comparison {
+    fn new(
+        node: &NodeHandle,
+        view: &KeyspaceView,
+        snapshot: &Arc<Snapshot>,
+        meta: &KeyspaceMeta,
+    ) -> Result<Comparison, Stop> {
+        let copy = view.migration().and_then(|it| it.copy);
+        let position = copy.map_or(Revision::new(view.revision(), i64::MAX), |it| it.position);
+        let known_revision = copy.map_or(view.revision(), |it| it.revision);
+        if meta.revision < known_revision {
+            let revision = meta.revision;
+            return Err(restored(format!(
+                "it is at revision {revision}, and was at {known_revision}"
+            )));
+        }
+        let (_, is_pending) = snapshot.compaction(GroupId::ROOT).map_err(failed)?;
+        let own = LiveVersions::new(view.clone()).map_err(|it| node.read_failed(it.into()))?;
+        Ok(Comparison {
+            node: node.clone(),
+            own: Some(own),
+            live: None,
+            theirs: snapshot.clone().versions().map_err(failed)?.peekable(),
+            position,
+            known_revision,
+            compact_revision: meta.compact_revision,
+            is_compacted: !is_pending && meta.compact_revision > position.main,
+            missing: Vec::new(),
+            missing_count: 0,
+        })
+    }
+
+    /// Compares some more versions. Returns whether all of the keyspace's are done.
+    fn advance(&mut self) -> Result<bool, Stop> {
+        let mut bytes = 0;
+        for _ in 0..slice_steps() {
+            if let (None, Some(own)) = (&self.live, &mut self.own) {
+                match own.next().map_err(|error| self.node.read_failed(error.into()))? {
+                    Some(live) => self.live = live,
+                    None => self.own = None,
+                }
+                continue;
+            }
+            let until = self.live.as_ref().map_or(self.position, |it| it.revision);
+            let theirs =
+                self.theirs.next_if(|it| it.as_ref().map_or(true, |it| it.revision <= until));
+            let theirs = theirs.transpose().map_err(failed)?;
+            let own = self
+                .live
+                .take_if(|own| theirs.as_ref().is_none_or(|it| it.revision == own.revision));
+            let is_put = |it: &Version| it.value.is_some() && !it.key.is_empty();
+            let differs_at = match (own, theirs) {
+                (None, None) => return Ok(true),
+                (Some(own), None) if own.revision.main < self.compact_revision => {
+                    bytes += own.cost_bytes();
+                    self.missing.push(own.key);
+                    self.missing_count += 1;
+                    None
+                }
+                (Some(own), None) => Some(own.revision),
+                (Some(own), Some(theirs)) => {
+                    let value = theirs.value.as_ref().map(|_| Bytes::new());
+                    (own != Version { value, ..theirs }).then_some(own.revision)
+                }
+                (None, Some(theirs)) => {
+                    (self.is_compacted && is_put(&theirs)).then_some(theirs.revision)
+                }
+            };
+            if let Some(Revision { main, .. }) = differs_at {
+                return Err(restored(format!("its snapshot has other data at revision {main}")));
+            }
+            if bytes >= entry_bytes() {
+                break;
+            }
+        }
+        Ok(false)
+    }
+
+    /// Checks some more of the snapshot. At its end, returns the number of missing keys.
+    fn verify(&mut self) -> Result<Option<u64>, Stop> {
+        if self.known_revision == 0 {
+            return Ok(Some(0));
+        }
+        if !self.advance()? {
+            self.missing.clear();
+            return Ok(None);
+        }
+        for _ in 0..slice_steps() {
+            let Some(version) = self.theirs.next().transpose().map_err(failed)? else {
+                return Ok(Some(self.missing_count));
+            };
+            // A restore with `--bump-revision` leaves a version without a key.
+            if version.key.is_empty() && version.revision.main > self.known_revision {
+                return Err(restored(format!("it skips to revision {}", version.revision.main)));
+            }
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,146 @@
+//! Checks that a source continues the keyspace's history, and finds where to watch from.
+//!
+//! A hash would be conclusive, but takes too long for every reconnect. So the last revision is compared
+//! here, and everything else in the background.
+
+use super::{Driver, state, unless_superseded};
+use crate::api::convert::event_to_proto;
+use crate::api::proto::mvccpb::Event;
+use crate::follower::Stop;
+use crate::follower::revisions::{self, Destination as _, WATCH_IDLE_TIMEOUT};
+use crate::follower::source::{Known, Protocol, Watch, canonical};
+use crate::kv::mvcc::{FeedEnd, FeedLimits};
+use crate::kv::types::ApiError;
+use crate::kv::types::command::AlarmKind;
+use crate::kv::types::migration::{Migration, Stage, Step};
+use crate::migration::copy;
+use crate::migration::spool::Spool;
+use quorate_raft::buggify;
+use quorate_raft::probes::probe;
+
+/// A last revision of more than this size is not compared.
+const COMPARED_BYTES_MAX: usize = 4 << 20;
+/// A snapshot replaces a watch of more past revisions than this. See `spool` for what they cost etcd.
+const BACKLOG_MAX: usize = 100_000;
+
+impl Driver<'_> {
+    /// Checks the source's revision against the one that the keyspace had before it was requested.
+    pub(super) fn check_revision(&self, theirs: i64, own: i64) -> Result<(), Stop> {
+        if theirs < own {
+            probe("migration/source-behind-keyspace");
+            return Err(Stop::Diverged(format!(
+                "the source has been restored or replaced: it is at revision {theirs}, and was at {own}"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Returns a watch that continues the keyspace, after copying a snapshot if necessary, and the
+    /// revisions that it has delivered during the copy. `migration` and `revision` are from before the
+    /// connection was opened.
+    pub(super) async fn resume(
+        &self,
+        migration: &Migration,
+        revision: i64,
+        needs_snapshot: &mut bool,
+    ) -> Result<(Watch, Option<Spool>), Stop> {
+        let head = &self.link.head;
+        self.check_revision(head.revision, revision)?;
+        self.mirror.update(|it| it.source_revision = head.revision);
+        if migration.source_id == 0 {
+            let (source, source_id) = (migration.source.clone(), head.cluster_id);
+            self.propose(Step::Start { source, source_id, has_all_keyspaces: false }).await?;
+        }
+        // A copy can take minutes, during which the source must accept writes.
+        if migration.is_fenced && migration.stage != Stage::Holding {
+            self.lift_fences(migration).await?;
+        }
+        let is_far_behind = self.source().protocol != Protocol::Native
+            && head.revision - revision
+                > buggify::limit("migration-backlog", BACKLOG_MAX, 20) as i64;
+        let (mut last, mut spooled) = (None, None);
+        if *needs_snapshot || migration.copy.is_some() || is_far_behind {
+            spooled = Spool::during(self.node, self.source(), Box::pin(self.copy())).await?;
+            *needs_snapshot = false;
+        } else {
+            self.follow_compaction(revision).await?;
+            last = self.last_events(revision)?;
+        }
+        let revision = if last.is_some() { revision } else { self.node.view().revision() };
+        self.position(|it| it.revision = revision);
+        if let Some((watch, spool)) = spooled.filter(|(_, spool)| spool.newest() >= revision) {
+            return Ok((watch, Some(spool)));
+        }
+        let Some(last) = last else { return Ok((self.source().watch(revision + 1).await?, None)) };
+        let mut watch = self.source().watch(revision).await?;
+        let first = self.source().client.with_timeout(WATCH_IDLE_TIMEOUT, watch.next()).await?;
+        let mut revisions = first.ok_or(Stop::Compacted)?;
+        match revisions.remove(0) {
+            (first, _) if first != revision => return Err(Stop::Compacted),
+            (_, events) if events == last => {}
+            // A compaction that has just reached this revision may have removed its deletions.
+            _ if self.source().is_compact_revision(revision).await? => return Err(Stop::Compacted),
+            _ => {
+                probe("migration/last-revision-differs");
+                return Err(Stop::Diverged(format!(
+                    "the source has been restored or replaced: it has other writes at revision {revision}"
+                )));
+            }
+        }
+        revisions::record(self, revisions).await?;
+        Ok((watch, None))
+    }
+
+    /// Compacts as far as the source has. That frees space even in a keyspace that is too full to
+    /// follow.
+    async fn follow_compaction(&self, revision: i64) -> Result<(), Stop> {
+        let (source, known) = (self.source(), self.node.view().compact_revision());
+        let is_compacted = match self.link.head.compact_revision {
+            Some(theirs) => theirs > known,
+            None => source.is_compact_revision(known.max(1) + 1).await.unwrap_or(false),
+        };
+        if is_compacted {
+            let theirs = source.compact_revision(&self.link.head, known).await?;
+            // Otherwise the source may be a restored one, and the keyspace must keep its history.
+            if theirs <= revision {
+                unless_superseded(self.propose(Step::Compact { revision: theirs }).await)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the events of the keyspace's `revision`, unless they are compacted or too large.
+    fn last_events(&self, revision: i64) -> Result<Option<Vec<Event>>, ApiError> {
+        let (view, bytes) = (self.node.view(), COMPARED_BYTES_MAX);
+        if revision <= view.compact_revision().max(1) {
+            return Ok(None);
+        }
+        let limits = FeedLimits { records: usize::MAX, bytes, revision_bytes: bytes };
+        let feed = view.feed_within(revision, revision, limits, false, &mut |_, _| true);
+        let (feed, end) = feed.map_err(|error| self.node.read_failed(error))?;
+        let found = feed.revisions.first().filter(|_| !matches!(end, FeedEnd::LargeRevision(_)));
+        Ok(found
+            .map(|it| it.events.iter().map(|it| canonical(event_to_proto(it, false))).collect()))
+    }
+
+    async fn copy(&self) -> Result<(), Stop> {
+        let (node, before) = (self.node, state(self.node)?);
+        if before.copy.is_some() && !node.view().alarms(Some(AlarmKind::NoSpace)).is_empty() {
+            return Err(ApiError::NoSpace.into());
+        }
+        self.source().probe(&Known::default()).await?;
+        let polled = match self.source().protocol {
+            Protocol::Native => None,
+            _ => Some(self.users_version(&mut *self.users.lock().await).await?.0),
+        };
+        let (snapshot, meta) = copy::download(node, self.mirror, &self.link).await?;
+        // The users come before the first key, so that no client reads what it has no permission for.
+        if before.copy.is_some_and(|it| it.revision == 0) {
+            let users = &meta.users;
+            let version = polled.unwrap_or(users.revision() << 1 | u64::from(users.is_enabled()));
+            self.propose(Step::Users { number: before.user_steps, version, rows: users.rows() })
+                .await?;
+        }
+        copy::merge(node, self.mirror, (snapshot, meta), self.id, before.lease_steps).await
+    }
+}

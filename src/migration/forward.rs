@@ -1,0 +1,466 @@
+//! Serves the clients of a keyspace that has a source. The services call these functions for every
+//! keyspace; without a source they do nothing more than the member would.
+//!
+//! A write is checked against the local users, sent to the source as its root user, and acknowledged
+//! once this member has applied its revision. It is sent again only if the source certainly did not
+//! apply it. A linearizable read waits for the source's current revision.
+//!
+//! A fenced source refuses writes, but still answers reads and renews leases. So those need a local
+//! read barrier first, which shows that the keyspace had not taken over when the request arrived.
+
+use super::link::{CONNECTION_CLOSED, Link, is};
+use super::mirror::Mirror;
+use crate::api::convert;
+use crate::api::proto::etcdserverpb as etcd;
+use crate::api::proto::etcdserverpb::kv_client::KvClient;
+use crate::api::proto::etcdserverpb::lease_client::LeaseClient;
+use crate::follower::connection::{Connection, needs_new_token};
+use crate::follower::source::{Known, rpc};
+use crate::kv::Response;
+use crate::kv::mvcc::KeyspaceView;
+use crate::kv::types::auth::Caller;
+use crate::kv::types::command::CompactRequest;
+use crate::kv::types::migration::{Migration, Stage, Step};
+use crate::kv::types::reply::Reply;
+use crate::kv::types::{ApiError, Command, LeaseId};
+use crate::member::NodeHandle;
+use crate::member::handle::LeaseTtl;
+use futures_util::stream;
+use quorate_engine::io::{BoxFutureRef, biased_select, until};
+use quorate_raft::probes::probe;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tonic::client::Grpc;
+use tonic::{Code, Status};
+
+/// Timeout of a read, which leaves time for an error to reach a client that waits for 5 s.
+const READ_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long a change of users or roles waits for the snapshot that brings it to this keyspace.
+const USERS_TIMEOUT: Duration = Duration::from_secs(600);
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+const KEEP_CONNECTED_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum size of the source's response to a write, which is held in memory.
+const RESPONSE_BYTES_MAX: usize = 128 << 20;
+
+/// The source's errors that are the request's result. After any other, its outcome is unknown.
+const RESULTS: &[ApiError] = &[
+    ApiError::EmptyKey,
+    ApiError::KeyNotFound,
+    ApiError::TooManyOps,
+    ApiError::DuplicateKey,
+    ApiError::Compacted,
+    ApiError::FutureRevision,
+    ApiError::NoSpace,
+    ApiError::LeaseNotFound,
+    ApiError::LeaseExists,
+    ApiError::LeaseTtlTooLarge,
+    ApiError::RequestTooLarge,
+    ApiError::TooManyRequests,
+    ApiError::TooManyKeys,
+    ApiError::TooManyLeases,
+    ApiError::TooManyUsers,
+    ApiError::RootUserNotExist,
+    ApiError::RootRoleNotExist,
+    ApiError::UserExists,
+    ApiError::UserNotFound,
+    ApiError::RoleExists,
+    ApiError::RoleNotFound,
+    ApiError::RoleEmpty,
+    ApiError::PermissionNotGiven,
+    ApiError::RoleNotGranted,
+    ApiError::PermissionNotGranted,
+    ApiError::InvalidAuthManagement,
+];
+
+/// Sends a request over a connection to the source.
+type Call<'a, T> = &'a (dyn Fn(Connection) -> BoxFutureRef<'a, Result<T, Status>> + Sync);
+
+async fn within<T>(
+    node: &NodeHandle,
+    timeout: Duration,
+    error: ApiError,
+    work: impl Future<Output = Result<T, ApiError>>,
+) -> Result<T, ApiError> {
+    until(&**node.clock(), node.now() + timeout, work).await.unwrap_or(Err(error))
+}
+
+/// Like `NodeHandle::propose_as`, but lets the source decide if there is one.
+pub(crate) async fn propose(
+    node: &NodeHandle,
+    caller: Option<Caller>,
+    command: Command,
+) -> Result<Response, ApiError> {
+    if node.has_source()
+        && let Some(response) = Box::pin(propose_at_source(node, caller.as_ref(), &command)).await?
+    {
+        return Ok(response);
+    }
+    node.propose_as(caller, command).await
+}
+
+/// Like `propose`, but does not wait for the result.
+pub(crate) fn propose_and_forget(node: &NodeHandle, caller: Option<Caller>, command: Command) {
+    if !node.has_source() {
+        return node.propose_and_forget(caller, command);
+    }
+    let handle = node.clone();
+    node.spawn("forwarded-undo", async move { drop(propose(&handle, caller, command).await) });
+}
+
+/// Returns `None` if the keyspace has taken over, and the source has not applied the command.
+async fn propose_at_source(
+    node: &NodeHandle,
+    caller: Option<&Caller>,
+    command: &Command,
+) -> Result<Option<Response>, ApiError> {
+    let forward = async {
+        let _writing = node.admit(caller.is_some(), command).await?;
+        if node.view().permits(caller, command).1 {
+            // A key may have been attached to the lease through another member.
+            node.read_barrier().await?;
+            keys_view(node, node.view(), false).await?;
+        }
+        let check = |view: &KeyspaceView| {
+            view.refused_by_alarm(command).map_or(Ok(()), Err)?;
+            view.permits(caller, command).0.map_err(|error| node.read_failed(error))
+        };
+        let call = |connection| Box::pin(send(connection, command)) as BoxFutureRef<'_, _>;
+        let Some((id, (reply, revision))) = write(node, &check, &call).await? else {
+            return Ok(None);
+        };
+        applied(node, revision).await?;
+        if let Command::Compact(CompactRequest { revision, .. }) = *command {
+            // Otherwise the driver learns of it at its next poll.
+            let _ = node.propose_step(id, Step::Compact { revision }).await;
+        }
+        Ok(Some(Response { reply, late: Vec::new(), revision }))
+    };
+    within(node, node.request_timeout(), ApiError::Timeout, forward).await
+}
+
+/// Sends a change of users or roles to the source, and waits until the keyspace has it. Returns the
+/// source's revision, or `None` if the keyspace decides the change itself.
+pub(crate) async fn change_users<'a>(
+    node: &NodeHandle,
+    caller: Option<&Caller>,
+    call: Call<'a, i64>,
+) -> Result<Option<i64>, ApiError> {
+    let check = |view: &KeyspaceView| view.auth().check_admin(caller);
+    let written =
+        within(node, node.request_timeout(), ApiError::Timeout, write(node, &check, call));
+    let Some((id, revision)) = written.await? else { return Ok(None) };
+    // A fence does not stop this change. If the keyspace has taken over meanwhile, it may lack it.
+    node.propose_step(id, Step::UsersChanged).await.map_err(|_| ApiError::Timeout)?;
+    let copied = node.wait_for_view(|view| match view.migration() {
+        Some(it) if it.users_version.is_some() => Some(Ok(Some(revision))),
+        Some(it) if it.is_active() => None,
+        _ => Some(Err(ApiError::Timeout)),
+    });
+    within(node, USERS_TIMEOUT, ApiError::Timeout, copied).await
+}
+
+/// Waits for the end of a switch, and returns the migration if the keyspace still has a source.
+async fn after_switch(node: &NodeHandle) -> Option<Arc<Migration>> {
+    let settled = |view: &KeyspaceView| match view.source() {
+        Some(it) if it.stage == Stage::Holding => {
+            probe("migration/request-held");
+            None
+        }
+        source => Some(source.cloned()),
+    };
+    node.wait_for_view(settled).await
+}
+
+/// Sends a write until the source has decided it. Returns the migration's ID and the result, or `None`
+/// if the keyspace has taken over first.
+async fn write<T>(
+    node: &NodeHandle,
+    check: &(dyn Fn(&KeyspaceView) -> Result<(), ApiError> + Sync),
+    call: Call<'_, T>,
+) -> Result<Option<(u64, T)>, ApiError> {
+    let (deadline, mut is_current) = (node.now() + READ_TIMEOUT, false);
+    loop {
+        let Some(migration) = after_switch(node).await else { return Ok(None) };
+        if migration.stage == Stage::Forwarding {
+            check(&node.view())?;
+            let outcome = match Mirror::of(node)?.link(node, &migration).await {
+                Ok(link) => send_once(node, &link, call).await,
+                Err(_) => Err(ApiError::SourceUnavailable),
+            };
+            let is_fence = migration.switches > 0 || !is_current;
+            match outcome {
+                Err(ApiError::Corrupt) if is_fence => probe("migration/write-met-fence"),
+                Err(ApiError::SourceUnavailable) => {}
+                outcome => return outcome.map(|result| Some((migration.id, result))),
+            }
+            if node.now() >= deadline {
+                return Err(ApiError::SourceUnavailable);
+            }
+        } else if is_current {
+            return Err(ApiError::Following);
+        }
+        if is_current {
+            node.sleep_until(node.now() + RETRY_PAUSE).await;
+        }
+        node.read_barrier().await?;
+        is_current = true;
+    }
+}
+
+/// Fails with `SourceUnavailable` only if the source has not applied the request, and never will.
+async fn send_once<T>(node: &NodeHandle, link: &Link, call: Call<'_, T>) -> Result<T, ApiError> {
+    let may_have_effect = AtomicBool::new(false);
+    let sent = link.keyspace.call(node.request_timeout(), async |connection| {
+        may_have_effect.store(true, Ordering::Relaxed);
+        let outcome = call(connection).await;
+        let is_refused = |it: &Status| needs_new_token(it) || it.message() == CONNECTION_CLOSED;
+        may_have_effect.store(!outcome.as_ref().is_err_and(is_refused), Ordering::Relaxed);
+        outcome
+    });
+    let status = match sent.await {
+        Ok(result) => return Ok(result),
+        Err(status) => status,
+    };
+    if let Some(error) = [ApiError::Corrupt].iter().chain(RESULTS).find(|it| is(&status, it)) {
+        return Err(error.clone());
+    }
+    if status.code() == Code::ResourceExhausted && status.message().contains("larger than max") {
+        return Err(ApiError::RequestTooLarge);
+    }
+    link.discard();
+    match may_have_effect.load(Ordering::Relaxed) {
+        true => {
+            probe("migration/write-outcome-unknown");
+            Err(ApiError::Timeout)
+        }
+        false => Err(ApiError::SourceUnavailable),
+    }
+}
+
+/// Sends a command to the source, and returns its reply and revision.
+async fn send(connection: Connection, command: &Command) -> Result<(Reply, i64), Status> {
+    let grpc = Grpc::new(connection).max_decoding_message_size(RESPONSE_BYTES_MAX);
+    let (header, reply) = match command {
+        Command::Put(put) => {
+            let it = KvClient(grpc).put(convert::put_to_proto(put.clone())).await?.into_inner();
+            (it.header, Reply::Put(convert::put_reply_from_proto(it)))
+        }
+        Command::DeleteRange(delete) => {
+            let request = convert::delete_to_proto(delete.clone());
+            let it = KvClient(grpc).delete_range(request).await?.into_inner();
+            (it.header, Reply::DeleteRange(convert::delete_reply_from_proto(it)))
+        }
+        Command::Txn(txn) => {
+            let it = KvClient(grpc).txn(convert::txn_to_proto(txn.clone())).await?.into_inner();
+            let unfit = || Status::internal("the response does not fit the transaction");
+            (it.header, Reply::Txn(convert::txn_reply_from_proto(txn, it).ok_or_else(unfit)?))
+        }
+        &Command::Compact(CompactRequest { revision, physical }) => {
+            let request = etcd::CompactionRequest { revision, physical };
+            (KvClient(grpc).compact(request).await?.into_inner().header, Reply::Compact)
+        }
+        &Command::LeaseGrant { id, ttl_seconds } => {
+            let request = etcd::LeaseGrantRequest { id: id.0, ttl: ttl_seconds };
+            let it = LeaseClient(grpc).lease_grant(request).await?.into_inner();
+            (it.header, Reply::LeaseGrant { id: LeaseId(it.id), ttl_seconds: it.ttl })
+        }
+        Command::LeaseRevoke { ids, leader: None } if ids.len() == 1 => {
+            let request = etcd::LeaseRevokeRequest { id: ids[0].0 };
+            let it = LeaseClient(grpc).lease_revoke(request).await?.into_inner();
+            (it.header, Reply::LeaseRevoke)
+        }
+        other => unreachable!("no service forwards {}", other.name()),
+    };
+    Ok((reply, header.unwrap_or_default().revision))
+}
+
+/// Waits until this member has the source's `revision`, and returns the view.
+async fn applied(node: &NodeHandle, revision: i64) -> Result<KeyspaceView, ApiError> {
+    let check = |view: &KeyspaceView| match view.migration() {
+        // The revisions after the last one are the keyspace's own.
+        Some(it) if it.stage == Stage::Primary => Some(revision <= it.last_revision),
+        Some(it) if it.copy.is_none() && view.revision() >= revision => Some(true),
+        Some(it) if it.is_active() => None,
+        _ => Some(false),
+    };
+    let view = node.wait_for_view(|view| Some(check(view)?.then(|| view.clone())));
+    view.await.ok_or(ApiError::Timeout)
+}
+
+/// Repeats an idempotent request until the source answers it. Returns `None` if the keyspace has taken
+/// over. The caller must have passed a read barrier.
+async fn ask<T, F: Future<Output = Result<T, Status>>>(
+    node: &NodeHandle,
+    request: impl Fn(Arc<Mirror>, Arc<Link>) -> F,
+) -> Result<Option<T>, ApiError> {
+    let asking = async {
+        loop {
+            let Some(migration) = node.view().source().cloned() else { return Ok(None) };
+            if !migration.is_active() {
+                return Err(ApiError::Following);
+            }
+            let mirror = Mirror::of(node)?;
+            if let Ok(link) = mirror.link(node, &migration).await {
+                match request(mirror, link.clone()).await {
+                    Ok(answer) => return Ok(Some(answer)),
+                    Err(_) => link.discard(),
+                }
+            }
+            node.sleep_until(node.now() + RETRY_PAUSE).await;
+        }
+    };
+    let taken_over = node.wait_for_view(|view| view.source().is_none().then_some(Ok(None)));
+    let first = async {
+        biased_select! {
+            outcome = asking => outcome,
+            outcome = taken_over => outcome,
+        }
+    };
+    within(node, READ_TIMEOUT, ApiError::SourceUnavailable, first).await
+}
+
+/// Returns a revision that the source had after this call. Concurrent callers share one request.
+async fn source_revision(node: &NodeHandle, mirror: &Mirror, link: &Link) -> Result<i64, Status> {
+    let begun = mirror.rounds.load(Ordering::SeqCst);
+    let mut last = mirror.last_round.lock().await;
+    if last.0 <= begun {
+        if link.is_discarded() {
+            return Err(ApiError::SourceUnavailable.into());
+        }
+        let (round, own) = (mirror.rounds.fetch_add(1, Ordering::SeqCst) + 1, node.view());
+        let own_revision = if own.source().is_some() { own.revision() } else { 0 };
+        drop(own);
+        let probe = link.source.probe(&Known::default()).await.inspect_err(|_| link.discard())?;
+        if probe.cluster_id != link.head.cluster_id || probe.revision < own_revision {
+            return Err(Status::unavailable("the source has been restored or replaced"));
+        }
+        *last = (round, probe.revision);
+    }
+    Ok(last.1)
+}
+
+/// Turns `view`, which the member would have read, into one whose keys may be read.
+pub(crate) async fn keys_view(
+    node: &NodeHandle,
+    view: KeyspaceView,
+    serializable: bool,
+) -> Result<KeyspaceView, ApiError> {
+    let Some(forwards) = view.source().map(|it| it.forwards) else { return Ok(view) };
+    match view.is_copying() {
+        true if !forwards => return Err(ApiError::Copying),
+        false if serializable => return Ok(view),
+        _ => drop(view),
+    }
+    Box::pin(async move {
+        let current = |mirror: Arc<Mirror>, link: Arc<Link>| async move {
+            source_revision(node, &mirror, &link).await
+        };
+        let revision = if serializable { None } else { ask(node, current).await? };
+        let applied = applied(node, revision.unwrap_or(0));
+        let view = within(node, node.request_timeout(), ApiError::Timeout, applied).await?;
+        node.check_served()?;
+        Ok(view)
+    })
+    .await
+}
+
+/// Returns the migration as of a read barrier, if the keyspace has a source.
+async fn current_source(node: &NodeHandle) -> Result<Option<Arc<Migration>>, ApiError> {
+    node.read_barrier().await?;
+    let migration = node.view().source().cloned();
+    if migration.as_ref().is_none_or(|it| it.forwards) {
+        return Ok(migration);
+    }
+    let settled = async { Ok(after_switch(node).await) };
+    within(node, node.request_timeout(), ApiError::Timeout, settled).await
+}
+
+/// Like `NodeHandle::keep_alive`, but renews the lease at the source if there is one.
+pub(crate) async fn keep_alive(node: &NodeHandle, lease: LeaseId) -> Result<i64, ApiError> {
+    let renew = |connection| async move {
+        let requests = stream::iter([etcd::LeaseKeepAliveRequest { id: lease.0 }]);
+        let mut client = LeaseClient::new(connection);
+        let mut responses = client.lease_keep_alive(requests).await?;
+        let response = responses.get_mut().message().await?;
+        response.map(|it| it.ttl).ok_or_else(|| Status::unavailable("the stream has ended"))
+    };
+    let at_source = async || match current_source(node).await? {
+        Some(it) if !it.forwards => Err(ApiError::Following),
+        Some(_) => {
+            let renew = |_, link: Arc<Link>| async move {
+                link.keyspace.call(link.source.timeout, renew).await
+            };
+            ask(node, renew).await
+        }
+        None => Ok(None),
+    };
+    if node.has_source()
+        && let Some(ttl) = Box::pin(at_source()).await?
+    {
+        return Ok(ttl.max(0));
+    }
+    node.keep_alive(lease).await
+}
+
+/// Like `NodeHandle::lease_time_to_live`, but asks the source if the keyspace forwards to one. A
+/// keyspace that only follows reports the full TTL, which the lease would have after a switch.
+pub(crate) async fn time_to_live(node: &NodeHandle, lease: LeaseId) -> Result<LeaseTtl, ApiError> {
+    let at_source = async || match current_source(node).await? {
+        Some(it) if !it.forwards => {
+            let stored = node.hosted_view()?.lease(lease, false);
+            let stored = stored.map_err(|error| node.read_failed(error.into()))?;
+            let full = stored.map(|it| LeaseTtl { ttl: it.ttl_seconds, granted: it.ttl_seconds });
+            Ok(Some(full.unwrap_or(LeaseTtl { ttl: -1, granted: 0 })))
+        }
+        Some(_) => {
+            let query = |_, link: Arc<Link>| async move {
+                let request = etcd::LeaseTimeToLiveRequest { id: lease.0, keys: false };
+                let timeout = link.source.timeout;
+                let it =
+                    rpc!(link.keyspace, timeout, LeaseClient.lease_time_to_live(request)).await?;
+                // Under a fence, etcd reports an overdue lease with a negative TTL but keeps it.
+                let ttl = if it.granted_ttl > 0 { it.ttl.max(0) } else { -1 };
+                Ok(LeaseTtl { ttl, granted: it.granted_ttl })
+            };
+            ask(node, query).await
+        }
+        None => Ok(None),
+    };
+    if node.has_source()
+        && let Some(ttl) = Box::pin(at_source()).await?
+    {
+        return Ok(ttl);
+    }
+    node.lease_time_to_live(lease).await
+}
+
+/// Returns the source's leases in order, or `None` if the keyspace forwards to no source.
+pub(crate) async fn leases(node: &NodeHandle) -> Result<Option<Vec<LeaseId>>, ApiError> {
+    if !node.view().source().is_some_and(|it| it.forwards && it.is_active()) {
+        return Ok(None);
+    }
+    node.read_barrier().await?;
+    let list = |_, link: Arc<Link>| async move {
+        let (request, timeout) = (etcd::LeaseLeasesRequest {}, link.source.timeout);
+        let listed = rpc!(link.keyspace, timeout, LeaseClient.lease_leases(request)).await?;
+        let mut ids: Vec<_> = listed.leases.iter().map(|it| LeaseId(it.id)).collect();
+        ids.sort_unstable();
+        Ok(ids)
+    };
+    Box::pin(ask(node, list)).await
+}
+
+/// Keeps the connection for clients' requests open, and replaces it if its member stops answering.
+pub(super) async fn keep_connected(node: &NodeHandle, mirror: &Mirror) {
+    loop {
+        let forwarding = |view: &KeyspaceView| view.source().filter(|it| it.forwards).cloned();
+        let migration = node.wait_for_view(forwarding).await;
+        if let Ok(link) = mirror.link(node, &migration).await
+            && source_revision(node, mirror, &link).await.is_err()
+        {
+            link.discard();
+        }
+        node.sleep_until(node.now() + KEEP_CONNECTED_INTERVAL).await;
+    }
+}

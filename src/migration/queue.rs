@@ -1,0 +1,141 @@
+//! The revisions that have been read from the source and are not yet in the keyspace's log.
+
+use crate::api::proto::mvccpb::Event;
+use crate::follower::Stop;
+use crate::follower::source::is_delete;
+use crate::kv::types::load::Version;
+use crate::kv::types::migration::{Copying, Step, Ttls};
+use crate::kv::types::{LeaseId, Revision};
+use crate::member::NodeHandle;
+use quorate_engine::runtime::shared::lock;
+use quorate_raft::buggify;
+use quorate_raft::probes::probe;
+use std::collections::{BTreeMap, VecDeque};
+use std::convert::Infallible;
+use std::sync::Mutex;
+use tokio::sync::Notify;
+
+/// The source's watch is not read while this much is queued.
+const QUEUED_BYTES_MAX: usize = 16 << 20;
+
+/// Returns the size up to which versions share a log entry.
+pub(super) fn entry_bytes() -> usize {
+    buggify::limit("migration-entry", 512 << 10, 300)
+}
+
+/// Takes the versions for one log entry, which is at least one version.
+pub(super) fn take_entry<E>(
+    versions: &mut std::iter::Peekable<impl Iterator<Item = Result<Version, E>>>,
+) -> Result<Vec<Version>, E> {
+    let (mut taken, mut bytes) = (Vec::new(), 0);
+    while let Some(version) = versions.next_if(|next| {
+        bytes == 0 || next.as_ref().map_or(0, Version::cost_bytes) + bytes <= entry_bytes()
+    }) {
+        let version = version?;
+        bytes += version.cost_bytes();
+        taken.push(version);
+    }
+    Ok(taken)
+}
+
+struct Queued {
+    versions: Vec<Version>,
+    leases: BTreeMap<i64, i64>,
+    bytes: usize,
+}
+
+#[derive(Default)]
+pub(super) struct Queue {
+    /// The revisions, and their total size.
+    revisions: Mutex<(VecDeque<Queued>, usize)>,
+    changed: Notify,
+}
+
+impl Queue {
+    /// `leases` has the TTL of each lease that the events use.
+    pub fn push(&self, revision: i64, events: Vec<Event>, leases: BTreeMap<i64, i64>) {
+        let version = |(sub, event): (i64, Event)| {
+            let (is_delete, kv) = (is_delete(&event), event.kv.unwrap_or_default());
+            Version {
+                revision: Revision::new(revision, sub),
+                create: kv.create_revision,
+                version: kv.version,
+                lease: LeaseId(kv.lease),
+                key: kv.key,
+                value: (!is_delete).then_some(kv.value),
+            }
+        };
+        let versions: Vec<_> = (0..).zip(events).map(version).collect();
+        let bytes = versions.iter().map(Version::cost_bytes).sum();
+        let mut revisions = lock(&self.revisions);
+        revisions.0.push_back(Queued { versions, leases, bytes });
+        revisions.1 += bytes;
+        self.changed.notify_waiters();
+    }
+
+    async fn wait(&self, condition: impl Fn(usize) -> bool) {
+        loop {
+            let changed = self.changed.notified();
+            if condition(lock(&self.revisions).1) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    pub async fn wait_for_space(&self) {
+        self.wait(|bytes| bytes < buggify::limit("migration-queue", QUEUED_BYTES_MAX, 1)).await;
+    }
+
+    /// Takes the first revision, and those after it that fit into one log entry.
+    fn take(&self) -> Queued {
+        let mut revisions = lock(&self.revisions);
+        let mut all = revisions.0.pop_front().expect("a revision is queued");
+        while let Some(next) = revisions.0.pop_front_if(|it| all.bytes + it.bytes <= entry_bytes())
+        {
+            all.versions.extend(next.versions);
+            all.leases.extend(next.leases);
+            all.bytes += next.bytes;
+        }
+        revisions.1 -= all.bytes;
+        self.changed.notify_waiters();
+        all
+    }
+
+    /// Proposes the revisions for the migration `id`. The next batch gathers while one is committed.
+    pub async fn commit(&self, node: &NodeHandle, id: u64) -> Result<Infallible, Stop> {
+        loop {
+            self.wait(|bytes| bytes > 0).await;
+            let Queued { versions, leases, bytes } = self.take();
+            let leases: Ttls = leases.into_iter().map(|(id, ttl)| (LeaseId(id), ttl)).collect();
+            let whole_max = node.limits().request_bytes_max.max(entry_bytes());
+            let is_one = versions[0].revision.main == versions[versions.len() - 1].revision.main;
+            let is_large = bytes > buggify::limit("migration-revision", whole_max, 0);
+            match is_one && is_large && versions.len() > 1 {
+                true => commit_in_parts(node, id, versions, leases).await?,
+                false => node.propose_step(id, Step::Revisions { versions, leases }).await?,
+            }
+        }
+    }
+}
+
+/// Stores one revision that is too large for a log entry. Reads wait until it is whole.
+async fn commit_in_parts(
+    node: &NodeHandle,
+    id: u64,
+    versions: Vec<Version>,
+    mut leases: Ttls,
+) -> Result<(), Stop> {
+    probe("migration/revision-divided");
+    let revision = versions[0].revision.main;
+    let position = Revision::new(revision - 1, i64::MAX);
+    let copy = Copying { id: node.random_id() as u64, position, revision };
+    let compact_revision = node.view().compact_revision();
+    node.propose_step(id, Step::BeginCopy { copy, compact_revision }).await?;
+    let mut rest = versions.into_iter().map(Ok::<_, Infallible>).peekable();
+    while rest.peek().is_some() {
+        let (Ok(versions), leases) = (take_entry(&mut rest), std::mem::take(&mut leases));
+        node.propose_step(id, Step::Versions { copy: copy.id, versions, leases }).await?;
+    }
+    Ok(node.propose_step(id, Step::EndCopy { copy: copy.id, is_snapshot: false }).await?)
+}

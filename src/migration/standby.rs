@@ -1,0 +1,148 @@
+//! Makes a cluster follow all keyspaces of another Quorate cluster, through the default keyspace's
+//! migration.
+//!
+//! That keyspace's leader creates each missing keyspace as the target of a restore whose ID is the
+//! migration's, so that no client can write to it. The new keyspace's own leader, which may be another
+//! member, then gives it its source.
+
+use super::link::Link;
+use super::mirror::Mirror;
+use crate::api::proto::quorate as pb;
+use crate::follower::Stop;
+use crate::kv::types::keyspace::{Limit, LoadId};
+use crate::kv::types::migration::{Access, Migration, Step};
+use crate::kv::types::{ApiError, ClusterCommand, GroupId, Phase};
+use crate::member::NodeHandle;
+use quorate_engine::types::placement::PlaceCommand;
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of keyspaces whose problems are reported.
+const NOTES_MAX: usize = 10;
+
+/// Creates the source's named keyspaces here, and copies their settings. It deletes none.
+pub(super) async fn copy_catalogue(
+    root: &NodeHandle,
+    mirror: &Mirror,
+    link: &Link,
+    id: u64,
+    has_all_keyspaces: bool,
+) -> Result<Infallible, Stop> {
+    if !has_all_keyspaces {
+        return std::future::pending().await;
+    }
+    loop {
+        let mut notes = Vec::new();
+        let catalogue = link.source.catalogue().await?.unwrap_or_default();
+        for theirs in &catalogue {
+            if let Err(why) = copy_settings(root, theirs, LoadId(id)).await {
+                notes.push(format!("keyspace {} is not followed: {why}", theirs.name));
+            }
+        }
+        let (count, state) = (notes.len(), root.cluster_state());
+        let mut own = state.catalogue.groups.values().filter(|it| it.load == Some(LoadId(id)));
+        let kept = catalogue.iter().filter(|it| it.phase() != pb::KeyspacePhase::Deleted);
+        let kept = BTreeSet::from_iter(kept.map(|it| &it.name));
+        for it in own.clone().map(|it| &it.keyspace) {
+            if it.phase != Phase::Deleted && !kept.contains(&it.name) {
+                let name = &it.name;
+                notes.push(format!("the source has deleted keyspace {name}. Delete it here too"));
+            }
+        }
+        notes.truncate(NOTES_MAX);
+        let is_whole = own.all(|it| it.keyspace.phase != Phase::Loading);
+        mirror.update(|it| (it.notes, it.unfollowed, it.has_catalogue) = (notes, count, is_whole));
+        root.sleep_until(root.now() + INTERVAL).await;
+    }
+}
+
+async fn copy_settings(root: &NodeHandle, theirs: &pb::Keyspace, load: LoadId) -> Result<(), Stop> {
+    let (state, quota_bytes) = (root.cluster_state(), theirs.quota_bytes);
+    let Some(group) = state.catalogue.find(&theirs.name) else {
+        let (name, voters) = (theirs.name.clone(), state.staying().len() as u64);
+        let create = match &theirs.placement {
+            _ if theirs.phase() == pb::KeyspacePhase::Deleted => return Ok(()),
+            Some(placement) => ClusterCommand::Place(PlaceCommand::Create {
+                name,
+                quota_bytes,
+                load: Some(load),
+                copies: placement.copies.min(voters),
+                away: state.members.keys().copied().filter(|id| !root.reaches(*id)).collect(),
+            }),
+            None => ClusterCommand::CreateToLoad { name, quota_bytes, load },
+        };
+        return Ok(root.propose_cluster(create).await.map(drop)?);
+    };
+    let listed = state.catalogue.groups.get(&group).filter(|it| it.load == Some(load));
+    let taken = || Stop::Failed("this cluster has its own keyspace of that name".into());
+    let own = &listed.ok_or_else(taken)?.keyspace;
+    if matches!(own.phase, Phase::Loading | Phase::Deleted) {
+        return Ok(());
+    }
+    let is_serving = theirs.phase() == pb::KeyspacePhase::Serving;
+    let phase = if is_serving { Phase::Serving } else { Phase::Suspended };
+    if (own.phase, own.quota_bytes) != (phase, quota_bytes) {
+        let (quota_bytes, phase) = (Some(quota_bytes), Some(phase));
+        root.propose_cluster(ClusterCommand::ChangeGroup { group, quota_bytes, phase }).await?;
+    }
+    let it = theirs.limits.unwrap_or_default();
+    let limits = [
+        (Limit::Keys, it.keys()),
+        (Limit::Leases, it.leases()),
+        (Limit::Watchers, it.watchers()),
+        (Limit::RequestsPerSecond, it.requests_per_second()),
+        (Limit::BytesPerSecond, it.bytes_per_second()),
+        (Limit::HistoryMs, it.history_ms()),
+        (Limit::HistoryRevisions, it.history_revisions()),
+    ];
+    if limits.iter().any(|(limit, value)| own.limits.of(*limit).unwrap_or(0) != *value) {
+        let limits = limits.into_iter().map(|(limit, value)| (limit.into(), value)).collect();
+        root.propose_cluster(ClusterCommand::SetLimits { group, limits }).await?;
+    }
+    Ok(())
+}
+
+/// Gives the keyspaces that `copy_catalogue` has created, and that this member leads, the endpoints and
+/// credentials of the default keyspace's `migration`. Never returns.
+pub(super) async fn adopt_keyspaces(root: &NodeHandle, migration: &Migration) {
+    loop {
+        let state = root.cluster_state();
+        for (group, listed) in &state.catalogue.groups {
+            let leads = || root.stats(*group).is_some_and(|it| it.leader == root.member_id());
+            if listed.load == Some(LoadId(migration.id)) && leads() {
+                let keyspace = listed.keyspace.name.clone();
+                let source = Access { keyspace, ..Access::clone(&migration.source) };
+                // The next pass tries again.
+                let _ = adopt(root, *group, listed.keyspace.phase == Phase::Loading, source).await;
+            }
+        }
+        root.sleep_until(root.now() + INTERVAL / 2).await;
+    }
+}
+
+async fn adopt(
+    root: &NodeHandle,
+    group: GroupId,
+    is_new: bool,
+    source: Access,
+) -> Result<(), ApiError> {
+    let node = if is_new { root.load(group).await } else { root.of_group(group) };
+    let node = node.ok_or(ApiError::KeyspaceElsewhere)?;
+    let current = node.view().migration().cloned();
+    let start = match &current {
+        None if is_new => Some((root.random_id() as u64, 0)),
+        Some(it) if it.is_active() && *it.source != source => Some((it.id, it.source_id)),
+        _ => None,
+    };
+    if let Some((id, source_id)) = start {
+        let source = Arc::new(source);
+        node.propose_step(id, Step::Start { source, source_id, has_all_keyspaces: false }).await?;
+    }
+    if is_new {
+        root.propose_cluster(ClusterCommand::GroupLoaded { group }).await?;
+    }
+    Ok(())
+}
