@@ -26,6 +26,7 @@ mod keyspaces;
 mod kubernetes;
 mod large;
 mod loads;
+mod migration;
 mod mix;
 mod nodes;
 mod objects;
@@ -103,6 +104,11 @@ struct Options {
     /// Needs three times that much disk space.
     #[arg(long, group = "mode", value_parser = positive)]
     compaction: Option<f64>,
+    /// Only measure a migration from --etcd: the lag, the latency of forwarding and the pause of a
+    /// switch for each of --members, and then the copy of a source with this many GB. 0 skips the
+    /// copy, which needs four times that much disk space.
+    #[arg(long, group = "mode", requires = "etcd", value_name = "GB")]
+    migration: Option<u32>,
     /// Only measure the deletion of --keys keys in one request.
     #[arg(long, group = "mode")]
     delete: bool,
@@ -180,6 +186,10 @@ async fn run(options: &Options) -> bool {
     }
     if let Some(gigabytes) = options.compaction {
         compaction::run(options, gigabytes).await;
+        return false;
+    }
+    if let Some(gigabytes) = options.migration {
+        migration::run(options, gigabytes).await;
         return false;
     }
     if options.delete {
