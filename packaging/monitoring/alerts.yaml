@@ -206,6 +206,26 @@ groups:
         annotations:
           summary: "Member {{ $labels.instance }} has used {{ $value | humanizePercentage }} of its file descriptors"
           description: "Near the limit, the member refuses new connections. Raise LimitNOFILE, or find the client that leaks connections."
+      - alert: QuorateMigrationBehind
+        expr: max by (job, keyspace) (quorate_migration_lag_seconds) > 5
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Keyspace {{ $labels.keyspace }} is {{ $value | humanizeDuration }} behind its source"
+          description: "Run 'quorate ctl migrate status --all-keyspaces', which shows the cause."
+      - alert: QuorateMigrationDiverged
+        expr: max by (job, keyspace) (quorate_migration_phase{phase="diverged"}) == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "Keyspace {{ $labels.keyspace }} has stopped following its source"
+          description: "The source was restored or replaced, or has other data. 'quorate ctl migrate status' shows the evidence."
+      - alert: QuorateStandbyIncomplete
+        expr: max by (job) (quorate_migration_unfollowed_keyspaces) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The standby lacks {{ $value }} of its source's keyspaces"
+          description: "'quorate ctl migrate status' names the keyspaces and the causes."
       - alert: QuorateBackupLate
         expr: quorate_backup_lag_seconds > 300 or time() - quorate_backup_alive_timestamp_seconds > 300
         for: 10m

@@ -39,6 +39,7 @@ mod lock_command;
 mod lost_disk;
 mod membership;
 mod memory;
+mod migration;
 mod operations;
 mod pages;
 mod peers;

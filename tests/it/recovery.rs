@@ -1,4 +1,4 @@
-//! Runs the commands of docs/recovery and docs/migration.md as written. Each recovery page runs
+//! Runs the commands of docs/recovery and docs/migration-offline.md as written. Each recovery page runs
 //! after the commands that start the example cluster.
 
 mod snapshots;
@@ -125,5 +125,10 @@ fn moving_in_and_out() {
             --listen-client-urls $client --advertise-client-urls $client 2>>named.log &
         until etcdctl --endpoints $client endpoint health; do sleep 0.2; done
         etcdctl --endpoints $client get here | grep 'in a keyspace'";
-    run_script("migration", &(commands("migration.md") + onto + named), "127.3.6", &[beside]);
+    run_script(
+        "migration",
+        &(commands("migration-offline.md") + onto + named),
+        "127.3.6",
+        &[beside],
+    );
 }
