@@ -1,6 +1,6 @@
 //! Clients that put, get, delete and compare-and-swap a few keys, and record every call.
 
-use crate::cluster::{MEMBERS, connect, within_timeout};
+use crate::cluster::{open, within_timeout};
 use crate::grpc::{Connection, Outcome};
 use quorate::api::convert::{
     delete_to_proto, key_value_from_proto, put_to_proto, range_to_proto, txn_to_proto,
@@ -11,7 +11,7 @@ use quorate::kv::types::command::{
     TxnRequest,
 };
 use quorate::kv::types::reply::{DeleteRangeReply, PutReply, RangeReply, Reply, ReplyOp, TxnReply};
-use quorate::kv::types::{Command, GroupId, KeyRange, LogIndex};
+use quorate::kv::types::{ApiError, Command, GroupId, KeyRange, LogIndex};
 use quorate_dst::kit::raft::Violation;
 use quorate_model::checkers::call::{Answer, Call};
 use quorate_model::checkers::linearizability::{Record, Verdict};
@@ -28,8 +28,10 @@ const KEYS_AT_ONCE: u64 = 3;
 const PAUSE: Duration = Duration::from_millis(15);
 pub const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(200);
 
-/// The recorded calls, and the signals that end the clients and the watchers.
+/// The recorded calls, and the signals that move and end the clients and the watchers.
 pub struct History {
+    /// The URLs of the members that receive writes, and of those that receive reads and watches.
+    urls: RefCell<[Vec<String>; 2]>,
     record: RefCell<Record>,
     calls: Cell<u64>,
     begun: Instant,
@@ -38,14 +40,25 @@ pub struct History {
 }
 
 impl History {
-    pub fn new() -> History {
+    pub fn new(urls: &[String]) -> History {
         History {
+            urls: RefCell::new([urls.to_vec(), urls.to_vec()]),
             record: RefCell::default(),
             calls: Cell::new(0),
             begun: Instant::now(),
             is_stopping: Cell::new(false),
             final_revision: Cell::new(None),
         }
+    }
+
+    pub fn move_clients(&self, writers: &[String], readers: &[String]) {
+        self.urls.replace([writers.to_vec(), readers.to_vec()]);
+    }
+
+    /// Returns the URL for the client with this number.
+    pub fn url(&self, client: usize, is_reader: bool) -> String {
+        let urls = &self.urls.borrow()[usize::from(is_reader)];
+        urls[client % urls.len()].clone()
     }
 
     pub fn stop_clients(&self) {
@@ -65,11 +78,16 @@ impl History {
     }
 
     /// Makes and records a call. After an error the call stays unanswered, so it may or may not
-    /// have taken effect.
+    /// have taken effect. Only a write that has met the fence of a migration must have had none.
     async fn call(&self, connection: &Connection, call: Call, is_stale: bool) -> Outcome<Answer> {
         let id = self.calls.replace(self.calls.get() + 1);
         self.record.borrow_mut().begin(id, GroupId::ROOT, &call);
-        let answer = within_timeout(send(connection, call, is_stale)).await?;
+        let answer = match within_timeout(send(connection, call, is_stale)).await {
+            Err(error) if error.contains("corrupt") => {
+                Answer::Failed { error: ApiError::Corrupt, never: true }
+            }
+            outcome => outcome?,
+        };
         self.record.borrow_mut().end(id, &answer);
         Ok(answer)
     }
@@ -79,13 +97,14 @@ pub fn all_keys() -> KeyRange {
     KeyRange::new("key/", "key0")
 }
 
-/// Runs one client, which always uses the same member. Half of the clients only read, so that they
-/// keep calling a member whose writes time out.
-pub async fn run(history: Rc<History>, client: usize, is_stale: bool) {
-    let (mut prng, is_reader) = (Prng::new(client as u64), client >= MEMBERS);
+/// Runs one client, which keeps to one member until it is moved. Some clients only read, so that
+/// they keep calling a member whose writes time out.
+pub async fn run(history: Rc<History>, client: usize, is_reader: bool, is_stale: bool) {
+    let mut prng = Prng::new(2 * client as u64 + u64::from(is_reader));
     while !history.is_stopping.get() {
-        if let Ok(connection) = connect(client % MEMBERS).await {
-            while !history.is_stopping.get() {
+        let url = history.url(client, is_reader);
+        if let Ok(connection) = open(&url).await {
+            while !history.is_stopping.get() && url == history.url(client, is_reader) {
                 let call = draw(&history, &mut prng, is_reader);
                 if history.call(&connection, call, is_stale).await.is_err() {
                     break;
@@ -120,12 +139,13 @@ fn draw(history: &History, prng: &mut Prng, is_reader: bool) -> Call {
 /// Records a read of all keys from every member, and returns the newest revision.
 pub async fn read_everything(history: &History) -> i64 {
     let mut newest = 0;
-    for member in 0..MEMBERS {
-        let connection = connect(member).await.expect("a healthy member");
+    let [_, urls] = history.urls.borrow().clone();
+    for member in urls {
+        let connection = open(&member).await.expect("a healthy member");
         let call = Call::Range(RangeRequest { range: all_keys(), ..RangeRequest::default() });
         match history.call(&connection, call, false).await {
             Ok(Answer::Range { revision, .. }) => newest = revision,
-            other => panic!("the healthy member m{member} answered {other:?}"),
+            other => panic!("the healthy member {member} answered {other:?}"),
         }
     }
     newest

@@ -55,6 +55,7 @@ fn host(member: usize) -> String {
 pub fn create_network() {
     shell(
         "mount -t tmpfs tmpfs /run
+         ip link set lo up
          echo 1 > /proc/sys/net/ipv4/ip_forward
          nft add table ip faults
          nft add chain ip faults peers '{ type filter hook forward priority 0; }'",
@@ -78,8 +79,12 @@ pub async fn within_timeout<T>(call: impl Future<Output = Outcome<T>>) -> Outcom
     tokio::time::timeout(CALL_TIMEOUT, call).await.map_err(|_| "timed out".to_string())?
 }
 
-pub async fn connect(member: usize) -> Outcome<Connection> {
-    within_timeout(Connection::open(&format!("https://{}:2379", host(member)))).await
+pub fn urls() -> Vec<String> {
+    (0..MEMBERS).map(|member| format!("https://{}:2379", host(member))).collect()
+}
+
+pub async fn open(url: &str) -> Outcome<Connection> {
+    within_timeout(Connection::open(url)).await
 }
 
 pub struct Cluster {
@@ -207,7 +212,7 @@ impl Cluster {
                     return Err(violation("recovery", format!("m{member} stopped: {status}")));
                 }
             }
-            match leader().await {
+            match leader(&urls()).await {
                 Ok(leader) => return Ok(leader),
                 Err(error) if Instant::now() > deadline => {
                     return Err(violation(
@@ -227,10 +232,11 @@ impl Drop for Cluster {
     }
 }
 
-async fn leader() -> Outcome<usize> {
+/// Returns the leader's position in `urls`, if every member serves linearizable reads.
+pub async fn leader(urls: &[String]) -> Outcome<usize> {
     let mut leader = None;
-    for member in 0..MEMBERS {
-        let connection = connect(member).await?;
+    for (member, url) in urls.iter().enumerate() {
+        let connection = open(url).await?;
         let get = pb::RangeRequest { key: "health".into(), ..Default::default() };
         within_timeout(connection.call::<_, pb::RangeResponse>("/etcdserverpb.KV/Range", &get))
             .await?;

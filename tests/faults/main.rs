@@ -9,8 +9,9 @@
 //! Two further runs have a deliberate bug, which the checks must detect. `QUORATE_FAULT_ROUNDS`
 //! sets how often each fault is injected (default 2), and `QUORATE_SEED` their order.
 //!
-//! The tests in `disks` damage a single member's device and files. An argument selects the runs
-//! whose names contain it, such as `disks`, `xfs` or `correct`.
+//! The tests in `disks` damage a single member's device and files. The run `migration` moves the
+//! clients from the etcd in `QUORATE_ETCD` to Quorate. An argument selects the runs whose names
+//! contain it, such as `disks`, `xfs` or `correct`.
 //!
 //! Needs root, loop devices, FUSE, and the Debian packages iproute2, nftables, e2fsprogs and xfsprogs.
 //! The program restarts itself in new network, mount and PID namespaces, so nothing outlives it.
@@ -23,13 +24,15 @@
 mod clients;
 mod cluster;
 mod disks;
+mod migration;
 mod watchers;
 
 use clients::History;
 use cluster::{Cluster, Fault, MEMBERS};
+use quorate::kv::types::reply::Event;
 use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_raft::types::prng::Prng;
-use quorate_test_support::grpc;
+use quorate_test_support::{grpc, harness};
 use std::process::{Command, ExitCode};
 use std::rc::Rc;
 use std::time::Duration;
@@ -55,6 +58,7 @@ fn main() -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.expect("a runtime");
     cluster::create_network();
+    std::fs::create_dir_all(&dir).expect("a new directory");
     let filter = std::env::args().skip(1).find(|it| !it.starts_with('-')).unwrap_or_default();
     let mut is_ok = disks::run(dir.as_ref(), &filter);
     for (name, bug) in
@@ -72,6 +76,15 @@ fn main() -> ExitCode {
             (Err(found), None) => println!("FAILED: [{}] {}", found.rule, found.detail),
             (Err(found), Some(bug)) => {
                 println!("ok: detected {bug:?}: [{}] {:.200}", found.rule, found.detail);
+            }
+        }
+    }
+    if "migration".contains(&filter) {
+        match LocalSet::new().block_on(&runtime, migration::run()) {
+            Ok(()) => {}
+            Err(found) => {
+                println!("FAILED: migration: [{}] {}", found.rule, found.detail);
+                is_ok = false;
             }
         }
     }
@@ -105,14 +118,8 @@ fn setting(name: &str, default: u64) -> u64 {
 async fn run(mut cluster: Cluster, bug: Option<Bug>) -> Checked {
     cluster.wait_until_healthy().await?;
     cluster.sync_disks();
-    let (history, mut clients, mut watchers) =
-        (Rc::new(History::new()), JoinSet::new(), JoinSet::new());
-    for client in 0..2 * MEMBERS {
-        clients.spawn_local(clients::run(history.clone(), client, bug == Some(Bug::StaleRead)));
-    }
-    for member in 0..MEMBERS {
-        watchers.spawn_local(watchers::run(history.clone(), member));
-    }
+    let history = Rc::new(History::new(&cluster::urls()));
+    let (clients, watchers) = start_clients(&history, MEMBERS, bug == Some(Bug::StaleRead));
     let mut prng = Prng::new(setting("QUORATE_SEED", 1));
     let rounds = if bug.is_some() { 1 } else { setting("QUORATE_FAULT_ROUNDS", 2) };
     for _ in 0..rounds {
@@ -131,21 +138,40 @@ async fn run(mut cluster: Cluster, bug: Option<Bug>) -> Checked {
     history.stop_clients();
     clients.join_all().await;
     cluster.wait_until_healthy().await?;
-    let newest = clients::read_everything(&history).await;
+    print!("{} faults, ", rounds * Fault::ALL.len() as u64);
+    check(&history, watchers).await
+}
+
+/// Starts `count` writers, readers and watchers.
+fn start_clients(
+    history: &Rc<History>,
+    count: usize,
+    is_stale: bool,
+) -> (JoinSet<()>, JoinSet<Vec<Event>>) {
+    let (mut clients, mut watchers) = (JoinSet::new(), JoinSet::new());
+    for number in 0..count {
+        for is_reader in [false, true] {
+            clients.spawn_local(clients::run(history.clone(), number, is_reader, is_stale));
+        }
+        watchers.spawn_local(watchers::run(history.clone(), number));
+    }
+    (clients, watchers)
+}
+
+/// Checks what the clients, which have stopped, and the watchers have seen.
+async fn check(history: &History, watchers: JoinSet<Vec<Event>>) -> Checked {
+    let newest = clients::read_everything(history).await;
     let verdict = history.check_linearizable()?;
     history.end_at(newest);
-    let model = watchers::rebuild_model(newest).await;
+    let model = watchers::rebuild_model(&history.url(0, true), newest).await;
     let mut events = 0;
     for received in watchers.join_all().await {
         events += received.len();
         watchers::check(&model, received)?;
     }
     println!(
-        "{} faults, {newest} revisions, {} calls on {} keys ({} undecided), {events} watch events",
-        rounds * Fault::ALL.len() as u64,
-        verdict.calls,
-        verdict.keys,
-        verdict.undecided
+        "{newest} revisions, {} calls on {} keys ({} undecided), {events} watch events",
+        verdict.calls, verdict.keys, verdict.undecided
     );
     assert!(verdict.calls > 100 && verdict.undecided * 10 < verdict.keys, "too little was checked");
     Ok(())

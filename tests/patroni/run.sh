@@ -11,6 +11,7 @@
 # tests/patroni/.work. Bounded to a few minutes; ends what it started, by process id.
 #
 #   SERVER=/usr/bin/etcd    another server than target/release/quorate
+#   SOURCE=/usr/bin/etcd    Patroni starts on this etcd, and is first migrated without a failover
 #   LOGS=DIR                logs are copied there at the end (default tests/patroni/.work/logs)
 set -euo pipefail
 cd "$(dirname "$0")"
@@ -79,6 +80,7 @@ cleanup() {
     stop_node "$n" QUIT
   done
   stop_cluster "$run/members" || true
+  stop_cluster "$run/etcd" || true
   cp "$run"/*.log "$run"/members/*.log "$logs"/ 2>/dev/null || true
   sleep 0.5
   rm -rf "$run"
@@ -101,6 +103,8 @@ within() { # SECONDS WHAT COMMAND...
 same() { [ "$2" = "$3" ] || fail "$1: $2 is not $3"; }
 
 begun=$SECONDS
+[ -z "${SOURCE:-}" ] || SERVER=$SOURCE start_cluster "$run/etcd" 3
+old=${SOURCE:+$ENDPOINTS}
 start_cluster "$run/members" 3
 IFS=, read -r -a endpoints <<<"$ENDPOINTS"
 echo "== Quorate $("$SERVER" --version | head -1), $("$work/venv/bin/patroni" --version), $("$bin/postgres" --version)"
@@ -113,7 +117,7 @@ for n in 1 2; do
 scope: quorate
 name: pg$n
 restapi: {listen: "127.0.0.1:$(rest_port $n)", connect_address: "127.0.0.1:$(rest_port $n)"}
-etcd3: {hosts: "$ENDPOINTS"}
+etcd3: {hosts: "${old:-$ENDPOINTS}"}
 bootstrap:
   dcs:
     # The least that Patroni allows: a lease of 20 s, whose refusal demotes a primary.
@@ -191,6 +195,35 @@ loop=$!
 writes() { wc -l <"$run/acknowledged" 2>/dev/null || echo 0; }
 written_more() { [ "$(writes)" -gt "$1" ]; }
 within 20 'writes arrive' written_more 10
+
+if [ -n "$old" ]; then
+  migrate() { "$SERVER" ctl --endpoints "$ENDPOINTS" migrate "$@" >>"$run/migrate.log" 2>&1; }
+  before="$(timeline 1) $(started 1) $(history 1) $(demotions)"
+  migrate start --source-endpoints "$old" && migrate status --wait && migrate forward || fail 'following etcd'
+  ! migrate switch || fail 'the switch has overlooked Patroni'
+  # Patroni reads its hosts only at its start. While it is paused, it leaves PostgreSQL running.
+  pause() { "$work/venv/bin/patronictl" -c "$run/patroni1.yml" "$1" --wait >>"$run/pause.log" 2>&1; }
+  pause pause || fail 'patronictl pause'
+  for n in 2 1; do
+    sed -i "s/$old/$ENDPOINTS/" "$run/patroni$n.yml"
+    kill "$(cat "$run/pg$n.pid")"
+    wait "$(cat "$run/pg$n.pid")" || true
+    start_node "$n"
+    within 30 "Patroni $n runs again" curl -fs "http://127.0.0.1:$(rest_port "$n")/health"
+  done
+  pause resume || fail 'patronictl resume'
+  migrate switch || fail "the switch: $(tail -1 "$run/migrate.log")"
+  stop_cluster "$run/etcd"
+  count=$(writes)
+  limit=$((SECONDS + 26))
+  while [ "$SECONDS" -lt "$limit" ]; do
+    is_primary 1 || fail 'the primary was demoted after the switch'
+    sleep 0.5
+  done
+  same 'timeline, process, history and demotions' "$(timeline 1) $(started 1) $(history 1) $(demotions)" "$before"
+  written_more $((count + 15)) || fail "only $(($(writes) - count)) writes in 26 s after the switch"
+  ok "migrated from $("$SOURCE" --version | head -1): no demotion, same timeline, $(grep -o 'writes waited.*' "$run/migrate.log")"
+fi
 
 "$work/venv/bin/patronictl" -c "$run/patroni1.yml" switchover quorate --leader pg1 --candidate pg2 --force >"$run/switchover.log" 2>&1 ||
   { cat "$run/switchover.log"; fail 'patronictl switchover'; }

@@ -3,7 +3,11 @@
 import json
 import os
 import re
+import shutil
+import signal
 import subprocess
+import sys
+import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -90,12 +94,15 @@ class ControlPlane:
             command = [program, *(f"{flag}={value}" for flag, value in flags.items())]
             self.processes[name] = subprocess.Popen(command, stdout=log, stderr=log)
 
-    def start_member(self, n: int) -> None:
-        """Starts a member with the flags that `kubeadm init` or `kubeadm join` gives it, which never change."""
-        flags = {
+    def member_flags(self, n: int) -> dict[str, str]:
+        return {
             flag: value.replace(HOSTS[1], HOSTS[n]).replace("127.0.0.1", f"127.0.0.{n}")
             for flag, value in self.flags("etcd").items()
         }
+
+    def start_member(self, n: int) -> None:
+        """Starts a member with the flags that `kubeadm init` or `kubeadm join` gives it, which never change."""
+        flags = self.member_flags(n)
         if n > 1:
             flags["--name"], flags["--data-dir"] = f"m{n}", f"disk{n}/etcd"
             flags["--initial-cluster"] = ",".join(f"m{it}=https://{HOSTS[it]}:2380" for it in range(1, n + 1))
@@ -108,9 +115,9 @@ class ControlPlane:
         self.start_member(n)
         until(f"m{n} is promoted", lambda: run(*ctl(1), "member", "promote", member_id))
 
-    def start_component(self, name: str) -> None:
+    def start_component(self, name: str, elects: bool = False) -> None:
         # No kubelet restarts a component that exits because it has lost its leader election.
-        extra = {"--etcd-servers": endpoints(*HOSTS)} if name == "kube-apiserver" else {"--leader-elect": "false"}
+        extra = {"--etcd-servers": endpoints(*HOSTS)} if name == "kube-apiserver" else {"--leader-elect": str(elects).lower()}
         if name == "kube-controller-manager":
             extra["--flex-volume-plugin-dir"] = "plugins"
         self.spawn(name, name, self.flags(name) | extra)
@@ -120,3 +127,30 @@ class ControlPlane:
             process = self.processes.pop(name)
             process.kill()
             process.wait()
+
+
+def main(scenario: Callable[[ControlPlane], None], usage: str) -> None:
+    """Restarts the script in its own namespaces, and runs `scenario` in a new directory."""
+    if "SERVER" not in os.environ:
+        sys.exit(usage)
+    if sys.argv[1:] != ["--in-namespace"]:
+        os.execvp("unshare", ["unshare", "--net", "--mount", sys.executable, "-u", sys.argv[0], "--in-namespace"])
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+    if "KUBE_BIN" in os.environ:
+        os.environ["PATH"] += f":{Path(os.environ['KUBE_BIN']).resolve()}"
+    for name in list(os.environ):
+        if name.startswith(("ETCD", "QUORATE", "KUBERNETES_")) or name.lower().endswith("_proxy"):
+            del os.environ[name]
+    directory = tempfile.mkdtemp(prefix="quorate-kubernetes-faults.")
+    print(f"logs: {directory}")
+    # A copy, so that a build during the run does not change the binary under test.
+    shutil.copy(os.environ["SERVER"], f"{directory}/quorate")
+    os.chdir(directory)
+    plane = ControlPlane()
+    try:
+        scenario(plane)
+    finally:
+        plane.kill(*plane.processes)
+        run("umount", *(f"disk{n}" for n in HOSTS))
+    if not os.environ.get("KEEP"):
+        shutil.rmtree(directory)

@@ -19,13 +19,10 @@ import json
 import mmap
 import os
 import shutil
-import signal
 import subprocess
-import sys
-import tempfile
 from pathlib import Path
 
-from control_plane import HOSTS, TIMEOUT_SECONDS, ControlPlane, ctl, run, until
+from control_plane import HOSTS, TIMEOUT_SECONDS, ControlPlane, ctl, main, run, until
 from rollouts import CORE, Rollouts
 
 
@@ -144,31 +141,5 @@ def scenario(plane: ControlPlane) -> None:
     verify(plane, rollouts)
 
 
-def main() -> None:
-    if "SERVER" not in os.environ:
-        sys.exit(__doc__)
-    if sys.argv[1:] != ["--in-namespace"]:
-        os.execvp("unshare", ["unshare", "--net", "--mount", sys.executable, "-u", __file__, "--in-namespace"])
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    if "KUBE_BIN" in os.environ:
-        os.environ["PATH"] += f":{Path(os.environ['KUBE_BIN']).resolve()}"
-    for name in list(os.environ):
-        if name.startswith(("ETCD", "QUORATE", "KUBERNETES_")) or name.lower().endswith("_proxy"):
-            del os.environ[name]
-    directory = tempfile.mkdtemp(prefix="quorate-kubernetes-faults.")
-    print(f"logs: {directory}")
-    # A copy, so that a build during the run does not change the binary under test.
-    shutil.copy(os.environ["SERVER"], f"{directory}/quorate")
-    os.chdir(directory)
-    plane = ControlPlane()
-    try:
-        scenario(plane)
-    finally:
-        plane.kill(*plane.processes)
-        run("umount", *(f"disk{n}" for n in HOSTS))
-    if not os.environ.get("KEEP"):
-        shutil.rmtree(directory)
-
-
 if __name__ == "__main__":
-    main()
+    main(scenario, __doc__)
