@@ -6,8 +6,10 @@ use crate::figures::{self, Figures};
 use crate::grpc::Connection;
 use crate::loads::{self, Load, VALUE_BYTES, random_value, request, revision, wait_ready};
 use crate::{Options, median};
+use futures_util::future::join;
 use quorate::api::proto::etcdserverpb as etcd;
 use quorate::api::proto::quorate::{self as pb, MigrationPhase, MigrationStatus};
+use quorate_engine::io::biased_select;
 use quorate_raft::types::prng::Prng;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
@@ -114,8 +116,7 @@ async fn under_puts<T>(cluster: &Cluster, work: impl Future<Output = T>) -> (T, 
             });
         }
     };
-    let result = tokio::select! {
-        biased;
+    let result = biased_select! {
         result = work => result,
         () = send => unreachable!("the puts do not end"),
     };
@@ -163,7 +164,7 @@ async fn lag(options: &Options, members: usize) -> Figures {
     let saturate = |seconds| loads::run(&pair.old, Load::Put, SATURATING_CLIENTS, seconds);
     figures.add("etcd's puts per second, not followed", saturate(options.seconds).await.per_second);
     pair.follow().await;
-    let (found, lags) = tokio::join!(saturate(seconds), pair.lags_ms(seconds));
+    let (found, lags) = join(saturate(seconds), pair.lags_ms(seconds)).await;
     figures.add("etcd's puts per second, followed", found.per_second);
     figures.add("lag, highest ms", max(&lags));
     figures.add("lag, median ms", median(lags));

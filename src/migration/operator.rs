@@ -114,9 +114,7 @@ async fn prepare(node: &NodeHandle) -> Result<(), Status> {
     });
     let failed = async {
         loop {
-            if let Err(status) = check_following(node).await {
-                return Err(status);
-            }
+            check_following(node).await?;
             node.sleep_until(node.now() + POLL_INTERVAL * 10).await;
         }
     };

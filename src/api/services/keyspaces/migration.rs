@@ -22,6 +22,7 @@ const HOPS_HEADER: &str = "quorate-via-hops";
 const HOPS_MAX: usize = 2;
 
 /// Where a request is served.
+#[allow(clippy::large_enum_variant, reason = "it lives only for one operator request")]
 enum Place<M> {
     Here(NodeHandle),
     There(MigrationClient<RelayChannel>, Request<M>),
