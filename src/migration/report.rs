@@ -84,7 +84,7 @@ fn next_step(status: &MigrationStatus) -> &'static str {
         MigrationPhase::Switching => "wait, or run `migrate abort`",
         _ if !status.problem.is_empty() => {
             "remove the problem; the keyspace retries by itself. To change the endpoints or \
-             credentials, run `migrate start` again. If the source is lost for good, run `migrate \
+             credentials, run `migrate start` again. If the source is permanently lost, run `migrate \
              promote --source-lost`"
         }
         _ if status.fenced => "wait until the aborted switch has lifted its fence",

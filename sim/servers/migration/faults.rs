@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 impl Scenario {
-    /// Injects faults until they are healed for good. With `aims`, only while a switch is holding.
+    /// Injects faults until they are healed. With `aims`, only while a switch is holding.
     pub(super) async fn run_nemesis(self: Arc<Scenario>, aims: bool) -> Checked {
         let is_holding = || self.states().iter().any(|it| it.stage == Stage::Holding);
         while !self.is_healed.load(Relaxed) {
@@ -96,7 +96,7 @@ impl Scenario {
         }
     }
 
-    /// Ends the faults for good.
+    /// Ends all faults.
     pub(super) async fn heal(&self) {
         self.is_healed.store(true, Relaxed);
         while self.faults_running.load(Relaxed) > 0 {

@@ -73,7 +73,7 @@ struct Scenario {
     skipped_to: AtomicI64,
     /// Rises when the source is lost. Clients then use new keys, because writes may be lost too.
     epoch: AtomicU64,
-    /// Whether the clients have left the source for good. Writers may stay, to test the fence.
+    /// Whether the clients have permanently left the source. Writers may stay, to test the fence.
     have_readers_moved: AtomicBool,
     have_writers_moved: AtomicBool,
     /// Until the keyspace has its source, a client could write to it.
