@@ -20,8 +20,10 @@ impl ClusterVersion {
     /// The cluster version of Quorate 0.3. It adds version 6 of the store file format, and version 3 of
     /// the WAL format.
     pub const V3: ClusterVersion = ClusterVersion(3);
+    /// The cluster version of Quorate 0.4. It adds version 7 of the store file format.
+    pub const V4: ClusterVersion = ClusterVersion(4);
     /// The newest version that this build supports.
-    pub const LATEST: ClusterVersion = ClusterVersion::V3;
+    pub const LATEST: ClusterVersion = ClusterVersion::V4;
 
     /// Returns the version at which a new cluster starts: `LATEST`, or `V1` if `is_held` is true.
     /// `is_held` means that the operator has asked to keep the cluster version from being raised.
@@ -36,6 +38,7 @@ impl ClusterVersion {
             ClusterVersion::V1 => 4,
             ClusterVersion::V2 => 5,
             ClusterVersion::V3 => 6,
+            ClusterVersion::V4 => 7,
             _ => panic!("cluster version {self} has no store format"),
         }
     }
