@@ -10,7 +10,8 @@
 //! sets how often each fault is injected (default 2), and `QUORATE_SEED` their order.
 //!
 //! The tests in `disks` damage a single member's device and files. The run `migration` moves the
-//! clients from the etcd in `QUORATE_ETCD` to Quorate. An argument selects the runs whose names
+//! clients from the etcd in `QUORATE_ETCD` to Quorate. The run `greedy` overloads the members
+//! beside a polite tenant. An argument selects the runs whose names
 //! contain it, such as `disks`, `xfs` or `correct`.
 //!
 //! Needs root, loop devices, FUSE, and the Debian packages iproute2, nftables, e2fsprogs and xfsprogs.
@@ -24,6 +25,7 @@
 mod clients;
 mod cluster;
 mod disks;
+mod greedy;
 mod migration;
 mod watchers;
 
@@ -87,6 +89,9 @@ fn main() -> ExitCode {
                 is_ok = false;
             }
         }
+    }
+    if "greedy".contains(&filter) {
+        is_ok &= runtime.block_on(greedy::run(dir.as_ref()));
     }
     if is_ok { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

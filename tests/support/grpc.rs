@@ -19,6 +19,7 @@ pub struct Connection {
     requests: SendRequest<Bytes>,
     base: String,
     keyspace: Option<String>,
+    token: Option<String>,
 }
 
 fn context<E: std::fmt::Display>(what: &'static str) -> impl Fn(E) -> String {
@@ -54,12 +55,17 @@ impl Connection {
         tokio::spawn(async move {
             let _ = driver.await;
         });
-        Ok(Connection { requests, base: address.to_string(), keyspace: None })
+        Ok(Connection { requests, base: address.to_string(), keyspace: None, token: None })
     }
 
     /// Returns a handle to the same connection that sends its requests to `keyspace`.
     pub fn for_keyspace(&self, keyspace: &str) -> Connection {
         Connection { keyspace: Some(keyspace.to_string()), ..self.clone() }
+    }
+
+    /// Returns a handle to the same connection that sends `token` with its requests.
+    pub fn with_token(&self, token: &str) -> Connection {
+        Connection { token: Some(token.to_string()), ..self.clone() }
     }
 
     /// Makes a unary call. A gRPC status other than OK is returned as an error with the status
@@ -106,6 +112,8 @@ impl Connection {
     async fn request(&self, path: &str) -> Outcome<(ResponseFuture, SendStream<Bytes>)> {
         let mut requests = self.requests.clone().ready().await.map_err(context("ready"))?;
         let request = http::Request::post(format!("{}{path}", self.base));
+        let request =
+            self.token.iter().fold(request, |request, token| request.header("token", token));
         let request = self
             .keyspace
             .iter()

@@ -24,11 +24,13 @@ mod request;
 mod response;
 mod routes;
 
-/// For the fuzz target `json_gateway`.
+/// For the fuzz target `json_gateway`, and the test with greedy clients.
 #[cfg(feature = "inside")]
 pub mod internals {
     pub use super::json::{from_message, to_message};
     pub use super::request::Requests;
+    #[doc(hidden)]
+    pub use super::routes::PATHS;
 }
 
 use super::routing::dispatch::Front;

@@ -20,7 +20,7 @@ pub struct Route {
 
 /// Each gateway path and its RPC. The paths follow the prefix `/v3/`, or, as in etcd, its alias
 /// `/v3beta/`.
-const PATHS: &[(&str, &str)] = &[
+pub const PATHS: &[(&str, &str)] = &[
     ("kv/range", "/etcdserverpb.KV/Range"),
     ("kv/put", "/etcdserverpb.KV/Put"),
     ("kv/txn", "/etcdserverpb.KV/Txn"),
