@@ -130,6 +130,21 @@ fn the_published_packages_hold_what_their_builds_read() {
     }
 }
 
+/// A package that is never published may have sources outside its directory, and cannot be packaged.
+#[test]
+fn the_release_step_packages_exactly_the_published_crates() {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["metadata", "--no-deps", "--offline", "--format-version=1"]);
+    let output = cargo.current_dir(repository()).output().expect("cargo starts");
+    let metadata: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    let packages = metadata["packages"].as_array().expect("a list");
+    let published = packages.iter().filter(|package| package["publish"].is_null());
+    let mut names: Vec<_> = published.filter_map(|package| package["name"].as_str()).collect();
+    names.sort_unstable();
+    let command = format!("`cargo package -p {}`", names.join(" -p "));
+    assert!(read("HACKING.md").contains(&command), "HACKING.md lacks {command}");
+}
+
 #[test]
 fn a_plain_build_has_no_test_features() {
     let mut cargo = Command::new(env!("CARGO"));
