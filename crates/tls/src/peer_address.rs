@@ -15,21 +15,30 @@ use tokio::task::JoinSet;
 /// program supplies this function, because the C library returns only one record.
 pub type ReverseDns = fn(IpAddr) -> Pin<Box<dyn Future<Output = Vec<String>> + Send>>;
 
+/// A blocking lookup of names.
+pub type Lookup = Box<dyn FnOnce() -> Vec<String> + Send>;
+/// Runs a lookup on another thread. The engine supplies this function, because it owns the threads.
+pub type RunLookup = fn(Lookup) -> Pin<Box<dyn Future<Output = Vec<String>> + Send>>;
+
 /// Checks that the certificate covers the address `from`.
 pub async fn check(
     summary: &CertificateSummary,
     from: IpAddr,
     dns: Option<ReverseDns>,
+    run: RunLookup,
 ) -> Result<(), RejectReason> {
     let is_covered = (summary.addresses.is_empty() && summary.dns_names.is_empty())
         || summary.addresses.iter().any(|address| address.to_canonical() == from.to_canonical())
-        || (!summary.dns_names.is_empty() && resolves(&summary.dns_names, from, dns).await);
+        || (!summary.dns_names.is_empty() && resolves(&summary.dns_names, from, dns, run).await);
     if is_covered { Ok(()) } else { Err(summary.not_valid_for(from.to_string())) }
 }
 
-async fn resolves(names: &[String], from: IpAddr, dns: Option<ReverseDns>) -> bool {
-    let hosts = tokio::task::spawn_blocking(|| std::fs::read("/etc/hosts").unwrap_or_default());
-    let listed = hosts_file_names(&String::from_utf8_lossy(&hosts.await.unwrap_or_default()), from);
+async fn resolves(names: &[String], from: IpAddr, dns: Option<ReverseDns>, run: RunLookup) -> bool {
+    let read_hosts = move || {
+        let hosts = std::fs::read("/etc/hosts").unwrap_or_default();
+        hosts_file_names(&String::from_utf8_lossy(&hosts), from)
+    };
+    let listed = run(Box::new(read_hosts)).await;
     if matches_any(names, &listed) {
         return true;
     }
@@ -37,26 +46,25 @@ async fn resolves(names: &[String], from: IpAddr, dns: Option<ReverseDns>) -> bo
     // handshake times out.
     let mut lookups = JoinSet::new();
     let owned = names.to_vec();
-    lookups.spawn_blocking(move || {
-        owned.iter().filter(|name| !name.starts_with("*.")).any(|name| {
+    lookups.spawn(run(Box::new(move || {
+        let mut exact = owned.into_iter().filter(|name| !name.starts_with("*."));
+        let found = exact.find(|name| {
             let addresses = (name.as_str(), 0).to_socket_addrs();
-            addresses.is_ok_and(|mut all| all.any(|it| it.ip().to_canonical() == from))
-        })
-    });
+            addresses.is_ok_and(|mut all| all.any(|address| address.ip().to_canonical() == from))
+        });
+        // `matches_any` removes one final dot.
+        Vec::from_iter(found.map(|name| name + "."))
+    })));
     // As in Go, skip reverse DNS for an address that the hosts file lists.
     if listed.is_empty() {
-        let owned = names.to_vec();
         // Also ask the C library, which may use sources other than DNS (nsswitch.conf).
-        lookups.spawn_blocking(move || {
-            dns_lookup::lookup_addr(&from).is_ok_and(|name| matches_any(&owned, &[name]))
-        });
+        lookups.spawn(run(Box::new(move || Vec::from_iter(dns_lookup::lookup_addr(&from)))));
         if let Some(dns) = dns {
-            let owned = names.to_vec();
-            lookups.spawn(async move { matches_any(&owned, &dns(from).await) });
+            lookups.spawn(dns(from));
         }
     }
     while let Some(found) = lookups.join_next().await {
-        if found.unwrap_or(false) {
+        if matches_any(names, &found.unwrap_or_default()) {
             return true;
         }
     }
@@ -96,7 +104,7 @@ mod tests {
         let covers = async |addresses: &[&str], from: &str| {
             let addresses = addresses.iter().map(|it| it.parse().unwrap()).collect();
             let summary = CertificateSummary { addresses, ..CertificateSummary::default() };
-            check(&summary, from.parse().unwrap(), None).await.is_ok()
+            check(&summary, from.parse().unwrap(), None, |_| unreachable!()).await.is_ok()
         };
         assert!(covers(&[], "192.0.2.1").await);
         assert!(covers(&["192.0.2.2", "192.0.2.1"], "::ffff:192.0.2.1").await);

@@ -25,6 +25,8 @@ mod platform;
 pub mod select;
 pub mod sockets;
 pub mod tasks;
+#[doc(hidden)]
+pub mod threads;
 pub mod tokio_backend;
 
 pub use clock::{Clock, Mono, until};

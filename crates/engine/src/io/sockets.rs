@@ -15,10 +15,10 @@
 
 use super::descriptors::{ConnectionLimit, ConnectionPermit};
 pub use super::net::Origin;
-use super::platform;
+use super::{platform, threads};
 use rustix::net::{AddressFamily, sockopt};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 use std::os::fd::OwnedFd;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -231,11 +231,21 @@ impl AcceptedSocket {
     }
 }
 
+/// Resolves a host name with the system's resolver.
+pub(super) async fn look_up(
+    name: impl ToSocketAddrs + Send + 'static,
+) -> io::Result<Vec<SocketAddr>> {
+    threads::run_blocking("lookup", move || Ok(name.to_socket_addrs()?.collect())).await?
+}
+
 /// Connects to a TCP address or a Unix socket.
 pub async fn dial(place: &SocketAddress) -> io::Result<Socket> {
     let stream = match place {
         SocketAddress::Tcp(address) => {
-            let addresses = tokio::net::lookup_host(address.as_str()).await?.collect();
+            let addresses = match address.parse() {
+                Ok(numeric) => vec![numeric],
+                Err(_) => look_up(address.clone()).await?,
+            };
             let stream = super::happy_eyeballs::connect(addresses).await?;
             prepare(&stream);
             Either::Tcp(stream)

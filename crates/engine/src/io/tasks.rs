@@ -20,7 +20,8 @@ pub enum TaskKind {
 
 /// A spawner of async tasks.
 pub trait Tasks: Send + Sync {
-    /// Starts `task`. A dedicated task's thread is called `name`.
+    /// Starts `task`. A dedicated task's thread is called `name`. In production, a panic in
+    /// any task aborts the process.
     fn spawn(&self, name: &'static str, kind: TaskKind, task: BoxFuture<()>) -> TaskHandle;
 
     /// Returns the number of dedicated tasks that can run at once.
@@ -74,6 +75,8 @@ pub async fn yield_now() {
 /// A handle to a spawned task. Dropping the handle leaves the task running.
 #[derive(Clone, Debug)]
 pub struct TaskHandle {
+    /// For error messages.
+    pub(crate) name: &'static str,
     shared: Arc<Shared>,
 }
 
@@ -87,6 +90,15 @@ struct Shared {
 }
 
 impl TaskHandle {
+    pub(super) fn named(self, name: &'static str) -> TaskHandle {
+        TaskHandle { name, ..self }
+    }
+
+    /// Returns whether the task has run at all. It must not have been aborted.
+    pub(crate) fn has_started(&self) -> bool {
+        self.shared.waker.lock().unwrap_or_else(PoisonError::into_inner).is_some()
+    }
+
     /// Aborts the task. Its future is dropped at its next await point, possibly after this call
     /// returns.
     pub fn abort(&self) {
@@ -121,7 +133,7 @@ impl TaskHandle {
 pub fn supervise(task: BoxFuture<()>) -> (BoxFuture<()>, TaskHandle) {
     let shared = Arc::new(Shared::default());
     let mut supervised = Supervised { task: Some(task), shared: shared.clone() };
-    (Box::pin(poll_fn(move |cx| supervised.poll(cx))), TaskHandle { shared })
+    (Box::pin(poll_fn(move |cx| supervised.poll(cx))), TaskHandle { name: "unnamed", shared })
 }
 
 struct Supervised {

@@ -14,14 +14,13 @@ use super::sockets::{self, Acceptor, SocketAddress, SocketOptions};
 use super::tasks::Threads;
 use super::{
     BoxFuture, BoxFutureRef, Clock, Connection, Entropy, Io, Listener, Mono, Net, OsDisk, ReadHalf,
-    TaskHandle, TaskKind, Tasks, WriteHalf, parked, tasks,
+    TaskHandle, TaskKind, Tasks, WriteHalf, parked, tasks, threads,
 };
 use bytes::{Bytes, BytesMut};
 use rand::TryRng;
 use rand::rngs::SysRng;
 use std::future::poll_fn;
 use std::io;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -39,11 +38,18 @@ pub fn io(shared: Handle) -> Io {
 /// Like `io`, with these numbers of threads.
 #[doc(hidden)]
 pub fn io_with_threads(shared: Handle, threads: Threads) -> Io {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    io_on_cores(shared, threads, cores)
+}
+
+/// Like `io_with_threads`, with the default numbers of threads of a machine with this many cores.
+#[doc(hidden)]
+pub fn io_on_cores(shared: Handle, threads: Threads, cores: usize) -> Io {
     Io {
         disk: Arc::new(OsDisk),
         clock: Arc::new(TokioClock::start()),
         net: Arc::new(TokioNet),
-        tasks: Arc::new(TokioTasks { shared, threads }),
+        tasks: Arc::new(TokioTasks { shared, threads, cores }),
         entropy: Arc::new(OsEntropy),
     }
 }
@@ -107,11 +113,12 @@ impl Entropy for OsEntropy {
 pub struct TokioTasks {
     shared: Handle,
     threads: Threads,
+    cores: usize,
 }
 
 impl Tasks for TokioTasks {
     fn cores(&self) -> usize {
-        std::thread::available_parallelism().map_or(1, usize::from)
+        self.cores
     }
 
     fn threads(&self) -> Threads {
@@ -121,25 +128,16 @@ impl Tasks for TokioTasks {
     fn spawn(&self, name: &'static str, kind: TaskKind, task: BoxFuture<()>) -> TaskHandle {
         let (task, handle) = tasks::supervise(task);
         match kind {
-            TaskKind::Shared => drop(self.shared.spawn(task)),
+            TaskKind::Shared => drop(self.shared.spawn(threads::essential(name, task))),
             TaskKind::Dedicated => {
-                let run = move || {
-                    if catch_unwind(AssertUnwindSafe(|| parked::run(task))).is_err() {
-                        // A panic means that an invariant is broken, and other tasks depend on the
-                        // task that panicked. Abort the process, so that its supervisor restarts
-                        // it. A failed disk write also stops the process.
-                        tracing::error!(task = name, "a thread panicked; aborting the process");
-                        std::process::abort();
-                    }
-                };
-                let thread = std::thread::Builder::new().name(name.to_owned()).spawn(run);
+                let thread = threads::spawn(name, move || parked::run(task));
                 // A failed spawn drops the task, so its owner sees it as finished.
                 if let Err(error) = thread {
                     tracing::error!(task = name, %error, "failed to start a thread");
                 }
             }
         }
-        handle
+        handle.named(name)
     }
 }
 
@@ -164,8 +162,11 @@ impl Net for TokioNet {
 
     fn resolve(&self, host: String) -> BoxFuture<io::Result<Vec<std::net::IpAddr>>> {
         Box::pin(async move {
-            let found = tokio::net::lookup_host((host, 0)).await?;
-            Ok(found.map(|address| address.ip()).collect())
+            if let Ok(numeric) = host.parse() {
+                return Ok(vec![numeric]);
+            }
+            let found = sockets::look_up((host, 0)).await?;
+            Ok(found.iter().map(|address| address.ip()).collect())
         })
     }
 }
@@ -235,18 +236,21 @@ mod tests {
     /// Runs this test again in a child process, with the environment variable `PANIC` set. There a
     /// task panics, which must end the child.
     #[tokio::test]
-    async fn a_dedicated_task_that_panics_ends_the_process() {
+    async fn a_task_that_panics_ends_the_process() {
         let (_, module) = module_path!().split_once("::").expect("the crate's name is first");
-        let name = format!("{module}::a_dedicated_task_that_panics_ends_the_process");
-        if std::env::var_os("PANIC").is_some() {
-            let tasks = TokioTasks { shared: Handle::current(), threads: Threads::default() };
-            tasks.spawn("test", TaskKind::Dedicated, Box::pin(async { panic!("as told") }));
+        let name = format!("{module}::a_task_that_panics_ends_the_process");
+        if let Some(kind) = std::env::var_os("PANIC") {
+            let kind = if kind == "shared" { TaskKind::Shared } else { TaskKind::Dedicated };
+            io(Handle::current()).tasks.spawn("test", kind, Box::pin(async { panic!("as told") }));
             tokio::time::sleep(Duration::from_secs(30)).await;
             return;
         }
         let mut this = std::process::Command::new(std::env::current_exe().expect("a test binary"));
-        let output = this.args([&name, "--exact"]).env("PANIC", "1").output().expect("it runs");
-        assert_eq!(std::os::unix::process::ExitStatusExt::signal(&output.status), Some(6));
+        this.args([&name, "--exact"]);
+        for kind in ["shared", "dedicated"] {
+            let status = this.env("PANIC", kind).output().expect("it runs").status;
+            assert_eq!(std::os::unix::process::ExitStatusExt::signal(&status), Some(6), "{kind}");
+        }
     }
 
     #[tokio::test]

@@ -169,7 +169,8 @@ fn refused(config: &Config, url: String, refusal: Refusal) -> StartError {
              {url} to the `peers` setting",
             failures.join("; ").replace(
                 ANSWERS_IN_HTTP,
-                "an HTTP server answered instead of a cluster member; check that this is a peer URL"
+                "an HTTP server answered instead of a cluster member; check that this is a peer URL, \
+                 and that any proxy in front of it runs in TCP mode"
             )
         )),
         Refusal::Incompatible(roster) => StartError::Join(format!(

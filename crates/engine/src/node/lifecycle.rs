@@ -13,6 +13,7 @@ use crate::boot::{self, BootConfig, Bootstrap};
 use crate::cluster::state::ClusterState;
 use crate::core::config::CoreConfig;
 use crate::io::tasks::Threads;
+use crate::io::threads::abort_on_panic;
 use crate::io::{Io, TaskKind, biased_select, tokio_backend};
 use crate::managed::VersionError;
 use crate::runtime::shared::{ExitReason, Shared, lock};
@@ -177,7 +178,7 @@ fn run<M: StateMachine>(config: &Config, started: Started<M>) {
     let handle = Handle::new(shared, config, signals.clone());
     // If the caller has gone away, this drops the handle, which stops the member.
     drop(started.send(Ok(handle)));
-    let exit = runtime.block_on(supervise(&running, &signals));
+    let exit = abort_on_panic("peers", || runtime.block_on(supervise(&running, &signals)));
     drop((runtime, running));
     signals.report(exit);
 }

@@ -84,21 +84,25 @@ async fn a_start_on_a_port_in_use_leaves_no_data_behind() {
 #[cfg(feature = "inside")]
 #[tokio::test]
 #[allow(clippy::disallowed_methods, reason = "a `Node` uses the real file system")]
-async fn a_member_that_lacks_a_thread_exits_with_the_cause() {
+async fn a_member_that_lacks_a_task_exits_with_the_cause() {
     use crate::io::tasks::{self, Threads};
     use crate::io::{BoxFuture, Io, TaskHandle, TaskKind, Tasks};
 
-    /// Drops the tasks with this name, as a failed spawn does.
+    /// Drops the tasks with this name, as a failed spawn does. The task `readiness` ends instead.
     struct Without(&'static str, Arc<dyn Tasks>);
     impl Tasks for Without {
         fn spawn(&self, name: &'static str, kind: TaskKind, task: BoxFuture<()>) -> TaskHandle {
-            if name == self.0 { tasks::supervise(task).1 } else { self.1.spawn(name, kind, task) }
+            match name {
+                _ if name != self.0 => self.1.spawn(name, kind, task),
+                "readiness" => self.1.spawn(name, kind, Box::pin(async {})),
+                _ => tasks::supervise(task).1,
+            }
         }
         fn threads(&self) -> Threads {
             Threads { apply: 2, raft: 2 }
         }
     }
-    for name in ["core", "raft", "wal", "state", "store"] {
+    for name in ["core", "raft", "wal", "state", "store", "readiness"] {
         let io = tokio_backend::io(tokio::runtime::Handle::current());
         let free = io.net.listen("127.0.0.1:0".to_string()).await.expect("a free port");
         let url = format!("http://{}", free.local_addr());
@@ -108,7 +112,11 @@ async fn a_member_that_lacks_a_thread_exits_with_the_cause() {
         let config = Config::new("test", &dir, &url, [&url]);
         let member = Handle::<Machine>::start_on(io, config, 64 << 10).await.expect("a start");
         let error = member.exited().await.expect_err(name).to_string();
-        assert!(error.contains("cannot start a thread: the limit on memory"), "{error}");
+        let cause = match name {
+            "readiness" => "the task readiness has ended",
+            _ => "cannot start a thread: the limit on memory",
+        };
+        assert!(error.contains(cause), "{error}");
         std::fs::remove_dir_all(&dir).expect("the data directory");
     }
 }

@@ -30,12 +30,14 @@ use crate::boot::engine::Engine;
 use crate::core::action::{Action, StopReason};
 use crate::core::effect::{Effect, publish};
 use crate::core::events::Event;
+use crate::io::threads::LIMIT_HINT;
 use crate::io::{Clock, DiskLock, TaskHandle, TaskKind, biased_select};
 use crate::repair::RepairEvent;
 use crate::types::{GroupId, LogIndex, StorageError};
 use crate::workers::apply::ApplyWorkerJob;
 use crate::workers::store::{StoreJob, StoreStep, StoreWorker};
 use apply_threads::Spares;
+use futures_util::future::select_all;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -126,20 +128,40 @@ pub fn spawn<F: Frontend>(
     let store = StoreTask { router: router.clone(), worker: store };
     tasks.push(spawner.spawn("store", TaskKind::Dedicated, Box::pin(store.run())));
     tasks.extend(F::spawn_tasks(&shared));
-    // No task returns before the member stops, so a finished one has not started.
-    if tasks.iter().any(TaskHandle::is_finished) && !shared.is_stopping() {
-        // `ExitReason` is released, and has no better variant.
-        let cause = std::io::Error::other("the limit on memory or on threads may be too low");
-        shared.end(ExitReason::Storage(StorageError::io("cannot start", "a thread", cause)));
-        shared.state.send(ApplyWorkerJob::Abandon);
-        router.store.send(StoreJob::Stop);
-    }
     tasks.push(spawner.spawn(
         "readiness",
         TaskKind::Shared,
         Box::pin(catch_up::run(shared.clone())),
     ));
+    let watchdog = Box::pin(stop_if_a_task_ends(router, tasks.clone()));
+    tasks.push(spawner.spawn("watchdog", TaskKind::Shared, watchdog));
     Running { shared, tasks, streams, log_ends, marker: None, outdated: None, _lock: lock }
+}
+
+/// Stops the member if one of `tasks` ends before it does, or has got no thread.
+async fn stop_if_a_task_ends<F: Frontend>(router: Router<F>, tasks: Vec<TaskHandle>) {
+    let (_, first, _) = select_all(tasks.iter().map(|task| Box::pin(task.finished()))).await;
+    let (task, shared) = (&tasks[first], &router.shared);
+    let (action, cause) = match task.has_started() {
+        true if shared.is_stopping() => return,
+        true => ("cannot continue without", format!("the task {} has ended", task.name)),
+        false => ("cannot start", LIMIT_HINT.to_string()),
+    };
+    shared.end(ExitReason::Storage(StorageError::io(action, THREAD, std::io::Error::other(cause))));
+    shared.state.send(ApplyWorkerJob::Abandon);
+    router.store.send(StoreJob::Stop);
+}
+
+/// Stands for the file in the `ExitReason::Storage` of a member that lacks a task. `ExitReason` is
+/// released, and has no better variant.
+const THREAD: &str = "a thread";
+
+impl ExitReason {
+    /// Returns whether the member has stopped for lack of a task or thread. A restart can help.
+    #[doc(hidden)]
+    pub fn is_missing_task(&self) -> bool {
+        matches!(self, ExitReason::Storage(StorageError::Io { path, .. }) if path.as_os_str() == THREAD)
+    }
 }
 
 fn now_ms(clock: &dyn Clock) -> u64 {

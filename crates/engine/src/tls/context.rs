@@ -3,8 +3,8 @@
 
 pub use super::port::{Port, linger};
 use super::stream::{AcceptedConnection, Peekable, Secure, Stream};
-use crate::io::LogLimiter;
 use crate::io::sockets::{Origin, Socket};
+use crate::io::{BoxFuture, LogLimiter, threads};
 pub use quorate_tls::ActiveConfig;
 use quorate_tls::peer_address::{self, ReverseDns};
 use quorate_tls::{
@@ -139,7 +139,7 @@ impl TlsContext {
             && !self.options.skip_client_san_verification
             && let (Ok(()), Some(summary), Some(ip)) = (&verdict, &summary, from.ip())
         {
-            let covered = peer_address::check(summary, ip, self.reverse_dns).await;
+            let covered = peer_address::check(summary, ip, self.reverse_dns, run_lookup).await;
             verdict = covered.map_err(|why| Box::new(Rejection { summary: summary.clone(), why }));
         }
         if let Err(refused) = verdict {
@@ -262,4 +262,14 @@ fn describe_handshake_error(error: io::Error) -> String {
         Some(rustls::Error::NoCertificatesPresented) => RejectReason::NoCertificate.to_string(),
         _ => with_go_wording(error).to_string(),
     }
+}
+
+/// Without a thread, a lookup finds no names. The peer is then refused, and dials again.
+fn run_lookup(lookup: peer_address::Lookup) -> BoxFuture<Vec<String>> {
+    Box::pin(async move {
+        threads::run_blocking("lookup", lookup).await.unwrap_or_else(|error| {
+            tracing::error!(task = "lookup", %error, "failed to start a thread");
+            Vec::new()
+        })
+    })
 }

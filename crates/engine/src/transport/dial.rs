@@ -7,8 +7,8 @@ use super::handshake::{Refusal, Side, StreamKind, Verdict, check_reply};
 use super::outbox::{Outbox, encode_items};
 use super::state::{Context, Peer};
 use super::wire::{
-    FrameReader, HANDSHAKE_TIMEOUT, Stream, StreamError, dial, framing_for, greeting_bytes,
-    put_peer_frame, silence_max,
+    FrameReader, HANDSHAKE_TIMEOUT, NO_GREETING, Stream, StreamError, dial, framing_for,
+    greeting_bytes, put_peer_frame, silence_max,
 };
 use crate::codec::frame::Framing;
 use crate::io::{LogPermit, LogThrottle, Mono, WriteHalf, biased_select, until};
@@ -316,7 +316,10 @@ async fn exchange(
 ) -> Result<Greeting, DialError> {
     let sent = stream.writer.write_all(greeting_bytes(&greeting)).await;
     sent.map_err(|error| DialError::Stream(error.into()))?;
-    stream.reader.greeting(&*ctx.io.clock).await.map_err(DialError::Stream)
+    stream.reader.greeting(&*ctx.io.clock).await.map_err(|error| match error {
+        StreamError::Closed => DialError::Stream(StreamError::Ended(NO_GREETING)),
+        error => DialError::Stream(error),
+    })
 }
 
 /// Writes queued messages and reads pongs until the stream fails. Returns the cause.
