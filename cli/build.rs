@@ -129,9 +129,9 @@ fn compile_allocator() -> Result<(), Box<dyn std::error::Error>> {
         .define("NDEBUG", None)
         .define("MI_BUILD_RELEASE", None)
         .define("MI_DEBUG", "0")
-        // Disable transparent huge pages. The first access to a huge page stalls while the kernel
-        // zeroes all 2 MiB of it.
-        .define("MI_NO_THP", "1")
+        // Disable transparent huge pages for the process. The first access to a huge page stalls
+        // while the kernel zeroes all 2 MiB of it.
+        .define("MI_DEFAULT_ALLOW_THP", "0")
         // Disable mimalloc's large pages, which hold blocks of 84 to 512 KiB. They waste memory: a
         // single live block can keep a whole 4 MiB page allocated, and each thread has its own
         // pages for each size class.

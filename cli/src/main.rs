@@ -36,7 +36,9 @@ fn serve(args: Vec<OsString>) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             let code = if failure.is_final { cli::EXIT_NO_RESTART } else { 1 };
-            cli::server::logging::write_error(&format!("quorate: {}\n", failure.text));
+            // The text can quote a peer.
+            let text = failure.text.replace('\n', "\\n");
+            cli::server::logging::write_error(&format!("quorate: {text}\n"));
             ExitCode::from(code)
         }
     }

@@ -76,7 +76,7 @@ pub(super) async fn choose_history(
             (format_time(history.start_secs() * 1000), format_time(history.until_ms()));
         let _ = write!(
             message,
-            "\n  {}: backup of cluster {:x}, covering the time from {from} to {until}",
+            " {} (backup of cluster {:x}, covering the time from {from} to {until})",
             history.name,
             history.cluster_id()
         );
@@ -342,12 +342,13 @@ async fn download(
     if !is_possible || !selection.allow_incomplete && coverage_problems.iter().any(|it| it.1) {
         probe("backup/incomplete-state-refused");
         let mut message = format!("the backup is incomplete at {}:", format_time(point.time_ms));
-        message.extend(coverage_problems.iter().map(|(text, _)| format!("\n  {text}")));
+        let problems: Vec<&str> = coverage_problems.iter().map(|(text, _)| text.as_str()).collect();
+        let _ = write!(message, " {}", problems.join("; "));
         if let Ok(nearest) = nearest(location, history, only, point.time_ms).await {
-            let _ = write!(message, "\n{nearest}");
+            let _ = write!(message, "; {nearest}");
         }
         if is_possible {
-            message.push_str("\npass --allow-incomplete to restore the available data");
+            message.push_str("; pass --allow-incomplete to restore the available data");
         }
         return Err(Error::Refused(message));
     }

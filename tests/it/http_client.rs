@@ -108,7 +108,7 @@ pub struct Stream {
 
 impl Stream {
     /// Reads the next chunk of the body, which is empty at the end.
-    fn chunk(&mut self) -> Vec<u8> {
+    pub fn chunk(&mut self) -> Vec<u8> {
         let mut chunk = Vec::new();
         if !self.chunked {
             self.reader.by_ref().take(self.length).read_to_end(&mut chunk).expect("the body");

@@ -29,6 +29,7 @@ mod failures;
 mod file_age;
 mod gateway;
 mod grpc;
+mod habits;
 mod http;
 mod http_client;
 mod incident_log;

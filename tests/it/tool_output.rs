@@ -160,3 +160,47 @@ fn the_table_of_upgrade_status_has_the_cluster_version() {
         ["CLUSTER VERSION", &format!("{version} (finalized)")]
     );
 }
+
+#[test]
+fn a_line_feed_in_a_name_or_an_error_adds_no_line_on_a_terminal() {
+    let cluster = Cluster::start("forged-lines", 1, &[]);
+    let member = &cluster.members[0];
+    let lease = run(member, "lease grant 600");
+    let lease = lease.split(' ').nth(1).expect("an ID");
+    for line in [
+        "user add NAME --no-password",
+        "role add NAME",
+        "user grant-role NAME NAME",
+        "role grant-permission NAME read NAME",
+        "user list",
+        "user get NAME",
+        "user get NAME --detail",
+        "role list",
+        "role get NAME",
+        "--keyspace=new migrate check --source-endpoints NAME",
+        "snapshot status NAME",
+    ] {
+        let text = terminal_text(member, &line.replace("NAME", "'a\nforged'"));
+        assert!(text.contains("a\\nforged") && !text.contains("\nforged"), "{line}: {text}");
+    }
+    run(member, &format!("put a\nforged v --lease={lease}"));
+    assert!(
+        terminal_text(member, &format!("lease timetolive --keys {lease}")).contains("a\\nforged")
+    );
+    assert_eq!(run(member, "user list"), "a\nforged\n", "a pipe gets etcdctl's bytes");
+    tool("quorateutl", &["snapshot", "status", "a\nforged"]).fails("a\\nforged");
+
+    for line in
+        ["version", "options", "du", "diagnose", "upgrade status", "migrate status --all-keyspaces"]
+    {
+        let text = terminal_text(member, line).replace("a\\nforged", "");
+        assert!(!text.contains("\\n"), "{line} has lost its own lines: {text}");
+    }
+}
+
+#[test]
+fn txn_says_which_empty_line_is_missing() {
+    let ran = tool("quoratectl", &["txn"]);
+    ran.fails("EOF: expected an empty line after the compares");
+    assert_eq!(ran.code, 3);
+}

@@ -2,6 +2,7 @@
 
 use super::address::{Address, Scheme};
 use super::password::{self, Input};
+use super::proxy::Proxy;
 use super::{BAD_CONNECTION, Failure, text};
 use crate::common::dns_srv;
 use crate::common::go_duration::nanos_or_zero;
@@ -457,7 +458,8 @@ impl Connection {
         // A `--dial-timeout` of 0 falls back to the command timeout.
         let limit = Some(self.dial_timeout).filter(|limit| !limit.is_zero());
         let builder = builder.connect_timeout(limit.unwrap_or(self.wait_limit()));
-        Ok((builder, Connect { place, host, tls_context, may_be_plain }))
+        let proxy = Proxy::from_environment(&place)?;
+        Ok((builder, Connect { place, proxy, host, tls_context, may_be_plain }))
     }
 
     fn tls_context(&self, port: Port, pems: Pems<'_>) -> Result<Arc<TlsContext>, String> {
@@ -540,6 +542,7 @@ pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
 #[derive(Clone)]
 pub(crate) struct Connect {
     place: SocketAddress,
+    proxy: Option<Proxy>,
     /// The host name that the member's certificate must be valid for.
     host: String,
     tls_context: Option<Arc<TlsContext>>,
@@ -556,17 +559,23 @@ impl Service<Uri> for Connect {
         Poll::Ready(Ok(()))
     }
     fn call(&mut self, _: Uri) -> Self::Future {
-        let Connect { place, host, tls_context, may_be_plain } = self.clone();
+        let Connect { place, proxy, host, tls_context, may_be_plain } = self.clone();
         Box::pin(async move {
+            let dial = || async {
+                match &proxy {
+                    Some(proxy) => proxy.connect().await,
+                    None => sockets::dial(&place).await,
+                }
+            };
             if let Some(tls_context) = tls_context {
-                match tls_context.dial(sockets::dial(&place).await?, &host).await {
+                match tls_context.dial(dial().await?, &host).await {
                     // Do not fall back after a certificate error, which shows that the server
                     // speaks TLS.
                     Err(error) if may_be_plain && !error.to_string().contains("certificate") => {}
                     outcome => return outcome.map(TokioIo::new),
                 }
             }
-            Ok(TokioIo::new(Stream::Plain(Peekable::new(sockets::dial(&place).await?))))
+            Ok(TokioIo::new(Stream::Plain(Peekable::new(dial().await?))))
         })
     }
 }

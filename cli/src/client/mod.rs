@@ -5,6 +5,7 @@ mod address;
 pub mod connection;
 pub mod output;
 pub mod password;
+mod proxy;
 
 use tonic::{Code, Status};
 

@@ -163,8 +163,11 @@ pub struct Printer {
 
 impl Printer {
     pub fn line(&mut self, text: Arguments<'_>) {
-        writeln!(self.out, "{}", terminal::for_output(text.to_string()))
+        writeln!(self.out, "{}", terminal::line_for_output(text.to_string()))
             .expect("writing to memory cannot fail");
+    }
+    pub fn table(&mut self, names: &[&str], rows: &[Vec<String>]) {
+        self.out.extend(format::table(names, rows).bytes());
     }
     fn json(&mut self, text: &str) {
         // Go's JSON encoder escapes these characters, so that its output is safe in HTML.
@@ -228,7 +231,7 @@ impl Printer {
     /// Writes a table with headers on a terminal, and comma-separated rows for scripts.
     pub fn rows_or_table(&mut self, table: &Table<'_>) {
         match terminal::stdout_is_terminal() {
-            true => self.out.extend(format::table(table.0, &table.1).bytes()),
+            true => self.table(table.0, &table.1),
             false => self.rows(table),
         }
     }

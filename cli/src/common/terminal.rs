@@ -1,5 +1,6 @@
 //! Escapes control characters in output, so that untrusted names, keys and error texts cannot
-//! control the user's terminal.
+//! control the user's terminal. Whatever prints one line escapes line feeds too, so that they cannot
+//! forge another. Text of several lines must be built from `one_line`, or with `push_line!`.
 
 use super::go_quote::escape_controls;
 use std::io::{IsTerminal as _, Write as _};
@@ -14,7 +15,24 @@ macro_rules! eprint {
 /// Replaces the standard `eprintln!` in this crate, so that control characters in every message are
 /// escaped.
 macro_rules! eprintln {
-    ($($text:tt)*) => { $crate::common::terminal::write_error(&(format!($($text)*) + "\n")) };
+    ($($text:tt)*) => { eprint!("{}\n", $crate::common::terminal::one_line(&format!($($text)*))) };
+}
+
+/// Appends exactly one line to a `String`.
+macro_rules! push_line {
+    ($out:expr, $($text:tt)*) => {
+        $out.push_str(&($crate::common::terminal::one_line(&format!($($text)*)) + "\n"))
+    };
+}
+
+/// Escapes control characters other than tabs.
+pub fn one_line(text: &str) -> String {
+    escape_controls(text, &['\t'])
+}
+
+/// Returns the line with which a tool reports an error.
+pub fn error_line(text: &str) -> String {
+    format!("Error: {}\n", one_line(text))
 }
 
 /// Escapes control characters other than line breaks and tabs.
@@ -37,4 +55,9 @@ pub fn stdout_is_terminal() -> bool {
 /// Escapes `text` if standard output is a terminal, and otherwise returns it unchanged.
 pub fn for_output(text: String) -> String {
     if stdout_is_terminal() { escaped(&text) } else { text }
+}
+
+/// Like `for_output`, and also escapes line feeds.
+pub fn line_for_output(text: String) -> String {
+    if stdout_is_terminal() { one_line(&text) } else { text }
 }

@@ -237,7 +237,8 @@ impl User {
                     return ctl.print(&Renderings::of(&reply, &|out| {
                         let roles: String =
                             reply.roles.iter().map(|role| format!(" {role}")).collect();
-                        out.line(format_args!("User: {name}\nRoles:{roles}"));
+                        out.line(format_args!("User: {name}"));
+                        out.line(format_args!("Roles:{roles}"));
                     }));
                 }
                 say!("User: {name}");

@@ -4,6 +4,7 @@
 use super::output::{Format, Printable as _};
 use super::survey::{Detail, EndpointReport, Survey};
 use super::{CommandResult, Ctl, Failure, upgrade};
+use crate::common::terminal::one_line;
 use clap::Args;
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -53,7 +54,7 @@ impl Diagnose {
             report["cluster_version"] = versions.map(|status| status.cluster_version).into();
             say!("{report}");
         } else {
-            say!("{text}");
+            super::say_lines(&text)?;
         }
         if let Some(file) = &self.report {
             write_report(file, &text, &survey).map_err(|error| {
@@ -68,13 +69,15 @@ impl Diagnose {
 }
 
 fn text(members: usize, found: &[Finding], notes: &[String]) -> String {
-    let mut lines: Vec<String> =
-        found.iter().map(|it| format!("* {}\n  {}", it.problem, it.remedy)).collect();
+    let mut lines: Vec<String> = found
+        .iter()
+        .flat_map(|finding| [format!("* {}", finding.problem), format!("  {}", finding.remedy)])
+        .collect();
     if found.is_empty() {
         let noun = if members == 1 { "member" } else { "members" };
         lines.push(format!("{members} {noun}, no problems found"));
     }
-    [&lines, notes].concat().join("\n")
+    lines.iter().chain(notes).map(|line| one_line(line)).collect::<Vec<_>>().join("\n")
 }
 
 fn write_report(file: &Path, text: &str, survey: &Survey) -> std::io::Result<()> {

@@ -79,7 +79,7 @@ impl Du {
             vec![name.clone(), keys, human_size(used.bytes, 0), format!("{share}%")]
         };
         let rows: Vec<Vec<String>> = all.iter().map(row).collect();
-        say!("{}", table(&["PREFIX", "KEYS", "SIZE", "SHARE"], &rows).trim_end());
+        super::say_lines(table(&["PREFIX", "KEYS", "SIZE", "SHARE"], &rows).trim_end())?;
         if others > 0 {
             say!("{others} more prefixes are not shown; raise --top to see them");
         }

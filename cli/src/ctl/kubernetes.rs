@@ -55,8 +55,8 @@ impl Form {
         for kv in kvs {
             let key = String::from_utf8_lossy(&kv.key).escape_debug().to_string();
             match self.text(kv) {
-                Ok(text) if self == Form::Json => say!("{text}"),
-                Ok(text) => say!("--- # {key}\n{text}"),
+                Ok(text) if self == Form::Json => super::say_lines(&text)?,
+                Ok(text) => super::say_lines(&format!("--- # {key}\n{text}"))?,
                 Err(why) => {
                     eprintln!("Error: {key}: {why}");
                     outcome = Err(Failure::silent(1));

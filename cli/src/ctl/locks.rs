@@ -198,14 +198,20 @@ async fn run(mut command: Command, mut sigterm: Signal) -> Result<ExitStatus, Fa
     let mut child = command.spawn().map_err(|error| Failure::new(1, error.to_string()))?;
     let pid = Pid::from_child(&child);
     let (sender, mut exited) = tokio::sync::oneshot::channel();
-    std::thread::spawn(move || {
+    let waiting = quorate_engine::io::threads::spawn("child", move || {
         // Wait for the child to exit, but do not reap it (NOWAIT). The loop below may still send it
         // a signal, so its process ID must not be reused yet. If `waitid` fails, `child.wait()`
         // reports the error later.
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
         let _ = rustix::io::retry_on_intr(|| waitid(WaitId::Pid(pid), options));
-        sender.send(())
+        let _ = sender.send(());
     });
+    if let Err(error) = waiting {
+        // The command must not outlive the lock.
+        child.kill()?;
+        child.wait()?;
+        return Err(error.into());
+    }
     loop {
         biased_select! {
             _ = &mut exited => break,

@@ -193,7 +193,8 @@ pub(super) fn print_added(
     let simple = |out: &mut Printer| {
         let how = if new.is_learner { "as learner to" } else { "to" };
         let cluster = reply.header.unwrap_or_default().cluster_id;
-        out.line(format_args!("Member {:16x} added {how} cluster {cluster:16x}\n", new.id));
+        out.line(format_args!("Member {:16x} added {how} cluster {cluster:16x}", new.id));
+        out.line(format_args!(""));
         let entry = |member: &pb::Member| {
             let name = if member.id == new.id { name } else { &member.name };
             member.peer_ur_ls.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>()

@@ -148,6 +148,13 @@ fn failure(status: Status) -> Failure {
     }
 }
 
+/// Prints an error with one line for each of its causes.
+fn list_causes(summary: &str, causes: &[String]) -> Failure {
+    eprintln!("Error: {summary}");
+    causes.iter().for_each(|cause| eprintln!("{cause}"));
+    Failure::silent(1)
+}
+
 impl Cluster {
     /// Sends an idempotent request, again if a member fails or the leader changes meanwhile.
     async fn call<T, F: Future<Output = Result<T, Status>>>(
@@ -252,12 +259,11 @@ impl Cluster {
         // Their next step would be wrong while the others have not taken this one.
         done.iter_mut().for_each(|it| it.next_step.clear());
         status::print(ctl, &done, true)?;
-        Err(format!(
+        Err(list_causes(
             "not all keyspaces took the step. Remove the causes, and run the command again. The \
-             default keyspace takes the step after all others.\n{}",
-            failures.join("\n")
-        )
-        .into())
+             default keyspace takes the step after all others.",
+            &failures,
+        ))
     }
 
     /// Refuses to switch some keyspaces if it is already known that others cannot follow suit.
@@ -272,7 +278,7 @@ impl Cluster {
         }
         match obstacles.is_empty() {
             true => Ok(()),
-            false => Err(format!("nothing was switched:\n{}", obstacles.join("\n")).into()),
+            false => Err(list_causes("nothing was switched:", &obstacles)),
         }
     }
 

@@ -196,7 +196,13 @@ enum Snapshot {
 
 fn say_line(line: Arguments<'_>) -> CommandResult {
     use std::io::Write as _;
-    writeln!(std::io::stdout(), "{}", terminal::for_output(line.to_string())).map_err(Failure::from)
+    writeln!(std::io::stdout(), "{}", terminal::line_for_output(line.to_string()))
+        .map_err(Failure::from)
+}
+
+/// Prints text whose line feeds are all the tool's own.
+fn say_lines(text: &str) -> CommandResult {
+    text.split('\n').try_for_each(|line| say_line(format_args!("{line}")))
 }
 
 impl From<Failure> for String {
@@ -226,7 +232,7 @@ pub fn run(args: Vec<OsString>) -> Exit {
     match cli.run(&version) {
         Ok(()) => Exit::print(""),
         Err(Failure { code, text }) if text.is_empty() => Exit::fail(code, ""),
-        Err(Failure { code, text }) => Exit::fail(code, format!("Error: {text}\n")),
+        Err(Failure { code, text }) => Exit::fail(code, terminal::error_line(&text)),
     }
 }
 
@@ -325,16 +331,17 @@ impl Cli {
             Command::Du(du) => wait_for(Box::pin(du.run(ctl))),
             Command::History(history) => wait_for(Box::pin(history.run(ctl))),
             Command::Version => {
-                say!("{version}");
+                say_lines(version)?;
                 Ok(())
             }
             Command::Completion(completion) => {
                 let tools = super::tool_commands();
-                say!("{}", man_pages::completion_as_called(command(), tools, completion.shell));
+                say_lines(&man_pages::completion_as_called(command(), tools, completion.shell))?;
                 Ok(())
             }
             Command::Options => {
-                say!("{}", Ctl::augment_args(clap::Command::new("quoratectl")).render_help());
+                let mut options = Ctl::augment_args(clap::Command::new("quoratectl"));
+                say_lines(&options.render_help().to_string())?;
                 Ok(())
             }
         }

@@ -57,7 +57,7 @@ impl Top {
                 }
                 let rows: Vec<Row<'_>> = rows.collect();
                 let cells: Vec<_> = rows.iter().map(Row::cells).collect();
-                say!("{}", table(&COLUMNS, &cells).trim_end());
+                super::say_lines(table(&COLUMNS, &cells).trim_end())?;
                 for row in &rows {
                     if let (Err(why), true) = (&row.figures, terminal::stdout_is_terminal()) {
                         say!("{} is unreachable: {why}", row.endpoint);

@@ -77,7 +77,14 @@ impl Txn {
             lines.read_line(&mut line).map_err(|error| invalid(error.to_string()))?;
             match line.trim() {
                 "" if line.ends_with('\n') => return Ok(all),
-                "" => return Err(invalid("EOF".to_string())),
+                "" => {
+                    let part = prompt.split([':', '(']).next().unwrap_or_default().trim_end();
+                    return Err(invalid(format!(
+                        "EOF: expected an empty line after the {part}. Nothing was executed. A \
+                         transaction has three parts, and each ends with an empty line: the \
+                         compares, the success requests and the failure requests"
+                    )));
+                }
                 line => all.push(parse(line).map_err(invalid)?),
             }
         }

@@ -36,7 +36,7 @@ impl Upgrade {
         let rows: Vec<Vec<String>> = status.members.iter().map(row).collect();
         let simple = |out: &mut Printer| {
             out.line(format_args!("{}", summary(&status)));
-            out.line(format_args!("{}", crate::common::format::table(&COLUMNS, &rows).trim_end()));
+            out.table(&COLUMNS, &rows);
         };
         // `-w table` prints no summary line, so add the cluster version to each row.
         let columns = [&COLUMNS[..], &["CLUSTER VERSION"]].concat();

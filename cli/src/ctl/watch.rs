@@ -118,10 +118,10 @@ impl Watch {
 async fn run_interactive(ctl: &Ctl, mut watches: Watches<'_>) -> CommandResult {
     // Reading standard input blocks, so it needs its own thread.
     let (line_sender, mut lines) = unbounded_channel();
-    std::thread::spawn(move || {
+    quorate_engine::io::threads::spawn("input", move || {
         let lines = std::io::stdin().lock().lines().map_while(Result::ok);
         lines.take_while(|line| line_sender.send(line.clone()).is_ok()).for_each(drop);
-    });
+    })?;
     let mut execs: Vec<Vec<String>> = Vec::new();
     loop {
         let line = biased_select! {

@@ -41,7 +41,7 @@ impl LogQueue {
     pub fn start(mut write: impl FnMut(Item) + Send + 'static) -> std::io::Result<Arc<LogQueue>> {
         let queue = Arc::new(LogQueue::default());
         let source = queue.clone();
-        std::thread::Builder::new().name("log".into()).spawn(move || {
+        quorate_engine::io::threads::spawn("log", move || {
             loop {
                 write(source.next());
             }

@@ -106,7 +106,10 @@ impl RotatingFile {
         if self.rotation.compress {
             // Compress in the background, so that logging does not block. On failure the file stays
             // uncompressed.
-            std::thread::spawn(move || compress_file(&rotated));
+            let compress = move || drop(compress_file(&rotated));
+            if let Err(error) = quorate_engine::io::threads::spawn("log-gzip", compress) {
+                tracing::error!(task = "log-gzip", %error, "failed to start a thread");
+            }
         }
         self.file = append_to(&self.path)?;
         self.bytes = 0;

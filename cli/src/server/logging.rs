@@ -120,7 +120,7 @@ fn start_writer(
             fallback.push(level, &line);
         }
     };
-    LogQueue::start(write).map_err(|error| format!("cannot start the log's thread: {error}"))
+    LogQueue::start(write).map_err(|error| format!("cannot set up the log: {error}"))
 }
 
 fn wall_micros() -> u64 {
@@ -305,7 +305,7 @@ impl Fields {
             Format::Console => {
                 // Skip the leading comma of the field list.
                 let rest = self.rest.get(1..).map_or(String::new(), |rest| format!("\t{{{rest}}}"));
-                let message = self.message.replace('\n', "\\n");
+                let message = crate::common::terminal::one_line(&self.message);
                 format!("{time}\t{level}\t{file}:{at}\t{message}{rest}\n")
             }
         }

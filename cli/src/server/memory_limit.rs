@@ -1,4 +1,4 @@
-//! Sizes the member's caches and buffers from the memory limit of its cgroup.
+//! Sizes the member's caches, buffers and threads from the memory limit of its cgroup.
 //!
 //! A container may have many cores and little memory. By default, each core gets a thread that
 //! serves clients, and each such thread has its own buffers. At their default sizes, those buffers
@@ -11,9 +11,9 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-/// Memory budget of one thread that serves clients. The number of such threads is capped at the
-/// cgroup's memory limit divided by this value.
-const BYTES_PER_THREAD: usize = 64 << 20;
+/// The memory that the member needs for each core that it uses. There is an apply thread for every
+/// four cores, and a large command takes this much, so those get a quarter of the limit.
+const BYTES_PER_CORE: usize = 64 << 20;
 /// Minimum size of a buffer, chosen so that several requests of the default maximum size fit.
 const BUFFER_BYTES_MIN: usize = 8 << 20;
 /// How often the limit is read again. A container can be resized while it runs.
@@ -59,8 +59,9 @@ impl Memory {
     pub fn client_buffer_bytes(self, threads: usize) -> usize {
         self.part(threads.max(1).saturating_mul(16), limits::CLIENT_BUFFER_BYTES_MAX)
     }
-    pub fn client_threads(self, cores: usize) -> usize {
-        self.limit_bytes.map_or(cores, |limit| cores.min(limit / BYTES_PER_THREAD).max(1))
+    /// Returns the number of cores from which all default numbers of threads are derived.
+    pub fn usable_cores(self, cores: usize) -> usize {
+        self.limit_bytes.map_or(cores, |limit| cores.min(limit / BYTES_PER_CORE).max(1))
     }
 }
 
@@ -163,14 +164,16 @@ mod tests {
     fn buffers_fit_into_the_limit_however_many_cores_there_are() {
         for limit in [128 << 20, 512 << 20, 2 << 30, 64 << 30] {
             let memory = Memory { limit_bytes: Some(limit) };
-            let threads = memory.client_threads(192);
+            let threads = memory.usable_cores(192);
             let total = memory.cache_bytes()
                 + memory.watch_bytes()
                 + 2 * memory.waiting_write_bytes(1 << 20)
                 + 2 * threads * memory.client_buffer_bytes(threads);
             assert!(total <= limit / 4 * 3, "{total} bytes under a limit of {limit}");
+            let apply = quorate_engine::io::tasks::Threads::default().on(threads).apply;
+            assert!(apply == 2 || apply * (64 << 20) <= limit / 4, "{apply} threads in {limit}");
         }
         let unlimited = Memory { limit_bytes: None };
-        assert_eq!((unlimited.client_threads(192), unlimited.cache_bytes()), (192, 256 << 20));
+        assert_eq!((unlimited.usable_cores(192), unlimited.cache_bytes()), (192, 256 << 20));
     }
 }

@@ -92,7 +92,9 @@ fn serve_once(config: &Config, threads: Threads, restart: &mut Restart) -> Resul
         .on_thread_park(quorate_engine::io::memory::release_freed)
         .build()
         .map_err(|error| format!("cannot start the async runtime: {error}"))?;
-    let mut io = tokio_backend::io_with_threads(runtime.handle().clone(), threads);
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let cores = Memory::of_this_process().usable_cores(cores);
+    let mut io = tokio_backend::io_on_cores(runtime.handle().clone(), threads, cores);
     if config.unsafe_no_fsync {
         tracing::warn!("--unsafe-no-fsync is set: a power failure can lose or corrupt all data");
         io.disk = Arc::new(UnsyncedDisk);
@@ -169,6 +171,7 @@ async fn run(config: &Config, mut io: Io, restart: &mut Restart) -> Result<(), S
         ExitReason::IncarnationRefused | ExitReason::OlderCopy { .. } => Files::Unusable,
         _ => Files::Needed,
     };
+    let is_final = !ended.is_missing_task();
     let text = match ended {
         ExitReason::Asked => return Ok(()),
         ExitReason::Removed => {
@@ -201,7 +204,7 @@ async fn run(config: &Config, mut io: Io, restart: &mut Restart) -> Result<(), S
         // member could read that data.
         ExitReason::Storage(error) => format!("stopped: {error}"),
     };
-    Err(Stopped { failure: Failure { text, is_final: true }, files })
+    Err(Stopped { failure: Failure { text, is_final }, files })
 }
 
 /// Serves clients until a stop signal arrives or the member stops by itself.

@@ -2,7 +2,7 @@
 //! Does nothing outside systemd.
 
 use quorate::member::NodeHandle;
-use quorate_engine::io::Io;
+use quorate_engine::io::{Io, threads};
 use sd_notify::NotifyState;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -10,7 +10,10 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 /// Reports that the member is serving clients.
 pub async fn ready() {
     // This notification must not be lost, so it waits for a busy supervisor on another thread.
-    let _ = tokio::task::spawn_blocking(|| notify_or_warn(NotifyState::Ready)).await;
+    let send = || notify_or_warn(NotifyState::Ready);
+    if threads::run_blocking("systemd", send).await.is_err() {
+        send();
+    }
 }
 
 /// Reports that the member is shutting down gracefully.

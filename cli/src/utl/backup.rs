@@ -5,6 +5,7 @@ use super::backup_location::{LocationFlags, Purpose};
 use crate::client::connection::Connection;
 use crate::client::password::Input;
 use crate::common::format::human_bytes;
+use crate::common::terminal::error_line;
 use crate::signals::signal;
 use crate::{Exit, with_suffix};
 use clap::{Args, Subcommand};
@@ -14,7 +15,6 @@ use quorate::continuous::{
 };
 use quorate::telemetry::metrics::{Page, Type};
 use quorate_engine::io::{BoxFutureRef, Clock, biased_select, tokio_backend};
-use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -194,14 +194,10 @@ pub fn describe(report: &Report) -> String {
     let mut out = String::new();
     for keyspace in &report.keyspaces {
         let time = format_time(keyspace.time_ms);
-        let _ = writeln!(
-            out,
-            "keyspace {}: revision {} as of {time}",
-            keyspace.name, keyspace.revision
-        );
+        push_line!(out, "keyspace {}: revision {} as of {time}", keyspace.name, keyspace.revision);
     }
     for warning in &report.warnings {
-        let _ = writeln!(out, "Warning: {warning}");
+        push_line!(out, "Warning: {warning}");
     }
     out
 }
@@ -226,10 +222,10 @@ fn extent(bases: &[BaseListing]) -> String {
 fn list(histories: &[HistoryListing]) -> Exit {
     let mut out = String::new();
     for history in histories {
-        let _ = writeln!(out, "history {}: {}", history.name, extent(&history.bases));
+        push_line!(out, "history {}: {}", history.name, extent(&history.bases));
         for base in &history.bases {
             if history.bases.len() > 1 {
-                let _ = writeln!(out, "  base snapshot: {}", extent(std::slice::from_ref(base)));
+                push_line!(out, "  base snapshot: {}", extent(std::slice::from_ref(base)));
             }
             if base.format == 1 {
                 out.push_str(
@@ -239,15 +235,15 @@ fn list(histories: &[HistoryListing]) -> Exit {
             }
         }
         for (from_ms, until_ms) in &history.covered {
-            let _ =
-                writeln!(out, "  covered: {} to {}", format_time(*from_ms), format_time(*until_ms));
+            push_line!(out, "  covered: {} to {}", format_time(*from_ms), format_time(*until_ms));
         }
         for outage in &history.outages {
             let (from, until) = (format_time(outage.from_ms), format_time(outage.until_ms));
-            let _ = writeln!(
+            push_line!(
                 out,
                 "  not covered: keyspace {} was not backed up between {from} and {until}: {}",
-                outage.keyspace, outage.reason
+                outage.keyspace,
+                outage.reason
             );
         }
         for (keyspace, problem) in &history.keyspaces {
@@ -256,16 +252,10 @@ fn list(histories: &[HistoryListing]) -> Exit {
                 revision => format!("revision {revision} as of {}", format_time(keyspace.time_ms)),
             };
             let problem = problem.as_ref().map(|why| format!(", not followed: {why}"));
-            let _ = writeln!(
-                out,
-                "  keyspace {}: {state}{}",
-                keyspace.name,
-                problem.unwrap_or_default()
-            );
+            push_line!(out, "  keyspace {}: {state}{}", keyspace.name, problem.unwrap_or_default());
         }
     }
-    let problems =
-        histories.iter().filter_map(|it| Some(format!("Error: {}\n", it.problem.as_ref()?)));
+    let problems = histories.iter().filter_map(|it| Some(error_line(it.problem.as_ref()?)));
     let problems: String = problems.collect();
     if problems.is_empty() {
         return Exit::print(out);
@@ -305,7 +295,7 @@ impl BackupRun {
         place.close().await;
         let unfollowed = outcome.map_err(|error| error.to_string())?.unfollowed;
         let lines = unfollowed.iter().map(|(name, why)| {
-            format!("Error: keyspace {name} is not backed up to its latest revision: {why}\n")
+            error_line(&format!("keyspace {name} is not backed up to its latest revision: {why}"))
         });
         let lines: String = lines.collect();
         Ok(if unfollowed.is_empty() { Exit::print("") } else { Exit::fail(1, lines) })

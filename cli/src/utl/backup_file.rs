@@ -2,6 +2,7 @@
 //! lines on standard error that report the file's revision, age and missing keyspaces.
 
 use super::decompress::UnpackedFile;
+use crate::common::terminal::one_line;
 use clap::Args;
 use quorate::backup::{
     self, KeyspaceSummary, MissingKeyspace, RestoreReport, Source, Timestamp, WalSource,
@@ -97,7 +98,12 @@ pub fn warnings(warnings: &[String], missing: &[MissingKeyspace]) -> String {
     let missing = missing.iter().map(|keyspace| {
         format!("incomplete: keyspace {:?} is missing: {}", keyspace.name, keyspace.reason)
     });
-    warnings.iter().cloned().chain(missing).map(|line| format!("Warning: {line}\n")).collect()
+    warnings
+        .iter()
+        .cloned()
+        .chain(missing)
+        .map(|line| format!("Warning: {}\n", one_line(&line)))
+        .collect()
 }
 
 fn age(timestamp: Timestamp, now_seconds: u64) -> String {

@@ -1,6 +1,7 @@
 //! The `salvage` and `discard-damaged-entries` commands, for damage that no peer can repair.
 
 use super::snapshot::write_image;
+use crate::common::terminal::one_line;
 use crate::{Exit, with_suffix};
 use clap::Args;
 use quorate::backup::Image;
@@ -115,7 +116,7 @@ impl Salvage {
             let out = format!("Snapshot saved at {}; nothing is missing\n", file.display());
             return Ok(Exit::print(out));
         }
-        let out = missing.iter().map(|line| format!("missing: {line}\n")).collect();
+        let out = missing.iter().map(|line| format!("missing: {}\n", one_line(line))).collect();
         let err = format!(
             "Error: {} was saved and can be restored, but it is incomplete: see the lines that \
              start with \"missing:\"\n",

@@ -19,6 +19,7 @@ use super::common::parse_args::parse_command_line;
 use super::common::progress::Progress;
 use super::common::{help_examples, man_pages};
 use crate::client::output::Format;
+use crate::common::terminal::error_line;
 use clap::{CommandFactory as _, Parser, Subcommand};
 use quorate_engine::boot;
 use quorate_engine::boot::rewrite::rewrite;
@@ -167,7 +168,7 @@ pub fn run(args: Vec<OsString>) -> Exit {
         Ok(cli) => cli,
         Err(exit) => return exit,
     };
-    cli.run(version).unwrap_or_else(|error| Exit::fail(1, format!("Error: {error}\n")))
+    cli.run(version).unwrap_or_else(|error| Exit::fail(1, error_line(&error)))
 }
 
 /// Returns the clap definition of `quorateutl`, including its examples.

@@ -165,10 +165,11 @@ pub fn save(
     let missing = image.missing();
     write_image(disk, image, file)?;
     if !missing.is_empty() {
-        err += &format!(
+        push_line!(
+            err,
             "Error: {} was saved, but it is incomplete: it lacks {}. To include the missing \
              keyspaces, add a --data-dir for each member that hosts them. To restore this \
-             incomplete snapshot, pass --allow-incomplete to `snapshot restore`\n",
+             incomplete snapshot, pass --allow-incomplete to `snapshot restore`",
             file.display(),
             MissingKeyspace::list(&missing)
         );

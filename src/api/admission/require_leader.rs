@@ -5,11 +5,40 @@ use quorate_engine::io::biased_select;
 use std::future::Future;
 use std::pin::Pin;
 use std::time::Duration;
+use tonic::Status;
 use tonic::codegen::http;
+
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns whether the client asked to fail with "no leader" instead of waiting for a leader.
 pub(crate) fn needs_leader(headers: &http::HeaderMap) -> bool {
     headers.get("hasleader").is_some_and(|value| value == "true")
+}
+
+/// Returns whether the request requires a leader, and the keyspace has had none since this member
+/// started. etcd serves no client before then, so its clients do not expect "no leader" that early:
+/// Go's client ends a watch on it permanently.
+pub(crate) fn awaits_first_leader(node: &NodeHandle, headers: &http::HeaderMap) -> bool {
+    !node.has_leader() && needs_leader(headers) && node.status().leader_changes == 0
+}
+
+/// Waits while `awaits_first_leader` holds. The wait is limited, because this member may be cut off.
+/// It then ends in an error on which clients try another member.
+pub(crate) async fn first_leader(
+    node: &NodeHandle,
+    headers: &http::HeaderMap,
+    is_watch: bool,
+) -> Result<(), Status> {
+    // A watch has no timeout of its own, and some JSON clients never retry it.
+    let limit = if is_watch { node.request_timeout() * 4 } else { node.request_timeout() / 2 };
+    let deadline = node.now() + limit;
+    while awaits_first_leader(node, headers) {
+        if node.now() >= deadline {
+            return Err(Status::unavailable("quorate: member is waiting for its first leader"));
+        }
+        node.sleep_until(node.now() + LEADER_POLL_INTERVAL).await;
+    }
+    Ok(())
 }
 
 /// A future that resolves when a stream must end because its client requires a leader and there is

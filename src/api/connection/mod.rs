@@ -6,6 +6,7 @@ mod half_close;
 pub(crate) mod port_kinds;
 mod read_throttle;
 pub mod server;
+mod whole_lines;
 
 #[cfg(feature = "inside")]
 pub use authority_rewriter::{AuthorityRewriter, OriginalAuthorities};

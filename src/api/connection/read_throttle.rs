@@ -94,6 +94,22 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ReadThrottle<S> {
         }
         self.after_write(outcome, cx)
     }
+    /// Joins the slices, so that a small HTTP/1 response takes one packet and one TLS record.
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        const JOINED_BYTES_MAX: usize = 64 << 10;
+        let mut joined = Vec::new();
+        for slice in slices {
+            if joined.is_empty() && (slices.len() == 1 || slice.len() >= JOINED_BYTES_MAX) {
+                return self.poll_write(cx, slice);
+            }
+            joined.extend_from_slice(&slice[..slice.len().min(JOINED_BYTES_MAX - joined.len())]);
+        }
+        self.poll_write(cx, &joined)
+    }
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let outcome = Pin::new(&mut self.inner).poll_flush(cx);
         self.after_write(outcome, cx)

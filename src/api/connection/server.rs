@@ -19,6 +19,7 @@ use super::authority_rewriter::{AuthorityRewriter, OriginalAuthorities};
 use super::counted_stream::CountedStream;
 use super::half_close::{HalfClose, LatestRequest};
 use super::read_throttle::{ReadThrottle, UNANSWERED_FRAMES_MAX};
+use super::whole_lines::{LineBudget, LineJoiner, ResponseBody};
 use crate::api::admission::authentication::CertificateName;
 use crate::api::admission::in_flight_limits::ConnectionLoad;
 use crate::api::routing::relay;
@@ -31,6 +32,7 @@ use quorate_engine::io::biased_select;
 use quorate_engine::io::descriptors::CLIENTS;
 use quorate_engine::io::sockets;
 use quorate_engine::io::sockets::{AcceptedSocket, Acceptor, Bound, SocketAddress, SocketOptions};
+use quorate_engine::io::threads::{self, essential};
 use quorate_engine::tls::stream::{Peekable, Stream};
 use quorate_engine::tls::{AcceptedConnection, Port, PortAcceptor, TlsContext};
 use quorate_engine::transport::Tunnel;
@@ -58,6 +60,12 @@ pub trait RequestHandler: Clone + Send + Sync + 'static {
     fn answer<B>(&self, request: http::Request<B>, via: &ConnectionInfo) -> Self::Future
     where
         B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static;
+
+    /// Returns whether the response to `path` is a stream of lines.
+    #[doc(hidden)]
+    fn responds_in_lines(&self, _path: &str) -> bool {
+        false
+    }
 
     /// Takes the receiver of inbound tunnels, through which other members forward client requests.
     /// Returns `None` on later calls.
@@ -214,6 +222,7 @@ impl Server {
             let client_thread = ClientThread {
                 answer: make(shards[number].clone()),
                 counters: shards[number].clone(),
+                lines: Arc::new(LineBudget::new(shards[number].buffer_bytes_max())),
                 open: workers[number].open.clone(),
                 stop: stops[number].clone(),
                 options: options.clone(),
@@ -221,19 +230,10 @@ impl Server {
             // Only the first thread accepts connections.
             let accept = accept.take();
             let (ending, ended) = oneshot::channel();
-            let thread =
-                std::thread::Builder::new().name(format!("client-{number}")).spawn(move || {
-                    client_thread.run(inbox, accept);
-                    // The receiver may have been dropped already.
-                    let _ = ending.send(());
-                });
-            // Linux reports both limits as EAGAIN.
-            let thread = thread.map_err(|error| {
-                let cause = "the limit on memory or on threads may be too low";
-                std::io::Error::new(
-                    error.kind(),
-                    format!("cannot start a thread: {error}; {cause}"),
-                )
+            let thread = threads::spawn(&format!("client-{number}"), move || {
+                client_thread.run(inbox, accept);
+                // The receiver may have been dropped already.
+                let _ = ending.send(());
             })?;
             server.threads.push((thread, ended));
         }
@@ -251,7 +251,6 @@ impl Server {
     pub async fn stop(mut self) {
         self.signal_stop();
         for (_, ended) in &mut self.threads {
-            // An error means that the thread panicked, so it has exited too.
             let _ = ended.await;
         }
     }
@@ -267,7 +266,7 @@ impl Drop for Server {
     fn drop(&mut self) {
         self.signal_stop();
         for (thread, _) in self.threads.drain(..) {
-            // If the thread panicked, the panic has already been reported.
+            // A panic would have aborted the process.
             let _ = thread.join();
         }
     }
@@ -354,6 +353,7 @@ enum Inbound {
 struct ClientThread<A> {
     answer: A,
     counters: Arc<Counters>,
+    lines: Arc<LineBudget>,
     /// Number of connections that this thread serves or that are queued for it.
     open: Arc<AtomicUsize>,
     stop: Arc<Stop>,
@@ -372,20 +372,23 @@ impl<A: RequestHandler> ClientThread<A> {
         runtime.block_on(async {
             // The handler's background task runs until the runtime is dropped, because responses
             // that are sent during shutdown still depend on it.
-            tokio::spawn(self.answer.beside());
+            tokio::spawn(essential("client-wakeups", self.answer.beside()));
             let mut accepting = JoinSet::new();
             if let Some((ports, peer_port_http, workers)) = accept {
                 for OpenPort { bound, port_config } in ports {
                     let acceptor = bound
                         .watch(&CLIENTS)
                         .expect("cannot register the listener with the runtime");
-                    accepting.spawn(accept_all(acceptor, port_config, workers.clone()));
+                    let task = accept_all(acceptor, port_config, workers.clone());
+                    accepting.spawn(essential("client-listener", task));
                 }
                 if let Some(tunnels) = self.answer.tunnels() {
-                    accepting.spawn(accept_from(tunnels, Inbound::Member, workers.clone()));
+                    let task = accept_from(tunnels, Inbound::Member, workers.clone());
+                    accepting.spawn(essential("tunnel-listener", task));
                 }
                 if let Some(peer_port_http) = peer_port_http {
-                    accepting.spawn(accept_from(peer_port_http, Inbound::PeerPort, workers));
+                    let task = accept_from(peer_port_http, Inbound::PeerPort, workers);
+                    accepting.spawn(essential("peer-http-listener", task));
                 }
             }
             let connections = self.serve(inbox).await;
@@ -427,6 +430,7 @@ impl<A: RequestHandler> ClientThread<A> {
         let (answer, counters, stop) =
             (self.answer.clone(), self.counters.clone(), self.stop.clone());
         let guard = ConnectionGuard(self.open.clone());
+        let lines = LineJoiner::new(self.lines.clone());
         async move {
             let _guard = guard;
             let is_relayed = matches!(inbound, Inbound::Member(_));
@@ -471,12 +475,13 @@ impl<A: RequestHandler> ClientThread<A> {
                 ReadThrottle::new(io, if is_relayed { usize::MAX } else { UNANSWERED_FRAMES_MAX });
             let service = TowerToHyperService::new(HyperService {
                 answer,
-                connection: Arc::new((via, latest)),
+                connection: Arc::new((via, latest, lines.clone())),
             });
             let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service));
             biased_select! {
                 // Connection errors are ignored, because the client sees them itself.
                 _ = connection.as_mut() => return,
+                () = lines.evicted() => return,
                 () = stop.wait() => connection.as_mut().graceful_shutdown(),
             }
             let _ = connection.await;
@@ -487,6 +492,10 @@ impl<A: RequestHandler> ClientThread<A> {
 fn builder(options: &ServerOptions) -> auto::Builder<TokioExecutor> {
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder.http1().timer(TokioTimer::new()).header_read_timeout(HTTP1_IDLE_MAX).half_close(true);
+    // Otherwise hyper copies each chunk into a buffer that never shrinks.
+    builder.http1().writev(true);
+    // As Go writes them. Scripts and minimal clients look for `Content-Length` in this spelling.
+    builder.http1().title_case_headers(true);
     builder
         .http2()
         .timer(TokioTimer::new())
@@ -598,7 +607,7 @@ impl Stop {
 #[derive(Clone)]
 struct HyperService<A> {
     answer: A,
-    connection: Arc<(ConnectionInfo, Arc<LatestRequest>)>,
+    connection: Arc<(ConnectionInfo, Arc<LatestRequest>, LineJoiner)>,
 }
 
 impl<A, B> Service<http::Request<B>> for HyperService<A>
@@ -606,27 +615,40 @@ where
     A: RequestHandler,
     B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
 {
-    type Response = http::Response<A::Body>;
+    type Response = http::Response<ResponseBody<A::Body>>;
     type Error = std::convert::Infallible;
-    type Future = Infallibly<A::Future>;
+    type Future = Responding<A::Future>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
         Poll::Ready(Ok(()))
     }
     fn call(&mut self, request: http::Request<B>) -> Self::Future {
-        let (via, latest) = &*self.connection;
+        let (via, latest, lines) = &*self.connection;
         latest.set(&request);
-        Infallibly(self.answer.answer(request, via))
+        let is_chunked = request.version() == http::Version::HTTP_11;
+        let has_lines = is_chunked && self.answer.responds_in_lines(request.uri().path());
+        Responding {
+            response: self.answer.answer(request, via),
+            lines: has_lines.then(|| lines.clone()),
+        }
     }
 }
 
-struct Infallibly<F>(F);
+struct Responding<F> {
+    response: F,
+    lines: Option<LineJoiner>,
+}
 
-impl<F: Future + Unpin> Future for Infallibly<F> {
-    type Output = Result<F::Output, std::convert::Infallible>;
+impl<F, B> Future for Responding<F>
+where
+    F: Future<Output = http::Response<B>> + Unpin,
+    B: Body<Data = Bytes, Error: Into<StdError>> + Send + 'static,
+{
+    type Output = Result<http::Response<ResponseBody<B>>, std::convert::Infallible>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.0).poll(cx).map(Ok)
+        let response = std::task::ready!(Pin::new(&mut self.response).poll(cx));
+        Poll::Ready(Ok(response.map(|body| ResponseBody::new(body, self.lines.take()))))
     }
 }
 

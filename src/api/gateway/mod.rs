@@ -52,6 +52,11 @@ pub fn owns(path: &str) -> bool {
     path.starts_with("/v3/") || path.starts_with("/v3beta/")
 }
 
+/// Returns whether a path is the route of an RPC that responds with a stream.
+pub(crate) fn is_stream(path: &str) -> bool {
+    routes::find(path).is_some_and(|route| RPCS[route.rpc].kind != Kind::Unary)
+}
+
 pub async fn answer(front: Front, request: Request<TonicBody>) -> Response<TonicBody> {
     match call_rpc(front, request).await {
         Ok(response) => response,

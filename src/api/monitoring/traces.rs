@@ -172,7 +172,7 @@ struct Exporter {
 
 impl Exporter {
     async fn run(mut self, endpoint: Endpoint) {
-        let channel = endpoint.connect_lazy();
+        let mut channel = endpoint.connect_lazy();
         let clock = self.io.clock.clone();
         let mut batch = Vec::new();
         while self.spans.recv_many(&mut batch, BATCH_SPANS_MAX).await > 0 {
@@ -193,6 +193,8 @@ impl Exporter {
                 Some(Err(status)) => status.to_string(),
                 None => "the request timed out".to_string(),
             };
+            // The channel's task is gone if its name lookup could not start a thread.
+            channel = endpoint.connect_lazy();
             let lost = self.dropped.swap(0, Ordering::Relaxed) + count;
             let address = &self.options.address;
             tracing::warn!(address, lost, error, "failed to export spans to the trace collector");

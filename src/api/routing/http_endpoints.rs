@@ -56,6 +56,8 @@ pub async fn answer(
     let origin = options.origin(request.headers());
     let mut response = if request.method() == Method::OPTIONS {
         Response::new(Body::empty())
+    } else if let Some(response) = redirect_to_clean_path(request.uri()) {
+        response
     } else if !serves.serves_path(request.uri().path()) {
         let mut response = Response::new(Body::new("404 page not found\n".to_string()));
         *response.status_mut() = StatusCode::NOT_FOUND;
@@ -92,6 +94,28 @@ pub async fn answer(
         headers.extend(CORS.map(|(name, value)| (Some(name), value)));
     }
     response
+}
+
+/// Redirects a path with `//`, `.` or `..`, as Go's HTTP server does. A client sends `//health` if
+/// its base URL ends with a slash.
+fn redirect_to_clean_path(uri: &Uri) -> Option<Response<Body>> {
+    let mut segments = Vec::new();
+    for segment in uri.path().strip_prefix('/')?.split('/') {
+        match segment {
+            "" | "." => {}
+            ".." => drop(segments.pop()),
+            _ => segments.push(segment),
+        }
+    }
+    segments.extend(uri.path().ends_with('/').then_some(""));
+    let clean = format!("/{}", segments.join("/"));
+    // A browser would take `/\host` for another host.
+    if clean == uri.path() || clean.contains('\\') {
+        return None;
+    }
+    let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+    let response = Response::builder().status(StatusCode::TEMPORARY_REDIRECT);
+    response.header(header::LOCATION, clean + &query).body(Body::empty()).ok()
 }
 
 async fn page(front: &Front, method: &Method, uri: &Uri) -> Response<Body> {

@@ -75,6 +75,11 @@ impl Rpc {
     pub fn needs_state(&self) -> bool {
         self.service() != "grpc.health.v1.Health"
     }
+    /// Returns whether the RPC can last for any length of time on a healthy server.
+    pub(crate) fn is_open_ended(&self) -> bool {
+        self.kind == Kind::BidiStream
+            || ["Watch", "Observe", "Lock", "Campaign"].contains(&self.method())
+    }
     /// Returns whether the RPC reads or changes keys or leases.
     pub(crate) fn uses_keys(&self) -> bool {
         let services = ["/etcdserverpb.KV/", "/etcdserverpb.Lease/", "/etcdserverpb.Watch/", "/v3"];

@@ -196,3 +196,28 @@ fn the_cache_follows_the_memory_limit() {
         }
     }
 }
+
+/// Members dial their peers with the same code.
+#[test]
+fn a_name_lookup_without_a_thread_is_an_error_and_no_panic() {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let port = listener.local_addr().expect("an address").port();
+    let mut tool = std::process::Command::new(crate::harness::quorate());
+    tool.args([
+        "ctl",
+        &format!("--endpoints=localhost:{port}"),
+        "--command-timeout=1ms",
+        "get",
+        "a",
+    ]);
+    // No such stack can be mapped. Unlike a limit on processes, this also holds for root.
+    let output = tool.env("RUST_MIN_STACK", (1_u64 << 60).to_string()).output().expect("it runs");
+    crate::harness::CommandOutput::from(output).fails("cannot start a thread");
+}
+
+#[test]
+fn transparent_huge_pages_are_off() {
+    let cluster = Cluster::start("huge-pages", 1, &[]);
+    let status = fs::read_to_string(format!("/proc/{}/status", cluster.members[0].pid()));
+    assert!(!status.expect("the member runs").contains("THP_enabled:\t1"));
+}

@@ -2,7 +2,7 @@
 
 use crate::client::CommandResult;
 use crate::client::output::{Format, Printer, Renderings};
-use crate::common::format::{human_size, table};
+use crate::common::format::human_size;
 use crate::ctl::Ctl;
 use quorate::api::proto::quorate::{MigrationCheckResponse, MigrationPhase, MigrationStatus};
 
@@ -113,7 +113,7 @@ pub fn print(ctl: &Ctl, all: &[MigrationStatus], is_list: bool) -> CommandResult
     let rows: Vec<_> = all.iter().map(row).collect();
     let simple = |out: &mut Printer| match is_list {
         true => {
-            out.line(format_args!("{}", table(&COLUMNS, &rows).trim_end()));
+            out.table(&COLUMNS, &rows);
             let is_primary = |it: &&MigrationStatus| it.phase() == MigrationPhase::Primary;
             let first = all.iter().find(|it| !has_caught_up(it));
             let first = first.or(all.iter().rfind(|it| !is_primary(it))).unwrap_or(last);

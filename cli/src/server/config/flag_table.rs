@@ -178,7 +178,8 @@ const MEMBER: &[Flag] = &[
          are always on, and the other gates have no effect"),
     flag("apply-threads", "N", "0",
         "Number of threads that apply writes, up to 64; 0 means a quarter of the CPU cores, but 2 to \
-         8. Each keyspace uses one of them at a time"),
+         8, and beyond 2 at most one per 256 MiB of a cgroup memory limit. Each keyspace uses one of \
+         them at a time"),
     flag("client-threads", "N", "0",
         "Number of threads that serve client requests; 0 means one per CPU core. If the value is \
          0 and the process has a cgroup memory limit, the member starts at most one thread per 64 \

@@ -413,7 +413,7 @@ impl Config {
             client_threads: match flags.number("client-threads", 0) {
                 0 => {
                     let cores = std::thread::available_parallelism().map_or(1, |n| n.get());
-                    Memory::of_this_process().client_threads(cores)
+                    Memory::of_this_process().usable_cores(cores)
                 }
                 n => n,
             },

@@ -287,7 +287,9 @@ async fn a_client_that_reads_no_resets_is_not_read_until_it_does() {
     let (client, server) = tokio::io::duplex(1024);
     tokio::spawn(async move {
         let io = ReadThrottle::new(AuthorityRewriter::new(server, Arc::default()), 100);
-        let service = HyperService { answer: Echo(0), connection: Arc::default() };
+        let lines = LineJoiner::new(Arc::new(LineBudget::new(0)));
+        let connection = Arc::new((ConnectionInfo::default(), Arc::default(), lines));
+        let service = HyperService { answer: Echo(0), connection };
         let builder = builder(&ServerOptions::default());
         let _ = builder.serve_connection(TokioIo::new(io), TowerToHyperService::new(service)).await;
     });

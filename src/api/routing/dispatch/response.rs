@@ -39,7 +39,10 @@ impl Call {
         if !self.is_finished {
             self.is_finished = true;
             let Services { setup: Setup { counters, .. }, node, .. } = &*self.front.0;
-            counters.end(self.rpc, code);
+            // A deadline is how a client ends an RPC that would otherwise wait forever. etcd's usual
+            // alerts would take `DeadlineExceeded` for a failure of the server.
+            let has_left = code == Code::DeadlineExceeded && RPCS[self.rpc].is_open_ended();
+            counters.end(self.rpc, if has_left { Code::Cancelled } else { code });
             let took = node.now() - self.began;
             if let Some(timing) = counters.timing() {
                 timing.took(self.rpc, took);

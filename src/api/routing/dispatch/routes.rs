@@ -7,9 +7,9 @@ use crate::api::admission::authentication::CertificateName;
 use crate::api::admission::in_flight_limits;
 use crate::api::admission::in_flight_limits::{InFlight, MeteredBody};
 use crate::api::connection::server::{ConnectionInfo, RequestHandler};
-use crate::api::errors;
 use crate::api::routing::refusal::{is_grpc, refusal};
 use crate::api::routing::{forwarding, http_endpoints as pages};
+use crate::api::{errors, gateway};
 use crate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use crate::kv::types::{ApiError, GroupId, NodeId};
 use bytes::Bytes;
@@ -77,6 +77,10 @@ impl RequestHandler for Front {
                 ResponseFuture::of(std::future::ready(refusal(is_grpc(&request), &status)))
             }
         }
+    }
+
+    fn responds_in_lines(&self, path: &str) -> bool {
+        gateway::is_stream(path)
     }
 
     fn tunnels(&self) -> Option<mpsc::Receiver<Tunnel>> {

@@ -5,7 +5,7 @@ use super::{Front, Services};
 use crate::api::admission::authentication::Credentials;
 use crate::api::admission::deadline::Deadline;
 use crate::api::admission::in_flight_limits::InFlight;
-use crate::api::admission::require_leader::needs_leader;
+use crate::api::admission::require_leader::{awaits_first_leader, first_leader, needs_leader};
 use crate::api::admission::{authentication, in_flight_limits};
 use crate::api::errors;
 use crate::api::grpc::server::Incoming;
@@ -47,9 +47,11 @@ impl Front {
         });
         let deadline = Deadline::of(request.headers(), self);
         let refuse = |status: Status| Box::pin(std::future::ready(status.into_http()));
+        let is_starting =
+            !services.node.is_current() || awaits_first_leader(&services.node, request.headers());
         let inner: BoxFuture<_> = match found {
             _ if is_over_limit => refuse(in_flight_limits::too_many_requests()),
-            Some(rpc) if !services.node.is_current() && RPCS[rpc].needs_state() => {
+            Some(rpc) if is_starting && RPCS[rpc].needs_state() => {
                 Box::pin(services.clone().call_when_current(rpc, request))
             }
             _ => match services.admit(found, path, request.headers()) {
@@ -69,8 +71,9 @@ impl Services {
         rpc: usize,
         request: http::Request<TonicBody>,
     ) -> http::Response<TonicBody> {
-        if needs_leader(request.headers()) && !self.node.has_leader() {
-            return Status::from(ApiError::NoLeader).into_http();
+        let is_watch = RPCS[rpc].method() == "Watch";
+        if let Err(status) = first_leader(&self.node, request.headers(), is_watch).await {
+            return status.into_http();
         }
         let caught_up = self.node.wait_current().await.map_err(|why| errors::catching_up(&why));
         match caught_up
