@@ -37,7 +37,7 @@ impl Browser {
         let web = HttpClient::new(&format!("127.0.0.1:{port}"));
         let mut browser = Browser { driver, web, session: String::new() };
         until("chromedriver", || std::net::TcpStream::connect(&browser.web.address).is_ok());
-        let args = ["--headless", "--no-sandbox", "--disable-gpu", "--window-size=1200,900"];
+        let args = ["--headless", "--no-sandbox", "--disable-gpu", "--window-size=1280,900"];
         let options = json!({ "capabilities": { "alwaysMatch": { "goog:chromeOptions": { "args": args } } } });
         let answer = browser.request("", &options);
         browser.session = format!("/{}", answer["sessionId"].as_str().expect("a session"));
@@ -98,8 +98,9 @@ impl Browser {
                 // A browser words connection errors in its own way.
                 let start = problem.split_once(": ").filter(|_| kind == "unreachable");
                 let shown = shown.as_str().expect("text");
-                shown.starts_with(start.map_or(problem.as_str(), |it| it.0))
-                    && shown.contains(remedy)
+                let plain = |text: &str| text.replace('`', "");
+                shown.starts_with(&plain(start.map_or(problem.as_str(), |it| it.0)))
+                    && shown.contains(&plain(remedy))
             };
             if shown.len() == verdict.problems.len()
                 && shown.iter().zip(&verdict.problems).all(is_same)
@@ -274,6 +275,9 @@ fn unhealthy_keyspaces_are_named() {
     ]);
     browser.agrees_with(|| Verdict::of(&first.client(), &[]));
     browser.screenshot("cluster");
+    let link = browser.run("return document.querySelector('.wrong a').pathname", &[]);
+    let page = http_get(&first.client(), link.as_str().expect("a path")).expect("a page");
+    assert!(page.1.starts_with("# "), "{page:?}");
     browser.click("backups");
     assert!(browser.download_snapshot().contains("-incomplete.db "));
     browser.shows(&["The snapshot is incomplete", "staging", "--allow-incomplete"]);
@@ -298,6 +302,40 @@ fn unhealthy_keyspaces_are_named() {
     drop(cluster);
     // Reuse the browser, which is expensive to start.
     two_leaders_are_not_shown_as_healthy(&browser);
+    axes_names_values_and_a_lost_source_are_readable(&browser);
+}
+
+fn axes_names_values_and_a_lost_source_are_readable(browser: &Browser) {
+    let [source, cluster] =
+        ["console-source", "console-text"].map(|name| Cluster::start(name, 1, &[]));
+    let member = &cluster.members[0];
+    let from = format!("--source-endpoints={}", source.endpoints());
+    ok(member, &["keyspace", "create", "copy"]);
+    ok(member, &["--keyspace=copy", "migrate", "start", &from]);
+    drop(source);
+    ok(member, &["user", "add", "a\n\u{202e}b", "--no-password"]);
+    ok(member, &["put", "binary", &"\u{1}bytes".repeat(200)]);
+
+    browser.go(&format!("http://{}/console#users", member.client()));
+    browser.shows(&[r"a\x0a\xe2\x80\xaeb"]);
+    browser.screenshot("names");
+    browser.run("const Plot = uPlot; uPlot = function (...args) { return (window.plot = new Plot(...args)); }", &[]);
+    browser.click("cluster");
+    let is_minutes =
+        "const x = window.plot?.scales.x; return x?.max - x?.min >= 60 && x.max - x.min < 600";
+    until("the time axis", || browser.run(is_minutes, &[]) == true);
+    browser.screenshot("axes");
+
+    browser.click("keys");
+    browser.click("binary");
+    browser.shows(&["000010"]);
+    browser.screenshot("hex");
+    let fits = "const view = document.querySelector('.value'); return view.scrollWidth <= view.clientWidth";
+    assert_eq!(browser.run(fits, &[]), true);
+
+    browser.click("keyspaces");
+    browser.shows(&["copy\tcannot follow its source"]);
+    browser.screenshot("lost-source");
 }
 
 fn two_leaders_are_not_shown_as_healthy(browser: &Browser) {

@@ -135,6 +135,12 @@ export const shown = (bytes) =>
     ? utf8.decode(bytesOf(bytes))
     : bytes.replace(/[^ -~]/g, (c) => `\\x${c.charCodeAt(0).toString(16).padStart(2, '0')}`);
 
+/** @type {(name: string) => string} Escapes the bytes of characters that are invisible or reorder the text around them. */
+export const shownName = (name) =>
+  name.replace(/[\p{Cc}\p{Bidi_Control}\u200b\u2028\u2029\ufeff]/gu, (c) => toHash(fromText(c)).replaceAll('%', '\\x'));
+/** @type {(bytes: string) => string} */
+export const shownKey = (bytes) => shownName(shown(bytes));
+
 // Bytes in the address, after the #.
 export const toHash = (bytes) =>
   bytes.replace(/[^\w.~:/-]/g, (c) => `%${c.charCodeAt(0).toString(16).padStart(2, '0')}`);

@@ -1,7 +1,7 @@
 // The frame of the page: where one is, whether all is well, and who one is.
 
 import { html, render, useEffect, useReducer, useState } from './vendor/preact.js';
-import { Refused, fromHash, keyspace, signIn, signOut, user } from './api.js';
+import { Refused, fromHash, keyspace, shownName, signIn, signOut, user } from './api.js';
 import { follow, samples } from './survey.js';
 import { Cluster } from './cluster.js';
 import { pollHealth } from './health.js';
@@ -70,7 +70,7 @@ function App() {
       <nav>${Object.keys(ROOMS).map((name) => html`<a href="#${name}" aria-current=${name === room ? 'page' : undefined}>${name}</a>`)}</nav>
       ${!isClusterTab && html`<${Selector} health=${health} />`}
       <span class="who">${user(scope)
-        ? html`${user(scope)} <button class="quiet" onClick=${() => (signOut(scope), again())}>Log out</button>`
+        ? html`${shownName(user(scope))} <button class="quiet" onClick=${() => (signOut(scope), again())}>Log out</button>`
         : html`<button class="quiet" onClick=${() => setSignsIn(true)}>Log in</button>`}</span>
     </header>
     <main>

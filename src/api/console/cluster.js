@@ -3,11 +3,13 @@
 import { html, useEffect, useRef } from './vendor/preact.js';
 import { askCluster, count, hex, size } from './api.js';
 import { samples } from './survey.js';
-import { Act } from './parts.js';
+import { Act, Prose } from './parts.js';
 
 const COLOURS = ['#0d9488', '#d97706', '#7c3aed', '#db2777', '#2563eb', '#65a30d', '#dc2626'];
 const HEIGHT = 170;
 const clock = (seconds) => (seconds ? new Date(seconds * 1000).toLocaleTimeString('en-GB') : '');
+// At least a minute. uPlot would stretch a single sample over years, with every tick at midnight.
+const timeRange = () => [Math.min(samples[0].at, samples.at(-1).at - 60), samples.at(-1).at];
 
 // One line for each member over time; `of` is what is drawn.
 function Plot({ title, of }) {
@@ -24,7 +26,7 @@ function Plot({ title, of }) {
     const series = members.map(({ name }, at) => ({ label: name, stroke: COLOURS[at % COLOURS.length], width: 2, spanGaps: false }));
     const options = {
       width: width(), height: HEIGHT, series: [{ label: 'time', value: (_, at) => clock(at) }, ...series], axes: [times, { ...axis, size: 56 }],
-      scales: { y: { range: (_, __, max) => [0, max > 0 ? max * 1.1 : 1] } }, cursor: { drag: { x: false, y: false } },
+      scales: { x: { range: timeRange }, y: { range: (_, __, max) => [0, max > 0 ? max * 1.1 : 1] } }, cursor: { drag: { x: false, y: false } },
     };
     drawn.current = new uPlot(options, [[], ...members.map(() => [])], element.current);
     const resized = new ResizeObserver(() => drawn.current.setSize({ width: width(), height: HEIGHT }));
@@ -70,9 +72,9 @@ export function Cluster({ now, diagnosis: { problems: wrong = [], notes = [], er
   const problems = html`
     ${error && html`<p class="card bad" role="alert">Cannot check for problems: ${error.message}</p>`}
     ${wrong.length > 0 && html`<section class="card wrong"><h2>Problems</h2><ul>${wrong.map(({ kind, problem, remedy }) => html`<li data-kind=${kind}>
-      <strong>${problem}</strong>: ${remedy}.
+      <strong><${Prose} text=${problem} /></strong>: <${Prose} text=${remedy} />.
       ${now && kind === 'alarm-nospace' && html` <${Act} label="Disarm alarm" run=${disarm} />`}</li>`)}</ul></section>`}
-    ${notes.length > 0 && html`<section class="card"><h2>Notes</h2><ul>${notes.map((note) => html`<li>${note}</li>`)}</ul></section>`}`;
+    ${notes.length > 0 && html`<section class="card"><h2>Notes</h2><ul>${notes.map((note) => html`<li><${Prose} text=${note} /></li>`)}</ul></section>`}`;
   if (!now) return error || wrong.length ? problems : html`<p>Loading member status …</p>`;
   const leader = now.members.find((member) => member.leads);
   return html`

@@ -1,7 +1,7 @@
 // Polls the list of keyspaces and their health. It runs apart from the survey of the members, and falls back to
 // /metrics, so that it keeps reporting while the member serves no request or nobody can authenticate.
 
-import { askCluster, hex, metrics, page } from './api.js';
+import { askCluster, hex, metrics, page, shownName } from './api.js';
 
 const INTERVAL_MS = 2_000;
 
@@ -32,7 +32,7 @@ async function fromStatus() {
   const answer = await askCluster('keyspace/status', { serializable: true });
   const names = new Map(answer.members.map(({ ID, name }) => [ID, name]));
   /** @type {(ids?: string[]) => string[]} */
-  const named = (ids = []) => ids.map((id) => names.get(id) || hex(id)).sort();
+  const named = (ids = []) => ids.map((id) => shownName(names.get(id) || hex(id))).sort();
   const keyspaces = (answer.keyspaces ?? []).map(({ name, phase = 'SERVING', health = /** @type {Record<string, any>} */ ({}), ...rest }) => ({
     name,
     phase: phase.toLowerCase(),

@@ -1,7 +1,7 @@
 // Keys as folders, divided at slashes. However many there are, only what is shown is asked for.
 
 import { html, useEffect, useMemo, useRef, useState } from './vendor/preact.js';
-import { after, ask, bytesOf, count, fromText, hex, isText, keyspace, range, shown, size, stream, toHash } from './api.js';
+import { after, ask, bytesOf, count, fromText, hex, isText, keyspace, range, shown, shownKey, size, stream, toHash } from './api.js';
 import { Act, Command } from './parts.js';
 
 const SHOWN = 100;
@@ -145,12 +145,12 @@ function Key({ name, changed, draft, setDraft }) {
   };
   const isOther = draft !== null && (kv?.mod_revision ?? 0) !== base;
   const quoted = `'${shown(name).replaceAll("'", "'\\''")}'`;
-  return html`<section class="card key" ref=${card}><h2>${shown(name)}</h2>
+  return html`<section class="card key" ref=${card}><h2>${shownKey(name)}</h2>
     ${kv === null ? html`<p>This key no longer exists.</p>` : html`
       <dl><dt>value size</dt><dd>${size(value.length)}</dd><dt>version</dt><dd>${count(kv.version)}</dd>
         <dt>created</dt><dd>revision ${count(kv.create_revision)}</dd><dt>modified</dt><dd>revision ${count(kv.mod_revision)}</dd>
         ${lease && html`<dt>lease</dt><dd>${hex(kv.lease)}, expires in ${lease.TTL} s (TTL ${lease.grantedTTL} s)</dd>`}</dl>
-      ${(draft === null || isOther) && html`<pre class="value">${text}</pre>`}
+      ${(draft === null || isOther) && html`<pre class="value ${isText(value) ? '' : 'hex'}">${text}</pre>`}
       ${value.startsWith('k8s\0') && html`<${Command}>quorate ctl ${keyspace() && `--keyspace=${keyspace()} `}get ${quoted} --as yaml<//>`}`}
     ${draft !== null && html`${isOther && html`<p class="bad">The key changed while you were editing it. Its current state is above, and your edit is below.</p>`}
       <textarea rows="12" value=${draft} onInput=${(e) => setDraft(e.target.value)}></textarea>`}
@@ -204,12 +204,12 @@ export function Keys({ rest: prefix, who }) {
   const parts = prefix.split(/(?<=.\/)/);
   return html`<div class="beside"><section class="card"><h2>Keys</h2>
       <form class="path" onSubmit=${(e) => (e.preventDefault(), (location.hash = link(fromText(e.target.prefix.value))))}>
-        <a href="#keys">all keys</a>${parts.map((part, at) => part && html` › <a href=${link(parts.slice(0, at + 1).join(''))}>${shown(part)}</a>`)}
+        <a href="#keys">all keys</a>${parts.map((part, at) => part && html` › <a href=${link(parts.slice(0, at + 1).join(''))}>${shownKey(part)}</a>`)}
         <input name="prefix" placeholder="key prefix" aria-label="prefix" key=${prefix} defaultValue=${shown(prefix)} /></form>
       ${why && html`<p class="bad" role="alert">${why}</p>`}
       ${page && html`<ul class="keys">${page.found.map((one) => html`<li key=${one.name}>${one.folder
-        ? html`<a class="folder" href=${link(one.name)}>${shown(one.name.slice(prefix.length)) || shown(one.name)}</a> <small>${count(one.count)}</small>`
-        : html`<button class="link" aria-pressed=${open === one.name} onClick=${() => show(one.name)}>${shown(one.name.slice(prefix.length)) || shown(one.name)}</button>`}</li>`)}</ul>
+        ? html`<a class="folder" href=${link(one.name)}>${shownKey(one.name.slice(prefix.length)) || shownKey(one.name)}</a> <small>${count(one.count)}</small>`
+        : html`<button class="link" aria-pressed=${open === one.name} onClick=${() => show(one.name)}>${shownKey(one.name.slice(prefix.length)) || shownKey(one.name)}</button>`}</li>`)}</ul>
         ${page.found.length === 0 && html`<p>No keys found.</p>`}
         <p>${from !== prefix && html`<button class="quiet" onClick=${() => setFrom(prefix)}>First page</button>`}
         ${page.next !== null && html` <button class="quiet" onClick=${() => setFrom(page.next)}>Next page</button>`} <${New} prefix=${prefix} changed=${changed} /></p>`}

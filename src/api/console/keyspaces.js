@@ -32,10 +32,10 @@ export function Selector({ health }) {
     ${[...names].map((name) => html`<option key=${name} value=${name}>${name}</option>`)}</select></label>`;
 }
 
-/** @param {{row: Keyspace}} props */
-function Row({ row: { name, state, phase = 'serving', replicas, reachable, hosts, unreachable = [], quota = 0, usage } }) {
-  const words = [phase !== 'serving' && phase, state !== 'healthy' && state].filter(Boolean).join(', ') || 'serving';
-  const tone = state === 'healthy' ? (phase === 'serving' ? 'good' : '') : state === 'under-replicated' ? 'warn' : 'bad';
+/** @param {{row: Keyspace, source?: {text: string, isLost: boolean}}} props */
+function Row({ row: { name, state, phase = 'serving', replicas, reachable, hosts, unreachable = [], quota = 0, usage }, source }) {
+  const words = [phase !== 'serving' && phase, state !== 'healthy' && state, source?.text].filter(Boolean).join(', ') || 'serving';
+  const tone = source?.isLost ? 'bad' : state === 'healthy' ? (words === 'serving' ? 'good' : '') : state === 'under-replicated' ? 'warn' : 'bad';
   return html`<tr>
     <th><button class="link" aria-pressed=${name === keyspace()} onClick=${() => selectKeyspace(name, '#keys')}>${name}</button></th>
     <td class=${tone}>${words}</td>
@@ -49,14 +49,16 @@ function Row({ row: { name, state, phase = 'serving', replicas, reachable, hosts
   </tr>`;
 }
 
-/** @param {{health: ?Health}} props */
-export function Keyspaces({ health }) {
+/** @param {{health: ?Health, now: any}} props */
+export function Keyspaces({ health, now }) {
   const [filter, setFilter] = useState('');
   const [limit, setLimit] = useState(PAGE_ROWS);
   if (!health) return html`<p>Loading the keyspaces …</p>`;
   const { keyspaces, error } = health;
   const rows = keyspaces.filter(({ name }) => name.includes(filter.trim()));
-  rows.sort((a, b) => STATES.indexOf(a.state) - STATES.indexOf(b.state));
+  /** @type {(row: Keyspace) => number} */
+  const rank = ({ name, state }) => (now?.sources.get(name)?.isLost ? 0 : STATES.indexOf(state));
+  rows.sort((a, b) => rank(a) - rank(b));
   return html`<section class="card scrolls keyspaces"><h2>Keyspaces <small>named keyspaces as seen by this member, unhealthy ones first</small></h2>
     ${error && html`<p class="bad" role="alert">Cannot list the keyspaces: ${error.message}</p>
       <p>Listing keyspaces requires the root role in the default keyspace and a member that is serving requests.
@@ -65,7 +67,7 @@ export function Keyspaces({ health }) {
     ${keyspaces.length > 0 && html`
       <input name="filter" placeholder="filter by name …" aria-label="filter by name" value=${filter} onInput=${(event) => setFilter(event.target.value)} />
       <table><thead><tr><th>keyspace</th><th>state</th><th>reachable replicas</th><th>keys</th><th>size</th><th>quota</th></tr></thead>
-      <tbody>${rows.slice(0, limit).map((row) => html`<${Row} key=${row.name} row=${row} />`)}</tbody></table>
+      <tbody>${rows.slice(0, limit).map((row) => html`<${Row} key=${row.name} row=${row} source=${now?.sources.get(row.name)} />`)}</tbody></table>
       ${rows.length === 0 && html`<p>No keyspace matches the filter.</p>`}
       ${rows.length > limit && html`<p>Showing ${count(limit)} of ${count(rows.length)} <button class="quiet" onClick=${() => setLimit(limit + PAGE_ROWS)}>Show more</button></p>`}`}
   </section>`;

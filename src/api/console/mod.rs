@@ -18,6 +18,18 @@ macro_rules! file {
     };
 }
 
+/// A page of the manual, as plain text. The member serves those that findings refer to, so that the
+/// links work without the internet and describe this release.
+macro_rules! manual {
+    ($name:literal) => {
+        (
+            concat!("/console/docs/", $name),
+            "text/plain; charset=utf-8",
+            include_str!(concat!("../../../docs/", $name)),
+        )
+    };
+}
+
 const FILES: &[(&str, &str, &str)] = &[
     ("/console", "text/html; charset=utf-8", include_str!("index.html")),
     file!("style.css", STYLE),
@@ -36,6 +48,19 @@ const FILES: &[(&str, &str, &str)] = &[
     file!("vendor/preact.js", SCRIPT),
     file!("vendor/uplot.js", SCRIPT),
     file!("vendor/uplot.css", STYLE),
+    manual!("disk-full.md"),
+    manual!("failures.md"),
+    manual!("keyspaces.md"),
+    manual!("migration.md"),
+    manual!("placement.md"),
+    manual!("recovery/README.md"),
+    manual!("recovery/damage.md"),
+    manual!("recovery/majority.md"),
+    manual!("recovery/one-member.md"),
+    manual!("reference/limits.md"),
+    manual!("startup.md"),
+    manual!("tuning.md"),
+    manual!("upgrade.md"),
 ];
 
 /// The Content Security Policy. Only the console's own scripts can run, whatever a key or value
@@ -65,6 +90,18 @@ pub fn file(path: &str) -> Option<Response<Body>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    #[allow(clippy::disallowed_methods, reason = "it compares with the files of the source")]
+    fn every_page_that_a_finding_names_is_served() {
+        for entry in std::fs::read_dir(crate::repository().join("src/api/diagnosis")).unwrap() {
+            let source = std::fs::read_to_string(entry.unwrap().path()).unwrap();
+            for (page, _) in source.split("docs/").skip(1).filter_map(|rest| rest.split_once(".md"))
+            {
+                assert!(file(&format!("/console/docs/{page}.md")).is_some(), "add {page} to FILES");
+            }
+        }
+    }
 
     #[test]
     #[allow(clippy::disallowed_methods, reason = "it compares with the files of the source")]

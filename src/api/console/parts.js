@@ -1,6 +1,7 @@
 // What several rooms of the page are made of.
 
 import { html, useState } from './vendor/preact.js';
+import { shownName } from './api.js';
 
 // A button whose work may fail, and says so; `sure` is asked before it is done.
 export function Act({ label, sure, run, quiet }) {
@@ -21,3 +22,13 @@ export function Act({ label, sure, run, quiet }) {
 }
 
 export const Command = ({ children }) => html`<pre class="command"><code>${children}</code></pre>`;
+
+/**
+ * The text of a finding, with its commands as code and its pages of the manual as links.
+ * @param {{text: string}} props
+ */
+export const Prose = ({ text }) =>
+  shownName(text).split(/(`[^`]+`|\bdocs\/[\w/-]+\.md)/).map((part, at) => {
+    if (at % 2 === 0) return part;
+    return part.startsWith('`') ? html`<code>${part.slice(1, -1)}</code>` : html`<a href="/console/${part}" target="_blank">${part}</a>`;
+  });

@@ -1,6 +1,6 @@
 // What all members say of themselves, every two seconds, and what is wrong with it.
 
-import { Refused, hex, keyspace } from './api.js';
+import { Refused, hex, keyspace, shownName } from './api.js';
 import { diagnose, probeAll, responds } from './findings.js';
 
 const EVERY_MS = 2_000;
@@ -36,6 +36,16 @@ function told(report) {
 const reach = (member, reports) =>
   told(reports.find(({ status }) => status?.header.member_id === member.ID) ?? reports.findLast(({ base }) => member.clientURLs?.includes(base)));
 
+/** @type {(reports: import('./findings.js').Report[]) => Map<string, {text: string, isLost: boolean}>} By keyspace. */
+function sources(reports) {
+  // Only a keyspace's leader knows whether it reaches the source.
+  const series = (metric) => reports.flatMap(({ lines }) => lines.flatMap(([name, labels, value]) =>
+    (name === metric && value ? [labels.split('"').filter((_, at) => at % 2)] : [])));
+  const failing = new Set(series('quorate_migration_failing').flat());
+  return new Map(series('quorate_migration_phase').map(([name, phase]) =>
+    [name, failing.has(name) ? { text: 'cannot follow its source', isLost: true } : { text: `migration: ${phase}`, isLost: phase === 'diverged' }]));
+}
+
 function look(past, reports) {
   const own = told(reports[0]);
   const members = reports.find(({ list }) => list)?.list.members ?? [];
@@ -49,7 +59,7 @@ function look(past, reports) {
     const supports = own.lines.find(([name, labels]) =>
       name === 'quorate_member_supported_cluster_version' && labels.includes(`Remote="${hex(member.ID)}"`));
     const release = supports && /release="([^"]*)"/.exec(supports[1])[1];
-    const row = { release, supports: supports?.[2], id: member.ID, name: member.name || 'not started', learner: member.isLearner };
+    const row = { release, supports: supports?.[2], id: member.ID, name: shownName(member.name || 'not started'), learner: member.isLearner };
     const before = past?.members.find(({ id }) => id === row.id);
     try {
       const { status, lines, readMs, base } = reach(member, reports);
@@ -75,7 +85,7 @@ function look(past, reports) {
       return Object.assign(row, { answers: false, active, isRunning: error.isRunning, why: error.message });
     }
   });
-  const sample = { at, own: own.status.header, alarms, clusterVersion: sum(own.lines, 'quorate_cluster_version'), members: rows };
+  const sample = { at, own: own.status.header, alarms, clusterVersion: sum(own.lines, 'quorate_cluster_version'), members: rows, sources: sources(reports) };
   sample.members.sort((a, b) => a.name.localeCompare(b.name, 'en', { numeric: true }));
   const newest = Math.max(...sample.members.map((m) => Number(m.status?.raftIndex ?? 0)));
   sample.members.forEach((m) => (m.lag = m.answers && newest - Number(m.status.raftAppliedIndex)));

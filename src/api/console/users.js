@@ -1,7 +1,7 @@
 // Who may sign in, and what they may do.
 
 import { html, useEffect, useState } from './vendor/preact.js';
-import { after, ask, keyspace, shown, user } from './api.js';
+import { after, ask, keyspace, shown, shownName, user } from './api.js';
 import { Command } from './parts.js';
 
 const DOES = { READ: 'read', WRITE: 'write', READWRITE: 'read and write' };
@@ -35,11 +35,11 @@ export function Users({ who }) {
   if (why) return html`<section class="card"><h2>Users</h2><p class="bad" role="alert">${why}</p><p>Log in to see your permissions. Listing all users requires the root role.</p></section>`;
   if (!seen) return html`<p>Loading users and roles …</p>`;
   const ctl = keyspace() ? `quorate ctl --keyspace=${keyspace()}` : 'quorate ctl';
-  const may = (role) => (role === 'root' ? 'full access' : seen.roles.find((one) => one.role === role)?.perm.map((perm) => `${DOES[perm.permType ?? 'READ']} ${what(perm)}`).join(', '));
+  const may = (role) => (role === 'root' ? 'full access' : seen.roles.find((one) => one.role === role)?.perm.map((perm) => `${DOES[perm.permType ?? 'READ']} ${shownName(what(perm))}`).join(', '));
   return html`<section class="card scrolls"><h2>Users</h2>
       <p>${seen.enabled ? 'Authentication is enabled.' : 'Authentication is disabled: any client that can connect has full access. To enable it:'}</p>
       ${!seen.enabled && html`<${Command}>${ctl} user add root${'\n'}${ctl} auth enable<//>`}
-      <table><thead><tr><th>user</th><th>roles</th></tr></thead><tbody>${seen.people.map(({ name, roles }) => html`<tr><th>${name}</th><td>${roles.join(', ') || 'none'}</td></tr>`)}</tbody></table></section>
+      <table><thead><tr><th>user</th><th>roles</th></tr></thead><tbody>${seen.people.map(({ name, roles }) => html`<tr><th>${shownName(name)}</th><td>${roles.map(shownName).join(', ') || 'none'}</td></tr>`)}</tbody></table></section>
     <section class="card scrolls"><h2>Roles</h2>
-      <table><thead><tr><th>role</th><th>permissions</th></tr></thead><tbody>${seen.roles.map(({ role }) => html`<tr><th>${role}</th><td>${may(role) || 'none'}</td></tr>`)}</tbody></table></section>`;
+      <table><thead><tr><th>role</th><th>permissions</th></tr></thead><tbody>${seen.roles.map(({ role }) => html`<tr><th>${shownName(role)}</th><td>${may(role) || 'none'}</td></tr>`)}</tbody></table></section>`;
 }

@@ -1,7 +1,7 @@
 // Who watches, and what happens to keys while one looks on.
 
 import { html, useEffect, useState } from './vendor/preact.js';
-import { count, fromText, keyspace, range, shown, stream, toHash } from './api.js';
+import { count, fromText, keyspace, range, shown, shownKey, stream, toHash } from './api.js';
 
 const KEPT = 200;
 // Rendering once per event would freeze the page on a busy cluster.
@@ -30,7 +30,7 @@ function Live({ prefix }) {
   }, [prefix]);
   return html`${why && html`<p class="bad" role="alert">${why}</p>`}
     ${!why && !events.length && html`<p>No events yet. Changes to keys appear here as they happen.</p>`}
-    <ol class="history">${events.map(({ type, kv }) => html`<li key=${kv.mod_revision + kv.key}><b>${count(kv.mod_revision)}</b> <code>${shown(atob(kv.key))}</code>
+    <ol class="history">${events.map(({ type, kv }) => html`<li key=${kv.mod_revision + kv.key}><b>${count(kv.mod_revision)}</b> <code>${shownKey(atob(kv.key))}</code>
       ${type === 'DELETE' ? html`<i>deleted</i>` : html`<code>${(kv.preview ??= shown(atob(kv.value ?? '')).slice(0, 200))}</code>`}</li>`)}</ol>`;
 }
 
