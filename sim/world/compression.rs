@@ -13,6 +13,8 @@ use quorate_dst::{ensure, rule};
 use quorate_engine::extension::ApplyHooks as _;
 use quorate_engine::types::version::ClusterVersion;
 
+/// The last cluster version that changed how a keyspace stores its data.
+const NEWEST_DATA_VERSION: ClusterVersion = ClusterVersion::V3;
 const VALUE_BYTES_MIN: usize = 320;
 /// Maximum size of the length that precedes a compressed value.
 const LENGTH_BYTES: usize = 4;
@@ -86,7 +88,8 @@ pub(crate) impl World {
                 let keyspace = self.slots[m].live.as_ref().and_then(|it| it.machine(group));
                 keyspace.is_some_and(|it| {
                     it.is_converting()
-                        || KvExtension::data_version(it) < self.chaos.roster.root.version
+                        || KvExtension::data_version(it)
+                            < self.chaos.roster.root.version.min(NEWEST_DATA_VERSION)
                 })
             },
         )

@@ -305,7 +305,7 @@ mod tests {
             (wrong, &roster(), ["error validating peerURLs", "unmatched member", "10.0.0.2:2"]),
             (moved, &roster(), ["error validating peerURLs", "unmatched member", "10.0.0.3:9"]),
             (ALL, &taken, ["already been bootstrapped", "member 3", "add it again"]),
-            (ALL, &newer, ["incompatible with current running cluster", "version is 4", "1 to 3"]),
+            (ALL, &newer, ["incompatible with current running cluster", "version is 5", "1 to 4"]),
             (ALL, &learners, ["too many learner members", "--max-learners", "the cluster has 2"]),
         ] {
             let error = assigned(cluster, roster).expect_err(parts[1]);

@@ -9,11 +9,14 @@ use quorate_engine::types::version::ClusterVersion;
 /// The cluster version of the current release.
 pub const NEW: ClusterVersion = ClusterVersion::LATEST;
 
-/// Returns the cluster version of the release from which the run upgrades. That is usually the
+/// Returns the cluster version of the release from which the run upgrades. That is most often the
 /// previous release, whose cluster is still at version 1 if a member holds the version.
 pub fn old_release(plan: &Plan) -> ClusterVersion {
     let mut rng = plan.stream("old-release");
-    if rng.chance(1, 3) { ClusterVersion::V1 } else { ClusterVersion(NEW.0 - 1) }
+    if rng.chance(1, 3) {
+        return ClusterVersion::V1;
+    }
+    ClusterVersion(NEW.0 - if rng.chance(1, 4) { 2 } else { 1 })
 }
 
 /// Returns the release (old or new) and the upgrade flags with which member `m` first starts.
