@@ -2,6 +2,7 @@
 
 use super::mvcc::{DeleteCost, Deletion};
 use super::request::Unproposed;
+use super::types::command::AlarmRequest;
 use super::types::{GroupId, LeaseId};
 use quorate_engine::core::action::Token;
 
@@ -10,6 +11,10 @@ use quorate_engine::core::action::Token;
 pub enum KvAction {
     /// A client's keepalive for a lease or, if `renew` is false, its query for the remaining TTL.
     Lease { group: GroupId, token: Token, lease: LeaseId, renew: bool },
+    /// An alarm with which a standby fences this keyspace. Unlike a client's alarm, it is also proposed
+    /// while the keyspace is suspended.
+    #[doc(hidden)]
+    Fence { group: GroupId, token: Token, alarm: AlarmRequest },
     /// The apply worker has computed the cost of a deletion.
     DeletionCounted(Box<Counting>),
 }

@@ -4,10 +4,11 @@ use super::Core;
 use super::mvcc::quota_cost;
 use super::request::Unproposed;
 use super::types::auth::AuthCommand;
-use super::types::command::RequestOp;
+use super::types::command::{AlarmRequest, RequestOp};
 use super::types::{ApiError, Command, GroupId, LeaseId, Phase};
 use crate::kv::types::limits;
 use quorate_engine::core::Admission;
+use quorate_engine::core::action::Token;
 use quorate_engine::core::config::CoreConfig;
 use quorate_engine::types::AlarmKind;
 
@@ -30,6 +31,16 @@ pub(super) fn propose(core: &mut Core, Unproposed { group, token, request }: Unp
     core.propose(group, token, &request, admission);
 }
 
+/// Proposes a standby's fence. A suspended keyspace needs one too, because it may be resumed.
+pub(super) fn fence(core: &mut Core, group: GroupId, token: Token, alarm: AlarmRequest) {
+    let is_suspended =
+        core.root().catalogue.phase(group) == Phase::Suspended && core.group(group).is_some();
+    match core.check_open(if is_suspended { GroupId::ROOT } else { group }) {
+        Ok(()) => propose(core, Unproposed { group, token, request: Command::Alarm(alarm).into() }),
+        Err(error) => core.respond(token, Err(error.into())),
+    }
+}
+
 /// Returns etcd's minimum lease TTL: one and a half election timeouts, rounded up to seconds.
 pub fn ttl_seconds_min(config: &CoreConfig) -> i64 {
     i64::try_from((config.election_ms() * 3).div_ceil(2000)).unwrap_or(i64::MAX)
@@ -42,12 +53,8 @@ pub(super) fn prepare_proposal(
     group: GroupId,
     command: &mut Command,
 ) -> Result<(), ApiError> {
-    // Such a command comes from a client of the default keyspace, so only that need be open. A client
-    // of a closed keyspace is refused before it can send an alarm; a standby's fence is not.
-    let loads = is_administrative(command)
-        || matches!(command, Command::Alarm(_))
-            && core.root().catalogue.phase(group) == Phase::Suspended;
-    let loads = loads && core.group(group).is_some();
+    // Such a command comes from a client of the default keyspace, so only that need be open.
+    let loads = is_administrative(command) && core.group(group).is_some();
     core.check_open(if loads { GroupId::ROOT } else { group })?;
     if let Command::LeaseGrant { id, ttl_seconds } = command {
         *ttl_seconds = (*ttl_seconds).max(ttl_seconds_min(core.config()));

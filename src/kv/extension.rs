@@ -127,6 +127,7 @@ impl CoreHooks<Keyspace> for KvExtension {
             KvAction::Lease { group, token, lease, renew } => {
                 core.begin_query(group, token, LeaseQuery::new(lease, renew))
             }
+            KvAction::Fence { group, token, alarm } => admission::fence(core, group, token, alarm),
             KvAction::DeletionCounted(counting) => deletions::counted(core, *counting),
         }
     }

@@ -3,9 +3,11 @@
 
 use super::NodeHandle;
 use crate::kv::mvcc::KeyspaceView;
+use crate::kv::types::command::AlarmRequest;
 use crate::kv::types::migration::{MigrationCommand, Step};
 use crate::kv::types::{ApiError, Command, GroupId};
-use crate::kv::{Action, Answer, Response};
+use crate::kv::{Action, Answer, KvAction, Response};
+use quorate_engine::core::action::Token;
 use quorate_engine::io::{Clock, Mono, TaskKind, biased_select};
 use quorate_engine::runtime::shared::lock;
 use std::any::Any;
@@ -89,16 +91,23 @@ impl NodeHandle {
     /// Proposes a step of the migration `id`.
     pub(crate) async fn propose_step(&self, id: u64, step: Step) -> Result<(), ApiError> {
         let command = Command::Migration(Box::new(MigrationCommand { id, step }));
-        self.propose_administrative(command).await.map(drop)
+        let action =
+            |token| Action::Propose { group: self.group(), token, command: command.into() };
+        self.propose_administrative(action).await.map(drop)
+    }
+
+    /// Proposes an alarm on behalf of a standby of this keyspace.
+    pub(crate) async fn propose_fence(&self, alarm: AlarmRequest) -> Result<Response, ApiError> {
+        let action =
+            |token| Action::Extension(KvAction::Fence { group: self.group(), token, alarm });
+        self.propose_administrative(action).await
     }
 
     /// Like `propose`, but the keyspace's limits for clients do not apply.
-    pub(crate) async fn propose_administrative(
+    async fn propose_administrative(
         &self,
-        command: Command,
+        action: impl FnOnce(Token) -> Action,
     ) -> Result<Response, ApiError> {
-        let action =
-            |token| Action::Propose { group: self.group(), token, command: command.into() };
         match self.shared.request(self.wake_queue.clone(), action).await? {
             Answer::Applied { response, .. } => Ok(response),
             other => unreachable!("a proposal was answered with {other:?}"),

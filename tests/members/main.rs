@@ -16,6 +16,7 @@ mod scenarios;
 mod space;
 mod store_damage;
 mod stores;
+mod suspension;
 mod unknown_trees;
 mod upgrade;
 

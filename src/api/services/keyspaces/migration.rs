@@ -11,7 +11,7 @@ use crate::api::routing::forwarding::RelayChannel;
 use crate::api::services::common::{header, unexpected};
 use crate::kv::types::keyspace::{DEFAULT_KEYSPACE, is_keyspace_name};
 use crate::kv::types::reply::Reply;
-use crate::kv::types::{ApiError, Command, GroupId};
+use crate::kv::types::{ApiError, GroupId};
 use crate::member::NodeHandle;
 use crate::migration::{self, operator, report};
 use tonic::codegen::async_trait;
@@ -168,7 +168,7 @@ impl Migration for KeyspacesService {
         let Some(alarm) = convert::alarm_from_proto(&alarm.unwrap_or_default()) else {
             return Err(Status::invalid_argument("quorate: unknown alarm or alarm action"));
         };
-        let done = node.propose_administrative(Command::Alarm(alarm)).await?;
+        let done = node.propose_fence(alarm).await?;
         let Reply::Alarm(alarms) = done.reply else { unexpected(&done.reply) };
         let alarms = alarms.into_iter().map(convert::alarm_to_proto).collect();
         Ok(Response::new(AlarmResponse { header: Some(header(&node, done.revision)), alarms }))
