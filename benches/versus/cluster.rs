@@ -45,6 +45,19 @@ impl Cluster {
         secure: bool,
         flags: &[&str],
     ) -> Cluster {
+        let mut cluster = Cluster::prepare(kind, binary, count, secure, flags);
+        cluster.restart();
+        cluster
+    }
+
+    /// Configures the members, which `restart` then starts.
+    pub fn prepare(
+        kind: Kind,
+        binary: &Path,
+        count: usize,
+        secure: bool,
+        flags: &[&str],
+    ) -> Cluster {
         let flags = [Cluster::FLAGS, flags].concat();
         let mut inner = harness::Cluster::prepare(kind.name(), count, &flags);
         for member in &mut inner.members {
@@ -57,7 +70,6 @@ impl Cluster {
                 member.set_flag("--listen-client-urls", &url);
                 member.set_flag("--advertise-client-urls", &url);
             }
-            member.start();
         }
         Cluster { kind, inner, secure }
     }

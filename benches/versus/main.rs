@@ -19,12 +19,14 @@ mod age;
 mod cluster;
 mod compaction;
 mod counters;
+mod delay;
 mod delete;
 mod figures;
 mod floor;
 mod keyspaces;
 mod kubernetes;
 mod large;
+mod leases;
 mod loads;
 mod migration;
 mod mix;
@@ -109,6 +111,19 @@ struct Options {
     /// copy, which needs four times that much disk space.
     #[arg(long, group = "mode", requires = "etcd", value_name = "GB")]
     migration: Option<u32>,
+    /// Only keep this many leases of 20 s alive with etcd's Go client, on three members with auth and
+    /// a round trip of 30 ms between them. Fails if Quorate loses a lease. Needs Go.
+    #[arg(long, group = "mode")]
+    leases: Option<u64>,
+    /// How long --leases keeps them alive after the last grant, in seconds.
+    #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u64).range(1..))]
+    lease_seconds: u64,
+    /// The member to which the client of --leases connects. Each value is one case.
+    #[arg(long, value_delimiter = ',', default_value = "leader,follower", value_parser = ["leader", "follower"])]
+    lease_at: Vec<String>,
+    /// Run --leases only on this server.
+    #[arg(long, value_parser = ["etcd", "quorate"], requires_if("etcd", "etcd"))]
+    lease_server: Option<String>,
     /// Only measure the deletion of --keys keys in one request.
     #[arg(long, group = "mode")]
     delete: bool,
@@ -159,10 +174,14 @@ fn main() {
     }
 }
 
-/// Runs the selected benchmarks. Returns true if `--counters` found a regression.
+/// Runs the selected benchmarks. Returns true if `--counters` found a regression, or if Quorate lost
+/// one of the `--leases`.
 async fn run(options: &Options) -> bool {
     if let Some(what) = &options.counters {
         return counters::run(options, what == "write").await;
+    }
+    if let Some(count) = options.leases {
+        return leases::run(options, count).await;
     }
     if let Some(count) = options.keyspaces {
         keyspaces::run(options, count).await;
