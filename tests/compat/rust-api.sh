@@ -8,7 +8,7 @@
 # already holds its output, that is used instead. The code is cached in the target directory.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-releases=(8451ed1 9d62c21 07511a45)
+releases=(8451ed1 9d62c21 07511a45 0ecce281)
 cache=$(realpath -m "${CARGO_TARGET_DIR:-target}/rust-api")
 mkdir -p "$cache"
 

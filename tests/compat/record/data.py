@@ -12,6 +12,8 @@ The archive holds:
     workload.json  a third round of the workload, with the responses of that binary
     snapshot.db, backup/, restored.json (since 9d62c21)
                    a snapshot and a continuous backup of one state, and the content of that state
+    source/, standby/ (since 0ecce281)
+                   two clusters; each keyspace of the standby is named after the phase of its migration
 """
 
 import json
@@ -227,6 +229,7 @@ class Recorder:
         self.has_keyspaces = commit not in ("8451ed1", "4a84f7c")
         self.has_backups = self.has_history_limits = self.has_keyspaces and commit != "74e0a4e"
         self.backs_up_keyspaces = self.has_backups and commit != "9d62c21"
+        self.has_migrations = self.backs_up_keyspaces and commit != "07511a45"
 
     def start(self) -> None:
         self.member.start(self.binary, [self.member], *FLAGS)
@@ -249,6 +252,10 @@ class Recorder:
                 self.member.ctl("keyspace", "clone", f"team{n}", f"clone{n}")
         write_keys(ask, n)
         write_bulk(ask, n)
+        if self.has_migrations and n == 2:
+            # These releases checkpoint within a second. What follows the pause is only in the WAL.
+            time.sleep(3)
+            write_keys(ask, 4)
         ask("maintenance/downgrade", action="ENABLE", version="3.5")
         ask("maintenance/downgrade", action="CANCEL")
         write_users(ask, n)
@@ -325,6 +332,32 @@ class Recorder:
         self.member.ctl(root, "snapshot", "save", str(self.out / "snapshot.db"))
         self.save("restored.json", self.content(is_restored=True))
 
+    def migrate(self) -> None:
+        """A standby with migrations in four phases, and its source, which needs a password."""
+        standby, source = self.member, self.second
+        for member in (standby, source):
+            shutil.rmtree(member.data_dir)
+            member.start(self.binary, [member], *FLAGS)
+            member.wait_serving()
+        phases = {
+            "following": [],
+            "forwarding": [["forward"]],
+            "stopped": [["stop"]],
+            "primary": [["forward"], ["switch", "--ignore-other-clients"]],
+        }
+        for name in phases:
+            for member in (standby, source):
+                member.call("keyspace/create", {"name": name})
+            write_keys(Session(source, [], name), 1)
+        write_users(Session(source, []), 1)
+        access = [f"--source-endpoints={source.client_url}", "--source-user=root:root-password"]
+        for name, steps in phases.items():
+            for step in [["start", *access, f"--source-keyspace={name}"], ["status", "--wait"], *steps]:
+                standby.ctl(f"--keyspace={name}", "migrate", *step)
+        for member, name in [(standby, "standby"), (source, "source")]:
+            member.stop()
+            subprocess.run(["cp", "-r", "--sparse=always", member.data_dir, self.out / name], check=True)
+
     def record(self, quick: bool) -> None:
         member = self.member
         self.out.mkdir()
@@ -358,6 +391,8 @@ class Recorder:
             self.start()
             self.back_up()
             member.stop()
+        if self.has_migrations:
+            self.migrate()
 
 
 def main() -> None:

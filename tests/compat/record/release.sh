@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Records the interfaces of a release with that release's own code: interfaces/COMMIT.txt, and its
-# wire/vN.txt.
+# wire/vN.txt. From cluster version 3 on, it also records data/COMMIT-engine.tar.gz.
 #
-#   release.sh 8451ed1|9d62c21|07511a45
+#   release.sh 8451ed1|9d62c21|07511a45|0ecce281
 set -euo pipefail
 commit=${1:?usage: release.sh COMMIT}
 record=$(cd "$(dirname "$0")" && pwd)
@@ -82,4 +82,20 @@ if [ -n "${wire:-}" ]; then
   fi >"$record/../wire/v$version.txt"
   tags=$(for n in $(seq "$version"); do cat "$record/../wire/v$n.txt"; done | "$CARGO_TARGET_DIR/debug/record" tags)
   echo "$tags" >>"$record/../wire/v$version.txt"
+fi
+
+if [ "${version:-1}" -ge 3 ]; then
+  cat >examples/src/bin/record_engine.rs <<RUST
+#![allow(dead_code)]
+mod bank;
+mod sharded_kv;
+#[path = "../../tests/node/ledger.rs"] mod ledger;
+#[path = "$record/engine.rs"] mod engine;
+fn main() { engine::record("recorded".as_ref()).unwrap() }
+RUST
+  cargo build --locked --bin record_engine
+  rm -rf recorded
+  "$CARGO_TARGET_DIR/debug/record_engine"
+  find recorded -type f -size +0 -exec fallocate --dig-holes {} \;
+  tar -cSf "$record/../data/$commit-engine.tar.gz" -I 'gzip -9n' --owner=0 --group=0 --numeric-owner --mtime=@0 --sort=name -C recorded .
 fi

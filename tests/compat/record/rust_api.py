@@ -304,7 +304,9 @@ class Crate:
                 is_generic = block["generics"]["params"] or member["inner"]["function"]["generics"]["params"]
                 yield name, f"fn _N() {{ let _ = {callee}; }}" if line.startswith("//") and not is_generic else line
             else:
-                yield name, f"fn _N() {{ let _{self.annotation(member['inner']['assoc_const']['type'])} = {callee}; }}"
+                params, where = self.generics(block["generics"])
+                annotation = self.annotation(member["inner"]["assoc_const"]["type"])
+                yield name, f"fn _N{params}(){where} {{ let _{annotation} = {callee}; }}"
 
 
 def explicit_params(generics: Item) -> list[str]:

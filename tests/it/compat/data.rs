@@ -81,6 +81,11 @@ fn store_format_5_and_wal_format_2_open_whole() {
     opens_whole("07511a45", 5);
 }
 
+#[test]
+fn store_format_6_and_wal_format_3_open_whole() {
+    opens_whole("0ecce281", 6);
+}
+
 fn restores_whole(commit: &str, source: &str) {
     let fixture = Fixture::unpack(commit);
     let mut member = fixture.member("restored", &[]);
@@ -109,10 +114,12 @@ fn continuous_backup_format_1_restores_whole() {
 #[test]
 fn continuous_backup_format_2_restores_whole() {
     restores_whole("07511a45", "backup");
+    restores_whole("0ecce281", "backup");
 }
 
 #[test]
 fn a_released_snapshot_restores_whole() {
     restores_whole("9d62c21", "snapshot.db");
     restores_whole("07511a45", "snapshot.db");
+    restores_whole("0ecce281", "snapshot.db");
 }

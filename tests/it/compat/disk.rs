@@ -12,12 +12,12 @@ use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-const HOLD: &str = "--hold-cluster-version";
+pub const HOLD: &str = "--hold-cluster-version";
 
 /// Reads a data directory, and panics if it contains anything that is not allowed at cluster
 /// version `version`.
 #[track_caller]
-fn read(data_dir: &Path, version: u32) -> Directory {
+pub fn read(data_dir: &Path, version: u32) -> Directory {
     let directory = strict_reader::read(data_dir, version).unwrap_or_else(|what| {
         panic!("cluster version {version} does not allow what was written: {what}")
     });
@@ -62,6 +62,7 @@ fn replicated_rows(directory: &Directory) -> BTreeMap<(u64, u8, Vec<u8>), String
 fn a_released_log_gives_the_released_rows_and_state_hashes() {
     replays_as_released("9d62c21", 1);
     replays_as_released("07511a45", 2);
+    replays_as_released("0ecce281", 3);
 }
 
 fn replays_as_released(commit: &str, version: u32) {
@@ -125,6 +126,11 @@ fn nothing_newer_than_version_1_is_written_until_the_upgrade_is_finalized() {
 #[test]
 fn nothing_newer_than_version_2_is_written_until_the_upgrade_is_finalized() {
     writes_nothing_newer("07511a45", 2);
+}
+
+#[test]
+fn nothing_newer_than_version_3_is_written_until_the_upgrade_is_finalized() {
+    writes_nothing_newer("0ecce281", 3);
 }
 
 fn writes_nothing_newer(commit: &str, version: u32) {

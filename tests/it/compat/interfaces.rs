@@ -16,7 +16,9 @@ use tonic::Code;
 fn released(kinds: &[&str]) -> BTreeSet<String> {
     let superseded = lines("interfaces/superseded.txt");
     let first = lines("interfaces/8451ed1.txt").into_iter().filter(|it| !superseded.contains(it));
-    let all = first.chain(lines("interfaces/9d62c21.txt")).chain(lines("interfaces/07511a45.txt"));
+    let later = ["9d62c21", "07511a45", "0ecce281"];
+    let all =
+        first.chain(later.iter().flat_map(|commit| lines(&format!("interfaces/{commit}.txt"))));
     let found: BTreeSet<_> =
         all.filter(|line| kinds.iter().any(|it| line.starts_with(it))).collect();
     assert!(!found.is_empty(), "nothing is recorded for {kinds:?}");

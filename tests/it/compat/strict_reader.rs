@@ -1,5 +1,5 @@
 //! A strict reader of data directories at the released cluster versions: version 1 as commit
-//! 9d62c21 reads and writes it, and version 2 as commit 07511a45 does.
+//! 9d62c21 reads and writes it, version 2 as 07511a45 does, and version 3 as 0ecce281 does.
 //!
 //! The reader shares no code with the store and the WAL, so that it does not change when they do.
 //! Never add a tag or field to a released version, because the reader must accept only what that
@@ -184,6 +184,30 @@ fn auth_row(key: &[u8], value: &mut Cursor) -> Option<()> {
     }
 }
 
+fn migration_row(value: &mut Cursor) -> Option<()> {
+    value.varint()?;
+    // The source's endpoints, keyspace, credentials and TLS settings.
+    value.list(Cursor::bytes)?;
+    (0..6).try_for_each(|_| value.bytes().map(drop))?;
+    value.flag()?;
+    // The remaining fields of `Migration`, in order.
+    value.varint()?;
+    value.flag()?;
+    value.byte_below(6)?;
+    value.flag()?;
+    value.varint()?;
+    value.flag()?;
+    if value.flag()? {
+        value.varints(4)?;
+    }
+    value.varints(2)?;
+    if value.flag()? {
+        value.varint()?;
+    }
+    value.varint()?;
+    value.bytes().map(drop)
+}
+
 fn keyspace_row(value: &mut Cursor) -> Option<()> {
     let members = |value: &mut Cursor| value.list(Cursor::varint).map(drop);
     members(value)?;
@@ -288,10 +312,13 @@ impl Directory {
                         .extend(value.list(|it| Some(((group, it.varint()?), it.varint()?)))?);
                 }
                 // How far the compression of existing values has come.
-                if format == 2 && value.flag()? {
+                if format >= 2 && value.flag()? {
                     value.varints(2)?;
                 }
+                // The bytes that compression saves.
+                value.varints(usize::from(format == 3))?;
             }
+            (META, b"m", _) if self.version >= 3 => migration_row(value)?,
             (META, b"l", _) => value.take(8).map(drop)?,
             (META, [b'a', .., 1 | 2], 10) => {}
             (META, [b'u', key @ ..], _) => auth_row(key, value)?,
@@ -301,6 +328,7 @@ impl Directory {
             (ROOT, [b'V', ..], 9) if group == 1 && self.version > 1 => {
                 require(value.fixed(4)? == self.version)?
             }
+            (ROOT, [b'P', ..], 9) if group == 1 && self.version >= 3 => {}
             (ROOT, [tag, ..], 9) if group == 1 => root_row(*tag, value)?,
             _ => return None,
         }
@@ -315,8 +343,8 @@ impl Directory {
         let word = |at: usize| Cursor(&file[at..]).fixed(8).expect("a whole word");
         let (mut number, mut at) = (word(72), 88 + 56 * word(80) as usize);
         // Stop at the first batch that is out of sequence: a recycled segment still has old batches
-        // after the current ones. In format 2, a batch header with a length of 0 marks the end too.
-        let is_end = |at| format == Some(2) && word(at + 16) == 0;
+        // after the current ones. From format 2 on, a batch header with a length of 0 marks the end too.
+        let is_end = |at| format >= Some(2) && word(at + 16) == 0;
         while file[at..].starts_with(b"BTCH") && word(at + 8) == number && !is_end(at) {
             let mut records = Cursor(&file[at + 24..]);
             loop {
@@ -327,7 +355,10 @@ impl Directory {
                     break;
                 }
             }
-            (number, at) = (number + 1, (file.len() - records.0.len()).next_multiple_of(8));
+            let (unpadded, end) = (file.len() - records.0.len(), at + word(at + 16) as usize);
+            let fills_block = format == Some(3) && end == unpadded.next_multiple_of(PAGE);
+            (number, at) =
+                (number + 1, if fills_block { end } else { unpadded.next_multiple_of(8) });
         }
         Ok(())
     }
