@@ -4,8 +4,10 @@
 //! `{"level":"info","ts":"2026-01-02T03:04:05.678901Z","caller":"core/mod.rs:12","msg":"..."}`,
 //! with the event's fields following `msg` in their original order. Spans are not shown.
 
+use super::log_budget::LogBudgets;
 use super::log_queue::{Item, LogQueue};
 use super::log_rotation::{RotatingFile, Rotation, append_to};
+use quorate_engine::runtime::shared::lock;
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::fmt::{Debug, Write as _};
 use std::fs::File;
@@ -13,7 +15,7 @@ use std::io::{self, Write as _};
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
@@ -88,6 +90,7 @@ pub fn install(options: &LogOptions) -> Result<(), String> {
         level: options.level,
         format: options.format,
         wall: wall_micros,
+        budgets: Mutex::default(),
         write: move |level: Level, line: &[u8]| {
             queues.iter().take(selected).for_each(|queue| queue.push(level, line))
         },
@@ -246,6 +249,7 @@ pub struct Lines<C, W> {
     format: Format,
     /// Returns the wall-clock time in microseconds since the Unix epoch.
     wall: C,
+    budgets: Mutex<LogBudgets>,
     write: W,
 }
 
@@ -273,10 +277,18 @@ where
             Level::INFO => "info",
             Level::DEBUG | Level::TRACE => "debug",
         };
+        let caller = (metadata.file().unwrap_or("?"), metadata.line().unwrap_or(0));
+        let now = (self.wall)();
+        let Some(left_out) = lock(&self.budgets).of(caller).admit(now) else { return };
         let mut fields = Fields::default();
         event.record(&mut fields);
-        let caller = (metadata.file().unwrap_or("?"), metadata.line().unwrap_or(0));
-        let line = fields.line(self.format, level, (self.wall)(), caller);
+        if left_out > 0 {
+            fields.rest += &format!(",\"sampled-out\":{left_out}");
+        }
+        let line = fields.line(self.format, level, now, caller);
+        if self.level < LevelFilter::DEBUG {
+            lock(&self.budgets).of(caller).spend(line.len());
+        }
         (self.write)(*metadata.level(), line.as_bytes());
     }
 }
@@ -401,6 +413,7 @@ mod tests {
             level,
             format,
             wall: || 1_767_323_045_678_901,
+            budgets: Default::default(),
             write: move |_, line: &[u8]| sink.lock().expect("one thread").extend_from_slice(line),
         };
         tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), log);

@@ -10,6 +10,7 @@ mod failure;
 pub mod force_new_cluster;
 pub(crate) mod lifecycle_log;
 pub(crate) mod listeners;
+mod log_budget;
 mod log_queue;
 pub(crate) mod log_rotation;
 pub mod logging;
