@@ -11,6 +11,8 @@ use crate::types::{Error, GroupId};
 use quorate_raft::Input;
 use quorate_raft::buggify;
 use quorate_raft::types::prng::Prng;
+use std::collections::BTreeSet;
+
 /// Maximum number of waiting reads per group; more are refused with "too many requests". Each takes
 /// only a few words of memory.
 const READS_MAX: usize = 65_536;
@@ -19,13 +21,23 @@ const READS_MAX: usize = 65_536;
 #[derive(Debug)]
 pub(super) struct ReadRounds {
     next_context: u64,
+    /// The reads and transfers that were cancelled since the last tick. Finding one means searching
+    /// all, so they are removed together.
+    cancelled: BTreeSet<Token>,
 }
 
 impl ReadRounds {
     /// Starts the numbering at a random value, so that a reply to a read-index round from before a
     /// restart matches no new round.
     pub fn new(origin: u64) -> ReadRounds {
-        ReadRounds { next_context: Prng::stream(origin, "reads").next_u64() }
+        ReadRounds {
+            next_context: Prng::stream(origin, "reads").next_u64(),
+            cancelled: BTreeSet::new(),
+        }
+    }
+
+    pub fn cancel(&mut self, token: Token) {
+        self.cancelled.insert(token);
     }
 }
 
@@ -57,6 +69,7 @@ impl<M: StateMachine> Core<M> {
         let (applied, term) = (entry.applied, entry.soft.term);
         for waiting in entry.reads.take_applied(applied) {
             match waiting.reader {
+                Reader::Client(token) if self.read_rounds.cancelled.remove(&token) => {}
                 Reader::Client(token) => self.reply(token, Ok(AnswerOf::Barrier { applied, term })),
                 Reader::Extension(reader) => M::Extension::on_read(self, group, reader, true),
                 Reader::Membership => self.lifecycle.membership_read_ended(Some(waiting.start_ms)),
@@ -71,9 +84,24 @@ impl<M: StateMachine> Core<M> {
         error: Error,
     ) {
         match waiting.reader {
+            Reader::Client(token) if self.read_rounds.cancelled.remove(&token) => {}
             Reader::Client(token) => self.reply(token, Err(error)),
             Reader::Extension(reader) => M::Extension::on_read(self, group, reader, false),
             Reader::Membership => self.lifecycle.membership_read_ended(None),
+        }
+    }
+
+    pub(super) fn remove_cancelled(&mut self) {
+        let cancelled = std::mem::take(&mut self.read_rounds.cancelled);
+        if cancelled.is_empty() {
+            return;
+        }
+        for group in self.host.awake() {
+            let group = self.group_mut(group);
+            group.transfers.retain(|(token, ..)| !cancelled.contains(token));
+            group.reads.take_if(
+                |read| matches!(read.reader, Reader::Client(token) if cancelled.contains(&token)),
+            );
         }
     }
 

@@ -174,7 +174,7 @@ impl<R: PartialEq> Reads<R> {
         self.len() == 0
     }
 
-    fn take_if(&mut self, wanted: impl Fn(&Waiting<R>) -> bool) -> Vec<Waiting<R>> {
+    pub(super) fn take_if(&mut self, wanted: impl Fn(&Waiting<R>) -> bool) -> Vec<Waiting<R>> {
         let mut taken = Vec::new();
         let lists = std::iter::once(&mut self.queued)
             .chain(self.rounds.values_mut().map(|round| &mut round.readers))

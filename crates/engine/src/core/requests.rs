@@ -548,13 +548,7 @@ impl<M: StateMachine> Core<M> {
             return;
         }
         self.upgrade.cancel(token);
-        for group in self.host.awake() {
-            let group = self.group_mut(group);
-            group.transfers.retain(|(waiting, ..)| *waiting != token);
-            if group.reads.cancel(token) {
-                return;
-            }
-        }
+        self.read_rounds.cancel(token);
     }
 }
 

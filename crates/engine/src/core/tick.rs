@@ -36,6 +36,7 @@ impl<M: StateMachine> Core<M> {
             self.wake_queued();
             self.host.tick();
         }
+        self.remove_cancelled();
         self.time_out_requests();
         let groups = self.host.awake();
         let mut heartbeat = (due > 0 && self.sends_node_heartbeats()).then(NodeHeartbeat::default);
