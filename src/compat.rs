@@ -1444,11 +1444,15 @@ mod wrappers {
         only {
             LeaseAsk { group: GroupId, id: RequestId, lease: LeaseId, renew: bool },
             LeaseTold { group: GroupId, id: RequestId, outcome: LeaseOutcome },
+            LeaseRenew { group: GroupId, id: RequestId, leases: std::sync::Arc<[LeaseId]> },
             MembershipRefused { id: RequestId, error: ApiError },
         }
         into {
             NodeMessage::LeaseAsk { group, id, lease, renew } => {
                 NewMessage::Extension(LeaseMessage::Request { group, id, lease, renew }.encode())
+            }
+            NodeMessage::LeaseRenew { group, id, leases } => {
+                NewMessage::Extension(LeaseMessage::Renew { group, id, leases }.encode())
             }
             NodeMessage::LeaseTold { group, id, outcome } => {
                 NewMessage::Extension(LeaseMessage::Reply { group, id, outcome }.encode())
@@ -1466,6 +1470,9 @@ mod wrappers {
                 Ok(LeaseMessage::Request { group, id, lease, renew }) => {
                     NodeMessage::LeaseAsk { group, id, lease, renew }
                 }
+                Ok(LeaseMessage::Renew { group, id, leases }) => {
+                    NodeMessage::LeaseRenew { group, id, leases }
+                }
                 Ok(LeaseMessage::Reply { group, id, outcome }) => {
                     NodeMessage::LeaseTold { group, id, outcome }
                 }
@@ -1479,7 +1486,11 @@ mod wrappers {
             NewMessage::from(self.clone()).encode(out)
         }
         pub fn min_version(&self) -> ClusterVersion {
-            NewMessage::from(self.clone()).min_version()
+            match NewMessage::from(self.clone()) {
+                NewMessage::Extension(bytes) => LeaseMessage::decode(&bytes)
+                    .map_or(ClusterVersion::LATEST, |message| message.min_version()),
+                message => message.min_version(),
+            }
         }
         pub fn decode(payload: &Bytes) -> Result<NodeMessage, DecodeError> {
             let message = NewMessage::decode(payload)?;
@@ -2005,6 +2016,9 @@ mod wrappers {
                 NewAnswer::Transferred => Answer::Transferred,
                 NewAnswer::Defragmented { began } => Answer::Defragmented { began },
                 NewAnswer::Members { member, members } => Answer::Members { member, members },
+                NewAnswer::Extension(KvAnswer::Renewed(_)) => {
+                    unreachable!("no released action renews several leases")
+                }
                 NewAnswer::Upgrade(_) => unreachable!("no released action asks about upgrades"),
                 NewAnswer::Entries { .. } => unreachable!("no released action reads the log"),
             }

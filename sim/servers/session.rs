@@ -153,9 +153,15 @@ pub async fn perform(channel: Channel, call: Call) -> Result<Response, Status> {
             Response::Revoke(lease().lease_revoke(request).await?.into_inner())
         }
         Call::KeepAlive(id) => {
-            let request = pb::LeaseKeepAliveRequest { id: id.0 };
-            let requests = tokio_stream::once(request);
+            // Pipeline the renewal behind some of a lease that does not exist.
+            let earlier = id.0.rem_euclid(4) as usize;
+            let ids = std::iter::repeat_n(0, earlier).chain([id.0]);
+            let requests = tokio_stream::iter(ids.map(|id| pb::LeaseKeepAliveRequest { id }));
             let mut answers = lease().lease_keep_alive(requests).await?.into_inner();
+            for _ in 0..earlier {
+                let answer = answers.message().await?.unwrap_or_default();
+                assert_eq!((answer.id, answer.ttl), (0, 0), "responses keep their order");
+            }
             let answer = answers.message().await?;
             Response::KeepAlive(answer.ok_or_else(|| Status::unknown("the stream ended"))?)
         }

@@ -21,6 +21,7 @@ use quorate::kv::types::{ApiError, Command, GroupId, LogIndex, StorageError};
 use quorate::kv::{Action, KvAction};
 use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_engine::core::action::Token;
+use quorate_engine::types::version::ClusterVersion;
 use std::sync::Arc;
 
 /// One in this many lease TTL calls also asks for the lease's keys.
@@ -298,6 +299,14 @@ pub(crate) impl World {
                         command: quorate::kv::Request { caller, command },
                     },
                 )
+            }
+            Call::KeepAlive(lease)
+                if call.is_multiple_of(2)
+                    && self.live(m).member.core.root().version >= ClusterVersion::V4 =>
+            {
+                // No lease has the default ID.
+                let leases = [Default::default(), *lease, *lease].into();
+                self.act(m, Action::Extension(KvAction::Renew { group, token, leases }))
             }
             Call::KeepAlive(lease) => self.act(
                 m,

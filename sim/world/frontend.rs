@@ -10,6 +10,7 @@ use crate::world::reads::{Held, Reading};
 use quorate::kv::Events;
 use quorate::kv::auth::AuthState;
 use quorate::kv::mvcc::ReadError;
+use quorate::kv::mvcc::watch::Pass;
 use quorate::kv::types::auth::TokenChange;
 use quorate::kv::types::command::{AlarmKind, RangeRequest};
 use quorate::kv::types::reply::RangeReply;
@@ -21,6 +22,8 @@ use std::sync::Arc;
 
 pub struct Frontend {
     watch_hubs: BTreeMap<GroupId, WatchRegistry>,
+    /// Catch-up passes that have read their events, and have yet to end.
+    pub passes: BTreeMap<GroupId, Pass>,
     watch: WatchPlan,
     /// Each group's simple auth tokens, as of the last published index.
     tokens: BTreeMap<GroupId, (LogIndex, Tokens)>,
@@ -36,6 +39,7 @@ impl Frontend {
     pub fn new(plan: &Plan, live: &Live) -> Frontend {
         let mut frontend = Frontend {
             watch_hubs: BTreeMap::new(),
+            passes: BTreeMap::new(),
             watch: plan.watch.clone(),
             tokens: BTreeMap::new(),
             token_ttl_ms: plan.auth.token_ttl_ms,
@@ -66,6 +70,7 @@ impl Frontend {
     /// Drops the watch hub, tokens and record of reads of a group that has moved to other members.
     pub fn forget(&mut self, group: GroupId) {
         self.watch_hubs.remove(&group);
+        self.passes.remove(&group);
         self.tokens.remove(&group);
         self.monotonic_reads.forget(group);
     }

@@ -378,7 +378,9 @@ impl Application for Etcd {
 
     fn group_of_message(bytes: &Bytes) -> Option<GroupId> {
         match LeaseMessage::decode(bytes).ok()? {
-            LeaseMessage::Request { group, .. } | LeaseMessage::Reply { group, .. } => Some(group),
+            LeaseMessage::Request { group, .. }
+            | LeaseMessage::Renew { group, .. }
+            | LeaseMessage::Reply { group, .. } => Some(group),
         }
     }
 

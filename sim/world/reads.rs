@@ -175,6 +175,11 @@ pub(crate) impl World {
                 }
                 self.answer(call, answer);
             }
+            (Ok(CoreAnswer::Extension(KvAnswer::Renewed(ttls))), _) => {
+                let ttl_seconds = ttls[1];
+                assert_eq!(ttls, [0, ttl_seconds, ttl_seconds], "the TTLs of a batch");
+                self.answer(call, Answer::KeptAlive { ttl_seconds });
+            }
             (Ok(CoreAnswer::Extension(KvAnswer::KeptAlive { ttl_seconds })), _) => {
                 self.answer(call, Answer::KeptAlive { ttl_seconds });
             }

@@ -353,6 +353,24 @@ pub(crate) impl World {
         let now_ms = self.slots[m].now_ms(self.now_us);
         let live = self.live(m);
         let Some(view) = live.view(group) else { return Ok(()) };
+        let is_slow = self.now_us.is_multiple_of(3);
+        let frontend = self.app.frontend(m);
+        let paused = frontend.passes.remove(&group);
+        let Some(watch_hub) = frontend.watch_hub(group) else { return Ok(()) };
+        if let Some(mut pass) = paused {
+            watch_hub.end_pass(&mut pass);
+        } else if is_slow && let Some(mut pass) = watch_hub.begin_pass(&view) {
+            // A pass runs without the hub's lock, so anything can happen before it ends.
+            loop {
+                match pass.advance(3) {
+                    Ok(false) => {}
+                    Ok(true) => break,
+                    Err(error) => return self.read_failed(m, None, &error),
+                }
+            }
+            frontend.passes.insert(group, pass);
+            return Ok(());
+        }
         for _ in 0..PASSES_MAX {
             let Some(watch_hub) = self.app.frontend(m).watch_hub(group) else { return Ok(()) };
             let fed = match is_corrupted("watch-feed") {

@@ -161,6 +161,10 @@ impl From<Refusal> for Status {
     fn from(refusal: Refusal) -> Status {
         match refusal {
             Refusal::Other(error) => error.into(),
+            Refusal::TooCostly => Status::invalid_argument(
+                "quorate: the txn would scan the same keys too often; use fewer or narrower \
+                 ranges in its compares and deletions",
+            ),
             Refusal::SharedPrefix => Status::invalid_argument(format!(
                 "quorate: the key shares too long a prefix with another key: the limit is {} bytes",
                 crate::kv::types::limits::SHARED_PREFIX_BYTES_MAX

@@ -68,6 +68,13 @@ impl Image {
         self.record_default(Coverage::Unconfirmed);
     }
 
+    /// Records that the keyspace of an export may be out of date.
+    pub(crate) fn mark_export_unconfirmed(&mut self) {
+        if let Some(entry) = self.manifest.0.get_mut(&GroupId::ROOT) {
+            entry.coverage = Coverage::Unconfirmed;
+        }
+    }
+
     fn record_default(&mut self, coverage: Coverage) {
         let keyspace = KeyspaceInfo { name: DEFAULT_KEYSPACE.into(), ..KeyspaceInfo::default() };
         self.record(
@@ -100,9 +107,11 @@ impl Image {
         listed: &CatalogueEntry,
         export: Arc<dyn File>,
     ) -> Result<(), RestoreError> {
-        self.exports.insert(group, open_snapshot(export)?.reader);
+        let export = open_snapshot(export)?;
+        let exported = export.manifest()?.0.remove(&GroupId::ROOT);
+        self.record(group, listed, exported.map_or(Coverage::Complete, |entry| entry.coverage));
+        self.exports.insert(group, export.reader);
         self.contents.listed.insert(group, listed.keyspace.clone());
-        self.record(group, listed, Coverage::Complete);
         Ok(())
     }
 

@@ -105,8 +105,8 @@ impl Manifest {
         let unconfirmed = self.0.values().filter(|entry| entry.coverage == Coverage::Unconfirmed);
         let warning = |entry: &Entry| {
             format!(
-                "keyspace {:?} had no quorum when the snapshot was taken; its data comes from a \
-                 single replica and may lack acknowledged writes",
+                "keyspace {:?} had no quorum when the snapshot was taken, or was applying a long \
+                 command; its data comes from a single replica and may lack acknowledged writes",
                 entry.info.name
             )
         };

@@ -5,6 +5,7 @@ use super::request::Unproposed;
 use super::types::command::AlarmRequest;
 use super::types::{GroupId, LeaseId};
 use quorate_engine::core::action::Token;
+use std::sync::Arc;
 
 /// The inputs that the etcd layer adds to the core's `Action`.
 #[derive(Debug)]
@@ -15,6 +16,9 @@ pub enum KvAction {
     /// while the keyspace is suspended.
     #[doc(hidden)]
     Fence { group: GroupId, token: Token, alarm: AlarmRequest },
+    /// Keepalives for one or more leases. Several need cluster version 4, and get `KvAnswer::Renewed`.
+    #[doc(hidden)]
+    Renew { group: GroupId, token: Token, leases: Arc<[LeaseId]> },
     /// The apply worker has computed the cost of a deletion.
     DeletionCounted(Box<Counting>),
 }
@@ -24,6 +28,9 @@ pub enum KvAction {
 pub enum KvAnswer {
     /// The answer to a keepalive. `ttl_seconds` is 0 if the lease does not exist.
     KeptAlive { ttl_seconds: i64 },
+    /// The answer to several keepalives: the `ttl_seconds` of each.
+    #[doc(hidden)]
+    Renewed(Vec<i64>),
     /// The answer to a TTL query. `remaining_seconds` is -1 if the lease does not exist.
     LeaseTtl { granted_seconds: i64, remaining_seconds: i64 },
 }

@@ -125,7 +125,10 @@ impl CoreHooks<Keyspace> for KvExtension {
     fn on_action(core: &mut Core, action: KvAction) {
         match action {
             KvAction::Lease { group, token, lease, renew } => {
-                core.begin_query(group, token, LeaseQuery::new(lease, renew))
+                core.begin_query(group, token, LeaseQuery::new([lease].into(), renew))
+            }
+            KvAction::Renew { group, token, leases } => {
+                core.begin_query(group, token, LeaseQuery::new(leases, true))
             }
             KvAction::Fence { group, token, alarm } => admission::fence(core, group, token, alarm),
             KvAction::DeletionCounted(counting) => deletions::counted(core, *counting),
@@ -143,7 +146,7 @@ impl CoreHooks<Keyspace> for KvExtension {
     fn on_read(core: &mut Core, group: GroupId, reader: LeaseReader, is_confirmed: bool) {
         match is_confirmed {
             true => leases::confirmed(core, group, reader),
-            false => leases::unconfirmed(core, group, reader.asker),
+            false => leases::read_failed(core, group, reader),
         }
     }
 

@@ -3,6 +3,10 @@
 //! Only the leader answers keepalives and TTL queries, and only after confirming its leadership
 //! since the request arrived. A follower forwards them to the leader and retries, which is safe
 //! because they are idempotent.
+//!
+//! A lease must not expire because its keepalive waits. So a keepalive restarts the timer as soon as
+//! it arrives, which is safe because a TTL is only a lower bound. And expiry runs late by as long as
+//! keepalives have waited, which also protects those that are queued behind them on their streams.
 
 use super::lease_messages::{LeaseMessage, LeaseOutcome};
 use super::lessor::{Lessor, Renewal};
@@ -13,8 +17,9 @@ use super::{Answer, Core, KvAnswer};
 use bytes::Bytes;
 use quorate_engine::core::PendingQuery;
 use quorate_engine::core::reads::ROUND_RETRY_MS;
-use quorate_engine::multiraft::output::SoftState;
 use quorate_engine::types::AlarmKind;
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// The lease timers of one keyspace.
 #[derive(Debug, Default)]
@@ -26,6 +31,10 @@ pub(super) struct GroupLeases {
     /// Whether the keyspace follows another cluster. No timer runs then, so each lease has its full
     /// TTL when the keyspace takes over.
     pub has_source: bool,
+    /// The keepalives that wait for a read index: when each arrived, and its leases.
+    renewing: BTreeMap<LeaseAsker, (u64, Arc<[LeaseId]>)>,
+    /// The longest wait of a keepalive that has left `renewing` since the last check for expiry.
+    waited_ms: u64,
 }
 
 impl GroupLeases {
@@ -38,7 +47,28 @@ impl GroupLeases {
             // there are no leases to apply them to.
             lessor.promote(0, 0);
         }
-        GroupLeases { lessor, timers_start_at, has_source: false }
+        GroupLeases { lessor, timers_start_at, ..GroupLeases::default() }
+    }
+
+    /// Ends the wait of a keepalive, and returns its leases.
+    fn end_wait(&mut self, reader: LeaseReader, now_ms: u64) -> Arc<[LeaseId]> {
+        let waiting = self.renewing.remove(&reader.asker);
+        let (since_ms, ids) = waiting.unwrap_or_else(|| (now_ms, [reader.lease].into()));
+        self.waited_ms = self.waited_ms.max(now_ms - since_ms);
+        ids
+    }
+
+    /// Restarts the timers of leases whose keepalives cannot be acknowledged yet.
+    fn extend(&mut self, ids: &[LeaseId], now_ms: u64) {
+        for id in ids {
+            self.lessor.renew(*id, now_ms);
+        }
+    }
+
+    /// Returns the latest deadline that may be enforced now.
+    fn expiry_horizon_ms(&mut self, now_ms: u64) -> u64 {
+        let arrivals = self.renewing.values().map(|(since_ms, _)| *since_ms);
+        arrivals.fold(now_ms - std::mem::take(&mut self.waited_ms), u64::min)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -80,15 +110,16 @@ impl super::KvGroup {
 /// A client's pending keepalive or TTL request.
 #[derive(Debug)]
 pub struct LeaseQuery {
-    lease: LeaseId,
+    /// Only a keepalive can have several.
+    ids: Arc<[LeaseId]>,
     renew: bool,
     /// When the request was last sent to the leader.
     asked_ms: Option<u64>,
 }
 
 impl LeaseQuery {
-    pub(super) fn new(lease: LeaseId, renew: bool) -> LeaseQuery {
-        LeaseQuery { lease, renew, asked_ms: None }
+    pub(super) fn new(ids: Arc<[LeaseId]>, renew: bool) -> LeaseQuery {
+        LeaseQuery { ids, renew, asked_ms: None }
     }
 
     fn is_retry_due(&self, now_ms: u64) -> bool {
@@ -97,7 +128,7 @@ impl LeaseQuery {
 }
 
 /// The origin of a lease request: this member or a peer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LeaseAsker {
     /// A request from one of this member's own clients, identified by its sequence number.
     Here(u64),
@@ -108,6 +139,7 @@ pub enum LeaseAsker {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseReader {
     pub asker: LeaseAsker,
+    /// The first lease, if the request has several.
     pub lease: LeaseId,
     pub renew: bool,
     pub term: Term,
@@ -126,28 +158,55 @@ pub(super) fn dispatch(core: &mut Core, seq: u64) {
     if query.asked_ms.is_some() && !query.is_retry_due(now) {
         return;
     }
-    let (lease, renew) = (query.lease, query.renew);
+    let (ids, renew) = (query.ids.clone(), query.renew);
     core.wake(group);
     let entry = core.group_mut(group);
-    let SoftState { leader, term, .. } = entry.soft();
+    let leader = entry.soft().leader;
     let asked_ms = if entry.leads() {
-        core.read_index(
-            group,
-            LeaseReader { asker: LeaseAsker::Here(seq), lease, renew, term },
-            start_ms,
-        );
+        confirm(core, group, LeaseAsker::Here(seq), ids, renew, start_ms);
         // Record a send time in the far future, so that the request is not retried while it waits
         // for its read index. If the read-index round fails, `unconfirmed` resets the send time.
         Some(u64::MAX - ROUND_RETRY_MS)
     } else if !leader.is_none() {
-        let request = LeaseMessage::Request { group, id: core.request_id(seq), lease, renew };
-        core.send_extension(leader, request.encode());
+        let id = core.request_id(seq);
+        let request = match *ids {
+            [lease] => LeaseMessage::Request { group, id, lease, renew },
+            _ => LeaseMessage::Renew { group, id, leases: ids },
+        };
+        // A client can see a new cluster version just before the core does. The retry then sends it.
+        if request.min_version() <= core.root().version {
+            core.send_extension(leader, request.encode());
+        }
         Some(now)
     } else {
         core.park_query(group, seq);
         None
     };
     set_asked(core, seq, asked_ms);
+}
+
+/// Lets a request that has reached the leader wait for the next read-index round.
+fn confirm(
+    core: &mut Core,
+    group: GroupId,
+    asker: LeaseAsker,
+    ids: Arc<[LeaseId]>,
+    renew: bool,
+    start_ms: u64,
+) {
+    let now = core.now_ms();
+    let term = core.group_mut(group).soft().term;
+    let reader = LeaseReader { asker, lease: ids[0], renew, term };
+    if renew {
+        let state = leases(core, group);
+        if state.renewing.contains_key(&asker) {
+            // A peer has repeated a request that is still waiting.
+            return;
+        }
+        state.extend(&ids, now);
+        state.renewing.insert(asker, (now, ids));
+    }
+    core.read_index(group, reader, start_ms);
 }
 
 fn set_asked(core: &mut Core, seq: u64, asked_ms: Option<u64>) {
@@ -169,23 +228,20 @@ pub(super) fn retry(core: &mut Core) {
 /// Handles a lease message from a peer: either a forwarded request, or the leader's reply to a
 /// request that this member forwarded. A message that cannot be decoded is treated as lost.
 pub(super) fn message_received(core: &mut Core, from: NodeId, message: &Bytes) {
-    match LeaseMessage::decode(message) {
-        Ok(LeaseMessage::Request { group, id, lease, renew }) => {
-            let asker = LeaseAsker::There(from, id);
-            match core.group(group) {
-                Some(entry)
-                    if entry.leads() && entry.waiting_reads() < core.config().pending_max =>
-                {
-                    let reader = LeaseReader { asker, lease, renew, term: entry.soft().term };
-                    core.read_index(group, reader, core.now_ms());
-                }
-                _ => reply(core, group, asker, LeaseOutcome::NotLeader),
-            }
-        }
+    let (group, id, ids, renew) = match LeaseMessage::decode(message) {
+        Ok(LeaseMessage::Request { group, id, lease, renew }) => (group, id, [lease].into(), renew),
+        Ok(LeaseMessage::Renew { group, id, leases }) => (group, id, leases, true),
         Ok(LeaseMessage::Reply { id, outcome, .. }) if id == core.request_id(id.seq) => {
-            answer(core, id.seq, outcome)
+            return answer(core, id.seq, outcome);
         }
-        Ok(LeaseMessage::Reply { .. }) | Err(_) => {}
+        Ok(LeaseMessage::Reply { .. }) | Err(_) => return,
+    };
+    let asker = LeaseAsker::There(from, id);
+    match core.group(group) {
+        Some(entry) if entry.leads() && entry.waiting_reads() < core.config().pending_max => {
+            confirm(core, group, asker, ids, renew, core.now_ms());
+        }
+        _ => reply(core, group, asker, LeaseOutcome::NotLeader),
     }
 }
 
@@ -197,31 +253,61 @@ pub(super) fn confirmed(core: &mut Core, group: GroupId, reader: LeaseReader) {
     let now = core.now_ms();
     let entry = core.group_mut(group);
     if !entry.leads() || entry.soft().term != term || entry.extension.leases.has_source {
+        return read_failed(core, group, reader);
+    }
+    let state = &mut entry.extension.leases;
+    if renew {
+        let ids = state.end_wait(reader, now);
+        return acknowledge(core, group, asker, &ids);
+    }
+    if state.lessor.is_ending(lease) {
         return unconfirmed(core, group, asker);
     }
-    let lessor = &mut entry.extension.leases.lessor;
-    let mut granted_seconds = 0;
-    let mut remaining_seconds = -1;
-    if !renew {
-        if lessor.is_ending(lease) {
-            return unconfirmed(core, group, asker);
-        }
-        if let Some((granted, remaining)) = lessor.time_to_live(lease, now) {
-            (granted_seconds, remaining_seconds) = (granted, remaining);
-        }
-    } else {
-        match lessor.renew(lease, now) {
-            Renewal::Renewed { ttl_seconds, checkpointed: true } => {
-                return clear_checkpoint(core, group, asker, lease, ttl_seconds);
+    let (granted_seconds, remaining_seconds) =
+        state.lessor.time_to_live(lease, now).unwrap_or((0, -1));
+    reply(core, group, asker, LeaseOutcome::Known { granted_seconds, remaining_seconds });
+}
+
+/// Handles a request for which this member could not confirm its leadership in time.
+pub(super) fn read_failed(core: &mut Core, group: GroupId, reader: LeaseReader) {
+    if reader.renew && core.group(group).is_some() {
+        let now = core.now_ms();
+        let state = leases(core, group);
+        let ids = state.end_wait(reader, now);
+        // The client needs time to send the keepalive again.
+        state.extend(&ids, now);
+    }
+    unconfirmed(core, group, reader.asker);
+}
+
+/// Renews the leases of a confirmed keepalive, and answers it.
+fn acknowledge(core: &mut Core, group: GroupId, asker: LeaseAsker, ids: &[LeaseId]) {
+    let now = core.now_ms();
+    let lessor = &mut leases(core, group).lessor;
+    let mut ttls = Vec::with_capacity(ids.len());
+    let mut cleared = Vec::new();
+    for &id in ids {
+        match lessor.renew(id, now) {
+            Renewal::Renewed { ttl_seconds, checkpointed } => {
+                ttls.push(ttl_seconds);
+                cleared.extend(checkpointed.then_some((id, 0)));
             }
-            Renewal::Renewed { ttl_seconds, checkpointed: false } => {
-                (granted_seconds, remaining_seconds) = (ttl_seconds, ttl_seconds);
-            }
-            Renewal::Ending => return unconfirmed(core, group, asker),
-            Renewal::Gone => {}
+            Renewal::Gone => ttls.push(0),
+            Renewal::Ending => {}
         }
     }
-    reply(core, group, asker, LeaseOutcome::Known { granted_seconds, remaining_seconds });
+    if ttls.len() < ids.len() {
+        return unconfirmed(core, group, asker);
+    }
+    if !cleared.is_empty() {
+        return clear_checkpoint(core, group, asker, cleared, ttls);
+    }
+    let outcome = match *ttls {
+        [0] => LeaseOutcome::Known { granted_seconds: 0, remaining_seconds: -1 },
+        [ttl] => LeaseOutcome::Known { granted_seconds: ttl, remaining_seconds: ttl },
+        _ => LeaseOutcome::Renewed(ttls),
+    };
+    reply(core, group, asker, outcome);
 }
 
 /// Proposes clearing the remaining TTL that a lease checkpoint recorded, and acknowledges the
@@ -231,11 +317,14 @@ fn clear_checkpoint(
     core: &mut Core,
     group: GroupId,
     asker: LeaseAsker,
-    lease: LeaseId,
-    ttl_seconds: i64,
+    remaining: Vec<(LeaseId, i64)>,
+    ttls: Vec<i64>,
 ) {
-    let request = Command::LeaseCheckpoint { remaining: vec![(lease, 0)], leader: None }.into();
-    let answer = KvAnswer::KeptAlive { ttl_seconds };
+    let request = Command::LeaseCheckpoint { remaining, leader: None }.into();
+    let answer = match *ttls {
+        [ttl_seconds] => KvAnswer::KeptAlive { ttl_seconds },
+        _ => KvAnswer::Renewed(ttls),
+    };
     match asker {
         LeaseAsker::Here(seq) => core.propose_for_query(group, &request, Some(seq), answer),
         LeaseAsker::There(..) => {
@@ -258,7 +347,7 @@ fn reply(core: &mut Core, group: GroupId, asker: LeaseAsker, outcome: LeaseOutco
 
 /// Arranges for a lease request to be retried. Called when this member cannot answer the request
 /// now, for example because it failed to confirm its leadership.
-pub(super) fn unconfirmed(core: &mut Core, group: GroupId, asker: LeaseAsker) {
+fn unconfirmed(core: &mut Core, group: GroupId, asker: LeaseAsker) {
     match asker {
         LeaseAsker::Here(seq) => set_asked(core, seq, Some(core.now_ms())),
         LeaseAsker::There(..) => reply(core, group, asker, LeaseOutcome::Unconfirmed),
@@ -267,7 +356,12 @@ pub(super) fn unconfirmed(core: &mut Core, group: GroupId, asker: LeaseAsker) {
 
 fn answer(core: &mut Core, seq: u64, outcome: LeaseOutcome) {
     let Some(pending) = core.query_mut(seq) else { return };
+    let count = pending.query.ids.len();
     let answer = match outcome {
+        LeaseOutcome::Renewed(ttls) if count > 1 && ttls.len() == count => KvAnswer::Renewed(ttls),
+        // A reply that does not fit its request is treated as lost.
+        LeaseOutcome::Renewed(_) => return,
+        LeaseOutcome::Known { .. } if count > 1 => return,
         LeaseOutcome::Known { granted_seconds, .. } if pending.query.renew => {
             KvAnswer::KeptAlive { ttl_seconds: granted_seconds }
         }
@@ -332,7 +426,8 @@ pub(super) fn expire(core: &mut Core, group: GroupId) {
     // Move the lessor out of the core temporarily, so that the closure below can borrow the core.
     let mut lessor = std::mem::take(&mut leases(core, group).lessor);
     lessor.release_lost_revocations(leader.applied, last, |seq| core.is_pending(seq));
-    let ids = lessor.expired(core.now_ms());
+    let now = core.now_ms();
+    let ids = lessor.expired(leases(core, group).expiry_horizon_ms(now));
     leases(core, group).lessor = lessor;
     if ids.is_empty() {
         return;

@@ -6,8 +6,8 @@ use super::keyspace_limits::KeyspaceLimiter;
 use super::long_reads::LongReadQueue;
 use super::tokens::Tokens;
 use super::{
-    GroupSlot, GroupStats, KeyspaceSlot, KvFrontend, Shared, WatchRegistry, growth, long_reads,
-    watches,
+    GroupSlot, GroupStats, KeyspaceSlot, KvFrontend, Shared, WatchRegistry, growth, long_commands,
+    long_reads, watches,
 };
 use crate::kv::mvcc::{Keyspace, KeyspaceView};
 use crate::kv::types::keyspace::keyspace_id;
@@ -64,6 +64,8 @@ impl KvFrontend {
             progress_interval_ms,
             watch_bytes_max: limits::WATCH_BUFFERS_BYTES_MAX.into(),
             growths: growth::Growths::default(),
+            default_permits: Default::default(),
+            long_commands: Default::default(),
             sources: Default::default(),
             eviction_delay_ms: CheckpointPolicy::default().fold_ms,
             long_reads: LongReadQueue::default(),
@@ -135,6 +137,9 @@ impl Frontend for KvFrontend {
     }
 
     fn observe(shared: &Shared, observation: Observation<'_, Keyspace>) {
+        if let Observation::Published(job, _) = observation {
+            shared.frontend.long_commands.end(job);
+        }
         observer::observe(shared, observation);
     }
 
@@ -168,6 +173,7 @@ impl Frontend for KvFrontend {
     }
 
     fn inspect(shared: &Shared, job: &ApplyJob) {
+        shared.frontend.long_commands.begin_step(job);
         if let Some(observer) = &shared.frontend.observer {
             observer.applying(job.group, &job.entries);
         }
@@ -176,8 +182,15 @@ impl Frontend for KvFrontend {
     /// Enables `prev_kv` in the keyspace's watch events only if a watcher wants it, because reading
     /// a key's previous value costs a lookup.
     fn before_apply(shared: &Shared, applier: &mut Applier, group: GroupId) {
-        if let Some((slot, keyspace)) = shared.slot(group).zip(applier.machine_mut(group)) {
-            keyspace.want_prev_kv(lock(&slot.frontend.watches).wants_prev_kv());
+        if applier.has_unfinished_command(group) {
+            long_commands::continues(shared, group);
+        }
+        if let Some((slot, keyspace)) = shared.slot(group).zip(applier.machine_mut(group))
+            // All keyspaces would wait for this lock. The last answer is safe, because a watcher
+            // reads missing values from the history.
+            && let Ok(watches) = slot.frontend.watches.try_lock()
+        {
+            keyspace.want_prev_kv(watches.wants_prev_kv());
         }
     }
 

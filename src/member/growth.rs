@@ -85,6 +85,8 @@ pub(crate) enum Refusal {
     Other(ApiError),
     /// A new key would share more than `SHARED_PREFIX_BYTES_MAX` with another.
     SharedPrefix,
+    /// A txn would scan the same keys too often (see `Scans`).
+    TooCostly,
     /// The keyspace's uncompressed size would be `bytes`.
     Uncompressed {
         bytes: u64,

@@ -15,10 +15,8 @@ use crate::kv::mvcc::{KeyspaceView, ReadError};
 use crate::kv::types::auth::Caller;
 use crate::kv::types::limits::PENDING_PROPOSALS_MAX;
 use crate::kv::types::reply::ClusterReply;
-use crate::kv::types::{
-    ApiError, ClusterCommand, ClusterId, Command, GroupId, LeaseId, Member, NodeId,
-};
-use crate::kv::{Action, Answer, KvAction, KvAnswer, Request, Response};
+use crate::kv::types::{ApiError, ClusterCommand, ClusterId, Command, GroupId, Member, NodeId};
+use crate::kv::{Action, Answer, Request, Response};
 use crate::telemetry::logger::EventLogger;
 use crate::telemetry::metrics::Page;
 use quorate_engine::cluster::membership::MembershipChange;
@@ -35,7 +33,7 @@ use quorate_engine::transport::{Peers, Tunnel};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::sync::{SemaphorePermit, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 
 /// Number of consecutive checks without a leader after which streams that require a leader are
 /// closed.
@@ -283,17 +281,38 @@ impl NodeHandle {
     }
 
     /// Queues `action` and waits for the response. Fails immediately if the queue is full.
-    async fn request(&self, action: impl FnOnce(Token) -> Action) -> Result<Answer, ApiError> {
-        let _place = match self.limiter() {
-            Some(limiter) => Some(
-                limiter
-                    .request_permits
-                    .try_acquire()
-                    .map_err(|_| limiter.refuse(ApiError::TooManyRequests))?,
-            ),
-            None => None,
-        };
+    pub(super) async fn request(
+        &self,
+        action: impl FnOnce(Token) -> Action,
+    ) -> Result<Answer, ApiError> {
+        let _place = self.limiter().map(KeyspaceLimiter::request_permit).transpose()?;
         self.shared.request(self.wake_queue.clone(), action).await
+    }
+
+    /// Queues `action`, and holds `permits` until it is answered, even if the caller gives up. Work
+    /// that has gone to a leader cannot be called back, so cancelling must not make room for more.
+    pub(super) async fn request_holding(
+        &self,
+        permits: impl Send + 'static,
+        action: impl FnOnce(Token) -> Action + Send + 'static,
+    ) -> Result<Answer, ApiError> {
+        struct FinishOnDrop<'a>(&'a NodeHandle, Option<BoxFuture<Result<Answer, ApiError>>>);
+        impl Drop for FinishOnDrop<'_> {
+            fn drop(&mut self) {
+                if let Some(request) = self.1.take().filter(|_| self.0.has_leader()) {
+                    self.0.spawn("abandoned-request", async move { drop(request.await) });
+                }
+            }
+        }
+        let (shared, wake_queue) = (self.shared.clone(), self.wake_queue.clone());
+        let request = async move {
+            let _permits = permits;
+            shared.request(wake_queue, action).await
+        };
+        let mut guard = FinishOnDrop(self, None);
+        let answer = guard.1.insert(Box::pin(request)).await;
+        guard.1 = None;
+        answer
     }
 
     /// Proposes `command` and waits until this member has applied it.
@@ -308,10 +327,15 @@ impl NodeHandle {
         caller: Option<Caller>,
         command: Command,
     ) -> Result<Response, ApiError> {
-        let _writing = self.admit(caller.is_some(), &command).await?;
+        let permits = self.admit(caller.is_some(), &command).await?;
         let group = self.slot.group;
-        let action = |token| Action::Propose { group, token, command: Request { caller, command } };
-        match self.request(action).await {
+        let action =
+            move |token| Action::Propose { group, token, command: Request { caller, command } };
+        let answer = match permits {
+            Some(permits) => self.request_holding(permits, action).await,
+            None => self.request(action).await,
+        };
+        match answer {
             Ok(Answer::Applied { response, .. }) => Ok(response),
             Ok(other) => unreachable!("a proposal was answered with {other:?}"),
             Err(error) => {
@@ -319,16 +343,6 @@ impl NodeHandle {
                 Err(error)
             }
         }
-    }
-
-    /// Applies a named keyspace's limits to `command`. Hold the permit until the command is done.
-    pub(crate) async fn admit(
-        &self,
-        has_caller: bool,
-        command: &Command,
-    ) -> Result<Option<SemaphorePermit<'_>>, ApiError> {
-        let Some(limiter) = self.limiter() else { return Ok(None) };
-        Box::pin(self.admit_command(limiter, has_caller, command)).await.map(Some)
     }
 
     /// Proposes a command to the root group and waits until this member has applied it.
@@ -424,16 +438,27 @@ impl NodeHandle {
         name: &'static str,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ApiError> {
-        let _own = self.slot.frontend.computing.acquire().await.map_err(|_| ApiError::Stopped)?;
-        let _place =
-            self.shared.frontend.computing.acquire().await.map_err(|_| ApiError::Stopped)?;
+        /// The thread's permits. They outlive a caller that gives up, as the work does.
+        struct Permits(NodeHandle);
+        impl Drop for Permits {
+            fn drop(&mut self) {
+                self.0.shared.frontend.computing.add_permits(1);
+                self.0.slot.frontend.computing.add_permits(1);
+            }
+        }
+        let own = self.slot.frontend.computing.acquire().await.map_err(|_| ApiError::Stopped)?;
+        self.shared.frontend.computing.acquire().await.map_err(|_| ApiError::Stopped)?.forget();
+        own.forget();
+        let permits = Permits(self.clone());
         let (sender, receiver) = oneshot::channel();
         let task = async move {
+            let _permits = permits;
             // The caller may have gone away.
             let _ = sender.send(work());
         };
         self.shared.io.tasks.spawn(name, TaskKind::Dedicated, Box::pin(task));
-        receiver.await.map_err(|_| ApiError::Stopped)
+        // The task is dropped if no thread can be started.
+        receiver.await.map_err(|_| ApiError::TooManyRequests)
     }
 
     /// Returns random bytes from the member's entropy source.
@@ -470,42 +495,6 @@ impl NodeHandle {
                 true => ApiError::Damaged,
                 false => ApiError::Stopped,
             },
-        }
-    }
-
-    /// Renews a lease at the leader. Returns its TTL in seconds, or 0 if the lease is unknown or
-    /// expired.
-    pub async fn keep_alive(&self, lease: LeaseId) -> Result<i64, ApiError> {
-        let group = self.slot.group;
-        match self
-            .request(|token| {
-                Action::Extension(KvAction::Lease { group, token, lease, renew: true })
-            })
-            .await?
-        {
-            Answer::Extension(KvAnswer::KeptAlive { ttl_seconds }) => {
-                if ttl_seconds > 0 {
-                    self.shared.frontend.metrics.leases_renewed.fetch_add(1, Ordering::Relaxed);
-                }
-                Ok(ttl_seconds)
-            }
-            other => unreachable!("a keepalive was answered with {other:?}"),
-        }
-    }
-
-    /// Returns the lease's granted and remaining TTL according to the leader.
-    pub async fn lease_time_to_live(&self, lease: LeaseId) -> Result<LeaseTtl, ApiError> {
-        let group = self.slot.group;
-        match self
-            .request(|token| {
-                Action::Extension(KvAction::Lease { group, token, lease, renew: false })
-            })
-            .await?
-        {
-            Answer::Extension(KvAnswer::LeaseTtl { granted_seconds, remaining_seconds }) => {
-                Ok(LeaseTtl { ttl: remaining_seconds, granted: granted_seconds })
-            }
-            other => unreachable!("a TTL question was answered with {other:?}"),
         }
     }
 

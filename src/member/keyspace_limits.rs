@@ -27,7 +27,7 @@ use quorate_engine::runtime::shared::lock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Burst allowance: unused rate accumulates for at most this long.
 const BURST: Duration = Duration::from_millis(100);
@@ -35,14 +35,41 @@ const BURST: Duration = Duration::from_millis(100);
 const WAIT_MAX: Duration = Duration::from_secs(1);
 /// Maximum time that a write waits because its keyspace has too many bytes of writes in flight.
 /// Time spent waiting for a rate limit has its own maximum, `WAIT_MAX`.
-const WRITING_WAIT_MAX: Duration = Duration::from_secs(5);
+pub(super) const WRITING_WAIT_MAX: Duration = Duration::from_secs(5);
 const SHARE_DIVISOR: usize = 4;
+const REQUESTS_MAX: usize = PENDING_PROPOSALS_MAX / SHARE_DIVISOR;
 pub(super) const WAITING_READS_MAX: usize = LONG_READS_WAITING_MAX / SHARE_DIVISOR;
 const WRITING_BYTES_MAX: usize = UNCOMMITTED_BYTES_MAX / SHARE_DIVISOR;
 
 /// Maximum size of a keyspace's users, roles and alarms, enough for several thousand. Every member
 /// also keeps them in memory.
 const META_BYTES_MAX: u64 = 1 << 20;
+
+/// Maximum number of a keyspace's leases that are being renewed through this member.
+const RENEWALS_MAX: usize = 65_536;
+/// A request counts as at least this many renewals, which limits the number of requests.
+pub(super) const RENEWAL_PERMITS_MIN: usize = 2 * RENEWALS_MAX / REQUESTS_MAX;
+/// Maximum number of a keyspace's writes in flight that scan for more than a time slice.
+const SCANNING_WRITES_MAX: usize = 4;
+
+/// The permits that every keyspace has, including the default one.
+#[derive(Debug)]
+pub(super) struct Permits {
+    pub renewals: Arc<Semaphore>,
+    pub scanning_writes: Semaphore,
+    /// One long read, for when the member's permits are all taken.
+    pub reserved_read: Arc<Semaphore>,
+}
+
+impl Default for Permits {
+    fn default() -> Permits {
+        Permits {
+            renewals: Arc::new(Semaphore::new(RENEWALS_MAX)),
+            scanning_writes: Semaphore::new(SCANNING_WRITES_MAX),
+            reserved_read: Arc::new(Semaphore::new(1)),
+        }
+    }
+}
 
 /// The rate limiters and queue permits of a named keyspace. The default keyspace has only the
 /// member-wide limits.
@@ -51,9 +78,10 @@ pub struct KeyspaceLimiter {
     rates: Mutex<Rates>,
     /// Limits how many of the keyspace's requests may be queued for the member's main event loop
     /// (the core) at once.
-    pub(super) request_permits: Semaphore,
+    request_permits: Arc<Semaphore>,
     /// Permits for the bytes of writes in flight.
-    write_permits: Semaphore,
+    write_permits: Arc<Semaphore>,
+    permits: Permits,
     /// Limits how many long reads of this keyspace may run at once. `read_queue_permits` limits how
     /// many may wait to start.
     pub(super) read_permits: Arc<Semaphore>,
@@ -69,13 +97,19 @@ impl KeyspaceLimiter {
         KeyspaceLimiter {
             rates: Mutex::default(),
             last_client_ms: AtomicU64::new(0),
-            request_permits: Semaphore::new(PENDING_PROPOSALS_MAX / SHARE_DIVISOR),
-            write_permits: Semaphore::new(WRITING_BYTES_MAX),
+            request_permits: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            write_permits: Arc::new(Semaphore::new(WRITING_BYTES_MAX)),
+            permits: Permits::default(),
             read_permits: Arc::new(Semaphore::new(LONG_READS_MAX / SHARE_DIVISOR)),
             read_queue_permits: Arc::new(Semaphore::new(WAITING_READS_MAX)),
             refused: AtomicU64::new(refused),
             growth,
         }
+    }
+
+    pub(super) fn request_permit(&self) -> Result<OwnedSemaphorePermit, ApiError> {
+        let permit = self.request_permits.clone().try_acquire_owned();
+        permit.map_err(|_| self.refuse(ApiError::TooManyRequests))
     }
 
     pub(super) fn refused(&self) -> u64 {
@@ -99,10 +133,6 @@ impl KeyspaceLimiter {
     pub(super) fn refuse(&self, error: ApiError) -> ApiError {
         self.refused.fetch_add(1, Ordering::Relaxed);
         error
-    }
-
-    fn is_limited(&self) -> bool {
-        lock(&self.rates).limits != Limits::default()
     }
 
     fn is_reached(&self, limit: Limit, count: impl FnOnce() -> u64) -> bool {
@@ -159,6 +189,10 @@ impl TokenBucket {
 }
 
 impl NodeHandle {
+    pub(super) fn permits(&self) -> &Permits {
+        self.limiter().map_or(&self.shared.frontend.default_permits, |limiter| &limiter.permits)
+    }
+
     /// Waits until the keyspace's rates allow one more request.
     pub async fn pace_request(&self) -> Result<(), ApiError> {
         let Some(limiter) = self.limiter() else { return Ok(()) };
@@ -179,22 +213,47 @@ impl NodeHandle {
         Some(lock(&limiter.rates).bytes(now, bytes)).filter(|at| *at > now)
     }
 
-    /// Enforces the key, lease and metadata limits on a command, then waits for the byte rate limit
-    /// and for write permits.
-    pub(super) async fn admit_command<'a>(
+    /// Applies the keyspace's limits to `command`. Hold the permits until the command is done.
+    pub(crate) async fn admit(
         &self,
-        limiter: &'a KeyspaceLimiter,
         has_caller: bool,
         command: &Command,
-    ) -> Result<SemaphorePermit<'a>, ApiError> {
+    ) -> Result<Option<[OwnedSemaphorePermit; 2]>, ApiError> {
         let is_write =
             matches!(command, Command::Put(_) | Command::Txn(_) | Command::DeleteRange(_));
-        // Reject an unauthenticated write before proposing it. Apply would reject it with the same
-        // error, but by then the write would have counted against the keyspace's rate limit and
-        // used the member's shared resources.
-        if is_write && !has_caller && self.auth_enabled() && limiter.is_limited() {
-            return Err(ApiError::UserEmpty);
+        if is_write && !has_caller && self.auth_enabled() {
+            Box::pin(self.refuse_anonymous(command)).await?;
         }
+        if let Some(limiter) = self.limiter() {
+            let writing = Box::pin(self.admit_command(limiter, command)).await?;
+            return Ok(Some([writing, limiter.request_permit()?]));
+        }
+        // The default keyspace leaves one share of the queue to the named ones.
+        let is_full =
+            self.shared.waiters.waiting() >= (PENDING_PROPOSALS_MAX - REQUESTS_MAX) as u64;
+        if is_full && !self.cluster_state().catalogue.groups.is_empty() {
+            return Err(ApiError::TooManyRequests);
+        }
+        Ok(None)
+    }
+
+    /// Gives a write without credentials the error that applying it would, so that it takes no space in
+    /// the Raft log and none of the keyspace's rate.
+    async fn refuse_anonymous(&self, command: &Command) -> Result<(), ApiError> {
+        // Auth may just have been disabled through another member.
+        self.read_barrier().await?;
+        let view = self.view();
+        view.refused_by_alarm(command).map_or(Ok(()), Err)?;
+        view.auth().check_authenticated(None)
+    }
+
+    /// Enforces the key, lease and metadata limits on a command, then waits for the byte rate limit
+    /// and for write permits.
+    async fn admit_command(
+        &self,
+        limiter: &KeyspaceLimiter,
+        command: &Command,
+    ) -> Result<OwnedSemaphorePermit, ApiError> {
         if let Command::LeaseGrant { .. } = command
             && limiter.is_reached(Limit::Leases, || self.view().lease_count())
         {
@@ -203,7 +262,8 @@ impl NodeHandle {
         let limits = lock(&limiter.rates).limits.clone();
         if let Some(most) = limits.of(Limit::Keys) {
             let view = self.view();
-            let new = view.new_keys(command).map_err(|error| self.read_failed(error.into()))?;
+            let (state, command) = (view.clone(), command.clone());
+            let new = self.read_short(move || state.new_keys(&command)).await?;
             if new > 0 && view.live_keys() + new > most {
                 return Err(limiter.refuse(ApiError::TooManyKeys));
             }
@@ -230,11 +290,13 @@ impl NodeHandle {
         // users, roles or alarms: each takes a quarter of the write permits.
         let bytes = if adds_meta { WRITING_BYTES_MAX / SHARE_DIVISOR } else { cost as usize };
         let bytes = bytes.min(WRITING_BYTES_MAX) as u32;
-        let permit = match limiter.write_permits.try_acquire_many(bytes) {
+        let permit = match limiter.write_permits.clone().try_acquire_many_owned(bytes) {
             Ok(permit) => permit,
             Err(_) => {
-                let (clock, permit) =
-                    (&*self.shared.io.clock, limiter.write_permits.acquire_many(bytes));
+                let (clock, permit) = (
+                    &*self.shared.io.clock,
+                    limiter.write_permits.clone().acquire_many_owned(bytes),
+                );
                 let permit = until(clock, self.now() + WRITING_WAIT_MAX, permit).await;
                 permit.and_then(Result::ok).ok_or_else(too_many)?
             }
@@ -307,8 +369,8 @@ mod tests {
         for (permits, of_member) in [
             (&limiter.request_permits, PENDING_PROPOSALS_MAX),
             (&limiter.write_permits, UNCOMMITTED_BYTES_MAX),
-            (&*limiter.read_permits, LONG_READS_MAX),
-            (&*limiter.read_queue_permits, LONG_READS_WAITING_MAX),
+            (&limiter.read_permits, LONG_READS_MAX),
+            (&limiter.read_queue_permits, LONG_READS_WAITING_MAX),
         ] {
             assert_eq!(permits.available_permits(), of_member / 4);
         }

@@ -12,8 +12,8 @@
 //! more slices than a keyspace with one.
 //!
 //! Limits: `LONG_READS_MAX` reads run at once, and `LONG_READS_WAITING_MAX` more wait up to
-//! `PERMIT_WAIT` for a permit. Others fail with "too many requests". In-memory sorts share a budget
-//! of `ORDER_BYTES_MAX`.
+//! `PERMIT_WAIT` for a permit. Others fail with "too many requests". Each keyspace has one more
+//! permit, which the others cannot take. In-memory sorts share a budget of `ORDER_BYTES_MAX`.
 //!
 //! If a client stalls or takes too long (`ResponseTimeouts`), its read gives up its permit and its
 //! view of the store, so that the view's pages can be reused. The read is suspended if it can
@@ -23,7 +23,6 @@
 
 use super::keyspace_limits::WAITING_READS_MAX;
 use super::{NodeHandle, Shared};
-use crate::kv::mvcc::{KeyspaceView, LeaseInfo};
 use crate::kv::types::limits::{LONG_READS_MAX, LONG_READS_WAITING_MAX, ORDER_BYTES_MAX};
 use crate::kv::types::{ApiError, GroupId};
 use quorate_engine::io::{Disk, Mono, biased_select, until, yield_now};
@@ -258,7 +257,8 @@ impl NodeHandle {
             _permits: (permit, own),
             order_bytes: 0,
         };
-        if let Ok(permit) = reads.permits.clone().try_acquire_owned() {
+        let reserved = |_| self.permits().reserved_read.clone().try_acquire_owned();
+        if let Ok(permit) = reads.permits.clone().try_acquire_owned().or_else(reserved) {
             return Ok(place(permit));
         }
         reads.waiting.fetch_add(1, Ordering::Relaxed);
@@ -288,15 +288,6 @@ impl NodeHandle {
     /// Returns the member's disk, for work that runs on the long-read worker (`run_in_slices`).
     pub fn disk(&self) -> Arc<dyn Disk> {
         self.shared.io.disk.clone()
-    }
-
-    /// Lists the view's leases, on the long-read worker if they are many.
-    pub(crate) async fn leases_of(&self, view: KeyspaceView) -> Result<Vec<LeaseInfo>, ApiError> {
-        let leases = match view.lease_count() <= slice_steps() as u64 {
-            true => view.leases(),
-            false => self.run_in_slices(move || Some(view.leases())).await?,
-        };
-        leases.map_err(|error| self.read_failed(error.into()))
     }
 
     /// Calls `work` on the long-read worker, once per time slice, until it returns a value. The

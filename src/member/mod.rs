@@ -12,12 +12,15 @@ pub(crate) mod growth;
 pub mod handle;
 pub mod initial_state;
 pub mod keyspace_limits;
+mod leases;
+pub(crate) mod long_commands;
 pub mod long_reads;
 mod resize;
 pub mod restore;
 pub(crate) mod sources;
 pub mod start;
 pub(crate) mod stored_events;
+pub(crate) mod time_slice;
 pub mod tokens;
 pub mod watches;
 
@@ -70,6 +73,8 @@ pub struct KvFrontend {
     pub progress_interval_ms: u64,
     watch_bytes_max: AtomicUsize,
     growths: growth::Growths,
+    default_permits: keyspace_limits::Permits,
+    long_commands: long_commands::LongCommands,
     sources: sources::Sources,
     /// Idle time after which a keyspace is evicted from memory; a copy of
     /// `CheckpointPolicy::fold_ms`.

@@ -5,10 +5,13 @@
 //! to send, and cleans up when a client disconnects. A stream that is not read costs at most its
 //! bounded buffer.
 
+use super::long_reads::slice_steps;
 use super::stored_events::StoredEvents;
 use super::{GroupSlot, NodeHandle, Shared};
 use crate::kv::Events;
-use crate::kv::mvcc::watch::{CreateRequest, Hub, HubCounts, LargeRevision, StreamId, WatchOut};
+use crate::kv::mvcc::watch::{
+    CreateRequest, Hub, HubCounts, LargeRevision, Pass, StreamId, WatchOut,
+};
 use crate::kv::mvcc::{Keyspace, KeyspaceView, ReadError};
 use crate::kv::types::KeyRange;
 use quorate_engine::io::biased_select;
@@ -23,10 +26,8 @@ use tokio::sync::Notify;
 
 /// Maximum bytes taken from a stream's buffer at once: enough to fill the connection, while holding
 /// the lock only briefly.
-const TAKE_BYTES: usize = 1 << 20;
-/// Maximum number of history records read for lagging watchers in one pass. A pass holds the lock
-/// on the `WatchRegistry`, so this value bounds how long the apply worker waits to publish new
-/// events.
+const TAKE_BYTES: usize = 256 << 10;
+/// Number of history records after which a catch-up pass ends.
 const CATCH_UP_RECORDS: usize = 1_000;
 /// Maximum number of watchers closed per acquisition of the lock.
 const CLOSE_WATCHERS: usize = 1_000;
@@ -169,6 +170,7 @@ impl WatchRegistry {
     /// the key range of the missing events, so only the watchers of that range have to catch up
     /// from the MVCC history. If it is `None`, all watchers have to.
     pub fn publish_within(&mut self, new: Events, unreported: Option<&KeyRange>) {
+        self.hub.begin_batch();
         if !new.has_leapt || unreported.is_some() {
             for (_, events) in new.events {
                 self.hub.publish(events, new.has_prev_kv);
@@ -201,6 +203,21 @@ impl WatchRegistry {
         Ok(more)
     }
 
+    /// Begins a catch-up pass, unless no watcher can advance. It runs without this registry.
+    #[doc(hidden)]
+    pub fn begin_pass(&mut self, view: &KeyspaceView) -> Option<Pass> {
+        let pass = self.hub.begin_pass(view, self.catch_up_records);
+        self.wake();
+        pass
+    }
+
+    /// Queues the events that `pass` has read.
+    #[doc(hidden)]
+    pub fn end_pass(&mut self, pass: &mut Pass) {
+        self.hub.end_pass(pass);
+        self.wake();
+    }
+
     fn wake(&mut self) {
         self.ready().wake();
     }
@@ -213,50 +230,43 @@ impl WatchRegistry {
     }
 }
 
-/// Lets a group's lagging watchers catch up. Runs one pass on this thread, and any further passes
-/// on the long-read worker.
-pub(super) fn catch_up(shared: &Arc<Shared>, slot: Arc<GroupSlot>) {
-    if pass(shared, &slot) {
-        catch_up_later(shared, slot);
+/// Lets a group's lagging watchers catch up on the long-read worker. A group has one such job at most.
+fn catch_up(shared: &Arc<Shared>, slot: &Arc<GroupSlot>) {
+    if slot.frontend.is_catching_up.swap(true, Ordering::AcqRel) {
+        return;
     }
+    let node = NodeHandle { shared: shared.clone(), slot: slot.clone(), wake_queue: None };
+    let mut unfinished = None;
+    let job = move || {
+        let Some(mut pass) = unfinished.take().or_else(|| begin_pass(&node.slot)) else {
+            return true;
+        };
+        match pass.advance(slice_steps()) {
+            Ok(false) => unfinished = Some(pass),
+            Ok(true) => lock(&node.slot.frontend.watches).end_pass(&mut pass),
+            Err(error) => {
+                node.read_failed(error.into());
+                node.slot.frontend.is_catching_up.store(false, Ordering::Release);
+                return true;
+            }
+        }
+        false
+    };
+    shared.frontend.long_reads.add(slot.group, Box::new(job));
 }
 
-fn catch_up_later(shared: &Arc<Shared>, slot: Arc<GroupSlot>) {
-    if claim(&slot) {
-        let shared = shared.clone();
-        shared.clone().frontend.long_reads.add(
-            slot.group,
-            Box::new(move || {
-                // Clear `is_catching_up` before this catch-up pass, not after it. A watcher that
-                // falls behind during the pass can then queue a new job.
-                slot.frontend.is_catching_up.store(false, Ordering::Release);
-                !(pass(&shared, &slot) && claim(&slot))
-            }),
-        );
-    }
-}
-
-/// Sets the group's `is_catching_up` flag, so that only one catch-up job is queued at a time.
-/// Returns false if the flag was already set.
-fn claim(slot: &GroupSlot) -> bool {
-    !slot.frontend.is_catching_up.swap(true, Ordering::AcqRel)
-}
-
-/// Sends due progress notifications and runs one catch-up pass for the group's lagging watchers.
-/// Returns whether another pass is needed immediately.
-fn pass(shared: &Arc<Shared>, slot: &GroupSlot) -> bool {
-    let now_ms = shared.io.clock.now().0 / 1_000_000;
+/// Begins the group's next catch-up pass, or ends its job.
+fn begin_pass(slot: &GroupSlot) -> Option<Pass> {
+    let mut watches = lock(&slot.frontend.watches);
+    // Taken under the lock, the view has every revision that the hub has seen.
     let view = slot.view();
     // The view of a removed replica is empty, so lagging watchers would skip their events. A
     // copy from a source may end in the middle of a revision.
-    if slot.applied().0 == 0 || view.is_copying() {
-        return false;
-    }
-    let outcome = lock(&slot.frontend.watches).upkeep(&view, now_ms);
-    outcome.unwrap_or_else(|error| {
-        NodeHandle::new(shared.clone()).read_failed(error);
-        false
-    })
+    let is_readable = slot.applied().0 > 0 && !view.is_copying();
+    let pass = if is_readable { watches.begin_pass(&view) } else { None };
+    // Also under the lock, so that a watcher that falls behind next can start a new job.
+    slot.frontend.is_catching_up.store(pass.is_some(), Ordering::Release);
+    pass
 }
 
 /// One client's watch stream on a keyspace. Dropping it cancels its watchers.
@@ -289,18 +299,18 @@ impl WatchStream {
         let mut hub = lock(&self.slot.frontend.watches);
         let result = act(&mut hub);
         self.is_full.store(hub.is_full(self.id), Ordering::Relaxed);
+        let wants_pass = hub.hub.wants_pass(self.id);
+        drop(hub);
+        if wants_pass {
+            catch_up(&self.shared, &self.slot);
+        }
         result
     }
 
     /// Creates a watcher that starts at the current or a past revision. The confirmation or error
     /// arrives through `next`.
     pub fn create(&self, request: CreateRequest) {
-        let past = request.start_revision > 0;
         self.with_hub(|hub| hub.create(self.id, request));
-        if past {
-            // Start catching up now, instead of waiting for the periodic maintenance.
-            catch_up(&self.shared, self.slot.clone());
-        }
     }
     /// Exempts this stream from the keyspace's watcher limit. Meant for administrative streams that
     /// have a single watcher, such as a backup's change feed.
@@ -341,7 +351,6 @@ impl WatchStream {
             }
             let view = self.slot.view();
             if let Some(large) = self.with_hub(|hub| hub.take_large(self.id, &view)) {
-                catch_up_later(&self.shared, self.slot.clone());
                 return WatchOutput::Large(StoredEvents::new(node(), large, view));
             }
         }
@@ -411,7 +420,11 @@ impl WatchOutput {
 
 impl Drop for WatchStream {
     fn drop(&mut self) {
-        while self.with_hub(|hub| hub.close(self.id)) {}
+        let (slot, id) = (self.slot.clone(), self.id);
+        let close_some = move || !lock(&slot.frontend.watches).close(id);
+        if !close_some() {
+            self.shared.frontend.long_reads.add(self.slot.group, Box::new(close_some));
+        }
     }
 }
 
@@ -424,7 +437,9 @@ const WATCH_UPKEEP: Duration = Duration::from_millis(100);
 pub(super) async fn watch_upkeep(shared: Arc<Shared>) {
     let clock = shared.io.clock.clone();
     while !shared.is_stopping() {
-        lock(&shared.frontend.watched).retain(|_, slot| lock(&slot.frontend.watches).has_streams());
+        lock(&shared.frontend.watched).retain(|_, slot| {
+            slot.frontend.watches.try_lock().map_or(true, |watches| watches.has_streams())
+        });
         let is_idle = !shared.frontend.long_reads.has_held_responses()
             && lock(&shared.frontend.watched).is_empty();
         biased_select! {
@@ -435,7 +450,17 @@ pub(super) async fn watch_upkeep(shared: Arc<Shared>) {
         shared.frontend.long_reads.expire_stalled(clock.now());
         let watched: Vec<_> = lock(&shared.frontend.watched).values().cloned().collect();
         for slot in watched {
-            catch_up(&shared, slot);
+            // This thread also serves the peers, so it leaves a busy hub for the next time.
+            let Ok(mut watches) = slot.frontend.watches.try_lock() else { continue };
+            if slot.applied().0 > 0 && !slot.view().is_copying() {
+                watches.hub.tick(clock.now().0 / 1_000_000);
+                watches.wake();
+            }
+            let has_unsynced = watches.hub.has_unsynced();
+            drop(watches);
+            if has_unsynced {
+                catch_up(&shared, &slot);
+            }
         }
     }
 }

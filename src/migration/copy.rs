@@ -120,11 +120,12 @@ pub(super) async fn store_leases(
     mut live: BTreeMap<i64, i64>,
 ) -> Result<u64, Stop> {
     let mut ended = Vec::new();
-    for lease in node.leases_of(node.view()).await? {
-        match live.get(&lease.id.0) {
-            Some(ttl) if *ttl == lease.ttl_seconds => drop(live.remove(&lease.id.0)),
+    let (stored, _) = node.leases_of(node.view(), |lease| (lease.id, lease.ttl_seconds)).await?;
+    for (lease, ttl_seconds) in stored {
+        match live.get(&lease.0) {
+            Some(ttl) if *ttl == ttl_seconds => drop(live.remove(&lease.0)),
             Some(_) => {}
-            None => ended.push(lease.id),
+            None => ended.push(lease),
         }
     }
     let mut granted: Ttls = live.into_iter().map(|(id, ttl)| (LeaseId(id), ttl)).collect();

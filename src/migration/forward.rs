@@ -25,9 +25,10 @@ use crate::kv::types::reply::Reply;
 use crate::kv::types::{ApiError, Command, LeaseId};
 use crate::member::NodeHandle;
 use crate::member::handle::LeaseTtl;
-use futures_util::stream;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use quorate_engine::io::{BoxFutureRef, biased_select, until};
 use quorate_raft::probes::probe;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -36,6 +37,9 @@ use tonic::{Code, Status};
 
 /// Timeout of a read, which leaves time for an error to reach a client that waits for 5 s.
 const READ_TIMEOUT: Duration = Duration::from_secs(4);
+/// etcd renews the leases of a stream one after another, so many are divided among several streams.
+const RENEWALS_PER_STREAM: usize = 16;
+const RENEWAL_STREAMS_MAX: usize = 256;
 /// How long a change of users or roles waits for the snapshot that brings it to this keyspace.
 const USERS_TIMEOUT: Duration = Duration::from_secs(600);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -376,31 +380,41 @@ async fn current_source(node: &NodeHandle) -> Result<Option<Arc<Migration>>, Api
     within(node, node.request_timeout(), ApiError::Timeout, settled).await
 }
 
-/// Like `NodeHandle::keep_alive`, but renews the lease at the source if there is one.
-pub(crate) async fn keep_alive(node: &NodeHandle, lease: LeaseId) -> Result<i64, ApiError> {
-    let renew = |connection| async move {
-        let requests = stream::iter([etcd::LeaseKeepAliveRequest { id: lease.0 }]);
-        let mut client = LeaseClient::new(connection);
-        let mut responses = client.lease_keep_alive(requests).await?;
-        let response = responses.get_mut().message().await?;
-        response.map(|it| it.ttl).ok_or_else(|| Status::unavailable("the stream has ended"))
-    };
-    let at_source = async || match current_source(node).await? {
-        Some(it) if !it.forwards => Err(ApiError::Following),
+/// Like `NodeHandle::renew`, but renews the leases at the source if there is one.
+pub(crate) async fn renew(node: &NodeHandle, leases: &[LeaseId]) -> Result<Vec<i64>, ApiError> {
+    let source = if node.has_source() { Box::pin(current_source(node)).await? } else { None };
+    match source {
+        None => node.renew(leases).await,
+        Some(migration) if !migration.forwards => Err(ApiError::Following),
         Some(_) => {
-            let renew = |_, link: Arc<Link>| async move {
-                link.keyspace.call(link.source.timeout, renew).await
-            };
-            ask(node, renew).await
+            let parts: Vec<_> = leases.chunks(RENEWALS_PER_STREAM).map(Vec::from).collect();
+            let streams = stream::iter(parts).map(|part| renew_at_source(node, part));
+            streams.buffered(RENEWAL_STREAMS_MAX).try_concat().await
         }
-        None => Ok(None),
-    };
-    if node.has_source()
-        && let Some(ttl) = Box::pin(at_source()).await?
-    {
-        return Ok(ttl.max(0));
     }
-    node.keep_alive(lease).await
+}
+
+async fn renew_at_source(node: &NodeHandle, leases: Vec<LeaseId>) -> Result<Vec<i64>, ApiError> {
+    let requests: &Vec<_> =
+        &leases.iter().map(|id| etcd::LeaseKeepAliveRequest { id: id.0 }).collect();
+    let renew = |connection| async move {
+        let mut client = LeaseClient::new(connection);
+        let mut responses = client.lease_keep_alive(stream::iter(requests.clone())).await?;
+        // A proxy may answer in any order.
+        let mut ttls = BTreeMap::new();
+        while !requests.iter().all(|request| ttls.contains_key(&request.id)) {
+            let response = responses.get_mut().message().await?;
+            let response = response.ok_or_else(|| Status::unavailable("the stream has ended"))?;
+            ttls.insert(response.id, response.ttl.max(0));
+        }
+        Ok(requests.iter().map(|request| ttls[&request.id]).collect())
+    };
+    let call =
+        |_, link: Arc<Link>| async move { link.keyspace.call(link.source.timeout, renew).await };
+    match ask(node, call).await? {
+        Some(ttls) => Ok(ttls),
+        None => node.renew(&leases).await,
+    }
 }
 
 /// Like `NodeHandle::lease_time_to_live`, but asks the source if the keyspace forwards to one. A
@@ -408,8 +422,8 @@ pub(crate) async fn keep_alive(node: &NodeHandle, lease: LeaseId) -> Result<i64,
 pub(crate) async fn time_to_live(node: &NodeHandle, lease: LeaseId) -> Result<LeaseTtl, ApiError> {
     let at_source = async || match current_source(node).await? {
         Some(it) if !it.forwards => {
-            let stored = node.hosted_view()?.lease(lease, false);
-            let stored = stored.map_err(|error| node.read_failed(error.into()))?;
+            let view = node.hosted_view()?;
+            let stored = node.read_short(move || view.lease(lease, false)).await?;
             let full = stored.map(|it| LeaseTtl { ttl: it.ttl_seconds, granted: it.ttl_seconds });
             Ok(Some(full.unwrap_or(LeaseTtl { ttl: -1, granted: 0 })))
         }

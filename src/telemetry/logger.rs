@@ -415,6 +415,11 @@ impl EventLogger {
         true
     }
 
+    /// Returns the time after which a command is reported while it is still being applied.
+    pub(crate) fn long_command(&self) -> Duration {
+        self.expected.apply.saturating_mul(10)
+    }
+
     /// Logs a warning if a read was slow. `request` describes the read, and is called only if the
     /// warning is logged.
     pub fn read(&self, prefix: &'static str, took: Duration, request: impl FnOnce() -> String) {

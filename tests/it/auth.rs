@@ -17,7 +17,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 
-fn with_token<T>(message: T, token: Option<&str>) -> Request<T> {
+pub fn with_token<T>(message: T, token: Option<&str>) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(Duration::from_secs(10));
     if let Some(token) = token {
@@ -26,14 +26,14 @@ fn with_token<T>(message: T, token: Option<&str>) -> Request<T> {
     request
 }
 
-async fn token(channel: &Channel, name: &str) -> Result<String, Status> {
+pub async fn token(channel: &Channel, name: &str) -> Result<String, Status> {
     let request = pb::AuthenticateRequest { name: name.into(), password: "secret".into() };
     Ok(AuthClient::new(channel.clone()).authenticate(request).await?.into_inner().token)
 }
 
 /// Creates two users and enables auth: root has the root role, and alice may read [a, b) and write
 /// the key a1.
-async fn enable(channel: &Channel) {
+pub async fn enable(channel: &Channel) {
     let mut auth = AuthClient::new(channel.clone());
     for name in ["root", "alice"] {
         let user = pb::AuthUserAddRequest {

@@ -26,6 +26,7 @@ mod errors;
 mod etcd_migration;
 mod etcdctl;
 mod failures;
+mod fairness;
 mod file_age;
 mod gateway;
 mod grpc;

@@ -61,6 +61,51 @@ fn a_lease_ends_in_time_and_not_before_and_keepalives_work_from_a_follower() {
 }
 
 #[test]
+fn a_batch_of_renewals_takes_one_round_trip_to_the_leader_and_one_to_a_quorum() {
+    let (mut cluster, leader) = Cluster::led(3, 1, |_| {});
+    grant(&mut cluster, leader, 3);
+    for peer in cluster.others(leader) {
+        cluster.delay(leader, peer, 50);
+    }
+    let (follower, began) = (cluster.others(leader)[0], cluster.now_ms());
+    let leases = (0..1_000).map(LeaseId).collect();
+    let answer = cluster
+        .call(follower, |token| Action::Extension(KvAction::Renew { group: ROOT, token, leases }));
+    let ttls = (0..1_000).map(|id| if id == 5 { 3 } else { 0 }).collect();
+    assert_eq!(answer, Ok(Answer::Extension(KvAnswer::Renewed(ttls))));
+    assert!(cluster.now_ms() - began < 150);
+}
+
+#[test]
+fn no_lease_expires_while_a_renewal_waits_at_the_leader() {
+    for is_forwarded in [false, true] {
+        let (mut cluster, leader) = Cluster::led(3, 1, |_| {});
+        grant(&mut cluster, leader, 2);
+        let unused = Command::LeaseGrant { id: LeaseId(6), ttl_seconds: 2 };
+        cluster.execute(leader, ROOT, unused).unwrap();
+        cluster.hold_applies(leader);
+        cluster.put(leader, ROOT, "slow", "command");
+        cluster.run(1_000);
+        let member = if is_forwarded { cluster.others(leader)[0] } else { leader };
+        let token = cluster.ask(member, |token| {
+            Action::Extension(KvAction::Lease {
+                group: ROOT,
+                token,
+                lease: LeaseId(5),
+                renew: true,
+            })
+        });
+        cluster.run(4_000);
+        cluster.release_applies(leader);
+        let renewed = Answer::Extension(KvAnswer::KeptAlive { ttl_seconds: 2 });
+        assert_eq!(cluster.wait(token), Ok(renewed));
+        cluster.run(1_500);
+        let left = cluster.view(leader, ROOT).leases().unwrap();
+        assert_eq!(Vec::from_iter(left.iter().map(|lease| lease.id)), [LeaseId(5)]);
+    }
+}
+
+#[test]
 fn a_new_leader_counts_no_lease_before_it_has_applied_what_was_decided_before_it() {
     let (mut cluster, leader) =
         Cluster::led(3, 1, |config| config.extension.lease_checkpoint_ms = Some(1_000));

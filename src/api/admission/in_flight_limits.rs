@@ -1,8 +1,9 @@
-//! Limits on in-flight requests and on partially received messages.
+//! Limits on in-flight requests, and on the bytes of their messages and responses.
 //!
-//! Both occupy memory for as long as the client likes, so each client thread limits them. While a
+//! These occupy memory for as long as the client likes, so each client thread limits them. While a
 //! thread is over a limit, it refuses requests only from connections that exceed a small
-//! per-connection allowance. Other connections are served as usual.
+//! per-connection allowance. Other connections are served as usual. A client can open many
+//! connections, so the allowance shrinks when the thread has twice its limit.
 
 use crate::api::routing::rpc_table::Counters;
 use bytes::Bytes;
@@ -11,60 +12,183 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::task::{Context, Poll, ready};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::Status;
+use tonic::codegen::http::HeaderMap;
 use tonic::codegen::{Body, StdError};
 
 /// Limit on the in-flight requests of one thread, including open streams.
 const REQUESTS_MAX: u64 = 16_384;
-/// In-flight requests that a connection may have even when its thread is over the limit.
-const CONNECTION_REQUEST_ALLOWANCE: u64 = 128;
-/// Bytes of partially received messages that a connection may have even when its thread is over the
-/// limit. This is enough for one request of the default maximum size.
-const CONNECTION_BYTE_ALLOWANCE: u64 = 4 << 20;
+/// In-flight requests that a connection may have when its thread is over the limit, and over twice
+/// the limit.
+const REQUEST_ALLOWANCES: [u64; 2] = [128, 8];
+/// The same for each kind of `Buffer`. The first is enough for a request of the default maximum size.
+const BYTE_ALLOWANCES: [u64; 2] = [4 << 20, 64 << 10];
+/// A request or its headers of up to this size are limited only by their number.
+const UNCOUNTED_BYTES: usize = 2 << 10;
+/// Maximum number of a connection's requests in the queue for hashing passwords. The others wait
+/// behind them, so that the connections take turns.
+const HASHING_MAX: usize = 2;
 
-/// One connection's in-flight requests and bytes of partially received messages.
-#[derive(Debug, Default)]
+fn is_over(thread: u64, limit: u64, connection: u64, [ample, least]: [u64; 2]) -> bool {
+    thread > limit && connection > ample || thread / 2 > limit && connection > least
+}
+
+/// What a connection's bytes are in memory for.
+#[derive(Clone, Copy)]
+enum Buffer {
+    PartlyReceived,
+    /// A request that has been received, and is in flight.
+    Received,
+    Unsent,
+}
+
+/// What one connection has in flight.
+#[derive(Debug)]
 pub struct ConnectionLoad {
     requests: AtomicU64,
-    bytes: AtomicU64,
+    /// Indexed by `Buffer`.
+    bytes: [AtomicU64; 3],
+    hashing: Semaphore,
+}
+
+impl Default for ConnectionLoad {
+    fn default() -> ConnectionLoad {
+        let hashing = Semaphore::new(HASHING_MAX);
+        ConnectionLoad { requests: 0.into(), bytes: Default::default(), hashing }
+    }
 }
 
 pub fn too_many_requests() -> Status {
     Status::resource_exhausted("etcdserver: too many requests")
 }
 
-/// Counts a request as in flight until this guard is dropped.
-pub struct InFlight {
+/// Counts bytes against a connection and its thread until it is dropped.
+struct Charge {
     load: Arc<ConnectionLoad>,
     counters: Arc<Counters>,
+    buffer: Buffer,
+    bytes: AtomicU64,
 }
+
+impl Charge {
+    fn new(load: &Arc<ConnectionLoad>, counters: &Arc<Counters>, buffer: Buffer) -> Charge {
+        Charge { load: load.clone(), counters: counters.clone(), buffer, bytes: 0.into() }
+    }
+
+    /// Returns the thread's counter for `buffer`, and its limit.
+    fn of_thread(&self, buffer: Buffer) -> (&AtomicU64, u64) {
+        let limit = self.counters.buffer_bytes_max();
+        match buffer {
+            Buffer::PartlyReceived => (&self.counters.bytes_unfinished, limit),
+            // These include the writes that an overloaded member delays.
+            Buffer::Received => (&self.counters.bytes_held, 2 * limit),
+            Buffer::Unsent => (&self.counters.bytes_unsent, limit),
+        }
+    }
+
+    fn set(&self, bytes: u64) {
+        // If the count shrinks, `more` wraps around, so `fetch_add` in effect subtracts.
+        let more = bytes.wrapping_sub(self.bytes.load(Relaxed));
+        if more != 0 {
+            self.bytes.store(bytes, Relaxed);
+            self.load.bytes[self.buffer as usize].fetch_add(more, Relaxed);
+            self.of_thread(self.buffer).0.fetch_add(more, Relaxed);
+        }
+    }
+
+    fn is_over_limit(&self, buffer: Buffer) -> bool {
+        let (thread, limit) = self.of_thread(buffer);
+        let connection = self.load.bytes[buffer as usize].load(Relaxed);
+        is_over(thread.load(Relaxed), limit, connection, BYTE_ALLOWANCES)
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+/// Counts a request as in flight until this guard and its clones are dropped.
+#[derive(Clone)]
+pub struct InFlight(Arc<Request>);
+
+struct Request(Charge);
 
 impl InFlight {
     pub fn new(load: &Arc<ConnectionLoad>, counters: &Arc<Counters>) -> InFlight {
         load.requests.fetch_add(1, Relaxed);
         counters.requests_open.fetch_add(1, Relaxed);
-        InFlight { load: load.clone(), counters: counters.clone() }
+        InFlight(Arc::new(Request(Charge::new(load, counters, Buffer::Received))))
     }
+
+    fn charge(&self) -> &Charge {
+        &self.0.0
+    }
+
+    /// Counts the request's headers too.
+    pub fn with_headers(self, headers: &HeaderMap) -> InFlight {
+        // Even an empty header takes its place in the map.
+        self.hold(
+            headers.iter().map(|(name, value)| 100 + name.as_str().len() + value.len()).sum(),
+        );
+        self
+    }
+
+    /// Counts `bytes` for as long as the request is in flight.
+    pub fn hold(&self, bytes: usize) {
+        if bytes > UNCOUNTED_BYTES {
+            self.charge().set(self.charge().bytes.load(Relaxed) + bytes as u64);
+        }
+    }
+
     pub fn is_over_limit(&self) -> bool {
-        self.counters.requests_open.load(Relaxed) > REQUESTS_MAX
-            && self.load.requests.load(Relaxed) > CONNECTION_REQUEST_ALLOWANCE
+        let Charge { load, counters, bytes, .. } = self.charge();
+        let (thread, connection) =
+            (counters.requests_open.load(Relaxed), load.requests.load(Relaxed));
+        is_over(thread, REQUESTS_MAX, connection, REQUEST_ALLOWANCES)
+            || bytes.load(Relaxed) > 0 && self.charge().is_over_limit(Buffer::Received)
+    }
+
+    /// Returns a part of the response that counts as unsent until it is dropped.
+    pub fn unsent(&self, bytes: Bytes) -> Bytes {
+        struct Unsent {
+            bytes: Bytes,
+            _charge: Charge,
+        }
+        impl AsRef<[u8]> for Unsent {
+            fn as_ref(&self) -> &[u8] {
+                &self.bytes
+            }
+        }
+        let charge = Charge::new(&self.charge().load, &self.charge().counters, Buffer::Unsent);
+        charge.set(bytes.len() as u64);
+        Bytes::from_owner(Unsent { bytes, _charge: charge })
+    }
+
+    pub fn has_too_much_unsent(&self) -> bool {
+        self.charge().is_over_limit(Buffer::Unsent)
+    }
+
+    /// Waits until the connection may queue another password for hashing.
+    pub async fn hashing_turn(&self) -> Option<SemaphorePermit<'_>> {
+        self.charge().load.hashing.acquire().await.ok()
     }
 }
 
-impl Drop for InFlight {
+impl Drop for Request {
     fn drop(&mut self) {
-        self.load.requests.fetch_sub(1, Relaxed);
-        self.counters.requests_open.fetch_sub(1, Relaxed);
+        self.0.load.requests.fetch_sub(1, Relaxed);
+        self.0.counters.requests_open.fetch_sub(1, Relaxed);
     }
 }
 
 /// A request body that counts the bytes of its partially received message against the limits.
 pub struct MeteredBody<B> {
     inner: B,
-    load: Arc<ConnectionLoad>,
-    counters: Arc<Counters>,
     message: PartialMessage,
-    counted: u64,
+    charge: Charge,
 }
 
 impl<B> MeteredBody<B> {
@@ -81,30 +205,7 @@ impl<B> MeteredBody<B> {
         } else {
             PartialMessage { remaining: usize::MAX, ..PartialMessage::default() }
         };
-        MeteredBody { inner, load: load.clone(), counters: counters.clone(), message, counted: 0 }
-    }
-
-    fn count(&mut self, received: u64) {
-        if received == self.counted {
-            return;
-        }
-        // If the count shrinks, `more` wraps around, so `fetch_add` in effect subtracts.
-        let more = received.wrapping_sub(self.counted);
-        self.load.bytes.fetch_add(more, Relaxed);
-        self.counters.bytes_unfinished.fetch_add(more, Relaxed);
-        self.counted = received;
-    }
-
-    fn is_over_byte_limit(&self) -> bool {
-        self.counted > 0
-            && self.counters.bytes_unfinished.load(Relaxed) > self.counters.buffer_bytes_max()
-            && self.load.bytes.load(Relaxed) > CONNECTION_BYTE_ALLOWANCE
-    }
-}
-
-impl<B> Drop for MeteredBody<B> {
-    fn drop(&mut self) {
-        self.count(0);
+        MeteredBody { inner, message, charge: Charge::new(load, counters, Buffer::PartlyReceived) }
     }
 }
 
@@ -125,8 +226,8 @@ where
             && let Some(data) = frame.data_ref()
         {
             this.message.feed(data);
-            this.count(this.message.received as u64);
-            if this.is_over_byte_limit() {
+            this.charge.set(this.message.received as u64);
+            if this.message.received > 0 && this.charge.is_over_limit(Buffer::PartlyReceived) {
                 return Poll::Ready(Some(Err(too_many_requests().into())));
             }
         }
@@ -189,14 +290,24 @@ mod tests {
         drop(in_flight);
         assert!(!InFlight::new(&greedy, counters).is_over_limit());
 
-        let mut large = MeteredBody::new((), true, &greedy, counters);
-        let mut small = MeteredBody::new((), true, &modest, counters);
-        counters.limit_buffers(8 << 20);
-        large.count(8 << 20);
-        small.count(CONNECTION_BYTE_ALLOWANCE);
-        assert!(large.is_over_byte_limit() && !small.is_over_byte_limit());
-        drop(large);
-        assert_eq!(counters.bytes_unfinished.load(Relaxed), CONNECTION_BYTE_ALLOWANCE);
+        counters.limit_buffers(4 << 20);
+        let holding = |load, bytes| {
+            let request = InFlight::new(load, counters);
+            request.hold(bytes);
+            request
+        };
+        let (large, small) = (holding(&greedy, 8 << 20), holding(&modest, 4 << 20));
+        assert!(large.is_over_limit() && !small.is_over_limit());
+        assert!(!holding(&greedy, 100).is_over_limit());
+        // Further connections get no further allowances.
+        let many = [(); 2].map(|()| Arc::<ConnectionLoad>::default());
+        let many = [holding(&many[0], 4 << 20), holding(&many[1], 4 << 20)];
+        assert!(many[1].is_over_limit());
+
+        let unread = large.unsent(vec![0; 5 << 20].into());
+        assert!(large.has_too_much_unsent() && !small.has_too_much_unsent());
+        drop((large, small, many, unread));
+        assert_eq!(counters.bytes_held.load(Relaxed) + counters.bytes_unsent.load(Relaxed), 0);
     }
 
     #[test]

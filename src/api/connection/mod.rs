@@ -5,6 +5,7 @@ mod counted_stream;
 mod half_close;
 pub(crate) mod port_kinds;
 mod read_throttle;
+mod scheduler;
 pub mod server;
 mod whole_lines;
 

@@ -19,13 +19,14 @@ use super::authority_rewriter::{AuthorityRewriter, OriginalAuthorities};
 use super::counted_stream::CountedStream;
 use super::half_close::{HalfClose, LatestRequest};
 use super::read_throttle::{ReadThrottle, UNANSWERED_FRAMES_MAX};
+use super::scheduler::RunQueue;
 use super::whole_lines::{LineBudget, LineJoiner, ResponseBody};
 use crate::api::admission::authentication::CertificateName;
 use crate::api::admission::in_flight_limits::ConnectionLoad;
 use crate::api::routing::relay;
 use crate::api::routing::rpc_table::Counters;
 use bytes::Bytes;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
 use quorate_engine::io::biased_select;
@@ -46,7 +47,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::thread::JoinHandle;
 use std::time::Duration;
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tonic::codegen::{Body, Service, StdError, http};
 
@@ -404,7 +405,7 @@ impl<A: RequestHandler> ClientThread<A> {
 
     /// Serves incoming connections until shutdown, then returns the tasks of those still open.
     async fn serve(&self, mut inbox: mpsc::Receiver<Inbound>) -> JoinSet<()> {
-        let builder = Arc::new(builder(&self.options));
+        let line = Arc::new(Semaphore::new(1));
         let mut connections = JoinSet::new();
         let mut stopped = pin!(self.stop.wait());
         loop {
@@ -418,23 +419,26 @@ impl<A: RequestHandler> ClientThread<A> {
                 stopped.await;
                 return connections;
             };
-            connections.spawn(self.connection(inbound, builder.clone()));
+            let (queue, line) = (RunQueue::default(), line.clone());
+            let connection = Box::pin(self.connection(inbound, queue.clone()));
+            connections.spawn(async move { queue.run(connection, &line).await });
         }
     }
 
     fn connection(
         &self,
         inbound: Inbound,
-        builder: Arc<auto::Builder<TokioExecutor>>,
+        queue: RunQueue,
     ) -> impl Future<Output = ()> + Send + 'static {
         let (answer, counters, stop) =
             (self.answer.clone(), self.counters.clone(), self.stop.clone());
         let guard = ConnectionGuard(self.open.clone());
         let lines = LineJoiner::new(self.lines.clone());
+        let is_relayed = matches!(inbound, Inbound::Member(_));
+        let builder =
+            if is_relayed { tunnel_builder(queue) } else { builder(&self.options, queue) };
         async move {
             let _guard = guard;
-            let is_relayed = matches!(inbound, Inbound::Member(_));
-            let builder = if is_relayed { Arc::new(tunnel_builder()) } else { builder };
             let (accepted, serves, keyspace) = match inbound {
                 Inbound::Member(tunnel) => {
                     let accepted = AcceptedConnection {
@@ -489,8 +493,8 @@ impl<A: RequestHandler> ClientThread<A> {
     }
 }
 
-fn builder(options: &ServerOptions) -> auto::Builder<TokioExecutor> {
-    let mut builder = auto::Builder::new(TokioExecutor::new());
+fn builder(options: &ServerOptions, queue: RunQueue) -> auto::Builder<RunQueue> {
+    let mut builder = auto::Builder::new(queue);
     builder.http1().timer(TokioTimer::new()).header_read_timeout(HTTP1_IDLE_MAX).half_close(true);
     // Otherwise hyper copies each chunk into a buffer that never shrinks.
     builder.http1().writev(true);
@@ -517,9 +521,10 @@ fn builder(options: &ServerOptions) -> auto::Builder<TokioExecutor> {
 /// Returns the HTTP/2 settings for a tunnel, a connection over which another member forwards many
 /// clients' requests. The per-connection limits are raised, so that one client cannot exhaust them
 /// for the others.
-fn tunnel_builder() -> auto::Builder<TokioExecutor> {
+fn tunnel_builder(queue: RunQueue) -> auto::Builder<RunQueue> {
     let keepalive_interval = Some(KEEPALIVE_TIMEOUT);
-    let mut builder = builder(&ServerOptions { keepalive_interval, ..ServerOptions::default() });
+    let mut builder =
+        builder(&ServerOptions { keepalive_interval, ..ServerOptions::default() }, queue);
     builder
         .http2()
         .initial_connection_window_size(relay::CONNECTION_WINDOW_BYTES)

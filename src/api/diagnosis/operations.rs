@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
     let is_removing = replicated(cluster, found);
     local(cluster, found);
+    long_commands(cluster, found);
     upgrade(cluster, found);
     for id in cluster
         .absent()
@@ -105,6 +106,25 @@ fn local(cluster: &Cluster<'_>, found: &mut Diagnosis) {
         let busy = list(busy.map(|it| &it.label));
         if !busy.is_empty() {
             found.notes.push(format!("{what} is still running on {busy}."));
+        }
+    }
+}
+
+fn long_commands(cluster: &Cluster<'_>, found: &mut Diagnosis) {
+    for member in &cluster.responding {
+        for series in member.report.series("quorate_long_command_seconds") {
+            found.add(
+                "long-command",
+                format!(
+                    "keyspace {} has been applying one {} command for {:.0} s on {}",
+                    printable(series.label("keyspace")),
+                    printable(series.label("command")),
+                    series.value,
+                    member.label
+                ),
+                "writes and linearizable reads in the keyspace wait until it ends. The member's log \
+                 output names its keys. Do not restart the member, which would begin the command again",
+            );
         }
     }
 }

@@ -70,6 +70,18 @@ impl State {
     }
 }
 
+#[test]
+fn a_long_command_is_named_with_its_keyspace() {
+    let mut states = healthy([1, 2, 3]);
+    states[0].export(r#"quorate_long_command_seconds{keyspace="shop",command="Txn"} 12.3"#);
+    let found = Diagnosis::of(&merge(states.map(|state| state.report(false)).into()), None);
+    let [finding] = &found.problems[..] else { panic!("{found:?}") };
+    assert_eq!(finding.kind, "long-command");
+    assert!(
+        finding.problem.starts_with("keyspace shop has been applying one Txn command for 12 s")
+    );
+}
+
 fn healthy(ids: [u64; 3]) -> States {
     ids.map(|id| State {
         id,

@@ -86,10 +86,15 @@ async fn call_rpc(
         (Kind::BidiStream, None) => TonicBody::empty(),
         // As in grpc-gateway, an empty body is an empty message, and anything after the first
         // message is ignored.
-        (_, first) => TonicBody::new(Once(Some(first.unwrap_or(request::EMPTY)))),
+        (_, first) => {
+            drop(requests);
+            TonicBody::new(Once(Some(first.unwrap_or(request::EMPTY))))
+        }
     };
-    let response =
-        front.rpc(grpc_request(route, &head.headers, body), None).await.map(TonicBody::new);
+    let response = front
+        .rpc(grpc_request(route, &head.headers, body), head.extensions.get().cloned())
+        .await
+        .map(TonicBody::new);
     match kind {
         Kind::Unary => response::unary(response, &route.output).await,
         Kind::ServerStream | Kind::BidiStream => {

@@ -19,6 +19,11 @@ use tonic::{Code, Status};
 /// leaves enough margin.
 const JSON_TO_MESSAGE: usize = 2;
 
+/// A parsed value takes up to hundreds of bytes, however short its text is. So a request may have one
+/// for this many bytes of its size limit, and in any case enough for a txn with the most operations.
+const BYTES_PER_VALUE: usize = 24;
+const VALUES_ALLOWED: usize = 1 << 17;
+
 /// Maximum number of bytes that are read and discarded from a rejected body.
 const DISCARDED_BYTES_MAX: usize = 64 << 20;
 
@@ -50,7 +55,7 @@ impl Requests {
         loop {
             if let Some(length) = self.scanner.find(&self.buffer) {
                 let text = self.buffer.split_to(length);
-                return frame(&json::to_message(&self.kind, &text)?).map(Some);
+                return self.convert(&text).map(Some);
             }
             if self.buffer.len() > self.text_bytes_max {
                 return Err(self.too_large().await);
@@ -67,8 +72,17 @@ impl Requests {
                 return Ok(None);
             }
             // The remaining bytes are not a complete object. Let the parser report the error.
-            return frame(&json::to_message(&self.kind, &text)?).map(Some);
+            return self.convert(&text).map(Some);
         }
+    }
+
+    fn convert(&self, text: &[u8]) -> Result<Bytes, Status> {
+        let values_max = (self.text_bytes_max / BYTES_PER_VALUE).max(VALUES_ALLOWED);
+        let values = || text.iter().filter(|byte| matches!(byte, b'{' | b'[' | b',')).count();
+        if text.len() > values_max && values() > values_max {
+            return Err(Status::resource_exhausted(format!("json: more than {values_max} values")));
+        }
+        frame(&json::to_message(&self.kind, text)?)
     }
 
     /// Returns the next bytes of the body, or `None` at its end.

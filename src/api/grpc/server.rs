@@ -4,6 +4,8 @@
 use super::codec::{self, AnyCodec, Outgoing};
 use super::raw_chunks::RawChunks;
 use super::unary_fast_path;
+use crate::api::admission::in_flight_limits::{InFlight, too_many_requests};
+use crate::api::admission::txn_size::TxnOpsMax;
 use bytes::Bytes;
 use prost::Message;
 use std::pin::Pin;
@@ -53,7 +55,15 @@ impl Incoming {
         method: Method<'a, In, BoxStream<Out>>,
     ) -> ResponseFuture<'a> {
         let mut grpc = self.grpc(ProstCodec::<Out, In>::new());
-        Box::pin(async move { grpc.server_streaming(MethodService(method), self.request).await })
+        Box::pin(async move {
+            let method = |request: Request<In>| -> Pending<'_, _> {
+                match hold(&request, request.get_ref().encoded_len()) {
+                    Ok(()) => method(request),
+                    Err(status) => Box::pin(std::future::ready(Err(status))),
+                }
+            };
+            grpc.server_streaming(MethodService(&method), self.request).await
+        })
     }
 
     pub fn bidi_stream<'a, In: Message + Default + 'static, Out: Message + 'static>(
@@ -81,7 +91,18 @@ impl Incoming {
     }
 }
 
+/// Counts a request's message for as long as the request is in flight.
+fn hold<M>(request: &Request<M>, bytes: usize) -> Result<(), Status> {
+    let Some(in_flight) = request.extensions().get::<InFlight>() else { return Ok(()) };
+    in_flight.hold(bytes);
+    if in_flight.is_over_limit() { Err(too_many_requests()) } else { Ok(()) }
+}
+
 pub fn received<M: Message + Default>(mut request: Request<Bytes>) -> Result<Request<M>, Status> {
+    hold(&request, request.get_ref().len())?;
+    if let Some(limit) = request.extensions().get::<TxnOpsMax>() {
+        limit.check(request.get_ref())?;
+    }
     let message = codec::decode(std::mem::take(request.get_mut()))?;
     Ok(request.map(|_| message))
 }

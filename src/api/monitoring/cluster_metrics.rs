@@ -1,6 +1,7 @@
 //! Metrics of the cluster as this member knows it: its identity, its members, and the operations
 //! that are not finished. `api::diagnosis` reads them, because they need no quorum.
 
+use crate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use crate::kv::types::{NodeId, Phase};
 use crate::member::NodeHandle;
 use crate::telemetry::metrics::{Page, Type};
@@ -49,6 +50,20 @@ pub fn write(page: &mut Page, node: &NodeHandle) {
         "1 while this member removes the default keyspace's compacted revisions, otherwise 0.";
     let is_compacting = node.view().compaction_pending();
     page.one("quorate_compaction_running", Type::Gauge, help, u8::from(is_compacting));
+}
+
+/// The default keyspace reports the long commands of all keyspaces, and a named one only its own.
+pub fn long_commands(page: &mut Page, node: &NodeHandle) {
+    let name = "quorate_long_command_seconds";
+    let help = "How long this member has been applying a command that is still running, from ten \
+                times --warning-apply-duration on. Writes in its keyspace wait meanwhile.";
+    page.family(name, Type::Gauge, help);
+    let running = node.long_commands().into_iter();
+    let visible = running.filter(|(group, _)| node.is_default() || *group == node.group());
+    for (group, (command, took)) in visible.take(SUBJECTS_MAX) {
+        let keyspace = node.logger().keyspace(group).unwrap_or(DEFAULT_KEYSPACE.into());
+        page.value(name, &[("keyspace", &keyspace), ("command", command)], took.as_secs_f64());
+    }
 }
 
 fn pending(root: &ClusterState) -> [(&'static str, Vec<String>); 6] {

@@ -113,6 +113,7 @@ const REPORTED_KEYSPACES_MAX: usize = 500;
 /// Writes the per-keyspace metrics. The default keyspace reports all named keyspaces, and a named
 /// keyspace reports only itself.
 pub fn keyspaces(page: &mut Page, node: &NodeHandle) {
+    super::cluster_metrics::long_commands(page, node);
     let root = node.cluster_state();
     if node.is_default() {
         placements(page, node);

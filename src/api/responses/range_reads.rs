@@ -18,7 +18,7 @@ use quorate_storage::btree::without_disk_waits;
 
 /// Number of value bytes that count as one step of work. A read may do a fixed number of steps per
 /// time slice. Each key costs one step, and copying this many bytes takes about as long.
-pub(super) const STEP_BYTES: usize = 512;
+pub(crate) const STEP_BYTES: usize = 512;
 /// Maximum size of a response that is buffered and sent as a whole.
 const BUFFERED_BYTES_MAX: usize = 512 << 10;
 

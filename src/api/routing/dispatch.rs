@@ -112,7 +112,8 @@ impl Front {
     pub fn http(&self) -> &Arc<HttpOptions> {
         &self.0.setup.http
     }
-    /// Waits until the caller may render `/metrics`. Each thread renders one page at a time.
+    /// Lets one caller per thread proceed at a time. The server itself relies on its scheduler.
+    #[doc(hidden)]
     pub async fn metrics_permit(&self) -> SemaphorePermit<'_> {
         let turn =
             self.0.setup.metrics_turn.acquire().await.expect("the semaphore is never closed");

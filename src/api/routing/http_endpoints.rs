@@ -2,6 +2,7 @@
 //! and `/debug/vars`, and dispatches to the JSON `gateway` and the web `console`.
 
 use super::dispatch::Front;
+use crate::api::admission::in_flight_limits::{InFlight, too_many_requests};
 use crate::api::connection::port_kinds;
 use crate::api::connection::server::Serves;
 use crate::api::console;
@@ -13,6 +14,7 @@ use crate::kv::types::etcd_version::{CLUSTER_VERSION, ETCD_VERSION, STORAGE_VERS
 use crate::member::NodeHandle;
 use crate::telemetry::metrics::Page;
 use tonic::body::Body;
+use tonic::codegen::Body as _;
 use tonic::codegen::http::{
     HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, header,
 };
@@ -20,6 +22,9 @@ use tonic::codegen::http::{
 pub use super::http_options::HttpOptions;
 
 const PLAIN: &str = "text/plain; charset=utf-8";
+
+/// A page of this size, such as a health check, is served even to a client that has much to read.
+const SMALL_PAGE_BYTES: u64 = 1 << 10;
 
 const CORS: [(HeaderName, HeaderValue); 2] = [
     (
@@ -54,6 +59,8 @@ pub async fn answer(
         return response;
     }
     let origin = options.origin(request.headers());
+    let in_flight = request.extensions().get::<InFlight>().cloned();
+    let is_rpc = gateway::owns(request.uri().path());
     let mut response = if request.method() == Method::OPTIONS {
         Response::new(Body::empty())
     } else if let Some(response) = redirect_to_clean_path(request.uri()) {
@@ -88,6 +95,10 @@ pub async fn answer(
         let (head, _) = request.into_parts();
         page(&front, &head.method, &head.uri).await
     };
+    let is_large_page = !is_rpc && response.body().size_hint().lower() > SMALL_PAGE_BYTES;
+    if is_large_page && in_flight.is_some_and(|request| request.has_too_much_unsent()) {
+        response = gateway::refusal(&too_many_requests());
+    }
     if let Some(origin) = origin {
         let headers = response.headers_mut();
         headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
@@ -131,7 +142,6 @@ async fn page(front: &Front, method: &Method, uri: &Uri) -> Response<Body> {
         ("/debug/vars", _) => (200, "application/json; charset=utf-8", vars(node)),
         ("/health", _) => plain(health_checks::health(node, query, front.checks()).await),
         ("/metrics", _) => {
-            let _permit = front.metrics_permit().await;
             let mut page = Page::new();
             metrics::keyspaces(&mut page, node);
             // Only the default keyspace exposes member-wide metrics.

@@ -255,6 +255,8 @@ pub struct Counters {
     /// Number of in-flight requests.
     pub requests_open: AtomicU64,
     pub bytes_unfinished: AtomicU64,
+    /// Bytes of the large requests that have been received, and are in flight.
+    pub(crate) bytes_held: AtomicU64,
     /// If set, replaces the default value of two limits: on this thread's unsent response bytes,
     /// and on its partially received request bytes.
     buffer_bytes_max: OnceLock<AtomicU64>,

@@ -25,6 +25,8 @@ use tonic::{Request, Response, Status};
 const AUTHENTICATE_TRIES: usize = 10;
 /// Length of the random prefix of a simple token, as in etcd.
 const TOKEN_LETTERS: usize = 16;
+/// Anybody can send a name of any length.
+const LOGGED_NAME_BYTES: usize = 128;
 
 pub struct AuthService {
     pub node: NodeHandle,
@@ -92,8 +94,7 @@ impl AuthService {
 
     async fn token(&self, name: &str, password: &str) -> Result<(String, i64), Status> {
         for _ in 0..AUTHENTICATE_TRIES {
-            let view = self.node.view();
-            let auth = view.auth().clone();
+            let auth = self.node.auth();
             if !auth.is_enabled() {
                 return Err(ApiError::AuthNotEnabled.into());
             }
@@ -102,7 +103,8 @@ impl AuthService {
             let (has_no_password, cost) =
                 (user.is_some() && hash.is_none(), self.options.bcrypt_cost);
             if !password::verify_password(&self.node, password.to_owned(), hash, cost).await? {
-                tracing::warn!(user = name, "authentication failed: invalid user name or password");
+                let user = &name[..name.floor_char_boundary(LOGGED_NAME_BYTES)];
+                tracing::warn!(user, "authentication failed: invalid user name or password");
                 let error =
                     if has_no_password { ApiError::NoPasswordUser } else { ApiError::AuthFailed };
                 return Err(error.into());

@@ -36,6 +36,7 @@ impl KvService {
         caller: Option<Caller>,
         command: Command,
     ) -> Result<(pb::ResponseHeader, Reply, Vec<RangeRead>), Status> {
+        let _scanning = self.node.admit_scans(caller.is_some(), &command).await?;
         let _permit = self.node.admit_growth(caller.is_some(), &command).await?;
         let done = forward::propose(&self.node, caller, command).await;
         let done = done.map_err(|error| in_keyspace(&self.node, error))?;

@@ -82,9 +82,10 @@ impl Recipe {
         }
         let id = LeaseId(self.node.random_id());
         let txn = txn(id);
-        let view = self.linearizable_view().await?;
-        let permitted = view.permits_txn(self.caller.as_ref(), &txn);
-        permitted.map_err(|error| unknown(self.node.read_failed(error)))?;
+        let auth = self.linearizable_view().await?.auth().clone();
+        // The new lease has no keys.
+        let permitted = auth.check_txn(self.caller.as_ref(), &txn, &|_| Ok(Vec::new()));
+        permitted.expect("nothing is read from the store").map_err(unknown)?;
         // Create the guard before the grant, because the client may disconnect while the grant is
         // in flight.
         let revoke = Command::LeaseRevoke { ids: vec![id], leader: None };
@@ -244,7 +245,8 @@ impl RangeWatch {
                     WatchOut::Events { batches, .. } => {
                         events.extend(batches.iter().flat_map(|batch| batch.iter().cloned()));
                     }
-                    WatchOut::Canceled { .. } | WatchOut::Refused { .. } => return Ok(None),
+                    WatchOut::Canceled { .. } => return Ok(None),
+                    WatchOut::Refused { .. } => return Err(ApiError::TooManyRequests.into()),
                     WatchOut::Created { .. } | WatchOut::Progress { .. } => {}
                 }
             }

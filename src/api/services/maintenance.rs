@@ -153,7 +153,7 @@ impl Maintenance for MaintenanceService {
             let user = caller_of(&request).map(|caller| caller.user);
             return snapshot::of_cluster(&self.node, relay, user).await;
         }
-        snapshot::stream(&self.node, &self.node).await
+        snapshot::stream(&self.node, &self.node, false).await
     }
 
     async fn move_leader(

@@ -22,6 +22,7 @@ use crate::kv::auth::Need;
 use crate::kv::mvcc::event_bytes;
 use crate::kv::mvcc::watch::{CreateRequest, Filters, WatchOut, WatchRefusal};
 use crate::kv::types::{ApiError, KeyRange};
+use crate::member::time_slice::TimeSlice;
 use crate::member::watches::WatchOutput;
 use crate::member::{NodeHandle, WatchStream};
 use bytes::Bytes;
@@ -79,6 +80,7 @@ impl Watch for WatchService {
             counters: self.counters.clone(),
             encodings: self.encodings.clone(),
             is_finished: false,
+            time_slice: TimeSlice::begin(&self.node),
         };
         Ok(Response::new(Box::pin(flat(unfold(session, Session::next)))))
     }
@@ -105,6 +107,7 @@ struct Session {
     counters: Arc<Counters>,
     encodings: Arc<Mutex<Encodings>>,
     is_finished: bool,
+    time_slice: TimeSlice,
 }
 
 enum Waiting {
@@ -162,6 +165,10 @@ impl Session {
                 Step::ClientRequest(Ok(Some(request))) => {
                     self.counters.received(WATCH);
                     self.handle_request(request).await;
+                    if self.time_slice.yield_if_over(&self.node).await {
+                        // Requests have priority, so a flood of them would hold back all responses.
+                        self.queue_responses(self.hub.take_output());
+                    }
                 }
                 // The client has closed its side of the stream. As in etcd, its watchers continue.
                 Step::ClientRequest(Ok(None)) => self.requests = None,
@@ -410,7 +417,8 @@ fn create_from_proto(r: pb::WatchCreateRequest) -> CreateRequest {
     let has = |filter: FilterType| r.filters.contains(&(filter as i32));
     CreateRequest {
         filters: Filters { no_put: has(FilterType::Noput), no_delete: has(FilterType::Nodelete) },
-        range: KeyRange { key: r.key, end: r.range_end },
+        // Copied, or the watcher would keep the whole buffer of its request in memory.
+        range: KeyRange::new(r.key.to_vec(), r.range_end.to_vec()),
         start_revision: r.start_revision,
         prev_kv: r.prev_kv,
         progress_notify: r.progress_notify,

@@ -61,6 +61,17 @@ impl AuthState {
         if permitted { Ok(()) } else { Err(ApiError::PermissionDenied) }
     }
 
+    /// Given a key that has passed `check_range`, returns the next key that might not.
+    pub(crate) fn next_denied(
+        &self,
+        caller: Option<&Caller>,
+        need: Need,
+        key: &Bytes,
+    ) -> Option<&Bytes> {
+        let user = self.user(&caller?.user).filter(|_| self.check_admin(caller).is_err())?;
+        user.rights.next_denied(need == Need::Write, key).filter(|next| *next > key)
+    }
+
     /// Checks that `caller` has the root role, if auth is enabled.
     pub fn check_admin(&self, caller: Option<&Caller>) -> Result<(), ApiError> {
         if !self.is_enabled() {

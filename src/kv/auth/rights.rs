@@ -46,6 +46,12 @@ impl Intervals {
         Intervals(merged)
     }
 
+    /// Returns the end of the last interval that starts at or before `key`, unless it has none.
+    fn end_from(&self, key: &Bytes) -> Option<&Bytes> {
+        let at = self.0.partition_point(|(from, _)| from <= key);
+        self.0[at.checked_sub(1)?].1.as_ref()
+    }
+
     fn cover(&self, range: &KeyRange) -> bool {
         let (begin, end) = bounds(range);
         // Only the last interval that starts at or before the range can contain its first key.
@@ -72,6 +78,10 @@ impl Rights {
             read: Intervals::of(ranges(|p| p.kind.reads())),
             write: Intervals::of(ranges(|p| p.kind.writes())),
         }
+    }
+    /// Given a key that the user may read or write, returns the next one for which that does not hold.
+    pub fn next_denied(&self, writes: bool, key: &Bytes) -> Option<&Bytes> {
+        if writes { self.write.end_from(key) } else { self.read.end_from(key) }
     }
     pub fn read(&self, range: &KeyRange) -> bool {
         self.read.cover(range)

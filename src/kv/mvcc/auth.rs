@@ -13,7 +13,8 @@ use crate::kv::types::reply::Reply;
 use crate::kv::types::{KeyRange, LeaseId, LogIndex, StorageError};
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_storage::btree::View;
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Returns the META tree key under which an auth row is stored.
@@ -24,21 +25,42 @@ pub(super) fn auth_row_key(row: &[u8]) -> Bytes {
     key.freeze()
 }
 
-/// Returns the first key of a lease that `caller` may not write, if any. That key alone decides a
-/// permission check, and a lease may have more keys than fit in memory.
+/// Returns the first key of a lease to which `caller` lacks the access `need`, if any. That key alone
+/// decides a permission check. A lease may have millions of keys, so this reads only one in each of
+/// the caller's ranges.
 fn first_denied(
     auth: &AuthState,
     caller: Option<&Caller>,
+    need: Need,
     lease_keys: &View,
     id: LeaseId,
 ) -> Result<Vec<Bytes>, StorageError> {
     let mut keys = LeaseKeysRead::new(lease_keys, id)?;
     while let Some(key) = keys.next_key()? {
-        if auth.check_range(caller, Need::Write, &KeyRange::single(key.clone())).is_err() {
+        if auth.check_range(caller, need, &KeyRange::single(key.clone())).is_err() {
             return Ok(vec![key]);
         }
+        let Some(next) = auth.next_denied(caller, need, &key) else { break };
+        keys.seek(next)?;
     }
     Ok(Vec::new())
+}
+
+/// Checks that `caller` may run `command`. Also returns whether that depends on the keys of a lease.
+fn check_command(
+    auth: &AuthState,
+    caller: Option<&Caller>,
+    command: &Command,
+    lease_keys: impl Fn() -> View,
+) -> (Result<(), ReadError>, bool) {
+    // The puts of a txn often share a lease. A refusal ends the check, so one look is enough.
+    let checked = RefCell::new(BTreeSet::new());
+    let keys = |id: LeaseId| match checked.borrow_mut().insert(id) {
+        true => first_denied(auth, caller, Need::Write, &lease_keys(), id),
+        false => Ok(Vec::new()),
+    };
+    let verdict = auth.check_command(caller, command, &keys).map_err(ReadError::from);
+    (verdict.and_then(|verdict| Ok(verdict?)), !checked.into_inner().is_empty())
 }
 
 impl Keyspace {
@@ -47,31 +69,36 @@ impl Keyspace {
         caller: Option<&Caller>,
         command: &Command,
     ) -> Result<(), ReadError> {
-        let keys = |id: LeaseId| first_denied(&self.auth, caller, &self.lease_keys.view(), id);
-        Ok(self.auth.check_command(caller, command, &keys)??)
+        check_command(&self.auth, caller, command, || self.lease_keys.view()).0
     }
 }
 
 impl KeyspaceView {
-    /// Checks that `caller` may run `command`. Also returns whether the result depends on the keys
-    /// of a lease.
+    /// See `check_command`.
     pub(crate) fn permits(
         &self,
         caller: Option<&Caller>,
         command: &Command,
     ) -> (Result<(), ReadError>, bool) {
-        let has_lease = std::cell::Cell::new(false);
-        let keys = |id: LeaseId| {
-            has_lease.set(true);
-            first_denied(self.auth(), caller, self.lease_key_tree(), id)
-        };
-        let checked = self.auth().check_command(caller, command, &keys).map_err(ReadError::from);
-        (checked.and_then(|it| Ok(it?)), has_lease.get())
+        check_command(self.auth(), caller, command, || self.lease_key_tree().clone())
+    }
+
+    /// Checks that `caller` has the access `need` to every key of a lease.
+    pub(crate) fn permits_lease(
+        &self,
+        caller: Option<&Caller>,
+        need: Need,
+        id: LeaseId,
+    ) -> Result<(), ReadError> {
+        self.auth().check_authenticated(caller)?;
+        let keys = || first_denied(self.auth(), caller, need, self.lease_key_tree(), id);
+        Ok(self.auth().check_lease(caller, need, keys)??)
     }
 
     /// Checks that `caller` may run a read-only txn.
     pub fn permits_txn(&self, caller: Option<&Caller>, txn: &TxnRequest) -> Result<(), ReadError> {
-        let keys = |id: LeaseId| first_denied(self.auth(), caller, self.lease_key_tree(), id);
+        let keys =
+            |id: LeaseId| first_denied(self.auth(), caller, Need::Write, self.lease_key_tree(), id);
         Ok(self.auth().check_txn(caller, txn, &keys)??)
     }
 }

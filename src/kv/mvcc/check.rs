@@ -36,7 +36,7 @@ pub fn check_delete(request: &DeleteRangeRequest) -> Result<(), ApiError> {
 /// kilobyte of memory. So their total is limited too, to `TXN_OPS_DEFAULT` times `ops_max`.
 pub fn check_txn(txn: &TxnRequest, ops_max: usize) -> Result<(), ApiError> {
     check_txn_shape(txn, ops_max)?;
-    if total_ops(txn) > ops_max.max(TXN_OPS_DEFAULT).saturating_mul(TXN_OPS_DEFAULT) {
+    if total_ops(txn) > total_ops_max(ops_max) {
         return Err(ApiError::TooManyOps);
     }
     written_by(&txn.success)?;
@@ -85,6 +85,10 @@ fn txn_cost(txn: &TxnRequest) -> u64 {
 
 fn check_key(key: &[u8]) -> Result<(), ApiError> {
     if key.is_empty() { Err(ApiError::EmptyKey) } else { Ok(()) }
+}
+
+pub(crate) fn total_ops_max(ops_max: usize) -> usize {
+    ops_max.max(TXN_OPS_DEFAULT).saturating_mul(TXN_OPS_DEFAULT)
 }
 
 fn total_ops(txn: &TxnRequest) -> usize {

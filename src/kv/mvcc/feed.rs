@@ -4,10 +4,12 @@ use super::error::ReadError;
 use super::key::revision_key;
 use super::range::{TreeReader, Versions};
 use super::record::Record;
+use super::units::units;
 use super::view::KeyspaceView;
 use crate::kv::types::reply::{Event, EventKind, KeyValue};
 use crate::kv::types::{ApiError, Revision, StorageError};
 use bytes::Bytes;
+use quorate_storage::btree::Cursor;
 use std::sync::Arc;
 
 /// A larger key-value pair fills a good part of its page.
@@ -77,44 +79,108 @@ impl KeyspaceView {
         prev_kv: bool,
         wanted: &mut dyn FnMut(&[u8], i64) -> bool,
     ) -> Result<(Feed, FeedEnd), ReadError> {
-        let reads = self.reads();
-        let until = until.min(reads.revision);
+        let mut read = FeedRead::new(self, from, until, limits, prev_kv)?;
+        let feed = read.advance(usize::MAX, wanted)?;
+        Ok(feed.expect("an unlimited step budget runs to completion"))
+    }
+}
+
+/// An incremental read of the feed, which can pause within a revision.
+#[derive(Debug)]
+pub(super) struct FeedRead {
+    view: KeyspaceView,
+    until: i64,
+    limits: FeedLimits,
+    prev_kv: bool,
+    /// `None` until the first step, so that creating the read touches no page.
+    cursor: Option<Cursor>,
+    feed: Feed,
+    records: usize,
+    bytes: usize,
+    /// The revision that is being read, with its events so far and their size.
+    revision: i64,
+    events: Vec<Event>,
+    revision_bytes: usize,
+}
+
+impl FeedRead {
+    pub fn new(
+        view: &KeyspaceView,
+        from: i64,
+        until: i64,
+        limits: FeedLimits,
+        prev_kv: bool,
+    ) -> Result<FeedRead, ApiError> {
+        let until = until.min(view.revision());
         let from = from.max(0);
-        if from < reads.compact_revision {
-            return Err(ApiError::Compacted.into());
+        if from < view.compact_revision() {
+            return Err(ApiError::Compacted);
         }
-        let mut feed = Feed { revisions: Vec::new(), next: from.max(until + 1) };
-        let mut cursor = reads.by_rev.cursor();
-        cursor.seek(&revision_key(Revision::new(from, 0)))?;
-        let (mut seen, mut bytes, mut main) = (0, 0, from);
-        let (mut events, mut earlier_bytes) = (Vec::new(), 0);
+        Ok(FeedRead {
+            view: view.clone(),
+            until,
+            limits,
+            prev_kv,
+            cursor: None,
+            feed: Feed { revisions: Vec::new(), next: from.max(until + 1) },
+            records: 0,
+            bytes: 0,
+            revision: from,
+            events: Vec::new(),
+            revision_bytes: 0,
+        })
+    }
+
+    /// Returns the feed, or `None` after `budget` units of work.
+    pub fn advance(
+        &mut self,
+        mut budget: usize,
+        wanted: &mut dyn FnMut(&[u8], i64) -> bool,
+    ) -> Result<Option<(Feed, FeedEnd)>, StorageError> {
+        let reads = self.view.reads();
+        let is_first = self.cursor.is_none();
+        let cursor = self.cursor.get_or_insert_with(|| reads.by_rev.cursor());
+        if is_first {
+            cursor.seek(&revision_key(Revision::new(self.revision, 0)))?;
+        }
+        let mut end = FeedEnd::BetweenRevisions;
         while let Some((key, value, _)) = cursor.next()? {
             let record = Record::decode_at(&key, value)?;
-            if record.revision.main != main {
-                flush(&mut feed, main, &mut events);
-                (main, earlier_bytes) = (record.revision.main, bytes);
-                if main <= until && (seen >= limits.records || bytes >= limits.bytes) {
-                    feed.next = main;
-                    return Ok((feed, FeedEnd::BetweenRevisions));
-                }
-            }
-            if main > until {
+            if record.revision.main > self.until {
                 break;
             }
-            seen += 1;
-            if wanted(record.key(), main)
-                && let Some(event) = reads.event(&record, prev_kv)?
-            {
-                bytes += event_bytes(&event);
-                if bytes - earlier_bytes > limits.revision_bytes {
-                    feed.next = main;
-                    return Ok((feed, FeedEnd::LargeRevision(event.kv.key)));
+            if record.revision.main != self.revision {
+                flush(&mut self.feed, self.revision, &mut self.events);
+                self.revision = record.revision.main;
+                self.revision_bytes = 0;
+                if self.records >= self.limits.records || self.bytes >= self.limits.bytes {
+                    self.feed.next = self.revision;
+                    break;
                 }
-                events.push(event);
+            }
+            self.records += 1;
+            let mut bytes = record.raw().len();
+            if wanted(record.key(), self.revision)
+                && let Some(event) = reads.event(&record, self.prev_kv)?
+            {
+                bytes = event_bytes(&event);
+                self.bytes += bytes;
+                self.revision_bytes += bytes;
+                if self.revision_bytes > self.limits.revision_bytes {
+                    self.events.clear();
+                    self.feed.next = self.revision;
+                    end = FeedEnd::LargeRevision(event.kv.key);
+                    break;
+                }
+                self.events.push(event);
+            }
+            budget = budget.saturating_sub(units(bytes));
+            if budget == 0 {
+                return Ok(None);
             }
         }
-        flush(&mut feed, main, &mut events);
-        Ok((feed, FeedEnd::BetweenRevisions))
+        flush(&mut self.feed, self.revision, &mut self.events);
+        Ok(Some((std::mem::take(&mut self.feed), end)))
     }
 }
 

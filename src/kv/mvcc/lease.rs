@@ -72,6 +72,8 @@ pub struct LeaseKeysRead {
     prefix: Bytes,
     cursor: Cursor,
     keys: Vec<Bytes>,
+    /// The memory that `keys` takes.
+    pub(crate) held_bytes: usize,
 }
 
 impl LeaseKeysRead {
@@ -79,12 +81,17 @@ impl LeaseKeysRead {
         let prefix = Bytes::copy_from_slice(&lease_key(id));
         let mut cursor = lease_keys.cursor();
         cursor.seek(&prefix)?;
-        Ok(LeaseKeysRead { prefix, cursor, keys: Vec::new() })
+        Ok(LeaseKeysRead { prefix, cursor, keys: Vec::new(), held_bytes: 0 })
     }
 
     pub(crate) fn next_key(&mut self) -> Result<Option<Bytes>, StorageError> {
         let next = self.cursor.next()?.filter(|(key, _, _)| key.starts_with(&self.prefix));
         Ok(next.map(|(key, _, _)| key.slice(self.prefix.len()..)))
+    }
+
+    /// Skips the keys before `key`.
+    pub(super) fn seek(&mut self, key: &[u8]) -> Result<(), StorageError> {
+        self.cursor.seek(&[&self.prefix, key].concat())
     }
 
     /// Reads up to `steps` more keys, or fewer if they are long. Returns all keys once the last one
@@ -95,6 +102,7 @@ impl LeaseKeysRead {
                 return Ok(Some(std::mem::take(&mut self.keys)));
             };
             steps = steps.saturating_sub(units(key.len()));
+            self.held_bytes += size_of::<Bytes>() + key.len();
             self.keys.push(key);
         }
         Ok(None)
@@ -123,16 +131,32 @@ impl KeyspaceView {
     /// Returns all leases, sorted by ID and without their keys. A new leader starts its expiry
     /// timers from this list.
     pub fn leases(&self) -> Result<Vec<LeaseInfo>, StorageError> {
+        let mut leases = self.leases_after(None, usize::MAX)?;
+        leases.sort_by_key(|lease| lease.id);
+        Ok(leases)
+    }
+
+    /// Returns up to `count` leases in the order in which they are stored. `last` is the last one of
+    /// the previous call.
+    pub(crate) fn leases_after(
+        &self,
+        last: Option<LeaseId>,
+        count: usize,
+    ) -> Result<Vec<LeaseInfo>, StorageError> {
         let mut cursor = self.lease_tree().cursor();
-        cursor.seek_first()?;
+        match last {
+            None => cursor.seek_first()?,
+            Some(last) => cursor.seek(&[&lease_key(last)[..], &[0]].concat())?,
+        }
         let mut leases = Vec::new();
-        while let Some((key, value, _)) = cursor.next()? {
+        while leases.len() < count
+            && let Some((key, value, _)) = cursor.next()?
+        {
             let id = lease_of(&key).ok_or_else(|| {
                 StorageError::corrupt("keyspace", 0, "a lease ID", "invalid data")
             })?;
             leases.push(LeaseInfo::decode(id, &value)?);
         }
-        leases.sort_by_key(|lease| lease.id);
         Ok(leases)
     }
 

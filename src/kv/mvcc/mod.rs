@@ -89,6 +89,7 @@ mod range_read;
 mod record;
 mod replica;
 mod salvage;
+mod scan_cost;
 mod state_hash;
 mod txn;
 mod txn_plan;
@@ -103,6 +104,7 @@ mod tests;
 
 pub use crate::kv::types::reply::LeaseChange;
 pub use apply::Applied;
+pub(crate) use check::total_ops_max;
 pub use check::{check_delete, check_put, check_range, check_txn, is_read_only, quota_cost};
 #[cfg(any(test, feature = "inside"))]
 pub use compression::incompressible_text;
@@ -124,6 +126,7 @@ pub use range_read::{EntryCallback, RangeEntry, RangeRead, SuspendedRead, Totals
 pub use record::NewRecord;
 pub(crate) use replica::LiveVersions;
 pub use salvage::Loss;
+pub(crate) use scan_cost::Scans;
 pub use txn::TxnRead;
 #[cfg(any(test, feature = "inside"))]
 pub use txn::complete;

@@ -13,6 +13,8 @@ pub const TXN_OPS_DEFAULT: usize = 128;
 pub const TXN_DEPTH_MAX: usize = 32;
 /// etcd's largest TTL, in seconds.
 pub const LEASE_TTL_SECONDS_MAX: i64 = 9_000_000_000;
+/// Maximum number of leases in one request to the core, or one message to the leader.
+pub(crate) const RENEWAL_BATCH_MAX: usize = 1_024;
 /// Maximum event bytes buffered for one watch stream. Beyond it, the stream's watchers become
 /// unsynced and catch up from the stored history.
 pub const WATCHER_BUFFER_BYTES_MAX: usize = 4 << 20;

@@ -1,5 +1,6 @@
 //! Tests of a member that need private items. Those of whole clusters are in tests/members.
 
+mod fairness;
 mod runtime;
 
 use crate::kv::BootConfig;

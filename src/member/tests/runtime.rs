@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Starts the only member of a cluster that has `groups` groups.
-async fn started(disk: &MemDisk, groups: u64) -> (Io, Running) {
+pub(super) async fn started(disk: &MemDisk, groups: u64) -> (Io, Running) {
     open(disk, lone_config(groups, 1), "127.0.0.1:0").await
 }
 

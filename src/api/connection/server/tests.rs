@@ -218,7 +218,7 @@ impl Future for Sleep {
 async fn an_idle_http1_connection_stays_open_for_minutes_but_not_for_an_hour() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     for (minutes, expected) in [(20, 2), (60, 1)] {
-        let mut builder = builder(&ServerOptions::default());
+        let mut builder = builder(&ServerOptions::default(), RunQueue::default());
         builder.http1().timer(Elapsed(Duration::from_secs(60 * minutes)));
         let service =
             hyper::service::service_fn(async |_| http::Response::builder().body(String::new()));
@@ -290,8 +290,12 @@ async fn a_client_that_reads_no_resets_is_not_read_until_it_does() {
         let lines = LineJoiner::new(Arc::new(LineBudget::new(0)));
         let connection = Arc::new((ConnectionInfo::default(), Arc::default(), lines));
         let service = HyperService { answer: Echo(0), connection };
-        let builder = builder(&ServerOptions::default());
-        let _ = builder.serve_connection(TokioIo::new(io), TowerToHyperService::new(service)).await;
+        let queue = RunQueue::default();
+        let builder = builder(&ServerOptions::default(), queue.clone());
+        let service = TowerToHyperService::new(service);
+        let connection =
+            async move { drop(builder.serve_connection(TokioIo::new(io), service).await) };
+        queue.run(Box::pin(connection), &Semaphore::new(1)).await;
     });
     let (mut replies, mut requests) = tokio::io::split(client);
     let frames = [preface(), late_data(5_000)].concat();

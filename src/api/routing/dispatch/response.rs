@@ -9,16 +9,16 @@ use crate::api::admission::in_flight_limits::InFlight;
 use crate::api::monitoring::traces::Open;
 use crate::api::responses::large_response::LargeBodySlot;
 use crate::api::routing::rpc_table;
-use crate::api::routing::rpc_table::{Counters, RPCS};
+use crate::api::routing::rpc_table::{KEEP_ALIVE, RPCS};
 use crate::kv::types::ApiError;
+use crate::member::time_slice::TIME_SLICE;
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
-use quorate_engine::io::{BoxFuture, Mono};
+use quorate_engine::io::{BoxFuture, Mono, yield_now};
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
+use std::time::Duration;
 use tonic::body::Body as TonicBody;
 use tonic::codegen::{Body, http};
 use tonic::{Code, Status};
@@ -31,7 +31,6 @@ pub(super) struct Call {
     pub began: Mono,
     pub span: Option<Open>,
     pub is_finished: bool,
-    pub _in_flight: Option<InFlight>,
 }
 
 impl Call {
@@ -78,6 +77,7 @@ fn code_in(headers: &http::HeaderMap) -> Option<Code> {
 pub struct ResponseFuture {
     pub(super) inner: BoxFuture<http::Response<TonicBody>>,
     pub(super) call: Option<Call>,
+    pub(super) in_flight: Option<InFlight>,
     pub(super) deadline: Option<Deadline>,
     /// Maximum size of a received message in bytes, quoted in the error message.
     pub(super) limit: usize,
@@ -89,7 +89,13 @@ impl ResponseFuture {
     pub(super) fn of(
         page: impl Future<Output = http::Response<TonicBody>> + Send + 'static,
     ) -> ResponseFuture {
-        ResponseFuture { inner: Box::pin(page), call: None, deadline: None, limit: 0 }
+        ResponseFuture {
+            inner: Box::pin(page),
+            call: None,
+            in_flight: None,
+            deadline: None,
+            limit: 0,
+        }
     }
 }
 
@@ -122,8 +128,10 @@ impl Future for ResponseFuture {
         Poll::Ready(response.map(|inner| CountedBody {
             inner,
             call,
+            in_flight: self.in_flight.take(),
             deadline,
             has_started: false,
+            busy_since: None,
             delayed: None,
         }))
     }
@@ -156,11 +164,14 @@ fn translate_size_error(headers: &mut http::HeaderMap, code: Code, limit: usize)
 pub struct CountedBody {
     inner: TonicBody,
     call: Option<Call>,
+    in_flight: Option<InFlight>,
     deadline: Option<Deadline>,
     /// Whether a frame has been produced, after which an error can no longer replace the response.
     has_started: bool,
-    /// A frame that the keyspace's byte rate limit delays, and the timer that releases it.
-    delayed: Option<(Frame<Bytes>, BoxFuture<()>)>,
+    /// Since when a stream has produced frames without having to wait.
+    busy_since: Option<Mono>,
+    /// The timer for which the body waits, and the frame that it then yields, if it has one already.
+    delayed: Option<(Option<Frame<Bytes>>, BoxFuture<()>)>,
 }
 
 /// Frames up to this size are exempt from the keyspace's byte rate limit. They contain little more
@@ -171,23 +182,8 @@ const UNPACED_BYTES: usize = 64;
 /// would cost more than it saves.
 const LARGE_BYTES: usize = 16 << 10;
 
-/// Response bytes that count towards `bytes_unsent` until they are dropped.
-struct Unsent {
-    bytes: Bytes,
-    counters: Arc<Counters>,
-}
-
-impl AsRef<[u8]> for Unsent {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
-
-impl Drop for Unsent {
-    fn drop(&mut self) {
-        self.counters.bytes_unsent.fetch_sub(self.bytes.len() as u64, Ordering::Relaxed);
-    }
-}
+/// How often a paused response checks whether its client has read enough.
+const UNSENT_PAUSE: Duration = Duration::from_millis(50);
 
 impl CountedBody {
     /// Discards the remainder of the body and returns trailers with `status`.
@@ -199,12 +195,34 @@ impl CountedBody {
         Frame::trailers(trailers)
     }
 
+    /// Returns what a stream must wait for before it produces more.
+    fn pause_of_stream(&mut self) -> Option<BoxFuture<()>> {
+        let call =
+            self.call.as_ref().filter(|call| RPCS[call.rpc].kind != rpc_table::Kind::Unary)?;
+        let (node, now) = (call.front.node(), call.front.node().now());
+        // A stream cannot be refused any more, so it produces nothing until its client reads.
+        if call.rpc != KEEP_ALIVE
+            && self.in_flight.as_ref().is_some_and(InFlight::has_too_much_unsent)
+        {
+            return Some(node.sleep_until(now + UNSENT_PAUSE));
+        }
+        // A service's own yield does not suffice: tonic then flushes a frame, and is polled again.
+        let is_over = now - *self.busy_since.get_or_insert(now) >= TIME_SLICE;
+        is_over.then(|| Box::pin(yield_now()) as _)
+    }
+
     /// Polls for the next frame, delaying it as the keyspace's byte rate limit requires.
     fn poll_paced(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         loop {
             if let Some((_, wait)) = &mut self.delayed {
                 std::task::ready!(wait.as_mut().poll(cx));
-                return Poll::Ready(self.delayed.take().map(|(frame, _)| Ok(frame)));
+                if let Some((Some(frame), _)) = self.delayed.take() {
+                    return Poll::Ready(Some(Ok(frame)));
+                }
+            }
+            if let Some(pause) = self.pause_of_stream() {
+                self.delayed = Some((None, pause));
+                continue;
             }
             let frame = match std::task::ready!(Pin::new(&mut self.inner).poll_frame(cx)) {
                 Some(Ok(frame)) => self.count(frame),
@@ -220,24 +238,23 @@ impl CountedBody {
                 Some(node.sleep_until(node.pace_bytes(data.len() as u64)?))
             });
             match wait {
-                Some(wait) => self.delayed = Some((frame, wait)),
+                Some(wait) => self.delayed = Some((Some(frame), wait)),
                 None => return Poll::Ready(Some(Ok(frame))),
             }
         }
     }
 
-    /// Counts a large frame in `bytes_unsent` until it has been sent. If the thread's buffer limit
-    /// is exceeded, a unary response that starts with such a frame is replaced by an error.
+    /// Counts a large frame in `bytes_unsent` until it has been sent. If the connection has too
+    /// many, a unary response that starts with such a frame is replaced by an error.
     fn count(&mut self, frame: Frame<Bytes>) -> Frame<Bytes> {
         let is_first = !std::mem::replace(&mut self.has_started, true);
         let len = frame.data_ref().map_or(0, Bytes::len);
-        let Some(call) = self.call.as_ref().filter(|_| len >= LARGE_BYTES) else { return frame };
-        let counters = call.front.0.setup.counters.clone();
-        let before = counters.bytes_unsent.fetch_add(len as u64, Ordering::Relaxed);
-        let bytes_max = counters.buffer_bytes_max();
-        let is_replaceable = is_first && RPCS[call.rpc].kind == rpc_table::Kind::Unary;
-        let frame = frame.map_data(|bytes| Bytes::from_owner(Unsent { bytes, counters }));
-        if is_replaceable && before + len as u64 > bytes_max {
+        let Some(in_flight) = self.in_flight.as_ref().filter(|_| len >= LARGE_BYTES) else {
+            return frame;
+        };
+        let is_unary = |call: &Call| RPCS[call.rpc].kind == rpc_table::Kind::Unary;
+        let frame = frame.map_data(|bytes| in_flight.unsent(bytes));
+        if is_first && self.call.as_ref().is_some_and(is_unary) && in_flight.has_too_much_unsent() {
             return self.end_with(&Status::from(ApiError::TooManyRequests));
         }
         frame
@@ -256,6 +273,7 @@ impl Body for CountedBody {
         let frame = match this.poll_paced(cx) {
             Poll::Ready(frame) => frame,
             Poll::Pending => {
+                this.busy_since = None;
                 std::task::ready!(poll_deadline(&mut this.deadline, cx));
                 // The client's deadline has expired. Normally, end the response with an error in
                 // the trailers. But if a unary response has started, part of its message may have

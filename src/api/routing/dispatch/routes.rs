@@ -179,13 +179,17 @@ impl Front {
     where
         B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
     {
-        let front = self.clone();
+        let (front, in_flight) = (self.clone(), InFlight::new(&via.load, &self.0.setup.counters));
         ResponseFuture::of(async move {
+            if in_flight.is_over_limit() {
+                return refusal(is_grpc(&request), &in_flight_limits::too_many_requests());
+            }
             let node = &front.0.node;
             let waited = match evicted {
                 Some(group) => Ok(node.load(group).await),
                 None => node.read_barrier().await.map(|()| None),
             };
+            drop(in_flight);
             match front.find(&name, &via) {
                 Ok(Location::Evicted(_)) if evicted.is_some() => {
                     refusal(is_grpc(&request), &ApiError::Stopped.into())
@@ -247,18 +251,24 @@ impl Front {
         B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
     {
         let counters = &self.0.setup.counters;
+        let in_flight = InFlight::new(&via.load, counters).with_headers(request.headers());
         if is_grpc(&request) && via.serves.grpc() {
             if let Some(name) = self.0.certificate(via) {
                 request.extensions_mut().insert(name);
             }
-            let in_flight = InFlight::new(&via.load, counters);
             let request = request
                 .map(|body| TonicBody::new(MeteredBody::new(body, true, &via.load, counters)));
             return self.rpc(request, Some(in_flight));
         }
+        if in_flight.is_over_limit() {
+            let refused = refusal(false, &in_flight_limits::too_many_requests());
+            return ResponseFuture::of(std::future::ready(refused));
+        }
+        request.extensions_mut().insert(in_flight.clone());
         let request =
             request.map(|body| TonicBody::new(MeteredBody::new(body, false, &via.load, counters)));
-        ResponseFuture::of(pages::answer(self.clone(), request, via.serves, via.is_secure))
+        let page = pages::answer(self.clone(), request, via.serves, via.is_secure);
+        ResponseFuture { in_flight: Some(in_flight), ..ResponseFuture::of(page) }
     }
 }
 

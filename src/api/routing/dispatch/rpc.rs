@@ -6,6 +6,7 @@ use crate::api::admission::authentication::Credentials;
 use crate::api::admission::deadline::Deadline;
 use crate::api::admission::in_flight_limits::InFlight;
 use crate::api::admission::require_leader::{awaits_first_leader, first_leader, needs_leader};
+use crate::api::admission::txn_size::TxnOpsMax;
 use crate::api::admission::{authentication, in_flight_limits};
 use crate::api::errors;
 use crate::api::grpc::server::Incoming;
@@ -23,13 +24,16 @@ use tonic::codegen::http;
 
 impl Front {
     /// Handles one gRPC request: admits it, calls the service and updates the counters. `in_flight`
-    /// counts the request against its connection, and is `None` for requests from the JSON gateway.
+    /// counts the request against its connection, if it has one.
     pub fn rpc(
         &self,
-        request: http::Request<TonicBody>,
+        mut request: http::Request<TonicBody>,
         in_flight: Option<InFlight>,
     ) -> ResponseFuture {
         let services = &self.0;
+        if let Some(in_flight) = &in_flight {
+            request.extensions_mut().insert(in_flight.clone());
+        }
         let path = request.uri().path();
         let found = rpc_table::find(path);
         let is_over_limit = in_flight.as_ref().is_some_and(InFlight::is_over_limit);
@@ -43,7 +47,7 @@ impl Front {
             if RPCS[rpc].uses_keys() && !migration::is_follower(request.headers()) {
                 services.node.note_client(began);
             }
-            Call { rpc, front, began, span, is_finished: false, _in_flight: in_flight }
+            Call { rpc, front, began, span, is_finished: false }
         });
         let deadline = Deadline::of(request.headers(), self);
         let refuse = |status: Status| Box::pin(std::future::ready(status.into_http()));
@@ -59,7 +63,7 @@ impl Front {
                 Err(status) => refuse(status),
             },
         };
-        ResponseFuture { inner, call, deadline, limit: services.message_bytes_max }
+        ResponseFuture { inner, call, in_flight, deadline, limit: services.message_bytes_max }
     }
 }
 
@@ -140,6 +144,15 @@ impl Services {
             return Status::from(error).into_http();
         }
         let (method, message_bytes_max) = (rpc.method(), self.message_bytes_max);
+        if method == "Txn" {
+            request.extensions_mut().insert(TxnOpsMax(self.node.limits().txn_ops_max));
+        }
+        let hashes = matches!(method, "Authenticate" | "UserAdd" | "UserChangePassword");
+        let hashing = hashes.then(|| request.extensions().get::<InFlight>().cloned()).flatten();
+        let _turn = match &hashing {
+            Some(in_flight) => Box::pin(in_flight.hashing_turn()).await,
+            None => None,
+        };
         if method == "Snapshot" {
             // The Snapshot RPC needs the relay (this thread's channels to other members) to fetch
             // the keyspaces that are hosted there.

@@ -288,7 +288,11 @@ impl Feed {
         probe("backup/feed-reads-closed-keyspace");
         let limits =
             FeedLimits { records: BATCH_RECORDS, bytes: BATCH_BYTES, revision_bytes: BATCH_BYTES };
-        match view.feed_within(self.next, i64::MAX, limits, false, &mut |key, _| !key.is_empty()) {
+        let (history, next) = (view.clone(), self.next);
+        let read = move || {
+            Some(history.feed_within(next, i64::MAX, limits, false, &mut |key, _| !key.is_empty()))
+        };
+        match self.node.run_in_slices(read).await? {
             Ok((feed, end)) => {
                 let events = feed.revisions.iter().flat_map(|revision| revision.events.iter());
                 message.events = events.map(|event| event_to_proto(event, false)).collect();

@@ -259,7 +259,7 @@ impl Keyspaces for KeyspacesService {
     ) -> Result<Response<BoxStream<SnapshotResponse>>, Status> {
         if request.get_ref().name == crate::kv::types::keyspace::DEFAULT_KEYSPACE {
             self.node.read_barrier().await?;
-            return snapshot::stream(&self.node, &self.node).await;
+            return snapshot::stream(&self.node, &self.node, false).await;
         }
         let group = self.find(&request.get_ref().name).await?;
         if let Some((mut remote, request)) =
@@ -271,8 +271,14 @@ impl Keyspaces for KeyspacesService {
         if self.phase(local_replica.group()) == Phase::Loading {
             return Err(ApiError::KeyspaceLoading.into());
         }
-        local_replica.read_barrier_in_any_phase().await?;
-        snapshot::stream(&self.node, &local_replica).await
+        let barrier = local_replica.read_barrier_in_any_phase().await;
+        let is_behind = barrier.is_err()
+            && request.metadata().contains_key(snapshot::LAST_APPLIED_HEADER)
+            && self.node.long_commands().contains_key(&group);
+        if !is_behind {
+            barrier?;
+        }
+        snapshot::stream(&self.node, &local_replica, is_behind).await
     }
 
     async fn probe(

@@ -5,6 +5,7 @@ use crate::api::convert::{range_from_proto, range_reply_to_proto};
 use crate::api::proto::etcdserverpb as pb;
 use crate::api::responses::chunk_stream::{NextChunk, suspendable_chunk_stream};
 use crate::api::responses::range_reads::Paused;
+use crate::api::responses::range_reads::STEP_BYTES;
 use crate::api::services::common::header;
 use crate::kv::mvcc::{RangeRead, Totals};
 use crate::kv::types::StorageError;
@@ -47,8 +48,7 @@ struct Chunker {
     /// The response header, which is sent with the last chunk and is `None` afterwards.
     header: Option<pb::ResponseHeader>,
     /// The permit that counts this stream against the limit on concurrent long reads. It is
-    /// acquired once a chunk takes more than one time slice to read. It is released if the stream
-    /// is suspended because the client has stopped reading.
+    /// released if the stream is suspended because the client has stopped reading.
     permit: Option<ReadPermit>,
     /// The entries collected for the next chunk.
     kvs: Vec<KeyValue>,
@@ -71,8 +71,9 @@ impl Chunker {
             let is_enough = kvs.len() >= *keys || *bytes >= *bytes_max;
             let kv = found.key_value()?;
             *bytes += kv.key.len() + kv.value.len();
+            let cost = 1 + kv.value.len() / STEP_BYTES;
             kvs.push(kv);
-            Ok(if is_enough { usize::MAX } else { 1 })
+            Ok(if is_enough { usize::MAX } else { cost })
         })?;
         let is_enough = kvs.len() > *keys || (*bytes >= *bytes_max && kvs.len() > 1);
         Ok((totals.is_some() || is_enough).then_some(totals))
@@ -113,27 +114,18 @@ async fn next(
     (read, mut chunker): State,
 ) -> NextChunk<pb::RangeStreamResponse, State> {
     let Some(read) = read else { return Ok(None) };
-    let mut read = read.resume(&node)?;
+    let read = read.resume(&node)?;
     let failed = |error: StorageError| node.read_failed(error.into());
-    let inline =
-        if chunker.permit.is_none() { chunker.advance(&mut read).map_err(failed)? } else { None };
-    let totals = match inline {
-        Some(totals) => totals,
-        None => {
-            if chunker.permit.is_none() {
-                chunker.permit = Some(node.acquire_read_permit().await?);
-            }
-            let mut slot = Some((read, chunker));
-            let outcome = node.run_in_slices(move || {
-                let (read, chunker) = slot.as_mut()?;
-                let outcome = chunker.advance(read).transpose()?;
-                Some(outcome.map(|totals| (totals, slot.take())))
-            });
-            let outcome = outcome.await?.map_err(failed)?;
-            (read, chunker) = outcome.1.expect("the worker returns the read's state");
-            outcome.0
-        }
-    };
+    if chunker.permit.is_none() {
+        chunker.permit = Some(node.acquire_read_permit().await?);
+    }
+    let mut slot = Some((read, chunker));
+    let chunk = node.run_in_slices(move || {
+        let (read, chunker) = slot.as_mut()?;
+        Some((chunker.advance(read).transpose()?, slot.take()?))
+    });
+    let (totals, (read, mut chunker)) = chunk.await?;
+    let totals = totals.map_err(failed)?;
     let mut kvs = std::mem::take(&mut chunker.kvs);
     let range = match totals {
         Some(Totals { more, count }) => {

@@ -7,7 +7,8 @@
 //!    acknowledged before the request.
 //! 2. The local replica without a read barrier. Its data may be stale, so the file marks it as
 //!    unconfirmed. This fallback exists because a backup is needed most when the quorum is lost. It
-//!    is not used if the keyspace has a quorum and only this replica is behind.
+//!    is also used while a long command holds up the barrier, but not if the keyspace has a quorum
+//!    and this replica is behind for another reason.
 //! 3. No source: the file records that the keyspace is missing, and why.
 //!
 //! Step 1 is retried for a while, so that an election or a replica move does not make a snapshot
@@ -64,7 +65,7 @@ pub async fn gather(node: &NodeHandle, fetcher: Fetcher) -> Result<Image, Status
     let unix_ms = node.wall_ms();
     let mut gathering = Gathering { node, fetcher, is_confirmed: true, failing: BTreeMap::new() };
     gathering.is_confirmed = gathering.confirm_default().await;
-    if !gathering.is_confirmed && gathering.has_quorum(GroupId::ROOT) {
+    if !gathering.is_confirmed && gathering.could_confirm(GroupId::ROOT) {
         return Err(Status::unavailable(
             "quorate: this member is behind the cluster, so its snapshot would lack acknowledged \
              writes; take the snapshot from another member",
@@ -134,10 +135,11 @@ impl Gathering<'_> {
         voters.iter().filter(|id| self.node.reaches(**id)).count() > voters.len() / 2
     }
 
-    /// Returns whether this member can reach a majority of the group's voters, and also knows who
-    /// the group's leader is.
-    fn has_quorum(&self, group: GroupId) -> bool {
+    /// Returns whether a read barrier should succeed: the group has a leader and a reachable majority,
+    /// and is not applying a long command.
+    fn could_confirm(&self, group: GroupId) -> bool {
         self.reaches_majority(group)
+            && !self.node.long_commands().contains_key(&group)
             && self.node.stats(group).is_some_and(|stats| !stats.leader.is_none())
     }
 
@@ -152,6 +154,7 @@ impl Gathering<'_> {
             false => RETRY_WITHOUT_MAJORITY,
         };
         self.node.now() - *self.failing.entry(group).or_insert(began) < limit
+            && !self.node.long_commands().contains_key(&group)
     }
 
     async fn confirm_default(&mut self) -> bool {
@@ -254,10 +257,10 @@ impl Gathering<'_> {
     }
 
     /// Returns the local replica's data without a read barrier. The data may therefore be stale.
-    /// This is the last resort when the group has lost its quorum. Returns `None` if the group has
-    /// a quorum, or if the replica is still catching up.
+    /// This is the last resort. Returns `None` if a barrier should have succeeded, or
+    /// if the replica is still catching up.
     async fn fallback(&self, group: GroupId, listed: &CatalogueEntry) -> Option<KeyspaceView> {
-        let is_usable = self.node.is_group_current(group) && !self.has_quorum(group);
+        let is_usable = self.node.is_group_current(group) && !self.could_confirm(group);
         let replica = self.node.load(group).await.filter(|_| is_usable)?;
         complete_view(&replica, listed)
     }

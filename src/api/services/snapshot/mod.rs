@@ -26,6 +26,9 @@ use std::time::Duration;
 use tonic::codegen::BoxStream;
 use tonic::{Response, Status};
 
+/// The request header with which a member asks for a keyspace's last applied state, should a long
+/// command hold up the read barrier of its export.
+pub(super) const LAST_APPLIED_HEADER: &str = "quorate-last-applied";
 /// Maximum number of names in `MISSING_HEADER`, because clients limit the size of headers. The
 /// snapshot file lists all missing keyspaces.
 const MISSING_NAMES_MAX: usize = 50;
@@ -72,10 +75,11 @@ async fn with_timeout<T>(
 
 /// Streams a snapshot of one keyspace. The parameter `of` is the handle of that keyspace, and
 /// `node` is the handle of the keyspace that the client is connected to. The snapshot counts
-/// against `node`'s limit on concurrent long reads.
+/// against `node`'s limit on concurrent long reads. `is_behind` marks it as unconfirmed.
 pub async fn stream(
     node: &NodeHandle,
     of: &NodeHandle,
+    is_behind: bool,
 ) -> Result<Response<BoxStream<pb::SnapshotResponse>>, Status> {
     let permit = node.acquire_read_permit().await?;
     let contents = if of.is_default() { Contents::of_default(of) } else { Contents::of_node(of)? };
@@ -84,6 +88,9 @@ pub async fn stream(
         image.describe_export(listed);
     } else if of.is_default() {
         image.describe_default_export();
+    }
+    if is_behind {
+        image.mark_export_unconfirmed();
     }
     Ok(send(node, image, permit))
 }

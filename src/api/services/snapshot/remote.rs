@@ -63,6 +63,7 @@ impl Fetcher {
             ..ConnectionInfo::default()
         };
         forwarding::write_origin_headers(&mut headers, DEFAULT_KEYSPACE, &via);
+        headers.insert(super::LAST_APPLIED_HEADER, 1.into());
         let mut request = Request::new(KeyspaceExportRequest { name: name.into() });
         *request.metadata_mut() = MetadataMap::from_headers(headers);
         let mut client = KeyspacesClient::new(self.relay.to(&self.node, member));

@@ -26,7 +26,14 @@ const COALESCED_BYTES_MAX: usize = 64 << 10;
 
 /// Maximum number of pairs of an event and its watcher when a revision is published. Beyond it, the
 /// watchers catch up from the feed, a few at a time.
-const MATCHES_MAX: usize = 1 << 20;
+const MATCHES_MAX: usize = 1 << 17;
+
+/// Maximum number of such pairs for a whole batch of revisions, which bounds the time for which
+/// applying holds the hub. Further matching watchers become unsynced.
+const BATCH_MATCHES_MAX: usize = 1 << 17;
+
+/// Bytes of events after which `Hub::recent` takes no more revisions.
+const RECENT_BYTES_MAX: usize = 256 << 10;
 
 /// Maximum number of watchers for which `Hub::check` runs in debug builds.
 const WATCHERS_CHECKED_MAX: usize = 1_000;
@@ -71,6 +78,14 @@ pub(super) struct Watcher {
 pub(super) struct Stream {
     pub(super) watchers: BTreeMap<i64, WatcherKey>,
     pub(super) next_id: i64,
+    /// This stream's part of `Hub::lagging`.
+    pub(super) lagging: BTreeSet<(i64, WatcherKey)>,
+    /// Whether the stream's next catch-up pass is for the last watcher of `lagging`, or the first.
+    pub(super) serves_closest: bool,
+    /// The watchers that were created for a future revision, by that revision.
+    early: BTreeSet<(i64, WatcherKey)>,
+    /// Number of events in `queue`.
+    events: usize,
     pub(super) queue: VecDeque<(WatchOut, usize)>,
     /// Number of messages dequeued so far, which is the sequence number of the front of `queue`.
     pub(super) taken: u64,
@@ -89,6 +104,15 @@ pub(super) struct Stream {
     /// messages to send.
     pub(super) announced: bool,
     pub(super) markers: VecDeque<Marker>,
+}
+
+/// The events of one newly applied revision.
+#[derive(Debug)]
+pub(super) struct Published {
+    pub revision: i64,
+    pub events: Arc<[Event]>,
+    bytes: usize,
+    has_prev_kv: bool,
 }
 
 /// The place of a large revision among a stream's messages.
@@ -147,6 +171,12 @@ pub struct Hub {
     /// key and range end total at most `WATCH_KEY_BYTES_FREE`.
     pub(super) key_bytes: usize,
     pub(super) defers_large: bool,
+    /// The stream for which the last catch-up pass ran.
+    pub(super) served: StreamId,
+    /// While a pass reads up to the latest revision: what has been published since, and its size.
+    pub(super) recent: Option<(Vec<Published>, usize)>,
+    /// What is left of `BATCH_MATCHES_MAX`.
+    matches_left: usize,
 }
 
 /// Returns how many bytes a watched range counts towards `WATCH_KEYS_BYTES_MAX`: the length of its
@@ -177,6 +207,9 @@ impl Hub {
             events_sent: 0,
             key_bytes: 0,
             defers_large: false,
+            served: StreamId(0),
+            recent: None,
+            matches_left: usize::MAX,
             buffered_bytes: 0,
         }
     }
@@ -202,6 +235,7 @@ impl Hub {
                 assert_eq!(watcher.stream, *id, "a watcher knows its stream");
                 let lags = self.lagging.contains(&(watcher.next, *key));
                 assert!(lags != watcher.synced, "a watcher is either synced or lagging");
+                assert_eq!(lags, stream.lagging.contains(&(watcher.next, *key)));
                 assert!(
                     watcher.synced || watcher.next <= self.revision,
                     "lagging, with nothing to read"
@@ -247,11 +281,7 @@ impl Hub {
             watchers: self.watchers.len(),
             unsynced: self.lagging.len(),
             buffered_bytes: self.buffered_bytes,
-            pending_events: self
-                .streams
-                .values()
-                .flat_map(|stream| stream.queue.iter().map(|(message, _)| message.events()))
-                .sum(),
+            pending_events: self.streams.values().map(|stream| stream.events).sum(),
             events_sent: self.events_sent,
         }
     }
@@ -279,6 +309,7 @@ impl Hub {
         let Some(stream) = self.streams.get_mut(&id) else { return false };
         self.buffered_bytes -= std::mem::take(&mut stream.bytes);
         stream.queue.clear();
+        stream.events = 0;
         stream.markers.clear();
         let mut gone = Vec::new();
         while gone.len() < watchers_max
@@ -287,11 +318,11 @@ impl Hub {
             gone.push(key);
         }
         let is_closed = stream.watchers.is_empty();
-        if is_closed {
-            self.streams.remove(&id);
-        }
         for key in gone {
             self.remove_watcher(key);
+        }
+        if is_closed {
+            self.streams.remove(&id);
         }
         self.check();
         !is_closed
@@ -350,6 +381,10 @@ impl Hub {
             self.synced.insert(&watcher.request.range, key);
         } else {
             self.lagging.insert((next, key));
+            stream.lagging.insert((next, key));
+        }
+        if watcher.request.start_revision > revision {
+            stream.early.insert((next, key));
         }
         if watcher.request.progress_notify {
             self.progress.insert((watcher.due_ms, key));
@@ -377,11 +412,8 @@ impl Hub {
     pub fn request_progress(&mut self, stream_id: StreamId) {
         let revision = self.revision;
         let Some(stream) = self.streams.get(&stream_id) else { return };
-        let current = stream.watchers.values().all(|key| {
-            let watcher = &self.watchers[key];
-            watcher.synced && watcher.request.start_revision <= revision
-        });
-        if current && !stream.watchers.is_empty() {
+        let have_started = stream.early.last().is_none_or(|(start, _)| *start <= revision);
+        if stream.lagging.is_empty() && have_started && !stream.watchers.is_empty() {
             self.send(stream_id, WatchOut::Progress { watch_id: -1, revision }, 0);
         }
     }
@@ -415,6 +447,11 @@ impl Hub {
         self.check();
     }
 
+    /// Limits the work of the following calls of `publish` to `BATCH_MATCHES_MAX`.
+    pub(crate) fn begin_batch(&mut self) {
+        self.matches_left = buggify::limit("watch-matches", BATCH_MATCHES_MAX, 8);
+    }
+
     /// Delivers newly applied events to the synced watchers. `events` must be one or more whole
     /// revisions in order, as apply returns them. `has_prev_kv` says whether the events include
     /// previous values. If they do not, watchers that want those values become unsynced and read
@@ -446,27 +483,44 @@ impl Hub {
             return self.skip_changes(revision, keys().min().zip(keys().max()).map(range).as_ref());
         };
         self.revision = revision;
-        let all_bytes = events.iter().map(event_bytes).sum();
+        let bytes = events.iter().map(event_bytes).sum();
+        let published = Published { revision, events, bytes, has_prev_kv };
         for (key, picked) in picks {
-            let watcher = &self.watchers[&key];
-            if watcher.next > revision {
+            self.matches_left = self.matches_left.saturating_sub(match &picked {
+                Picked::All => published.events.len(),
+                Picked::Some(positions) => positions.len(),
+            });
+            if self.watchers[&key].next > revision {
                 continue;
             }
-            let Some(refs) = refs_for(watcher, revision, &events, picked) else { continue };
-            let bytes = refs_bytes(&refs, watcher.request.prev_kv);
-            let stream = &self.streams[&watcher.stream];
-            let after = stream.bytes + bytes + MESSAGE_BYTES;
-            let is_full =
-                after > self.buffer_bytes_max || self.buffered_bytes + bytes > self.total_bytes_max;
-            let lacks_values = watcher.request.prev_kv && !has_prev_kv;
-            let is_large = self.defers_large && bytes > self.buffer_bytes_max;
-            if lacks_values || is_large || (!stream.queue.is_empty() && is_full) {
+            if self.matches_left == 0 || !self.deliver(key, &published, picked) {
                 self.fall_behind(key, revision);
-            } else {
-                let refs = trimmed(refs, watcher.request.prev_kv, bytes, all_bytes);
-                self.send_events(key, [refs], bytes);
             }
         }
+        if let Some((recent, recent_bytes)) = &mut self.recent
+            && *recent_bytes + bytes <= RECENT_BYTES_MAX
+        {
+            *recent_bytes += bytes;
+            recent.push(published);
+        }
+    }
+
+    /// Queues the `picked` events for a watcher. Returns false if it must read them from the feed.
+    pub(super) fn deliver(&mut self, key: WatcherKey, new: &Published, picked: Picked) -> bool {
+        let Watcher { request, stream, .. } = &self.watchers[&key];
+        let Some(refs) = refs_for(request, new.revision, &new.events, picked) else { return true };
+        let bytes = refs_bytes(&refs, request.prev_kv);
+        let stream = &self.streams[stream];
+        let is_full = stream.bytes + bytes + MESSAGE_BYTES > self.buffer_bytes_max
+            || self.buffered_bytes + bytes > self.total_bytes_max;
+        let lacks_values = request.prev_kv && !new.has_prev_kv;
+        let is_large = self.defers_large && bytes > self.buffer_bytes_max;
+        if lacks_values || is_large || (!stream.queue.is_empty() && is_full) {
+            return false;
+        }
+        let refs = trimmed(refs, request.prev_kv, bytes, new.bytes);
+        self.send_events(key, [refs], bytes);
+        true
     }
 
     /// Advances the hub to `revision` without publishing events. Called after a Raft snapshot was
@@ -494,10 +548,10 @@ impl Hub {
             .map(|(key, watcher)| (*key, watcher.next.max(from)))
             .collect();
         behind.sort_unstable();
+        self.revision = revision;
         for (key, next) in behind {
             self.fall_behind(key, next);
         }
-        self.revision = revision;
         self.check();
     }
 
@@ -526,10 +580,17 @@ impl Hub {
         Some(picked.into_iter().map(of).collect())
     }
 
+    pub(super) fn stream_mut(&mut self, id: StreamId) -> &mut Stream {
+        self.streams.get_mut(&id).expect("a watcher has a stream")
+    }
+
     /// Removes a watcher from all of the hub's structures except its stream's `watchers` map.
     pub(super) fn remove_watcher(&mut self, key: WatcherKey) -> Watcher {
         let watcher = self.watchers.remove(&key).expect("a stream's watcher exists");
         self.key_bytes -= key_bytes(&watcher.request.range);
+        let stream = self.stream_mut(watcher.stream);
+        stream.lagging.remove(&(watcher.next, key));
+        stream.early.remove(&(watcher.request.start_revision, key));
         if watcher.synced {
             self.synced.remove(&watcher.request.range, key);
         } else {
@@ -559,8 +620,10 @@ impl Hub {
                 unreachable!("a watcher's message carries its events")
             };
             *revision = self.revision;
-            before.extend(batches);
+            let mut events = 0;
+            before.extend(batches.into_iter().inspect(|refs| events += refs.len()));
             *joined += bytes;
+            stream.events += events;
             stream.bytes += bytes;
             self.buffered_bytes += bytes;
             return;
@@ -584,6 +647,7 @@ impl Hub {
         if !matches!(out, WatchOut::Events { .. }) {
             stream.open_from = stream.next_number() + 1;
         }
+        stream.events += out.events();
         stream.queue.push_back((out, bytes));
         if !stream.announced {
             stream.announced = true;
@@ -612,7 +676,9 @@ impl Hub {
                 stream.header = stream.header.max(*revision);
                 *revision = stream.header;
             }
-            self.events_sent += message.events() as u64;
+            let events = message.events();
+            stream.events -= events;
+            self.events_sent += events as u64;
             out.push(message);
             stream.taken += 1;
         }
@@ -630,12 +696,15 @@ impl Hub {
 /// Applies a watcher's put and delete filters to `picked`, the events in its key range. Returns
 /// `None` if no event passes.
 pub(super) fn refs_for(
-    watcher: &Watcher,
+    request: &CreateRequest,
     revision: i64,
     events: &Arc<[Event]>,
     picked: Picked,
 ) -> Option<EventRefs> {
-    let filters = watcher.request.filters;
+    if matches!(&picked, Picked::Some(positions) if positions.is_empty()) {
+        return None;
+    }
+    let filters = request.filters;
     let picked = if filters == Filters::default() {
         picked
     } else {

@@ -61,6 +61,17 @@ pub enum Picked {
 }
 
 impl Picked {
+    /// Picks the events whose keys are in `range`.
+    pub(super) fn within(range: &KeyRange, events: &[Event]) -> Picked {
+        if let [event] = events
+            && range.contains(&event.kv.key)
+        {
+            return Picked::All;
+        }
+        let inside = (0..).zip(events).filter(|(_, event)| range.contains(&event.kv.key));
+        Picked::of(inside.map(|(position, _)| position).collect(), events.len())
+    }
+
     pub(super) fn of(positions: Vec<u32>, events: usize) -> Picked {
         if positions.len() == events { Picked::All } else { Picked::Some(positions.into()) }
     }

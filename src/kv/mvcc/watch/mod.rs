@@ -32,13 +32,15 @@
 //! etcd does the same, and its clients ask again. Answering later would need a queue of answers
 //! that a client could grow without bound.
 //!
-//! Read first: `hub`. `catch_up` serves past revisions, and `index` finds the watchers of a key.
+//! Read first: `hub`. `catch_up` and `pass` serve past revisions, and `index` finds the watchers of a
+//! key.
 
 mod catch_up;
 mod hub;
 mod index;
 mod large;
 mod messages;
+mod pass;
 
 #[cfg(test)]
 mod tests;
@@ -46,3 +48,5 @@ mod tests;
 pub use hub::{Hub, HubCounts};
 pub(crate) use large::LargeRevision;
 pub use messages::{CreateRequest, EventRefs, Filters, Picked, StreamId, WatchOut, WatchRefusal};
+#[doc(hidden)]
+pub use pass::Pass;

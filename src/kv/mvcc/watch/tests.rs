@@ -95,6 +95,45 @@ fn short(out: &WatchOut) -> String {
 }
 
 #[test]
+fn the_hub_goes_on_during_a_pass_and_the_watcher_ends_up_synced() {
+    let mut world = World::new();
+    let puts = ["a", "b", "c"].map(|key| RequestOp::Put(put_request(key, "1")));
+    world.apply(&Command::Txn(TxnRequest { success: puts.into(), ..TxnRequest::default() }));
+    world.create("a", "c", 1);
+    world.create("a", "", 1);
+    world.take();
+    let mut pass = world.hub.begin_pass(&world.fixture.keyspace.view(), 1000).unwrap();
+    assert!(!pass.advance(1).unwrap(), "a pass pauses within a revision");
+    world.put("a", "2");
+    world.put("c", "2");
+    world.hub.cancel(STREAM, 1);
+    while !pass.advance(1).unwrap() {}
+    world.hub.end_pass(&mut pass);
+    assert_eq!(world.sent(), ["1 canceled", "0 +a2 +b2 +a3"]);
+    assert!(!world.hub.has_unsynced());
+}
+
+#[test]
+fn a_quiet_watcher_does_not_wait_for_those_that_lag_on_its_stream() {
+    let mut world = World::new();
+    world.hub.set_buffer_bytes_max(4_000);
+    (0..100).for_each(|_| world.put("busy", "1"));
+    world.create("quiet", "", 0);
+    (0..300).for_each(|_| world.create("busy", "", 1));
+    world.take();
+    while world.catch_up() {}
+    world.put("quiet", "1");
+    assert_eq!(world.sent().last().unwrap(), "0 +quiet102");
+
+    world.create("quiet", "", 102);
+    let sent = [(); 2].map(|()| {
+        world.catch_up();
+        world.sent()
+    });
+    assert!(sent.concat().contains(&"301 +quiet102".to_string()), "{sent:?}");
+}
+
+#[test]
 fn from_now_on() {
     let mut world = World::new();
     world.put("a", "1");
@@ -274,7 +313,7 @@ fn watchers_that_catch_up_together_share_their_streams_buffer() {
     world.take();
     world.catch_up();
     let counts = world.hub.counts();
-    assert_eq!((counts.pending_events, counts.unsynced), (9, 4));
+    assert_eq!((counts.pending_events, counts.unsynced), (5, 4));
 }
 
 #[test]

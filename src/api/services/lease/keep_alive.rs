@@ -1,0 +1,170 @@
+//! A keep-alive stream. Each request gets one response, in order.
+//!
+//! etcd's clients renew all their leases on one stream, so the stream works in batches. The requests
+//! that arrive during one batch form the next, which authenticates once and takes one round trip.
+
+use crate::api::admission::authentication::Credentials;
+use crate::api::admission::require_leader::{LeaderLost, leader_lost};
+use crate::api::admission::tokens::AuthOptions;
+use crate::api::proto::etcdserverpb as pb;
+use crate::api::responses::step_stream::unfold;
+use crate::api::routing::rpc_table::{Counters, KEEP_ALIVE};
+use crate::api::services::common::{header, keys_view};
+use crate::kv::auth::Need;
+use crate::kv::mvcc::KeyspaceView;
+use crate::kv::types::{ApiError, LeaseId};
+use crate::member::NodeHandle;
+use crate::member::time_slice::TimeSlice;
+use crate::migration::{self, forward};
+use futures_util::{StreamExt, future, stream};
+use quorate_engine::io::biased_select;
+use std::sync::Arc;
+use tonic::codegen::BoxStream;
+use tonic::{Request, Status, Streaming};
+
+/// Maximum number of requests in a batch. Further ones wait in the connection.
+const BATCH_MAX: usize = 65_536;
+
+type Requests = Streaming<pb::LeaseKeepAliveRequest>;
+type Item = Result<pb::LeaseKeepAliveResponse, Status>;
+/// The position in a batch of the first lease that may not be renewed, and the reason.
+type Refusal = Option<(usize, ApiError)>;
+
+/// Returns the responses to a stream of requests.
+pub(super) fn responses(
+    node: &NodeHandle,
+    options: Arc<AuthOptions>,
+    counters: Arc<Counters>,
+    request: Request<Requests>,
+) -> BoxStream<pb::LeaseKeepAliveResponse> {
+    let headers = request.metadata().as_ref();
+    let credentials = Credentials::of(headers, request.extensions());
+    let state = KeepAlive {
+        renewer: Renewer { node: node.clone(), options, credentials },
+        is_follower: migration::is_follower(headers),
+        leader_lost: leader_lost(node, headers),
+        inbox: Inbox { requests: request.into_inner(), leases: Vec::new(), end: None, counters },
+    };
+    Box::pin(unfold(state, KeepAlive::next).flat_map(stream::iter))
+}
+
+struct KeepAlive {
+    renewer: Renewer,
+    inbox: Inbox,
+    leader_lost: LeaderLost,
+    /// Whether a keyspace that follows this one has opened the stream.
+    is_follower: bool,
+}
+
+impl KeepAlive {
+    /// Renews the next batch, and returns its responses.
+    async fn next(mut self) -> Option<(impl Iterator<Item = Item> + use<>, KeepAlive)> {
+        let (node, inbox) = (&self.renewer.node, &mut self.inbox);
+        if inbox.leases.is_empty() && inbox.end.is_none() {
+            biased_select! {
+                () = inbox.receive() => {},
+                () = &mut self.leader_lost => inbox.end = Some(Err(ApiError::NoLeader.into())),
+            }
+        }
+        inbox.receive_during(node, future::ready(())).await;
+        // etcd fills in the header before it renews the lease.
+        let header = Some(header(node, node.view().revision()));
+        let leases = std::mem::take(&mut inbox.leases);
+        let (ttls, error) = if leases.is_empty() {
+            (Vec::new(), Some(inbox.end.take()?.err()?))
+        } else {
+            if !self.is_follower {
+                node.note_client(node.now());
+            }
+            match inbox.receive_during(node, Box::pin(self.renewer.renew(&leases))).await {
+                Ok((ttls, refusal)) => (ttls, refusal.map(|(_, error)| error.into())),
+                Err(error) => (Vec::new(), Some(error.into())),
+            }
+        };
+        if error.is_some() {
+            inbox.leases.clear();
+            inbox.end = Some(Ok(()));
+        }
+        inbox.counters.sent(KEEP_ALIVE, ttls.len() as u64);
+        let response = move |(LeaseId(id), ttl)| Ok(pb::LeaseKeepAliveResponse { header, id, ttl });
+        Some((leases.into_iter().zip(ttls).map(response).chain(error.map(Err)), self))
+    }
+}
+
+/// The requests for the next batch.
+struct Inbox {
+    requests: Requests,
+    leases: Vec<LeaseId>,
+    /// How the stream ends once `leases` are answered.
+    end: Option<Result<(), Status>>,
+    counters: Arc<Counters>,
+}
+
+impl Inbox {
+    async fn receive(&mut self) {
+        match self.requests.message().await {
+            Ok(Some(request)) => {
+                self.counters.received(KEEP_ALIVE);
+                self.leases.push(LeaseId(request.id));
+            }
+            end => self.end = Some(end.map(drop)),
+        }
+    }
+
+    /// Receives requests until `work` is done. They must not be left in the connection, which h2
+    /// closes if too many small frames are unread.
+    async fn receive_during<T>(&mut self, node: &NodeHandle, work: impl Future<Output = T>) -> T {
+        let receiving = async {
+            let mut time_slice = TimeSlice::begin(node);
+            while self.end.is_none() && self.leases.len() < BATCH_MAX {
+                self.receive().await;
+                time_slice.yield_if_over(node).await;
+            }
+            future::pending().await
+        };
+        biased_select! {
+            never = receiving => never,
+            result = work => result,
+        }
+    }
+}
+
+struct Renewer {
+    node: NodeHandle,
+    options: Arc<AuthOptions>,
+    credentials: Credentials,
+}
+
+impl Renewer {
+    /// Renews the leases before the first that is refused, and returns their TTLs.
+    async fn renew(&self, leases: &[LeaseId]) -> Result<(Vec<i64>, Refusal), ApiError> {
+        let node = &self.node;
+        if !node.auth_enabled() {
+            return Ok((forward::renew(node, leases).await?, None));
+        }
+        let permitted = |refusal: &Refusal| refusal.as_ref().map_or(leases.len(), |(at, _)| *at);
+        let version = |view: &KeyspaceView| (view.revision(), view.auth().revision());
+        let local = node.view();
+        let checked = version(&local);
+        if self.check(local, leases).await?.is_some() {
+            // This member may be behind, so only a linearizable view can refuse a renewal.
+            let refusal = self.check(keys_view(node, false).await?, leases).await?;
+            return Ok((forward::renew(node, &leases[..permitted(&refusal)]).await?, refusal));
+        }
+        // The answer needs a linearizable view too, which shows a key that was just attached. The
+        // renewals do not wait for it, or their leases could expire meanwhile.
+        let (ttls, view) = future::join(forward::renew(node, leases), keys_view(node, false)).await;
+        let view = view?;
+        let refusal =
+            if version(&view) == checked { None } else { self.check(view, leases).await? };
+        let mut ttls = ttls?;
+        ttls.truncate(permitted(&refusal));
+        Ok((ttls, refusal))
+    }
+
+    /// Renewing needs write permission on every key of the lease.
+    async fn check(&self, view: KeyspaceView, leases: &[LeaseId]) -> Result<Refusal, ApiError> {
+        let caller = self.credentials.caller(&self.node, &self.options).await?;
+        Ok(self.node.first_refused(&view, caller, Need::Write, leases).await)
+    }
+}

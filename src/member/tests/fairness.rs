@@ -1,0 +1,111 @@
+//! One client's work is bounded, and stays off the threads and locks that the others need.
+
+use super::runtime::started;
+use crate::api::routing::keyspace_selection::LEFT_OUT_HEADER;
+use crate::api::services::snapshot;
+use crate::kv::mvcc::watch::{CreateRequest, WatchOut};
+use crate::kv::types::command::{
+    Compare, CompareResult, CompareTarget, PutRequest, RequestOp, TxnRequest,
+};
+use crate::kv::types::{ApiError, Command, GroupId, KeyRange};
+use crate::member::{NodeHandle, start};
+use crate::telemetry::metrics::Page;
+use futures_util::FutureExt;
+use quorate_engine::io::MemDisk;
+use quorate_engine::runtime::shared::{ExitReason, lock};
+use quorate_engine::workers::apply::ApplyWorkerJob;
+use std::sync::{Arc, Barrier};
+use std::time::Duration;
+
+const TENANT: GroupId = GroupId(2);
+
+fn put(key: usize) -> PutRequest {
+    PutRequest { key: format!("k{key}").into(), ..PutRequest::default() }
+}
+
+async fn wait_until(node: &NodeHandle, is_done: impl Fn() -> bool) {
+    let deadline = node.now() + Duration::from_secs(60);
+    while !is_done() {
+        assert!(node.now() < deadline, "the wait does not end");
+        node.sleep_until(node.now() + Duration::from_millis(5)).await;
+    }
+}
+
+/// Returns the handle of a named keyspace that has `keys` keys.
+async fn tenant(root: &NodeHandle, keys: usize) -> NodeHandle {
+    let node = root.load(TENANT).await.unwrap();
+    let success = (0..keys).map(|key| RequestOp::Put(put(key))).collect();
+    node.propose(Command::Txn(TxnRequest { success, ..TxnRequest::default() })).await.unwrap();
+    node
+}
+
+#[tokio::test]
+async fn a_cancelled_computation_keeps_its_permit_until_it_ends() {
+    let (io, running) = started(&MemDisk::new(1), 1).await;
+    let (node, end) = (&running.handle, Arc::new(Barrier::new(3)));
+    for end in [end.clone(), end.clone()] {
+        assert!(node.compute("test", move || end.wait()).now_or_never().is_none());
+    }
+    assert_eq!(node.slot.frontend.computing.available_permits(), 0);
+    end.wait();
+    assert_eq!(node.compute("test", || 7).await, Ok(7));
+    start::close(&running, &*io.clock).await;
+}
+
+#[tokio::test]
+async fn watchers_catch_up_only_on_the_long_read_workers() {
+    let (io, running) = started(&MemDisk::new(1), 2).await;
+    let node = tenant(&running.handle, 10).await;
+    let gate = Arc::new(std::sync::Mutex::new(()));
+    let stream = node.open_watch().unwrap();
+    {
+        let _closed = lock(&gate);
+        // More jobs than there are workers.
+        for gate in vec![gate.clone(); 16] {
+            node.shared.frontend.long_reads.add(TENANT, Box::new(move || gate.lock().is_ok()));
+        }
+        let range = KeyRange::new("k", "l");
+        stream.create(CreateRequest { range, start_revision: 1, ..CreateRequest::default() });
+        assert!(matches!(stream.take_ready()[..], [WatchOut::Created { .. }]));
+    }
+    assert!(matches!(stream.next().await.unwrap()[..], [WatchOut::Events { .. }]));
+    start::close(&running, &*io.clock).await;
+}
+
+#[tokio::test]
+#[expect(clippy::await_holding_lock, reason = "the held lock is the fault")]
+async fn a_busy_watch_hub_holds_up_no_other_keyspace_and_cancelled_writes_keep_their_permits() {
+    let (io, running) = started(&MemDisk::new(1), 2).await;
+    let node = tenant(&running.handle, 1).await;
+    // The reply precedes the last use of the hub for that write.
+    node.read_barrier_in_any_phase().await.unwrap();
+    let hub = lock(&node.slot.frontend.watches);
+    let cancelled = |key| node.propose(Command::Put(put(key))).now_or_never();
+    assert_eq!((0..5_000).find_map(cancelled), Some(Err(ApiError::TooManyRequests)));
+    running.handle.propose(Command::Put(put(0))).await.unwrap();
+    drop(hub);
+    wait_until(&node, || node.status().proposals_pending == 0).await;
+    start::close(&running, &*io.clock).await;
+}
+
+#[tokio::test]
+async fn a_long_command_is_reported_and_a_snapshot_has_the_state_before_it() {
+    let (_, running) = started(&MemDisk::new(1), 2).await;
+    let (root, node) = (&running.handle, tenant(&running.handle, 10_000).await);
+    let (result, target) = (CompareResult::Greater, CompareTarget::Version(0));
+    let compare = vec![Compare { range: KeyRange::new("k", "l"), result, target }; 16_000];
+    // The API would refuse this txn, which runs for minutes.
+    node.propose_and_forget(None, Command::Txn(TxnRequest { compare, ..TxnRequest::default() }));
+    wait_until(root, || root.long_commands().contains_key(&TENANT)).await;
+
+    let mut page = Page::new();
+    crate::api::monitoring::metrics::keyspaces(&mut page, root);
+    let name = root.logger().keyspace(TENANT).unwrap();
+    let series = format!("quorate_long_command_seconds{{keyspace=\"{name}\",command=\"Txn\"}}");
+    assert!(page.finish().contains(&series));
+    let snapshot = snapshot::of_cluster(root, Arc::default(), None).await.unwrap();
+    assert!(!snapshot.metadata().contains_key(LEFT_OUT_HEADER));
+    assert!(root.long_commands().contains_key(&TENANT));
+    root.shared.state.send(ApplyWorkerJob::Abandon);
+    root.shared.end(ExitReason::Asked);
+}
