@@ -1,6 +1,6 @@
 //! The inputs that the etcd layer adds to the engine's core, and the answers to them.
 
-use super::mvcc::{DeleteCost, Deletion};
+use super::mvcc::{DeleteCost, DeleteCounter, Deletion};
 use super::request::Unproposed;
 use super::types::command::AlarmRequest;
 use super::types::{GroupId, LeaseId};
@@ -43,4 +43,6 @@ pub struct Counting {
     pub(super) limit: u64,
     /// The deletion's estimated disk space, which the apply worker fills in.
     pub(super) cost: DeleteCost,
+    /// Set while the count needs further jobs.
+    pub(super) unfinished: Option<DeleteCounter>,
 }

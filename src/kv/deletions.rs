@@ -15,11 +15,14 @@ use super::mvcc::{DeleteCost, Deletion};
 use super::request::Unproposed;
 use super::types::{ApiError, GroupId, StorageError};
 use super::{Action, Applier, Core, Effect, KvAction, admission};
+use quorate_raft::buggify;
 use std::collections::BTreeMap;
 
 /// Disk space in bytes that a deletion may use even on a full disk, provided that no compaction
 /// could free space instead.
 const LAST_RESORT_BYTES: u64 = 1 << 20;
+/// Number of keys that one job counts. No keyspace applies entries during a job.
+const COUNTED_KEYS_MAX: usize = 8_192;
 
 #[derive(Debug, Default)]
 pub(super) struct Deletions {
@@ -60,11 +63,20 @@ pub(super) fn propose_within_space(core: &mut Core, unproposed: Unproposed, dele
         return core.respond(unproposed.token, Err(ApiError::TooManyRequests));
     }
     core.extension.deletions.counting += 1;
-    let counting = Counting { request: unproposed, deletion, limit, cost: DeleteCost::default() };
+    let counting = Counting {
+        request: unproposed,
+        deletion,
+        limit,
+        cost: DeleteCost::default(),
+        unfinished: None,
+    };
     core.run_on_apply_worker(Box::new(counting));
 }
 
 pub(super) fn counted(core: &mut Core, counting: Counting) {
+    if counting.unfinished.is_some() && core.check_open(counting.request.group).is_ok() {
+        return core.run_on_apply_worker(Box::new(counting));
+    }
     let Counting { request: unproposed, limit, cost, .. } = counting;
     core.extension.deletions.counting -= 1;
     if let Err(error) = core.check_open(unproposed.group) {
@@ -94,19 +106,23 @@ fn propose_deletion(core: &mut Core, unproposed: Unproposed, bytes: u64) {
     }
 }
 
-/// Computes the cost of a deletion on the apply worker, and returns it to the core.
+/// Counts a part of a deletion on the apply worker, and returns the job to the core.
 pub(super) fn count(
     applier: &mut Applier,
     mut counting: Box<Counting>,
 ) -> Result<Effect, StorageError> {
     let group = counting.request.group;
     applier.load(group)?;
-    if let Some(keyspace) = applier.machine(group) {
-        match keyspace.delete_cost(&counting.deletion, counting.limit) {
+    let deletion = std::mem::take(&mut counting.deletion);
+    let first = || Some(applier.machine(group)?.delete_counter(deletion, counting.limit));
+    if let Some(mut counter) = counting.unfinished.take().or_else(first) {
+        match counter.advance(buggify::limit("deletion-count", COUNTED_KEYS_MAX, 16)) {
             // A page is damaged, so the cost is unknown. Let the deletion proceed anyway: applying
             // it will read the same page, and wait until that page is repaired.
             Err(error) if error.is_damaged_page() => {}
-            cost => counting.cost = cost?,
+            Err(error) => return Err(error),
+            Ok(Some(cost)) => counting.cost = cost,
+            Ok(None) => counting.unfinished = Some(counter),
         }
     }
     Ok(Effect::Core(Action::Extension(KvAction::DeletionCounted(counting))))

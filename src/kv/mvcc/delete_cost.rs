@@ -8,6 +8,7 @@ use super::Keyspace;
 use super::key::lease_key;
 use crate::kv::types::command::{Command, RequestOp};
 use crate::kv::types::{KeyRange, LeaseId, StorageError};
+use quorate_storage::btree::{Cursor, View};
 
 const LEAF_BYTES: u64 = 8 << 10;
 /// Fixed cost in bytes of deleting a range: the B+tree leaves at both of its ends, and their
@@ -77,7 +78,19 @@ impl Deletion {
     }
 }
 
-struct Counter {
+/// An incremental estimate of a deletion's cost.
+#[derive(Debug)]
+pub(crate) struct DeleteCounter {
+    by_key: View,
+    lease_keys: View,
+    /// What has yet to be counted, last first.
+    remaining: Deletion,
+    /// The position in the range or lease that is being counted.
+    cursor: Option<Cursor>,
+    /// The cost to charge to a range's next live key, in addition to its own. Each existing tombstone
+    /// before that key adds to it, because tombstones spread the live keys over more leaves, all of
+    /// which must be rewritten.
+    passed: u64,
     cost: DeleteCost,
     limit: u64,
     /// A deletion also changes a second tree, in which its keys are scattered: `LEASE_KEYS` when a
@@ -87,7 +100,55 @@ struct Counter {
     scattered_left: u64,
 }
 
-impl Counter {
+impl DeleteCounter {
+    /// Returns the cost, or `None` after looking at `steps` keys.
+    pub fn advance(&mut self, steps: usize) -> Result<Option<DeleteCost>, StorageError> {
+        for _ in 0..steps {
+            if self.exceeds_limit() || !self.step()? {
+                return Ok(Some(self.cost));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Looks at one key. Returns false if none is left.
+    fn step(&mut self) -> Result<bool, StorageError> {
+        let mut next = |tree: &View, first: &[u8]| {
+            if self.cursor.is_none() {
+                self.cursor.insert(tree.cursor()).seek(first)?;
+            }
+            self.cursor.as_mut().expect("it was just set").next()
+        };
+        if let Some(range) = self.remaining.ranges.last() {
+            match next(&self.by_key, &range.key)?.filter(|(key, ..)| range.contains(key)) {
+                Some((key, _, true)) => {
+                    let passed = std::mem::take(&mut self.passed);
+                    self.count(passed + key_bytes(&key));
+                }
+                Some((key, _, false)) => {
+                    let spread = (self.passed + key_bytes(&key) / 2).min(LEAF_BYTES);
+                    self.passed = self.passed.max(spread);
+                }
+                None => {
+                    self.remaining.ranges.pop();
+                    self.cursor = None;
+                    self.passed = RANGE_BYTES;
+                }
+            }
+            return Ok(true);
+        }
+        let Some(&lease) = self.remaining.leases.last() else { return Ok(false) };
+        let prefix = lease_key(lease);
+        match next(&self.lease_keys, &prefix)?.filter(|(key, ..)| key.starts_with(&prefix)) {
+            Some((key, ..)) => self.count(key_bytes(&key)),
+            None => {
+                self.remaining.leases.pop();
+                self.cursor = None;
+            }
+        }
+        Ok(true)
+    }
+
     fn count(&mut self, bytes: u64) {
         let scattered = self.scattered_left.min(LEAF_BYTES);
         self.scattered_left -= scattered;
@@ -104,47 +165,30 @@ impl Counter {
 impl Keyspace {
     /// Estimates the disk space that `deletion` needs, and stops counting at about `limit` bytes.
     pub fn delete_cost(&self, deletion: &Deletion, limit: u64) -> Result<DeleteCost, StorageError> {
+        let cost = self.delete_counter(deletion.clone(), limit).advance(usize::MAX)?;
+        Ok(cost.expect("an unlimited step budget runs to completion"))
+    }
+
+    /// Like `delete_cost`, in steps.
+    pub(crate) fn delete_counter(&self, mut deletion: Deletion, limit: u64) -> DeleteCounter {
         // Keys that are adjacent in one tree are scattered in the other. So deleting a range
         // changes random leaves of the lease-keys tree, and revoking a lease changes random leaves
         // of the by-key tree.
         let by_key = self.by_key.parts().map(|tree| tree.bytes()).iter().sum();
         let scattered_left =
             if deletion.leases.is_empty() { self.lease_keys.bytes() } else { by_key };
-        let mut counter = Counter { cost: DeleteCost::default(), limit, scattered_left };
-        let mut index_cursor = self.by_key.parts()[0].view().cursor();
-        for range in deletion.ranges.iter().filter(|range| !range.is_empty_range()) {
-            index_cursor.seek(&range.key)?;
-            let is_inside = |key: &[u8]| match range.is_single() {
-                true => key == range.key,
-                false => range.is_from_key() || key < &range.end[..],
-            };
-            // `passed` is the cost to charge to the next live key, in addition to its own. Each
-            // existing tombstone before that key adds to it, because tombstones spread the live
-            // keys over more leaves, all of which must be rewritten.
-            let mut passed = RANGE_BYTES;
-            while !counter.exceeds_limit()
-                && let Some((key, _, live)) = index_cursor.next()?
-                && is_inside(&key)
-            {
-                if live {
-                    counter.count(std::mem::take(&mut passed) + key_bytes(&key));
-                } else {
-                    passed = passed.max((passed + key_bytes(&key) / 2).min(LEAF_BYTES));
-                }
-            }
+        deletion.ranges.reverse();
+        deletion.leases.reverse();
+        DeleteCounter {
+            by_key: self.by_key.parts()[0].view(),
+            lease_keys: self.lease_keys.view(),
+            remaining: deletion,
+            cursor: None,
+            passed: RANGE_BYTES,
+            cost: DeleteCost::default(),
+            limit,
+            scattered_left,
         }
-        let mut attachments = self.lease_keys.view().cursor();
-        for &lease in &deletion.leases {
-            let prefix = lease_key(lease);
-            attachments.seek(&prefix)?;
-            while !counter.exceeds_limit()
-                && let Some((key, _, _)) = attachments.next()?
-                && key.starts_with(&prefix)
-            {
-                counter.count(key_bytes(&key));
-            }
-        }
-        Ok(counter.cost)
     }
 
     /// Estimates the disk space in bytes that the expiry of all leases would need. This space must

@@ -110,6 +110,7 @@ pub use check::{check_delete, check_put, check_range, check_txn, is_read_only, q
 pub use compression::incompressible_text;
 pub(crate) use compression::{Frames, VALUE_BYTES_MIN as COMPRESSED_BYTES_MIN};
 pub use deferred_range::DeferredRange;
+pub(crate) use delete_cost::DeleteCounter;
 pub use delete_cost::{DeleteCost, Deletion};
 pub use error::ReadError;
 pub use feed::{Feed, FeedRevision};
