@@ -9,7 +9,7 @@
 //! A client thread runs short reads itself. Longer ones continue on this worker's threads,
 //! round-robin in slices of about 0.5 ms. So they do not delay leases, health checks, watches or
 //! small requests, and a long range does not block a shorter one. A keyspace with many jobs gets no
-//! more slices than a keyspace with one.
+//! more time than a keyspace with one.
 //!
 //! Limits: `LONG_READS_MAX` reads run at once, and `LONG_READS_WAITING_MAX` more wait up to
 //! `PERMIT_WAIT` for a permit. Others fail with "too many requests". Each keyspace has one more
@@ -21,6 +21,7 @@
 //!
 //! This module does not know what the jobs read or how responses are encoded.
 
+use super::time_slice::TIME_SLICE;
 use super::keyspace_limits::WAITING_READS_MAX;
 use super::{NodeHandle, Shared};
 use crate::kv::types::limits::{LONG_READS_MAX, LONG_READS_WAITING_MAX, ORDER_BYTES_MAX};
@@ -28,7 +29,7 @@ use crate::kv::types::{ApiError, GroupId};
 use quorate_engine::io::{Disk, Mono, biased_select, until, yield_now};
 use quorate_engine::runtime::shared::lock;
 use quorate_raft::buggify;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -44,6 +45,9 @@ pub const SLICE_STEPS: usize = 1_000;
 pub fn slice_steps() -> usize {
     buggify::limit("long-reads", SLICE_STEPS, 8)
 }
+
+/// A turn counts for no longer than this, however long the disk or the machine has stalled.
+const CHARGE_MAX: Duration = Duration::from_millis(100);
 
 /// Maximum time that a long read waits for a permit.
 const PERMIT_WAIT: Duration = Duration::from_secs(10);
@@ -84,6 +88,8 @@ pub type Job = Box<dyn FnMut() -> bool + Send>;
 struct Queue {
     /// Each keyspace's queue of jobs. Both the keyspaces and their jobs are served round-robin.
     jobs: VecDeque<(GroupId, VecDeque<Job>)>,
+    /// The turns that keyspaces must skip, because their last ones took longer than a time slice.
+    debts: BTreeMap<GroupId, u32>,
     /// Set when the member stops. New jobs are then dropped.
     is_closed: bool,
 }
@@ -96,7 +102,18 @@ impl Queue {
         }
     }
 
+    fn charge(&mut self, group: GroupId, took: Duration) {
+        self.debts.insert(group, took.min(CHARGE_MAX).div_duration_f32(TIME_SLICE) as u32);
+    }
+
     fn pop(&mut self) -> Option<(GroupId, Job)> {
+        if self.jobs.is_empty() {
+            self.debts.clear();
+        }
+        while let Some(debt @ 1..) = self.debts.get_mut(&self.jobs.front()?.0) {
+            *debt -= 1;
+            self.jobs.rotate_left(1);
+        }
         let (group, mut jobs) = self.jobs.pop_front()?;
         let job = jobs.pop_front().expect("a queued keyspace has a job");
         if !jobs.is_empty() {
@@ -192,7 +209,10 @@ pub async fn run(shared: Arc<Shared>) {
             continue;
         };
         reads.counters.turns.fetch_add(1, Ordering::Relaxed);
-        if !job() {
+        let began = shared.io.clock.now();
+        let is_finished = job();
+        lock(&reads.queue).charge(group, shared.io.clock.now() - began);
+        if !is_finished {
             lock(&reads.queue).push(group, job);
         }
         // Yield after each time slice. In the simulator, all tasks share one thread, so this loop
@@ -295,12 +315,29 @@ impl NodeHandle {
     /// next slice.
     pub fn run_in_slices<T: Send + 'static>(
         &self,
+        work: impl FnMut() -> Option<T> + Send + 'static,
+    ) -> SlicedWork<T> {
+        self.run_for(self.group(), work)
+    }
+
+    /// Runs `work` for a client that is not authenticated yet. All such work takes its turns as if it
+    /// were one more keyspace, because the client could name any.
+    pub(crate) fn run_anonymous<T: Send + 'static>(
+        &self,
+        work: impl Fn() -> T + Send + 'static,
+    ) -> SlicedWork<T> {
+        self.run_for(GroupId(0), move || Some(work()))
+    }
+
+    fn run_for<T: Send + 'static>(
+        &self,
+        group: GroupId,
         mut work: impl FnMut() -> Option<T> + Send + 'static,
     ) -> SlicedWork<T> {
         let (sender, receiver) = oneshot::channel();
         let mut sender = Some(sender);
         self.shared.frontend.long_reads.add(
-            self.group(),
+            group,
             Box::new(move || {
                 if sender.as_ref().is_none_or(oneshot::Sender::is_closed) {
                     return true;
@@ -428,11 +465,15 @@ mod tests {
         for group in [2, 2, 2, 2, 3] {
             queue.push(GroupId(group), Box::new(|| false));
         }
-        let turns = [(); 6].map(|()| {
-            let (group, job) = queue.pop().unwrap();
-            queue.push(group, job);
-            group.0
-        });
-        assert_eq!(turns, [2, 3, 2, 3, 2, 3]);
+        let turns = |queue: &mut Queue| {
+            [(); 6].map(|()| {
+                let (group, job) = queue.pop().unwrap();
+                queue.push(group, job);
+                group.0
+            })
+        };
+        assert_eq!(turns(&mut queue), [2, 3, 2, 3, 2, 3]);
+        queue.charge(GroupId(2), TIME_SLICE * 7 / 2);
+        assert_eq!(turns(&mut queue), [3, 3, 3, 2, 3, 2]);
     }
 }

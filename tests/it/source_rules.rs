@@ -200,6 +200,7 @@ const EXCEPTIONS: &[(&str, &[&str])] = &[
         ],
     ),
     ("src/api/connection/half_close.rs", &["tokio::time"]),
+    ("src/api/connection/scheduler.rs", &["tokio::time", "tokio::task", "Instant"]),
     ("src/api/connection/whole_lines.rs", &["tokio::time", "Instant"]),
     // This file reads process statistics from /proc, which a simulated disk cannot provide.
     ("src/api/monitoring/metrics.rs", &["std::fs"]),

@@ -11,6 +11,8 @@
     reason = "a real thread is shared in real time"
 )]
 
+use rustix::time::{ClockId, clock_gettime};
+use std::cell::Cell;
 use crate::member::time_slice::TIME_SLICE;
 use futures_util::task::AtomicWaker;
 use quorate_engine::io::BoxFuture;
@@ -25,6 +27,26 @@ use tokio::sync::Semaphore;
 
 /// A connection that uses less than one part in this many of its thread's time never waits in line.
 const LIGHT_SHARE: u32 = 16;
+/// A connection waits in line for at most this many times as long as it has run. Otherwise a flood of
+/// new connections, which skip the line, could starve it.
+const PATIENCE: u32 = 128;
+
+thread_local! {
+    /// A recent reading of the thread's CPU time, and when it was taken. Each costs a system call.
+    static CPU_TIME: Cell<(Duration, Instant)> = Cell::new((cpu_time(), Instant::now()));
+}
+
+fn cpu_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+}
+
+/// Returns the thread's CPU time, less at most half a time slice.
+fn recent_cpu_time(now: Instant) -> Duration {
+    if now - CPU_TIME.get().1 > TIME_SLICE / 2 {
+        CPU_TIME.set((cpu_time(), now));
+    }
+    CPU_TIME.get().0
+}
 
 /// The futures of one connection that can run, in the order in which they were woken. The connection
 /// itself is one of them, so it reads no further requests until the earlier ones have begun.
@@ -60,11 +82,12 @@ impl RunQueue {
             poll_fn(|cx| futures.poll_runnable(cx)).await;
             let mut turn = None;
             if used >= TIME_SLICE {
-                turn = Some(line.acquire().await);
+                turn = tokio::time::timeout(used * PATIENCE, line.acquire()).await.ok();
                 tokio::task::yield_now().await;
                 used = Duration::ZERO;
             }
             let began = Instant::now();
+            let cpu_before = recent_cpu_time(began);
             used = used.saturating_sub((began - paused_at) / LIGHT_SHARE);
             // Tokio's own budget would end the slice after 128 operations.
             let slice = async { futures.run_until(began + TIME_SLICE) };
@@ -72,7 +95,12 @@ impl RunQueue {
                 return;
             }
             paused_at = Instant::now();
-            used += paused_at - began;
+            let mut took = paused_at - began;
+            if took > TIME_SLICE / 2 {
+                // A connection is not charged for the time in which its thread was preempted.
+                took = took.min(recent_cpu_time(paused_at).saturating_sub(cpu_before));
+            }
+            used += took;
             drop(turn);
         }
     }
@@ -162,14 +190,15 @@ mod tests {
     use tokio::sync::Notify;
 
     #[tokio::test]
-    async fn a_light_connection_waits_for_one_slice_however_many_streams_are_busy() {
+    async fn a_light_connection_does_not_wait_for_the_streams_of_busy_ones() {
         static LINE: Semaphore = Semaphore::const_new(1);
         static REQUEST: Notify = Notify::const_new();
         static SLICES: AtomicUsize = AtomicUsize::new(0);
         for queue in [(); 8].map(|()| RunQueue::default()) {
             let streams = queue.clone();
             let slice = || async {
-                std::thread::sleep(TIME_SLICE);
+                let end = cpu_time() + 2 * TIME_SLICE;
+                while cpu_time() < end {}
                 if SLICES.fetch_add(1, Ordering::Relaxed) == 20 {
                     REQUEST.notify_one();
                 }
@@ -182,6 +211,6 @@ mod tests {
         }
         REQUEST.notified().await;
         RunQueue::default().run(Box::pin(async {}), &LINE).await;
-        assert!(SLICES.load(Ordering::Relaxed) <= 22);
+        assert!(SLICES.load(Ordering::Relaxed) <= 40);
     }
 }

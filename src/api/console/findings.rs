@@ -3,6 +3,7 @@
 //! The page sends what the members have answered to it. The result depends only on that request:
 //! this member adds none of its own state and contacts no other, so no authentication is needed.
 
+use crate::member::NodeHandle;
 use crate::api::diagnosis::Diagnosis;
 use crate::api::diagnosis::report::{EndpointReport, merge};
 use crate::api::gateway;
@@ -25,10 +26,15 @@ const REPORTS_MAX: usize = 64;
 /// Keeps the response small. No operator reads further than this.
 const PROBLEMS_MAX: usize = 1_000;
 
-pub async fn answer(body: Body) -> Response<Body> {
-    match read(body).await.and_then(|body| diagnose(&body)) {
+pub async fn answer(node: &NodeHandle, mut body: Body) -> Response<Body> {
+    // For as long as `body` exists, its bytes count against the connection.
+    let findings = async {
+        let reports = read(&mut body).await?;
+        node.run_anonymous(move || diagnose(&reports).map(|json| json.to_string())).await?
+    };
+    match findings.await {
         Ok(json) => {
-            let mut response = Response::new(Body::new(json.to_string()));
+            let mut response = Response::new(Body::new(json));
             let kind = HeaderValue::from_static("application/json");
             response.headers_mut().insert(header::CONTENT_TYPE, kind);
             response
@@ -41,9 +47,9 @@ fn invalid(why: impl std::fmt::Display) -> Status {
     Status::invalid_argument(format!("quorate: invalid member reports: {why}"))
 }
 
-async fn read(mut body: Body) -> Result<Vec<u8>, Status> {
+async fn read(body: &mut Body) -> Result<Vec<u8>, Status> {
     let mut bytes = Vec::new();
-    while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
+    while let Some(frame) = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await {
         let data = frame?.into_data().unwrap_or_default();
         if bytes.len() + data.len() > BODY_BYTES_MAX {
             return Err(invalid(format_args!("they exceed {BODY_BYTES_MAX} bytes")));

@@ -79,6 +79,7 @@ async fn call_rpc(
     }
     let (head, body) = request.into_parts();
     let mut requests = Requests::new(body, route.input.clone(), front.message_bytes_max());
+    requests.node = Some(front.node().clone());
     let kind = RPCS[route.rpc].kind;
     // Read the first message before calling the RPC, so that invalid JSON fails the whole request.
     let body = match (kind, requests.next().await?) {

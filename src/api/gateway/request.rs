@@ -4,6 +4,7 @@
 //! needed between objects, because the closing brace marks the end of each. The size of an
 //! incomplete object is limited.
 
+use crate::member::NodeHandle;
 use super::{StreamBody, json};
 use crate::api::responses::step_stream::unfold;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -23,6 +24,8 @@ const JSON_TO_MESSAGE: usize = 2;
 /// for this many bytes of its size limit, and in any case enough for a txn with the most operations.
 const BYTES_PER_VALUE: usize = 24;
 const VALUES_ALLOWED: usize = 1 << 17;
+/// A longer text may take more than a time slice to parse.
+const SHORT_TEXT_BYTES: usize = 32 << 10;
 
 /// Maximum number of bytes that are read and discarded from a rejected body.
 const DISCARDED_BYTES_MAX: usize = 64 << 20;
@@ -36,6 +39,8 @@ pub struct Requests {
     scanner: ObjectScanner,
     text_bytes_max: usize,
     is_finished: bool,
+    /// The member whose long-read worker parses long texts.
+    pub(super) node: Option<NodeHandle>,
 }
 
 impl Requests {
@@ -47,6 +52,7 @@ impl Requests {
             scanner: ObjectScanner::default(),
             text_bytes_max: message_bytes_max.saturating_mul(JSON_TO_MESSAGE),
             is_finished: false,
+            node: None,
         }
     }
 
@@ -55,7 +61,7 @@ impl Requests {
         loop {
             if let Some(length) = self.scanner.find(&self.buffer) {
                 let text = self.buffer.split_to(length);
-                return self.convert(&text).map(Some);
+                return self.convert(text).await.map(Some);
             }
             if self.buffer.len() > self.text_bytes_max {
                 return Err(self.too_large().await);
@@ -72,17 +78,17 @@ impl Requests {
                 return Ok(None);
             }
             // The remaining bytes are not a complete object. Let the parser report the error.
-            return self.convert(&text).map(Some);
+            return self.convert(text).await.map(Some);
         }
     }
 
-    fn convert(&self, text: &[u8]) -> Result<Bytes, Status> {
+    async fn convert(&mut self, text: BytesMut) -> Result<Bytes, Status> {
         let values_max = (self.text_bytes_max / BYTES_PER_VALUE).max(VALUES_ALLOWED);
-        let values = || text.iter().filter(|byte| matches!(byte, b'{' | b'[' | b',')).count();
-        if text.len() > values_max && values() > values_max {
-            return Err(Status::resource_exhausted(format!("json: more than {values_max} values")));
-        }
-        frame(&json::to_message(&self.kind, text)?)
+        let Some(node) = self.node.as_ref().filter(|_| text.len() > SHORT_TEXT_BYTES) else {
+            return parse(&self.kind, &text, values_max);
+        };
+        let kind = self.kind.clone();
+        node.run_anonymous(move || parse(&kind, &text, values_max)).await?
     }
 
     /// Returns the next bytes of the body, or `None` at its end.
@@ -132,6 +138,14 @@ impl Requests {
         });
         TonicBody::new(StreamBody(chunks))
     }
+}
+
+fn parse(kind: &MessageDescriptor, text: &[u8], values_max: usize) -> Result<Bytes, Status> {
+    let values = || text.iter().filter(|byte| matches!(byte, b'{' | b'[' | b',')).count();
+    if text.len() > values_max && values() > values_max {
+        return Err(Status::resource_exhausted(format!("json: more than {values_max} values")));
+    }
+    frame(&json::to_message(kind, text)?)
 }
 
 /// Prepends the gRPC prefix to a message: the "uncompressed" flag and the length.

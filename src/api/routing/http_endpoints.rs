@@ -90,7 +90,7 @@ pub async fn answer(
         && request.method() == Method::POST
         && request.uri().path() == console::findings::PATH
     {
-        console::findings::answer(request.into_body()).await
+        console::findings::answer(front.node(), request.into_body()).await
     } else {
         let (head, _) = request.into_parts();
         page(&front, &head.method, &head.uri).await
