@@ -68,6 +68,7 @@ impl KvFrontend {
             long_commands: Default::default(),
             sources: Default::default(),
             eviction_delay_ms: CheckpointPolicy::default().fold_ms,
+            was_restored: false,
             long_reads: LongReadQueue::default(),
             upkeep: Notify::new(),
             watched: Mutex::default(),
@@ -83,6 +84,10 @@ impl Frontend for KvFrontend {
     type Machine = Keyspace;
     type Slot = KeyspaceSlot;
     type Summary = GroupStats;
+
+    fn was_restored(shared: &Shared) -> bool {
+        shared.frontend.was_restored
+    }
 
     fn authenticates_clients(shared: &Shared) -> Option<bool> {
         Some(shared.slot(GroupId::ROOT).is_none_or(|root| root.view().auth().is_enabled()))

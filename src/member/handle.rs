@@ -217,6 +217,10 @@ impl NodeHandle {
     pub fn has_leader(&self) -> bool {
         !self.slot.leader().is_none()
     }
+    /// Returns a refused handshake which shows that some member was wiped, reverted or cloned.
+    pub(crate) fn identity_conflict(&self) -> Option<String> {
+        self.shared.streams.get()?.identity_conflict().map(|refusal| refusal.to_string())
+    }
     /// Returns whether this member is a learner or is still joining the cluster.
     pub fn is_learner(&self) -> bool {
         let root = lock(&self.shared.root).clone();
@@ -277,6 +281,11 @@ impl NodeHandle {
             page,
             &refusals,
             called.map(|at| self.now().since(at)),
+        );
+        let duplicates = self.shared.streams.get().map(|streams| streams.duplicates(self.now()));
+        crate::telemetry::metrics::refusals::write_duplicates(
+            page,
+            &duplicates.unwrap_or_default(),
         );
     }
 

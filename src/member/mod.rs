@@ -79,6 +79,8 @@ pub struct KvFrontend {
     /// Idle time after which a keyspace is evicted from memory; a copy of
     /// `CheckpointPolicy::fold_ms`.
     pub eviction_delay_ms: u64,
+    /// Whether the cluster began with data.
+    was_restored: bool,
     pub long_reads: LongReadQueue,
     /// Wakes the watch maintenance task. That task sleeps when it has nothing to check: no watch
     /// stream is open, and no streamed response is waiting for a slow client.

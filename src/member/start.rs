@@ -74,6 +74,7 @@ async fn opening(
     let logger = EventLogger::new(io.clock.clone(), config.expected, cluster, node);
     let frontend = KvFrontend {
         observer: config.observer,
+        was_restored: fingerprint.is_some_and(|state| state != initial_state::EMPTY),
         eviction_delay_ms,
         watch_bytes_max: member.core.extension.config.watch_bytes_max.into(),
         ..KvFrontend::new(config.limits, quota_bytes, config.progress_interval_ms, logger)

@@ -53,7 +53,7 @@ pub(super) fn refused(options: &Options, refusal: Refusal) -> StartError {
              {PROTOCOL_VERSION_MIN} to {PROTOCOL_VERSION}. Install the release that the cluster \
              runs",
             roster.protocol_version,
-            roster.server_version.escape_debug()
+            roster.server_version.split('+').next().unwrap_or_default().escape_debug()
         )),
         Refusal::TooManyLearners { count, max } => StartError::Join(format!(
             "membership: too many learner members in cluster: the cluster has {count}, but this \
@@ -155,7 +155,8 @@ fn superseded(options: &Options, node: NodeId, peers: &[String], has_data: bool)
         text += &format!(
             ". This member has run a second cluster with the same ID. The writes that it \
              acknowledged are only in {dir}, and are moved to {dir}/{} when it joins (see \
-             docs/recovery/one-member.md)",
+             docs/recovery/one-member.md). If that cluster has no quorum, see \
+             docs/recovery/copies.md",
             set_aside::KEPT
         );
     }

@@ -19,6 +19,7 @@ mod compat;
 mod connections;
 mod console;
 mod continuous;
+mod copies;
 mod corpus;
 mod damage;
 mod diagnostics;

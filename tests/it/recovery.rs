@@ -45,6 +45,12 @@ fn machine_images() {
 
 #[requires(etcdctl)]
 #[test]
+fn copies() {
+    run_page("recovery/copies.md", "127.3.77");
+}
+
+#[requires(etcdctl)]
+#[test]
 fn bad_deploy() {
     run_page("recovery/bad-deploy.md", "127.3.5");
 }

@@ -1,21 +1,20 @@
 //! Why the server stopped, and whether that is logged at the level `fatal`.
 //!
 //! Some start scripts, such as Bitnami's, delete the data directory and add the member again when
-//! they see that level. A failure is therefore fatal only if it is listed here, and other members
-//! have the data. Every other failure, including any new kind, is an ordinary error.
+//! they see that level. A failure is therefore fatal only if it is listed here, and the other voters
+//! confirm that they have the data. Every other failure, including any new kind, is an ordinary error.
 
 use super::config::Config;
-use quorate::kv::types::{GroupId, NodeId, StorageError};
+use quorate::kv::types::{ClusterId, GroupId, NodeId, StorageError};
 use quorate::startup::{RefusalKind, StartError};
 use quorate_engine::boot::{self, BootError};
 use quorate_engine::cluster::state::{ClusterState, ROOT_TREE};
-use quorate_engine::io::{Disk, OpenMode};
+use quorate_engine::io::{Disk, Io, OpenMode};
+use quorate_engine::runtime::startup::{is_replaceable, urls_of};
+use quorate_engine::types::url::Url;
 use quorate_storage::btree::{Store, StoreOptions, TreeKind};
 use std::path::Path;
 use std::sync::Arc;
-
-/// With fewer other voters, the cluster has no quorum with which to replace the member.
-const OTHER_VOTERS_MIN: usize = 2;
 
 /// The error that stopped the server. The text says what the operator should do.
 #[derive(Debug)]
@@ -85,7 +84,8 @@ impl From<StartError> for Stopped {
 
 impl Stopped {
     /// Returns whether the remedy is to delete the member's files and replace it.
-    pub fn is_fatal(&self, config: &Config, disk: &Arc<dyn Disk>) -> bool {
+    pub async fn is_fatal(&self, config: &Config, io: &Io) -> bool {
+        let disk = &io.disk;
         // Without `--data-dir`, either of two directories may have been used.
         if config.fallback_data_dir.is_some() {
             return false;
@@ -102,47 +102,53 @@ impl Stopped {
         is_lost
             && !config.force_new_cluster
             && !holds_a_second_cluster(&config.data_dir, &**disk)
-            && others_have_the_data(config, disk)
+            && others_have_the_data(config, io).await
     }
 }
 
-/// Returns whether the directory may hold the writes of a second cluster, which the member started
-/// after it had lost its disk. They are either still in place, or have been set aside.
+/// Returns whether the directory may hold the writes of a second cluster, after members were wiped
+/// or reverted. They are either still in place, or have been set aside.
 fn holds_a_second_cluster(data_dir: &Path, disk: &dyn Disk) -> bool {
     if matches!(disk.exists(data_dir), Ok(false)) {
         return false;
     }
     let probation = boot::side_file::read(disk, &data_dir.join(boot::probation::FILE));
     let (Ok(probation), Ok(names)) = (probation, disk.list(data_dir)) else { return true };
+    let may_exist = |file| !matches!(disk.exists(&data_dir.join(file)), Ok(false));
     probation.iter().chain(&names).any(|text| text.contains("superseded"))
+        || ["member/outdated", "member/diverged"].into_iter().any(may_exist)
 }
 
-fn others_have_the_data(config: &Config, disk: &Arc<dyn Disk>) -> bool {
-    match stored_cluster(config, disk) {
-        Ok(Some((own, root))) if !root.members.is_empty() => {
-            let voters = root.members.values().filter(|it| it.id != own && !it.is_learner);
-            let mut placed = root.catalogue.groups.values().filter_map(|it| it.placement.as_ref());
-            voters.count() >= OTHER_VOTERS_MIN
-                && placed.all(|it| !it.holders.contains(&own) || it.homes.len() > OTHER_VOTERS_MIN)
+async fn others_have_the_data(config: &Config, io: &Io) -> bool {
+    let configured = config.initial_cluster.iter().filter(|member| member.name != config.name);
+    let mut addrs: Vec<String> =
+        configured.flat_map(|member| &member.peer_urls).map(Url::address).collect();
+    match stored_cluster(config, &io.disk) {
+        Ok(Some((own, root))) => {
+            let peers = root.members.values().filter(|member| member.id != own.1);
+            addrs.extend(peers.flat_map(urls_of).map(|url| url.address()));
+            is_replaceable(io, &addrs, |cluster, member| (cluster, member.id) == own).await
         }
-        // The store is missing, empty or damaged, so only the flags describe the cluster.
-        Ok(_) | Err(StorageError::Corrupt { .. }) => {
-            config.initial_cluster.len() > OTHER_VOTERS_MIN
+        // The store is missing, empty or damaged, so only the flags describe the member.
+        Ok(None) | Err(StorageError::Corrupt { .. }) => {
+            is_replaceable(io, &addrs, |_, member| member.name == config.name).await
         }
         Err(_) => false,
     }
 }
 
+type Owner = (ClusterId, NodeId);
+
 /// Reads the member's ID and its cluster from the store alone, because the WAL may be missing.
 fn stored_cluster(
     config: &Config,
     disk: &Arc<dyn Disk>,
-) -> Result<Option<(NodeId, ClusterState)>, StorageError> {
+) -> Result<Option<(Owner, ClusterState)>, StorageError> {
     let path = config.data_dir.join("member/snap/db");
     if !disk.exists(&path)? {
         return Ok(None);
     }
     let store = Store::open_or_older(disk.clone(), &path, StoreOptions::default(), OpenMode::Read)?;
     let root = ClusterState::load(&store.tree(GroupId::ROOT, TreeKind(ROOT_TREE)))?;
-    Ok(Some((store.identity().node, root)))
+    Ok(Some(((store.identity().cluster, store.identity().node), root)))
 }

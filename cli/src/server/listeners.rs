@@ -72,14 +72,22 @@ impl Listeners {
     }
 }
 
+/// Returns a network that can dial peers, and touches no file before it does.
+pub(super) fn peer_dialer(config: &Config) -> PeerNet {
+    PeerNet::with_tls_on_demand(peer_tls_loader(config.clone()), None)
+}
+
+fn peer_tls_loader(config: Config) -> impl Fn() -> Result<Arc<TlsContext>, String> {
+    move || {
+        let urls: Vec<&Url> = config.listen_peer_urls.iter().collect();
+        tls_config(&config, &config.peer_tls, Port::Peers, &urls)
+    }
+}
+
 fn peer_net(config: &Config, http: net::HttpSender) -> Result<PeerNet, String> {
     let known = config.initial_cluster.iter().flat_map(|member| &member.peer_urls);
     let needs_tls = known.chain(&config.listen_peer_urls).any(|url| url.scheme().is_secure());
-    let config = config.clone();
-    let load = move || {
-        let urls: Vec<&Url> = config.listen_peer_urls.iter().collect();
-        tls_config(&config, &config.peer_tls, Port::Peers, &urls)
-    };
+    let load = peer_tls_loader(config.clone());
     Ok(match needs_tls {
         true => PeerNet::new(Some(load()?), Some(http)),
         // A peer can move to a TLS URL at any time, whatever this member's flags say.

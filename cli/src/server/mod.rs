@@ -113,22 +113,22 @@ fn serve_once(config: &Config, threads: Threads, restart: &mut Restart) -> Resul
             },
         )?;
     }
-    let (mut outcome, disk) = (Ok(()), io.disk.clone());
-    tokio_backend::block_on(
-        &runtime,
-        std::pin::pin!(async { outcome = run(config, io, restart).await }),
-    );
+    let (mut outcome, mut io) = (Ok(()), io);
+    let serve = async {
+        outcome = run(config, &mut io, restart).await;
+        if let Err(stopped) = &outcome
+            && stopped.is_fatal(config, &io).await
+        {
+            lifecycle_log::must_be_replaced(&stopped.failure.text);
+        }
+    };
+    tokio_backend::block_on(&runtime, std::pin::pin!(serve));
     // Dropping the runtime would wait for DNS lookups, which can take a minute.
     runtime.shutdown_background();
-    if let Err(stopped) = &outcome
-        && stopped.is_fatal(config, &disk)
-    {
-        lifecycle_log::must_be_replaced(&stopped.failure.text);
-    }
     outcome.map_err(|stopped| stopped.failure)
 }
 
-async fn run(config: &Config, mut io: Io, restart: &mut Restart) -> Result<(), Stopped> {
+async fn run(config: &Config, io: &mut Io, restart: &mut Restart) -> Result<(), Stopped> {
     crate::signals::ignore_unused().map_err(|error| format!("cannot ignore a signal: {error}"))?;
     // Inspect the data directory first, because opening the listeners may write self-signed
     // certificates into it.
@@ -138,6 +138,8 @@ async fn run(config: &Config, mut io: Io, restart: &mut Restart) -> Result<(), S
     let store = config.data_dir.join("member/snap/db");
     let threads = io.tasks.threads().on(io.tasks.cores());
     lifecycle_log::starting(config, threads, io.disk.exists(&store).unwrap_or(false));
+    // `Stopped::is_fatal` needs the peers' TLS settings even if the files are refused.
+    io.net = Arc::new(listeners::peer_dialer(config));
     let Plan { action, .. } = plan?;
     descriptors::raise_limit();
     let listeners = Listeners::open(config)?;
@@ -146,12 +148,12 @@ async fn run(config: &Config, mut io: Io, restart: &mut Restart) -> Result<(), S
     let tokens = config.auth_token.open()?;
     let options = AuthOptions { tokens, bcrypt_cost: config.bcrypt_cost };
     let config = &*match action {
-        Action::Bootstrap => discovery::discover_members(config, &io).await?,
+        Action::Bootstrap => discovery::discover_members(config, io).await?,
         _ => Cow::Borrowed(config),
     };
     let is_takeover = matches!(action, Action::TakeOver | Action::ResumeTakeover);
     let progress = is_takeover.then(|| Progress::of_reading("taking over", &store, 1));
-    let started = startup::start(&io, startup_options(config)).await;
+    let started = startup::start(io, startup_options(config)).await;
     drop(progress);
     let running = started?;
     // Install the signal handlers only after startup, so that a signal during startup simply kills
@@ -159,7 +161,7 @@ async fn run(config: &Config, mut io: Io, restart: &mut Restart) -> Result<(), S
     let stop = restart.take().map_or_else(stop_signal, Ok)?;
     let next_stop = stop_signal()?;
     let mut terminate = signal(tokio::signal::unix::SignalKind::terminate())?;
-    let outcome = serve_clients(config, options, listeners.clients, &running, &io, stop).await;
+    let outcome = serve_clients(config, options, listeners.clients, &running, io, stop).await;
     // Shut down gracefully, even if serving failed.
     let ended = start::close(&running, &*io.clock).await;
     outcome?;
@@ -168,8 +170,9 @@ async fn run(config: &Config, mut io: Io, restart: &mut Restart) -> Result<(), S
     {
         *restart = Some(next_stop);
     }
+    // An older copy may have acknowledged writes of its own before it was detected.
     let files = match ended {
-        ExitReason::IncarnationRefused | ExitReason::OlderCopy { .. } => Files::Unusable,
+        ExitReason::IncarnationRefused => Files::Unusable,
         _ => Files::Needed,
     };
     let is_final = !ended.is_missing_task();
@@ -191,11 +194,18 @@ async fn run(config: &Config, mut io: Io, restart: &mut Restart) -> Result<(), S
              with an empty data directory and --initial-cluster-state existing"
                 .to_string()
         }
+        ExitReason::Duplicate => {
+            "two processes have run as this member, and its peers were connected to the other one. \
+             This machine or data directory is probably a clone; keep it stopped, and do not remove \
+             the member. See docs/recovery/copies.md"
+                .to_string()
+        }
         ExitReason::OlderCopy { acked, last } => {
             format!(
                 "this member has lost Raft log entries, because its data directory is an older \
-                 copy. To recover, remove the member, add it again, and start it with an empty \
-                 data directory and --initial-cluster-state existing. Details: the member had \
+                 copy. Move that directory away, and keep it. If the other members have a quorum, \
+                 remove this member, add it again, and start it with --initial-cluster-state \
+                 existing. Otherwise see docs/recovery/copies.md. Details: the member had \
                  acknowledged position {acked}, but its data ends at position {last} (positions \
                  are either Raft log indexes or counts of WAL writes)"
             )

@@ -77,6 +77,7 @@ pub mod context;
 #[doc(hidden)]
 pub mod core;
 pub mod extension;
+mod identity;
 #[doc(hidden)]
 pub mod io;
 mod machine;

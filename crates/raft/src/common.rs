@@ -41,6 +41,8 @@ pub struct Common {
     /// The disk has lost acknowledged entries, so this replica no longer takes part in the group.
     /// See "Disks that lose acknowledged writes" in the crate's documentation.
     pub is_older_copy: bool,
+    /// A leader has contradicted the committed log, so this replica ignores its peers.
+    pub is_contradicted: bool,
     /// The state machine is damaged, so this replica emits no entries for applying.
     pub is_suspended: bool,
     /// The last entry that may be emitted for applying, while the host has set a limit.
@@ -87,6 +89,7 @@ impl Common {
             campaign_wanted: false,
             leap_wait: 0,
             is_older_copy: false,
+            is_contradicted: false,
             is_suspended: false,
             apply_limit: None,
             saved: hard,

@@ -87,6 +87,15 @@ pub fn on_append(
         return;
     }
     let (prev, prev_term) = slice.prev();
+    if (prev < common.commit() || !common.log.matches(prev, prev_term))
+        && let Some((index, _)) = slice.positions().find(|entry| contradicts(common, *entry))
+    {
+        // A deposed leader may send such an entry too, but cannot have committed it.
+        if index <= commit {
+            keep_apart(common, leader, index, fx);
+        }
+        return;
+    }
     if prev < common.commit() {
         probe("raft/append-before-commit");
         // The append starts before our commit index: it is stale, or the leader does not know our
@@ -111,6 +120,21 @@ pub fn on_append(
     // Past `last`, our log may differ from the leader's.
     common.commit_to(commit.min(last));
     accept(common, leader, last, fx);
+}
+
+/// Returns whether no log can have both the given entry and this replica's committed entries.
+fn contradicts(common: &Common, (index, term): (LogIndex, Term)) -> bool {
+    match common.log.term(index.min(common.commit())) {
+        Some(committed) if index > common.commit() => term < committed,
+        Some(committed) => term != committed,
+        None => term > common.log.start().1,
+    }
+}
+
+fn keep_apart(common: &mut Common, leader: NodeId, index: LogIndex, fx: &mut Effects) {
+    probe("raft/committed-entry-contradicted");
+    common.is_contradicted = true;
+    fx.push(Effect::Note(Note::Contradicted { leader, index }));
 }
 
 fn accept(common: &Common, leader: NodeId, index: LogIndex, fx: &mut Effects) {
@@ -164,6 +188,9 @@ pub fn on_snapshot(common: &mut Common, leader: NodeId, meta: SnapshotMeta, fx: 
         // leader. It needs no reply, because we reply to the current leader when the installation
         // ends.
         return fx.push(ignored("another is being installed"));
+    }
+    if contradicts(common, (index, meta.term)) {
+        return keep_apart(common, leader, index, fx);
     }
     if index <= common.commit() {
         probe("raft/old-snapshot-ignored");
@@ -282,6 +309,18 @@ mod tests {
         assert_eq!(answers(&append(&mut common, (0, 0), 0, vec![entry(1, 1)])), [(2, true)]);
         assert_eq!(answers(&append(&mut common, (2, 1), 0, vec![])), [(2, true)]);
         assert_eq!((common.commit(), common.log.last()), (LogIndex(2), LogIndex(3)));
+    }
+
+    #[test]
+    fn only_a_committed_entry_proves_that_the_leader_contradicts_the_committed_log() {
+        for (prev, entries) in [((2, 1), vec![entry(3, 3)]), ((3, 3), vec![]), ((5, 1), vec![])] {
+            let (mut common, _) = follower(&[1, 1, 2]);
+            common.commit_to(LogIndex(3));
+            for (commit, is_proved) in [(2, false), (5, true)] {
+                assert_eq!(answers(&append(&mut common, prev, commit, entries.clone())), []);
+                assert_eq!(common.is_contradicted, is_proved, "after {prev:?}");
+            }
+        }
     }
 
     #[test]

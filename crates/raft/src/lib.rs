@@ -134,6 +134,10 @@
 //! before the loss is detected confirms its leader's leadership like any other follower. A host can
 //! detect more, as `quorate-engine` does by reporting the position of its WAL to all peers.
 //!
+//! If such replicas elect a leader, an intact follower may find that the leader has committed other
+//! entries than its own. It emits `Note::Contradicted`, and accepts nothing more. Terms reveal this
+//! only if the two sides have used different ones, and the leader's log still reaches back that far.
+//!
 //! # Damaged storage
 //!
 //! A host that loses an entry's data, or the state machine's state, reports that through the

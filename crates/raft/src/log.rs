@@ -60,6 +60,10 @@ impl LogSlice {
     pub fn prev(&self) -> (LogIndex, Term) {
         self.prev
     }
+    /// Returns the index and term of the preceding entry, and of each entry in the slice.
+    pub fn positions(&self) -> impl Iterator<Item = (LogIndex, Term)> {
+        [self.prev].into_iter().chain(self.entries.iter().map(|entry| (entry.index, entry.term)))
+    }
     pub fn last(&self) -> LogIndex {
         self.entries.last().map_or(self.prev.0, |entry| entry.index)
     }

@@ -4,7 +4,7 @@ use crate::types::{LogIndex, NodeId, Term};
 use std::fmt;
 
 /// An event during a step, reported for log output, the test scripts and the simulator's coverage.
-/// The only one that the host must act on is `OlderCopy`.
+/// The host must act only on `OlderCopy` and `Contradicted`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(test, derive(Hash))]
 pub enum Note {
@@ -103,6 +103,10 @@ pub enum Note {
         /// The last index in this replica's log.
         last: LogIndex,
     },
+    /// The leader has committed an entry at `index` that contradicts this replica's committed log.
+    /// The replica ignores all further messages, and the host must keep it apart after a restart.
+    #[doc(hidden)]
+    Contradicted { leader: NodeId, index: LogIndex },
     /// A follower reported that its disk has lost acknowledged entries.
     LogLost {
         /// The follower.
@@ -223,6 +227,7 @@ impl Note {
             Note::BadMessage { .. } => "BadMessage",
             Note::TermLeap { .. } => "TermLeap",
             Note::OlderCopy { .. } => "OlderCopy",
+            Note::Contradicted { .. } => "Contradicted",
             Note::LogLost { .. } => "LogLost",
             Note::Unserved { .. } => "Unserved",
             Note::Truncated { .. } => "Truncated",
@@ -274,6 +279,9 @@ impl fmt::Display for Note {
                     f,
                     "the log ends at {last}, but entry {acked} was acknowledged; the data may be an older copy"
                 )
+            }
+            Note::Contradicted { leader, index } => {
+                write!(f, "entry {index} of {leader} contradicts the committed log")
             }
             Note::LogLost { peer, acked, last } => {
                 write!(f, "{peer} has lost its log after {last}, it had acknowledged {acked}")

@@ -93,6 +93,7 @@ impl Replica {
         }
         match input {
             Input::Tick => self.tick(fx),
+            Input::Message(_) if self.common.is_contradicted => {}
             Input::Message(message) => self.on_message(message, fx),
             Input::Propose { data } => self.propose(data, fx),
             Input::ProposeConfChange(change) => self.propose_conf_change(change, fx),

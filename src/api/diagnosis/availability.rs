@@ -13,7 +13,15 @@ pub fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
     unreachable(cluster, found);
     for member in &cluster.responding {
         // A refusal is reported with its reason, and explains why the member has no leader.
-        if member.is_led() || !cluster.refused.contains_key(&member.id) {
+        let refuses = |peer: &Member<'_>| {
+            cluster
+                .refused
+                .get(&peer.id)
+                .is_some_and(|reasons| reasons.values().any(|by| by.contains(&member.id)))
+        };
+        let is_explained = cluster.refused.contains_key(&member.id)
+            || cluster.responding.iter().any(|peer| peer.leads && refuses(peer));
+        if member.is_led() || !is_explained {
             service(cluster, member, found);
         }
     }

@@ -178,9 +178,17 @@ fn refusals<'a>(responding: &[Member<'a>]) -> BTreeMap<u64, BTreeMap<&'a str, BT
         for (peer, by_peer, reason) in
             current.chain(older.map(|it| (it.id("Remote"), false, "initial_state")))
         {
-            // For these reasons each side refuses the other. The one without a leader is left out.
-            let is_mutual = ["initial_state", "cluster_id"].contains(&reason);
-            let is_left_out = if is_mutual { !member.is_led() } else { by_peer };
+            let is_left_out = match reason {
+                // Each side refuses the other. The one without a leader is left out.
+                "initial_state" | "cluster_id" | "forked" => !member.is_led(),
+                // A minority of old copies has just exited, and leaves no side to choose.
+                "older_copy" if member.is_led() => continue,
+                // The refusing side speaks of itself.
+                "older_copy" | "diverged" => !by_peer,
+                // This concerns a process, not the member whose ID it has.
+                "duplicate" => continue,
+                _ => by_peer,
+            };
             let (id, by) = if is_left_out { (member.id, peer) } else { (peer, member.id) };
             refused.entry(id).or_default().entry(reason).or_default().insert(by);
         }

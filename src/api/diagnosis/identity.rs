@@ -5,6 +5,9 @@ use super::facts::{Cluster, Member};
 use super::{Diagnosis, list, printable};
 use std::collections::{BTreeMap, BTreeSet};
 
+const CHOOSE_A_SIDE: &str = "keep every data directory, because each side may hold acknowledged \
+                             writes that the other lacks. Then follow docs/recovery/copies.md";
+
 pub fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
     let mut by_cluster: BTreeMap<u64, Vec<&str>> = BTreeMap::new();
     for member in &cluster.responding {
@@ -94,6 +97,16 @@ fn duplicates(cluster: &Cluster<'_>, found: &mut Diagnosis) {
             );
         }
     }
+    let reported =
+        cluster.responding.iter().flat_map(|member| member.report.series("quorate_peer_duplicate"));
+    for id in BTreeSet::from_iter(reported.map(|series| series.id("Remote"))) {
+        found.add(
+            "duplicate-member",
+            format!("two processes have run as {} in the last minute", cluster.name(id)),
+            "its machine or data directory was probably cloned. The peers have refused the second \
+             process, and log its address. Keep that one stopped. See docs/recovery/copies.md",
+        );
+    }
 }
 
 fn member_lists(cluster: &Cluster<'_>, found: &mut Diagnosis) {
@@ -152,11 +165,29 @@ fn refusal(
                  docs/startup.md",
             );
         }
+        "older_copy" => {
+            return found.add(
+                "older-copy",
+                format!(
+                    "{name} was started on an older copy of its data directory, and has stopped"
+                ),
+                CHOOSE_A_SIDE,
+            );
+        }
+        "diverged" => {
+            let problem = format!("{name} holds committed writes that its leader lacked");
+            return found.add("histories-differ", problem, CHOOSE_A_SIDE);
+        }
+        "forked" => {
+            let problem = format!("{name} has worked with another copy of a member than {peers}");
+            return found.add("histories-differ", problem, CHOOSE_A_SIDE);
+        }
         "data_directory" => (
             "its data directory is not the one that is registered with the cluster",
             "stop the member. If its original data directory still exists, for example on a volume \
              that is not mounted, start the member on that. Otherwise move the new directory away, \
-             and run `quorate ctl member replace`. See docs/recovery/one-member.md",
+             and run `quorate ctl member replace`. See docs/recovery/one-member.md, or \
+             docs/recovery/copies.md if the other members have no quorum",
         ),
         "cluster_id" => (
             "cluster ID mismatch",

@@ -178,6 +178,12 @@ fn all_checks(page: &str) -> &'static [&'static str] {
 }
 
 async fn check(node: &NodeHandle, page: &str, name: &str) -> Result<(), String> {
+    if name == "linearizable_read"
+        && !node.has_leader()
+        && let Some(conflict) = node.identity_conflict()
+    {
+        return Err(format!("no leader: {conflict}"));
+    }
     // A member that is catching up fails readiness but not liveness, because restarting it would
     // only delay it further.
     if page == "readyz"

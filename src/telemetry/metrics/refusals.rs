@@ -21,8 +21,9 @@ pub fn write(
     let name = "quorate_peer_refused";
     let help = "1 for each peer that has not connected since a handshake with it was refused, by \
                 this member (local) or by the peer (remote). The reason is cluster_id, \
-                data_directory, identity, initial_state, removed, unknown_member, version or \
-                wrong_member.";
+                data_directory, diverged, duplicate, forked, identity, initial_state, older_copy, \
+                removed, unknown_member, version or wrong_member. With diverged and older_copy, \
+                the refusing side describes itself.";
     page.family(name, Type::Gauge, help);
     for ((peer, by), refusal) in refusals {
         let by = if *by == RefusedBy::Us { "local" } else { "remote" };
@@ -44,6 +45,15 @@ pub fn write(
     }
 }
 
+pub(crate) fn write_duplicates(page: &mut Page, peers: &[NodeId]) {
+    let name = "quorate_peer_duplicate";
+    let help = "1 for each peer under whose ID a second process has called in the last minute.";
+    page.family(name, Type::Gauge, help);
+    for peer in peers {
+        page.value(name, &[("Remote", &peer.to_string())], 1);
+    }
+}
+
 fn reason(refusal: &Refusal) -> &'static str {
     match refusal {
         Refusal::ClusterIdMismatch { .. } => "cluster_id",
@@ -52,6 +62,10 @@ fn reason(refusal: &Refusal) -> &'static str {
         Refusal::InitialStateMismatch { .. } => "initial_state",
         Refusal::RemovedMember { .. } => "removed",
         Refusal::UnknownMember { .. } => "unknown_member",
+        Refusal::Duplicate { .. } => "duplicate",
+        Refusal::OlderCopy { .. } => "older_copy",
+        Refusal::Forked { .. } => "forked",
+        Refusal::Diverged { .. } => "diverged",
         Refusal::Version { .. } => "version",
         Refusal::WrongMember { .. } | Refusal::OwnId { .. } => "wrong_member",
     }

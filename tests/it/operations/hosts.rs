@@ -75,6 +75,15 @@ fn a_failed_start_is_fatal_only_if_deleting_the_data_is_the_remedy() {
     ok(&cluster.members[0], &["keyspace", "create", "single", "--replicas=1", "--quota=50MB"]);
     ok(&cluster.members[0], &["keyspace", "place", "single", "--members=m1"]);
     cluster.wait_ready();
+    let member = &mut cluster.members[0];
+    member.terminate();
+    let (store, kept) = (member.data_dir.join("member/snap/db"), cluster.dir.path().join("kept"));
+    fs::rename(&store, &kept).expect("moved");
+    fs::write(&store, [7; 1 << 14]).expect("written");
+    assert!(!is_fatal(member, &[]), "the only replica of a keyspace, as only the peers know");
+    fs::rename(&kept, &store).expect("moved");
+    member.start();
+    cluster.wait_ready();
     let member = &mut cluster.members[2];
     member.terminate();
     let taken = std::net::TcpListener::bind(member.client()).expect("the port is free");
@@ -91,6 +100,11 @@ fn a_failed_start_is_fatal_only_if_deleting_the_data_is_the_remedy() {
     assert!(is_fatal(member, &[]), "a wiped directory");
     fs::create_dir_all(member.data_dir.join("superseded")).expect("made");
     assert!(!is_fatal(member, &[]), "the writes of a second cluster");
+
+    let member = &mut cluster.members[1];
+    member.terminate();
+    lose_wal(member);
+    assert!(!is_fatal(member, &[]), "writes that only this member and the wiped one had");
 
     let mut alone = Cluster::start("fatal-alone", 1, &[]);
     for member in [&mut cluster.members[0], &mut alone.members[0]] {

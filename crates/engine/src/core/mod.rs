@@ -369,7 +369,8 @@ impl<M: StateMachine> Core<M> {
             self.handle_raft_output(output);
         }
         let mut effects = std::mem::take(&mut self.out);
-        effects.extend(self.host.seal().map(|batch| Effect::Log(WalJob::Write(batch))));
+        let batch = self.host.seal().inspect(|sealed| self.positions.note_batch(&sealed.batch));
+        effects.extend(batch.map(|batch| Effect::Log(WalJob::Write(batch))));
         self.outbox.drain(|to, message| effects.push(Effect::Send { to, message }));
         self.finish_stop();
         effects.extend(self.shutdown.take_reason().map(Effect::Stop));

@@ -6,8 +6,9 @@
 //! member. If a member hears a count for itself that is higher than its WAL has reached, it takes
 //! no further part, and stops.
 //!
-//! A member judges only itself, never a peer, so a delayed report cannot stop a healthy member. The
-//! counts are kept only in memory. They survive restarts as long as one member keeps running.
+//! As the rule in `identity` demands, a member judges only itself, and a process reports nothing
+//! until it has written something for a peer. The runtime keeps the reports across restarts, and
+//! compares them in each handshake (`identity::History`).
 
 use super::Core;
 use super::action::StopReason;
@@ -16,7 +17,8 @@ use crate::repair::{RepairEvent, RepairMessage, WalPosition, WalRepairJob};
 use crate::types::version::ClusterVersion;
 use crate::types::{LogIndex, NodeId};
 use quorate_raft::probes::probe;
-use std::collections::BTreeMap;
+use quorate_storage::wal::{Batch, Record};
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Default)]
 pub(super) struct WalPositions {
@@ -32,6 +34,15 @@ pub(super) struct WalPositions {
     /// Whether a request to the WAL worker for its number of synced batches is pending.
     is_asking: bool,
     is_outdated: bool,
+    /// Whether a leader has contradicted a committed entry of any group.
+    has_diverged: bool,
+    /// Whether a peer has sent this process a message.
+    was_addressed: bool,
+    /// Whether this process has since written a vote or an entry, on which a peer may rely.
+    has_promised: bool,
+    /// The peers that have reported this very process's count back to it. Another process that they
+    /// report later may be a clone of this one.
+    witnesses: BTreeSet<NodeId>,
 }
 
 impl WalPositions {
@@ -39,9 +50,20 @@ impl WalPositions {
         self.recovered = Some(batches);
     }
 
-    /// Returns whether a peer's report has shown that the data directory is an old copy.
-    pub fn is_outdated(&self) -> bool {
-        self.is_outdated
+    pub fn set_diverged(&mut self) {
+        self.has_diverged = true;
+    }
+
+    /// Notes that a peer's message has arrived, and returns whether the member may act on it.
+    pub fn admit_message(&mut self) -> bool {
+        self.was_addressed = true;
+        !self.is_outdated && !self.has_diverged
+    }
+
+    /// Notes a batch that is about to be written.
+    pub fn note_batch(&mut self, batch: &Batch) {
+        let is_promise = |record: &Record| !matches!(record, Record::Trim { .. });
+        self.has_promised |= self.was_addressed && batch.records.iter().any(is_promise);
     }
 
     /// Forgets the counts of removed members. The count of `own` is kept even after its removal,
@@ -49,6 +71,7 @@ impl WalPositions {
     fn forget_removed(&mut self, own: NodeId, is_member: impl Fn(&NodeId) -> bool) {
         self.highest.retain(|id, _| *id == own || is_member(id));
         self.before_restart.retain(|id, _| is_member(id));
+        self.witnesses.retain(is_member);
     }
 
     /// Returns the highest count that a peer's report about this member may have, if the data
@@ -75,7 +98,7 @@ impl<M: StateMachine> Core<M> {
             .get(&self.config.node)
             .is_some_and(|member| member.incarnation == Some(self.config.incarnation));
         let is_useful = self.root.version >= ClusterVersion::V2 && self.root.members.len() > 1;
-        if is_registered && is_useful && !self.positions.is_asking {
+        if is_registered && is_useful && self.positions.has_promised && !self.positions.is_asking {
             self.positions.is_asking = true;
             self.on_wal_worker(WalRepairJob::CountBatches);
         }
@@ -120,9 +143,16 @@ impl<M: StateMachine> Core<M> {
         if is_outdated {
             return self.report_repair(RepairEvent::PeerOutdated(from));
         }
+        let knew_this_process = self.positions.witnesses.contains(&from);
         for position in positions {
             if position.member == self.config.node {
-                self.check_own_position(position);
+                let is_this_process = position.origin == self.config.origin;
+                if is_this_process {
+                    self.positions.witnesses.insert(from);
+                }
+                if is_this_process || !knew_this_process {
+                    self.check_own_position(position);
+                }
             } else if self.root.members.contains_key(&position.member) {
                 let known = self.positions.highest.entry(position.member).or_insert(position);
                 if position.origin != known.origin && position.batches >= known.batches {
@@ -135,14 +165,25 @@ impl<M: StateMachine> Core<M> {
 
     fn check_own_position(&mut self, reported: WalPosition) {
         let Some(own) = self.positions.own_count(reported) else { return };
-        if reported.batches > own && !self.positions.is_outdated {
+        if reported.batches > own {
+            self.stop_as_outdated(reported.batches, own);
+        }
+    }
+
+    pub(super) fn stop_as_outdated(&mut self, acked: u64, last: u64) {
+        if !self.positions.is_outdated {
             probe("startup/outdated-copy-detected");
             self.positions.is_outdated = true;
-            let (acked, last) = (LogIndex(reported.batches), LogIndex(own));
+            let (acked, last) = (LogIndex(acked), LogIndex(last));
             let at_ms = self.now_ms + self.config.election_ms();
             self.shutdown.stop_outdated_copy(StopReason::OlderCopy { acked, last }, at_ms);
             self.broadcast_wal_positions();
         }
+    }
+
+    /// Returns the number of batches that the WAL had when this process started.
+    pub(crate) fn recovered_batches(&self) -> u64 {
+        self.positions.recovered.unwrap_or_default()
     }
 }
 

@@ -71,7 +71,7 @@ impl<M: StateMachine> Core<M> {
             self.out.push(Effect::Refuse(from, refusal));
             return;
         }
-        if self.positions.is_outdated() {
+        if !self.positions.admit_message() {
             probe("startup/outdated-copy-ignores-peer");
             return;
         }

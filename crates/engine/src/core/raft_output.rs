@@ -42,6 +42,9 @@ impl<M: StateMachine> Core<M> {
                 let stop = StopReason::OlderCopy { acked, last };
                 self.shutdown.stop_outdated_copy(stop, self.now_ms + self.config.election_ms());
             }
+            if let quorate_raft::Note::Contradicted { .. } = note {
+                self.positions.set_diverged();
+            }
             self.out.push(Effect::Report(Event::Raft(group, note)));
         }
         for (group, conf) in output.confs {

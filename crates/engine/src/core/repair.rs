@@ -88,6 +88,7 @@ impl<M: StateMachine> Core<M> {
             RepairAction::ReplayWanted { group, from, to } => {
                 self.on_wal_worker(WalRepairJob::ReadForReplay { group, from, to });
             }
+            RepairAction::Outdated { acked, last } => self.stop_as_outdated(acked, last),
             RepairAction::Released(group) => self.released(group),
             RepairAction::RangesPinned(offer) => self.ranges_pinned(&offer),
             RepairAction::RangeRead(reply) => match *reply {

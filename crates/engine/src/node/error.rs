@@ -146,6 +146,13 @@ pub enum ExitError {
         /// The position at which the outdated data directory ends, in the same unit as `acked`.
         last: LogIndex,
     },
+    /// The data directory is a copy of that of a running member.
+    #[doc(hidden)]
+    #[error(
+        "two processes have run as this member, and its peers were connected to the other one. Do \
+         not start copies of a member's data directory"
+    )]
+    Duplicate,
     /// The cluster is at an application version that this binary does not support.
     #[error(transparent)]
     Version(VersionError),

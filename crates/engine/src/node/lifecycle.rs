@@ -236,6 +236,7 @@ async fn supervise<M: StateMachine>(
     let last = running.ended().await;
     match if matches!(first, ExitReason::Asked) { last } else { first } {
         ExitReason::Asked => Ok(()),
+        ExitReason::Duplicate => Err(ExitError::Duplicate),
         ExitReason::Removed => Err(ExitError::Removed),
         ExitReason::IncarnationRefused => Err(ExitError::DataLost),
         ExitReason::OlderCopy { acked, last } => Err(ExitError::OutdatedCopy { acked, last }),

@@ -103,6 +103,9 @@ pub enum RepairAction {
     /// The result of `WalRepairJob::CountBatches`. It is `None` while the WAL is still in its older
     /// format (see `WalRepairJob::RaiseFormat`).
     BatchesCounted(Option<u64>),
+    /// A handshake has shown that the WAL once had `acked` batches, but was started with `last`.
+    #[doc(hidden)]
+    Outdated { acked: u64, last: u64 },
     /// A reader has met a damaged page.
     PageDamaged,
     /// The store worker has located the damaged pages.

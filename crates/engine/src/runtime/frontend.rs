@@ -105,6 +105,12 @@ pub trait Frontend: Sized + Send + Sync + 'static {
         None
     }
 
+    /// Returns whether the cluster was restored from a backup, and may have its predecessor's IDs.
+    #[doc(hidden)]
+    fn was_restored(shared: &Shared<Self>) -> bool {
+        false
+    }
+
     /// Returns text to append to the event's log message, such as the command that remedies it.
     #[doc(hidden)]
     fn advice(event: &RepairEvent) -> &'static str {

@@ -10,6 +10,7 @@
 mod catch_up;
 mod clean_shutdown;
 mod frontend;
+mod history_file;
 pub mod mailbox;
 mod outdated_copy;
 mod probation;

@@ -1,6 +1,5 @@
 //! The file `member/outdated`, which keeps a member stopped once its data directory has proved to be
-//! an old copy. Each start adds batches to the WAL, so a member that its supervisor restarts would
-//! otherwise outgrow the evidence (`core::outdated`).
+//! an old copy or a clone. A supervisor would otherwise restart it until no witness is running.
 
 use super::shared::ExitReason;
 use crate::boot::side_file;
@@ -9,6 +8,8 @@ use crate::transport::DirectoryMark;
 use crate::types::{Incarnation, LogIndex, StorageError};
 use quorate_raft::probes::probe;
 use std::path::{Path, PathBuf};
+
+const DUPLICATE: &str = "duplicate";
 
 #[derive(Debug)]
 pub(super) struct OutdatedFile {
@@ -32,7 +33,11 @@ impl OutdatedFile {
             side_file::set(disk, &self.path, None)?;
         }
         let parse = |line: String| {
-            let (acked, last) = line.strip_prefix(&format!("{} ", self.mark))?.split_once(' ')?;
+            let verdict = line.strip_prefix(&format!("{} ", self.mark))?;
+            if verdict == DUPLICATE {
+                return Some(ExitReason::Duplicate);
+            }
+            let (acked, last) = verdict.split_once(' ')?;
             let (acked, last) = (LogIndex(acked.parse().ok()?), LogIndex(last.parse().ok()?));
             probe("startup/outdated-copy-refused");
             Some(ExitReason::OlderCopy { acked, last })
@@ -40,12 +45,14 @@ impl OutdatedFile {
         Ok(side_file::read(disk, &self.path)?.and_then(parse))
     }
 
-    /// Writes the file if `reason` says that the data directory is an old copy.
+    /// Writes the file if `reason` says that the data directory is a copy.
     pub fn record(&self, disk: &dyn Disk, reason: &ExitReason) {
-        if let ExitReason::OlderCopy { acked, last } = reason
-            && let line = format!("{} {acked} {last}", self.mark)
-            && let Err(error) = side_file::set(disk, &self.path, Some(&line))
-        {
+        let line = match reason {
+            ExitReason::OlderCopy { acked, last } => format!("{} {acked} {last}", self.mark),
+            ExitReason::Duplicate => format!("{} {DUPLICATE}", self.mark),
+            _ => return,
+        };
+        if let Err(error) = side_file::set(disk, &self.path, Some(&line)) {
             tracing::warn!(%error, "cannot record that the data directory is an old copy");
         }
     }

@@ -1,5 +1,9 @@
-//! Stops a member that has started a cluster by itself, once it is called by another cluster that
-//! has the same ID and a member at this address.
+//! Stops a member whose cluster is the younger of two with the same ID (see `identity`). Members that
+//! have lost their disks start such a cluster if they are a quorum of the initial members.
+//!
+//! If there are other initial members, the older cluster answers at their addresses
+//! (`check_unseen_members`). A member that has started a cluster by itself knows no address, and has
+//! to be called (`CallerCheck`).
 //!
 //! A member that has lost its disk shares no secret with such callers. So that an outsider
 //! cannot stop an established member, a caller is believed only if this cluster has never had a
@@ -17,15 +21,17 @@ use super::Frontend;
 use super::shared::{ExitReason, Shared, lock};
 use crate::boot::probation::Probation;
 use crate::cluster::state::ClusterState;
-use crate::io::{LogThrottle, Mono, biased_select};
-use crate::transport::{Hello, UnknownCaller, roster};
+use crate::core::action::Action;
+use crate::identity;
+use crate::io::{LogThrottle, Mono, biased_select, until};
+use crate::transport::{Hello, Refusal, UnknownCaller, roster};
 use crate::types::url::address_of;
 use crate::types::{GroupId, Incarnation, Member, StorageError};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use quorate_raft::probes::probe;
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -40,6 +46,82 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// Returns whether the cluster has only ever had one member.
 pub(super) fn was_always_alone(root: &ClusterState) -> bool {
     root.members.len() == 1 && root.removed.is_empty()
+}
+
+/// Stops the member until it has been replaced in the cluster at the addresses `peers`.
+fn give_way<F: Frontend>(
+    shared: &Shared<F>,
+    data_dir: &Path,
+    incarnation: Incarnation,
+    peers: Vec<String>,
+) {
+    probe("startup/second-cluster-stopped");
+    shared.end(ExitReason::IncarnationRefused);
+    tracing::error!(
+        peers = ?peers,
+        "data-dir" = %data_dir.display(),
+        "stopping: this member has started a second cluster with the ID of a running one. The \
+         writes that it acknowledged remain in its data directory"
+    );
+    if let Err(error) = Probation::Superseded(peers).write(&*shared.io.disk, data_dir, incarnation)
+    {
+        tracing::error!(%error, "cannot record why this member stopped; do not restart it");
+    }
+}
+
+/// Looks for an older cluster until every initial member has been seen.
+pub(super) async fn check_unseen_members<F: Frontend>(
+    shared: Arc<Shared<F>>,
+    data_dir: PathBuf,
+    incarnation: Incarnation,
+) {
+    // A restore is meant to replace the older cluster.
+    while !shared.is_stopping() && !F::was_restored(&shared) {
+        let root = lock(&shared.root).clone();
+        if identity::has_acknowledged(&root, shared.node, incarnation) {
+            let unseen = identity::unseen_initial_members(shared.cluster, &root);
+            if unseen.is_empty() {
+                return;
+            }
+            for member in unseen {
+                if let Some(addr) = older_cluster_at(&shared, member).await {
+                    return give_way(&shared, &data_dir, incarnation, vec![addr]);
+                }
+            }
+        }
+        until(&*shared.io.clock, shared.io.clock.now() + PAUSE, shared.stopping()).await;
+    }
+}
+
+/// Returns the address of the member `unseen`, if an older cluster answers there.
+async fn older_cluster_at<F: Frontend>(shared: &Shared<F>, unseen: &Member) -> Option<String> {
+    // No handshake between the two clusters succeeds.
+    let mut refusals = shared.streams.get()?.refusals();
+    refusals.retain(|(peer, _), _| *peer == unseen.id);
+    if refusals.is_empty() {
+        return None;
+    }
+    let knows_other_directory = refusals.values().any(
+        |refusal| matches!(refusal, Refusal::IncarnationMismatch { id, .. } if *id == shared.node),
+    );
+    for addr in unseen.peer_urls.iter().map(|url| address_of(url)) {
+        let Ok(list) = roster::ask(&shared.io, &addr).await else { continue };
+        let is_older = || {
+            let root = lock(&shared.root);
+            list.cluster == shared.cluster
+                && root.members.get(&unseen.id) == Some(unseen)
+                && identity::is_older_cluster(&list.members, &root, unseen)
+        };
+        if is_older() && !knows_other_directory {
+            // The list may be this cluster's own, if this member is behind.
+            let read = |token| Action::ReadInAnyPhase { group: GroupId::ROOT, token };
+            shared.request(None, read).await.ok()?;
+        }
+        if is_older() {
+            return Some(addr);
+        }
+    }
+    None
 }
 
 /// The task that examines unknown callers.
@@ -84,18 +166,8 @@ impl<F: Frontend> CallerCheck<F> {
             () = shared.stopping() => return,
             peers = self.other_cluster(callers) => peers,
         };
-        let Some(peers) = peers else { return };
-        probe("startup/second-cluster-stopped");
-        shared.end(ExitReason::IncarnationRefused);
-        tracing::error!(
-            peers = ?peers,
-            "data-dir" = %self.data_dir.display(),
-            "stopping: this member has started a second cluster with the ID of a running one. The \
-             writes that it acknowledged remain in its data directory"
-        );
-        let record = Probation::Superseded(peers);
-        if let Err(error) = record.write(&*shared.io.disk, &self.data_dir, self.incarnation) {
-            tracing::error!(%error, "cannot record why this member stopped; do not restart it");
+        if let Some(peers) = peers {
+            give_way(shared, &self.data_dir, self.incarnation, peers);
         }
     }
 

@@ -124,6 +124,9 @@ pub enum ExitReason {
         /// The position at which the data directory ends.
         last: LogIndex,
     },
+    /// The peers are connected to another process with this member's ID.
+    #[doc(hidden)]
+    Duplicate,
     /// A disk operation failed, or a file is damaged beyond repair. Failed writes are never retried.
     Storage(StorageError),
 }

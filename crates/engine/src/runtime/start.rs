@@ -1,15 +1,17 @@
 //! Starts and stops the tasks and peer connections of a member.
 
 use super::clean_shutdown::CleanShutdownFile;
+use super::history_file::HistoryFile;
 use super::outdated_copy::OutdatedFile;
 use super::peers::Streams;
-use super::probation::{CallerCheck, was_always_alone};
+use super::probation::{CallerCheck, check_unseen_members, was_always_alone};
 use super::shared::{ExitReason, Shared, lock};
 use super::tasks::Running;
 use super::{Frontend, Observation, tasks};
 use crate::boot::BootError;
 use crate::boot::engine::Engine;
 use crate::core::config::CoreConfig;
+use crate::identity::{Conflict, Run};
 use crate::io::{Clock, Io, TaskKind, until};
 use crate::multiraft::output::BOOT_INDEX;
 use crate::transport::{LocalIdentity, StartError};
@@ -55,7 +57,7 @@ pub async fn start<F: Frontend>(
     data_dir: &Path,
     peers: PeerConfig,
 ) -> Result<Running<F>, OpenError> {
-    let &CoreConfig { cluster, node, incarnation, .. } = engine.core.config();
+    let &CoreConfig { cluster, node, incarnation, origin, .. } = engine.core.config();
     let PeerConfig { listen, peer_urls, ask, server_version } = peers;
     let applier = &engine.state.applier;
     let shared =
@@ -75,13 +77,27 @@ pub async fn start<F: Frontend>(
         .transpose()
         .map_err(|error| OpenError::Boot(error.into()))?;
 
+    let has_peers = applier.root().members.len() > 1;
     let outdated = OutdatedFile::new(data_dir, incarnation);
-    let earlier_exit = outdated.read(&*io.disk, applier.root().members.len() > 1);
+    let earlier_exit = outdated.read(&*io.disk, has_peers);
+    let history_file = HistoryFile::new(io.disk.clone(), data_dir, incarnation);
+    let batches = engine.core.recovered_batches();
+    let run = Run { member: node, process: origin, first: batches, last: batches };
+    let mut history =
+        history_file.load(run, has_peers).map_err(|error| OpenError::Boot(error.into()))?;
     if let Some(reason) = earlier_exit.map_err(|error| OpenError::Boot(error.into()))? {
+        // No peer may mistake this process for the member while it shuts down.
+        history.verdict = Some(match reason {
+            ExitReason::OlderCopy { acked, last } => {
+                Conflict::OlderCopy { acked: acked.0, last: last.0 }
+            }
+            _ => Conflict::Forked(node),
+        });
         shared.end(reason);
     }
 
     let streams = Streams::new(node);
+    streams.set_history(history, history_file);
     let local = LocalIdentity { cluster, node, incarnation, server_version, peer_urls };
     streams.start(io.clone(), local, listen, ask, &shared).await.map_err(OpenError::Peers)?;
     let _ = shared.streams.set(streams.clone());
@@ -111,6 +127,8 @@ pub async fn start<F: Frontend>(
     if let Some(check) = caller_check {
         io.tasks.spawn("probation", TaskKind::Shared, Box::pin(check.run(peers.unknown_callers())));
     }
+    let check = check_unseen_members(shared.clone(), data_dir.into(), incarnation);
+    io.tasks.spawn("unseen-members", TaskKind::Shared, Box::pin(check));
     let mut running = tasks::spawn(shared, engine, streams);
     (running.marker, running.outdated) = (Some(marker), Some(outdated));
     Ok(running)

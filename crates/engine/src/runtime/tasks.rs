@@ -38,6 +38,7 @@ use crate::workers::apply::ApplyWorkerJob;
 use crate::workers::store::{StoreJob, StoreStep, StoreWorker};
 use apply_threads::Spares;
 use futures_util::future::select_all;
+use quorate_raft::Note;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -49,7 +50,7 @@ const PAUSE_PER_WORK: u32 = 3;
 /// Time after which a checkpoint stops pausing between chunks and continues at full speed.
 const PACING_MAX: Duration = Duration::from_secs(5);
 /// How often the store worker checks for Raft snapshots that it keeps for a peer that has stopped
-/// fetching them.
+/// fetching them, and saves the member's history.
 const STORE_UPKEEP: Duration = Duration::from_secs(1);
 
 /// Each group's last log index, recorded by the core task when it exits.
@@ -234,6 +235,9 @@ impl<F: Frontend> Router<F> {
                 }
                 shared.on_repair_event(event);
             }
+            Effect::Report(Event::Raft(group, Note::Contradicted { leader, index })) => {
+                self.streams.diverge(group, leader, index);
+            }
             Effect::Report(event) => F::observe(shared, Observation::Event(event)),
             Effect::Stop(reason) => shared.end(match reason {
                 StopReason::Asked => ExitReason::Asked,
@@ -267,11 +271,16 @@ impl<F: Frontend> StoreTask<F> {
         // `began` is when the running checkpoint started. `chunk_time` is the time spent writing it
         // since its last sync.
         let (mut began, mut chunk_time) = (None, Duration::ZERO);
+        let mut history_due = clock.now();
         while !self.worker.is_over() {
+            if clock.now() >= history_due {
+                self.router.streams.save_history()?;
+                history_due = clock.now() + STORE_UPKEEP;
+            }
             if self.router.store.is_empty() && self.worker.next().is_none() {
                 biased_select! {
                     () = self.router.store.filled() => {},
-                    () = clock.sleep_until(clock.now() + STORE_UPKEEP) => {},
+                    () = clock.sleep_until(history_due) => {},
                 }
             }
             self.worker.server.tick(now_ms(&*clock));
@@ -302,6 +311,6 @@ impl<F: Frontend> StoreTask<F> {
                 }
             }
         }
-        Ok(())
+        self.router.streams.save_history()
     }
 }

@@ -1,6 +1,7 @@
 //! Inbound streams: accepts connections, runs the handshake, and reads frames until the stream
 //! ends.
 
+use super::duplicates;
 use super::event::{PeerEvent, RefusedBy};
 use super::frame::{Greeting, PeerFrame, Roster, decode_peer_frame};
 use super::handshake::{
@@ -14,6 +15,7 @@ use super::wire::{
     put_peer_frame, silence_max, write,
 };
 use crate::codec::frame::FRAME_HEADER_BYTES;
+use crate::identity::tags;
 use crate::io::{Connection, Listener, TaskKind, WriteHalf, biased_select, until};
 use crate::types::{NodeId, limits};
 use bytes::BytesMut;
@@ -184,7 +186,7 @@ async fn run_handshake(
 ) -> Result<Opening, StreamError> {
     let ctx = &*inner.ctx;
     let clock = &*ctx.io.clock;
-    let nonce = ctx.io.entropy.u64();
+    let (nonce, began) = (ctx.io.entropy.u64(), clock.now());
     let mut hello = match reader.greeting(clock).await? {
         Greeting::Hello(hello) => hello,
         Greeting::DialedBack(token) => return Ok(Opening::DialedBack(token)),
@@ -208,12 +210,12 @@ async fn run_handshake(
         };
     }
     let is_trusted = trusts_undialed(inner, hello.from);
-    let (verdict, reply) = {
+    let (mut verdict, answer) = {
         let mut book = ctx.book();
         let mut verdict = check_hello(&ctx.local, &book, &hello, nonce);
         if is_trusted && matches!(verdict, Verdict::Refuse(Refusal::NotMet { .. })) {
             book.pin(hello.from, hello.directory);
-            verdict = Verdict::Accept;
+            verdict = check_hello(&ctx.local, &book, &hello, nonce);
         }
         if verdict == Verdict::Accept
             && !book.is_known(hello.from)
@@ -223,10 +225,18 @@ async fn run_handshake(
             drop(callers.try_send(UnknownCaller { hello: hello.clone(), is_proven: true }));
         }
         let answer = ctx.local.hello(hello.from, hello.kind, nonce);
-        let answer = ctx.local.with_proofs(&book, Side::Acceptor, hello.nonce, answer);
-        (verdict.clone(), HelloReply { hello: answer, verdict })
+        (verdict, ctx.local.with_proofs(&book, Side::Acceptor, hello.nonce, answer))
     };
+    if verdict == Verdict::Accept
+        && let Some(refusal) = duplicates::check(inner, &hello, began).await
+    {
+        verdict = Verdict::Refuse(refusal);
+    }
+    let mut reply = HelloReply { hello: answer, verdict: verdict.clone() };
     if let Verdict::Refuse(refusal) = verdict {
+        if refusal.is_about_copies() && hello.protocol_version < refusal.min_version().0 {
+            reply.verdict = Verdict::Refuse(Refusal::NotMet { id: hello.from });
+        }
         if let Refusal::NotMet { id } = refusal {
             // A new member is accepted only after this member has dialed it. Its connection
             // suggests that it is running, so dial it now instead of waiting for the backoff.
@@ -284,7 +294,7 @@ async fn send_roster(ctx: &Context, writer: &mut dyn WriteHalf) -> Result<(), St
     let protocol_version = ctx.book().cluster_version().0;
     let roster = Roster {
         protocol_version,
-        server_version: ctx.local.server_version.clone(),
+        server_version: version_for_roster(ctx),
         cluster: ctx.local.cluster,
         members: ctx.book().roster().to_vec(),
     };
@@ -296,6 +306,15 @@ async fn send_roster(ctx: &Context, writer: &mut dyn WriteHalf) -> Result<(), St
     Ok(writer.shutdown().await?)
 }
 
+fn version_for_roster(ctx: &Context) -> String {
+    let (book, mut version) = (ctx.book(), ctx.local.server_version.clone());
+    book.history.introduce(&mut version);
+    for id in book.replaceable.iter().filter(|_| book.history.verdict.is_none()) {
+        tags::add(&mut version, tags::REPLACEABLE, &[id.0]);
+    }
+    version
+}
+
 async fn read(
     inner: &Inner,
     hello: &Hello,
@@ -304,6 +323,7 @@ async fn read(
 ) -> StreamError {
     let ctx = &inner.ctx;
     let silence = silence_max(hello.kind);
+    let process = tags::process(&hello.server_version);
     let can_dial_back = hello.kind == StreamKind::Messages
         && hello.protocol_version >= PeerFrame::DialBack(0).min_version().0;
     let mut tokens = can_dial_back.then(|| ctx.dial_backs.tokens_for(hello.from));
@@ -327,6 +347,11 @@ async fn read(
         // Look the peer up again for each frame, because `set_peer` may have added it after this
         // stream was accepted.
         if let Some(peer) = inner.peer(hello.from) {
+            if peer.is_rival(process) {
+                return StreamError::Ended(
+                    "another process has connected under the same member ID",
+                );
+            }
             let len = (payload.len() + FRAME_HEADER_BYTES) as u64;
             peer.counters.received_bytes.fetch_add(len, Relaxed);
         }

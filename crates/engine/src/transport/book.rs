@@ -6,6 +6,7 @@
 
 use super::hello::{DirectoryMark, Hello};
 use crate::cluster::membership::cluster_id;
+use crate::identity::History;
 use crate::types::version::{ClusterVersion, QUORATE_VERSION};
 use crate::types::{ClusterId, Incarnation, Member, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -56,6 +57,9 @@ pub struct PeerBook {
     cluster_version: ClusterVersion,
     /// The release of each member, as of the last handshake in which this member dialed it.
     releases: BTreeMap<NodeId, Release>,
+    pub(crate) history: History,
+    /// See `identity::replaceable_members`.
+    pub(crate) replaceable: Vec<NodeId>,
 }
 
 impl PeerBook {
@@ -81,6 +85,7 @@ impl PeerBook {
         self.known.remove(&id);
         self.refused_by.remove(&id);
         self.releases.remove(&id);
+        self.history.forget(id);
         self.removed.insert(id);
     }
 

@@ -5,12 +5,13 @@ use super::event::{PeerEvent, RefusedBy};
 use super::frame::{Greeting, PeerFrame, decode_peer_frame};
 use super::handshake::{Refusal, Side, StreamKind, Verdict, check_reply};
 use super::outbox::{Outbox, encode_items};
-use super::state::{Context, Peer};
+use super::state::{Context, Incumbent, Peer, lock};
 use super::wire::{
     FrameReader, HANDSHAKE_TIMEOUT, NO_GREETING, Stream, StreamError, dial, framing_for,
     greeting_bytes, put_peer_frame, silence_max,
 };
 use crate::codec::frame::Framing;
+use crate::identity::tags;
 use crate::io::{LogPermit, LogThrottle, Mono, WriteHalf, biased_select, until};
 use crate::types::limits;
 use bytes::BytesMut;
@@ -133,8 +134,12 @@ pub async fn run(ctx: Arc<Context>, peer: Arc<Peer>, kind: StreamKind) {
                 }
                 warning =
                     UnreachableWarning { since: ctx.io.clock.now(), throttle: LogThrottle::new() };
-                // Start the next attempt with the address that just worked.
+                // Start the next attempt with the address that just worked, unless another process
+                // has turned up at the first one (`duplicates`).
                 attempt -= 1;
+                if kind == StreamKind::Messages && lock(&peer.incumbent).take().is_none() {
+                    attempt = 0;
+                }
             }
             Err(DialError::Refused) => {}
             // Log only for the message stream, because the bulk stream would report the same error.
@@ -272,6 +277,19 @@ async fn run_handshake(
                 refusal @ (Refusal::IncarnationMismatch { .. } | Refusal::RemovedMember { .. }),
             ),
         ) => (RefusedBy::Peer, refusal),
+        // A clone of a busy member is also an older copy, but that is not what the operator needs
+        // to know. The peer answers `NotMet` until it is sure.
+        (Verdict::Refuse(Refusal::OlderCopy { .. }), Verdict::Refuse(Refusal::NotMet { .. })) => {
+            return Err(DialError::Refused);
+        }
+        (
+            Verdict::Refuse(Refusal::OlderCopy { .. }),
+            Verdict::Refuse(refusal @ Refusal::Duplicate { .. }),
+        )
+        | (
+            Verdict::Refuse(Refusal::Forked { .. }),
+            Verdict::Refuse(refusal @ Refusal::OlderCopy { .. }),
+        ) => (RefusedBy::Peer, refusal),
         (Verdict::Refuse(refusal), _) => (RefusedBy::Us, refusal),
         // This member is new, and the peer accepts it only after dialing it at its URL. Retry
         // later, without reporting a refusal.
@@ -279,7 +297,17 @@ async fn run_handshake(
             return Err(DialError::Refused);
         }
         (Verdict::Accept, Verdict::Refuse(refusal)) => (RefusedBy::Peer, refusal),
-        (Verdict::Accept, Verdict::Accept) => return Ok(framing_for(&reply.hello)),
+        (Verdict::Accept, Verdict::Accept) => {
+            ctx.book().history.meet(peer.id, &reply.hello.server_version);
+            let process = tags::process(&reply.hello.server_version);
+            if kind == StreamKind::Messages {
+                *lock(&peer.incumbent) =
+                    process.map(|process| Incumbent { process, ..Incumbent::default() });
+            } else if peer.is_rival(process) {
+                return Err(DialError::Refused);
+            }
+            return Ok(framing_for(&reply.hello));
+        }
     };
     let message = match refusal {
         Refusal::ClusterIdMismatch { .. } => {
@@ -370,6 +398,9 @@ async fn read_pongs(
         let payload = reader.next(limits::PEER_HELLO_BYTES_MAX, clock, silence_max(kind)).await;
         match payload.and_then(|payload| Ok(decode_peer_frame(&payload)?)) {
             Ok(PeerFrame::Pong { at, wall_ms }) if kind == StreamKind::Messages => {
+                if let Some(incumbent) = &mut *lock(&peer.incumbent) {
+                    incumbent.alive_at = Mono(at);
+                }
                 let rtt = clock.now().since(Mono(at));
                 // The peer read its clock about half a round trip ago.
                 let there = Duration::from_millis(wall_ms) + rtt / 2;

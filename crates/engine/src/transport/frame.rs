@@ -5,7 +5,7 @@
 //! frame, so that a thousand idle groups cost one packet.
 
 use super::handshake::{
-    Hello, HelloReply, decode_hello, decode_hello_reply, encode_hello, encode_hello_reply,
+    Hello, HelloReply, Verdict, decode_hello, decode_hello_reply, encode_hello, encode_hello_reply,
 };
 use crate::codec::member::{decode_member, encode_member};
 use crate::codec::raft::{MESSAGE_BYTES_MIN, decode_message, encode_message};
@@ -98,6 +98,9 @@ impl Greeting {
     #[doc(hidden)]
     pub fn min_version(&self) -> ClusterVersion {
         match self {
+            Greeting::Reply(HelloReply { verdict: Verdict::Refuse(refusal), .. }) => {
+                refusal.min_version()
+            }
             Greeting::Hello(_)
             | Greeting::Again { .. }
             | Greeting::Reply(_)

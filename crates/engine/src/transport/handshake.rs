@@ -29,6 +29,8 @@
 //! | a member that has not published one | it has the directory that was seen when it was dialed at its peer URL (`accept::trusts_undialed` has the exceptions) |
 //! | an unknown member | it proves that it knows *this* member's incarnation, so it has read the cluster's log and this member is lagging |
 //!
+//! The two sides also compare their histories, which reveals a copy of a data directory (`identity`).
+//!
 //! Any other peer is refused and leaves no state behind. In turn, this member concludes that it was
 //! removed or wiped only if known members refuse it (`PeerBook::refused_by`). Only TLS protects
 //! against an attacker who reads or alters streams, or who listens at the address of a member that
@@ -41,6 +43,7 @@ pub use super::hello::{
 };
 use crate::codec::varint::put_varint;
 use crate::codec::{DecodeError, Reader};
+use crate::identity::Conflict;
 use crate::types::version::ClusterVersion;
 use crate::types::{ClusterId, Incarnation, NodeId};
 use bytes::{BufMut, BytesMut};
@@ -101,7 +104,10 @@ impl LocalIdentity {
             own: proof(self.incarnation, Known::Own, side, &hello, peer_nonce),
             yours: yours.map_or(0, |it| proof(it, Known::Yours, side, &hello, peer_nonce)),
         };
-        Hello { proofs, ..hello }
+        let mut hello = Hello { proofs, ..hello };
+        book.history.introduce(&mut hello.server_version);
+        book.history.testify(hello.to, &mut hello.server_version);
+        hello
     }
 }
 
@@ -241,6 +247,50 @@ pub enum Refusal {
         /// The hash of the data that the other side started from.
         remote: Fingerprint,
     },
+    /// The refusing side is connected to another running process with the ID `id`.
+    #[doc(hidden)]
+    #[error(
+        "two processes run as member {id}, probably because its machine was cloned. The one that \
+         is already connected stays the member"
+    )]
+    Duplicate { id: NodeId },
+    /// The refusing side, `id`, once had `acked` WAL batches, but was started with `last`.
+    #[doc(hidden)]
+    #[error(
+        "member {id} is stopping, because its data directory is an older copy: it had made {acked} \
+         WAL writes, but was started with {last}. See docs/recovery/copies.md"
+    )]
+    OlderCopy { id: NodeId, acked: u64, last: u64 },
+    /// The two sides have worked with different copies of the member `id`.
+    #[doc(hidden)]
+    #[error(
+        "two copies of member {id} have run, and each side of this connection may hold writes that \
+         the other lacks. See docs/recovery/copies.md"
+    )]
+    Forked { id: NodeId },
+    /// The refusing side, `id`, has committed entries that a leader has contradicted.
+    #[doc(hidden)]
+    #[error(
+        "member {id} holds committed writes that its leader lacked, and refuses its peers in order \
+         to keep them. See docs/recovery/copies.md"
+    )]
+    Diverged { id: NodeId },
+}
+
+impl Refusal {
+    /// Returns the cluster version that the receiver's release must support.
+    pub(crate) fn min_version(&self) -> ClusterVersion {
+        match self.is_about_copies() {
+            true => ClusterVersion::V4,
+            false => ClusterVersion::V1,
+        }
+    }
+
+    /// Returns whether the cause is that some member was started on a copy of its data directory.
+    pub(crate) fn is_about_copies(&self) -> bool {
+        use Refusal::{Diverged, Duplicate, Forked, OlderCopy};
+        matches!(self, Duplicate { .. } | OlderCopy { .. } | Forked { .. } | Diverged { .. })
+    }
 }
 
 /// Runs the checks on a hello that need no proofs of identity. The cluster ID is checked first,
@@ -279,6 +329,7 @@ fn check_peer(
     }
     let (id, found) = (hello.from, hello.directory);
     let proves = |secret, known, claimed| proof(secret, known, side, hello, nonce) == claimed;
+    let knows_directory = proves(local.incarnation, Known::Yours, hello.proofs.yours);
     Verdict::Refuse(if book.is_removed(id) {
         probe("startup/peer-refused-as-removed");
         Refusal::RemovedMember { id }
@@ -286,9 +337,13 @@ fn check_peer(
         probe("upgrade/older-peer-refused");
         Refusal::Version { local: book.cluster_version().0, remote: hello.protocol_version }
     } else if !book.is_known(id) {
-        if book.admits_unknown() || proves(local.incarnation, Known::Yours, hello.proofs.yours) {
+        if book.admits_unknown() || knows_directory {
             probe("startup/unknown-peer-accepted");
-            return Verdict::Accept;
+            // A member without peers is a cluster of its own, which `runtime::probation` stops.
+            if book.roster().len() == 1 {
+                return Verdict::Accept;
+            }
+            return check_history(local, book, hello, knows_directory);
         }
         probe("startup/peer-refused-as-unknown");
         Refusal::UnknownMember { id }
@@ -304,8 +359,23 @@ fn check_peer(
             }
             _ if let Some(mismatch) = initial_state_mismatch(local, hello) => mismatch,
             (None, _) if side == Side::Dialer => Refusal::NotMet { id },
-            _ => return Verdict::Accept,
+            _ => return check_history(local, book, hello, knows_directory),
         }
+    })
+}
+
+fn check_history(
+    local: &LocalIdentity,
+    book: &PeerBook,
+    hello: &Hello,
+    knows_directory: bool,
+) -> Verdict {
+    let id = local.node;
+    Verdict::Refuse(match book.history.judge(hello.from, &hello.server_version, knows_directory) {
+        None => return Verdict::Accept,
+        Some(Conflict::OlderCopy { acked, last }) => Refusal::OlderCopy { id, acked, last },
+        Some(Conflict::Forked(id)) => Refusal::Forked { id },
+        Some(Conflict::Diverged) => Refusal::Diverged { id },
     })
 }
 
@@ -361,6 +431,10 @@ pub fn encode_hello_reply(reply: &HelloReply, out: &mut BytesMut) {
             // The dialer still detects the mismatch: the reply contains the acceptor's
             // `Fingerprint` (a hash of its initial data), which the dialer compares with its own.
             Refusal::NotMet { id } | Refusal::InitialStateMismatch { id, .. } => (9, vec![id.0]),
+            Refusal::Duplicate { id } => (10, vec![id.0]),
+            Refusal::OlderCopy { id, acked, last } => (11, vec![id.0, *acked, *last]),
+            Refusal::Forked { id } => (12, vec![id.0]),
+            Refusal::Diverged { id } => (13, vec![id.0]),
         },
     };
     out.put_u8(tag);
@@ -396,6 +470,14 @@ pub fn decode_hello_reply(r: &mut Reader<'_>) -> Result<HelloReply, DecodeError>
         },
         8 => Refusal::Unproven { id: node(r)? },
         9 => Refusal::NotMet { id: node(r)? },
+        10 => Refusal::Duplicate { id: node(r)? },
+        11 => Refusal::OlderCopy {
+            id: node(r)?,
+            acked: r.varint("number of batches")?,
+            last: r.varint("number of batches")?,
+        },
+        12 => Refusal::Forked { id: node(r)? },
+        13 => Refusal::Diverged { id: node(r)? },
         _ => return Err(unknown),
     };
     Ok(HelloReply { hello, verdict: Verdict::Refuse(refusal) })

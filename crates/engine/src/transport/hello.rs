@@ -105,7 +105,7 @@ pub struct Hello {
     /// The purpose of the stream.
     pub kind: StreamKind,
     /// The version number of the sender's release, optionally followed by a hash of the data that
-    /// the sender started from (`Fingerprint`).
+    /// the sender started from (`Fingerprint`), and by `identity::tags`.
     pub server_version: String,
     /// The sender's peer URLs. A receiver that has not yet applied the sender's addition to the
     /// cluster uses them to dial the sender.
@@ -114,7 +114,7 @@ pub struct Hello {
 
 /// Returns a keyed hash of the numbers in `about`. The key is `secret`, a data directory's ID. The
 /// hash cannot be computed without that ID, and does not reveal it.
-pub(super) fn keyed(secret: Incarnation, about: &[u64]) -> u64 {
+pub(crate) fn keyed(secret: Incarnation, about: &[u64]) -> u64 {
     let mut hash = Sha1::new();
     hash.update(secret.0.to_le_bytes());
     about.iter().for_each(|number| hash.update(number.to_le_bytes()));

@@ -16,7 +16,7 @@
 //! Guarantees:
 //! - Frames of one stream and one priority arrive in order, or not at all.
 //! - Nothing is delivered from another cluster, an unexpected data directory, a removed member or
-//!   an unknown peer.
+//!   an unknown peer, or from a second process of a connected peer (`duplicates`).
 //! - A refused peer leaves no state behind, and the transport never dials an address that an
 //!   unknown peer supplied.
 //! - `send` never blocks and its queues are bounded. A full queue drops messages and reports it.
@@ -33,6 +33,7 @@ pub mod announce;
 pub mod book;
 mod dial;
 mod dial_back;
+mod duplicates;
 mod event;
 #[doc(hidden)]
 pub mod first_contact;
@@ -54,6 +55,7 @@ pub use frame::PeerFrame;
 pub use handshake::{
     DirectoryMark, Hello, LocalIdentity, Refusal, StreamKind, Verdict, check_hello,
 };
+pub(crate) use hello::keyed;
 pub use peers::{PeerCounters, PeerEvent, Peers, RefusedBy, StartError};
 pub use roster::Roster;
 pub use state::Tunnel;

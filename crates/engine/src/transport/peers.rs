@@ -191,6 +191,7 @@ impl Peers {
             bulk: StreamQueue::new(limits::PEER_BULK_BYTES_MAX),
             counters: Counters::default(),
             up: AtomicBool::new(false),
+            incumbent: Mutex::default(),
             is_undialable: AtomicBool::new(false),
             tasks: Mutex::default(),
         });
@@ -217,6 +218,12 @@ impl Peers {
             peer.stop();
         }
         self.inner.inbound().cancel(|of, _| of == id);
+    }
+
+    /// Ends all streams, so that every peer has to pass a handshake again.
+    pub(crate) fn reconnect(&self) {
+        lock(&self.inner.peers).values().for_each(|peer| peer.messages.changed.notify_one());
+        self.inner.inbound().cancel(|_, _| true);
     }
 
     /// Ends each inbound stream whose peer presented a different data directory than the `PeerBook`

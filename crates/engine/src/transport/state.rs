@@ -7,7 +7,7 @@ use super::event::Sink;
 use super::handshake::{DirectoryMark, Hello, LocalIdentity, StreamKind};
 use super::outbox::Outbox;
 use super::rate_limit::RateLimiter;
-use crate::io::{Io, TaskHandle};
+use crate::io::{Io, Mono, TaskHandle};
 use crate::types::{NodeId, limits};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -67,6 +67,16 @@ impl StreamQueue {
     }
 }
 
+/// The process at the other end of a peer's outbound message stream (see `duplicates`).
+#[derive(Debug, Default)]
+pub(super) struct Incumbent {
+    pub process: u64,
+    /// When the latest ping that it has answered was sent.
+    pub alive_at: Mono,
+    /// When each other process first called under the peer's ID.
+    pub rivals: BTreeMap<u64, Mono>,
+}
+
 #[derive(Debug)]
 pub(super) struct Peer {
     pub id: NodeId,
@@ -75,6 +85,7 @@ pub(super) struct Peer {
     pub bulk: StreamQueue,
     pub counters: Counters,
     pub up: AtomicBool,
+    pub incumbent: Mutex<Option<Incumbent>>,
     /// Whether the last attempt to dial the peer did not reach its host. A refused connection does
     /// not count, because it usually means that the peer is not running.
     pub is_undialable: AtomicBool,
@@ -88,6 +99,12 @@ impl Peer {
             StreamKind::Bulk => &self.bulk,
             StreamKind::Tunnel => unreachable!("nothing is queued for a tunnel"),
         }
+    }
+
+    /// Returns whether this member is connected to another process of the peer than `process`.
+    pub fn is_rival(&self, process: Option<u64>) -> bool {
+        let incumbent = lock(&self.incumbent).as_ref().map(|incumbent| incumbent.process);
+        incumbent.zip(process).is_some_and(|(incumbent, process)| incumbent != process)
     }
 
     /// Cuts the dial backoff short, because the peer is known to be alive.

@@ -40,7 +40,8 @@ impl Replica {
             && common.log.persisted() == common.log.last()
             && common.conf.has_only_voters()
             && !common.campaign_wanted
-            && !common.is_older_copy;
+            && !common.is_older_copy
+            && !common.is_contradicted;
         let leader_state = match &self.state {
             _ if !is_plain => return None,
             State::Leader(leader) => leader.evicted_state()?,

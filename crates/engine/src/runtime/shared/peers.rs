@@ -10,11 +10,15 @@
 //! not know the members that were added after it, and it cannot prove its identity to them. So
 //! until then, it requests the member list from its peers once a second (`poll_member_list`).
 
+mod copies;
+
 use super::{ExitReason, Shared, lock};
 use crate::cluster::state::ClusterState;
 use crate::core::action::{Action, NotAdmitted};
+use crate::identity;
 use crate::io::{Io, Mono, TaskKind, biased_select};
 use crate::multiraft::wire::NodeMessage;
+use crate::runtime::history_file::HistoryFile;
 use crate::runtime::{Frontend, Observation};
 use crate::transport::book::Release;
 use crate::transport::rate_limit::RateLimiter;
@@ -59,6 +63,11 @@ pub struct Streams<F: Frontend> {
     refusals: Mutex<BTreeMap<(NodeId, RefusedBy), Refusal>>,
     /// When this member last refused a caller that is neither a peer nor a removed member.
     unknown_call: Mutex<Option<Mono>>,
+    /// When a second process last called under each peer's ID.
+    duplicates: Mutex<BTreeMap<NodeId, Mono>>,
+    history_file: Mutex<Option<HistoryFile>>,
+    /// The ID of this member's data directory; set by `start`.
+    directory: OnceLock<Incarnation>,
 }
 
 impl<F: Frontend> Streams<F> {
@@ -74,6 +83,9 @@ impl<F: Frontend> Streams<F> {
             refusal_log_limit: RateLimiter::new(10 * ASK_EVERY, 10, 1),
             refusals: Mutex::default(),
             unknown_call: Mutex::default(),
+            duplicates: Mutex::default(),
+            history_file: Mutex::default(),
+            directory: OnceLock::new(),
         })
     }
 
@@ -88,6 +100,7 @@ impl<F: Frontend> Streams<F> {
         shared: &Arc<Shared<F>>,
     ) -> Result<(), StartError> {
         let _ = self.shared.set(Arc::downgrade(shared));
+        let _ = self.directory.set(local.incarnation);
         let root = lock(&shared.root).clone();
         self.fill_book(&root);
         // A member that is joining has no membership yet. If it also has no address from which to
@@ -127,6 +140,7 @@ impl<F: Frontend> Streams<F> {
         }
         book.set_cluster_version(root.version);
         book.set_roster(root.members.values());
+        book.replaceable = identity::replaceable_members(root);
     }
 
     /// Applies a new membership: dials members that are new or have moved, and disconnects removed
@@ -195,9 +209,16 @@ impl<F: Frontend> Streams<F> {
         root.members.get(&self.node).is_some_and(|member| member.incarnation.is_some())
     }
 
+    /// Returns whether this member may hold acknowledged writes, and so cannot be outvoted.
+    fn has_acknowledged(&self, shared: &Shared<F>) -> bool {
+        let directory = self.directory.get().copied().unwrap_or_default();
+        identity::has_acknowledged(&lock(&shared.root), self.node, directory)
+    }
+
     /// Sends a message to a peer without blocking. The message may be dropped.
     pub fn send(&self, to: NodeId, message: NodeMessage) {
         let Some(peers) = self.peers.get() else { return };
+        self.note_sent(&message);
         let frame = match message {
             NodeMessage::Raft(messages) => PeerFrame::Raft(messages),
             other => PeerFrame::Node(encode(&other)),
@@ -271,6 +292,10 @@ impl<F: Frontend> Streams<F> {
         let mut refusals = lock(&self.refusals);
         if known.contains_key(&peer) && self.peers.get().is_some_and(|peers| !peers.is_up(peer)) {
             refusals.insert((peer, by), refusal.clone());
+            // A peer that knows itself to be the old copy has settled which side is wrong.
+            if let Some(Refusal::OlderCopy { .. }) = refusals.get(&(peer, RefusedBy::Peer)) {
+                refusals.remove(&(peer, RefusedBy::Us));
+            }
         } else if !known.contains_key(&peer) && !matches!(refusal, Refusal::RemovedMember { .. }) {
             *lock(&self.unknown_call) = Some(now);
         }
@@ -294,6 +319,7 @@ impl<F: Frontend> Streams<F> {
         let Some(shared) = self.shared.get().and_then(Weak::upgrade) else { return };
         if let PeerEvent::Refused { peer, by, refusal, .. } = &event {
             self.note_refusal(*peer, *by, refusal, shared.io.clock.now());
+            self.act_on_copies(&shared, *by, refusal);
         }
         match event {
             PeerEvent::Frame { from, frame } => {
@@ -312,6 +338,7 @@ impl<F: Frontend> Streams<F> {
                     },
                     PeerFrame::Ping(_) | PeerFrame::Pong { .. } | PeerFrame::DialBack(_) => return,
                 };
+                self.note_received(&message);
                 let incarnation = self.incarnation(from);
                 let action = Action::Frame { from, incarnation, message };
                 let _ = shared.core.try_send(action, INBOX_MAX);
@@ -353,6 +380,7 @@ impl<F: Frontend> Streams<F> {
             PeerEvent::Refused { by: RefusedBy::Peer, refusal, peer, .. } => match refusal {
                 Refusal::IncarnationMismatch { id, .. }
                     if id == self.node
+                        && !self.has_acknowledged(&shared)
                         && self.majority_refuses(peer, &refusal, shared.io.clock.now()) =>
                 {
                     F::observe(&shared, Observation::DirectoryRefused(peer));

@@ -12,9 +12,12 @@
 
 pub mod join;
 mod rejoin;
+mod replaceable;
 mod resolver;
 pub mod set_aside;
 
+#[doc(hidden)]
+pub use replaceable::is_replaceable;
 pub use resolver::Names;
 
 use crate::boot::{self, BootError, Bootstrap};

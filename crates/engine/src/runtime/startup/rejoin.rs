@@ -17,6 +17,7 @@ use super::{Decision, Names, Refusal, Settings, WrongPeer, join, set_aside, urls
 use crate::boot::probation::{self, Probation};
 use crate::boot::{self, side_file};
 use crate::cluster::membership::cluster_id;
+use crate::identity;
 use crate::io::{Io, biased_select, until};
 use crate::transport::announce;
 use crate::transport::first_contact::{CALL_EXPECTED_WITHIN, FirstContact};
@@ -203,8 +204,7 @@ fn replacement<'a>(
 
 /// Returns whether `cluster` has seen its initial member `node` start, or has removed it.
 fn has_run(settings: &Settings, cluster: ClusterId, node: NodeId, rosters: &[Roster]) -> bool {
-    let has_started =
-        |it: &Member| !it.client_urls.is_empty() || settings.name.is_none() && !it.name.is_empty();
+    let has_started = |member: &Member| identity::has_started(member, settings.name.is_some());
     rosters
         .iter()
         .filter(|roster| roster.cluster == cluster)

@@ -66,6 +66,7 @@ fn context(clock: ManualClock) -> Context {
 
 fn peer() -> Peer {
     Peer {
+        incumbent: Default::default(),
         id: NodeId(2),
         addrs: Mutex::default(),
         messages: StreamQueue::new(1 << 20),

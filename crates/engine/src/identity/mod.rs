@@ -1,0 +1,84 @@
+//! The rule for processes, data directories and clusters that claim the same identity:
+//!
+//! **A member gives way only to evidence of something that was acknowledged under its identity, and
+//! that it lacks. It then stops serving, and keeps its files.**
+//!
+//! Numbers are no such evidence, because a majority can be wiped, reverted or cloned as easily as
+//! one member. So one witness is enough, a member judges only itself, and a process that has
+//! acknowledged nothing is no witness. If each side has what the other lacks and neither is known to
+//! be the younger, they refuse each other, and the operator chooses.
+//!
+//! | what a member lacks | the evidence | decided by | collected in |
+//! |---|---|---|---|
+//! | writes to its own WAL | a peer remembers them | `History::judge` | the handshake, `core::outdated` |
+//! | entries that it has acknowledged | the leader counts on them | Raft's `Note::OlderCopy` | heartbeats |
+//! | its registered data directory | the peers refuse this one | `has_acknowledged` | `runtime::peers` |
+//! | its cluster's past | a member has run that it has never seen | `is_older_cluster` | `runtime::probation` |
+//! | its place | the peers talk to another process with its ID | `History::was_addressed` | `transport::duplicates` |
+//!
+//! If it is the leader that lacks a committed entry (Raft's `Note::Contradicted`), the member has no
+//! reason to give way. It keeps running, and refuses all peers so that none can overwrite it.
+//!
+//! Files may be deleted only if the others confirm that they have the data (`replaceable_members`).
+//! This module does no I/O.
+
+mod history;
+pub(crate) mod tags;
+
+pub(crate) use history::{Conflict, History, Run};
+
+use crate::cluster::membership::cluster_id;
+use crate::cluster::state::ClusterState;
+use crate::types::{ClusterId, Incarnation, Member, NodeId};
+
+/// With fewer replicas, the others have no quorum with which to replace one.
+const REPLICAS_MIN: usize = 3;
+
+/// Returns whether a quorum has accepted the data directory, which may then hold acknowledged writes.
+pub(crate) fn has_acknowledged(root: &ClusterState, node: NodeId, directory: Incarnation) -> bool {
+    root.members.get(&node).is_some_and(|member| member.incarnation == Some(directory))
+}
+
+/// Returns whether a row of a member list shows that the member has registered a data directory.
+/// Members without client URLs (`Node`) get their names only then.
+pub(crate) fn has_started(member: &Member, has_client_urls: bool) -> bool {
+    !member.client_urls.is_empty() || !has_client_urls && !member.name.is_empty()
+}
+
+/// Returns the initial members that the cluster has never seen. Only they can reveal an older
+/// cluster: an operator who changes the membership has chosen to replace whatever ran before.
+pub(crate) fn unseen_initial_members(cluster: ClusterId, root: &ClusterState) -> Vec<&Member> {
+    let are_initial = cluster_id(root.members.keys().copied()) == cluster;
+    root.members.values().filter(|member| are_initial && member.incarnation.is_none()).collect()
+}
+
+/// Returns whether `listed`, the member list at the address of the member `unseen`, is that of an
+/// older cluster than `root`: one that has seen that member run, and all members of `root` too.
+pub(crate) fn is_older_cluster(listed: &[Member], root: &ClusterState, unseen: &Member) -> bool {
+    let has_client_urls = root.members.values().any(|member| !member.client_urls.is_empty());
+    // A member that is not listed has been removed.
+    let has_run = |member: &Member| {
+        let row = listed.iter().find(|row| row.id == member.id);
+        row.is_none_or(|row| has_started(row, has_client_urls))
+    };
+    let is_witness = |row: &Member| row.id == unseen.id || row.peer_urls == unseen.peer_urls;
+    listed.iter().any(|row| is_witness(row) && has_started(row, has_client_urls))
+        && root.members.values().filter(|member| member.incarnation.is_some()).all(has_run)
+}
+
+/// Returns the members whose acknowledged writes the other voters have between them.
+pub(crate) fn replaceable_members(root: &ClusterState) -> Vec<NodeId> {
+    let registered = root.members.values().filter(|member| member.incarnation.is_some());
+    let mut members: Vec<NodeId> = registered.map(|member| member.id).collect();
+    members.retain(|id| root.voters().filter(|voter| voter.id != *id).count() >= REPLICAS_MIN - 1);
+    if root.catalogue.has_placed {
+        let placed = root.catalogue.groups.values().filter_map(|group| group.placement.as_ref());
+        for placement in placed.filter(|placement| placement.homes.len() < REPLICAS_MIN) {
+            members.retain(|id| !placement.holders.contains(id));
+        }
+    }
+    members
+}
+
+#[cfg(test)]
+mod tests;
