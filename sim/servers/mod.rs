@@ -18,6 +18,7 @@ mod auth;
 mod checker;
 mod clients;
 mod clock;
+mod copies;
 mod damage;
 mod disk;
 mod early_clients;
@@ -84,6 +85,7 @@ pub fn self_check() {
     locks::self_check();
     damage::self_check();
     lost_disk::self_check();
+    copies::self_check();
     migration::self_check();
 }
 
@@ -129,6 +131,13 @@ pub async fn run_seed(job: Job) -> Outcome {
             World::new(lost_disk::plan(&world.plan), recorder.clone(), world.log_counts.clone());
         worlds.push(Arc::downgrade(&world));
         recorder.check(embedded::run(&world).await);
+        world.hosts().for_each(|host| world.kill(host, false));
+    }
+    if runs(&world.plan, Part::Copies) && !recorder.is_broken() {
+        let world =
+            World::new(copies::plan(&world.plan), recorder.clone(), world.log_counts.clone());
+        worlds.push(Arc::downgrade(&world));
+        recorder.check(copies::run(&world).await);
         world.hosts().for_each(|host| world.kill(host, false));
     }
     if runs(&world.plan, Part::Migration) && !recorder.is_broken() {

@@ -50,6 +50,7 @@ pub const FAULTS: &[Fault] = &[
     Fault::Locks,
     Fault::Buggify,
     Fault::Settings,
+    Fault::Copies,
 ];
 
 /// The faults that need a second member.
@@ -90,6 +91,7 @@ pub const PERMANENT: &[Fault] = &[
     Fault::Locks,
     Fault::Buggify,
     Fault::Settings,
+    Fault::Copies,
 ];
 
 /// Returns the plan for `seed`. It has only the root group; `keyspaces` and `tenants` create the
@@ -142,17 +144,19 @@ pub enum Part {
     LostDisk,
     Embedded,
     Migration,
+    Copies,
 }
 
 const ONLY: &str = "only";
 
 pub fn runs(plan: &Plan, part: Part) -> bool {
     match (quorate_dst::plan::variation::value(&plan.name, ONLY), part) {
-        (Some(only), _) if only <= Part::Migration as u64 => only == part as u64,
+        (Some(only), _) if only <= Part::Copies as u64 => only == part as u64,
         (_, Part::Main) => true,
         (_, Part::Operator) => plan.on(Fault::Operator),
         (_, Part::LostDisk) => plan.on(Fault::Wipe),
         (_, Part::Migration) => plan.on(Fault::Migration),
+        (_, Part::Copies) => plan.on(Fault::Copies),
         (_, Part::Embedded) => plan.on(Fault::Wipe) && plan.on(Fault::Crash),
     }
 }
@@ -161,7 +165,7 @@ pub fn space() -> Space {
     use Part::*;
     let parts = [
         Main, Operator, LostDisk, Operator, Main, Operator, Embedded, Operator, Migration,
-        Migration,
+        Migration, Copies,
     ];
     // The others would change the run before the branch.
     let can_aim =

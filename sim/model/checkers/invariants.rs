@@ -90,6 +90,8 @@ quorate_dst::rules! {
     "hash-kv": "replicas with the same revision and compact revision return the same HashKV",
     // Identity.
     "second-cluster": "a wiped member that starts a cluster by itself stops once its peers reach it, keeps its writes, and joins once it is replaced",
+    "original-lost": "a member that holds acknowledged writes is neither stopped nor overwritten by clones, or by wiped or reverted members",
+    "copy-serves": "a clone of a running member exits, and no member serves without an acknowledged write once it has met a member that holds it",
     "differs-unnoticed": "a replica whose state has diverged is detected and reported, and is reported again if the alarm is disarmed",
     "restore": "a restore succeeds, and the restored member starts",
     "restored-content": "a restored member has exactly the data that was committed at its revision",

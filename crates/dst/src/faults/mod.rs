@@ -132,6 +132,7 @@ crate::faults! {
     #[doc(hidden)] BackupOutage "backup-outage": "the operator's continuous backup is killed or stopped, or its object store is unavailable",
     #[doc(hidden)] Resize "resize": "a member's memory limit changes, and with it its cache and buffers",
     #[doc(hidden)] Migration "migration": "a cluster follows another and takes over from it, with faults on both sides and between them; each takeover counts as an effect",
+    #[doc(hidden)] Copies "copies": "in a separate cluster, any subset of the members is cloned, wiped or reverted to disk images",
 }
 
 #[doc(hidden)]
@@ -139,7 +140,7 @@ impl Fault {
     /// Returns whether the fault exists only in the `servers` tier. `servers::plan` draws these
     /// faults separately.
     pub fn is_servers_only(self) -> bool {
-        (Fault::GroupClone..=Fault::Resize).contains(&self)
+        (Fault::GroupClone..=Fault::Resize).contains(&self) || self == Fault::Copies
     }
 
     /// Returns the name of the random stream that decides whether a seed has this fault. Changing it
