@@ -136,8 +136,11 @@ impl Scenario<'_> {
         let before = position();
         world.kill(host, false);
         let clone = self.clone_machine(host);
-        self.restart(&[clone]);
-        self.check_has(clone, PRECIOUS).await?;
+        // Each start adds to the clone's WAL, which must not count against the original.
+        for _ in 0..2 {
+            self.restart(&[clone]);
+            self.check_has(clone, PRECIOUS).await?;
+        }
         world.recorder.mattered(Fault::Copies);
         if self.chance(2) {
             self.put(&[clone], "moved").await;

@@ -159,6 +159,7 @@ fn writes_nothing_newer(commit: &str, version: u32) {
     Gateway::new(&second).until_ok("cluster/member/list", &json!({"linearizable": true}));
     ctl(&first, &["upgrade", "finalize"]);
     first.terminate();
+    let _ = std::fs::remove_file(first.data_dir.join("member/history"));
     let refusal = strict_reader::read(&first.data_dir, version)
         .err()
         .expect("a finalized directory is newer");
