@@ -21,8 +21,8 @@
 //!
 //! This module does not know what the jobs read or how responses are encoded.
 
-use super::time_slice::TIME_SLICE;
 use super::keyspace_limits::WAITING_READS_MAX;
+use super::time_slice::TIME_SLICE;
 use super::{NodeHandle, Shared};
 use crate::kv::types::limits::{LONG_READS_MAX, LONG_READS_WAITING_MAX, ORDER_BYTES_MAX};
 use crate::kv::types::{ApiError, GroupId};

@@ -11,12 +11,12 @@
     reason = "a real thread is shared in real time"
 )]
 
-use rustix::time::{ClockId, clock_gettime};
-use std::cell::Cell;
 use crate::member::time_slice::TIME_SLICE;
 use futures_util::task::AtomicWaker;
 use quorate_engine::io::BoxFuture;
 use quorate_engine::runtime::shared::lock;
+use rustix::time::{ClockId, clock_gettime};
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -3,11 +3,11 @@
 //! The page sends what the members have answered to it. The result depends only on that request:
 //! this member adds none of its own state and contacts no other, so no authentication is needed.
 
-use crate::member::NodeHandle;
 use crate::api::diagnosis::Diagnosis;
 use crate::api::diagnosis::report::{EndpointReport, merge};
 use crate::api::gateway;
 use crate::api::proto::etcdserverpb::MemberListResponse;
+use crate::member::NodeHandle;
 use http_body::Body as _;
 use prost_reflect::{DeserializeOptions, DynamicMessage};
 use serde_json::Value;

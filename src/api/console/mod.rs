@@ -54,6 +54,7 @@ const FILES: &[(&str, &str, &str)] = &[
     manual!("migration.md"),
     manual!("placement.md"),
     manual!("recovery/README.md"),
+    manual!("recovery/copies.md"),
     manual!("recovery/damage.md"),
     manual!("recovery/majority.md"),
     manual!("recovery/one-member.md"),

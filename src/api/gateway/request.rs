@@ -4,9 +4,9 @@
 //! needed between objects, because the closing brace marks the end of each. The size of an
 //! incomplete object is limited.
 
-use crate::member::NodeHandle;
 use super::{StreamBody, json};
 use crate::api::responses::step_stream::unfold;
+use crate::member::NodeHandle;
 use bytes::{BufMut, Bytes, BytesMut};
 use prost_reflect::MessageDescriptor;
 use std::future::poll_fn;
