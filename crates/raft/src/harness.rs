@@ -20,6 +20,8 @@ pub fn fuzz_replica(data: &[u8]) -> bool {
         let input = if fuzz.draws.chance(1, 2) { Some(fuzz.message()) } else { fuzz.host() };
         if let Some(input) = input {
             fuzz.step(input);
+            // Random leaders soon contradict each other, and the rest of the input would be ignored.
+            fuzz.replica.forget_contradiction();
         }
     }
     fuzz.led

@@ -157,6 +157,11 @@ impl Replica {
         self.common.erase_randomness();
     }
 
+    #[cfg(any(test, feature = "inside"))]
+    pub(crate) fn forget_contradiction(&mut self) {
+        self.common.is_contradicted = false;
+    }
+
     fn finish(&mut self, fx: &mut Effects) {
         let common = &mut self.common;
         if common.installing.is_none() && !common.is_suspended {
