@@ -136,7 +136,7 @@ impl Scenario<'_> {
         let before = position();
         world.kill(host, false);
         let clone = self.clone_machine(host);
-        // Each start adds to the clone's WAL, which must not count against the original.
+        // The clone's starts alone must not count against the original.
         for _ in 0..2 {
             self.restart(&[clone]);
             self.check_has(clone, PRECIOUS).await?;
