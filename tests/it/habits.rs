@@ -173,7 +173,7 @@ fn the_tools_and_a_migration_use_https_proxy() {
 }
 
 #[test]
-fn unclean_paths_and_the_spelling_of_headers_are_as_in_go() {
+fn unclean_paths_are_redirected_as_in_go() {
     if !is_quorate() {
         return;
     }
@@ -188,7 +188,4 @@ fn unclean_paths_and_the_spelling_of_headers_are_as_in_go() {
     for path in ["/", "/health/", "//\\host"] {
         assert_eq!(web.get(path).0, 404, "{path}");
     }
-    let mut socket = TcpStream::connect(&web.address).expect("the member listens");
-    socket.write_all(b"GET /version HTTP/1.0\r\n\r\n").expect("sent");
-    assert!(std::io::read_to_string(socket).expect("a response").contains("Content-Length: "));
 }

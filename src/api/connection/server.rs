@@ -498,8 +498,6 @@ fn builder(options: &ServerOptions, queue: RunQueue) -> auto::Builder<RunQueue> 
     builder.http1().timer(TokioTimer::new()).header_read_timeout(HTTP1_IDLE_MAX).half_close(true);
     // Otherwise hyper copies each chunk into a buffer that never shrinks.
     builder.http1().writev(true);
-    // As Go writes them. Scripts and minimal clients look for `Content-Length` in this spelling.
-    builder.http1().title_case_headers(true);
     builder
         .http2()
         .timer(TokioTimer::new())
