@@ -42,6 +42,8 @@ const PROBATION_MS: u64 = 3_600_000;
 const URLS_MAX: usize = 4;
 const CONFIRMATIONS_MAX: usize = 16;
 const PAUSE: Duration = Duration::from_millis(200);
+/// How long a member stays in the younger cluster, so that the others can confirm the same finding.
+const CONFIRMATION_GRACE: Duration = Duration::from_secs(2);
 
 /// Returns whether the cluster has only ever had one member.
 pub(super) fn was_always_alone(root: &ClusterState) -> bool {
@@ -116,6 +118,9 @@ async fn older_cluster_at<F: Frontend>(shared: &Shared<F>, unseen: &Member) -> O
             // The list may be this cluster's own, if this member is behind.
             let read = |token| Action::ReadInAnyPhase { group: GroupId::ROOT, token };
             shared.request(None, read).await.ok()?;
+            // The other members need a quorum for their own reads, which this one's exit may end.
+            let clock = &*shared.io.clock;
+            until(clock, clock.now() + CONFIRMATION_GRACE, shared.stopping()).await;
         }
         if is_older() {
             return Some(addr);
