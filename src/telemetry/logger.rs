@@ -328,8 +328,9 @@ impl EventLogger {
             hashes = ?found.hashes,
             "corrupted-members" = ?found.wrong,
             "found hash mismatch: members hold different data. Remove each member listed in \
-             corrupted-members and add it again. Then run `etcdctl alarm disarm` to clear the \
-             CORRUPT alarm"
+             corrupted-members and add it again, but keep its data directory: it is the intact one \
+             if the others were started on old copies. Then run `etcdctl alarm disarm` to clear \
+             the CORRUPT alarm"
         );
     }
 

@@ -36,6 +36,7 @@ fn assert_current(path: &str, generated: &str) {
 const LABELS_WHEN_UNHEALTHY: &[(&str, &[&str])] = &[
     ("etcd_debugging_server_alarms", &["alarm_type", "server_id"]),
     ("quorate_keyspace_unhealthy", &["keyspace", "state"]),
+    ("quorate_long_command_seconds", &["command", "keyspace"]),
     ("quorate_migration_failing", &["keyspace"]),
     ("quorate_migration_lag_revisions", &["keyspace"]),
     ("quorate_migration_lag_seconds", &["keyspace"]),

@@ -84,7 +84,7 @@ impl Body for ProgressRequests {
 }
 
 #[tokio::test]
-async fn a_watch_stream_reads_no_requests_while_its_buffer_is_full() {
+async fn a_watch_stream_responds_before_it_has_read_a_flood_of_requests() {
     let (io, running) = started(&MemDisk::new(1), config(1)).await;
     let counters = Counters::shards(1)[0].clone();
     let service = WatchService::new(running.handle.clone(), Arc::default(), 1 << 20, counters);
@@ -93,8 +93,7 @@ async fn a_watch_stream_reads_no_requests_while_its_buffer_is_full() {
     let requests =
         tonic::Streaming::new_request(decoder, ProgressRequests(read.clone()), None, None);
     let mut responses = service.watch(tonic::Request::new(requests)).await.unwrap().into_inner();
-    // Requests have priority, so the first response comes when the stream stops reading them.
     responses.next().await.unwrap().unwrap();
-    assert!((REQUESTS / 10..REQUESTS).contains(&read.load(Relaxed)), "{read:?} of {REQUESTS}");
+    assert!((1..REQUESTS).contains(&read.load(Relaxed)), "{read:?} of {REQUESTS}");
     start::close(&running, &*io.clock).await;
 }

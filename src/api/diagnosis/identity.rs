@@ -104,7 +104,7 @@ fn duplicates(cluster: &Cluster<'_>, found: &mut Diagnosis) {
             "duplicate-member",
             format!("two processes have run as {} in the last minute", cluster.name(id)),
             "its machine or data directory was probably cloned. The peers have refused the second \
-             process, and log its address. Keep that one stopped. See docs/recovery/copies.md",
+             process, and log its address. Do not restart that one. See docs/recovery/copies.md",
         );
     }
 }

@@ -261,6 +261,15 @@ const ROWS: &[(&str, Fault, &str, &str)] = &[
         "member-lists-differ several-leaders",
         "keep their data",
     ),
+    (
+        "A clone of a running member",
+        |all| {
+            let id = all[0].id;
+            all[1].export(&format!("quorate_peer_duplicate{{Remote=\"{id}\"}} 1"));
+        },
+        "duplicate-member",
+        "probably cloned",
+    ),
     ("A member is started on an old copy", down, "unreachable", "its log output says why"),
     (
         "Members are restored with different",
