@@ -18,6 +18,7 @@ use crate::member::time_slice::TimeSlice;
 use crate::migration::{self, forward};
 use futures_util::{StreamExt, future, stream};
 use quorate_engine::io::biased_select;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Status, Streaming};
@@ -43,7 +44,12 @@ pub(super) fn responses(
         renewer: Renewer { node: node.clone(), options, credentials },
         is_follower: migration::is_follower(headers),
         leader_lost: leader_lost(node, headers),
-        inbox: Inbox { requests: request.into_inner(), leases: Vec::new(), end: None, counters },
+        inbox: Inbox {
+            requests: request.into_inner(),
+            batch: Batch::default(),
+            end: None,
+            counters,
+        },
     };
     Box::pin(unfold(state, KeepAlive::next).flat_map(stream::iter))
 }
@@ -60,7 +66,7 @@ impl KeepAlive {
     /// Renews the next batch, and returns its responses.
     async fn next(mut self) -> Option<(impl Iterator<Item = Item> + use<>, KeepAlive)> {
         let (node, inbox) = (&self.renewer.node, &mut self.inbox);
-        if inbox.leases.is_empty() && inbox.end.is_none() {
+        if inbox.batch.requests.is_empty() && inbox.end.is_none() {
             biased_select! {
                 () = inbox.receive() => {},
                 () = &mut self.leader_lost => inbox.end = Some(Err(ApiError::NoLeader.into())),
@@ -69,7 +75,7 @@ impl KeepAlive {
         inbox.receive_during(node, future::ready(())).await;
         // etcd fills in the header before it renews the lease.
         let header = Some(header(node, node.view().revision()));
-        let leases = std::mem::take(&mut inbox.leases);
+        let Batch { leases, mut requests, .. } = std::mem::take(&mut inbox.batch);
         let (ttls, error) = if leases.is_empty() {
             (Vec::new(), Some(inbox.end.take()?.err()?))
         } else {
@@ -82,20 +88,44 @@ impl KeepAlive {
             }
         };
         if error.is_some() {
-            inbox.leases.clear();
+            inbox.batch = Batch::default();
             inbox.end = Some(Ok(()));
         }
-        inbox.counters.sent(KEEP_ALIVE, ttls.len() as u64);
-        let response = move |(LeaseId(id), ttl)| Ok(pb::LeaseKeepAliveResponse { header, id, ttl });
-        Some((leases.into_iter().zip(ttls).map(response).chain(error.map(Err)), self))
+        requests.truncate(requests.iter().take_while(|position| **position < ttls.len()).count());
+        inbox.counters.sent(KEEP_ALIVE, requests.len() as u64);
+        let response = move |position: usize| {
+            Ok(pb::LeaseKeepAliveResponse { header, id: leases[position].0, ttl: ttls[position] })
+        };
+        Some((requests.into_iter().map(response).chain(error.map(Err)), self))
+    }
+}
+
+/// Requests for the same lease share one renewal. etcd's Go client repeats each request twice a second
+/// until it is answered, so otherwise one slow batch would make the next even slower.
+#[derive(Default)]
+struct Batch {
+    /// The distinct leases, in the order of their first requests.
+    leases: Vec<LeaseId>,
+    positions: BTreeMap<LeaseId, usize>,
+    /// For each request, the position of its lease.
+    requests: Vec<usize>,
+}
+
+impl Batch {
+    fn push(&mut self, lease: LeaseId) {
+        let position = *self.positions.entry(lease).or_insert(self.leases.len());
+        if position == self.leases.len() {
+            self.leases.push(lease);
+        }
+        self.requests.push(position);
     }
 }
 
 /// The requests for the next batch.
 struct Inbox {
     requests: Requests,
-    leases: Vec<LeaseId>,
-    /// How the stream ends once `leases` are answered.
+    batch: Batch,
+    /// How the stream ends once `batch` is answered.
     end: Option<Result<(), Status>>,
     counters: Arc<Counters>,
 }
@@ -105,7 +135,7 @@ impl Inbox {
         match self.requests.message().await {
             Ok(Some(request)) => {
                 self.counters.received(KEEP_ALIVE);
-                self.leases.push(LeaseId(request.id));
+                self.batch.push(LeaseId(request.id));
             }
             end => self.end = Some(end.map(drop)),
         }
@@ -116,7 +146,7 @@ impl Inbox {
     async fn receive_during<T>(&mut self, node: &NodeHandle, work: impl Future<Output = T>) -> T {
         let receiving = async {
             let mut time_slice = TimeSlice::begin(node);
-            while self.end.is_none() && self.leases.len() < BATCH_MAX {
+            while self.end.is_none() && self.batch.requests.len() < BATCH_MAX {
                 self.receive().await;
                 time_slice.yield_if_over(node).await;
             }
@@ -166,5 +196,18 @@ impl Renewer {
     async fn check(&self, view: KeyspaceView, leases: &[LeaseId]) -> Result<Refusal, ApiError> {
         let caller = self.credentials.caller(&self.node, &self.options).await?;
         Ok(self.node.first_refused(&view, caller, Need::Write, leases).await)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repeated_requests_share_a_renewal_and_keep_their_order() {
+        let mut batch = Batch::default();
+        [7, 3, 7, 7, 5, 3].into_iter().for_each(|id| batch.push(LeaseId(id)));
+        assert_eq!(batch.leases, [7, 3, 5].map(LeaseId));
+        assert_eq!(batch.requests, [0, 1, 0, 0, 2, 1]);
     }
 }
