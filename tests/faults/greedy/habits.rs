@@ -175,6 +175,6 @@ impl Client<'_> {
             }
             Ok(())
         };
-        tokio::try_join!(upload, download).map(drop)
+        futures_util::future::try_join(upload, download).await.map(drop)
     }
 }

@@ -48,7 +48,7 @@ pub async fn run(dir: &Path) -> bool {
         (beside, polite::run(&tenants, AFTERMATH).await)
     };
     let ((beside, after), ()) =
-        tokio::join!(polite, bounds::sample(&mut usages, duration + AFTERMATH));
+        futures_util::future::join(polite, bounds::sample(&mut usages, duration + AFTERMATH)).await;
     greedy.join().expect("the greedy clients end");
 
     polite::print_latencies(&alone, &beside);

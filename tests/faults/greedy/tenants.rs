@@ -60,7 +60,8 @@ pub fn methods() -> BTreeMap<String, MethodDescriptor> {
 }
 
 pub fn message(method: &MethodDescriptor, request: &Value) -> DynamicMessage {
-    DynamicMessage::deserialize(method.input(), request).expect(method.full_name())
+    DynamicMessage::deserialize(method.input(), request)
+        .unwrap_or_else(|error| panic!("{}: {error}", method.full_name()))
 }
 
 /// Calls the RPC named `Service/Method`, which must succeed.
