@@ -2126,7 +2126,7 @@ mod wrappers {
             NewEffect::Extension(KvEffect::AutoCompaction(group, progress)) => {
                 Effect::Tell(Told::Compacts(group, progress))
             }
-            NewEffect::Extension(KvEffect::Followed(_)) => return None,
+            NewEffect::Extension(KvEffect::Followed(_) | KvEffect::Count(..)) => return None,
             NewEffect::Wake(group) => Effect::Wake(group),
             NewEffect::Stop(reason) => Effect::Stop(reason),
             NewEffect::Report(event) => Effect::Tell(match event {

@@ -45,4 +45,5 @@ pub struct Counting {
     pub(super) cost: DeleteCost,
     /// Set while the count needs further jobs.
     pub(super) unfinished: Option<DeleteCounter>,
+    pub(super) has_reader: bool,
 }

@@ -8,21 +8,22 @@
 //! exception, there would be no way to free space.
 //!
 //! The core decides whether to admit a deletion, but it cannot read the keyspace's trees. So when
-//! it needs the number of keys in a range or a lease, it asks the apply worker to count them.
+//! it needs the number of keys in a range or a lease, the apply worker opens a view, and the
+//! long-read worker counts them.
 
 use super::action::Counting;
 use super::mvcc::{DeleteCost, Deletion};
 use super::request::Unproposed;
 use super::types::{ApiError, GroupId, StorageError};
-use super::{Action, Applier, Core, Effect, KvAction, admission};
+use super::{Action, Applier, Core, Effect, KvAction, KvEffect, admission};
 use quorate_raft::buggify;
 use std::collections::BTreeMap;
 
 /// Disk space in bytes that a deletion may use even on a full disk, provided that no compaction
 /// could free space instead.
 const LAST_RESORT_BYTES: u64 = 1 << 20;
-/// Number of keys that one job counts. No keyspace applies entries during a job.
-const COUNTED_KEYS_MAX: usize = 8_192;
+/// Number of keys that one step counts.
+const COUNTED_KEYS_MAX: usize = 1_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Deletions {
@@ -69,6 +70,7 @@ pub(super) fn propose_within_space(core: &mut Core, unproposed: Unproposed, dele
         limit,
         cost: DeleteCost::default(),
         unfinished: None,
+        has_reader: core.extension.has_reader,
     };
     core.run_on_apply_worker(Box::new(counting));
 }
@@ -106,7 +108,7 @@ fn propose_deletion(core: &mut Core, unproposed: Unproposed, bytes: u64) {
     }
 }
 
-/// Counts a part of a deletion on the apply worker, and returns the job to the core.
+/// Begins or continues a count on the apply worker.
 pub(super) fn count(
     applier: &mut Applier,
     mut counting: Box<Counting>,
@@ -115,15 +117,26 @@ pub(super) fn count(
     applier.load(group)?;
     let deletion = std::mem::take(&mut counting.deletion);
     let first = || Some(applier.machine(group)?.delete_counter(deletion, counting.limit));
-    if let Some(mut counter) = counting.unfinished.take().or_else(first) {
+    counting.unfinished = counting.unfinished.take().or_else(first);
+    if counting.has_reader {
+        return Ok(Effect::Extension(KvEffect::Count(group, counting)));
+    }
+    counting.advance()?;
+    Ok(Effect::Core(Action::Extension(KvAction::DeletionCounted(counting))))
+}
+
+impl Counting {
+    /// Runs one step, and returns whether the count is complete.
+    pub(crate) fn advance(&mut self) -> Result<bool, StorageError> {
+        let Some(mut counter) = self.unfinished.take() else { return Ok(true) };
         match counter.advance(buggify::limit("deletion-count", COUNTED_KEYS_MAX, 16)) {
             // A page is damaged, so the cost is unknown. Let the deletion proceed anyway: applying
             // it will read the same page, and wait until that page is repaired.
             Err(error) if error.is_damaged_page() => {}
             Err(error) => return Err(error),
-            Ok(Some(cost)) => counting.cost = cost,
-            Ok(None) => counting.unfinished = Some(counter),
+            Ok(Some(cost)) => self.cost = cost,
+            Ok(None) => self.unfinished = Some(counter),
         }
+        Ok(self.unfinished.is_none())
     }
-    Ok(Effect::Core(Action::Extension(KvAction::DeletionCounted(counting))))
 }

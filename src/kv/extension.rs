@@ -47,6 +47,8 @@ pub struct KvExtension {
     pub config: KvConfig,
     pub(super) lease_ids: Prng,
     pub(super) deletions: Deletions,
+    /// Whether the driver executes `KvEffect::Count`. Otherwise the apply worker counts.
+    pub(crate) has_reader: bool,
 }
 
 /// The core's state for one keyspace.
@@ -90,6 +92,7 @@ impl CoreHooks<Keyspace> for KvExtension {
             config,
             lease_ids: Prng::stream(core.seed, "leases"),
             deletions: Deletions::default(),
+            has_reader: false,
         }
     }
 

@@ -24,6 +24,7 @@ mod request;
 mod retention;
 pub mod types;
 
+pub(crate) use action::Counting;
 pub use action::{KvAction, KvAnswer};
 pub use aliases::{
     Action, Answer, AppliedBatch, AppliedEntry, Applier, ApplyWorker, BootConfig, Core, Effect,

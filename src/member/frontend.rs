@@ -12,7 +12,7 @@ use super::{
 use crate::kv::mvcc::{Keyspace, KeyspaceView};
 use crate::kv::types::keyspace::keyspace_id;
 use crate::kv::types::{Entry, GroupId, KeyspaceInfo, limits};
-use crate::kv::{Applier, KvEffect};
+use crate::kv::{Action, Applier, Counting, KvAction, KvEffect};
 use crate::telemetry::logger::EventLogger;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::observer;
@@ -67,6 +67,7 @@ impl KvFrontend {
             default_permits: Default::default(),
             long_commands: Default::default(),
             sources: Default::default(),
+            shared: Default::default(),
             eviction_delay_ms: CheckpointPolicy::default().fold_ms,
             was_restored: false,
             long_reads: LongReadQueue::default(),
@@ -215,6 +216,7 @@ impl Frontend for KvFrontend {
                     lock(&slot.frontend.watches).publish_within(events, unreported.as_ref());
                 }
             }
+            KvEffect::Count(group, counting) => count_deletion(shared, group, counting),
             KvEffect::Followed(group) => shared.frontend.sources.note(group),
             KvEffect::AutoCompaction(group, progress) => {
                 shared.frontend.logger.auto_compaction(group, progress)
@@ -232,6 +234,7 @@ impl Frontend for KvFrontend {
     }
 
     fn spawn_tasks(shared: &Arc<Shared>) -> Vec<TaskHandle> {
+        shared.frontend.shared.get_or_init(|| Arc::downgrade(shared));
         let tasks = &shared.io.tasks;
         let reader = |_| {
             tasks.spawn("reads", TaskKind::Dedicated, Box::pin(long_reads::run(shared.clone())))
@@ -242,4 +245,22 @@ impl Frontend for KvFrontend {
         spawned.push(tasks.spawn("watch-upkeep", TaskKind::Shared, upkeep));
         spawned
     }
+}
+
+/// Counts a deletion's keys on the long-read worker, and returns the count to the core.
+fn count_deletion(shared: &Shared, group: GroupId, counting: Box<Counting>) {
+    let member = shared.frontend.shared.get().expect("the tasks have been spawned").clone();
+    let mut unfinished = Some(counting);
+    let job = move || {
+        let Some((shared, mut counting)) = member.upgrade().zip(unfinished.take()) else {
+            return true;
+        };
+        match counting.advance() {
+            Ok(true) => shared.core.send(Action::Extension(KvAction::DeletionCounted(counting))),
+            Ok(false) => unfinished = Some(counting),
+            Err(error) => _ = shared.read_failed(error),
+        }
+        unfinished.is_none()
+    };
+    shared.frontend.long_reads.add(group, Box::new(job));
 }

@@ -299,7 +299,7 @@ impl NodeHandle {
     }
 
     /// Queues `action`, and holds `permits` until it is answered, even if the caller gives up. Work
-    /// that has gone to a leader cannot be called back, so cancelling must not make room for more.
+    /// that has gone to a leader cannot be withdrawn, so cancelling must not free its permit.
     pub(super) async fn request_holding(
         &self,
         permits: impl Send + 'static,

@@ -76,6 +76,8 @@ pub struct KvFrontend {
     default_permits: keyspace_limits::Permits,
     long_commands: long_commands::LongCommands,
     sources: sources::Sources,
+    /// For work that a hook leaves to another thread. It is set before the first request.
+    shared: std::sync::OnceLock<std::sync::Weak<Shared>>,
     /// Idle time after which a keyspace is evicted from memory; a copy of
     /// `CheckpointPolicy::fold_ms`.
     pub eviction_delay_ms: u64,

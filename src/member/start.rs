@@ -70,6 +70,7 @@ async fn opening(
     let server_version =
         fingerprint.map_or(QUORATE_VERSION.to_string(), |it| it.append_to(QUORATE_VERSION));
     member.state.bounds.save_entries = config.checkpoint_entries.max(1);
+    member.core.extension.has_reader = true;
 
     let logger = EventLogger::new(io.clock.clone(), config.expected, cluster, node);
     let frontend = KvFrontend {

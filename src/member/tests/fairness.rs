@@ -89,6 +89,24 @@ async fn cancelled_writes_keep_their_permits() {
 }
 
 #[tokio::test]
+#[allow(clippy::await_holding_lock, reason = "the lock stands for a slow watcher")]
+async fn other_keyspaces_write_while_a_watch_hub_is_locked() {
+    let (io, running) = started(&MemDisk::new(1), 2).await;
+    let node = tenant(&running.handle, 1).await;
+    // Raising the version is a cluster command, which waits for all keyspaces.
+    let latest = quorate_engine::ClusterVersion::LATEST;
+    wait_until(&node, || node.cluster_state().version == latest).await;
+    node.propose(Command::Put(put(0))).await.unwrap();
+    let hub = lock(&node.slot.frontend.watches);
+    node.propose_and_forget(None, Command::Put(put(1)));
+    for key in 0..20 {
+        running.handle.propose(Command::Put(put(key))).await.unwrap();
+    }
+    drop(hub);
+    start::close(&running, &*io.clock).await;
+}
+
+#[tokio::test]
 async fn a_long_command_is_reported_and_a_snapshot_has_the_state_before_it() {
     let (_, running) = started(&MemDisk::new(1), 2).await;
     let (root, node) = (&running.handle, tenant(&running.handle, 10_000).await);

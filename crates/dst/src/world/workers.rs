@@ -241,7 +241,6 @@ impl<A: Application> World<A> {
             _ => None,
         };
         let ends_checkpoint = matches!(step, Some(ApplyWorkerStep::Job(ApplyWorkerJob::Saved(_))));
-        let compacts = compacted.is_some();
         if let Some(group) = compacted {
             self.check_compaction_waits(m)?;
             if self.live(m).applier().compaction(group).is_converting {
@@ -249,9 +248,7 @@ impl<A: Application> World<A> {
             }
         }
         let live = self.slots[m].live.as_mut().expect("the member is up");
-        let dirty_bytes = |live: &Live<A::Machine>| live.applier().store().sizes().dirty_bytes;
-        let (dirty_before, was_running) =
-            (dirty_bytes(live), live.applier().is_checkpoint_running());
+        let was_running = live.applier().is_checkpoint_running();
         let (mut before, mut took_steps) = (LogIndex::ZERO, false);
         if let Some(ApplyWorkerStep::Job(ApplyWorkerJob::Apply(job))) =
             live.member.state.next(now_ms)
@@ -275,8 +272,6 @@ impl<A: Application> World<A> {
         };
         if !was_running && live.applier().is_checkpoint_running() {
             live.dirtied_by_compaction = 0;
-        } else if compacts {
-            live.dirtied_by_compaction += dirty_bytes(live).saturating_sub(dirty_before);
         }
         if ends_checkpoint {
             if self.live(m).has_unfinished_command() {
@@ -321,7 +316,12 @@ impl<A: Application> World<A> {
         let Applying { mut job, took_steps, ends_us } = live.applying.remove(at);
         live.prepare_entries(ends_us.is_multiple_of(4));
         let (group, before) = (job.group(), job.applied());
+        let dirty_before = live.applier().store().sizes().dirty_bytes;
         job.run();
+        if job.is_compaction() {
+            let dirty = live.applier().store().sizes().dirty_bytes;
+            live.dirtied_by_compaction += dirty.saturating_sub(dirty_before);
+        }
         let ended = live.member.state.end_step(job, now_ms);
         live.drop_views();
         match ended {

@@ -1,11 +1,42 @@
 //! The steps of the state machines' background work: compaction, and the conversion of old data.
 
+use super::loan::Loan;
 use super::reports::Causes;
 use super::{AppliedEntry, Applier, STEP_BYTES};
 use crate::StateMachine;
 use crate::extension::{ApplyHooks, Compaction};
 use crate::types::version::ClusterVersion;
 use crate::types::{GroupId, StorageError};
+
+/// A step of a lent group's compaction. It reads old pages, and so often waits for the disk.
+#[derive(Debug)]
+pub(crate) struct CompactionStep {
+    pub before: Compaction,
+    /// The step ends early once it has dirtied this much, so that a checkpoint can run.
+    dirtied_bytes_max: u64,
+    dirtied_bytes: u64,
+    /// Whether more work remains.
+    result: Result<bool, StorageError>,
+}
+
+impl CompactionStep {
+    /// Examines up to `budget` records, in parts of `part_max`.
+    pub fn run<M: StateMachine>(&mut self, loan: &mut Loan<M>, mut budget: usize, part_max: usize) {
+        let machine = &mut loan.state.machine;
+        M::Extension::on_cluster_version(machine, loan.version);
+        let dirty_before = loan.store.sizes().dirty_bytes;
+        loop {
+            let part = budget.min(part_max);
+            budget -= part;
+            self.result = M::Extension::compact_step(machine, part);
+            self.dirtied_bytes = loan.store.sizes().dirty_bytes.saturating_sub(dirty_before);
+            let is_pending = self.result.is_ok() && M::Extension::compaction(machine).is_pending();
+            if !is_pending || budget == 0 || self.dirtied_bytes >= self.dirtied_bytes_max {
+                return;
+            }
+        }
+    }
+}
 
 impl<M: StateMachine> Applier<M> {
     /// Runs one step of the group's background compaction. Returns whether more work remains, and
@@ -15,23 +46,46 @@ impl<M: StateMachine> Applier<M> {
         group: GroupId,
         budget: usize,
     ) -> Result<(bool, Vec<AppliedEntry<M>>), StorageError> {
-        self.load(group)?;
-        let Some(state) = self.groups.get_mut(&group) else {
-            self.compacting.remove(&group);
+        let Some((mut loan, mut step)) = self.lend_to_compact(group)? else {
             return Ok((false, Vec::new()));
         };
-        M::Extension::on_cluster_version(&mut state.machine, self.root.version);
-        let dirty = self.store.sizes().dirty_bytes;
-        let before = M::Extension::compaction(&state.machine);
-        let background_steps = u64::from(before.is_pending() || before.is_converting);
-        let (applied, result) =
-            (state.meta.applied, M::Extension::compact_step(&mut state.machine, budget));
+        step.run(&mut loan, budget, budget);
+        self.end_compaction_step(loan, step)
+    }
+
+    /// Begins a step. Returns `None` if the group no longer exists or is quarantined.
+    pub(crate) fn lend_to_compact(
+        &mut self,
+        group: GroupId,
+    ) -> Result<Option<(Loan<M>, CompactionStep)>, StorageError> {
+        let Some(loan) = self.take_out(group, None)? else {
+            self.compacting.remove(&group);
+            return Ok(None);
+        };
+        let dirtied_bytes_max =
+            self.background_bytes_max().saturating_sub(self.dirtied.background_bytes());
+        let before = M::Extension::compaction(&loan.state.machine);
+        let step = CompactionStep { before, dirtied_bytes_max, dirtied_bytes: 0, result: Ok(true) };
+        Ok(Some((loan, step)))
+    }
+
+    /// Takes back the loan, and returns what `compact_step` does.
+    pub(crate) fn end_compaction_step(
+        &mut self,
+        Loan { mut state, .. }: Loan<M>,
+        CompactionStep { before, dirtied_bytes, result, .. }: CompactionStep,
+    ) -> Result<(bool, Vec<AppliedEntry<M>>), StorageError> {
+        let (group, applied) = (state.group, state.meta.applied);
         let is_compacted = result.is_ok() && !M::Extension::compaction(&state.machine).is_pending();
         let answered = if is_compacted { std::mem::take(&mut state.deferred) } else { Vec::new() };
+        self.groups.insert(group, state);
+        self.loans -= 1;
         let Some(more) = self.guard(group, applied, result)? else { return Ok((true, answered)) };
         if !more {
             self.compacting.remove(&group);
         }
+        let background_steps = u64::from(before.is_pending() || before.is_converting);
+        let dirty = self.store.sizes().dirty_bytes.saturating_sub(dirtied_bytes);
         self.count_background_step(background_steps, dirty, |by| &mut by.compaction);
         Ok((more, answered))
     }
@@ -69,13 +123,16 @@ impl<M: StateMachine> Applier<M> {
     }
 
     pub(super) fn is_background_work_ahead(&self) -> bool {
-        let limit = match self.is_checkpoint_postponed() {
+        self.dirtied.background_bytes() >= self.background_bytes_max().max(1)
+    }
+
+    fn background_bytes_max(&self) -> u64 {
+        match self.is_checkpoint_postponed() {
             // A checkpoint is waiting for disk space, and more compaction is the only way to make
             // it smaller. So let compaction continue until its dirty pages fill the cache.
             true => self.cache_bytes_max,
             false => (self.cache_bytes_max / 8).min((self.free_bytes / 8).max(STEP_BYTES)),
-        };
-        self.dirtied.background_bytes() >= limit.max(1)
+        }
     }
 
     /// Returns the groups whose background compaction should run a step. The result is empty while

@@ -28,10 +28,10 @@ const READ_AHEAD_ENTRIES: usize = 64;
 /// A group's state, with what is needed to apply one batch of entries to it.
 #[derive(Debug)]
 pub(crate) struct Loan<M: StateMachine> {
-    state: Box<GroupState<M>>,
-    store: Store,
+    pub(super) state: Box<GroupState<M>>,
+    pub(super) store: Store,
     origin: u64,
-    version: ClusterVersion,
+    pub(super) version: ClusterVersion,
     policy: CheckpointPolicy,
     /// The bytes of pages that the batch may dirty. Even a small entry can dirty several pages, and
     /// each of those stays in memory until it is checkpointed.
@@ -51,6 +51,10 @@ pub(crate) struct Loan<M: StateMachine> {
 }
 
 impl<M: StateMachine> Loan<M> {
+    pub fn group(&self) -> GroupId {
+        self.state.group
+    }
+
     pub fn meta(&self) -> &GroupMeta {
         &self.state.meta
     }
@@ -142,6 +146,14 @@ impl<M: StateMachine> Applier<M> {
         budget: Option<usize>,
     ) -> Result<Option<Loan<M>>, StorageError> {
         assert!(!self.is_far_ahead(), "changes wait while a checkpoint cannot keep up");
+        self.take_out(group, budget)
+    }
+
+    pub(super) fn take_out(
+        &mut self,
+        group: GroupId,
+        budget: Option<usize>,
+    ) -> Result<Option<Loan<M>>, StorageError> {
         self.load(group)?;
         let Some(state) = self.groups.remove(&group) else { return Ok(None) };
         self.loans += 1;

@@ -14,7 +14,7 @@
 
 mod batch;
 pub mod checkpoint;
-mod compaction;
+pub(crate) mod compaction;
 pub mod defragment;
 mod entries;
 mod eviction;

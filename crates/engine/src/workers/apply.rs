@@ -13,6 +13,7 @@
 //! that is applied in steps. Several threads can apply groups at once (see the module `sharing`),
 //! and help with one group (`preparing`).
 
+mod compacting;
 mod preparing;
 mod sharing;
 
@@ -21,7 +22,7 @@ pub use preparing::Preparation;
 #[doc(hidden)]
 pub use sharing::LentJob;
 
-use super::compaction::{CompactionPacer, Running};
+use super::compaction::CompactionPacer;
 use super::file_age::{CopyWindow, FileAge};
 pub use super::jobs::ApplyWorkerJob;
 use super::jobs::StoreJob;
@@ -30,7 +31,7 @@ pub use crate::apply::reports::Compacted;
 use crate::apply::space::{CheckpointAttempt, StoreSpace};
 use crate::apply::{AppliedBatch, Applier, Pressure, QuarantineChange};
 use crate::core::action::Action;
-use crate::core::effect::{Effect, answer};
+use crate::core::effect::Effect;
 use crate::core::events::Event;
 use crate::extension::ApplyHooks;
 use crate::multiraft::output::ApplyJob;
@@ -44,10 +45,6 @@ use std::collections::VecDeque;
 
 /// Delay before retrying a checkpoint that could not reserve disk space.
 const RETRY_MS: u64 = 500;
-/// Maximum number of records that one compaction step examines while the disk is short of space. It
-/// is low because removing one record may dirty two B+tree leaves, and the next checkpoint needs
-/// disk space for every dirty leaf.
-const SHORT_COMPACT_ENTRIES: usize = 64;
 /// Delays automatic defragmentation of a store whose data has grown back since the last
 /// defragmentation. The file's free space must then stay unused for this number multiplied by
 /// `ApplyWorkerLimits::idle_ms`. By default that is 15 minutes, which is three times the interval
@@ -141,6 +138,8 @@ pub struct ApplyWorker<M: StateMachine> {
     /// Number of jobs in `changes` to run before the next compaction or defragmentation step.
     changes_first: usize,
     pacer: CompactionPacer,
+    /// Whether a compaction step is lent. One at a time leaves the other threads to the writes.
+    is_compacting: bool,
     /// No automatic defragmentation begins before this time.
     shrink_after_ms: u64,
     checkpoint_ended_ms: Option<u64>,
@@ -179,6 +178,7 @@ impl<M: StateMachine> ApplyWorker<M> {
             others: VecDeque::new(),
             changes_first: 0,
             pacer: CompactionPacer::default(),
+            is_compacting: false,
             shrink_after_ms: 0,
             checkpoint_ended_ms: None,
             age: FileAge::default(),
@@ -389,19 +389,6 @@ impl<M: StateMachine> ApplyWorker<M> {
         self.changes.iter().position(can_run).map(Choice::Change)
     }
 
-    fn group_to_compact(&self, now_ms: u64) -> Option<GroupId> {
-        let mut candidates =
-            self.applier.compacting().filter(|it| !self.held.contains(*it)).peekable();
-        candidates.peek()?;
-        self.pacer.choose(candidates, self.is_compaction_urgent(), now_ms)
-    }
-
-    fn is_compaction_urgent(&self) -> bool {
-        self.applier.is_short_of_space()
-            || self.applier.is_asked_to_defragment()
-            || self.applier.is_compaction_awaited()
-    }
-
     fn should_checkpoint(&self, now_ms: u64) -> bool {
         let is_due = self.applier.is_checkpoint_due() || self.is_entry_count_due(now_ms);
         now_ms >= self.retry_ms && (is_due || self.is_too_old(now_ms)) && !self.applier.is_frozen()
@@ -433,7 +420,7 @@ impl<M: StateMachine> ApplyWorker<M> {
         Ok(effects)
     }
 
-    /// Like `step`, but returns an apply job instead of running it. Pass that to `end_step`.
+    /// Like `step`, but returns the work on a group instead of running it. Pass that to `end_step`.
     #[doc(hidden)]
     pub fn begin_step(&mut self, now_ms: u64) -> Result<Begun<M>, StorageError> {
         let mut effects = Vec::new();
@@ -490,8 +477,10 @@ impl<M: StateMachine> ApplyWorker<M> {
             }
             Choice::Save => self.start_checkpoint(now_ms, &mut effects)?,
             Choice::Compact(group) => {
-                self.changes_first = self.changes.len();
-                self.compact(group, now_ms, &mut effects)?;
+                if let Some(lent) = self.lend_to_compact(group, now_ms)? {
+                    self.publish_opened(&mut effects);
+                    return Ok((effects, Some(lent)));
+                }
             }
             Choice::Defragment => {
                 self.changes_first = self.changes.len();
@@ -557,7 +546,9 @@ impl<M: StateMachine> ApplyWorker<M> {
     /// Updates the pacing of compactions and checkpoints, as `step` does first. That can change the
     /// result of `next`, so call this before `next` to learn exactly which step will run.
     pub fn update_pacing(&mut self, now_ms: u64) {
-        self.pacer.tick(now_ms);
+        if !self.is_compacting {
+            self.pacer.tick(now_ms);
+        }
         let is_late = self.age.end_pacing_at_ms(self.bounds.idle_ms).is_some_and(|at| now_ms >= at);
         if is_late || self.is_save_urgent() {
             self.age.end_pacing(now_ms);
@@ -753,48 +744,6 @@ impl<M: StateMachine> ApplyWorker<M> {
             effects.push(Effect::Pressure(pressure));
             effects.push(Effect::Core(Action::Space { pressure }));
         }
-    }
-
-    fn compact(
-        &mut self,
-        group: GroupId,
-        now_ms: u64,
-        effects: &mut Vec<Effect<M>>,
-    ) -> Result<(), StorageError> {
-        let before = self.applier.compaction(group);
-        let (full, is_urgent) = (self.bounds.compact_entries, self.is_compaction_urgent());
-        let mut budget = self.pacer.begin_step(group, before, full, is_urgent, now_ms);
-        if self.applier.is_short_of_space() {
-            budget = budget.min(SHORT_COMPACT_ENTRIES);
-        }
-        // If compaction is behind the writes, `budget` can exceed a normal step. Spend it in
-        // normal-sized parts, so that the loop can stop early if a checkpoint has to run first.
-        let mut answered = Vec::new();
-        loop {
-            let part = budget.min(full.max(1));
-            budget -= part;
-            let (more, replies) = self.applier.compact_step(group, part)?;
-            answered.extend(replies);
-            if !more || budget == 0 || !self.applier.compacting().any(|other| other == group) {
-                break;
-            }
-        }
-        self.publish_view(group, effects);
-        self.report_pressure(effects);
-        if before.is_pending()
-            && !self.applier.is_quarantined(group)
-            && let Some(Running { target, removed, began_ms, .. }) =
-                self.pacer.end_step(group, before, self.applier.compaction(group))
-        {
-            let (took_ms, pressure) = (now_ms - began_ms, self.reported_pressure);
-            let done = Compacted { group, target, removed, took_ms, pressure };
-            effects.push(Effect::Report(Event::Compacted(done)));
-        }
-        if !answered.is_empty() {
-            answer(&mut answered, effects);
-            effects.push(Effect::Core(Action::Compacted { answered }));
-        }
-        Ok(())
     }
 
     fn defragment(

@@ -191,7 +191,9 @@ impl<F: Frontend> ApplyThread<F> {
             self.router.execute_all(std::mem::take(effects));
             drop(common);
             if let Err(panic) = catch_unwind(AssertUnwindSafe(|| lent.run())) {
-                report_panic(shared, lent.group(), lent.applied());
+                if !lent.is_compaction() {
+                    report_panic(shared, lent.group(), lent.applied());
+                }
                 resume_unwind(panic)
             }
             self.published = Some(lent.group());

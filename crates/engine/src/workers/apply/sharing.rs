@@ -1,6 +1,6 @@
 //! How several threads share the apply worker.
 //!
-//! The threads take turns on the worker under one lock, but apply entries outside it:
+//! The threads take turns on the worker under one lock, but apply entries and compact outside it:
 //!
 //! ```text
 //! locked:    begin_step               end_step                   release
@@ -16,6 +16,7 @@
 
 use super::{ApplyWorker, ApplyWorkerJob};
 use crate::StateMachine;
+use crate::apply::compaction::CompactionStep;
 use crate::apply::loan::Loan;
 use crate::core::effect::Effect;
 use crate::multiraft::output::ApplyJob;
@@ -105,25 +106,45 @@ fn slow_ms() -> u64 {
     buggify::limit("slow-apply", SLOW_MS, 0)
 }
 
-/// An apply job, together with its group's state.
+/// An apply job or a compaction step, together with its group's state.
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct LentJob<M: StateMachine> {
     loan: Loan<M>,
-    job: ApplyJob,
-    /// The number of the job's entries that are applied now, at most.
-    count: usize,
-    ends_time_slice: bool,
+    work: Work,
+}
+
+#[derive(Debug)]
+pub(super) enum Work {
+    /// Apply at most `count` of the job's entries.
+    Entries {
+        job: ApplyJob,
+        count: usize,
+        ends_time_slice: bool,
+    },
+    Compaction {
+        step: CompactionStep,
+        budget: usize,
+        part_max: usize,
+    },
 }
 
 impl<M: StateMachine> LentJob<M> {
-    /// Applies the entries.
     pub fn run(&mut self) {
-        self.loan.apply(&self.job.entries[..self.count]);
+        match &mut self.work {
+            Work::Entries { job, count, .. } => self.loan.apply(&job.entries[..*count]),
+            Work::Compaction { step, budget, part_max } => {
+                step.run(&mut self.loan, *budget, *part_max)
+            }
+        }
     }
 
     pub fn group(&self) -> GroupId {
-        self.job.group
+        self.loan.group()
+    }
+
+    pub fn is_compaction(&self) -> bool {
+        matches!(self.work, Work::Compaction { .. })
     }
 
     pub fn applied(&self) -> LogIndex {
@@ -168,16 +189,19 @@ impl<M: StateMachine> ApplyWorker<M> {
             return Ok(None);
         };
         loan.prepared = self.preparations.offer::<M>(group, &job.entries[..count]);
-        let mut lent = LentJob { loan, job, count, ends_time_slice };
         if is_exclusive {
-            self.applier.apply_alone(&mut lent.loan, &lent.job.entries[..count]);
-            return self.take_back(lent, now_ms, effects).map(|()| None);
+            self.applier.apply_alone(&mut loan, &job.entries[..count]);
+            return self.take_back(loan, job, ends_time_slice, now_ms, effects).map(|()| None);
         }
+        Ok(Some(self.hold(loan, Work::Entries { job, count, ends_time_slice }, now_ms)))
+    }
+
+    pub(super) fn hold(&mut self, loan: Loan<M>, work: Work, now_ms: u64) -> LentJob<M> {
         if !self.held.is_empty() {
             probe("apply/groups-applied-at-once");
         }
-        self.held.groups.push((group, now_ms));
-        Ok(Some(lent))
+        self.held.groups.push((loan.group(), now_ms));
+        LentJob { loan, work }
     }
 
     /// Completes a step whose job has run. If the effects include an `Effect::Publish`, that one may
@@ -190,14 +214,23 @@ impl<M: StateMachine> ApplyWorker<M> {
     ) -> Result<Vec<Effect<M>>, StorageError> {
         let mut effects = Vec::new();
         self.newest = None;
-        self.take_back(lent, now_ms, &mut effects)?;
+        match lent.work {
+            Work::Entries { job, ends_time_slice, .. } => {
+                self.take_back(lent.loan, job, ends_time_slice, now_ms, &mut effects)?
+            }
+            Work::Compaction { step, .. } => {
+                self.end_compaction_step(lent.loan, step, now_ms, &mut effects)?
+            }
+        }
         self.finish_step(now_ms, &mut effects)?;
         Ok(effects)
     }
 
     fn take_back(
         &mut self,
-        LentJob { loan, mut job, ends_time_slice, .. }: LentJob<M>,
+        loan: Loan<M>,
+        mut job: ApplyJob,
+        ends_time_slice: bool,
         now_ms: u64,
         effects: &mut Vec<Effect<M>>,
     ) -> Result<(), StorageError> {
