@@ -36,7 +36,9 @@ fn is_over(thread: u64, limit: u64, connection: u64, [ample, least]: [u64; 2]) -
 
 /// What a connection's bytes are in memory for.
 #[derive(Clone, Copy)]
-enum Buffer {
+pub(crate) enum Buffer {
+    /// Received by h2, and not yet read by a handler.
+    Unread,
     PartlyReceived,
     /// A request that has been received, and is in flight.
     Received,
@@ -48,7 +50,7 @@ enum Buffer {
 pub struct ConnectionLoad {
     requests: AtomicU64,
     /// Indexed by `Buffer`.
-    bytes: [AtomicU64; 3],
+    bytes: [AtomicU64; 4],
     hashing: Semaphore,
 }
 
@@ -64,7 +66,7 @@ pub fn too_many_requests() -> Status {
 }
 
 /// Counts bytes against a connection and its thread until it is dropped.
-struct Charge {
+pub(crate) struct Charge {
     load: Arc<ConnectionLoad>,
     counters: Arc<Counters>,
     buffer: Buffer,
@@ -72,7 +74,7 @@ struct Charge {
 }
 
 impl Charge {
-    fn new(load: &Arc<ConnectionLoad>, counters: &Arc<Counters>, buffer: Buffer) -> Charge {
+    pub fn new(load: &Arc<ConnectionLoad>, counters: &Arc<Counters>, buffer: Buffer) -> Charge {
         Charge { load: load.clone(), counters: counters.clone(), buffer, bytes: 0.into() }
     }
 
@@ -80,6 +82,7 @@ impl Charge {
     fn of_thread(&self, buffer: Buffer) -> (&AtomicU64, u64) {
         let limit = self.counters.buffer_bytes_max();
         match buffer {
+            Buffer::Unread => (&self.counters.bytes_unread, limit),
             Buffer::PartlyReceived => (&self.counters.bytes_unfinished, limit),
             // These include the writes that an overloaded member delays.
             Buffer::Received => (&self.counters.bytes_held, 2 * limit),
@@ -87,7 +90,11 @@ impl Charge {
         }
     }
 
-    fn set(&self, bytes: u64) {
+    pub fn get(&self) -> u64 {
+        self.bytes.load(Relaxed)
+    }
+
+    pub fn set(&self, bytes: u64) {
         // If the count shrinks, `more` wraps around, so `fetch_add` in effect subtracts.
         let more = bytes.wrapping_sub(self.bytes.load(Relaxed));
         if more != 0 {
@@ -97,7 +104,7 @@ impl Charge {
         }
     }
 
-    fn is_over_limit(&self, buffer: Buffer) -> bool {
+    pub fn is_over_limit(&self, buffer: Buffer) -> bool {
         let (thread, limit) = self.of_thread(buffer);
         let connection = self.load.bytes[buffer as usize].load(Relaxed);
         is_over(thread.load(Relaxed), limit, connection, BYTE_ALLOWANCES)
@@ -128,7 +135,7 @@ impl InFlight {
     }
 
     /// Counts the request's headers too.
-    pub fn with_headers(self, headers: &HeaderMap) -> InFlight {
+    pub(crate) fn with_headers(self, headers: &HeaderMap) -> InFlight {
         // Even an empty header takes its place in the map.
         self.hold(
             headers.iter().map(|(name, value)| 100 + name.as_str().len() + value.len()).sum(),
@@ -137,7 +144,7 @@ impl InFlight {
     }
 
     /// Counts `bytes` for as long as the request is in flight.
-    pub fn hold(&self, bytes: usize) {
+    pub(crate) fn hold(&self, bytes: usize) {
         if bytes > UNCOUNTED_BYTES {
             self.charge().set(self.charge().bytes.load(Relaxed) + bytes as u64);
         }
@@ -152,7 +159,7 @@ impl InFlight {
     }
 
     /// Returns a part of the response that counts as unsent until it is dropped.
-    pub fn unsent(&self, bytes: Bytes) -> Bytes {
+    pub(crate) fn unsent(&self, bytes: Bytes) -> Bytes {
         struct Unsent {
             bytes: Bytes,
             _charge: Charge,
@@ -167,12 +174,12 @@ impl InFlight {
         Bytes::from_owner(Unsent { bytes, _charge: charge })
     }
 
-    pub fn has_too_much_unsent(&self) -> bool {
+    pub(crate) fn has_too_much_unsent(&self) -> bool {
         self.charge().is_over_limit(Buffer::Unsent)
     }
 
     /// Waits until the connection may queue another password for hashing.
-    pub async fn hashing_turn(&self) -> Option<SemaphorePermit<'_>> {
+    pub(crate) async fn hashing_turn(&self) -> Option<SemaphorePermit<'_>> {
         self.charge().load.hashing.acquire().await.ok()
     }
 }

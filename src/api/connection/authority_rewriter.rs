@@ -15,6 +15,7 @@
 //! Connections that are not HTTP/2, and frames that cannot be parsed, pass through unchanged for h2
 //! to handle.
 
+use super::unread_bodies::frame_cost;
 use http::uri::Authority;
 use std::io;
 use std::pin::Pin;
@@ -24,6 +25,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEADER_BYTES: usize = 9;
+const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
@@ -60,6 +62,13 @@ impl OriginalAuthorities {
     }
 }
 
+#[derive(Default)]
+pub(super) struct FrameCounts {
+    pub all: usize,
+    /// The sum of the DATA frames' `frame_cost`.
+    pub data_cost: u64,
+}
+
 /// The scanner's position in a connection's byte stream.
 #[derive(Debug, Default)]
 enum ScanState {
@@ -77,7 +86,7 @@ impl ScanState {
         &mut self,
         bytes: &mut [u8],
         originals: &OriginalAuthorities,
-        frames: &mut usize,
+        frames: &mut FrameCounts,
     ) -> usize {
         let mut at = 0;
         loop {
@@ -114,7 +123,10 @@ impl ScanState {
                         let _ = rewrite_headers(flags, payload, originals);
                     }
                     *left = end;
-                    *frames += 1;
+                    frames.all += 1;
+                    if frame[3] == DATA {
+                        frames.data_cost += frame_cost(length);
+                    }
                 }
             }
         }
@@ -272,7 +284,7 @@ pub struct AuthorityRewriter<S> {
     /// incomplete frame.
     pending: Vec<u8>,
     checked_bytes: usize,
-    frames: usize,
+    frames: FrameCounts,
     originals: Arc<OriginalAuthorities>,
 }
 
@@ -283,13 +295,13 @@ impl<S> AuthorityRewriter<S> {
             scan: ScanState::default(),
             pending: Vec::new(),
             checked_bytes: 0,
-            frames: 0,
+            frames: FrameCounts::default(),
             originals,
         }
     }
 
-    /// Returns the number of HTTP/2 frames that were read since the last call.
-    pub(super) fn take_frame_count(&mut self) -> usize {
+    /// Counts the HTTP/2 frames that were read since the last call.
+    pub(super) fn take_frame_counts(&mut self) -> FrameCounts {
         std::mem::take(&mut self.frames)
     }
 }
@@ -387,7 +399,11 @@ mod tests {
         let (mut scan, mut pending, mut out) = (ScanState::default(), Vec::new(), Vec::new());
         for chunk in bytes.chunks(size) {
             pending.extend_from_slice(chunk);
-            let passed = scan.rewrite(&mut pending, &OriginalAuthorities::default(), &mut 0);
+            let passed = scan.rewrite(
+                &mut pending,
+                &OriginalAuthorities::default(),
+                &mut FrameCounts::default(),
+            );
             out.extend(pending.drain(..passed));
         }
         assert!(pending.is_empty());
@@ -437,7 +453,11 @@ mod tests {
         assert_eq!(found.len(), text.len());
         Authority::try_from(found.as_slice()).expect("an authority");
         let originals = OriginalAuthorities::default();
-        ScanState::default().rewrite(&mut connection(true, &bad), &originals, &mut 0);
+        ScanState::default().rewrite(
+            &mut connection(true, &bad),
+            &originals,
+            &mut FrameCounts::default(),
+        );
         assert_eq!(originals.of(&String::from_utf8_lossy(&found)), ["http://127.0.0.1:2379"]);
     }
 

@@ -7,6 +7,7 @@ pub(crate) mod port_kinds;
 mod read_throttle;
 mod scheduler;
 pub mod server;
+mod unread_bodies;
 mod whole_lines;
 
 #[cfg(feature = "inside")]

@@ -6,8 +6,10 @@
 //! this stream bounds the queue instead.
 
 use super::authority_rewriter::AuthorityRewriter;
+use super::unread_bodies::UnreadBodies;
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -20,6 +22,7 @@ const RESET_FRAME_BYTES: usize = 13;
 pub(super) struct ReadThrottle<S> {
     inner: AuthorityRewriter<S>,
     frames_max: usize,
+    unread: Arc<UnreadBodies>,
     /// One for each frame read since the queue was last empty, less one for each reset that the
     /// written bytes could have held.
     unanswered: usize,
@@ -32,10 +35,15 @@ pub(super) struct ReadThrottle<S> {
 }
 
 impl<S> ReadThrottle<S> {
-    pub(super) fn new(inner: AuthorityRewriter<S>, frames_max: usize) -> ReadThrottle<S> {
+    pub(super) fn new(
+        inner: AuthorityRewriter<S>,
+        frames_max: usize,
+        unread: Arc<UnreadBodies>,
+    ) -> ReadThrottle<S> {
         ReadThrottle {
             inner,
             frames_max,
+            unread,
             unanswered: 0,
             is_round_over: false,
             was_blocked: false,
@@ -76,7 +84,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for ReadThrottle<S> {
             true => Poll::Pending,
             false => Pin::new(&mut self.inner).poll_read(cx, buf),
         };
-        self.unanswered += self.inner.take_frame_count();
+        let frames = self.inner.take_frame_counts();
+        self.unanswered += frames.all;
+        self.unread.add(frames.data_cost);
         self.is_round_over = outcome.is_pending();
         outcome
     }

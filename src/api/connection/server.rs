@@ -20,12 +20,14 @@ use super::counted_stream::CountedStream;
 use super::half_close::{HalfClose, LatestRequest};
 use super::read_throttle::{ReadThrottle, UNANSWERED_FRAMES_MAX};
 use super::scheduler::RunQueue;
+use super::unread_bodies::UnreadBodies;
 use super::whole_lines::{LineBudget, LineJoiner, ResponseBody};
 use crate::api::admission::authentication::CertificateName;
 use crate::api::admission::in_flight_limits::ConnectionLoad;
 use crate::api::routing::relay;
 use crate::api::routing::rpc_table::Counters;
 use bytes::Bytes;
+use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
@@ -473,18 +475,23 @@ impl<A: RequestHandler> ClientThread<A> {
                 load,
             };
             let latest = Arc::<LatestRequest>::default();
+            let unread = UnreadBodies::new(&via.load, &counters);
             let io = HalfClose::new(CountedStream::new(stream, counters), latest.clone());
             let io = AuthorityRewriter::new(io, via.originals.clone());
-            let io =
-                ReadThrottle::new(io, if is_relayed { usize::MAX } else { UNANSWERED_FRAMES_MAX });
+            let frames_max = if is_relayed { usize::MAX } else { UNANSWERED_FRAMES_MAX };
+            let io = ReadThrottle::new(io, frames_max, unread.clone());
             let service = TowerToHyperService::new(HyperService {
                 answer,
-                connection: Arc::new((via, latest, lines.clone())),
+                connection: Arc::new((via, latest, lines.clone(), unread.clone())),
             });
             let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service));
+            let served = std::future::poll_fn(|cx| {
+                unread.enforce_limit();
+                connection.as_mut().poll(cx)
+            });
             biased_select! {
                 // Connection errors are ignored, because the client sees them itself.
-                _ = connection.as_mut() => return,
+                _ = served => return,
                 () = lines.evicted() => return,
                 () = stop.wait() => connection.as_mut().graceful_shutdown(),
             }
@@ -610,14 +617,10 @@ impl Stop {
 #[derive(Clone)]
 struct HyperService<A> {
     answer: A,
-    connection: Arc<(ConnectionInfo, Arc<LatestRequest>, LineJoiner)>,
+    connection: Arc<(ConnectionInfo, Arc<LatestRequest>, LineJoiner, Arc<UnreadBodies>)>,
 }
 
-impl<A, B> Service<http::Request<B>> for HyperService<A>
-where
-    A: RequestHandler,
-    B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
-{
+impl<A: RequestHandler> Service<http::Request<Incoming>> for HyperService<A> {
     type Response = http::Response<ResponseBody<A::Body>>;
     type Error = std::convert::Infallible;
     type Future = Responding<A::Future>;
@@ -625,13 +628,13 @@ where
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
         Poll::Ready(Ok(()))
     }
-    fn call(&mut self, request: http::Request<B>) -> Self::Future {
-        let (via, latest, lines) = &*self.connection;
+    fn call(&mut self, request: http::Request<Incoming>) -> Self::Future {
+        let (via, latest, lines, unread) = &*self.connection;
         latest.set(&request);
         let is_chunked = request.version() == http::Version::HTTP_11;
         let has_lines = is_chunked && self.answer.responds_in_lines(request.uri().path());
         Responding {
-            response: self.answer.answer(request, via),
+            response: self.answer.answer(request.map(|body| unread.track(body)), via),
             lines: has_lines.then(|| lines.clone()),
         }
     }

@@ -257,6 +257,8 @@ pub struct Counters {
     pub bytes_unfinished: AtomicU64,
     /// Bytes of the large requests that have been received, and are in flight.
     pub(crate) bytes_held: AtomicU64,
+    /// An upper bound on the request bytes that h2 has buffered.
+    pub(crate) bytes_unread: AtomicU64,
     /// If set, replaces the default value of two limits: on this thread's unsent response bytes,
     /// and on its partially received request bytes.
     buffer_bytes_max: OnceLock<AtomicU64>,

@@ -286,9 +286,11 @@ async fn a_client_that_reads_no_resets_is_not_read_until_it_does() {
     use tokio::io::AsyncWriteExt as _;
     let (client, server) = tokio::io::duplex(1024);
     tokio::spawn(async move {
-        let io = ReadThrottle::new(AuthorityRewriter::new(server, Arc::default()), 100);
+        let unread = UnreadBodies::new(&Arc::default(), &Counters::shards(1)[0]);
+        let io =
+            ReadThrottle::new(AuthorityRewriter::new(server, Arc::default()), 100, unread.clone());
         let lines = LineJoiner::new(Arc::new(LineBudget::new(0)));
-        let connection = Arc::new((ConnectionInfo::default(), Arc::default(), lines));
+        let connection = Arc::new((ConnectionInfo::default(), Arc::default(), lines, unread));
         let service = HyperService { answer: Echo(0), connection };
         let queue = RunQueue::default();
         let builder = builder(&ServerOptions::default(), queue.clone());
@@ -307,4 +309,59 @@ async fn a_client_that_reads_no_resets_is_not_read_until_it_does() {
     tokio::spawn(async move { tokio::io::copy(&mut replies, &mut tokio::io::sink()).await });
     let sent = tokio::time::timeout(Duration::from_secs(30), sending).await;
     sent.expect("reading resumes").expect("no panic").expect("the connection is open");
+}
+
+/// Reads each body only once the semaphore is closed, and responds with whether that succeeded.
+#[derive(Clone)]
+struct LateReader(Arc<Semaphore>);
+
+impl RequestHandler for LateReader {
+    type Body = tonic::body::Body;
+    type Future = <Echo as RequestHandler>::Future;
+
+    fn answer<B>(&self, request: http::Request<B>, _: &ConnectionInfo) -> Self::Future
+    where
+        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + 'static,
+    {
+        let gate = self.0.clone();
+        Box::pin(async move {
+            let _ = gate.acquire().await;
+            let mut body = pin!(request.into_body());
+            let first = std::future::poll_fn(|cx| body.as_mut().poll_frame(cx)).await;
+            let status = if matches!(first, Some(Ok(_))) { 200 } else { 429 };
+            http::Response::builder().status(status).body(Default::default()).unwrap()
+        })
+    }
+}
+
+#[tokio::test]
+async fn unread_request_bodies_are_limited_and_modest_connections_keep_theirs() {
+    let (shards, options) = (Counters::shards(1), ServerOptions::default());
+    shards[0].limit_buffers(8 << 20);
+    let handler = LateReader(Arc::new(Semaphore::new(0)));
+    let ports = open(&at("127.0.0.1:0"), &options).unwrap();
+    let server = Server::start(ports, None, &options, &shards, |_| handler.clone()).unwrap();
+    let (mut responses, mut uploads) = (Vec::new(), Vec::new());
+    for requests in [1, 24] {
+        let socket = tokio::net::TcpStream::connect(server.addresses()[0]).await.unwrap();
+        let (client, connection) = h2::client::handshake(socket).await.unwrap();
+        tokio::spawn(connection);
+        for _ in 0..requests {
+            let head = http::Request::post("http://x/").body(()).unwrap();
+            let (response, mut upload) =
+                client.clone().ready().await.unwrap().send_request(head, false).unwrap();
+            upload.send_data(vec![0; 1 << 20].into(), false).unwrap();
+            responses.push(response);
+            uploads.push(upload);
+        }
+    }
+    while shards[0].bytes_received.load(Ordering::Relaxed) < 25 << 20 {
+        tokio::task::yield_now().await;
+    }
+    handler.0.close();
+    let mut kept = Vec::new();
+    for response in responses {
+        kept.push(response.await.unwrap().status() == 200);
+    }
+    assert!(kept[0] && kept.iter().filter(|is_kept| **is_kept).count() <= 9, "{kept:?}");
 }
