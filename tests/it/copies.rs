@@ -92,9 +92,8 @@ fn a_clone_is_reported_and_stops_instead_of_the_member() {
     cluster.members.iter().for_each(|member| put(member, "after"));
 }
 
-#[test]
-fn a_wiped_majority_stops_when_the_member_with_the_data_returns() {
-    let mut cluster = registered_cluster(&[]);
+/// Stops the first member, and lets the others start an empty cluster.
+fn wipe_majority(cluster: &mut Cluster) -> (&mut Member, &mut [Member]) {
     stop(&mut cluster.members);
     let (intact, wiped) = cluster.members.split_first_mut().expect("three members");
     for member in wiped.iter_mut() {
@@ -102,6 +101,40 @@ fn a_wiped_majority_stops_when_the_member_with_the_data_returns() {
         member.start();
     }
     wiped.iter().for_each(|member| put(member, "second"));
+    (intact, wiped)
+}
+
+#[test]
+fn a_wiped_majority_stops_although_it_has_added_a_member() {
+    let mut cluster = registered_cluster(&["--strict-reconfig-check=false"]);
+    let (intact, wiped) = wipe_majority(&mut cluster);
+    let urls = format!("--peer-urls=http://127.0.0.1:{}", free_port());
+    wait_for_output(&wiped[0], &["member", "add", "m4", "--learner", &urls], "added");
+    intact.start();
+    wiped.iter_mut().for_each(|member| assert_stays_stopped(member, "has run a second cluster"));
+    assert_survivor_has(intact, "first");
+}
+
+#[test]
+fn a_wiped_majority_stops_although_the_member_with_the_data_was_once_replaced() {
+    let mut cluster = registered_cluster(&["--strict-reconfig-check=false"]);
+    let [first, second, _] = &mut cluster.members[..] else { panic!("three members") };
+    first.terminate();
+    fs::remove_dir_all(&first.data_dir).expect("removed");
+    let replaced = ctl(second, &["member", "replace", "m1", "--peer-urls", &first.peer_url()]);
+    assert_eq!(replaced.code, 0, "{}", replaced.stderr);
+    first.start();
+    put(first, "replaced");
+    let (intact, wiped) = wipe_majority(&mut cluster);
+    intact.start();
+    wiped.iter_mut().for_each(|member| assert_stays_stopped(member, "has run a second cluster"));
+    assert_survivor_has(intact, "replaced");
+}
+
+#[test]
+fn a_wiped_majority_stops_when_the_member_with_the_data_returns() {
+    let mut cluster = registered_cluster(&[]);
+    let (intact, wiped) = wipe_majority(&mut cluster);
     intact.start();
     wiped.iter_mut().for_each(|member| assert_stays_stopped(member, "has run a second cluster"));
     wait_for_output(intact, &["diagnose"], "m2 was refused by m1");
@@ -132,9 +165,9 @@ fn a_restored_majority_serves_beside_a_member_that_is_not_restored_yet() {
     put(member, "still");
 }
 
-#[test]
-fn a_reverted_majority_stops_instead_of_overwriting_the_last_good_copy() {
-    let mut cluster = registered_cluster(&["--snapshot-count=2", "--snapshot-catchup-entries=1"]);
+/// Lets all members acknowledge the key "precious", and then runs all but the first on earlier images.
+/// All are killed once the first has recorded the WAL positions of `reporters` members.
+fn revert_majority(cluster: &mut Cluster, reporters: usize) -> (&mut Member, &mut [Member]) {
     stop(&mut cluster.members);
     let image = |member: &Member| member.data_dir.with_extension("image");
     cluster.members[1..].iter().for_each(|member| copy(&member.data_dir, &image(member)));
@@ -143,7 +176,7 @@ fn a_reverted_majority_stops_instead_of_overwriting_the_last_good_copy() {
     let before = records();
     cluster.members.iter_mut().for_each(Member::start);
     put(&cluster.members[0], "precious");
-    wait_until(&cluster.members[0], || records() >= before + 3);
+    wait_until(&cluster.members[0], || records() >= before + reporters);
     cluster.members.iter_mut().for_each(Member::kill);
 
     let (intact, reverted) = cluster.members.split_first_mut().expect("three members");
@@ -153,6 +186,26 @@ fn a_reverted_majority_stops_instead_of_overwriting_the_last_good_copy() {
         member.start();
     }
     (0..10).for_each(|_| put(&reverted[0], "other"));
+    (intact, reverted)
+}
+
+/// The images use the same term again, so Raft cannot tell their entries from the lost ones.
+#[test]
+fn a_majority_that_is_reverted_right_after_an_election_loses_its_quorum() {
+    let mut cluster = registered_cluster(&[]);
+    let (intact, reverted) = revert_majority(&mut cluster, 0);
+    intact.start();
+    wait_for_output(intact, &["diagnose"], "was started on an older copy");
+    let has_exited = |member: &mut Member| member.exits_within(Duration::from_secs(5)).is_some();
+    assert!(reverted.iter_mut().any(has_exited));
+    assert_survivor_has(intact, "precious");
+    assert_eq!(ctl(intact, &["get", "other"]).stdout, "");
+}
+
+#[test]
+fn a_reverted_majority_stops_instead_of_overwriting_the_last_good_copy() {
+    let mut cluster = registered_cluster(&["--snapshot-count=2", "--snapshot-catchup-entries=1"]);
+    let (intact, reverted) = revert_majority(&mut cluster, 3);
     intact.start();
     reverted.iter_mut().for_each(|member| assert_stays_stopped(member, "is an older copy"));
     wait_for_output(intact, &["diagnose"], "m2 was started on an older copy");

@@ -55,7 +55,7 @@ mod trim;
 pub mod upgrade;
 mod weights;
 
-use crate::workers::jobs::{ApplyWorkerJob, WalJob};
+use crate::workers::jobs::ApplyWorkerJob;
 pub use admission::Admission;
 pub use group::Group;
 pub use requests::PendingQuery;
@@ -368,9 +368,8 @@ impl<M: StateMachine> Core<M> {
             let Some(output) = self.host.drain() else { break };
             self.handle_raft_output(output);
         }
+        self.write_batch();
         let mut effects = std::mem::take(&mut self.out);
-        let batch = self.host.seal().inspect(|sealed| self.positions.note_batch(&sealed.batch));
-        effects.extend(batch.map(|batch| Effect::Log(WalJob::Write(batch))));
         self.outbox.drain(|to, message| effects.push(Effect::Send { to, message }));
         self.finish_stop();
         effects.extend(self.shutdown.take_reason().map(Effect::Stop));

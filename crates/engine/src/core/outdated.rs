@@ -6,18 +6,20 @@
 //! member. If a member hears a count for itself that is higher than its WAL has reached, it takes
 //! no further part, and stops.
 //!
-//! As the rule in `identity` demands, a member judges only itself, and a process reports nothing
+//! As the rule in `identity` demands, a member stops only itself, and a process reports nothing
 //! until it has written something for a peer. The runtime keeps the reports across restarts, and
 //! compares them in each handshake (`identity::History`).
 
 use super::Core;
 use super::action::StopReason;
+use super::effect::Effect;
 use crate::StateMachine;
 use crate::repair::{RepairEvent, RepairMessage, WalPosition, WalRepairJob};
 use crate::types::version::ClusterVersion;
 use crate::types::{LogIndex, NodeId};
+use crate::workers::jobs::WalJob;
 use quorate_raft::probes::probe;
-use quorate_storage::wal::{Batch, Record};
+use quorate_storage::wal::Record;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Default)]
@@ -40,14 +42,20 @@ pub(super) struct WalPositions {
     was_addressed: bool,
     /// Whether this process has since written a vote or an entry, on which a peer may rely.
     has_promised: bool,
+    /// Whether the next batch has a vote.
+    has_unreported_vote: bool,
     /// The peers that have reported this very process's count back to it. Another process that they
     /// report later may be a clone of this one.
-    witnesses: BTreeSet<NodeId>,
+    confirming_peers: BTreeSet<NodeId>,
 }
 
 impl WalPositions {
     pub fn set_recovered(&mut self, batches: u64) {
         self.recovered = Some(batches);
+    }
+
+    pub fn note_vote(&mut self) {
+        self.has_unreported_vote = true;
     }
 
     pub fn set_diverged(&mut self) {
@@ -60,18 +68,12 @@ impl WalPositions {
         !self.is_outdated && !self.has_diverged
     }
 
-    /// Notes a batch that is about to be written.
-    pub fn note_batch(&mut self, batch: &Batch) {
-        let is_promise = |record: &Record| !matches!(record, Record::Trim { .. });
-        self.has_promised |= self.was_addressed && batch.records.iter().any(is_promise);
-    }
-
     /// Forgets the counts of removed members. The count of `own` is kept even after its removal,
     /// because peers that have not learned of the removal still report it.
     fn forget_removed(&mut self, own: NodeId, is_member: impl Fn(&NodeId) -> bool) {
         self.highest.retain(|id, _| *id == own || is_member(id));
         self.before_restart.retain(|id, _| is_member(id));
-        self.witnesses.retain(is_member);
+        self.confirming_peers.retain(is_member);
     }
 
     /// Returns the highest count that a peer's report about this member may have, if the data
@@ -88,6 +90,21 @@ impl WalPositions {
 }
 
 impl<M: StateMachine> Core<M> {
+    /// Passes the iteration's batch to the WAL worker.
+    pub(super) fn write_batch(&mut self) {
+        let Some(sealed) = self.host.seal() else { return };
+        let is_promise = |record: &Record| !matches!(record, Record::Trim { .. });
+        self.positions.has_promised |=
+            self.positions.was_addressed && sealed.batch.records.iter().any(is_promise);
+        self.out.push(Effect::Log(WalJob::Write(sealed)));
+        // A copy from before a vote could use that term again, and Raft would then take its entries
+        // for the original's. So the count goes to the peers together with the vote.
+        if std::mem::take(&mut self.positions.has_unreported_vote) {
+            self.positions.is_asking = false;
+            self.measure_wal_position();
+        }
+    }
+
     pub(super) fn measure_wal_position(&mut self) {
         // Do not report the number of WAL batches until the ID of this member's data directory is
         // registered in the membership. Until then, a new member may legitimately start again with
@@ -143,12 +160,12 @@ impl<M: StateMachine> Core<M> {
         if is_outdated {
             return self.report_repair(RepairEvent::PeerOutdated(from));
         }
-        let knew_this_process = self.positions.witnesses.contains(&from);
+        let knew_this_process = self.positions.confirming_peers.contains(&from);
         for position in positions {
             if position.member == self.config.node {
                 let is_this_process = position.origin == self.config.origin;
                 if is_this_process {
-                    self.positions.witnesses.insert(from);
+                    self.positions.confirming_peers.insert(from);
                 }
                 if is_this_process || !knew_this_process {
                     self.check_own_position(position);

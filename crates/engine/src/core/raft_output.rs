@@ -10,6 +10,7 @@ use crate::extension::CoreHooks;
 use crate::multiraft::output::SoftState;
 use crate::types::{Error, GroupId};
 use crate::workers::jobs::{ApplyWorkerJob, WalJob};
+use quorate_raft::Note;
 use quorate_raft::{Input, Role};
 impl<M: StateMachine> Core<M> {
     /// Passes the queued proposals and reads to their Raft groups.
@@ -38,12 +39,16 @@ impl<M: StateMachine> Core<M> {
         let reads = output.log_reads.into_iter().map(WalJob::Read);
         self.out.extend(reads.map(Effect::Log));
         for (group, note) in output.notes {
-            if let quorate_raft::Note::OlderCopy { acked, last } = note {
-                let stop = StopReason::OlderCopy { acked, last };
-                self.shutdown.stop_outdated_copy(stop, self.now_ms + self.config.election_ms());
-            }
-            if let quorate_raft::Note::Contradicted { .. } = note {
-                self.positions.set_diverged();
+            match note {
+                Note::OlderCopy { acked, last } => {
+                    let stop = StopReason::OlderCopy { acked, last };
+                    self.shutdown.stop_outdated_copy(stop, self.now_ms + self.config.election_ms());
+                }
+                Note::Contradicted { .. } => self.positions.set_diverged(),
+                Note::Campaign { pre: false, .. } | Note::VoteGranted { pre: false, .. } => {
+                    self.positions.note_vote()
+                }
+                _ => {}
             }
             self.out.push(Effect::Report(Event::Raft(group, note)));
         }

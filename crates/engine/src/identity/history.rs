@@ -58,7 +58,7 @@ pub enum Conflict {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
-    /// This process. Without it, the history says and judges nothing.
+    /// This process. Without it, the history reports nothing and finds no conflict.
     own: Option<Run>,
     /// All other runs, in the order in which they became known.
     runs: BTreeMap<NodeId, Vec<Run>>,
@@ -140,7 +140,7 @@ impl History {
     }
 
     /// Adds the latest run of each other member to `version`, for the member `to`.
-    pub fn testify(&self, to: NodeId, version: &mut String) {
+    pub fn report_runs(&self, to: NodeId, version: &mut String) {
         let Some(own) = self.own else { return };
         for (&member, runs) in &self.runs {
             if member != own.member
@@ -152,9 +152,9 @@ impl History {
         }
     }
 
-    /// Compares what `peer` testifies in `version` with this history. `knows_directory` is whether
+    /// Compares what `peer` reports in `version` with this history. `knows_directory` is whether
     /// the peer means this data directory when it speaks of this member.
-    pub fn judge(&self, peer: NodeId, version: &str, knows_directory: bool) -> Option<Conflict> {
+    pub fn conflict(&self, peer: NodeId, version: &str, knows_directory: bool) -> Option<Conflict> {
         let own = self.own?;
         let (about_self, about_others): (Vec<Run>, Vec<Run>) = tags::read(version, tags::RUN)
             .map(Run::from_numbers)
@@ -162,11 +162,11 @@ impl History {
         let about_self = about_self.first().filter(|_| knows_directory);
         let is_forked = |run: &&Run| !self.mixed.contains(&run.member) && self.rival(run).is_some();
         self.verdict
-            .or_else(|| self.judge_self(own, peer, about_self?))
+            .or_else(|| self.own_conflict(own, peer, about_self?))
             .or_else(|| Some(Conflict::Forked(about_others.iter().find(is_forked)?.member)))
     }
 
-    fn judge_self(&self, own: Run, peer: NodeId, seen: &Run) -> Option<Conflict> {
+    fn own_conflict(&self, own: Run, peer: NodeId, seen: &Run) -> Option<Conflict> {
         let is_this_process = seen.process == own.process;
         let last = match is_this_process {
             // This is too low if the machine's memory was reverted along with its disk.

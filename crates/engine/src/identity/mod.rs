@@ -4,13 +4,13 @@
 //! that it lacks. It then stops serving, and keeps its files.**
 //!
 //! Numbers are no such evidence, because a majority can be wiped, reverted or cloned as easily as
-//! one member. So one witness is enough, a member judges only itself, and a process that has
-//! acknowledged nothing is no witness. If each side has what the other lacks and neither is known to
+//! one member. So one peer's record is enough, a member stops only itself, and a process that has
+//! acknowledged nothing supplies none. If each side has what the other lacks and neither is known to
 //! be the younger, they refuse each other, and the operator chooses.
 //!
 //! | what a member lacks | the evidence | decided by | collected in |
 //! |---|---|---|---|
-//! | writes to its own WAL | a peer remembers them | `History::judge` | the handshake, `core::outdated` |
+//! | writes to its own WAL | a peer remembers them | `History::conflict` | the handshake, `core::outdated` |
 //! | entries that it has acknowledged | the leader counts on them | Raft's `Note::OlderCopy` | heartbeats |
 //! | its registered data directory | the peers refuse this one | `has_acknowledged` | `runtime::peers` |
 //! | its cluster's past | a member has run that it has never seen | `is_older_cluster` | `runtime::probation` |
@@ -45,24 +45,30 @@ pub(crate) fn has_started(member: &Member, has_client_urls: bool) -> bool {
     !member.client_urls.is_empty() || !has_client_urls && !member.name.is_empty()
 }
 
-/// Returns the initial members that the cluster has never seen. Only they can reveal an older
-/// cluster: an operator who changes the membership has chosen to replace whatever ran before.
-pub(crate) fn unseen_initial_members(cluster: ClusterId, root: &ClusterState) -> Vec<&Member> {
-    let are_initial = cluster_id(root.members.keys().copied()) == cluster;
-    root.members.values().filter(|member| are_initial && member.incarnation.is_none()).collect()
+/// Returns the members that the cluster has never seen. Only they can reveal an older cluster.
+pub(crate) fn unseen_members(root: &ClusterState) -> Vec<&Member> {
+    root.members.values().filter(|member| member.incarnation.is_none()).collect()
 }
 
 /// Returns whether `listed`, the member list at the address of the member `unseen`, is that of an
 /// older cluster than `root`: one that has seen that member run, and all members of `root` too.
-pub(crate) fn is_older_cluster(listed: &[Member], root: &ClusterState, unseen: &Member) -> bool {
+pub(crate) fn is_older_cluster(
+    cluster: ClusterId,
+    listed: &[Member],
+    root: &ClusterState,
+    unseen: &Member,
+) -> bool {
     let has_client_urls = root.members.values().any(|member| !member.client_urls.is_empty());
     // A member that is not listed has been removed.
     let has_run = |member: &Member| {
         let row = listed.iter().find(|row| row.id == member.id);
         row.is_none_or(|row| has_started(row, has_client_urls))
     };
-    let is_witness = |row: &Member| row.id == unseen.id || row.peer_urls == unseen.peer_urls;
-    listed.iter().any(|row| is_witness(row) && has_started(row, has_client_urls))
+    // An operator who adds a member at an address has chosen to replace whatever ran there before.
+    let are_initial = cluster_id(root.members.keys().copied()) == cluster;
+    let is_unseen =
+        |row: &Member| row.id == unseen.id || are_initial && row.peer_urls == unseen.peer_urls;
+    listed.iter().any(|row| is_unseen(row) && has_started(row, has_client_urls))
         && root.members.values().filter(|member| member.incarnation.is_some()).all(has_run)
 }
 

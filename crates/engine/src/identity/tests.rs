@@ -9,10 +9,10 @@ fn run(member: NodeId, process: u64, first: u64, last: u64) -> Run {
 }
 
 /// Returns the version that `A` sends if it remembers `seen`.
-fn testimony(seen: Run) -> String {
-    let (witness, mut version) = (History::new(run(A, 1, 0, 0), vec![seen]), "0.4.0".to_string());
-    witness.introduce(&mut version);
-    witness.testify(B, &mut version);
+fn report(seen: Run) -> String {
+    let (peer, mut version) = (History::new(run(A, 1, 0, 0), vec![seen]), "0.4.0".to_string());
+    peer.introduce(&mut version);
+    peer.report_runs(B, &mut version);
     version
 }
 
@@ -21,32 +21,32 @@ fn a_copy_is_detected_however_far_it_has_advanced() {
     let mut stored = vec![run(B, 7, 10, 90), run(B, 8, 100, 400)];
     stored.extend((400..600).map(|start| run(B, start, start, start)));
     let copy = History::new(run(B, 9, 600, 600), stored);
-    let judge = |seen| copy.judge(A, &testimony(seen), true);
+    let conflict = |seen| copy.conflict(A, &report(seen), true);
     let older = |acked| Some(Conflict::OlderCopy { acked, last: 100 });
-    assert_eq!(judge(run(B, 7, 10, 100)), None, "the member's own record may lag");
-    assert_eq!(judge(run(B, 6, 95, 100)), None, "or lack a process");
-    assert_eq!(judge(run(B, 7, 10, 101)), older(101));
-    assert_eq!(judge(run(B, 6, 200, 200)), older(200), "a process after the copy was made");
-    assert_eq!(copy.judge(A, &testimony(run(B, 7, 10, 101)), false), None);
+    assert_eq!(conflict(run(B, 7, 10, 100)), None, "the member's own record may lag");
+    assert_eq!(conflict(run(B, 6, 95, 100)), None, "or lack a process");
+    assert_eq!(conflict(run(B, 7, 10, 101)), older(101));
+    assert_eq!(conflict(run(B, 6, 200, 200)), older(200), "a process after the copy was made");
+    assert_eq!(copy.conflict(A, &report(run(B, 7, 10, 101)), false), None);
 }
 
 #[test]
 fn a_member_does_not_give_way_to_a_process_that_appeared_after_it() {
     let mut original = History::new(run(B, 7, 10, 10), Vec::new());
-    original.meet(A, &testimony(run(B, 6, 0, 10)));
+    original.meet(A, &report(run(B, 6, 0, 10)));
     original.advance(7, 100);
-    assert_eq!(original.judge(A, &testimony(run(B, 7, 10, 100)), true), None);
-    assert_eq!(original.judge(A, &testimony(run(B, 8, 90, 120)), true), Some(Conflict::Forked(B)));
+    assert_eq!(original.conflict(A, &report(run(B, 7, 10, 100)), true), None);
+    assert_eq!(original.conflict(A, &report(run(B, 8, 90, 120)), true), Some(Conflict::Forked(B)));
 }
 
 #[test]
 fn members_that_have_worked_with_different_copies_of_a_third_refuse_each_other() {
     let mut history = History::new(run(B, 2, 0, 0), vec![run(C, 8, 100, 400)]);
-    assert_eq!(history.judge(A, &testimony(run(C, 7, 10, 100)), true), None);
-    let longer = testimony(run(C, 7, 10, 120));
-    assert_eq!(history.judge(A, &longer, true), Some(Conflict::Forked(C)));
+    assert_eq!(history.conflict(A, &report(run(C, 7, 10, 100)), true), None);
+    let longer = report(run(C, 7, 10, 120));
+    assert_eq!(history.conflict(A, &longer, true), Some(Conflict::Forked(C)));
     history.forget(C);
-    assert_eq!(history.judge(A, &longer, true), None);
+    assert_eq!(history.conflict(A, &longer, true), None);
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn a_cluster_is_older_only_if_it_has_seen_all_that_the_other_has() {
     let young = cluster(&[B, C]);
     let is_older = |started: &[NodeId]| {
         let listed = Vec::from_iter(cluster(started).members.into_values());
-        is_older_cluster(&listed, &young, &young.members[&A])
+        is_older_cluster(ClusterId(1), &listed, &young, &young.members[&A])
     };
     assert!(is_older(&[A, B, C]));
     assert!(!is_older(&[A, B]) && !is_older(&[B, C]) && !is_older(&[]));

@@ -1,5 +1,5 @@
 //! The file `member/outdated`, which keeps a member stopped once its data directory has proved to be
-//! an old copy or a clone. A supervisor would otherwise restart it until no witness is running.
+//! an old copy or a clone. A supervisor would otherwise restart it until no intact peer is running.
 
 use super::shared::ExitReason;
 use crate::boot::side_file;

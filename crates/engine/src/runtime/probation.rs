@@ -71,7 +71,7 @@ fn give_way<F: Frontend>(
     }
 }
 
-/// Looks for an older cluster until every initial member has been seen.
+/// Looks for an older cluster until every member has been seen.
 pub(super) async fn check_unseen_members<F: Frontend>(
     shared: Arc<Shared<F>>,
     data_dir: PathBuf,
@@ -81,7 +81,7 @@ pub(super) async fn check_unseen_members<F: Frontend>(
     while !shared.is_stopping() && !F::was_restored(&shared) {
         let root = lock(&shared.root).clone();
         if identity::has_acknowledged(&root, shared.node, incarnation) {
-            let unseen = identity::unseen_initial_members(shared.cluster, &root);
+            let unseen = identity::unseen_members(&root);
             if unseen.is_empty() {
                 return;
             }
@@ -112,7 +112,7 @@ async fn older_cluster_at<F: Frontend>(shared: &Shared<F>, unseen: &Member) -> O
             let root = lock(&shared.root);
             list.cluster == shared.cluster
                 && root.members.get(&unseen.id) == Some(unseen)
-                && identity::is_older_cluster(&list.members, &root, unseen)
+                && identity::is_older_cluster(list.cluster, &list.members, &root, unseen)
         };
         if is_older() && !knows_other_directory {
             // The list may be this cluster's own, if this member is behind.

@@ -196,7 +196,13 @@ impl<F: Frontend> CoreTask<F> {
             match effect {
                 Effect::State(job @ ApplyWorkerJob::Apply(_)) => applies.push(job),
                 Effect::Log(job) => self.wal_jobs.push(job),
-                Effect::Roles { roles, stepped } => self.publish_roles(&roles, &stepped),
+                Effect::Roles { roles, stepped } => {
+                    // The reports that came with the votes must outlast the new leader's entries.
+                    if roles.iter().any(|soft| !soft.leader.is_none()) {
+                        self.router.streams.save_history()?;
+                    }
+                    self.publish_roles(&roles, &stepped);
+                }
                 effect => {
                     if let Effect::Stop(_) = &effect {
                         answered.wake();
