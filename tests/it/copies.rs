@@ -195,7 +195,7 @@ fn a_majority_that_is_reverted_right_after_an_election_loses_its_quorum() {
     let mut cluster = registered_cluster(&[]);
     let (intact, reverted) = revert_majority(&mut cluster, 0);
     intact.start();
-    wait_for_output(intact, &["diagnose"], "was started on an older copy");
+    wait_for_output(intact, &["diagnose"], "keep every data directory");
     let has_exited = |member: &mut Member| member.exits_within(Duration::from_secs(5)).is_some();
     assert!(reverted.iter_mut().any(has_exited));
     assert_survivor_has(intact, "precious");
