@@ -95,8 +95,8 @@ struct Options {
     /// grows until the server is too slow for it.
     #[arg(long, value_delimiter = ',', value_name = "FIRST,LAST", group = "mode")]
     nodes: Vec<std::num::NonZeroUsize>,
-    /// Only measure each thread's CPU time per put, with each of these values of --apply-threads
-    /// and --raft-threads. Compares --builds if they are given.
+    /// Only measure each thread's CPU time per put, with each of these values of --apply-threads.
+    /// Compares --builds if they are given.
     #[arg(long, value_delimiter = ',', group = "mode", value_parser = RangedU64ValueParser::<usize>::new().range(..=8))]
     threads: Vec<usize>,
     /// Only measure the bytes written for 200 puts of 2 kB a second.

@@ -28,8 +28,8 @@ fn threads(member: &Member) -> Threads {
     tasks.expect("a running member").flatten().filter_map(of_task).collect()
 }
 
-/// Runs the load on three members, once for each of `counts`, which are values of both
-/// `--apply-threads` and `--raft-threads`.
+/// Runs the load on three members, once for each of `counts`, which are values of
+/// `--apply-threads`.
 pub async fn run(options: &Options, counts: &[usize]) {
     println!(
         "| build | threads | keyspaces | puts/s | the busiest member's threads: µs of CPU per put (waits per 1,000 puts) |"
@@ -40,8 +40,7 @@ pub async fn run(options: &Options, counts: &[usize]) {
         // A release without these flags runs with its defaults.
         let help = std::process::Command::new(build).arg("--help").output().expect("the server");
         let help = String::from_utf8_lossy(&help.stdout);
-        let known =
-            ["--apply-threads", "--raft-threads"].into_iter().filter(|it| help.contains(it));
+        let known = ["--apply-threads"].into_iter().filter(|it| help.contains(it));
         let flags = Vec::from_iter(known.map(|flag| format!("{flag}={count}")));
         let flags = &Vec::from_iter(flags.iter().map(String::as_str));
         let cluster = Cluster::start_with(Kind::Quorate, build, 3, false, flags);

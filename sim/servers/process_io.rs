@@ -6,7 +6,6 @@ use super::net::{Fabric, SimNet};
 use super::process::{SimProcess, SimTasks};
 use crate::isolation::lock;
 use crate::plan::Plan;
-use quorate_engine::io::tasks::Threads;
 use quorate_engine::io::{Entropy, Io, MemDisk};
 use quorate_raft::types::prng::Prng;
 use std::sync::{Arc, Mutex};
@@ -14,8 +13,6 @@ use std::sync::{Arc, Mutex};
 /// Builds the simulated `Io` for one process.
 pub fn io(sim_process: &Arc<SimProcess>, disk: &MemDisk, fabric: &Arc<Fabric>, plan: &Plan) -> Io {
     let purpose = format!("entropy-{}", sim_process.number);
-    let raft = 1 + plan.stream(&format!("threads-{}", sim_process.number)).below(3) as usize;
-    let threads = Threads { raft, ..Threads::default() };
     Io {
         disk: Arc::new(SimDisk::new(disk.clone(), sim_process.clone())),
         clock: Arc::new(SimClock::new(
@@ -25,7 +22,7 @@ pub fn io(sim_process: &Arc<SimProcess>, disk: &MemDisk, fabric: &Arc<Fabric>, p
             sim_process.number,
         )),
         net: Arc::new(SimNet::new(fabric.clone(), sim_process.clone())),
-        tasks: Arc::new(SimTasks { sim_process: sim_process.clone(), threads }),
+        tasks: Arc::new(SimTasks { sim_process: sim_process.clone() }),
         entropy: Arc::new(SimEntropy(Mutex::new(plan.stream(&purpose)))),
     }
 }

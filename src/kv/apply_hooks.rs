@@ -5,7 +5,6 @@ use super::action::Counting;
 use super::codec::command::{decode_proposal, encode_request};
 use super::effect::{Changes, KvEffect};
 use super::mvcc::{ApplyContext, BY_KEY_BUFFER, Keyspace, LeaseChange, event_bytes, quota_cost};
-use super::mvcc::{COMPRESSED_BYTES_MIN, Frames};
 use super::request::Response;
 use super::types::auth::TokenChange;
 use super::types::command::CompactRequest;
@@ -16,7 +15,7 @@ use bytes::Bytes;
 use quorate_engine::apply::BatchBuilder;
 use quorate_engine::apply::checkpoint::CheckpointPolicy;
 use quorate_engine::codec::DecodeError;
-use quorate_engine::extension::{ApplyHooks, Compaction, Prepared};
+use quorate_engine::extension::{ApplyHooks, Compaction};
 use quorate_engine::types::version::ClusterVersion;
 use quorate_engine::types::{Payload, Proposal};
 use quorate_storage::btree::{TreeKind, View};
@@ -33,7 +32,6 @@ impl ApplyHooks<Keyspace> for KvExtension {
     /// the sender merges into `BY_KEY`.
     const LOCAL_TREES: &'static [TreeKind] = &[BY_KEY_BUFFER];
     const HAS_IDENTICAL_TREES: bool = true;
-    const PREPARED_BYTES_MIN: usize = COMPRESSED_BYTES_MIN;
 
     fn encode(id: RequestId, request: &Request) -> Bytes {
         encode_request(id, request.caller.as_ref(), &request.command)
@@ -96,14 +94,6 @@ impl ApplyHooks<Keyspace> for KvExtension {
     ) -> Result<Option<AppliedCommand>, StorageError> {
         let done = keyspace.apply_step(caller.as_ref(), &command, &at, budget)?;
         Ok(done.map(|(applied, unreported)| AppliedCommand { command, applied, unreported }))
-    }
-
-    fn prepare(request: &Request) -> Option<Prepared> {
-        Frames::of(&request.command).map(|frames| Box::new(frames) as Prepared)
-    }
-
-    fn use_prepared(keyspace: &mut Keyspace, prepared: Prepared) {
-        keyspace.frames = *prepared.downcast().expect("`prepare` has made it");
     }
 
     fn prefetch(keyspace: &Keyspace, request: &Request) {

@@ -46,7 +46,7 @@ pub fn starting(config: &Config, threads: Threads, initialized: bool) {
         "cache-bytes" = config.cache_bytes,
         "client-threads" = config.client_threads,
         "apply-threads" = threads.apply,
-        "raft-threads" = threads.raft,
+        "raft-threads" = 1,
         "starting an etcd server"
     );
 }

@@ -184,21 +184,6 @@ impl Log {
         self.cache_bytes
     }
 
-    /// See `Replica::touch_fields`.
-    #[inline]
-    pub fn touch_fields(&self) -> usize {
-        let queues = self.cache.len() ^ self.writes.len() ^ self.runs.len();
-        queues ^ self.conf_changes.len() ^ self.damaged.len() ^ self.last.0 as usize
-    }
-
-    /// See `Replica::touch_log`.
-    #[inline]
-    pub fn touch_ends(&self) -> u64 {
-        let index = |entry: Option<&Entry>| entry.map_or(0, |entry| entry.index.0);
-        let run = self.runs.back().map_or(0, |run| run.0.0);
-        index(self.cache.front()) ^ index(self.cache.back()) ^ run
-    }
-
     /// Returns the term of the entry at `index`, which may be the last trimmed entry, or `None` if
     /// the index is outside the log.
     pub fn term(&self, index: LogIndex) -> Option<Term> {

@@ -6,11 +6,10 @@
 //! changed commit index, and reports a change of leader or role.
 //!
 //! `election` holds the changes of role, `status` the accessors, `eviction` the compact form of an
-//! idle replica, `repair` the handling of damaged storage, and `prefetch` reads for the CPU's cache.
+//! idle replica, and `repair` the handling of damaged storage.
 
 mod election;
 mod eviction;
-mod prefetch;
 mod repair;
 mod status;
 

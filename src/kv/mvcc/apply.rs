@@ -126,7 +126,6 @@ impl Keyspace {
             Err(ReadError::Storage(error)) => return Err(error),
         };
         let applied = write.finish(reply, at);
-        self.frames = Default::default();
         self.check()?;
         Ok(Some(applied))
     }

@@ -183,7 +183,6 @@ impl Keyspace {
             changes: 0,
             stored_progress: None,
             suspended: None,
-            frames: Default::default(),
         };
         keyspace.load()?;
         Ok(keyspace)

@@ -108,7 +108,6 @@ pub(crate) use check::total_ops_max;
 pub use check::{check_delete, check_put, check_range, check_txn, is_read_only, quota_cost};
 #[cfg(any(test, feature = "inside"))]
 pub use compression::incompressible_text;
-pub(crate) use compression::{Frames, VALUE_BYTES_MIN as COMPRESSED_BYTES_MIN};
 pub use deferred_range::DeferredRange;
 pub(crate) use delete_cost::DeleteCounter;
 pub use delete_cost::{DeleteCost, Deletion};
@@ -179,6 +178,4 @@ pub struct Keyspace {
     stored_progress: Option<(LogIndex, i64, Revision, Compression)>,
     /// The large command that `apply_step` has begun and not finished.
     suspended: Option<Box<WriteState>>,
-    /// The next command's values, if another thread has compressed them.
-    pub(crate) frames: Frames,
 }

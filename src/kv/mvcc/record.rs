@@ -154,20 +154,11 @@ impl Parts {
     /// Returns the record `raw` with its value compressed, or `None` if it should be stored as it
     /// is.
     pub fn compress(&self, raw: &[u8]) -> Option<Vec<u8>> {
-        self.with_frame(raw, compression::compress)
-    }
-
-    /// Like `compress`, with the frame that `frame_of` returns for the value.
-    fn with_frame(
-        &self,
-        raw: &[u8],
-        frame_of: impl FnOnce(&[u8]) -> Option<Vec<u8>>,
-    ) -> Option<Vec<u8>> {
         let (head, value) = raw.split_at(self.value_at);
         if head[0] & (COMPRESSED | VALUE_APART) != 0 {
             return None;
         }
-        let frame = frame_of(value)?;
+        let frame = compression::compress(value)?;
         let mut out = Vec::with_capacity(head.len() + 4 + frame.len());
         out.extend_from_slice(head);
         out[0] |= COMPRESSED;
@@ -331,10 +322,6 @@ impl Record {
     /// Returns this record with its value compressed, or `None` if it should be stored as it is.
     pub fn compressed(&self) -> Option<Bytes> {
         self.parts.compress(&self.raw).map(Bytes::from)
-    }
-    /// Like `compressed`, with `frame`, the result of compressing the value.
-    pub fn with_frame(&self, frame: Vec<u8>) -> Option<Bytes> {
-        self.parts.with_frame(&self.raw, |_| Some(frame)).map(Bytes::from)
     }
     /// Returns the length of the value in bytes, or `None` if this record holds neither the value
     /// nor its length.

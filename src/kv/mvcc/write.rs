@@ -182,8 +182,7 @@ impl Write<'_> {
         let keyspace = &mut *self.keyspace;
         let record = Record::encode(new, old, keyspace.state.compact_revision);
         let live = record.is_live();
-        let value = new.value.filter(|_| keyspace.is_compressed());
-        let compressed = value.and_then(|it| record.with_frame(keyspace.frames.compress(it)?));
+        let compressed = keyspace.is_compressed().then(|| record.compressed()).flatten();
         let stored = compressed.unwrap_or_else(|| record.raw().clone());
         if let Some(saved) = keyspace.saved_bytes_at(record.revision) {
             *saved = saved.saturating_add((record.raw().len() - stored.len()) as u64);

@@ -185,8 +185,7 @@ const MEMBER: &[Flag] = &[
          0 and the process has a cgroup memory limit, the member starts at most one thread per 64 \
          MiB of that limit"),
     flag("raft-threads", "N", "0",
-        "Number of threads that run Raft when many keyspaces are busy, up to 8; 0 means a quarter of \
-         the CPU cores, but 1 to 4. With more than one, another thread writes large batches to the WAL"),
+        "Has no effect, because one thread runs Raft for all keyspaces"),
 ];
 
 #[rustfmt::skip]

@@ -34,7 +34,7 @@ use quorate::startup::{ClusterOptions, Location, Names};
 pub use quorate::startup::{InitialClusterState, InitialMember};
 use quorate_engine::io::tasks::Threads;
 use quorate_engine::tls::TlsOptions;
-use quorate_engine::types::limits::{APPLY_THREADS_MAX, RAFT_THREADS_MAX};
+use quorate_engine::types::limits::APPLY_THREADS_MAX;
 use quorate_engine::types::url::Url;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -171,8 +171,8 @@ fn invalid<T>(text: impl Into<String>) -> Result<T, ConfigError> {
     Err(ConfigError(text.into()))
 }
 
-/// Returns `--apply-threads` and `--raft-threads`, which `Config::new` has validated. `Config` is a
-/// released struct, and so cannot gain fields for them.
+/// Returns `--apply-threads`, which `Config::new` has validated. `Config` is a
+/// released struct, and so cannot gain a field for it.
 pub(crate) fn threads(raw_flags: &RawFlags) -> Threads {
     read_threads(&mut FlagReader { raw_flags, problems: Vec::new(), warnings: Vec::new() })
 }
@@ -186,7 +186,9 @@ fn read_threads(flags: &mut FlagReader<'_>) -> Threads {
         threads as usize
     };
     let apply = read("apply-threads", APPLY_THREADS_MAX);
-    Threads { apply, raft: read("raft-threads", RAFT_THREADS_MAX) }
+    // This flag has no effect, but keeps its range.
+    read("raft-threads", 8);
+    Threads { apply }
 }
 
 impl Config {

@@ -27,9 +27,8 @@ use quorate_engine::types::version::ClusterVersion;
 use quorate_engine::types::{
     ClusterId, GroupId, Incarnation, LogIndex, Member as MemberRow, NodeId, StorageError, Term,
 };
-use quorate_engine::workers::apply::{LentJob, Preparation};
+use quorate_engine::workers::apply::LentJob;
 use quorate_engine::{StateMachine, boot};
-use quorate_raft::types::prng::Prng;
 use quorate_raft::{PeerState, PeerStatus};
 use quorate_storage::btree::{Store, StoreOptions};
 use std::collections::VecDeque;
@@ -142,11 +141,7 @@ pub struct Live<M: StateMachine> {
     pub roots: [Arc<ClusterState>; 2],
     /// The number of threads that share the apply worker.
     pub apply_threads: usize,
-    /// The number of threads that step Raft replicas, and the source of their order.
-    raft_threads: (usize, Prng),
     pub applying: Vec<Applying<M>>,
-    /// The work of idle apply threads that has yet to end.
-    preparing: Vec<Preparation<M>>,
     /// The effects of the apply worker's steps that have not yet been passed to the application and
     /// the core, each with the group that is held until then.
     pub publishing: VecDeque<(Vec<Effect<M>>, Option<GroupId>)>,
@@ -242,7 +237,6 @@ impl<M: StateMachine> Live<M> {
         // The number differs between members, so equal replicas show that it changes no result.
         let mut rng = plan.stream(&format!("apply-threads-{}", member.core.config().origin));
         let apply_threads = pick(&mut rng, &[1, 1, 2, 4]);
-        let raft_threads = (pick(&mut rng, &[1, 2, 3, 8]), Prng::new(rng.below(u64::MAX)));
         // Read the state that would survive a power failure right now. The caller checks that the
         // member's in-memory state equals it, because a member must start only from durable state.
         let durable: Arc<dyn Disk> = Arc::new(disk.fork());
@@ -273,9 +267,7 @@ impl<M: StateMachine> Live<M> {
             dirtied_by_compaction: 0,
             roots: Default::default(),
             apply_threads,
-            raft_threads,
             applying: Vec::new(),
-            preparing: Vec::new(),
             publishing: VecDeque::new(),
             evicted: BTreeMap::new(),
             published: BTreeMap::new(),
@@ -353,17 +345,6 @@ impl<M: StateMachine> Live<M> {
     fn quarantined_state(&self, group: GroupId) -> Option<&((LogIndex, u64), M::View)> {
         self.published.get(&group).filter(|_| self.applier().is_quarantined(group))
     }
-    /// Lets the idle apply threads prepare entries of the held groups. If they `are_late`, they do the
-    /// work only at the next call.
-    pub fn prepare_entries(&mut self, are_late: bool) {
-        self.preparing.drain(..).for_each(Preparation::run);
-        let worker = &mut self.member.state;
-        let idle = self.apply_threads.saturating_sub(worker.held());
-        self.preparing.extend(std::iter::from_fn(|| worker.take_preparation()).take(2 * idle));
-        if !are_late {
-            self.preparing.drain(..).for_each(Preparation::run);
-        }
-    }
 
     /// Returns the job to which the group is lent. It changes nothing until its event.
     fn lent(&self, group: GroupId) -> Option<&LentJob<M>> {
@@ -419,14 +400,7 @@ impl<M: StateMachine> Live<M> {
     pub fn end_iteration(&mut self) -> Vec<Effect<M>> {
         self.is_iteration_end_due = false;
         self.roots = [self.roots[1].clone(), self.root()];
-        let (core, (threads, order)) = (&mut self.member.core, &mut self.raft_threads);
-        let mut shards: Vec<_> = core.lend_shards(*threads, 1).into_iter().flatten().collect();
-        while !shards.is_empty() {
-            let mut shard = shards.swap_remove(order.below(shards.len() as u64) as usize);
-            shard.run();
-            core.give_back(shard);
-        }
-        core.end_iteration()
+        self.member.core.end_iteration()
     }
 
     /// Updates the peer book (the transport's table of known peers) from the membership in `root`.

@@ -313,8 +313,7 @@ impl<A: Application> World<A> {
         if is_damaged {
             live.keep_views();
         }
-        let Applying { mut job, took_steps, ends_us } = live.applying.remove(at);
-        live.prepare_entries(ends_us.is_multiple_of(4));
+        let Applying { mut job, took_steps, .. } = live.applying.remove(at);
         let (group, before) = (job.group(), job.applied());
         let dirty_before = live.applier().store().sizes().dirty_bytes;
         job.run();

@@ -10,7 +10,6 @@
 use super::large::{Progress, Steps};
 use super::meta::GroupMeta;
 use super::policy::CheckpointPolicy;
-use super::prepared::PreparedEntries;
 use super::{AppliedBatch, Applier, BatchBuilder, GroupState, Membership, STEP_BYTES, used_bytes};
 use crate::StateMachine;
 use crate::extension::ApplyHooks;
@@ -18,7 +17,6 @@ use crate::types::version::ClusterVersion;
 use crate::types::{Entry, EntryKind, GroupId, LogIndex, StorageError};
 use quorate_raft::buggify;
 use quorate_storage::btree::{Store, cold_reads};
-use std::sync::Arc;
 
 /// Number of applied bytes after which the free disk space is checked again.
 const FREE_SPACE_CHECK_BYTES: u64 = 1 << 20;
@@ -37,8 +35,6 @@ pub(crate) struct Loan<M: StateMachine> {
     /// each of those stays in memory until it is checkpointed.
     step_bytes: u64,
     budget: Option<usize>,
-    /// Set if other threads may prepare some of the entries.
-    pub prepared: Option<Arc<PreparedEntries>>,
     /// The group's applied index and the store's dirty bytes when the loan began.
     before: (LogIndex, u64),
     /// The number and size of the entries that have been applied.
@@ -106,9 +102,6 @@ impl<M: StateMachine> Loan<M> {
                 continue;
             }
             let steps = budget.map(|budget| Steps { budget, is_first: last.is_none() });
-            if let Some(prepared) = self.prepared.as_ref().and_then(|it| it.reach(entry.index)) {
-                M::Extension::use_prepared(&mut state.machine, prepared);
-            }
             let cold_before = cold_reads();
             let progress =
                 state.apply_entry(entry, self.origin, root.as_mut(), &mut batch, steps)?;
@@ -167,7 +160,6 @@ impl<M: StateMachine> Applier<M> {
             policy: self.policy,
             step_bytes: (self.cache_bytes_max / 8).max(least_bytes),
             budget,
-            prepared: None,
             applied: (0, 0),
             starts_compaction: false,
             root_changed: false,

@@ -24,7 +24,6 @@ mod large;
 pub(crate) mod loan;
 pub mod meta;
 pub mod policy;
-pub(crate) mod prepared;
 mod promotions;
 mod quarantine;
 mod ranges;

@@ -56,10 +56,8 @@ impl<M: StateMachine> Core<M> {
         if let Some(before) = root_before {
             self.root_changed(&before);
         }
-        match (overtaken, batch.confs.is_empty()) {
-            (true, _) => {}
-            (false, true) => self.host.queue_applied(group, index),
-            (false, false) => self.host.applied(group, index, batch.confs),
+        if !overtaken {
+            self.host.applied(group, index, batch.confs);
         }
         M::Extension::on_progress(self, group);
         self.serve_reads(group);

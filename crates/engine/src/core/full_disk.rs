@@ -383,9 +383,9 @@ impl<M: StateMachine> Core<M> {
     }
 
     fn admits_entries(&mut self, group: GroupId, commit: LogIndex, entries: &[Entry]) -> bool {
-        if !self.groups.contains_key(&group) {
+        let Some(last) = self.host.replica(group).map(|replica| replica.last()) else {
             return true;
-        }
+        };
         let bytes = entries.iter().map(|entry| entry.cost() as u64).sum();
         if !self.is_disk_exhausted() {
             if let Some(group_state) = self.disk.group_states.get_mut(&group) {
@@ -393,8 +393,6 @@ impl<M: StateMachine> Core<M> {
             }
             return self.reserve_wal_space(bytes);
         }
-        self.host.run_queued();
-        let last = self.host.replica(group).expect("every group has a replica").last();
         self.review_disk();
         // Entries are harmless if they add no data. While NOSPACE is active that is true of all
         // entries, because the state machine then refuses commands that would add data.

@@ -32,7 +32,6 @@ mod log_repair;
 mod membership;
 mod outdated;
 mod peers;
-mod prefetch;
 pub mod quiescence;
 pub mod quota;
 mod raft_output;
@@ -48,7 +47,6 @@ mod scrub;
 mod shutdown;
 mod snapshot_backoff;
 mod snapshot_fetch;
-mod steps;
 mod store_repair;
 mod tick;
 mod trim;
@@ -270,9 +268,6 @@ impl<M: StateMachine> Core<M> {
 
     /// Processes one action. Its effects are returned by the next `end_iteration`.
     pub fn handle(&mut self, action: Action<M>) {
-        if !steps::is_routine(&action) {
-            self.host.run_queued();
-        }
         match action {
             Action::Tick { now_ms } => self.tick(now_ms),
             Action::Frame { from, incarnation, message } => self.frame(from, incarnation, message),
@@ -298,7 +293,7 @@ impl<M: StateMachine> Core<M> {
             Action::FinalizeUpgrade { token } => self.finalize_upgrade(token),
             Action::VersionPrepared { version } => self.version_prepared(version),
             Action::Cancel { token } => self.cancel(token),
-            Action::Persisted { batch } => self.host.queue_persisted(batch),
+            Action::Persisted { batch } => self.host.persisted(batch),
             Action::Applied { batch } => self.applied(*batch),
             Action::Compacted { answered } => {
                 for entry in answered {

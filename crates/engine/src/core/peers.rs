@@ -5,7 +5,6 @@ use super::action::NotAdmitted;
 use super::effect::Effect;
 use crate::StateMachine;
 use crate::extension::CoreHooks;
-use crate::multiraft::host::PREFETCH_GROUPS;
 use crate::multiraft::wire::{EXTENSION_TAGS, NodeMessage};
 use crate::types::{Incarnation, Message, MessageBody, NodeId};
 use bytes::Bytes;
@@ -79,15 +78,8 @@ impl<M: StateMachine> Core<M> {
         match message {
             NodeMessage::NodeHeartbeat(heartbeat) => self.on_node_heartbeat(from, heartbeat),
             NodeMessage::Raft(messages) => {
-                let mut messages = messages.into_iter();
-                while !messages.as_slice().is_empty() {
-                    // Only a forwarded proposal needs its replica before the step.
-                    let next = messages.as_slice().iter().take(PREFETCH_GROUPS);
-                    let next = next.filter(|it| matches!(it.body, MessageBody::Propose { .. }));
-                    self.host.prefetch(next.map(|message| message.group));
-                    for message in messages.by_ref().take(PREFETCH_GROUPS) {
-                        self.raft_message(from, message);
-                    }
+                for message in messages {
+                    self.raft_message(from, message);
                 }
             }
             NodeMessage::SnapshotFetch(fetch) => self.chunk_requested(from, fetch),
@@ -135,7 +127,7 @@ impl<M: StateMachine> Core<M> {
                 MessageBody::Propose { data } if self.must_buffer_proposals(message.group) => {
                     self.buffer_proposals(message.group, data);
                 }
-                _ => self.host.queue_message(message),
+                _ => self.host.receive(message),
             }
         }
     }

@@ -21,10 +21,10 @@ impl<M: StateMachine> Core<M> {
         let groups_to_flush = std::mem::take(&mut self.groups_to_flush);
         for id in groups_to_flush {
             let Some(group) = self.groups.get_mut(&id) else { continue };
-            self.host.unquiesce(id);
+            self.host.wake(id);
             if !group.outgoing.is_empty() {
                 let data = std::mem::take(&mut group.outgoing);
-                self.host.queue(id, Input::Propose { data });
+                self.host.step(id, Input::Propose { data });
             }
             self.start_read_round(id);
         }

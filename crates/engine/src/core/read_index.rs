@@ -155,7 +155,7 @@ impl<M: StateMachine> Core<M> {
         let context = self.read_rounds.next_context.max(1);
         if reads.issue(self.now_ms, context) {
             self.read_rounds.next_context = context.wrapping_add(1);
-            self.host.queue(group, Input::ReadIndex { context });
+            self.host.step(group, Input::ReadIndex { context });
         }
         if reads.is_queued() {
             self.groups_to_flush.insert(group);

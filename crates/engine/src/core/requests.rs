@@ -384,11 +384,7 @@ impl<M: StateMachine> Core<M> {
     pub(super) fn dispatch(&mut self, seq: u64) {
         let Some(request) = self.requests.pending.get(&seq) else { return };
         let group = request.group;
-        match request.kind {
-            // Its step resets the idle time, on the thread that has the replica in its cache.
-            RequestKind::Proposal => self.host.unquiesce(group),
-            _ => self.host.wake(group),
-        }
+        self.host.wake(group);
         let gated = match &request.kind {
             RequestKind::Query(_) => return M::Extension::dispatch_query(self, seq),
             RequestKind::Publish | RequestKind::Membership { .. } | RequestKind::Compacting => {

@@ -3,7 +3,6 @@
 use super::{Core, REQUESTS_COUNTED_MAX};
 use crate::StateMachine;
 use crate::extension::CoreHooks;
-use crate::multiraft::host::PREFETCH_GROUPS;
 use crate::multiraft::wire::NodeHeartbeat;
 use crate::types::{ConfState, GroupId};
 
@@ -43,10 +42,7 @@ impl<M: StateMachine> Core<M> {
         // Review quiescence and tick each group in the same loop. With thousands of groups, a
         // second loop would no longer find their state in the CPU cache.
         let wanted = self.wanted_conf();
-        for (at, &group) in groups.iter().enumerate() {
-            if at % PREFETCH_GROUPS == 0 {
-                self.prefetch(groups[at..].iter().copied());
-            }
+        for &group in &groups {
             if let Some(heartbeat) = heartbeat.as_mut().filter(|_| group != GroupId::ROOT) {
                 self.review_quiescence(group, heartbeat);
             }

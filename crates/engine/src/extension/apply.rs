@@ -10,7 +10,6 @@ use crate::types::{Error, LogIndex, Proposal, RequestId, StorageError};
 use crate::{ApplyContext, StateMachine};
 use bytes::{Bytes, BytesMut};
 use quorate_storage::btree::{TreeKind, View};
-use std::any::Any;
 use std::fmt::Debug;
 use std::path::Path;
 
@@ -38,10 +37,6 @@ impl Compaction {
     }
 }
 
-/// The result of `ApplyHooks::prepare`.
-#[doc(hidden)]
-pub type Prepared = Box<dyn Any + Send + Sync>;
-
 /// Extends how commands are encoded and applied, and how a state machine's trees are maintained.
 #[expect(unused_variables, reason = "the default hooks ignore their arguments")]
 pub trait ApplyHooks<M: StateMachine>: Debug + Sized + Send + 'static {
@@ -64,10 +59,6 @@ pub trait ApplyHooks<M: StateMachine>: Debug + Sized + Send + 'static {
     /// compaction has finished. If so, a repair may combine key ranges from several replicas.
     #[doc(hidden)]
     const HAS_IDENTICAL_TREES: bool = false;
-
-    /// The size of the smallest encoded command for which `prepare` may do anything.
-    #[doc(hidden)]
-    const PREPARED_BYTES_MIN: usize = usize::MAX;
 
     /// Encodes a proposal. It must begin with `codec::proposal::encode_header`.
     fn encode(id: RequestId, command: &M::Command) -> Bytes;
@@ -140,18 +131,6 @@ pub trait ApplyHooks<M: StateMachine>: Debug + Sized + Send + 'static {
     ) -> Result<Option<M::Reply>, StorageError> {
         machine.apply(command, at).map(Some)
     }
-
-    /// Does the part of a command's work that depends on no state, such as compression. An idle thread
-    /// may call this while the command waits for earlier ones.
-    #[doc(hidden)]
-    fn prepare(command: &M::Command) -> Option<Prepared> {
-        None
-    }
-
-    /// Passes the result of `prepare` for the next command. Most commands get none, so it must change
-    /// only how long the command takes.
-    #[doc(hidden)]
-    fn use_prepared(machine: &mut M, prepared: Prepared) {}
 
     /// Starts reading the pages that `command` will need (`View::prefetch`). Called for the
     /// remaining commands of a batch once one of them has had to wait for the disk.

@@ -22,8 +22,6 @@ pub mod opener;
 mod plain;
 
 pub use self::core::CoreHooks;
-#[doc(hidden)]
-pub use apply::Prepared;
 pub use apply::{ApplyHooks, Compaction};
 
 use crate::StateMachine;

@@ -43,19 +43,13 @@ pub trait Tasks: Send + Sync {
 pub struct Threads {
     /// The threads that apply log entries.
     pub apply: usize,
-    /// The threads that step Raft replicas, including the core's.
-    pub raft: usize,
 }
 
 impl Threads {
     /// Replaces each 0 with the default for a machine with this many cores.
     pub fn on(self, cores: usize) -> Threads {
-        let or = |given: usize, default: usize| if given == 0 { default } else { given };
-        Threads {
-            // Even a small machine gets two, so that one slow group does not stop the others.
-            apply: or(self.apply, (cores / 4).clamp(2, 8)),
-            raft: or(self.raft, (cores / 4).clamp(1, 4)),
-        }
+        // Even a small machine gets two, so that one slow group does not stop the others.
+        if self.apply == 0 { Threads { apply: (cores / 4).clamp(2, 8) } } else { self }
     }
 }
 

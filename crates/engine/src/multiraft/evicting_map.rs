@@ -92,12 +92,6 @@ impl<T: Evictable> EvictingMap<T> {
         Some(self.entries.get(group)?.whole(*group, &self.loaded))
     }
 
-    /// Returns the group's value, unless it is evicted.
-    #[inline]
-    pub(crate) fn get_loaded(&self, group: GroupId) -> Option<&T> {
-        self.entries.get(&group)?.whole.get().map(Box::as_ref)
-    }
-
     /// Returns the group's value mutably, loading it if it is evicted.
     #[inline]
     pub fn get_mut(&mut self, group: &GroupId) -> Option<&mut T> {

@@ -10,7 +10,7 @@
 //!                          store   SnapshotServer ─┴─ Installer   (snapshots between nodes)
 //! ```
 //!
-//! `Host` runs on the core's thread, which may lend shards of it to others, and `Applier` on the apply worker. The store worker runs
+//! `Host` runs on the core's thread, and `Applier` on the apply worker. The store worker runs
 //! checkpoints (`CheckpointJob`) and snapshot transfers (`SnapshotServer`, `Installer`). These
 //! components communicate only by passing values, so the simulator can run their steps as separate
 //! events.

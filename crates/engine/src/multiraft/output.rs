@@ -130,25 +130,6 @@ impl HostOutput {
         self.notes.retain(|(of, _)| *of != group);
     }
 
-    /// Moves all of `other` to the end of this output.
-    pub(super) fn append(&mut self, other: &mut HostOutput) {
-        if other.is_empty() {
-            return;
-        }
-        self.messages.append(&mut other.messages);
-        self.applies.append(&mut other.applies);
-        self.log_reads.append(&mut other.log_reads);
-        self.reads_ready.append(&mut other.reads_ready);
-        self.reads_dropped.append(&mut other.reads_dropped);
-        self.dropped.append(&mut other.dropped);
-        self.conf_dropped.append(&mut other.conf_dropped);
-        self.snapshots_wanted.append(&mut other.snapshots_wanted);
-        self.installs_wanted.append(&mut other.installs_wanted);
-        self.soft.append(&mut other.soft);
-        self.confs.append(&mut other.confs);
-        self.notes.append(&mut other.notes);
-    }
-
     /// Returns whether there is no output.
     pub fn is_empty(&self) -> bool {
         self.messages.is_empty()

@@ -75,9 +75,7 @@ pub struct Config {
     /// The number of threads that apply commands, up to 64. Each group uses one at a time. Default: 0,
     /// which means a quarter of the cores, but 2 to 8.
     pub apply_threads: usize,
-    /// The number of threads that run Raft when many groups are busy, up to 8. With more than one,
-    /// another thread writes large batches to the WAL. Default: 0, which means a quarter of the
-    /// cores, but 1 to 4.
+    /// Has no effect, because one thread runs Raft for all groups.
     pub raft_threads: usize,
     /// Values for the state machines, such as handles and settings, which they get in
     /// [`OpenContext::values`](crate::OpenContext::values). Default: none.
@@ -191,7 +189,6 @@ impl Config {
                 "replace_after must be at least election_timeout",
             ),
             (self.apply_threads <= limits::APPLY_THREADS_MAX, "apply_threads must be at most 64"),
-            (self.raft_threads <= limits::RAFT_THREADS_MAX, "raft_threads must be at most 8"),
         ];
         rules.iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, rule)| Err(rule.to_string()))
     }

@@ -162,7 +162,7 @@ fn run<M: StateMachine>(config: &Config, started: Started<M>) {
             net,
             ..tokio_backend::io_with_threads(
                 runtime.handle().clone(),
-                Threads { apply: config.apply_threads, raft: config.raft_threads },
+                Threads { apply: config.apply_threads },
             )
         };
         open(io, config, &urls, WalOptions::default()).await

@@ -99,10 +99,10 @@ async fn a_member_that_lacks_a_task_exits_with_the_cause() {
             }
         }
         fn threads(&self) -> Threads {
-            Threads { apply: 2, raft: 2 }
+            Threads { apply: 2 }
         }
     }
-    for name in ["core", "raft", "wal", "state", "store", "readiness"] {
+    for name in ["core", "state", "store", "readiness"] {
         let io = tokio_backend::io(tokio::runtime::Handle::current());
         let free = io.net.listen("127.0.0.1:0".to_string()).await.expect("a free port");
         let url = format!("http://{}", free.local_addr());

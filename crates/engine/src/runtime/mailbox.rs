@@ -76,12 +76,6 @@ impl<T> Mailbox<T> {
         self.lock().is_empty()
     }
 
-    /// Waits for an item, and removes it. For queues that hold very few items.
-    pub(super) async fn first(&self) -> T {
-        self.filled().await;
-        self.lock().remove(0)
-    }
-
     /// Resolves once the queue is not empty. Only one task may wait at a time.
     pub async fn filled(&self) {
         loop {

@@ -17,7 +17,6 @@
 
 mod apply_threads;
 mod core_task;
-mod helper;
 
 use super::clean_shutdown::{CleanShutdownFile, Position};
 use super::mailbox::Mailbox;
@@ -36,7 +35,7 @@ use crate::repair::RepairEvent;
 use crate::types::{GroupId, LogIndex, StorageError};
 use crate::workers::apply::ApplyWorkerJob;
 use crate::workers::store::{StoreJob, StoreStep, StoreWorker};
-use apply_threads::Spares;
+use apply_threads::IdleThreads;
 use futures_util::future::select_all;
 use quorate_raft::Note;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -120,7 +119,7 @@ pub fn spawn<F: Frontend>(
         streams: streams.clone(),
         store: Arc::default(),
         is_save_urgent: Arc::default(),
-        spares: Arc::default(),
+        idle_threads: Arc::default(),
     };
     let log_ends = LogEnds::default();
     let spawner = &shared.io.tasks;
@@ -175,7 +174,7 @@ struct Router<F: Frontend> {
     streams: Arc<Streams<F>>,
     store: Arc<Mailbox<StoreJob>>,
     is_save_urgent: Arc<AtomicBool>,
-    spares: Arc<Spares>,
+    idle_threads: Arc<IdleThreads>,
 }
 
 impl<F: Frontend> Clone for Router<F> {
@@ -185,7 +184,7 @@ impl<F: Frontend> Clone for Router<F> {
             streams: self.streams.clone(),
             store: self.store.clone(),
             is_save_urgent: self.is_save_urgent.clone(),
-            spares: self.spares.clone(),
+            idle_threads: self.idle_threads.clone(),
         }
     }
 }

@@ -90,7 +90,3 @@ pub const fn buffer_bytes(cache_bytes: usize) -> u64 {
 /// Maximum number of threads that apply log entries.
 #[doc(hidden)]
 pub const APPLY_THREADS_MAX: usize = 64;
-
-/// Maximum number of threads that step Raft replicas.
-#[doc(hidden)]
-pub const RAFT_THREADS_MAX: usize = 8;

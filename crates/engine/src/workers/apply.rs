@@ -10,15 +10,12 @@
 //!
 //! Groups are scheduled round-robin. A group moves behind the other waiting groups after
 //! `ApplyWorkerLimits::turn_entries` consecutive entries, and after each step of a large command
-//! that is applied in steps. Several threads can apply groups at once (see the module `sharing`),
-//! and help with one group (`preparing`).
+//! that is applied in steps. Several threads can apply groups at once (see the module `sharing`).
 
 mod compacting;
-mod preparing;
+mod schedule;
 mod sharing;
 
-#[doc(hidden)]
-pub use preparing::Preparation;
 #[doc(hidden)]
 pub use sharing::LentJob;
 
@@ -38,7 +35,6 @@ use crate::multiraft::output::ApplyJob;
 use crate::repair::{ApplyRepairJob, RepairAction};
 use crate::types::version::ClusterVersion;
 use crate::types::{GroupId, LogIndex, StorageError};
-use preparing::Preparations;
 use quorate_raft::probes::probe;
 use sharing::Held;
 use std::collections::VecDeque;
@@ -68,7 +64,7 @@ pub enum ApplyWorkerStep<'a> {
 
 /// Like `ApplyWorkerStep`, but says where the job is queued.
 #[derive(Clone, Copy)]
-enum Choice {
+pub(crate) enum Choice {
     Other,
     Change(usize),
     Save,
@@ -78,7 +74,7 @@ enum Choice {
 }
 
 /// The effects of a step that has begun, and its job if that has yet to run.
-type Begun<M> = (Vec<Effect<M>>, Option<LentJob<M>>);
+pub(crate) type Begun<M> = (Vec<Effect<M>>, Option<LentJob<M>>);
 
 /// Timing and batch sizes of the apply worker.
 #[derive(Clone, Copy, Debug)]
@@ -129,7 +125,6 @@ pub struct ApplyWorker<M: StateMachine> {
     /// return to `changes` when the group's quarantine ends.
     parked: Vec<ApplyWorkerJob>,
     held: Held,
-    preparations: Preparations,
     /// The group whose entries were applied last, and how many were applied consecutively.
     turn: (GroupId, usize),
     /// The queued jobs that change no group's state, such as `Saved` and `Stop`. They run before
@@ -173,7 +168,6 @@ impl<M: StateMachine> ApplyWorker<M> {
             changes: VecDeque::new(),
             parked: Vec::new(),
             held: Held::default(),
-            preparations: Preparations::default(),
             turn: (GroupId::ROOT, 0),
             others: VecDeque::new(),
             changes_first: 0,
@@ -298,115 +292,6 @@ impl<M: StateMachine> ApplyWorker<M> {
         self.age.behind_since_ms()
     }
 
-    /// When `step` must be called even if no job arrives.
-    pub fn wake_at_ms(&self) -> u64 {
-        let base_ms = self.bounds.idle_ms;
-        // This must agree with `should_checkpoint`, or the worker would wake up and find no work.
-        let begin_at_ms = match self.applier.is_checkpoint_due() {
-            true => Some(self.retry_ms),
-            false => self.age.begin_at_ms(base_ms).map(|at| at.max(self.retry_ms)),
-        };
-        let begin_at_ms = begin_at_ms
-            .filter(|_| !self.applier.is_checkpoint_running() && !self.applier.is_frozen());
-        let compact_at_ms = self.applier.compacting().next().map(|_| self.pacer.resume_at_ms());
-        let timers = [begin_at_ms, self.age.end_pacing_at_ms(base_ms), compact_at_ms];
-        timers.into_iter().flatten().fold(self.idle_at_ms(), u64::min)
-    }
-
-    /// Returns the time at which the worker runs its `Idle` step, unless other work comes first.
-    pub fn idle_at_ms(&self) -> u64 {
-        self.busy_ms + self.bounds.idle_ms
-    }
-
-    /// Returns the step that `step` would run at `now_ms`, or `None` if there is nothing to do.
-    pub fn next(&self, now_ms: u64) -> Option<ApplyWorkerStep<'_>> {
-        Some(match self.choose(now_ms)? {
-            Choice::Other => ApplyWorkerStep::Job(&self.others[0]),
-            Choice::Change(at) => ApplyWorkerStep::Job(&self.changes[at]),
-            Choice::Save => ApplyWorkerStep::Save,
-            Choice::Compact(group) => ApplyWorkerStep::Compact(group),
-            Choice::Defragment => ApplyWorkerStep::Defragment,
-            Choice::Idle => ApplyWorkerStep::Idle,
-        })
-    }
-
-    fn choose(&self, now_ms: u64) -> Option<Choice> {
-        let held = &self.held;
-        // Set if an exclusive step is due, and waits for the held groups.
-        let mut is_draining = false;
-        if let Some(job) = self.others.front().filter(|job| !held.has_group_of(job)) {
-            if held.is_empty() || !held.is_exclusive(job) {
-                return Some(Choice::Other);
-            }
-            is_draining = true;
-        }
-        if self.should_checkpoint(now_ms) || self.applier.is_empty_checkpoint_due() {
-            if held.is_empty() {
-                return Some(Choice::Save);
-            }
-            is_draining = true;
-        }
-        let has_defragment_step = || !self.is_stopping && self.applier.has_defragment_step();
-        is_draining |= !held.is_empty() && self.changes_first == 0 && has_defragment_step();
-        let change =
-            self.first_change(now_ms, &mut is_draining).filter(|_| !self.applier.is_overfull());
-        if is_draining {
-            let is_slow = held.slow_at_ms().is_some_and(|at_ms| now_ms >= at_ms);
-            return change.filter(|_| is_slow && !self.applier.is_checkpoint_overdue());
-        }
-        if let Some(change) = change.filter(|_| self.changes_first > 0) {
-            return Some(change);
-        }
-        if let Some(group) = self.group_to_compact(now_ms).filter(|_| !self.is_stopping) {
-            return Some(Choice::Compact(group));
-        }
-        if held.is_empty() && has_defragment_step() {
-            return Some(Choice::Defragment);
-        }
-        if change.is_some() || !held.is_empty() {
-            return change;
-        }
-        (now_ms >= self.idle_at_ms() && !self.is_stopping).then_some(Choice::Idle)
-    }
-
-    /// Returns the first job in `changes` that can run beside those of the held groups. It is the
-    /// first of its group. Sets `is_draining` if it passes an exclusive one.
-    fn first_change(&self, now_ms: u64, is_draining: &mut bool) -> Option<Choice> {
-        let (held, mut skips_root) = (&self.held, false);
-        if held.is_empty() {
-            return self.changes.front().map(|_| Choice::Change(0));
-        }
-        let can_run = |job: &ApplyWorkerJob| {
-            let group = job.changes().expect("`changes` has only jobs that change a group");
-            if held.contains(group) {
-                return false;
-            }
-            skips_root |= held.is_exclusive(job);
-            *is_draining |= skips_root;
-            let must_wait = || held.waits_until_ms(group).is_some_and(|at_ms| now_ms < at_ms);
-            !(skips_root && group == GroupId::ROOT || *is_draining && must_wait())
-        };
-        self.changes.iter().position(can_run).map(Choice::Change)
-    }
-
-    fn should_checkpoint(&self, now_ms: u64) -> bool {
-        let is_due = self.applier.is_checkpoint_due() || self.is_entry_count_due(now_ms);
-        now_ms >= self.retry_ms && (is_due || self.is_too_old(now_ms)) && !self.applier.is_frozen()
-    }
-
-    fn is_too_old(&self, now_ms: u64) -> bool {
-        self.age.begin_at_ms(self.bounds.idle_ms).is_some_and(|at| now_ms >= at)
-            && !self.applier.is_checkpoint_running()
-    }
-
-    fn is_entry_count_due(&self, now_ms: u64) -> bool {
-        let ApplyWorkerLimits { save_entries, save_gap_ms, .. } = self.bounds;
-        let may = self.checkpoint_ended_ms.is_none_or(|ended| now_ms >= ended + save_gap_ms);
-        may && self.applier.unsaved_entries() >= save_entries
-            && !self.applier.is_checkpoint_running()
-            && self.applier.is_checkpoint_cheap()
-    }
-
     /// Runs the next step and returns its effects. The state is consistent between steps.
     pub fn step(&mut self, now_ms: u64) -> Result<Vec<Effect<M>>, StorageError> {
         let (mut effects, lent) = self.begin_step(now_ms)?;
@@ -423,7 +308,6 @@ impl<M: StateMachine> ApplyWorker<M> {
     /// Like `step`, but returns the work on a group instead of running it. Pass that to `end_step`.
     #[doc(hidden)]
     pub fn begin_step(&mut self, now_ms: u64) -> Result<Begun<M>, StorageError> {
-        let mut effects = Vec::new();
         self.newest = None;
         self.update_pacing(now_ms);
         let Some(choice) = self.choose(now_ms) else {
@@ -431,8 +315,16 @@ impl<M: StateMachine> ApplyWorker<M> {
                 self.is_stopping || self.wake_again_at_ms(now_ms) > now_ms,
                 "a busy loop"
             );
-            return Ok((effects, None));
+            return Ok((Vec::new(), None));
         };
+        self.begin(choice, now_ms)
+    }
+
+    /// Begins the step that `choose` has just returned.
+    pub(crate) fn begin(&mut self, choice: Choice, now_ms: u64) -> Result<Begun<M>, StorageError> {
+        let mut effects = Vec::new();
+        let mut lent = None;
+        self.newest = None;
         let is_exclusive = match choice {
             Choice::Other => self.held.is_exclusive(&self.others[0]),
             Choice::Change(at) => self.held.is_exclusive(&self.changes[at]),
@@ -443,67 +335,71 @@ impl<M: StateMachine> ApplyWorker<M> {
             self.held.exclude();
         }
         match choice {
-            Choice::Change(at) => {
-                // Jobs alternate with defragmentation steps. Assert that this job is not taking the
-                // turn of a defragmentation step that is due. There is no such assertion for
-                // compaction steps: whether one is due depends on the store's memory usage, which
-                // other threads may have changed since `next` checked it.
-                let has_priority =
-                    self.changes_first > 0 || self.is_stopping || !self.held.is_empty();
-                let waits = !has_priority && self.applier.has_defragment_step();
-                assert!(!waits, "upkeep gets its turn, however busy the writers are");
-                if !self.held.is_empty() && self.should_checkpoint(now_ms) {
-                    probe("apply/checkpoint-postponed-for-slow-group");
-                }
-                self.changes_first = self.changes_first.saturating_sub(1);
-                match self.changes.remove(at).expect("this job was just chosen") {
-                    ApplyWorkerJob::Apply(job) => {
-                        if let Some(lent) = self.lend(job, now_ms, &mut effects)? {
-                            self.publish_opened(&mut effects);
-                            return Ok((effects, Some(lent)));
-                        }
-                    }
-                    job => {
-                        let unsaved = self.applier.unsaved_entries();
-                        self.job(job, now_ms, &mut effects)?;
-                        self.age.applied(now_ms, self.applier.unsaved_entries() - unsaved);
-                        self.pacer.applied(now_ms);
-                    }
-                }
-            }
+            Choice::Change(at) => lent = self.begin_change(at, now_ms, &mut effects)?,
             Choice::Other => {
                 let job = self.others.pop_front().expect("this job was just chosen");
                 self.job(job, now_ms, &mut effects)?;
             }
             Choice::Save => self.start_checkpoint(now_ms, &mut effects)?,
-            Choice::Compact(group) => {
-                if let Some(lent) = self.lend_to_compact(group, now_ms)? {
-                    self.publish_opened(&mut effects);
-                    return Ok((effects, Some(lent)));
-                }
-            }
+            Choice::Compact(group) => lent = self.lend_to_compact(group, now_ms)?,
             Choice::Defragment => {
                 self.changes_first = self.changes.len();
                 self.defragment(now_ms, &mut effects)?;
             }
-            Choice::Idle => {
-                self.changes.shrink_to_fit();
-                // Any that are left belong to jobs that were dropped.
-                self.preparations = Preparations::default();
-                self.applier.request_checkpoint();
-                // Check here too whether the store file needs defragmenting. The usual check is at
-                // the end of each checkpoint, and a member that gets no writes after startup may
-                // never run one.
-                self.review_shrinking(now_ms);
-                self.applier.defragment_if_worth_it();
-                self.applier.refill_reserve_file()?;
-                self.expire_copy_window(now_ms);
-                self.applier.measure_disk();
-                self.report_pressure(&mut effects);
-            }
+            Choice::Idle => self.do_housekeeping(now_ms, &mut effects)?,
         }
-        self.finish_step(now_ms, &mut effects)?;
-        Ok((effects, None))
+        match lent {
+            Some(_) => self.publish_opened(&mut effects),
+            None => self.finish_step(now_ms, &mut effects)?,
+        }
+        Ok((effects, lent))
+    }
+
+    fn begin_change(
+        &mut self,
+        at: usize,
+        now_ms: u64,
+        effects: &mut Vec<Effect<M>>,
+    ) -> Result<Option<LentJob<M>>, StorageError> {
+        // Jobs alternate with defragmentation steps. Assert that this job is not taking the
+        // turn of a defragmentation step that is due. There is no such assertion for
+        // compaction steps: whether one is due depends on the store's memory usage, which
+        // other threads may have changed since `next` checked it.
+        let has_priority = self.changes_first > 0 || self.is_stopping || !self.held.is_empty();
+        let waits = !has_priority && self.applier.has_defragment_step();
+        assert!(!waits, "upkeep gets its turn, however busy the writers are");
+        if !self.held.is_empty() && self.should_checkpoint(now_ms) {
+            probe("apply/checkpoint-postponed-for-slow-group");
+        }
+        self.changes_first = self.changes_first.saturating_sub(1);
+        let job = self.changes.remove(at).expect("this job was just chosen");
+        if let ApplyWorkerJob::Apply(job) = job {
+            return self.lend(job, now_ms, effects);
+        }
+        let unsaved = self.applier.unsaved_entries();
+        self.job(job, now_ms, effects)?;
+        self.age.applied(now_ms, self.applier.unsaved_entries() - unsaved);
+        self.pacer.applied(now_ms);
+        Ok(None)
+    }
+
+    fn do_housekeeping(
+        &mut self,
+        now_ms: u64,
+        effects: &mut Vec<Effect<M>>,
+    ) -> Result<(), StorageError> {
+        self.changes.shrink_to_fit();
+        self.applier.request_checkpoint();
+        // Check here too whether the store file needs defragmenting. The usual check is at
+        // the end of each checkpoint, and a member that gets no writes after startup may
+        // never run one.
+        self.review_shrinking(now_ms);
+        self.applier.defragment_if_worth_it();
+        self.applier.refill_reserve_file()?;
+        self.expire_copy_window(now_ms);
+        self.applier.measure_disk();
+        self.report_pressure(effects);
+        Ok(())
     }
 
     /// Runs after every step.

@@ -7,10 +7,6 @@
 //! `dictionary.txt` holds strings that most Kubernetes objects contain, which helps small objects
 //! most. It is part of the store format, and must never change.
 
-mod frames;
-
-pub(crate) use frames::Frames;
-
 use std::cell::RefCell;
 use zstd::zstd_safe::{CCtx, CDict, DCtx, DDict};
 
@@ -24,7 +20,7 @@ const SHORT_LEVEL: i32 = -1;
 const SHORT_BYTES: usize = 1024;
 /// Minimum length of a value to compress. Compressing a shorter one would save too little space to
 /// be worth the CPU time.
-pub(crate) const VALUE_BYTES_MIN: usize = 320;
+const VALUE_BYTES_MIN: usize = 320;
 /// Longer values are not compressed. This bounds what a stored record can make a reader allocate.
 pub(super) const VALUE_BYTES_MAX: usize = 16 << 20;
 /// A value is stored compressed only if that saves at least `1 / SAVING_DIVISOR` of its length.

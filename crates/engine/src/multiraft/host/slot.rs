@@ -38,7 +38,7 @@ pub(super) struct Slot {
     pub sizes: LogSizes,
     /// The number of ticks since the group last had work, or `None` while it is quiesced.
     pub idle_ticks: Option<u32>,
-    /// The group's position in `Shard::stepped`, unless that has another group there.
+    /// The group's position in `Host::stepped`, unless that has another group there.
     pub stepped_at: usize,
 }
 

@@ -1,9 +1,11 @@
 //! A host with one follower, whose leader and WAL the tests stand in for.
 
+use super::batch::LAZY_TICKS;
 use super::*;
 use crate::codec::raft::encode_conf_change;
 use crate::multiraft::output::{BOOT_INDEX, BOOT_TERM, hard_state_at};
-use crate::types::{ConfState, Entry, EntryKind, MessageBody, Term};
+use crate::types::ConfState;
+use crate::types::{Entry, EntryKind, HardState, MessageBody, Term};
 use quorate_raft::types::message::SnapshotMeta;
 
 const GROUP: GroupId = GroupId(2);
@@ -20,22 +22,19 @@ fn conf() -> ConfState {
     ConfState::of_voters(vec![LEADER, ME, NodeId(3)])
 }
 
-fn boot() -> quorate_raft::Boot {
+fn follower() -> Host {
+    let policy = TrimPolicy { keep_entries: 0, keep_bytes: 0, step_entries: 1 };
+    let mut host = Host::new(ME, policy, 10);
     let start = (BOOT_INDEX, BOOT_TERM);
-    quorate_raft::Boot {
+    let boot = quorate_raft::Boot {
         hard: hard_state_at(start),
         conf: conf(),
         applied: BOOT_INDEX,
         start,
         last: BOOT_INDEX,
         ..quorate_raft::Boot::default()
-    }
-}
-
-fn follower() -> Host {
-    let policy = TrimPolicy { keep_entries: 0, keep_bytes: 0, step_entries: 1 };
-    let mut host = Host::new(ME, policy, 10);
-    host.add(config(), boot());
+    };
+    host.add(config(), boot);
     host
 }
 
@@ -95,11 +94,11 @@ fn a_quiesced_replica_is_evicted_once_its_commit_index_is_durable() {
     host.applied(GROUP, FIRST, Vec::new());
     host.quiesce(GROUP);
     host.evict(config());
-    assert_eq!(host.shard(GROUP).slots.loaded().count(), 1);
+    assert_eq!(host.slots.loaded().count(), 1);
     (0..LAZY_TICKS).for_each(|_| host.tick());
     persist(&mut host);
     host.evict(config());
-    assert_eq!(host.shard(GROUP).slots.loaded().count(), 0);
+    assert_eq!(host.slots.loaded().count(), 0);
     assert_eq!(host.replica(GROUP).map(Replica::commit), Some(FIRST));
 }
 
@@ -110,7 +109,7 @@ fn a_removed_group_has_no_output() {
     persist(&mut host);
     host.remove(GROUP);
     assert!(host.drain().is_none());
-    assert!(!host.shard(GROUP).slots.contains_key(&GROUP));
+    assert!(!host.slots.contains_key(&GROUP));
 }
 
 #[test]
@@ -140,51 +139,4 @@ fn an_entry_that_replaces_one_being_written_is_applied_only_after_its_own_write(
     assert_eq!(handed_out(&mut host), []);
     persist(&mut host);
     assert_eq!(handed_out(&mut host), [FIRST]);
-}
-
-#[test]
-fn a_direct_step_follows_the_queued_ones() {
-    let mut host = follower();
-    let entry = Entry { term: BOOT_TERM, index: FIRST, kind: EntryKind::Empty, data: "".into() };
-    let (prev_index, prev_term, commit) = (BOOT_INDEX, BOOT_TERM, BOOT_INDEX);
-    let body = MessageBody::Append { prev_index, prev_term, commit, entries: vec![entry] };
-    host.queue_message(Message { group: GROUP, from: LEADER, to: ME, term: BOOT_TERM, body });
-    assert_eq!(host.replica(GROUP).map(Replica::last), Some(BOOT_INDEX));
-    // In the other order, the higher term would make the follower reject the entry.
-    let body = MessageBody::Heartbeat { commit, context: 0 };
-    let heartbeat = Message { group: GROUP, from: NodeId(3), to: ME, term: Term(2), body };
-    host.step(GROUP, Input::Message(heartbeat));
-    assert_eq!(host.replica(GROUP).map(|it| (it.last(), it.term())), Some((FIRST, Term(2))));
-}
-
-#[test]
-fn the_output_is_the_same_with_any_number_of_threads() {
-    let run = |threads: usize| {
-        let mut host = follower();
-        let groups = (3..40).map(GroupId);
-        groups.clone().for_each(|group| host.add(Config { group, ..config() }, boot()));
-        let mut outputs = Vec::new();
-        for index in FIRST.0..FIRST.0 + 4 {
-            for group in groups.clone() {
-                let (term, kind, prev_index) = (BOOT_TERM, EntryKind::Empty, LogIndex(index - 1));
-                let entries = vec![Entry { term, index: LogIndex(index), kind, data: "".into() }];
-                let commit = prev_index;
-                let body = MessageBody::Append { prev_index, prev_term: term, commit, entries };
-                host.queue_message(Message { group, from: LEADER, to: ME, term, body });
-            }
-            let shares: Vec<_> = (0..threads).map(|thread| host.lend(thread, threads, 1)).collect();
-            assert!(shares.iter().all(|share| !share.is_empty()));
-            for mut shard in shares.into_iter().flatten().rev() {
-                shard.run();
-                host.give_back(shard);
-            }
-            let (output, batch) = (host.drain(), host.seal().expect("an urgent batch"));
-            assert_eq!(output.as_ref().map_or(0, |it| it.applies.len()), 37 * outputs.len().min(1));
-            outputs.push(format!("{output:?} {batch:?} {:?}", host.take_stepped()));
-            host.queue_persisted(batch.id);
-        }
-        outputs
-    };
-    // With no threads, nothing is lent.
-    assert!([1, 3, 8].into_iter().all(|threads| run(threads) == run(0)));
 }

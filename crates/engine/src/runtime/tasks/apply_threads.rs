@@ -2,8 +2,7 @@
 //!
 //! Only one idle thread waits for the worker's queue, so a light load stays on one thread and its
 //! CPU's cache. Another is woken when the worker has been busy for a while and a second job can run,
-//! when a job has enough entries to prepare, or when the core sees that jobs are waiting and no thread
-//! has looked at them.
+//! or when the core sees that jobs are waiting and no thread has looked at them.
 
 use super::Router;
 use crate::core::effect::{Effect, publish};
@@ -11,33 +10,33 @@ use crate::io::{Mono, TaskHandle, TaskKind, biased_select};
 use crate::runtime::shared::{ExitReason, Shared, lock};
 use crate::runtime::{Frontend, Observation};
 use crate::types::{GroupId, LogIndex, StorageError};
-use crate::workers::apply::{ApplyWorker, ApplyWorkerJob, ApplyWorkerStep};
+use crate::workers::apply::{ApplyWorker, ApplyWorkerJob, ApplyWorkerStep, Begun, Choice, LentJob};
 use crate::workers::store::StoreJob;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::Notify;
 
 /// A thread asks for help once it has worked for this long without a pause.
 const BUSY: Duration = Duration::from_millis(1);
 /// The core wakes a thread if none has looked at the waiting jobs for this long.
-const UNATTENDED: Duration = Duration::from_millis(10);
+const STALLED: Duration = Duration::from_millis(10);
 
 /// What the core needs to wake an idle apply thread.
 #[derive(Default)]
-pub(super) struct Spares {
+pub(super) struct IdleThreads {
     wanted: Notify,
     /// When a thread last looked for a step, and whether it left any jobs.
     looked_at_ns: AtomicU64,
     has_backlog: AtomicBool,
 }
 
-impl Spares {
+impl IdleThreads {
     /// Wakes a thread if the others seem to be stuck in a slow `apply`.
-    pub fn review<F: Frontend>(&self, shared: &Shared<F>, now: Mono) {
-        let is_unattended = now > Mono(self.looked_at_ns.load(Relaxed)) + UNATTENDED;
-        if is_unattended && (self.has_backlog.load(Relaxed) || !shared.state.is_empty()) {
+    pub fn wake_if_stalled<F: Frontend>(&self, shared: &Shared<F>, now: Mono) {
+        let is_stalled = now > Mono(self.looked_at_ns.load(Relaxed)) + STALLED;
+        if is_stalled && (self.has_backlog.load(Relaxed) || !shared.state.is_empty()) {
             self.wanted.notify_one();
         }
     }
@@ -55,7 +54,6 @@ struct Common<F: Frontend> {
 
 struct ApplyThread<F: Frontend> {
     router: Router<F>,
-    common: Arc<Mutex<Common<F>>>,
     /// False if the machine has no core for a second thread, which then only stands in for a stuck one.
     shares_load: bool,
     /// The group whose batch this thread has published, and has yet to release.
@@ -83,35 +81,32 @@ pub(super) fn spawn<F: Frontend>(
     let common = Common { worker, inbox: Vec::new(), threads, idle: 0, has_listener: false };
     let common = Arc::new(Mutex::new(common));
     let start = |_| {
-        let (router, common) = (router.clone(), common.clone());
         let thread = ApplyThread {
-            router,
-            common,
+            router: router.clone(),
             shares_load,
             published: None,
             busy_since: None,
             wait: None,
         };
-        tasks.spawn("state", TaskKind::Dedicated, Box::pin(thread.run()))
+        tasks.spawn("state", TaskKind::Dedicated, Box::pin(thread.run(common.clone())))
     };
     (0..threads).map(start).collect()
 }
 
 impl<F: Frontend> ApplyThread<F> {
-    async fn run(mut self) {
-        let (shared, spares) = (self.router.shared.clone(), self.router.spares.clone());
-        let (clock, common) = (&shared.io.clock, self.common.clone());
-        while self.turn(&shared, &common) {
+    async fn run(mut self, common: Arc<Mutex<Common<F>>>) {
+        while self.turn(&common).is_some() {
             if let Some(Wait { listens, until }) = self.wait {
+                let shared = &self.router.shared;
                 biased_select! {
                     () = shared.state.filled(), if listens => {},
-                    () = spares.wanted.notified() => {},
-                    () = clock.sleep_until(until.unwrap_or(Mono(0))), if until.is_some() => {},
+                    () = self.router.idle_threads.wanted.notified() => {},
+                    () = shared.io.clock.sleep_until(until.unwrap_or(Mono(0))), if until.is_some() => {},
                 }
             }
         }
         // Each thread that exits wakes the next.
-        spares.wanted.notify_one();
+        self.router.idle_threads.wanted.notify_one();
         let mut common = lock(&common);
         common.threads -= 1;
         if common.threads == 0 {
@@ -119,101 +114,148 @@ impl<F: Frontend> ApplyThread<F> {
         }
     }
 
-    /// Runs one step, or sets `wait`. Returns false if the worker is over.
-    fn turn(&mut self, shared: &Shared<F>, mutex: &Mutex<Common<F>>) -> bool {
-        let (clock, spares) = (&shared.io.clock, &self.router.spares);
-        let mut common = lock(mutex);
-        let began = clock.now();
-        let now_ms = began.0 / 1_000_000;
-        let Common { worker, inbox, idle, has_listener, .. } = &mut *common;
-        if let Some(wait) = self.wait.take() {
-            *idle -= 1;
-            *has_listener &= !wait.listens;
-        }
-        self.published.take().into_iter().for_each(|group| worker.release(group, now_ms));
-        shared.state.take(inbox);
-        inbox.drain(..).for_each(|job| worker.add(job));
-        if worker.is_over() {
-            return false;
-        }
-        worker.evict(now_ms, |group| shared.evict(group));
-        worker.update_pacing(now_ms);
-        spares.looked_at_ns.store(began.0, Relaxed);
-        let applying = match worker.next(now_ms) {
-            Some(ApplyWorkerStep::Job(ApplyWorkerJob::Apply(job))) => {
-                F::inspect(shared, job);
-                Some(job.group)
-            }
-            Some(_) => None,
-            None if worker.applier.is_eviction_due(now_ms) => return true,
-            None => {
-                if self.shares_load
-                    && let Some(preparation) = worker.take_preparation()
-                {
-                    if *idle > 0 && worker.has_lent_entries_to_prepare() {
-                        spares.wanted.notify_one();
-                    }
-                    drop(common);
-                    preparation.run();
-                    return true;
-                }
-                spares.has_backlog.store(false, Relaxed);
-                let listens = !std::mem::replace(has_listener, true);
-                // A thread that has changed nothing leaves the timers to those that have. A stopping
-                // member needs none: it only waits for its final checkpoint.
-                let has_timer = self.busy_since.take().is_some() || listens || worker.held() > 0;
-                let until = Mono(worker.wake_again_at_ms(now_ms) * 1_000_000);
-                let until = (has_timer && !shared.is_stopping()).then_some(until);
-                (self.wait, *idle) = (Some(Wait { listens, until }), *idle + 1);
-                return true;
-            }
+    /// Runs one step, or sets `wait`. Returns `None` if the thread must exit. That includes a poisoned
+    /// lock, because a checkpoint could otherwise save a half-applied entry.
+    fn turn(&mut self, mutex: &Mutex<Common<F>>) -> Option<()> {
+        let mut common = mutex.lock().ok()?;
+        let began = self.now();
+        self.catch_up(&mut common, began)?;
+        let Some(choice) = common.worker.choose(millis(began)) else {
+            self.become_idle(&mut common, millis(began));
+            return Some(());
         };
-        applying.into_iter().for_each(|group| F::before_apply(shared, &mut worker.applier, group));
-        let begun = catch_unwind(AssertUnwindSafe(|| worker.begin_step(now_ms)));
-        let mut stepped = begun.unwrap_or_else(|panic| {
-            let applied =
-                applying.and_then(|group| Some((group, worker.applier.meta(group)?.applied)));
-            applied.into_iter().for_each(|(group, applied)| report_panic(shared, group, applied));
+        let busy_for = began - *self.busy_since.get_or_insert(began);
+
+        let applying = self.announce(&mut common.worker, choice);
+        let (mut effects, lent) = self.begin(&mut common.worker, choice, applying, began)?;
+        if let Some(mut lent) = lent {
+            self.offer_backlog(&common, busy_for, began);
+            self.router.execute_all(effects);
+            drop(common);
+            self.run_lent(&mut lent);
+            common = mutex.lock().ok()?;
+            self.published = Some(lent.group());
+            let ended = common.worker.end_step(lent, millis(self.now()));
+            effects = self.stop_on_error(&mut common.worker, ended)?;
+        }
+        if let Some(group) = applying {
+            F::after_apply(&self.router.shared, group);
+        }
+        self.publish(common, effects, began);
+        Some(())
+    }
+
+    fn now(&self) -> Mono {
+        self.router.shared.io.clock.now()
+    }
+
+    /// Records what has happened since this thread last held the lock. Returns `None` if the worker is over.
+    fn catch_up(&mut self, common: &mut Common<F>, now: Mono) -> Option<()> {
+        let shared = &self.router.shared;
+        if let Some(wait) = self.wait.take() {
+            common.idle -= 1;
+            common.has_listener &= !wait.listens;
+        }
+        if let Some(group) = self.published.take() {
+            common.worker.release(group, millis(now));
+        }
+        shared.state.take(&mut common.inbox);
+        for job in common.inbox.drain(..) {
+            common.worker.add(job);
+        }
+        if common.worker.is_over() {
+            return None;
+        }
+        common.worker.evict(millis(now), |group| shared.evict(group));
+        common.worker.update_pacing(millis(now));
+        self.router.idle_threads.looked_at_ns.store(now.0, Relaxed);
+        Some(())
+    }
+
+    fn become_idle(&mut self, common: &mut Common<F>, now_ms: u64) {
+        // Eviction works in parts, and `catch_up` runs the next.
+        if common.worker.applier.is_eviction_due(now_ms) {
+            return;
+        }
+        self.router.idle_threads.has_backlog.store(false, Relaxed);
+        common.idle += 1;
+        let listens = !std::mem::replace(&mut common.has_listener, true);
+        // A thread that has changed nothing leaves the timers to those that have. A stopping member
+        // needs none: it only waits for its final checkpoint.
+        let has_timer = self.busy_since.take().is_some() || listens || common.worker.held() > 0;
+        let until = Mono(common.worker.wake_again_at_ms(now_ms) * 1_000_000);
+        let until = (has_timer && !self.router.shared.is_stopping()).then_some(until);
+        self.wait = Some(Wait { listens, until });
+    }
+
+    /// If the step applies entries, shows them to the frontend and returns their group.
+    fn announce(&self, worker: &mut ApplyWorker<F::Machine>, choice: Choice) -> Option<GroupId> {
+        let ApplyWorkerStep::Job(ApplyWorkerJob::Apply(job)) = worker.describe(choice) else {
+            return None;
+        };
+        let group = job.group;
+        F::inspect(&self.router.shared, job);
+        F::before_apply(&self.router.shared, &mut worker.applier, group);
+        Some(group)
+    }
+
+    fn begin(
+        &self,
+        worker: &mut ApplyWorker<F::Machine>,
+        choice: Choice,
+        applying: Option<GroupId>,
+        now: Mono,
+    ) -> Option<Begun<F::Machine>> {
+        let begun = catch_unwind(AssertUnwindSafe(|| worker.begin(choice, millis(now))));
+        let begun = begun.unwrap_or_else(|panic| {
+            if let Some(group) = applying
+                && let Some(meta) = worker.applier.meta(group)
+            {
+                report_panic(&self.router.shared, group, meta.applied);
+            }
             resume_unwind(panic)
         });
-        let is_busy = began - *self.busy_since.get_or_insert(began) >= BUSY;
-        if let Ok((effects, lent)) = &mut stepped
-            && let Some(mut lent) = lent.take()
-        {
-            spares.has_backlog.store(worker.waiting() > worker.held(), Relaxed);
-            if self.shares_load
-                && *idle > 0
-                && (is_busy && worker.next(now_ms).is_some()
-                    || worker.has_lent_entries_to_prepare())
-            {
-                spares.wanted.notify_one();
-            }
-            self.router.execute_all(std::mem::take(effects));
-            drop(common);
-            if let Err(panic) = catch_unwind(AssertUnwindSafe(|| lent.run())) {
-                if !lent.is_compaction() {
-                    report_panic(shared, lent.group(), lent.applied());
-                }
-                resume_unwind(panic)
-            }
-            self.published = Some(lent.group());
-            common = lock(mutex);
-            let now_ms = clock.now().0 / 1_000_000;
-            stepped = common.worker.end_step(lent, now_ms).map(|effects| (effects, None));
+        self.stop_on_error(worker, begun)
+    }
+
+    /// Lets an idle thread take the jobs that this one leaves while it works without the lock.
+    fn offer_backlog(
+        &self,
+        Common { worker, idle, .. }: &Common<F>,
+        busy_for: Duration,
+        now: Mono,
+    ) {
+        let idle_threads = &self.router.idle_threads;
+        idle_threads.has_backlog.store(worker.waiting() > worker.held(), Relaxed);
+        if self.shares_load && *idle > 0 && busy_for >= BUSY && worker.next(millis(now)).is_some() {
+            idle_threads.wanted.notify_one();
         }
-        applying.into_iter().for_each(|group| F::after_apply(shared, group));
-        let worker = &mut common.worker;
-        let mut effects = match stepped {
-            Ok((effects, _)) => effects,
-            Err(error) => return fail(shared, worker, error),
-        };
+    }
+
+    fn run_lent(&self, lent: &mut LentJob<F::Machine>) {
+        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| lent.run())) {
+            if !lent.is_compaction() {
+                report_panic(&self.router.shared, lent.group(), lent.applied());
+            }
+            resume_unwind(panic)
+        }
+    }
+
+    /// Executes a step's effects, and releases the lock as early as their order allows.
+    fn publish(
+        &self,
+        mut common: MutexGuard<'_, Common<F>>,
+        mut effects: Vec<Effect<F::Machine>>,
+        began: Mono,
+    ) {
+        let shared = &self.router.shared;
         if let Some(Effect::Publish(batch)) = effects.last() {
-            F::observe(shared, Observation::Applied(batch, clock.now() - began));
+            F::observe(shared, Observation::Applied(batch, self.now() - began));
         }
-        let behind_since = worker.behind_since_ms().map(|ms| Mono(ms * 1_000_000));
+        let behind_since = common.worker.behind_since_ms().map(|ms| Mono(ms * 1_000_000));
         F::observe(shared, Observation::StoreBehindSince(behind_since));
-        self.router.is_save_urgent.store(worker.is_save_urgent(), Relaxed);
-        let job = worker.take_newest();
+        self.router.is_save_urgent.store(common.worker.is_save_urgent(), Relaxed);
+        let job = common.worker.take_newest();
         // Only a held group's batch is sure to stay in order without the lock.
         let is_held = self.published.is_some();
         let batch = effects.pop_if(|effect| is_held && matches!(effect, Effect::Publish(_)));
@@ -223,22 +265,27 @@ impl<F: Frontend> ApplyThread<F> {
             self.router.execute_all(publish(batch));
         }
         if let Some(job) = job {
-            F::observe(shared, Observation::Published(&job, clock.now() - began));
+            F::observe(shared, Observation::Published(&job, self.now() - began));
         }
-        true
+    }
+
+    /// After an error, stops the member and lets no thread begin another step.
+    fn stop_on_error<T>(
+        &self,
+        worker: &mut ApplyWorker<F::Machine>,
+        result: Result<T, StorageError>,
+    ) -> Option<T> {
+        let stop = |error| {
+            tracing::error!(error = %error, "store operation failed; stopping the member");
+            worker.add(ApplyWorkerJob::Abandon);
+            self.router.shared.end(ExitReason::Storage(error));
+        };
+        result.map_err(stop).ok()
     }
 }
 
-/// Stops the member, and lets no thread begin another step.
-fn fail<F: Frontend>(
-    shared: &Shared<F>,
-    worker: &mut ApplyWorker<F::Machine>,
-    error: StorageError,
-) -> bool {
-    tracing::error!(error = %error, "store operation failed; stopping the member");
-    worker.add(ApplyWorkerJob::Abandon);
-    shared.end(ExitReason::Storage(error));
-    false
+fn millis(time: Mono) -> u64 {
+    time.0 / 1_000_000
 }
 
 /// Names the entry after `applied`, which has caused a panic.

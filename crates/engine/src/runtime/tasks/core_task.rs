@@ -1,29 +1,22 @@
 //! The task that drives the core and the WAL worker.
 //!
-//! With one Raft thread, this task waits for its own fdatasync. The next batch accumulates in the
-//! mailbox meanwhile, so the disk's latency provides the batching, and a batch needs no wake-up of
-//! another thread. Messages to followers are sent before the write.
-//!
-//! With more, it lends the steps of a large iteration to the `raft` threads, and a large batch to the
-//! `wal` thread. It runs at most one iteration during that write, and never a tick. In both cases, a
-//! leader whose disk stalls therefore stops sending heartbeats and is replaced.
+//! The task waits for its own fdatasync. The next batch accumulates in the mailbox meanwhile, so the
+//! disk's latency provides the batching, and a batch needs no wake-up of another thread. Messages to
+//! followers are sent before the write. A leader whose disk stalls stops sending heartbeats, and is
+//! replaced.
 
-use super::helper::Helper;
 use super::{LogEnds, Router};
 use crate::core::Core;
 use crate::core::action::Action;
 use crate::core::effect::Effect;
 use crate::io::{TaskHandle, TaskKind, biased_select};
-use crate::multiraft::host::LentShard;
 use crate::multiraft::output::{SoftState, Stepped};
-use crate::runtime::shared::{ExitReason, Shared, lock};
+use crate::runtime::shared::{ExitReason, lock};
 use crate::runtime::wake_queue::WakeBatch;
 use crate::runtime::{Frontend, Observation};
 use crate::types::{GroupId, StorageError};
 use crate::workers::apply::ApplyWorkerJob;
 use crate::workers::wal::{Maintenance, WalJob, WalWorker};
-use quorate_raft::buggify;
-use quorate_storage::wal::Record;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -34,88 +27,23 @@ const WAL_UPKEEP_STEPS_PER_TICK: usize = 4;
 /// many bytes were appended. Under such a load, the appends themselves allocate segments, and old
 /// segments soon become available for reuse.
 const BUSY_BYTES_PER_TICK: u64 = 64 << 10;
-/// Fewer Raft steps than this take less time than waking a thread for them.
-const LENT_STEPS_MIN: usize = 24;
-/// A WAL batch with fewer entries than this shows that the core has time to wait for the disk.
-const LENT_ENTRIES_MIN: usize = 16;
-
-/// The WAL worker, and the results of its jobs.
-struct Log<F: Frontend> {
-    worker: WalWorker,
-    results: Vec<Action<F::Machine>>,
-    error: Option<StorageError>,
-}
-
-impl<F: Frontend> Log<F> {
-    /// Runs the pending jobs, up to the first error.
-    fn run_jobs(&mut self, shared: &Shared<F>) {
-        let clock = &shared.io.clock;
-        while let Some(job) = self.worker.next() {
-            let (is_write, is_sync) =
-                (matches!(job, WalJob::Write(_)), matches!(job, WalJob::Sync(_)));
-            let (began, before) = (clock.now(), self.worker.wal.appended_bytes());
-            match self.worker.step() {
-                Ok(result) => self.results.extend(result),
-                Err(error) => return self.error = Some(error),
-            }
-            let took = clock.now() - began;
-            if is_write {
-                let written = self.worker.wal.appended_bytes() - before;
-                F::observe(shared, Observation::WalWritten(took, written));
-            } else if is_sync {
-                F::observe(shared, Observation::WalSynced(took));
-            }
-        }
-    }
-}
-
-fn is_large_write(job: &WalJob) -> bool {
-    let WalJob::Write(write) = job else { return false };
-    let entries = write.batch.records.iter().map(|record| match record {
-        Record::Append { entries, .. } => entries.len(),
-        _ => 0,
-    });
-    entries.sum::<usize>() >= buggify::limit("lent-work", LENT_ENTRIES_MIN, 1)
-}
 
 struct CoreTask<F: Frontend> {
     router: Router<F>,
     core: Core<F::Machine>,
     inbox: Vec<Action<F::Machine>>,
-    /// `None` while it is lent to `wal_thread`.
-    log: Option<Box<Log<F>>>,
-    /// The jobs that have yet to be given to the WAL worker.
-    wal_jobs: Vec<WalJob>,
-    wal_thread: Option<Helper<Box<Log<F>>>>,
-    raft_threads: Vec<Helper<Vec<LentShard>>>,
+    log: WalWorker,
 }
 
-/// Starts the core task and its helpers.
+/// Starts the core task.
 pub(super) fn spawn<F: Frontend>(
     router: &Router<F>,
     core: Core<F::Machine>,
     worker: WalWorker,
     log_ends: LogEnds,
 ) -> Vec<TaskHandle> {
-    let (tasks, shared) = (&*router.shared.io.tasks, router.shared.clone());
-    let threads = tasks.threads().on(tasks.cores()).raft;
-    let mut handles = Vec::new();
-    let step = |shards: &mut Vec<LentShard>| shards.iter_mut().for_each(LentShard::run);
-    let raft_threads =
-        (1..threads).map(|_| Helper::spawn(tasks, "raft", &mut handles, step)).collect();
-    let write = move |log: &mut Box<Log<F>>| log.run_jobs(&shared);
-    let wal_thread = (threads > 1).then(|| Helper::spawn(tasks, "wal", &mut handles, write));
-    let task = CoreTask {
-        router: router.clone(),
-        core,
-        inbox: Vec::new(),
-        log: Some(Box::new(Log { worker, results: Vec::new(), error: None })),
-        wal_jobs: Vec::new(),
-        wal_thread,
-        raft_threads,
-    };
-    handles.insert(0, tasks.spawn("core", TaskKind::Dedicated, Box::pin(task.run(log_ends))));
-    handles
+    let task = CoreTask { router: router.clone(), core, inbox: Vec::new(), log: worker };
+    vec![router.shared.io.tasks.spawn("core", TaskKind::Dedicated, Box::pin(task.run(log_ends)))]
 }
 
 impl<F: Frontend> CoreTask<F> {
@@ -151,7 +79,7 @@ impl<F: Frontend> CoreTask<F> {
             // that heartbeats go out even under load. The clock is updated in every iteration,
             // because request deadlines and the extension's timers start from it.
             self.core.at(now.0 / 1_000_000);
-            self.router.spares.review(&shared, now);
+            self.router.idle_threads.wake_if_stalled(&shared, now);
             let is_tick = now >= next_tick;
             if is_tick {
                 let late = now - next_tick;
@@ -162,17 +90,13 @@ impl<F: Frontend> CoreTask<F> {
                 // Ticks that were missed while the disk was slow are skipped.
                 next_tick = now + tick;
             }
-            is_busy = self.iterate().await?;
-            if self.lend_log() && !shared.core.is_empty() {
-                self.core.at(clock.now().0 / 1_000_000);
-                self.iterate().await?;
-            }
-            self.finish_wal_jobs().await?;
+            is_busy = self.iterate()?;
+            self.run_wal_jobs()?;
             shared.iterations.fetch_add(1, Ordering::Relaxed);
             if is_tick {
                 shared.repairs.tick();
                 F::observe(&shared, Observation::Ticked(self.core.awake_groups()));
-                let before = std::mem::replace(&mut appended, self.wal().wal.appended_bytes());
+                let before = std::mem::replace(&mut appended, self.log.wal.appended_bytes());
                 self.maintain_wal(appended - before)?;
             }
         }
@@ -181,10 +105,11 @@ impl<F: Frontend> CoreTask<F> {
 
     /// Handles the queued actions, and executes their effects except for the WAL jobs. Returns whether
     /// there were any effects.
-    async fn iterate(&mut self) -> Result<bool, StorageError> {
+    fn iterate(&mut self) -> Result<bool, StorageError> {
         self.router.shared.core.take(&mut self.inbox);
-        self.core.handle_all(&mut self.inbox);
-        self.step_shards().await;
+        for action in self.inbox.drain(..) {
+            self.core.handle(action);
+        }
         let effects = self.core.end_iteration();
         let has_effects = !effects.is_empty();
         let (mut answered, mut applies) = (WakeBatch::default(), Vec::new());
@@ -195,7 +120,7 @@ impl<F: Frontend> CoreTask<F> {
             }
             match effect {
                 Effect::State(job @ ApplyWorkerJob::Apply(_)) => applies.push(job),
-                Effect::Log(job) => self.wal_jobs.push(job),
+                Effect::Log(job) => self.log.add(job),
                 Effect::Roles { roles, stepped } => {
                     // The reports that came with the votes must outlast the new leader's entries.
                     if roles.iter().any(|soft| !soft.leader.is_none()) {
@@ -206,7 +131,7 @@ impl<F: Frontend> CoreTask<F> {
                 effect => {
                     if let Effect::Stop(_) = &effect {
                         answered.wake();
-                        self.finish_wal_jobs().await?;
+                        self.run_wal_jobs()?;
                     }
                     self.router.execute(effect, &mut answered);
                 }
@@ -217,50 +142,27 @@ impl<F: Frontend> CoreTask<F> {
         Ok(has_effects)
     }
 
-    /// Steps the replicas on all Raft threads, if there are enough steps.
-    async fn step_shards(&mut self) {
-        let steps_min = buggify::limit("lent-work", LENT_STEPS_MIN, 1);
-        let mut shares = self.core.lend_shards(self.raft_threads.len() + 1, steps_min).into_iter();
-        let Some(mut shards) = shares.next() else { return };
-        for (thread, share) in self.raft_threads.iter_mut().zip(shares) {
-            if !share.is_empty() {
-                thread.lend(share);
+    /// Runs the pending WAL jobs, and passes their results to the core.
+    fn run_wal_jobs(&mut self) -> Result<(), StorageError> {
+        let shared = &self.router.shared;
+        while let Some(job) = self.log.next() {
+            let is_write = matches!(job, WalJob::Write(_));
+            let is_sync = matches!(job, WalJob::Sync(_));
+            let began = shared.io.clock.now();
+            let bytes_before = self.log.wal.appended_bytes();
+            let result = self.log.step()?;
+            let took = shared.io.clock.now() - began;
+            if is_write {
+                let written = self.log.wal.appended_bytes() - bytes_before;
+                F::observe(shared, Observation::WalWritten(took, written));
+            } else if is_sync {
+                F::observe(shared, Observation::WalSynced(took));
+            }
+            if let Some(result) = result {
+                self.core.handle(result);
             }
         }
-        shards.iter_mut().for_each(LentShard::run);
-        for thread in &mut self.raft_threads {
-            shards.extend(thread.take_back().await.into_iter().flatten());
-        }
-        shards.into_iter().for_each(|shard| self.core.give_back(shard));
-    }
-
-    fn wal(&mut self) -> &mut WalWorker {
-        &mut self.log.as_mut().expect("the WAL worker is not lent").worker
-    }
-
-    /// Passes the WAL jobs to the `wal` thread if they include a large write, and returns whether it did.
-    fn lend_log(&mut self) -> bool {
-        let Some(thread) = &mut self.wal_thread else { return false };
-        let Some(mut log) = self.log.take_if(|_| self.wal_jobs.iter().any(is_large_write)) else {
-            return false;
-        };
-        self.wal_jobs.drain(..).for_each(|job| log.worker.add(job));
-        thread.lend(log);
-        true
-    }
-
-    /// Waits for the lent WAL jobs, runs the others, and passes all results to the core.
-    async fn finish_wal_jobs(&mut self) -> Result<(), StorageError> {
-        if let (None, Some(thread)) = (&self.log, &mut self.wal_thread) {
-            self.log = thread.take_back().await;
-        }
-        let log = self.log.as_mut().expect("the WAL worker is back");
-        if log.error.is_none() {
-            self.wal_jobs.drain(..).for_each(|job| log.worker.add(job));
-            log.run_jobs(&self.router.shared);
-        }
-        log.results.drain(..).for_each(|result| self.core.handle(result));
-        log.error.take().map_or(Ok(()), Err)
+        Ok(())
     }
 
     /// Runs a few steps of WAL maintenance while the core's queue is empty. `bytes` is the amount
@@ -276,10 +178,10 @@ impl<F: Frontend> CoreTask<F> {
             _ => 0,
         };
         for _ in 0..steps {
-            if !self.wal().needs_upkeep() || !self.router.shared.core.is_empty() {
+            if !self.log.needs_upkeep() || !self.router.shared.core.is_empty() {
                 break;
             }
-            if let Maintenance::NoRoom(error) = self.wal().maintain()? {
+            if let Maintenance::NoRoom(error) = self.log.maintain()? {
                 tracing::warn!(%error, "not enough disk space to preallocate the next WAL segment");
             }
         }

@@ -52,10 +52,6 @@ impl Held {
         self.groups.iter().any(|(held, _)| *held == group)
     }
 
-    pub fn groups(&self) -> impl Iterator<Item = GroupId> {
-        self.groups.iter().map(|(group, _)| *group)
-    }
-
     /// Returns the time before which a group that was slow must not postpone an exclusive step, as two
     /// such groups could take turns at that for ever. It may continue once a held group has taken twice
     /// as long, because any group can be slow once on a busy machine.
@@ -188,7 +184,6 @@ impl<M: StateMachine> ApplyWorker<M> {
             }
             return Ok(None);
         };
-        loan.prepared = self.preparations.offer::<M>(group, &job.entries[..count]);
         if is_exclusive {
             self.applier.apply_alone(&mut loan, &job.entries[..count]);
             return self.take_back(loan, job, ends_time_slice, now_ms, effects).map(|()| None);
@@ -236,7 +231,6 @@ impl<M: StateMachine> ApplyWorker<M> {
     ) -> Result<(), StorageError> {
         let (group, unsaved) = (job.group, self.applier.unsaved_entries());
         self.held.is_root_exclusive |= loan.needs_membership();
-        self.preparations.withdraw(group, loan.meta().applied);
         if let Some(batch) = self.applier.take_back(loan)? {
             let done = job.entries.partition_point(|entry| entry.index <= batch.index);
             let entries = job.entries.split_off(done);

@@ -1,10 +1,16 @@
-//! A shard's part of the WAL batches, and the messages that wait for them.
+//! The host's WAL batches, and the messages that wait for them.
 
-use super::{PREFETCH_GROUPS, Queued, Shard, Slot};
+use super::Host;
+use super::slot::Slot;
+use crate::multiraft::output::{BatchId, WalBatch};
 use crate::types::{Entry, GroupId, HardState, LogIndex, Message, Term};
 use quorate_raft::Input;
 use quorate_storage::types::map::Map;
-use quorate_storage::wal::Record;
+use quorate_storage::wal::{Batch, Record};
+
+/// Number of ticks after which a WAL batch is written even though nothing waits for it. Such a
+/// batch holds only commit indexes and log trims.
+pub(super) const LAZY_TICKS: u32 = 10;
 
 #[derive(Debug, Default)]
 pub struct Forming {
@@ -43,34 +49,27 @@ pub struct InFlight {
     parts: Vec<(GroupId, GroupPart)>,
 }
 
-impl InFlight {
-    pub fn groups(&self) -> usize {
-        self.parts.len()
-    }
-}
-
-impl Shard {
-    /// Moves the records of the forming batch to `sealed`. The replicas are updated at the next
-    /// `run`, by the thread that has them in its cache.
-    pub fn seal(&mut self, sealed: &mut Vec<Record>) {
-        assert!(self.queue.is_empty(), "a batch is sealed before the steps that belong to it");
-        let Forming { mut records, held, parts, .. } = std::mem::take(&mut self.forming);
-        if sealed.is_empty() {
-            std::mem::swap(sealed, &mut records);
+impl Host {
+    /// Ticks the timer that flushes non-urgent WAL records, which all groups share.
+    pub fn tick(&mut self) {
+        if !self.forming.records.is_empty() {
+            self.lazy_ticks = self.lazy_ticks.saturating_add(1);
         }
-        sealed.append(&mut records);
+    }
+
+    /// Closes the WAL batch that is collecting records, and returns it for writing. Returns `None`
+    /// if another batch is in flight, or if the batch is not urgent yet (see `LAZY_TICKS`).
+    pub fn seal(&mut self) -> Option<WalBatch> {
+        let is_due = self.lazy_ticks >= LAZY_TICKS || self.forming.urgent;
+        if self.in_flight.is_some() || !is_due {
+            return None;
+        }
+        let Forming { records, held, parts, .. } = std::mem::take(&mut self.forming);
         // The next batch is likely to be as large as this one.
         self.forming.parts.reserve(parts.len());
-        if !parts.is_empty() {
-            self.in_flight = Some(InFlight { held, parts: parts.into_iter().collect() });
-            self.queue.push(Queued::Sealed);
-        }
-    }
-
-    pub(super) fn on_sealed(&mut self) {
-        let parts = &mut self.in_flight.as_mut().expect("a batch was sealed").parts;
+        let mut parts = Vec::from_iter(parts);
         parts.sort_unstable_by_key(|(group, _)| *group);
-        for (group, _) in parts {
+        for (group, _) in &parts {
             let slot = self.slots.get_mut(group).expect("a removed group is in no batch");
             slot.in_flight = slot.forming;
             slot.forming = false;
@@ -78,14 +77,19 @@ impl Shard {
             slot.hard_at = None;
             slot.append_at = None;
         }
+        self.in_flight = Some(InFlight { held, parts });
+        self.lazy_ticks = 0;
+        self.last_batch = BatchId(self.last_batch.0 + 1);
+        Some(WalBatch { id: self.last_batch, batch: Batch { records } })
     }
 
-    pub(super) fn on_persisted(&mut self) {
+    /// Reports that a batch is written and synced, and releases the messages that waited for it.
+    /// Batches must be reported in order.
+    pub fn persisted(&mut self, id: BatchId) {
         let batch = self.in_flight.take().expect("a batch is reported persisted once");
-        for (at, &(group, part)) in batch.parts.iter().enumerate() {
-            if at % PREFETCH_GROUPS == 0 {
-                self.prefetch(batch.parts[at..].iter().map(|(group, _)| *group));
-            }
+        assert_eq!(self.last_batch, id, "batches are persisted in the order they were yielded");
+        self.dropping.take_if(|dropping| *dropping == id);
+        for (group, part) in batch.parts {
             let slot = self.slots.get_mut(&group).expect("a removed group is in no batch");
             slot.durable_commit = slot.durable_commit.max(part.commit);
             slot.in_flight = false;
@@ -104,7 +108,12 @@ impl Shard {
     }
 
     /// Queues the initial state of a new replica for the WAL.
-    pub fn log_creation(&mut self, group: GroupId, hard: HardState, start: (LogIndex, Term)) {
+    pub(super) fn log_creation(
+        &mut self,
+        group: GroupId,
+        hard: HardState,
+        start: (LogIndex, Term),
+    ) {
         let (index, term) = start;
         let slot = self.slots.get_mut(&group).expect("the group was just added");
         slot.forming = true;
@@ -185,7 +194,7 @@ impl Shard {
 
     pub(super) fn send(&mut self, message: Message) {
         assert_ne!(message.to, self.node, "a message to this node must wait for its own disk");
-        self.turn.messages.push(message);
+        self.output.messages.push(message);
     }
 
     pub(super) fn send_once_persisted(&mut self, group: GroupId, message: Message) {
@@ -209,7 +218,7 @@ impl Shard {
             let group = message.group;
             self.step(group, Input::Message(message));
         } else {
-            self.turn.messages.push(message);
+            self.output.messages.push(message);
         }
     }
 }
