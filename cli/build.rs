@@ -8,7 +8,7 @@ use std::process::Command;
 use std::{env, fs};
 
 /// The source files and directories of the binaries, relative to the repository root.
-const SOURCES: [&str; 12] = [
+const SOURCES: [&str; 14] = [
     "Cargo.lock",
     "Cargo.toml",
     "build.rs",
@@ -19,7 +19,9 @@ const SOURCES: [&str; 12] = [
     "crates/raft",
     "crates/storage",
     "crates/tls",
-    "proto/generated",
+    "crates/etcd-api",
+    "crates/kv",
+    "crates/backup",
     "src",
 ];
 

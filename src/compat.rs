@@ -139,7 +139,7 @@ pub mod paths {
         }
         #[deprecated]
         pub mod wire {
-            pub use crate::api::responses::encoding::{
+            pub use quorate_etcd_api::encoding::{
                 DELETED_TAG, ENTRIES_TAG, Encoded, Encodings, WatchFrame, entry_len, put_entry,
                 put_event, split,
             };
@@ -147,10 +147,10 @@ pub mod paths {
     }
     #[deprecated]
     pub mod auth {
-        pub use crate::kv::auth::{AuthDone, AuthState, Need, User};
+        pub use quorate_kv::auth::{AuthDone, AuthState, Need, User};
     }
     pub mod backup_items {
-        pub use crate::backup::{
+        pub use quorate_backup::snapshot::{
             Checksum as Sum, LoadChunks as Pieces, SnapshotHasher as PieceSum,
         };
     }
@@ -170,7 +170,7 @@ pub mod paths {
         }
         pub mod command {
             pub use crate::compat::wrappers::{decode_proposal, encode_proposal};
-            pub use crate::kv::codec::command::{decode_request_id, encode_command};
+            pub use quorate_kv::codec::command::{decode_request_id, encode_command};
         }
         pub mod frame {
             pub use quorate_engine::codec::frame::{
@@ -185,7 +185,7 @@ pub mod paths {
             };
         }
         pub mod load {
-            pub use crate::kv::codec::load::{
+            pub use quorate_kv::codec::load::{
                 decode_chunk as decode_piece, encode_chunk as encode_piece,
             };
         }
@@ -353,13 +353,13 @@ pub mod paths {
         }
         pub mod wire {
             pub use crate::compat::wrappers::{NodeMessage, Pulse};
-            pub use crate::kv::lease_messages::LeaseOutcome;
             pub use quorate_engine::multiraft::wire::{SnapshotChunk, SnapshotFetch, SnapshotItem};
+            pub use quorate_kv::lease_messages::LeaseOutcome;
         }
     }
     #[deprecated]
     pub mod mvcc {
-        pub use crate::kv::mvcc::{
+        pub use quorate_kv::mvcc::{
             Applied, ApplyContext, BY_KEY, BY_KEY_BUFFER, BY_REV, DeferredRange as LateRange,
             EntryCallback as Hand, Feed, FeedRevision, HashKv, HashRead, HistoryRead, HistoryValue,
             Import, ImportedState, Keyspace, KeyspaceView, LEASE_KEYS, LEASES, LeaseChange,
@@ -368,7 +368,7 @@ pub mod paths {
             is_read_only, quota_cost,
         };
         pub mod watch {
-            pub use crate::kv::mvcc::watch::{
+            pub use quorate_kv::mvcc::watch::{
                 CreateRequest, EventRefs, Filters, Hub, HubCounts, Picked, StreamId, WatchOut,
                 WatchRefusal,
             };
@@ -379,16 +379,16 @@ pub mod paths {
         pub use crate::compat::wrappers::{
             Action, Answer, BootConfig, Core, CoreConfig, Effect, Engine, News, Told, boot, publish,
         };
-        pub use crate::kv::Events;
-        pub use crate::member::restore::restore;
         pub use crate::member::{
             NodeHandle, RestoreConfig, RestoreError, RestoreSource, StoreSource,
             WatchRegistry as WatchRoom, WatchStream,
         };
+        pub use quorate_backup::restore::restore;
         pub use quorate_engine::boot::{BootError, Bootstrap as Founding};
         pub use quorate_engine::cluster::membership::MembershipChange;
         pub use quorate_engine::core::CoreCounters;
         pub use quorate_engine::core::action::{NotAdmitted, StopReason, Token};
+        pub use quorate_kv::Events;
         pub mod action {
             pub use crate::compat::wrappers::{Action, Answer};
             pub use quorate_engine::core::action::{
@@ -400,7 +400,7 @@ pub mod paths {
             pub use quorate_engine::boot::{BootError, Bootstrap as Founding};
         }
         pub mod compactor {
-            pub use crate::kv::compactor::{Compactor, Progress, Retention};
+            pub use quorate_kv::compactor::{Compactor, Progress, Retention};
         }
         pub mod config {
             pub use crate::compat::wrappers::CoreConfig;
@@ -411,15 +411,15 @@ pub mod paths {
         }
         pub mod effect {
             pub use crate::compat::wrappers::{Effect, Told, publish};
-            pub use crate::kv::Events;
+            pub use quorate_kv::Events;
         }
         pub mod engine {
             pub use crate::compat::wrappers::Engine;
         }
         pub mod handle {
-            pub use crate::kv::Committed;
             pub use crate::member::NodeHandle;
             pub use crate::member::handle::{LeaseTtl, MemberStatus, RequestLimits};
+            pub use quorate_kv::Committed;
         }
         pub mod lanes {
             pub use crate::compat::wrappers::{LogLane, StateLane, StoreLane, run};
@@ -452,15 +452,15 @@ pub mod paths {
             }
         }
         pub mod lessor {
-            pub use crate::kv::lessor::{CHECKPOINTS_MAX, Lessor, REVOKES_MAX, Renewal};
             pub use quorate_engine::core::SCAN_MS;
+            pub use quorate_kv::lessor::{CHECKPOINTS_MAX, Lessor, REVOKES_MAX, Renewal};
         }
         pub mod membership {
             pub use crate::compat::wrappers::check_change;
-            pub use crate::kv::types::keyspace::keyspace_id;
             pub use quorate_engine::cluster::membership::{
                 Health, MembershipChange, cluster_id, decode_change, encode_change, member_id,
             };
+            pub use quorate_kv::types::keyspace::keyspace_id;
         }
         pub mod metrics {
             pub use crate::telemetry::metrics::{Histogram, Metrics, Page, Type};
@@ -470,19 +470,19 @@ pub mod paths {
             pub use crate::compat::wrappers::News;
         }
         pub mod quota {
-            pub use crate::kv::admission::changes_data;
             pub use quorate_engine::core::quota::{fits, is_roomy};
+            pub use quorate_kv::admission::changes_data;
         }
         pub mod reads {
             pub use crate::compat::wrappers::{Reader, Reads, Waiting};
-            pub use crate::kv::leases::LeaseAsker;
             pub use quorate_engine::core::reads::ROUND_RETRY_MS;
+            pub use quorate_kv::leases::LeaseAsker;
         }
         pub mod rest {
             pub use quorate_engine::core::quiescence::QuiescenceConfig as Rests;
         }
         pub mod restore {
-            pub use crate::member::restore::{
+            pub use quorate_backup::restore::{
                 RestoreConfig, RestoreError, RestoreSource, Restored, StoreSource, restore,
             };
         }
@@ -615,19 +615,19 @@ pub mod paths {
     #[deprecated]
     pub mod types {
         pub use crate::compat::wrappers::{AnyCommand, RootCommand};
-        pub use crate::kv::types::{
+        pub use quorate_kv::types::{
             ApiError, ClusterId, Command, ConfChange, ConfChangeKind, ConfState, Entry, EntryKind,
             GroupId, HardState, Incarnation, KeyRange, KeyspaceInfo, LeaseId, LogIndex, Member,
             Message, MessageBody, NodeId, Phase, RequestId, Revision, StorageError, Term, Url,
         };
         pub mod auth {
-            pub use crate::kv::types::auth::{
+            pub use quorate_kv::types::auth::{
                 AuthCommand, Caller, Permission, PermissionKind, ROOT, TokenChange,
             };
         }
         pub mod command {
             pub use crate::compat::wrappers::{AnyCommand, Proposal, RootCommand};
-            pub use crate::kv::types::command::{
+            pub use quorate_kv::types::command::{
                 AlarmAction, AlarmKind, AlarmRequest, Command, CompactRequest, Compare,
                 CompareResult, CompareTarget, DeleteRangeRequest, LeaseLeader, PutRequest,
                 RangeRequest, RequestOp, SortOrder, SortTarget, TxnRequest,
@@ -639,23 +639,23 @@ pub mod paths {
             };
         }
         pub mod error {
-            pub use crate::kv::types::error::ApiError;
+            pub use quorate_kv::types::error::ApiError;
             pub use quorate_storage::types::StorageError;
         }
         pub mod ids {
-            pub use crate::kv::types::{LeaseId, Revision};
             pub use quorate_engine::types::RequestId;
+            pub use quorate_kv::types::{LeaseId, Revision};
             pub use quorate_raft::types::ids::{
                 ClusterId, GroupId, Incarnation, LogIndex, NodeId, Term,
             };
         }
         pub mod keyspace {
-            pub use crate::kv::types::keyspace::{
+            pub use quorate_kv::types::keyspace::{
                 DEFAULT_KEYSPACE, KeyspaceInfo, Limit, Limits, LoadId, Phase, is_keyspace_name,
             };
         }
         pub mod limits {
-            pub use crate::kv::types::limits::{
+            pub use quorate_kv::types::limits::{
                 APPEND_BYTES_MAX, APPEND_ENTRIES_MAX, APPLY_BYTES_MAX, CACHE_BYTES_DEFAULT,
                 DISK_RESERVE_BYTES, FRAME_BYTES_MAX, GROUPS_MAX, GRPC_OVERHEAD_BYTES,
                 INFLIGHT_APPENDS_MAX, INFLIGHT_BYTES_MAX, LEASE_TTL_SECONDS_MAX,
@@ -671,7 +671,7 @@ pub mod paths {
             };
         }
         pub mod load {
-            pub use crate::kv::types::load::{End, LoadChunk as Piece, Version};
+            pub use quorate_kv::types::load::{End, LoadChunk as Piece, Version};
         }
         pub mod map {
             pub use quorate_storage::types::map::{
@@ -695,27 +695,27 @@ pub mod paths {
             pub use quorate_raft::types::prng::Prng;
         }
         pub mod range {
-            pub use crate::kv::types::range::KeyRange;
+            pub use quorate_kv::types::range::KeyRange;
         }
         pub mod reply {
             pub use crate::compat::wrappers::RootReply;
-            pub use crate::kv::types::reply::{
+            pub use quorate_kv::types::reply::{
                 DeleteRangeReply, Event, EventKind, KeyValue, PutReply, RangeReply, Reply, ReplyOp,
                 TxnReply,
             };
         }
         pub mod summary {
             pub use crate::compat::wrappers::summary_command as command;
-            pub use crate::kv::types::summary::{read, txn};
+            pub use quorate_kv::types::summary::{read, txn};
         }
         pub mod url {
             pub use quorate_engine::types::url::{Scheme, Url, address_of};
         }
         pub mod version {
-            pub use crate::kv::types::etcd_version::{
+            pub use quorate_engine::types::version::QUORATE_VERSION;
+            pub use quorate_kv::types::etcd_version::{
                 API_VERSION, CLUSTER_VERSION, ETCD_VERSION, STORAGE_VERSION,
             };
-            pub use quorate_engine::types::version::QUORATE_VERSION;
         }
     }
     #[deprecated]
@@ -731,115 +731,6 @@ impl crate::api::routing::keyspace_selection::Naming {
     #[deprecated(note = "use `keyspace_url`")]
     pub fn within(&self, b: &str, c: &str) -> Option<String> {
         Self::keyspace_url(self, b, c)
-    }
-}
-
-impl crate::kv::auth::AuthState {
-    #[doc(hidden)]
-    #[deprecated(note = "use `from_parts`")]
-    pub fn assembled(
-        a: bool,
-        b: u64,
-        c: Vec<(String, Option<bytes::Bytes>, std::collections::BTreeSet<String>)>,
-        d: Vec<(String, Vec<crate::kv::types::auth::Permission>)>,
-    ) -> crate::kv::auth::AuthState {
-        Self::from_parts(a, b, c, d)
-    }
-    #[doc(hidden)]
-    #[deprecated(note = "use `check_authenticated`")]
-    pub fn check_known(
-        &self,
-        b: Option<&crate::kv::types::auth::Caller>,
-    ) -> Result<(), crate::kv::types::ApiError> {
-        Self::check_authenticated(self, b)
-    }
-}
-
-impl crate::backup::Snapshot {
-    #[doc(hidden)]
-    #[deprecated(note = "use `chunks`")]
-    pub fn pieces(
-        &self,
-        group: crate::kv::types::GroupId,
-        until: Option<i64>,
-        skip_revisions: i64,
-    ) -> Result<crate::backup::LoadChunks<'_>, crate::member::RestoreError> {
-        self.chunks(group, until, skip_revisions)
-    }
-}
-
-impl crate::backup::SnapshotWriter {
-    #[doc(hidden)]
-    #[deprecated(note = "use `advance`")]
-    pub fn turn(
-        &mut self,
-        b: usize,
-    ) -> Result<crate::backup::Progress, crate::kv::types::StorageError> {
-        Self::advance(self, b)
-    }
-}
-
-impl crate::backup::Source {
-    #[doc(hidden)]
-    #[deprecated(note = "use `verify_checksum`")]
-    pub fn check_sum(&self) -> Result<(), crate::member::RestoreError> {
-        Self::verify_checksum(self)
-    }
-}
-
-impl crate::kv::mvcc::HashRead {
-    #[doc(hidden)]
-    #[deprecated(note = "use `advance`")]
-    pub fn turn(
-        &mut self,
-        b: usize,
-    ) -> Result<Option<crate::kv::mvcc::HashKv>, crate::kv::types::StorageError> {
-        Self::advance(self, b)
-    }
-}
-
-impl crate::kv::mvcc::LeaseKeysRead {
-    #[doc(hidden)]
-    #[deprecated(note = "use `advance`")]
-    pub fn turn(
-        &mut self,
-        b: usize,
-    ) -> Result<Option<Vec<bytes::Bytes>>, crate::kv::types::StorageError> {
-        Self::advance(self, b)
-    }
-}
-
-impl crate::kv::mvcc::RangeRead {
-    #[doc(hidden)]
-    #[deprecated(note = "use `advance`")]
-    pub fn turn(
-        &mut self,
-        b: &mut usize,
-        c: crate::kv::mvcc::EntryCallback<'_>,
-    ) -> Result<Option<crate::kv::mvcc::Totals>, crate::kv::types::StorageError> {
-        Self::advance(self, b, c)
-    }
-}
-
-impl crate::kv::mvcc::TxnRead {
-    #[doc(hidden)]
-    #[deprecated(note = "use `advance`")]
-    pub fn turn(
-        &mut self,
-        b: usize,
-    ) -> Result<
-        Option<(crate::kv::types::reply::TxnReply, Vec<crate::kv::mvcc::RangeRead>)>,
-        crate::kv::mvcc::ReadError,
-    > {
-        Self::advance(self, b)
-    }
-}
-
-impl crate::kv::mvcc::watch::Hub {
-    #[doc(hidden)]
-    #[deprecated(note = "use `skip_to`")]
-    pub fn jump(&mut self, b: i64) {
-        Self::skip_to(self, b)
     }
 }
 
@@ -885,12 +776,12 @@ impl crate::member::NodeHandle {
     #[deprecated(note = "use `acquire_read_permit`")]
     pub async fn place(
         &self,
-    ) -> Result<crate::member::long_reads::ReadPermit, crate::kv::types::ApiError> {
+    ) -> Result<crate::member::long_reads::ReadPermit, quorate_kv::types::ApiError> {
         self.acquire_read_permit().await
     }
     #[doc(hidden)]
     #[deprecated(note = "use `stats`")]
-    pub fn figures(&self, b: crate::kv::types::GroupId) -> Option<crate::member::GroupStats> {
+    pub fn figures(&self, b: quorate_kv::types::GroupId) -> Option<crate::member::GroupStats> {
         Self::stats(self, b)
     }
     #[doc(hidden)]
@@ -905,7 +796,7 @@ impl crate::member::NodeHandle {
     }
     #[doc(hidden)]
     #[deprecated(note = "use `host_of`")]
-    pub fn home_of(&self, b: crate::kv::types::GroupId) -> Option<crate::kv::types::NodeId> {
+    pub fn home_of(&self, b: quorate_kv::types::GroupId) -> Option<quorate_kv::types::NodeId> {
         Self::host_of(self, b)
     }
     #[doc(hidden)]
@@ -931,43 +822,8 @@ impl crate::member::long_reads::LongReadQueue {
 impl crate::member::WatchStream {
     #[doc(hidden)]
     #[deprecated(note = "use `take_ready`")]
-    pub fn said(&self) -> Vec<crate::kv::mvcc::watch::WatchOut> {
+    pub fn said(&self) -> Vec<quorate_kv::mvcc::watch::WatchOut> {
         self.take_ready()
-    }
-}
-
-impl crate::kv::compactor::Compactor {
-    #[doc(hidden)]
-    #[deprecated(note = "use `poll`")]
-    pub fn look(
-        &mut self,
-        now_ms: u64,
-        revision: i64,
-        compacted: i64,
-        leads: bool,
-    ) -> Option<crate::kv::compactor::Progress> {
-        self.poll(now_ms, revision, compacted, leads)
-    }
-}
-
-impl crate::kv::lessor::Lessor {
-    #[doc(hidden)]
-    #[deprecated(note = "use `release_lost_revocations`")]
-    pub fn settle(
-        &mut self,
-        applied: crate::kv::types::LogIndex,
-        last: crate::kv::types::LogIndex,
-        is_open: impl Fn(u64) -> bool,
-    ) {
-        self.release_lost_revocations(applied, last, is_open)
-    }
-}
-
-impl crate::kv::mvcc::KeyspaceView {
-    #[doc(hidden)]
-    #[deprecated(note = "use `is_fully_restored`")]
-    pub fn is_whole(&self, was_made_to_load: bool) -> bool {
-        self.is_fully_restored(was_made_to_load)
     }
 }
 
@@ -977,9 +833,9 @@ impl crate::telemetry::metrics::Metrics {
     pub fn tell(
         &self,
         page: &mut crate::telemetry::metrics::Page,
-        local: crate::kv::types::NodeId,
+        local: quorate_kv::types::NodeId,
         now: &std::collections::BTreeMap<
-            crate::kv::types::NodeId,
+            quorate_kv::types::NodeId,
             quorate_engine::runtime::peers::PeerStatus,
         >,
         lanes: &crate::member::long_reads::LongReadQueue,
@@ -1001,7 +857,7 @@ impl crate::telemetry::logger::EventLogger {
     }
     #[doc(hidden)]
     #[deprecated(note = "use `raft_event`")]
-    pub fn note(&self, group: crate::kv::types::GroupId, note: &quorate_raft::Note) {
+    pub fn note(&self, group: quorate_kv::types::GroupId, note: &quorate_raft::Note) {
         self.raft_event(group, note)
     }
 }
@@ -1091,15 +947,6 @@ macro_rules! forward {
 /// Public types of earlier releases whose fields or variants have changed since. Each keeps its old
 /// shape, and wraps or converts to the current type.
 mod wrappers {
-    use crate::kv::compactor::{Progress, Retention};
-    use crate::kv::lease_messages::{LeaseMessage, LeaseOutcome};
-    use crate::kv::leases::{LeaseAsker, LeaseReader};
-    use crate::kv::mvcc::{DeferredRange, Keyspace, KeyspaceView, LeaseChange};
-    use crate::kv::types::auth::{Caller, TokenChange};
-    use crate::kv::types::keyspace::{Limit, LoadId};
-    use crate::kv::types::reply::{Event, Reply};
-    use crate::kv::types::{self, ApiError, Command, LeaseId};
-    use crate::kv::{self, Committed, Events, KvAction, KvAnswer, KvConfig, KvEffect, Request};
     use crate::member::handle::RequestLimits;
     use crate::member::keyspace_limits::KeyspaceLimiter;
     use crate::member::long_reads::LongReadQueue;
@@ -1157,6 +1004,17 @@ mod wrappers {
     use quorate_engine::workers::store::{StoreJob, StoreStep};
     use quorate_engine::workers::wal::{Maintenance, WalJob};
     use quorate_engine::workers::{self, StoreWorker, WalWorker};
+    use quorate_kv::compactor::{Progress, Retention};
+    use quorate_kv::lease_messages::{LeaseMessage, LeaseOutcome};
+    use quorate_kv::leases::{LeaseAsker, LeaseReader};
+    use quorate_kv::mvcc::{DeferredRange, Keyspace, KeyspaceView, LeaseChange};
+    use quorate_kv::types::auth::{Caller, TokenChange};
+    use quorate_kv::types::keyspace::{Limit, LoadId};
+    use quorate_kv::types::reply::{Event, Reply};
+    use quorate_kv::types::{self, ApiError, Command, LeaseId};
+    use quorate_kv::{
+        self as kv, Committed, Events, KvAction, KvAnswer, KvConfig, KvEffect, Request,
+    };
     use quorate_raft::types::message::SnapshotMeta;
     use quorate_raft::{Boot, Bounds, Note, ReadFor, Status};
     use quorate_storage::btree::{
@@ -1867,34 +1725,6 @@ mod wrappers {
             if let Some(keyspace) = self.0.applier.machine_mut(group) {
                 keyspace.want_prev_kv(wanted);
             }
-        }
-    }
-
-    impl Keyspace {
-        #[doc(hidden)]
-        #[deprecated]
-        pub fn is_stored(&mut self) -> bool {
-            self.is_flushed() && self.all_trees().iter().all(|tree| tree.is_stored())
-        }
-        #[doc(hidden)]
-        #[deprecated]
-        pub fn leave_cache(&mut self) {
-            self.all_trees().iter().for_each(|tree| tree.evict_from_cache());
-        }
-        #[doc(hidden)]
-        #[deprecated]
-        pub fn adopt(&mut self, done: &CheckpointDone) {
-            quorate_engine::apply::adopt_checkpoint(self, done)
-        }
-        #[doc(hidden)]
-        #[deprecated]
-        pub fn relocate(
-            &mut self,
-            offset: u64,
-            from: (usize, Vec<u8>),
-            budget: usize,
-        ) -> Stored<Option<(usize, Vec<u8>)>> {
-            quorate_engine::apply::defragment::relocate(self, offset, from, budget)
         }
     }
 
@@ -2870,29 +2700,10 @@ mod wrappers {
             self.load(group).await
         }
     }
-    quorate_raft::numbered!(Limit { 0 => Keys, 1 => Leases, 2 => Watchers, 3 => RequestsPerSecond, 4 => BytesPerSecond, 5 => HistoryMs, 6 => HistoryRevisions });
 
-    impl crate::backup::Contents {
-        #[doc(hidden)]
-        #[deprecated(note = "use `from_applier`")]
-        pub fn of_applier(applier: &Applier) -> crate::backup::Contents {
-            Self::from_applier(&applier.0.applier)
-        }
-    }
-    impl crate::backup::LoadChunks<'_> {
-        #[doc(hidden)]
-        #[deprecated(note = "use `next_chunk`")]
-        pub fn next_piece(
-            &mut self,
-        ) -> Result<Option<types::load::LoadChunk>, member::RestoreError> {
-            self.next_chunk()
-        }
-    }
-    impl kv::mvcc::RangeEntry<'_> {
-        #[doc(hidden)]
-        #[deprecated(note = "use `without_value`")]
-        pub fn outline(&self) -> Stored<(types::reply::KeyValue, usize)> {
-            self.without_value()
+    impl AsRef<kv::Applier> for Applier {
+        fn as_ref(&self) -> &kv::Applier {
+            &self.0.applier
         }
     }
     impl Metrics {

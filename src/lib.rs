@@ -7,17 +7,23 @@
 //! The Cargo feature `inside` exposes internal items for tests, benchmarks and the simulator.
 
 pub mod api;
-pub mod backup;
-pub mod bbolt;
 mod compat;
-pub mod continuous;
-mod follower;
-pub mod kv;
 pub mod member;
 #[doc(hidden)]
 pub mod migration;
 pub mod startup;
 pub mod telemetry;
+
+pub use quorate_backup::{bbolt, continuous};
+#[doc(inline)]
+pub use quorate_kv as kv;
+
+/// Writes and restores snapshot files in etcd's format.
+pub mod backup {
+    #[doc(hidden)]
+    pub use crate::compat::paths::backup_items::*;
+    pub use quorate_backup::snapshot::*;
+}
 
 #[doc(hidden)]
 pub use crate::compat::paths::*;

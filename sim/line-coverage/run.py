@@ -20,7 +20,7 @@ REQUIRED = {
     "WAL": "crates/storage/src/wal/",
     "B-tree": "crates/storage/src/btree/",
     "engine": "crates/engine/src/",
-    "MVCC": "src/kv/mvcc/",
+    "MVCC": "crates/kv/src/mvcc/",
 }
 OTHERS = {"other server code": "src/", "program": "cli/src/"}
 HARNESSES = ("/harness.rs", "/fuzz.rs")

@@ -2,15 +2,15 @@
 
 use super::{Lease, Model, Outcome, Version, check_alarms};
 use bytes::Bytes;
-use quorate::kv::types::auth::Caller;
-use quorate::kv::types::command::{
+use quorate_kv::types::auth::Caller;
+use quorate_kv::types::command::{
     AlarmAction, AlarmKind, DeleteRangeRequest, LeaseLeader, PutRequest, RequestOp, TxnRequest,
 };
-use quorate::kv::types::limits::LEASE_TTL_SECONDS_MAX;
-use quorate::kv::types::reply::{
+use quorate_kv::types::limits::LEASE_TTL_SECONDS_MAX;
+use quorate_kv::types::reply::{
     DeleteRangeReply, Event, EventKind, KeyValue, PutReply, Reply, ReplyOp, TxnReply,
 };
-use quorate::kv::types::{ApiError, Command, LeaseId, LogIndex, Term};
+use quorate_kv::types::{ApiError, Command, LeaseId, LogIndex, Term};
 
 /// A command being applied. Its writes share one revision, which is created only if something
 /// changes.

@@ -18,12 +18,12 @@ pub use self_test::self_check;
 pub use users::{UserRows, Users};
 
 use bytes::Bytes;
-use quorate::kv::types::command::{
+use quorate_kv::types::command::{
     AlarmKind, Compare, CompareResult, CompareTarget, LeaseLeader, RangeRequest, RequestOp,
     SortOrder, SortTarget, TxnRequest,
 };
-use quorate::kv::types::reply::{Event, KeyValue, RangeReply, Reply, ReplyOp, TxnReply};
-use quorate::kv::types::{ApiError, Command, KeyRange, LeaseId, LogIndex, NodeId};
+use quorate_kv::types::reply::{Event, KeyValue, RangeReply, Reply, ReplyOp, TxnReply};
+use quorate_kv::types::{ApiError, Command, KeyRange, LeaseId, LogIndex, NodeId};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -10,9 +10,9 @@
 
 use super::users::Users;
 use bytes::Bytes;
-use quorate::kv::types::auth::{AuthCommand, Caller, Permission, ROOT};
-use quorate::kv::types::command::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
-use quorate::kv::types::{ApiError, Command, KeyRange, LeaseId};
+use quorate_kv::types::auth::{AuthCommand, Caller, Permission, ROOT};
+use quorate_kv::types::command::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
+use quorate_kv::types::{ApiError, Command, KeyRange, LeaseId};
 
 pub type Verdict = Result<(), ApiError>;
 

@@ -1,7 +1,7 @@
 //! What `keyspace restore` and `keyspace clone` make of a keyspace.
 
 use super::{Lease, Model};
-use quorate::kv::types::LeaseId;
+use quorate_kv::types::LeaseId;
 use std::collections::BTreeMap;
 
 impl Model {

@@ -3,12 +3,12 @@
 
 use super::Model;
 use bytes::Bytes;
-use quorate::kv::types::command::{
+use quorate_kv::types::command::{
     Compare, CompareResult, CompareTarget, DeleteRangeRequest, LeaseLeader, PutRequest,
     RangeRequest,
 };
-use quorate::kv::types::reply::{EventKind, PutReply, Reply};
-use quorate::kv::types::{Command, KeyRange, LeaseId, LogIndex, Term};
+use quorate_kv::types::reply::{EventKind, PutReply, Reply};
+use quorate_kv::types::{Command, KeyRange, LeaseId, LogIndex, Term};
 
 pub fn self_check() {
     super::permissions::self_check();

@@ -5,9 +5,9 @@
 //! member answers from an older value.
 
 use bytes::Bytes;
-use quorate::kv::types::auth::{AuthCommand, Permission, PermissionKind, ROOT};
-use quorate::kv::types::reply::Reply;
-use quorate::kv::types::{ApiError, KeyRange, LogIndex};
+use quorate_kv::types::auth::{AuthCommand, Permission, PermissionKind, ROOT};
+use quorate_kv::types::reply::Reply;
+use quorate_kv::types::{ApiError, KeyRange, LogIndex};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

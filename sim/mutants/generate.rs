@@ -16,7 +16,7 @@ const AREAS: &[(&str, &str)] = &[
     ("wal", "crates/storage/src/wal"),
     ("btree", "crates/storage/src/btree"),
     ("engine", "crates/engine/src"),
-    ("mvcc", "src/kv/mvcc"),
+    ("mvcc", "crates/kv/src/mvcc"),
 ];
 /// Files and directories that hold only test code, or only wrappers for earlier releases.
 const SKIPPED: &[&str] =

@@ -6,24 +6,21 @@
 //! from the node or from `Io`, except in `connection`, which owns the listeners and the client
 //! threads.
 //!
-//! Start with `convert` (conversions between protobuf and internal types) and `errors` (the table
-//! of gRPC codes and messages), then read a service such as `services::kv`. HACKING.md lists the steps to add
-//! an RPC.
+//! Start with a service such as `services::kv`. HACKING.md lists the steps to add an RPC.
 
 pub mod admission;
 pub mod connection;
 mod console;
-pub mod convert;
 #[doc(hidden)]
 pub mod diagnosis;
 pub mod errors;
 pub mod gateway;
-pub mod grpc;
 pub mod monitoring;
-pub mod proto;
 pub mod responses;
 pub mod routing;
 pub mod services;
+
+pub use quorate_etcd_api::{convert, grpc, proto};
 
 #[doc(hidden)]
 pub use crate::compat::paths::api_items::*;

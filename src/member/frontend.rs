@@ -9,10 +9,6 @@ use super::{
     GroupSlot, GroupStats, KeyspaceSlot, KvFrontend, Shared, WatchRegistry, growth, long_commands,
     long_reads, watches,
 };
-use crate::kv::mvcc::{Keyspace, KeyspaceView};
-use crate::kv::types::keyspace::keyspace_id;
-use crate::kv::types::{Entry, GroupId, KeyspaceInfo, limits};
-use crate::kv::{Action, Applier, Counting, KvAction, KvEffect};
 use crate::telemetry::logger::EventLogger;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::observer;
@@ -23,6 +19,10 @@ use quorate_engine::multiraft::output::ApplyJob;
 use quorate_engine::repair::RepairEvent;
 use quorate_engine::runtime::shared::lock;
 use quorate_engine::runtime::{Frontend, Observation};
+use quorate_kv::mvcc::{Keyspace, KeyspaceView};
+use quorate_kv::types::keyspace::keyspace_id;
+use quorate_kv::types::{Entry, GroupId, KeyspaceInfo, limits};
+use quorate_kv::{Action, Applier, Counting, KvAction, KvEffect};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use tokio::sync::{Notify, Semaphore};

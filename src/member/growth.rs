@@ -8,14 +8,14 @@
 //! none of them sees the growth of the others. The same holds for keys that could share a very long prefix.
 
 use super::{NodeHandle, Shared};
-use crate::kv::mvcc::{KeyspaceView, long_keys, quota_cost, rewritten_keys};
-use crate::kv::types::limits::UNCOMPRESSED_QUOTAS_MAX;
-use crate::kv::types::{ApiError, Command, GroupId};
 use bytes::Bytes;
 use quorate_engine::apply::Pressure;
 use quorate_engine::core::quota::fits;
 use quorate_engine::io::until;
 use quorate_engine::runtime::shared::lock;
+use quorate_kv::mvcc::{KeyspaceView, long_keys, quota_cost, rewritten_keys};
+use quorate_kv::types::limits::UNCOMPRESSED_QUOTAS_MAX;
+use quorate_kv::types::{ApiError, Command, GroupId};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -210,7 +210,7 @@ pub fn admits_rewrites(
     view: &KeyspaceView,
     pressure: Pressure,
     quota_bytes: u64,
-) -> Result<bool, crate::kv::types::StorageError> {
+) -> Result<bool, quorate_kv::types::StorageError> {
     let sizes =
         rewritten_keys(command).into_iter().map(|key| view.version_bytes(key).map(|it| it.0));
     Ok(can_rewrite(sizes.sum::<Result<u64, _>>()?, view, pressure, [quota_bytes, 0]))

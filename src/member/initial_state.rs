@@ -14,14 +14,14 @@
 //! A member that joins inherits the cluster's fingerprint. A member that has already applied
 //! entries without computing a fingerprint has none, and all peers accept it.
 
-use crate::kv::Applier;
-use crate::kv::mvcc::{KeyspaceView, ReadError};
-use crate::kv::types::{GroupId, Incarnation, StorageError};
 use quorate_engine::boot::side_file;
 use quorate_engine::io::Disk;
 use quorate_engine::multiraft::output::BOOT_INDEX;
 use quorate_engine::transport::DirectoryMark;
 use quorate_engine::transport::handshake::Fingerprint;
+use quorate_kv::Applier;
+use quorate_kv::mvcc::{KeyspaceView, ReadError};
+use quorate_kv::types::{GroupId, Incarnation, StorageError};
 use sha1::{Digest, Sha1};
 use std::path::Path;
 

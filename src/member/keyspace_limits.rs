@@ -12,18 +12,18 @@
 
 use super::NodeHandle;
 use super::growth::Growth;
-use crate::kv::codec::command::encode_command;
-use crate::kv::mvcc::quota_cost;
-use crate::kv::types::auth::AuthCommand;
-use crate::kv::types::command::AlarmAction;
-use crate::kv::types::keyspace::{Limit, Limits};
-use crate::kv::types::limits::{
-    LONG_READS_MAX, LONG_READS_WAITING_MAX, PENDING_PROPOSALS_MAX, UNCOMMITTED_BYTES_MAX,
-};
-use crate::kv::types::{ApiError, Command};
 use bytes::BytesMut;
 use quorate_engine::io::{Mono, until};
 use quorate_engine::runtime::shared::lock;
+use quorate_kv::codec::command::encode_command;
+use quorate_kv::mvcc::quota_cost;
+use quorate_kv::types::auth::AuthCommand;
+use quorate_kv::types::command::AlarmAction;
+use quorate_kv::types::keyspace::{Limit, Limits};
+use quorate_kv::types::limits::{
+    LONG_READS_MAX, LONG_READS_WAITING_MAX, PENDING_PROPOSALS_MAX, UNCOMMITTED_BYTES_MAX,
+};
+use quorate_kv::types::{ApiError, Command};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

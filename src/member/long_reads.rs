@@ -24,10 +24,10 @@
 use super::keyspace_limits::WAITING_READS_MAX;
 use super::time_slice::TIME_SLICE;
 use super::{NodeHandle, Shared};
-use crate::kv::types::limits::{LONG_READS_MAX, LONG_READS_WAITING_MAX, ORDER_BYTES_MAX};
-use crate::kv::types::{ApiError, GroupId};
 use quorate_engine::io::{Disk, Mono, biased_select, until, yield_now};
 use quorate_engine::runtime::shared::lock;
+use quorate_kv::types::limits::{LONG_READS_MAX, LONG_READS_WAITING_MAX, ORDER_BYTES_MAX};
+use quorate_kv::types::{ApiError, GroupId};
 use quorate_raft::buggify;
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;

@@ -2,14 +2,14 @@
 //! wait for their progress, and a way to propose their steps.
 
 use super::NodeHandle;
-use crate::kv::mvcc::KeyspaceView;
-use crate::kv::types::command::AlarmRequest;
-use crate::kv::types::migration::{MigrationCommand, Step};
-use crate::kv::types::{ApiError, Command, GroupId};
-use crate::kv::{Action, Answer, KvAction, Response};
 use quorate_engine::core::action::Token;
 use quorate_engine::io::{Clock, Mono, TaskKind, biased_select};
 use quorate_engine::runtime::shared::lock;
+use quorate_kv::mvcc::KeyspaceView;
+use quorate_kv::types::command::AlarmRequest;
+use quorate_kv::types::migration::{MigrationCommand, Step};
+use quorate_kv::types::{ApiError, Command, GroupId};
+use quorate_kv::{Action, Answer, KvAction, Response};
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -7,13 +7,13 @@
 
 use super::handle::RequestLimits;
 use super::{KvFrontend, NodeHandle, Observer, initial_state};
-use crate::kv::BootConfig;
 use crate::telemetry::logger::{EventLogger, SlowThresholds};
 use quorate_engine::io::{BoxFutureRef, Clock, Io};
 use quorate_engine::runtime::shared::ExitReason;
 use quorate_engine::runtime::{OpenError, PeerConfig};
 use quorate_engine::types::version::QUORATE_VERSION;
 use quorate_engine::{boot, runtime};
+use quorate_kv::BootConfig;
 use std::sync::Arc;
 
 /// The settings for starting a member that are not in `BootConfig`.

@@ -5,11 +5,11 @@
 
 use super::NodeHandle;
 use super::long_reads::{HeldResponse, ResponseTimeouts, slice_steps};
-use crate::kv::mvcc::watch::{LargeRevision, WatchOut};
-use crate::kv::mvcc::{KeyspaceView, event_bytes};
-use crate::kv::types::ApiError;
-use crate::kv::types::reply::Event;
 use quorate_engine::runtime::shared::lock;
+use quorate_kv::mvcc::watch::{LargeRevision, WatchOut};
+use quorate_kv::mvcc::{KeyspaceView, event_bytes};
+use quorate_kv::types::ApiError;
+use quorate_kv::types::reply::Event;
 use quorate_raft::buggify;
 use std::sync::Arc;
 

@@ -1,9 +1,9 @@
 //! Keeps a request from blocking its client thread, by computing or by waiting for the disk.
 
 use super::NodeHandle;
-use crate::kv::mvcc::ReadError;
-use crate::kv::types::ApiError;
 use quorate_engine::io::{Mono, yield_now};
+use quorate_kv::mvcc::ReadError;
+use quorate_kv::types::ApiError;
 use quorate_storage::btree::without_disk_waits;
 use std::time::Duration;
 

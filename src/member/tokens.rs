@@ -4,7 +4,7 @@
 //! expires them on its own clock, and a restart discards them. A client whose token is rejected
 //! authenticates again.
 
-use crate::kv::types::auth::TokenChange;
+use quorate_kv::types::auth::TokenChange;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug)]

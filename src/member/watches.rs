@@ -8,15 +8,15 @@
 use super::long_reads::slice_steps;
 use super::stored_events::StoredEvents;
 use super::{GroupSlot, NodeHandle, Shared};
-use crate::kv::Events;
-use crate::kv::mvcc::watch::{
-    CreateRequest, Hub, HubCounts, LargeRevision, Pass, StreamId, WatchOut,
-};
-use crate::kv::mvcc::{Keyspace, KeyspaceView, ReadError};
-use crate::kv::types::KeyRange;
 use quorate_engine::io::biased_select;
 use quorate_engine::runtime::shared::lock;
 use quorate_engine::runtime::wake_queue::{WakeBatch, WakeQueue, Wakeup};
+use quorate_kv::Events;
+use quorate_kv::mvcc::watch::{
+    CreateRequest, Hub, HubCounts, LargeRevision, Pass, StreamId, WatchOut,
+};
+use quorate_kv::mvcc::{Keyspace, KeyspaceView, ReadError};
+use quorate_kv::types::KeyRange;
 use quorate_raft::buggify;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

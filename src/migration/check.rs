@@ -1,22 +1,22 @@
 //! Checks whether a keyspace can follow a source. It changes nothing on either side.
 
-use super::link::{Link, TIMEOUT, is, is_fence};
 use super::mirror::Service;
-use crate::api::proto::etcdserverpb::auth_client::AuthClient;
-use crate::api::proto::etcdserverpb::cluster_client::ClusterClient;
-use crate::api::proto::etcdserverpb::kv_client::KvClient;
-use crate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use crate::api::proto::quorate::keyspaces_client::KeyspacesClient;
-use crate::api::proto::{etcdserverpb as etcd, quorate as pb};
-use crate::follower::source::{Protocol, rpc};
-use crate::follower::{Stop, describe};
-use crate::kv::types::ApiError;
-use crate::kv::types::keyspace::{DEFAULT_KEYSPACE, is_keyspace_name};
-use crate::kv::types::limits::GRPC_OVERHEAD_BYTES;
-use crate::kv::types::migration::{Access, Migration};
 use crate::member::NodeHandle;
 use futures_util::future::join_all;
 use quorate_engine::types::version::ClusterVersion;
+use quorate_etcd_api::follower::link::{Link, TIMEOUT, is, is_fence};
+use quorate_etcd_api::follower::source::{Protocol, rpc};
+use quorate_etcd_api::follower::{Stop, describe};
+use quorate_etcd_api::proto::etcdserverpb::auth_client::AuthClient;
+use quorate_etcd_api::proto::etcdserverpb::cluster_client::ClusterClient;
+use quorate_etcd_api::proto::etcdserverpb::kv_client::KvClient;
+use quorate_etcd_api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use quorate_etcd_api::proto::quorate::keyspaces_client::KeyspacesClient;
+use quorate_etcd_api::proto::{etcdserverpb as etcd, quorate as pb};
+use quorate_kv::types::ApiError;
+use quorate_kv::types::keyspace::{DEFAULT_KEYSPACE, is_keyspace_name};
+use quorate_kv::types::limits::GRPC_OVERHEAD_BYTES;
+use quorate_kv::types::migration::{Access, Migration};
 use std::fmt::Display;
 use std::sync::Arc;
 use tonic::{Code, Status};
@@ -161,8 +161,10 @@ async fn connect_all(
     source_id: u64,
 ) -> Result<Vec<Link>, Status> {
     let service = Service::of(root)?;
-    let open =
-        access.endpoints.iter().map(|it| Link::open(root, &service.dialer, access, it, source_id));
+    let open = access
+        .endpoints
+        .iter()
+        .map(|it| Link::open(root.clock(), &service.dialer, access, it, source_id));
     let (mut links, mut failures) = (Vec::new(), Vec::new());
     for (endpoint, opened) in access.endpoints.iter().zip(join_all(open).await) {
         match opened {

@@ -5,19 +5,19 @@
 //! stream of keep-alives open is missed.
 
 use super::check::missing_members;
-use super::link::{FOLLOWER, Link, TIMEOUT};
 use super::mirror::Service;
-use crate::api::diagnosis::report::EndpointReport;
-use crate::api::proto::etcdserverpb::StatusRequest;
-use crate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use crate::api::proto::quorate::KeyspaceProbeRequest;
-use crate::api::proto::quorate::keyspaces_client::KeyspacesClient;
-use crate::follower::Stop;
-use crate::follower::source::{Protocol, rpc};
-use crate::kv::types::migration::Migration;
 use crate::member::NodeHandle;
+use crate::telemetry::series::Series;
 use futures_util::future::join_all;
 use quorate_engine::io::until;
+use quorate_etcd_api::follower::Stop;
+use quorate_etcd_api::follower::link::{FOLLOWER, Link, TIMEOUT};
+use quorate_etcd_api::follower::source::{Protocol, rpc};
+use quorate_etcd_api::proto::etcdserverpb::StatusRequest;
+use quorate_etcd_api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use quorate_etcd_api::proto::quorate::KeyspaceProbeRequest;
+use quorate_etcd_api::proto::quorate::keyspaces_client::KeyspacesClient;
+use quorate_kv::types::migration::Migration;
 use std::time::Duration;
 
 const WINDOW: Duration = Duration::from_secs(2);
@@ -93,7 +93,7 @@ async fn observe(
     endpoint: &str,
 ) -> Result<(u64, Activity), Stop> {
     let (dialer, access) = (&Service::of(node)?.dialer, &migration.source);
-    let link = Link::open(node, dialer, access, endpoint, migration.source_id).await?;
+    let link = Link::open(node.clock(), dialer, access, endpoint, migration.source_id).await?;
     let (source, began) = (&link.source, node.now());
     let status = rpc!(source.admin, TIMEOUT, MaintenanceClient.status(StatusRequest {})).await?;
     let member = status.header.unwrap_or_default().member_id;
@@ -124,17 +124,19 @@ async fn observe(
 /// Reads the activity from successive `/metrics` pages of one member.
 fn activity(pages: Vec<String>) -> Option<Activity> {
     let mut samples = Vec::new();
-    for metrics in pages {
-        let page = EndpointReport { metrics, ..EndpointReport::failed("", "") };
+    for page in pages {
         let sum = |name, label, is_counted: fn(&str) -> bool| -> f64 {
-            page.series(name).filter(|it| is_counted(it.label(label))).map(|it| it.value).sum()
+            Series::named(&page, name)
+                .filter(|it| is_counted(it.label(label)))
+                .map(|it| it.value)
+                .sum()
         };
         let requests = "etcd_server_client_requests_total";
-        page.series(requests).next()?;
+        Series::named(&page, requests).next()?;
         let keep_alives = |name| sum(name, "grpc_method", |it| it == "LeaseKeepAlive");
         samples.push([
             sum(requests, "client_api_version", |it| it != FOLLOWER) as u64,
-            page.sum("etcd_debugging_mvcc_watch_stream_total") as u64,
+            sum("etcd_debugging_mvcc_watch_stream_total", "", |_| true) as u64,
             (keep_alives("grpc_server_started_total") - keep_alives("grpc_server_handled_total"))
                 as u64,
         ]);

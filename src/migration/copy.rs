@@ -3,21 +3,21 @@
 //!
 //! Files are read and written on the long-read worker, because this task shares its thread.
 
-use super::link::Link;
 use super::mirror::{Mirror, Service};
 use super::queue::{entry_bytes, take_entry};
-use crate::backup::{self, KeyspaceMeta, Snapshot, Versions};
-use crate::follower::Stop;
-use crate::follower::snapshot::SnapshotFile;
-use crate::kv::mvcc::{KeyspaceView, LiveVersions};
-use crate::kv::types::limits::DISK_RESERVE_BYTES;
-use crate::kv::types::load::Version;
-use crate::kv::types::migration::{Copying, Step, Ttls};
-use crate::kv::types::{GroupId, LeaseId, Revision};
 use crate::member::NodeHandle;
 use crate::member::long_reads::slice_steps;
 use bytes::Bytes;
+use quorate_backup::snapshot::{self, KeyspaceMeta, Snapshot, Versions};
 use quorate_engine::io::{File, OpenMode};
+use quorate_etcd_api::follower::Stop;
+use quorate_etcd_api::follower::link::Link;
+use quorate_etcd_api::follower::snapshot::SnapshotFile;
+use quorate_kv::mvcc::{KeyspaceView, LiveVersions};
+use quorate_kv::types::limits::DISK_RESERVE_BYTES;
+use quorate_kv::types::load::Version;
+use quorate_kv::types::migration::{Copying, Step, Ttls};
+use quorate_kv::types::{GroupId, LeaseId, Revision};
 use quorate_raft::buggify;
 use quorate_raft::probes::probe;
 use std::collections::BTreeMap;
@@ -104,7 +104,7 @@ pub(super) async fn download(
     mirror.update(|it| it.progress = None);
     written.verify()?;
     blocking(node, move || {
-        let snapshot = backup::open_snapshot(file).map_err(failed)?;
+        let snapshot = snapshot::open_snapshot(file).map_err(failed)?;
         let meta = snapshot.keyspace_meta(GroupId::ROOT).map_err(failed)?;
         Ok((Arc::new(snapshot), meta))
     })

@@ -9,20 +9,20 @@
 mod continuity;
 mod switch;
 
-use super::link::{self, Link};
 use super::mirror::{Mirror, Service};
 use super::queue::Queue;
 use super::{copy, standby, verify};
-use crate::api::proto::mvccpb::Event;
-use crate::follower::Stop;
-use crate::follower::revisions::{self, Destination, Position, leases_of};
-use crate::follower::source::{Known, Protocol, Source, Users, UsersPoller};
-use crate::kv::mvcc::KeyspaceView;
-use crate::kv::types::ApiError;
-use crate::kv::types::migration::{Migration, Stage, Step};
 use crate::member::NodeHandle;
 use quorate_engine::io::{Mono, biased_select, until};
 use quorate_engine::runtime::shared::lock;
+use quorate_etcd_api::follower::Stop;
+use quorate_etcd_api::follower::link::{self, Link};
+use quorate_etcd_api::follower::revisions::{self, Destination, Position, leases_of};
+use quorate_etcd_api::follower::source::{Known, Protocol, Source, Users, UsersPoller};
+use quorate_etcd_api::proto::mvccpb::Event;
+use quorate_kv::mvcc::KeyspaceView;
+use quorate_kv::types::ApiError;
+use quorate_kv::types::migration::{Migration, Stage, Step};
 use quorate_raft::buggify;
 use quorate_raft::probes::probe;
 use std::collections::BTreeMap;
@@ -99,7 +99,7 @@ async fn attempt(
 ) -> Result<Infallible, Stop> {
     node.read_barrier_in_any_phase().await?;
     let (migration, revision) = (state(node)?, node.view().revision());
-    let link = link::connect(node, &Service::of(node)?.dialer, &migration).await?;
+    let link = link::connect(node.clock(), &Service::of(node)?.dialer, &migration).await?;
     let position = Position { server_revision: link.head.revision, ..Position::default() };
     let driver = Driver {
         node,

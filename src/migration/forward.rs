@@ -8,25 +8,25 @@
 //! A fenced source refuses writes, but still answers reads and renews leases. So those need a local
 //! read barrier first, which shows that the keyspace had not taken over when the request arrived.
 
-use super::link::{CONNECTION_CLOSED, Link, is};
 use super::mirror::Mirror;
-use crate::api::convert;
-use crate::api::proto::etcdserverpb as etcd;
-use crate::api::proto::etcdserverpb::kv_client::KvClient;
-use crate::api::proto::etcdserverpb::lease_client::LeaseClient;
-use crate::follower::connection::{Connection, needs_new_token};
-use crate::follower::source::{Known, rpc};
-use crate::kv::Response;
-use crate::kv::mvcc::KeyspaceView;
-use crate::kv::types::auth::Caller;
-use crate::kv::types::command::CompactRequest;
-use crate::kv::types::migration::{Migration, Stage, Step};
-use crate::kv::types::reply::Reply;
-use crate::kv::types::{ApiError, Command, LeaseId};
 use crate::member::NodeHandle;
 use crate::member::handle::LeaseTtl;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use quorate_engine::io::{BoxFutureRef, biased_select, until};
+use quorate_etcd_api::convert;
+use quorate_etcd_api::follower::connection::{Connection, needs_new_token};
+use quorate_etcd_api::follower::link::{CONNECTION_CLOSED, Link, is};
+use quorate_etcd_api::follower::source::{Known, rpc};
+use quorate_etcd_api::proto::etcdserverpb as etcd;
+use quorate_etcd_api::proto::etcdserverpb::kv_client::KvClient;
+use quorate_etcd_api::proto::etcdserverpb::lease_client::LeaseClient;
+use quorate_kv::Response;
+use quorate_kv::mvcc::KeyspaceView;
+use quorate_kv::types::auth::Caller;
+use quorate_kv::types::command::CompactRequest;
+use quorate_kv::types::migration::{Migration, Stage, Step};
+use quorate_kv::types::reply::Reply;
+use quorate_kv::types::{ApiError, Command, LeaseId};
 use quorate_raft::probes::probe;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,12 +1,12 @@
 //! What a member keeps in memory for its migrations.
 
-use super::link::{self, Dialer, Link};
-use crate::follower::Stop;
-use crate::kv::types::migration::Migration;
-use crate::kv::types::{ApiError, GroupId};
 use crate::member::NodeHandle;
 use quorate_engine::io::Mono;
 use quorate_engine::runtime::shared::lock;
+use quorate_etcd_api::follower::Stop;
+use quorate_etcd_api::follower::link::{self, Dialer, Link};
+use quorate_kv::types::migration::Migration;
+use quorate_kv::types::{ApiError, GroupId};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -132,7 +132,7 @@ impl Mirror {
         if let Some(link) = current.as_ref().filter(|it| it.is_usable(&migration.source)) {
             return Ok(link.clone());
         }
-        let link = link::connect(node, &Service::of(node)?.dialer, migration).await?;
+        let link = link::connect(node.clock(), &Service::of(node)?.dialer, migration).await?;
         Ok(current.insert(Arc::new(link)).clone())
     }
 }

@@ -21,7 +21,6 @@ mod clients;
 mod copy;
 mod driver;
 pub(crate) mod forward;
-mod link;
 mod mirror;
 pub(crate) mod operator;
 mod queue;
@@ -30,16 +29,16 @@ mod spool;
 mod standby;
 mod verify;
 
-pub use crate::kv::types::migration::Access;
 pub(crate) use check::check;
-pub(crate) use link::is_follower;
-pub use link::{CONNECTION_CLOSED, Dialer};
+pub(crate) use quorate_etcd_api::follower::link::is_follower;
+pub use quorate_etcd_api::follower::link::{CONNECTION_CLOSED, Dialer};
+pub use quorate_kv::types::migration::Access;
 
-use crate::kv::types::GroupId;
-use crate::kv::types::migration::Migration;
 use crate::member::NodeHandle;
 use mirror::{Mirror, Service};
 use quorate_engine::io::biased_select;
+use quorate_kv::types::GroupId;
+use quorate_kv::types::migration::Migration;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -2,19 +2,19 @@
 
 use super::check::{check_alarms, refuse};
 use super::driver::unless_superseded;
-use super::link::{self, Link};
 use super::mirror::{Mirror, Service};
 use super::{clients, report, verify};
-use crate::api::proto::etcdserverpb::AuthUserListRequest;
-use crate::api::proto::etcdserverpb::auth_client::AuthClient;
-use crate::api::proto::quorate::{MigrationPromoteRequest, MigrationStatus};
-use crate::follower::source::rpc;
-use crate::follower::{Stop, describe};
-use crate::kv::mvcc::KeyspaceView;
-use crate::kv::types::ApiError;
-use crate::kv::types::migration::{Access, Migration, Stage, Step};
 use crate::member::NodeHandle;
 use quorate_engine::io::{biased_select, until};
+use quorate_etcd_api::follower::link::{self, Link};
+use quorate_etcd_api::follower::source::rpc;
+use quorate_etcd_api::follower::{Stop, describe};
+use quorate_etcd_api::proto::etcdserverpb::AuthUserListRequest;
+use quorate_etcd_api::proto::etcdserverpb::auth_client::AuthClient;
+use quorate_etcd_api::proto::quorate::{MigrationPromoteRequest, MigrationStatus};
+use quorate_kv::mvcc::KeyspaceView;
+use quorate_kv::types::ApiError;
+use quorate_kv::types::migration::{Access, Migration, Stage, Step};
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::Status;
@@ -37,7 +37,7 @@ async fn current(node: &NodeHandle) -> Result<Arc<Migration>, Status> {
 }
 
 async fn connect(node: &NodeHandle, migration: &Migration) -> Result<Link, Stop> {
-    link::connect(node, &Service::of(node)?.dialer, migration).await
+    link::connect(node.clock(), &Service::of(node)?.dialer, migration).await
 }
 
 fn unreachable(why: Stop) -> Status {

@@ -1,13 +1,13 @@
 //! The revisions that have been read from the source and are not yet in the keyspace's log.
 
-use crate::api::proto::mvccpb::Event;
-use crate::follower::Stop;
-use crate::follower::source::is_delete;
-use crate::kv::types::load::Version;
-use crate::kv::types::migration::{Copying, Step, Ttls};
-use crate::kv::types::{LeaseId, Revision};
 use crate::member::NodeHandle;
 use quorate_engine::runtime::shared::lock;
+use quorate_etcd_api::follower::Stop;
+use quorate_etcd_api::follower::source::is_delete;
+use quorate_etcd_api::proto::mvccpb::Event;
+use quorate_kv::types::load::Version;
+use quorate_kv::types::migration::{Copying, Step, Ttls};
+use quorate_kv::types::{LeaseId, Revision};
 use quorate_raft::buggify;
 use quorate_raft::probes::probe;
 use std::collections::{BTreeMap, VecDeque};

@@ -1,11 +1,11 @@
 //! A migration's status and metrics.
 
 use super::mirror::{Mirror, Report};
-use crate::api::proto::quorate::{MigrationPhase, MigrationStatus};
-use crate::kv::types::keyspace::DEFAULT_KEYSPACE;
-use crate::kv::types::migration::{Migration, Stage};
 use crate::member::NodeHandle;
 use crate::telemetry::metrics::{Page, Type};
+use quorate_etcd_api::proto::quorate::{MigrationPhase, MigrationStatus};
+use quorate_kv::types::keyspace::DEFAULT_KEYSPACE;
+use quorate_kv::types::migration::{Migration, Stage};
 
 /// Maximum number of keyspaces that get their own metric series. Those in trouble come first.
 const SERIES_MAX: usize = 100;

@@ -5,17 +5,17 @@
 //! blocks its writes. Under load, such a watch may never catch up.
 
 use super::copy::{blocking, create_file};
-use crate::api::proto::etcdserverpb::WatchResponse;
-use crate::api::proto::mvccpb::Event;
-use crate::follower::Stop;
-use crate::follower::revisions::{Destination, record};
-use crate::follower::source::{Known, Source, Watch};
-use crate::kv::types::limits::DISK_RESERVE_BYTES;
 use crate::member::NodeHandle;
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_engine::io::{File, biased_select, yield_now};
 use quorate_engine::runtime::shared::lock;
+use quorate_etcd_api::follower::Stop;
+use quorate_etcd_api::follower::revisions::{Destination, record};
+use quorate_etcd_api::follower::source::{Known, Source, Watch};
+use quorate_etcd_api::proto::etcdserverpb::WatchResponse;
+use quorate_etcd_api::proto::mvccpb::Event;
+use quorate_kv::types::limits::DISK_RESERVE_BYTES;
 use quorate_raft::buggify;
 use quorate_raft::probes::probe;
 use std::collections::VecDeque;

@@ -5,15 +5,15 @@
 //! migration's, so that no client can write to it. The new keyspace's own leader, which may be another
 //! member, then gives it its source.
 
-use super::link::Link;
 use super::mirror::Mirror;
-use crate::api::proto::quorate as pb;
-use crate::follower::Stop;
-use crate::kv::types::keyspace::{Limit, LoadId};
-use crate::kv::types::migration::{Access, Migration, Step};
-use crate::kv::types::{ApiError, ClusterCommand, GroupId, Phase};
 use crate::member::NodeHandle;
 use quorate_engine::types::placement::PlaceCommand;
+use quorate_etcd_api::follower::Stop;
+use quorate_etcd_api::follower::link::Link;
+use quorate_etcd_api::proto::quorate as pb;
+use quorate_kv::types::keyspace::{Limit, LoadId};
+use quorate_kv::types::migration::{Access, Migration, Step};
+use quorate_kv::types::{ApiError, ClusterCommand, GroupId, Phase};
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;

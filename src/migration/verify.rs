@@ -3,21 +3,21 @@
 //! An etcd member applies no writes while it computes a HashKV. So a large etcd that may still accept
 //! writes is compared key by key instead, in pages. That omits the old versions of the keys.
 
-use super::link::{Link, TIMEOUT};
 use super::mirror::Service;
-use crate::api::convert::key_value_to_proto;
-use crate::api::proto::etcdserverpb as etcd;
-use crate::api::proto::etcdserverpb::kv_client::KvClient;
-use crate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use crate::api::proto::mvccpb::KeyValue;
-use crate::follower::Stop;
-use crate::follower::source::{Protocol, is_compacted, rpc};
-use crate::kv::types::command::RangeRequest;
-use crate::kv::types::migration::Step;
-use crate::kv::types::{ApiError, KeyRange};
 use crate::member::NodeHandle;
 use crate::member::long_reads::slice_steps;
 use bytes::Bytes;
+use quorate_etcd_api::convert::key_value_to_proto;
+use quorate_etcd_api::follower::Stop;
+use quorate_etcd_api::follower::link::{Link, TIMEOUT};
+use quorate_etcd_api::follower::source::{Protocol, is_compacted, rpc};
+use quorate_etcd_api::proto::etcdserverpb as etcd;
+use quorate_etcd_api::proto::etcdserverpb::kv_client::KvClient;
+use quorate_etcd_api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use quorate_etcd_api::proto::mvccpb::KeyValue;
+use quorate_kv::types::command::RangeRequest;
+use quorate_kv::types::migration::Step;
+use quorate_kv::types::{ApiError, KeyRange};
 use quorate_raft::buggify;
 use quorate_raft::probes::probe;
 

@@ -6,8 +6,6 @@
 //! and the member starts normally. It is also ignored if this member is already the only one.
 
 use super::StartError;
-use crate::kv::BootConfig;
-use crate::kv::types::{ClusterId, Member};
 use quorate_engine::boot;
 use quorate_engine::boot::BootError;
 use quorate_engine::boot::force_new_cluster;
@@ -15,6 +13,8 @@ use quorate_engine::boot::force_new_cluster::Tail;
 use quorate_engine::io::{Io, OverlayDisk, TaskKind};
 use quorate_engine::transport::roster;
 use quorate_engine::types::url::Url;
+use quorate_kv::BootConfig;
+use quorate_kv::types::{ClusterId, Member};
 use quorate_raft::probes::probe;
 use std::collections::BTreeSet;
 use std::sync::Arc;

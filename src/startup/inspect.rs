@@ -1,13 +1,13 @@
 //! Describes the contents of a data directory and a WAL directory, as input for the decision table.
 //! Inspection only reads; it does not even create a lock file.
 
-use crate::backup::EtcdDirectory;
-use crate::bbolt;
-use crate::kv::types::{ClusterId, NodeId, StorageError};
 use crate::member::RestoreError;
+use quorate_backup::bbolt;
+use quorate_backup::snapshot::EtcdDirectory;
 use quorate_engine::boot;
 use quorate_engine::boot::bootstrap;
 use quorate_engine::io::{Disk, OpenMode};
+use quorate_kv::types::{ClusterId, NodeId, StorageError};
 use quorate_storage::btree;
 use quorate_storage::btree::{Store, StoreIdentity, StoreOptions};
 use quorate_storage::wal::{Wal, WalOptions};

@@ -2,13 +2,13 @@
 //! Each error is one line that gives the remedy, and contains the etcd text that operators search for.
 
 use super::{ClusterOptions, InitialClusterState, Options, StartError, joined};
-use crate::kv::types::{Member, NodeId};
 use quorate_engine::boot::{BootError, probation};
 use quorate_engine::io::Io;
 use quorate_engine::runtime::startup::{Decision, Refusal, is_at, set_aside, urls_of};
 use quorate_engine::transport::Roster;
 use quorate_engine::transport::handshake::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
 use quorate_engine::types::version::QUORATE_VERSION;
+use quorate_kv::types::{Member, NodeId};
 
 pub(super) fn refused(options: &Options, refusal: Refusal) -> StartError {
     let (config, dir) = (&options.cluster, options.boot.data_dir.display());

@@ -33,13 +33,13 @@ pub use messages::explain;
 pub use options::{ClusterOptions, InitialClusterState, InitialMember, Options, joined};
 pub use quorate_engine::runtime::startup::Names;
 
-use crate::kv::BootConfig;
-use crate::kv::types::{Incarnation, StorageError};
 use crate::member::{RestoreError, Running, initial_state, start};
 use quorate_engine::boot::{BootError, Bootstrap};
 use quorate_engine::io::{BoxFutureRef, Disk, Io};
 use quorate_engine::runtime::OpenError;
 use quorate_engine::runtime::startup::{self, Decision, Settings, set_aside};
+use quorate_kv::BootConfig;
+use quorate_kv::types::{Incarnation, StorageError};
 use quorate_raft::probes::probe;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -1,12 +1,12 @@
 //! The options for starting a member: the server's flags as plain values.
 
 use super::inspect::Location;
-use crate::kv::BootConfig;
-use crate::kv::types::{ClusterId, Member};
 use crate::member::start::StartConfig;
 use quorate_engine::cluster::membership;
 use quorate_engine::runtime::startup::{Names, Settings};
 use quorate_engine::types::url::Url;
+use quorate_kv::BootConfig;
+use quorate_kv::types::{ClusterId, Member};
 use std::path::PathBuf;
 
 const DEFAULT_PEER_URL: &str = "http://localhost:2380";

@@ -16,14 +16,14 @@
 
 use super::inspect::{CONVERTING, open_etcd};
 use super::{Options, StartError, messages};
-use crate::backup::EtcdDirectory;
-use crate::kv::types::{Incarnation, StorageError};
-use crate::member::restore::restore_for;
 use crate::member::{RestoreConfig, RestoreError, RestoreSource as _};
+use quorate_backup::restore::restore_for;
+use quorate_backup::snapshot::EtcdDirectory;
 use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::io::{Disk, Io};
 use quorate_engine::runtime::startup;
 use quorate_engine::types::version::ClusterVersion;
+use quorate_kv::types::{Incarnation, StorageError};
 use quorate_raft::probes::probe;
 use std::path::{Path, PathBuf};
 

@@ -4,9 +4,6 @@
 //! Messages and field names match etcd's wherever runbooks and alerts search for them. Frequent
 //! messages are rate-limited (`LogThrottle`).
 
-use crate::kv::codec::command::decode_proposal;
-use crate::kv::compactor::Progress;
-use crate::kv::types::{ClusterId, EntryKind, GroupId, Member, NodeId, summary};
 use quorate_engine::apply::defragment::Defragmented;
 use quorate_engine::cluster::catalogue::unnamed;
 use quorate_engine::cluster::state::ClusterState;
@@ -16,6 +13,9 @@ use quorate_engine::io::{Clock, LogPermit, LogThrottle};
 use quorate_engine::multiraft::output::ApplyJob;
 use quorate_engine::runtime::shared::lock;
 use quorate_engine::workers::apply::Compacted;
+use quorate_kv::codec::command::decode_proposal;
+use quorate_kv::compactor::Progress;
+use quorate_kv::types::{ClusterId, EntryKind, GroupId, Member, NodeId, summary};
 use quorate_raft::Note;
 use quorate_raft::types::message::SnapshotMeta;
 use quorate_storage::btree::Sizes;

@@ -3,3 +3,4 @@
 pub mod logger;
 pub mod metrics;
 pub(crate) mod observer;
+pub(crate) mod series;

@@ -1,7 +1,5 @@
 //! Turns what the engine's runtime observes into log output and metrics.
 
-use crate::kv::mvcc::Keyspace;
-use crate::kv::types::NodeId;
 use crate::member::{KvFrontend, Shared};
 use quorate_engine::apply::snapshots::InstallStep;
 use quorate_engine::core::events::Event;
@@ -9,6 +7,8 @@ use quorate_engine::multiraft::wire::NodeMessage;
 use quorate_engine::repair::RepairEvent;
 use quorate_engine::runtime::Observation;
 use quorate_engine::runtime::shared::lock;
+use quorate_kv::mvcc::Keyspace;
+use quorate_kv::types::NodeId;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 /// Logs and counts one observation.

@@ -55,7 +55,10 @@ const NOT_PROVOKED: &[(ApiError, &str)] = &[
     (ApiError::Following, "tests/it/migration.rs"),
     (ApiError::Copying, "needs a copy in progress; the simulator's migrations meet it"),
     (ApiError::SourceUnavailable, "needs a source; the simulator's migrations meet it"),
-    (ApiError::Superseded, "needs two steps of a migration at once; src/kv/mvcc/tests/replica.rs"),
+    (
+        ApiError::Superseded,
+        "needs two steps of a migration at once; crates/kv/src/mvcc/tests/replica.rs",
+    ),
 ];
 
 type SeenErrors = Vec<(Code, String)>;

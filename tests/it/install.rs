@@ -111,7 +111,11 @@ fn the_published_packages_hold_what_their_builds_read() {
     for (package, files) in [
         (
             "quorate",
-            ["src/lib.rs", "proto/generated/descriptors.bin", "src/api/console/index.html"],
+            [
+                "src/lib.rs",
+                "crates/etcd-api/generated/descriptors.bin",
+                "src/api/console/index.html",
+            ],
         ),
         ("quorate-raft", ["src/lib.rs", "src/replica.rs", "src/types/mod.rs"]),
         ("quorate-storage", ["src/lib.rs", "src/btree/mod.rs", "src/wal/mod.rs"]),

@@ -163,8 +163,8 @@ const ASYNC_MODULES: [&str; 12] = [
     "crates/engine/src/transport/",
     "src/api/",
     "src/compat.rs",
-    "src/continuous/",
-    "src/follower/",
+    "crates/backup/src/continuous/",
+    "crates/etcd-api/src/follower/",
     "src/member/",
     "src/migration/",
     "src/startup/",
@@ -172,8 +172,13 @@ const ASYNC_MODULES: [&str; 12] = [
 ];
 /// The modules that may use protobuf. The backup modules are included because the rows in snapshot
 /// files are protobuf messages.
-const PROTOBUF_MODULES: [&str; 5] =
-    ["src/api/", "src/backup/", "src/continuous/", "src/follower/", "src/migration/"];
+const PROTOBUF_MODULES: [&str; 5] = [
+    "src/api/",
+    "crates/backup/src/snapshot/",
+    "crates/backup/src/continuous/",
+    "crates/etcd-api/src/follower/",
+    "src/migration/",
+];
 /// Individual files that wrap the operating system or a library, each with the otherwise banned
 /// words that it may use.
 const EXCEPTIONS: &[(&str, &[&str])] = &[

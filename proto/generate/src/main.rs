@@ -1,11 +1,11 @@
-//! Compiles `proto/*.proto` into `proto/generated`, without protoc:
+//! Compiles `proto/*.proto` into `crates/etcd-api/generated`, without protoc:
 //!
 //! ```text
 //! cargo run --manifest-path proto/generate/Cargo.toml
 //! ```
 //!
 //! prost generates the messages. Each service becomes an invocation of the `service!` macro
-//! (`src/api/grpc/mod.rs`). A test in `src/api/proto.rs` fails if the generated code is out of
+//! (`crates/etcd-api/src/grpc/mod.rs`). A test in `crates/etcd-api/src/proto.rs` fails if the generated code is out of
 //! date.
 
 use prost_build::{Config, Method, Service, ServiceGenerator};
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).parent().ok_or("no folder above")?;
-    let out = folder.join("generated");
+    let out = folder.join("../crates/etcd-api/generated");
     let files = std::fs::read_dir(folder)?.flatten().map(|entry| entry.path());
     let mut sources: Vec<PathBuf> =
         files.filter(|path| path.extension().is_some_and(|end| end == "proto")).collect();
@@ -50,7 +50,7 @@ impl ServiceGenerator for Services {
         };
         assert_eq!(list((true, false)), "", "no stream of requests has a single answer");
         *out += &format!(
-            "crate::api::grpc::service! {{ \"{package}.{proto_name}\", \
+            "crate::grpc::service! {{ \"{package}.{proto_name}\", \
              {module}_server::{name}, {module}_client::{name}Client, \
              unary {{ {} }} server_stream {{ {} }} bidi_stream {{ {} }} }}",
             list((false, false)),
@@ -63,12 +63,12 @@ impl ServiceGenerator for Services {
 fn method(method: &Method) -> String {
     let Method { name, proto_name, input_type, output_type, .. } = method;
     // The macro uses the type inside a nested module, so the path must be absolute.
-    let output_type = output_type.replace("super::", "crate::api::proto::");
+    let output_type = output_type.replace("super::", "crate::proto::");
     let sent = match output_type.as_str() {
         _ if !method.client_streaming => String::new(),
         // `WatchFrame` has the same wire format, but holds events that were encoded once for all
         // watchers.
-        "WatchResponse" => "as crate::api::responses::encoding::WatchFrame".to_string(),
+        "WatchResponse" => "as crate::encoding::WatchFrame".to_string(),
         same => format!("as {same}"),
     };
     format!("\"{proto_name}\" {name}({input_type}) -> {output_type} {sent};")

@@ -1,9 +1,9 @@
 //! A client's request and its response, as the workload and the checkers see them.
 
 use bytes::Bytes;
-use quorate::kv::types::command::{RangeRequest, RequestOp, TxnRequest};
-use quorate::kv::types::reply::{RangeReply, Reply, TxnReply};
-use quorate::kv::types::{ApiError, Command, LeaseId, LogIndex};
+use quorate_kv::types::command::{RangeRequest, RequestOp, TxnRequest};
+use quorate_kv::types::reply::{RangeReply, Reply, TxnReply};
+use quorate_kv::types::{ApiError, Command, LeaseId, LogIndex};
 use std::fmt::Debug;
 
 pub use quorate_dst::world::client::CallId;

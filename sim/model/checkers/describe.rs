@@ -3,17 +3,17 @@
 
 use crate::checkers::call::{Answer, Call};
 use bytes::Bytes;
-use quorate::kv::codec::command::decode_proposal;
-use quorate::kv::lease_messages::LeaseMessage;
-use quorate::kv::mvcc::watch::WatchOut;
-use quorate::kv::types::command::{
+use quorate_dst::kit::difference::abbreviate;
+use quorate_dst::kit::trace::{CallRequest, CallResult, Describer};
+use quorate_kv::codec::command::decode_proposal;
+use quorate_kv::lease_messages::LeaseMessage;
+use quorate_kv::mvcc::watch::WatchOut;
+use quorate_kv::types::command::{
     Compare, CompareResult, CompareTarget, PutRequest, RangeRequest, RequestOp, SortOrder,
     TxnRequest,
 };
-use quorate::kv::types::reply::{EventKind, KeyValue, RangeReply, Reply, ReplyOp, TxnReply};
-use quorate::kv::types::{AnyCommand, Command, KeyRange, LeaseId, LogIndex};
-use quorate_dst::kit::difference::abbreviate;
-use quorate_dst::kit::trace::{CallRequest, CallResult, Describer};
+use quorate_kv::types::reply::{EventKind, KeyValue, RangeReply, Reply, ReplyOp, TxnReply};
+use quorate_kv::types::{AnyCommand, Command, KeyRange, LeaseId, LogIndex};
 
 /// Formats Raft entries and messages, decoding the etcd commands that they carry.
 pub const DESCRIBER: Describer = Describer { proposal: data, extension: lease_message };

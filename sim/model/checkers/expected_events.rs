@@ -8,12 +8,12 @@
 //! cancelled as compacted only if a compaction really removed its next revision.
 
 use crate::Model;
-use quorate::kv::mvcc::watch::{EventRefs, Filters, WatchOut};
-use quorate::kv::types::KeyRange;
-use quorate::kv::types::reply::{Event, EventKind};
 use quorate_dst::kit::difference::contrast;
 use quorate_dst::kit::raft::Checked;
 use quorate_dst::{broken, ensure};
+use quorate_kv::mvcc::watch::{EventRefs, Filters, WatchOut};
+use quorate_kv::types::KeyRange;
+use quorate_kv::types::reply::{Event, EventKind};
 use std::collections::BTreeSet;
 
 /// A watch's parameters and its position in the event history.

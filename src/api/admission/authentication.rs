@@ -3,9 +3,9 @@
 
 use super::tokens::{AuthOptions, TokenKind};
 use crate::api::routing::rpc_table::Access;
-use crate::kv::types::ApiError;
-use crate::kv::types::auth::Caller;
 use crate::member::NodeHandle;
+use quorate_kv::types::ApiError;
+use quorate_kv::types::auth::Caller;
 use tonic::Status;
 use tonic::codegen::http;
 

@@ -7,4 +7,3 @@ pub(crate) mod in_flight_limits;
 pub mod password;
 pub(crate) mod require_leader;
 pub mod tokens;
-pub(crate) mod txn_size;

@@ -1,9 +1,9 @@
 //! Password hashing and verification. bcrypt is deliberately slow, so it never runs on a client
 //! thread.
 
-use crate::kv::types::ApiError;
 use crate::member::NodeHandle;
 use bytes::Bytes;
+use quorate_kv::types::ApiError;
 use tonic::Status;
 
 /// bcrypt's maximum input length. A longer password would be truncated silently.

@@ -6,9 +6,9 @@
 
 mod jws;
 
-use crate::kv::types::ClusterId;
-use crate::kv::types::auth::Caller;
 use jws::Jws;
+use quorate_kv::types::ClusterId;
+use quorate_kv::types::auth::Caller;
 use serde_json::{Value, json};
 
 /// The configuration of auth tokens and password hashing.

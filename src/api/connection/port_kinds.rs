@@ -2,13 +2,13 @@
 //! send to a peer port, in the same way as etcd.
 
 use super::server::Serves;
-use crate::kv::types::Member;
 use crate::member::NodeHandle;
 use crate::telemetry::metrics::{Page, Type};
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
 use quorate_engine::io::LogLimiter;
 use quorate_engine::io::descriptors::{CLIENTS, ConnectionLimit, PEERS};
+use quorate_kv::types::Member;
 use serde_json::{Map, Value};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -161,7 +161,7 @@ pub fn metrics(page: &mut Page) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv::types::NodeId;
+    use quorate_kv::types::NodeId;
 
     #[test]
     fn members_are_written_as_etcd_does() {

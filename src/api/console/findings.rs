@@ -6,10 +6,10 @@
 use crate::api::diagnosis::Diagnosis;
 use crate::api::diagnosis::report::{EndpointReport, merge};
 use crate::api::gateway;
-use crate::api::proto::etcdserverpb::MemberListResponse;
 use crate::member::NodeHandle;
 use http_body::Body as _;
 use prost_reflect::{DeserializeOptions, DynamicMessage};
+use quorate_etcd_api::proto::etcdserverpb::MemberListResponse;
 use serde_json::Value;
 use std::future::poll_fn;
 use std::pin::Pin;

@@ -3,7 +3,7 @@
 use super::facts::{Cluster, Member};
 use super::report::{AUTH_ERROR_PREFIX, EndpointReport};
 use super::{Diagnosis, printable};
-use crate::kv::types::keyspace::DEFAULT_KEYSPACE;
+use quorate_kv::types::keyspace::DEFAULT_KEYSPACE;
 
 const CHECK_PEER_URLS: &str = "check that the members can connect to each other's peer URLs. Each \
                                member logs why its connections fail";

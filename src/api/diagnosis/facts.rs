@@ -2,7 +2,7 @@
 
 use super::report::EndpointReport;
 use super::{list, printable};
-use crate::api::proto::etcdserverpb as pb;
+use quorate_etcd_api::proto::etcdserverpb as pb;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Prefix of the entry in `StatusResponse::errors` by which a member reports that its disk is full.

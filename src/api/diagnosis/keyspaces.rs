@@ -3,9 +3,9 @@
 use super::facts::Cluster;
 use super::report::EndpointReport;
 use super::{Diagnosis, list, printable};
-use crate::api::proto::quorate as pb;
-use crate::api::proto::quorate::{KeyspacePhase as Phase, KeyspaceState as State};
 use crate::api::services::keyspaces::health::{COUNT_METRIC, STATES, UNHEALTHY_METRIC, label};
+use quorate_etcd_api::proto::quorate as pb;
+use quorate_etcd_api::proto::quorate::{KeyspacePhase as Phase, KeyspaceState as State};
 use std::collections::BTreeMap;
 
 /// Maximum number of keyspaces that one finding lists by name. The rest are only counted.

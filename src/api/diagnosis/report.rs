@@ -1,7 +1,8 @@
 //! What a client has learned from one endpoint.
 
-use crate::api::proto::etcdserverpb as pb;
-use crate::api::proto::quorate::{KeyspaceStatusResponse, UpgradeStatusResponse};
+use crate::telemetry::series::Series;
+use quorate_etcd_api::proto::etcdserverpb as pb;
+use quorate_etcd_api::proto::quorate::{KeyspaceStatusResponse, UpgradeStatusResponse};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -23,26 +24,6 @@ pub struct EndpointReport {
     pub upgrade: Option<UpgradeStatusResponse>,
     /// Needed only if `metrics` is empty or names an unhealthy keyspace.
     pub keyspaces: Option<KeyspaceStatusResponse>,
-}
-
-/// One line of `/metrics`.
-#[derive(Clone, Copy)]
-pub(crate) struct Series<'a> {
-    labels: &'a str,
-    pub value: f64,
-}
-
-impl<'a> Series<'a> {
-    /// Returns a label's value with its escapes, or an empty string if there is no such label.
-    pub fn label(&self, name: &str) -> &'a str {
-        let pairs = self.labels.trim_start_matches('{').trim_end_matches("\"}");
-        pairs.split("\",").find_map(|it| it.strip_prefix(name)?.strip_prefix("=\"")).unwrap_or("")
-    }
-
-    /// Parses a label that holds a member or cluster ID.
-    pub fn id(&self, name: &str) -> u64 {
-        u64::from_str_radix(self.label(name), 16).unwrap_or(0)
-    }
 }
 
 impl EndpointReport {
@@ -110,11 +91,7 @@ impl EndpointReport {
     }
 
     fn all_series<'a>(&'a self, name: &'a str) -> impl Iterator<Item = Series<'a>> {
-        self.metrics.lines().filter_map(move |line| {
-            let rest = line.strip_prefix(name).filter(|rest| rest.starts_with(['{', ' ']))?;
-            let (labels, value) = rest.rsplit_once(' ')?;
-            Some(Series { labels, value: value.parse().ok()? })
-        })
+        Series::named(&self.metrics, name)
     }
 
     pub(crate) fn series<'a>(&'a self, name: &'a str) -> impl Iterator<Item = Series<'a>> {

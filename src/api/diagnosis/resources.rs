@@ -2,9 +2,9 @@
 
 use super::facts::{Cluster, Member};
 use super::{Diagnosis, printable};
-use crate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use crate::telemetry::logger::bytes;
 use crate::telemetry::metrics::SLOW_FSYNC;
+use quorate_kv::types::keyspace::DEFAULT_KEYSPACE;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Number of Raft entries by which a member may lag before it is reported.

@@ -3,7 +3,7 @@
 use super::Diagnosis;
 use super::facts::DISK_FULL;
 use super::report::{EndpointReport, merge};
-use crate::api::proto::etcdserverpb as pb;
+use quorate_etcd_api::proto::etcdserverpb as pb;
 use std::collections::BTreeSet;
 
 /// The state of one member of three.

@@ -1,10 +1,10 @@
 //! Maps the gateway's paths to RPCs. The paths are etcd's, and a test checks that no RPC is
 //! missing.
 
-use crate::api::proto::DESCRIPTORS;
 use crate::api::routing::rpc_table;
 use crate::api::routing::rpc_table::RPCS;
 use prost_reflect::{DescriptorPool, MessageDescriptor};
+use quorate_etcd_api::proto::DESCRIPTORS;
 use std::sync::LazyLock;
 
 /// One path of the gateway.

@@ -1,12 +1,12 @@
 //! Metrics of the cluster as this member knows it: its identity, its members, and the operations
 //! that are not finished. `api::diagnosis` reads them, because they need no quorum.
 
-use crate::kv::types::keyspace::DEFAULT_KEYSPACE;
-use crate::kv::types::{NodeId, Phase};
 use crate::member::NodeHandle;
 use crate::telemetry::metrics::{Page, Type};
 use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::types::placement::{Placement, Reason};
+use quorate_kv::types::keyspace::DEFAULT_KEYSPACE;
+use quorate_kv::types::{NodeId, Phase};
 
 /// Maximum number of series for one kind of operation.
 const SUBJECTS_MAX: usize = 100;

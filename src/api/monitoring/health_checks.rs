@@ -4,9 +4,9 @@
 //! Each check queries the node. This module only formats the result.
 
 use crate::api::errors::row;
-use crate::kv::types::command::{AlarmKind, RangeRequest};
-use crate::kv::types::{ApiError, KeyRange, NodeId};
 use crate::member::NodeHandle;
+use quorate_kv::types::command::{AlarmKind, RangeRequest};
+use quorate_kv::types::{ApiError, KeyRange, NodeId};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 

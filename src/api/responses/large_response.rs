@@ -15,19 +15,19 @@
 //! and the trailers carry the error, which makes the client discard the message.
 
 use super::chunk_stream::{NextChunk, suspendable_chunk_stream};
-use super::encoding::{DELETED_TAG, ENTRIES_TAG, put_entry};
 use super::range_reads::{Measured, Paused, STEP_BYTES};
-use crate::api::convert::reply_op_to_proto;
-use crate::api::proto::etcdserverpb as pb;
-use crate::kv::mvcc::RangeRead;
-use crate::kv::types::ApiError;
-use crate::kv::types::reply::{PutReply, ReplyOp, TxnReply};
 use crate::member::NodeHandle;
 use crate::member::long_reads::{ReadPermit, ResponseTimeouts, slice_steps};
 use bytes::{BufMut, Bytes, BytesMut};
 use http_body::{Body, Frame};
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
+use quorate_etcd_api::convert::reply_op_to_proto;
+use quorate_etcd_api::encoding::{DELETED_TAG, ENTRIES_TAG, put_entry};
+use quorate_etcd_api::proto::etcdserverpb as pb;
+use quorate_kv::mvcc::RangeRead;
+use quorate_kv::types::ApiError;
+use quorate_kv::types::reply::{PutReply, ReplyOp, TxnReply};
 use quorate_raft::buggify;
 use std::collections::VecDeque;
 use std::pin::Pin;

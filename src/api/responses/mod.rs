@@ -1,7 +1,8 @@
 //! Reads and encodes responses, in time slices and chunks if they are large.
 
 pub(crate) mod chunk_stream;
-pub mod encoding;
 pub(crate) mod large_response;
 pub(crate) mod range_reads;
 pub mod step_stream;
+
+pub use quorate_etcd_api::encoding;

@@ -7,12 +7,12 @@
 //! mostly without loading values, and once to encode it as the client reads (`large_response`).
 //! Both scans see the same state.
 
-use super::encoding::entry_len;
-use crate::kv::mvcc::{RangeRead, ReadError, SuspendedRead, Totals, TxnRead};
-use crate::kv::types::reply::{KeyValue, RangeReply, TxnReply};
-use crate::kv::types::{ApiError, StorageError};
 use crate::member::NodeHandle;
 use crate::member::long_reads::{ReadPermit, slice_steps};
+use quorate_etcd_api::encoding::entry_len;
+use quorate_kv::mvcc::{RangeRead, ReadError, SuspendedRead, Totals, TxnRead};
+use quorate_kv::types::reply::{KeyValue, RangeReply, TxnReply};
+use quorate_kv::types::{ApiError, StorageError};
 use quorate_raft::buggify;
 use quorate_storage::btree::without_disk_waits;
 

@@ -10,9 +10,9 @@ use crate::api::gateway;
 use crate::api::monitoring::health_checks;
 use crate::api::monitoring::health_checks::Query;
 use crate::api::monitoring::metrics;
-use crate::kv::types::etcd_version::{CLUSTER_VERSION, ETCD_VERSION, STORAGE_VERSION};
 use crate::member::NodeHandle;
 use crate::telemetry::metrics::Page;
+use quorate_kv::types::etcd_version::{CLUSTER_VERSION, ETCD_VERSION, STORAGE_VERSION};
 use tonic::body::Body;
 use tonic::codegen::Body as _;
 use tonic::codegen::http::{

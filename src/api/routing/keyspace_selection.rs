@@ -11,14 +11,13 @@
 //! credential: each keyspace enforces its own permissions.
 
 use crate::api::connection::server::ConnectionInfo;
-use crate::kv::types::keyspace::is_keyspace_name;
 use quorate_engine::types::url::Url;
+use quorate_kv::types::keyspace::is_keyspace_name;
 use tonic::Status;
 use tonic::codegen::http::uri::Authority;
 use tonic::codegen::http::{HeaderValue, Request, header};
 
-/// The metadata header in which Quorate's tools name the keyspace.
-pub const KEYSPACE_HEADER: &str = "quorate-keyspace";
+pub use quorate_etcd_api::KEYSPACE_HEADER;
 
 /// The response header with the number of keyspaces that a snapshot lacks; absent if it lacks none.
 pub const LEFT_OUT_HEADER: &str = "quorate-keyspaces-left-out";

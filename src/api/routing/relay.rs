@@ -1,12 +1,12 @@
 //! HTTP/2 channels to the other members, through tunnels between the peer ports. `forwarding` and
 //! the services that read remote keyspaces send their requests over these channels.
 
-use crate::kv::types::{ApiError, NodeId};
 use crate::member::NodeHandle;
 use bytes::Bytes;
 use http::{Request, Response, Uri};
 use hyper_util::rt::TokioIo;
 use quorate_engine::transport::Tunnel;
+use quorate_kv::types::{ApiError, NodeId};
 use std::collections::BTreeMap;
 use std::future::{Ready, poll_fn, ready};
 use std::sync::{Arc, Mutex, PoisonError};

@@ -297,7 +297,7 @@ impl Counters {
             .store(bytes as u64, Ordering::Relaxed);
     }
     pub(crate) fn buffer_bytes_max(&self) -> u64 {
-        let default = crate::kv::types::limits::CLIENT_BUFFER_BYTES_MAX as u64;
+        let default = quorate_kv::types::limits::CLIENT_BUFFER_BYTES_MAX as u64;
         self.buffer_bytes_max.get().map_or(default, |bytes| bytes.load(Ordering::Relaxed))
     }
 

@@ -6,18 +6,18 @@
 
 use super::common::header;
 use super::keyspaces::health::Observer;
-use crate::api::convert::member_to_proto;
 use crate::api::errors;
-use crate::api::proto::etcdserverpb as pb;
-use crate::api::proto::etcdserverpb::cluster_server::Cluster;
-use crate::api::proto::quorate::members_server::Members;
-use crate::api::proto::quorate::{PromoteWhenReadyRequest, PromoteWhenReadyResponse};
 use crate::api::routing::keyspace_selection::Naming;
-use crate::kv::types::{ApiError, Member, NodeId};
 use crate::member::NodeHandle;
 use quorate_engine::cluster::membership::MembershipChange;
 use quorate_engine::types::ClusterCommand;
 use quorate_engine::types::url::Url;
+use quorate_etcd_api::convert::member_to_proto;
+use quorate_etcd_api::proto::etcdserverpb as pb;
+use quorate_etcd_api::proto::etcdserverpb::cluster_server::Cluster;
+use quorate_etcd_api::proto::quorate::members_server::Members;
+use quorate_etcd_api::proto::quorate::{PromoteWhenReadyRequest, PromoteWhenReadyResponse};
+use quorate_kv::types::{ApiError, Member, NodeId};
 use std::sync::Arc;
 use tonic::codegen::async_trait;
 use tonic::{Request, Response, Status};

@@ -1,12 +1,12 @@
 //! Helpers that all services share: the response header, and views of the keyspace for reads.
 
-use crate::api::proto::etcdserverpb::ResponseHeader;
-use crate::kv::mvcc::KeyspaceView;
-use crate::kv::types::ApiError;
-use crate::kv::types::command::AlarmKind;
-use crate::kv::types::reply::Reply;
 use crate::member::NodeHandle;
 use crate::migration::forward;
+use quorate_etcd_api::proto::etcdserverpb::ResponseHeader;
+use quorate_kv::mvcc::KeyspaceView;
+use quorate_kv::types::ApiError;
+use quorate_kv::types::command::AlarmKind;
+use quorate_kv::types::reply::Reply;
 
 /// Builds a response header with this member's IDs and Raft term. `revision` is the revision that
 /// the response reflects, or 0 for membership requests.

@@ -4,15 +4,15 @@ use super::lock_recipe::{
     LeaseTxn, RangeWatch, Recipe, Undo, created_at, get, key_of, prefix_range, put,
 };
 use crate::api::admission::authentication::caller_of;
-use crate::api::convert::key_value_to_proto;
-use crate::api::proto::v3electionpb as pb;
-use crate::api::proto::v3electionpb::election_server::Election;
 use crate::api::responses::step_stream::unfold;
-use crate::kv::types::KeyRange;
-use crate::kv::types::command::{DeleteRangeRequest, RequestOp, TxnRequest};
-use crate::kv::types::reply::{EventKind, KeyValue, ReplyOp};
 use crate::member::NodeHandle;
 use bytes::Bytes;
+use quorate_etcd_api::convert::key_value_to_proto;
+use quorate_etcd_api::proto::v3electionpb as pb;
+use quorate_etcd_api::proto::v3electionpb::election_server::Election;
+use quorate_kv::types::KeyRange;
+use quorate_kv::types::command::{DeleteRangeRequest, RequestOp, TxnRequest};
+use quorate_kv::types::reply::{EventKind, KeyValue, ReplyOp};
 use std::collections::VecDeque;
 use tonic::codegen::{BoxStream, async_trait};
 use tonic::{Request, Response, Status};

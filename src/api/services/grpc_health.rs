@@ -1,9 +1,9 @@
 //! The `grpc.health.v1` service. It reports `SERVING` whenever the process answers gRPC; `/readyz`
 //! reports whether the member can commit.
 
-use crate::api::proto::healthpb::health_check_response::ServingStatus;
-use crate::api::proto::healthpb::health_server::Health;
-use crate::api::proto::healthpb::{HealthCheckRequest, HealthCheckResponse};
+use quorate_etcd_api::proto::healthpb::health_check_response::ServingStatus;
+use quorate_etcd_api::proto::healthpb::health_server::Health;
+use quorate_etcd_api::proto::healthpb::{HealthCheckRequest, HealthCheckResponse};
 use tokio_stream::StreamExt as _;
 use tonic::codegen::{BoxStream, async_trait};
 use tonic::{Request, Response, Status};

@@ -4,13 +4,13 @@ use super::lock_recipe::{
     LeaseTxn, Recipe, Undo, created_at, first_created, get, key_of, prefix_range, put,
 };
 use crate::api::admission::authentication::caller_of;
-use crate::api::proto::v3lockpb as pb;
-use crate::api::proto::v3lockpb::lock_server::Lock;
-use crate::kv::types::KeyRange;
-use crate::kv::types::command::{RangeRequest, RequestOp, TxnRequest};
-use crate::kv::types::reply::ReplyOp;
 use crate::member::NodeHandle;
 use bytes::Bytes;
+use quorate_etcd_api::proto::v3lockpb as pb;
+use quorate_etcd_api::proto::v3lockpb::lock_server::Lock;
+use quorate_kv::types::KeyRange;
+use quorate_kv::types::command::{RangeRequest, RequestOp, TxnRequest};
+use quorate_kv::types::reply::ReplyOp;
 use tonic::codegen::async_trait;
 use tonic::{Request, Response, Status};
 
@@ -74,7 +74,7 @@ impl Lock for LockService {
         let recipe = Recipe { node: self.node.clone(), caller: caller_of(&request) };
         let key = request.into_inner().key;
         if key.is_empty() {
-            return Err(super::lock_recipe::unknown(crate::kv::types::ApiError::EmptyKey));
+            return Err(super::lock_recipe::unknown(quorate_kv::types::ApiError::EmptyKey));
         }
         let revision = recipe.delete(key).await?;
         Ok(Response::new(pb::UnlockResponse { header: recipe.header(revision) }))

@@ -11,24 +11,24 @@
 
 use super::common::{any_view, header, unexpected};
 use crate::api::errors::row;
-use crate::api::proto::etcdserverpb::ResponseHeader;
 use crate::api::responses::range_reads;
-use crate::kv::auth::Need;
-use crate::kv::mvcc::watch::{CreateRequest, WatchOut};
-use crate::kv::mvcc::{DeferredRange, KeyspaceView};
-use crate::kv::types::auth::Caller;
-use crate::kv::types::command::{
-    Compare, CompareResult, CompareTarget, PutRequest, RangeRequest, RequestOp, SortOrder,
-    SortTarget, TxnRequest,
-};
-use crate::kv::types::reply::{Event, EventKind, KeyValue, RangeReply, Reply, TxnReply};
-use crate::kv::types::{ApiError, Command, KeyRange, LeaseId};
-use crate::kv::{Committed, mvcc};
 use crate::member::stored_events::StoredEvents;
 use crate::member::watches::WatchOutput;
 use crate::member::{NodeHandle, WatchStream};
 use crate::migration::forward;
 use bytes::Bytes;
+use quorate_etcd_api::proto::etcdserverpb::ResponseHeader;
+use quorate_kv::auth::Need;
+use quorate_kv::mvcc::watch::{CreateRequest, WatchOut};
+use quorate_kv::mvcc::{DeferredRange, KeyspaceView};
+use quorate_kv::types::auth::Caller;
+use quorate_kv::types::command::{
+    Compare, CompareResult, CompareTarget, PutRequest, RangeRequest, RequestOp, SortOrder,
+    SortTarget, TxnRequest,
+};
+use quorate_kv::types::reply::{Event, EventKind, KeyValue, RangeReply, Reply, TxnReply};
+use quorate_kv::types::{ApiError, Command, KeyRange, LeaseId};
+use quorate_kv::{Committed, mvcc};
 use tonic::Status;
 
 /// TTL of the lease that is granted when the client supplies none.
@@ -259,7 +259,7 @@ impl RangeWatch {
 
 fn delete(key: Bytes) -> Command {
     let range = KeyRange::single(key);
-    Command::DeleteRange(crate::kv::types::command::DeleteRangeRequest { range, prev_kv: false })
+    Command::DeleteRange(quorate_kv::types::command::DeleteRangeRequest { range, prev_kv: false })
 }
 
 /// Returns the range of all keys with the prefix `name/`.

@@ -2,12 +2,12 @@
 //! repair logic is in `quorate_engine::repair`.
 
 use super::common::header;
-use crate::api::proto::quorate as pb;
-use crate::api::proto::quorate::storage_server::Storage;
-use crate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use crate::member::NodeHandle;
 use crate::telemetry::metrics::{Page, Type};
 use quorate_engine::repair::RepairStatus;
+use quorate_etcd_api::proto::quorate as pb;
+use quorate_etcd_api::proto::quorate::storage_server::Storage;
+use quorate_kv::types::keyspace::DEFAULT_KEYSPACE;
 use tonic::codegen::async_trait;
 use tonic::{Request, Response, Status};
 

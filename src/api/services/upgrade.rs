@@ -2,13 +2,13 @@
 //! The upgrade logic is in `quorate_engine::core::upgrade`.
 
 use super::common::header;
-use crate::api::proto::quorate as pb;
-use crate::api::proto::quorate::upgrade_server::Upgrade;
-use crate::kv::types::NodeId;
 use crate::member::NodeHandle;
 use crate::telemetry::metrics::{Page, Type};
 use quorate_engine::core::upgrade::{MemberVersion, UpgradeStatus};
 use quorate_engine::types::version::ClusterVersion;
+use quorate_etcd_api::proto::quorate as pb;
+use quorate_etcd_api::proto::quorate::upgrade_server::Upgrade;
+use quorate_kv::types::NodeId;
 use tonic::codegen::async_trait;
 use tonic::{Request, Response, Status};
 

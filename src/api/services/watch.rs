@@ -11,23 +11,23 @@ use crate::api::admission::authentication::Credentials;
 use crate::api::admission::require_leader::{LeaderLost, updates_lost};
 use crate::api::admission::tokens::AuthOptions;
 use crate::api::errors::in_keyspace;
-use crate::api::grpc::raw_chunks::RawChunks;
-use crate::api::proto::etcdserverpb as pb;
-use crate::api::proto::etcdserverpb::watch_request::RequestUnion;
-use crate::api::proto::etcdserverpb::watch_server::Watch;
-use crate::api::responses::encoding::{Encodings, WatchFrame, split};
 use crate::api::responses::step_stream::{flat, unfold};
 use crate::api::routing::rpc_table::{CODE_NAMES, Counters, WATCH};
-use crate::kv::auth::Need;
-use crate::kv::mvcc::event_bytes;
-use crate::kv::mvcc::watch::{CreateRequest, Filters, WatchOut, WatchRefusal};
-use crate::kv::types::{ApiError, KeyRange};
 use crate::member::time_slice::TimeSlice;
 use crate::member::watches::WatchOutput;
 use crate::member::{NodeHandle, WatchStream};
 use bytes::Bytes;
 use large_events::{LargeEvents, Source};
 use quorate_engine::io::biased_select;
+use quorate_etcd_api::encoding::{Encodings, WatchFrame, split};
+use quorate_etcd_api::grpc::raw_chunks::RawChunks;
+use quorate_etcd_api::proto::etcdserverpb as pb;
+use quorate_etcd_api::proto::etcdserverpb::watch_request::RequestUnion;
+use quorate_etcd_api::proto::etcdserverpb::watch_server::Watch;
+use quorate_kv::auth::Need;
+use quorate_kv::mvcc::event_bytes;
+use quorate_kv::mvcc::watch::{CreateRequest, Filters, WatchOut, WatchRefusal};
+use quorate_kv::types::{ApiError, KeyRange};
 use quorate_raft::buggify;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -430,9 +430,9 @@ fn create_from_proto(r: pb::WatchCreateRequest) -> CreateRequest {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv::mvcc::watch::{EventRefs, Picked};
-    use crate::kv::types::reply::{Event, EventKind, KeyValue};
     use prost::Message as _;
+    use quorate_kv::mvcc::watch::{EventRefs, Picked};
+    use quorate_kv::types::reply::{Event, EventKind, KeyValue};
 
     fn responses_for(out: WatchOut, fragment_bytes_max: usize) -> Vec<pb::WatchResponse> {
         let header = |revision| pb::ResponseHeader { member_id: 7, revision, ..Default::default() };

@@ -3,17 +3,17 @@
 use super::runtime::started;
 use crate::api::routing::keyspace_selection::LEFT_OUT_HEADER;
 use crate::api::services::snapshot;
-use crate::kv::mvcc::watch::{CreateRequest, WatchOut};
-use crate::kv::types::command::{
-    Compare, CompareResult, CompareTarget, PutRequest, RequestOp, TxnRequest,
-};
-use crate::kv::types::{ApiError, Command, GroupId, KeyRange};
 use crate::member::{NodeHandle, start};
 use crate::telemetry::metrics::Page;
 use futures_util::FutureExt;
 use quorate_engine::io::MemDisk;
 use quorate_engine::runtime::shared::{ExitReason, lock};
 use quorate_engine::workers::apply::ApplyWorkerJob;
+use quorate_kv::mvcc::watch::{CreateRequest, WatchOut};
+use quorate_kv::types::command::{
+    Compare, CompareResult, CompareTarget, PutRequest, RequestOp, TxnRequest,
+};
+use quorate_kv::types::{ApiError, Command, GroupId, KeyRange};
 use std::sync::{Arc, Barrier};
 use std::time::Duration;
 

@@ -1,13 +1,14 @@
 //! Tests of a member that need private items. Those of whole clusters are in tests/members.
 
+mod continuous_backup;
 mod fairness;
 mod runtime;
 
-use crate::kv::BootConfig;
-use crate::kv::types::{GroupId, Incarnation, Member};
 use quorate_engine::boot::Bootstrap;
 use quorate_engine::cluster::membership::{cluster_id, member_id};
 use quorate_engine::core::config::CoreConfig;
+use quorate_kv::BootConfig;
+use quorate_kv::types::{GroupId, Incarnation, Member};
 
 pub fn lone_member(token: &str) -> Member {
     let peer_urls = vec!["http://127.0.0.1:2".to_owned()];

@@ -2,9 +2,6 @@
 
 use super::lone_config;
 use crate::api::responses::range_reads::Paused;
-use crate::kv::BootConfig;
-use crate::kv::types::command::{PutRequest, RangeRequest};
-use crate::kv::types::{ApiError, ClusterCommand, Command, GroupId, KeyRange, Member, NodeId};
 use crate::member::handle::RequestLimits;
 use crate::member::start;
 use crate::member::start::{Running, StartConfig};
@@ -13,6 +10,9 @@ use bytes::Bytes;
 use quorate_engine::boot::Bootstrap;
 use quorate_engine::io::{Io, MemDisk, tokio_backend, until};
 use quorate_engine::runtime::shared::ExitReason;
+use quorate_kv::BootConfig;
+use quorate_kv::types::command::{PutRequest, RangeRequest};
+use quorate_kv::types::{ApiError, ClusterCommand, Command, GroupId, KeyRange, Member, NodeId};
 use quorate_storage::io::mem_disk::{Fault, FaultKind, FaultOp};
 use std::sync::Arc;
 use std::time::Duration;

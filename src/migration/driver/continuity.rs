@@ -4,17 +4,17 @@
 //! here, and everything else in the background.
 
 use super::{Driver, state, unless_superseded};
-use crate::api::convert::event_to_proto;
-use crate::api::proto::mvccpb::Event;
-use crate::follower::Stop;
-use crate::follower::revisions::{self, Destination as _, WATCH_IDLE_TIMEOUT};
-use crate::follower::source::{Known, Protocol, Watch, canonical};
-use crate::kv::mvcc::{FeedEnd, FeedLimits};
-use crate::kv::types::ApiError;
-use crate::kv::types::command::AlarmKind;
-use crate::kv::types::migration::{Migration, Stage, Step};
 use crate::migration::copy;
 use crate::migration::spool::Spool;
+use quorate_etcd_api::convert::event_to_proto;
+use quorate_etcd_api::follower::Stop;
+use quorate_etcd_api::follower::revisions::{self, Destination as _, WATCH_IDLE_TIMEOUT};
+use quorate_etcd_api::follower::source::{Known, Protocol, Watch, canonical};
+use quorate_etcd_api::proto::mvccpb::Event;
+use quorate_kv::mvcc::{FeedEnd, FeedLimits};
+use quorate_kv::types::ApiError;
+use quorate_kv::types::command::AlarmKind;
+use quorate_kv::types::migration::{Migration, Stage, Step};
 use quorate_raft::buggify;
 use quorate_raft::probes::probe;
 

@@ -1,16 +1,16 @@
 //! The driver's part of a switch, from `Stage::Holding` to `Stage::Primary` or back.
 
 use super::{Depth, Driver, state, unless_superseded};
-use crate::follower::Stop;
-use crate::follower::revisions::Destination as _;
-use crate::follower::source::Protocol;
-use crate::kv::mvcc::KeyspaceView;
-use crate::kv::types::migration::{Migration, Stage, Step};
 use crate::member::NodeHandle;
 use crate::migration::mirror::Mirror;
 use crate::migration::report;
 use futures_util::future::try_join3;
 use quorate_engine::io::until;
+use quorate_etcd_api::follower::Stop;
+use quorate_etcd_api::follower::revisions::Destination as _;
+use quorate_etcd_api::follower::source::Protocol;
+use quorate_kv::mvcc::KeyspaceView;
+use quorate_kv::types::migration::{Migration, Stage, Step};
 use quorate_raft::buggify;
 use std::time::Duration;
 

@@ -11,15 +11,13 @@ use super::{
     ClusterOptions, InitialClusterState, InitialMember, Options, RefusalKind, StartError, start,
 };
 use crate::backup;
-use crate::backup::{Contents, SnapshotWriter};
-use crate::kv::types::{ClusterId, Command, GroupId, Incarnation, LeaseId, NodeId};
-use crate::kv::{BootConfig, KvExtension};
 use crate::member::handle::RequestLimits;
 use crate::member::start::{StartConfig, close};
 use crate::member::tests::{lone_config, lone_member};
 use crate::member::{RestoreConfig, restore};
 use crate::telemetry::logger::SlowThresholds;
 use prost::encoding::{bytes, uint64};
+use quorate_backup::snapshot::{Contents, SnapshotWriter};
 use quorate_engine::boot::force_new_cluster::Tail;
 use quorate_engine::boot::{Bootstrap, force_new_cluster};
 use quorate_engine::core::config::CoreConfig;
@@ -27,6 +25,8 @@ use quorate_engine::extension::ApplyHooks as _;
 use quorate_engine::io::{Disk, Io, MemDisk, OpenMode, tokio_backend};
 use quorate_engine::types::url::Url;
 use quorate_engine::types::{Entry, EntryKind, HardState, RequestId};
+use quorate_kv::types::{ClusterId, Command, GroupId, Incarnation, LeaseId, NodeId};
+use quorate_kv::{BootConfig, KvExtension};
 use quorate_storage::wal::{Batch, Record};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

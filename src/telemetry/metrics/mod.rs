@@ -13,14 +13,14 @@ mod text;
 pub use quorate_engine::metrics::{Histogram, Page, Type};
 pub(crate) use recent::SLOW_FSYNC;
 
-use crate::kv::AppliedBatch;
-use crate::kv::mvcc::LeaseChange;
-use crate::kv::types::reply::EventKind;
-use crate::kv::types::{GroupId, NodeId};
 use quorate_engine::apply::checkpoint::Causes;
 use quorate_engine::core::full_disk::DiskReport;
 use quorate_engine::io::Mono;
 use quorate_engine::runtime::shared::lock;
+use quorate_kv::AppliedBatch;
+use quorate_kv::mvcc::LeaseChange;
+use quorate_kv::types::reply::EventKind;
+use quorate_kv::types::{GroupId, NodeId};
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};

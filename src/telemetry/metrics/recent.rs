@@ -2,8 +2,8 @@
 //! hides a disk that has just become slow, and keeps blaming one that has recovered.
 
 use super::{Page, Type};
-use crate::kv::types::NodeId;
 use quorate_engine::io::Mono;
+use quorate_kv::types::NodeId;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

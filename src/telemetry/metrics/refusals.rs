@@ -1,8 +1,8 @@
 //! The metrics of refused peer connections.
 
 use super::{Page, Type};
-use crate::kv::types::NodeId;
 use quorate_engine::transport::{Refusal, RefusedBy};
+use quorate_kv::types::NodeId;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -1,10 +1,10 @@
 //! Formats a member's metrics for Prometheus.
 
 use super::{Histogram, Metrics, Page, PeerMetrics, Snapshots, Type};
-use crate::kv::types::NodeId;
 use crate::member::long_reads::LongReadQueue;
 use quorate_engine::runtime::peers::PeerStatus;
 use quorate_engine::runtime::shared::lock;
+use quorate_kv::types::NodeId;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 

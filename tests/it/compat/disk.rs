@@ -183,8 +183,8 @@ const FORMAT_SOURCES: [(&str, &str); 7] = [
     ("multiraft", "crates/engine/src/apply"),
     ("multiraft", "crates/engine/src/cluster"),
     ("multiraft", "crates/engine/src/multiraft"),
-    ("mvcc", "src/kv/mvcc"),
-    ("auth", "src/kv/auth"),
+    ("mvcc", "crates/kv/src/mvcc"),
+    ("auth", "crates/kv/src/auth"),
 ];
 
 /// Searches the modules that write to the data directory for constants that look like part of the

@@ -36,8 +36,8 @@ const SOURCES: [&str; 10] = [
     "crates/engine/src/repair/message.rs",
     "crates/engine/src/cluster/change.rs",
     "crates/engine/src/cluster/membership.rs",
-    "src/kv/types",
-    "src/kv/lease_messages.rs",
+    "crates/kv/src/types",
+    "crates/kv/src/lease_messages.rs",
     // Again, for its `Stage`. A migration's is in no message.
     "crates/engine/src/types/placement.rs",
 ];

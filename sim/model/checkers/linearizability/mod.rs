@@ -23,12 +23,12 @@ pub use self_test::self_check;
 use super::call::{Answer, Call, is_refusal};
 use super::describe;
 use bytes::Bytes;
-use quorate::kv::types::command::Compare;
-use quorate::kv::types::reply::{KeyValue, Reply};
-use quorate::kv::types::{ApiError, GroupId};
 use quorate_dst::kit::linearizability::{Operation, SearchResult, search};
 use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_dst::{broken, ensure};
+use quorate_kv::types::command::Compare;
+use quorate_kv::types::reply::{KeyValue, Reply};
+use quorate_kv::types::{ApiError, GroupId};
 use std::collections::BTreeMap;
 
 /// Maximum number of search steps for one key.

@@ -3,11 +3,11 @@
 use super::{Op, RecordedCall, Step, UNKNOWN_MAX, is_without_effect};
 use crate::checkers::call::{Answer, Call};
 use bytes::Bytes;
-use quorate::kv::types::command::{
+use quorate_kv::types::command::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
-use quorate::kv::types::reply::{DeleteRangeReply, RangeReply, Reply, ReplyOp, TxnReply};
-use quorate::kv::types::{ApiError, Command, GroupId, KeyRange};
+use quorate_kv::types::reply::{DeleteRangeReply, RangeReply, Reply, ReplyOp, TxnReply};
+use quorate_kv::types::{ApiError, Command, GroupId, KeyRange};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// If an unanswered txn has more possible executions than this, its compares are ignored.
@@ -138,7 +138,7 @@ fn changes(execution: &[Step]) -> bool {
 /// and otherwise holds the response's optional `prev_kv`.
 fn put_steps(
     put: &PutRequest,
-    prev: Option<Option<&quorate::kv::types::reply::KeyValue>>,
+    prev: Option<Option<&quorate_kv::types::reply::KeyValue>>,
     revision: i64,
     steps: &mut Vec<Step>,
 ) {

@@ -3,9 +3,9 @@
 use super::{Op, State, Step};
 use crate::checkers::describe;
 use bytes::Bytes;
-use quorate::kv::types::command::{Compare, CompareResult, CompareTarget};
-use quorate::kv::types::reply::KeyValue;
 use quorate_dst::kit::linearizability::Operation;
+use quorate_kv::types::command::{Compare, CompareResult, CompareTarget};
+use quorate_kv::types::reply::KeyValue;
 use std::cmp::Ordering;
 
 impl Operation for Op {

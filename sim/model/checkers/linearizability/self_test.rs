@@ -6,15 +6,15 @@ use crate::checkers::call::{Answer, Call};
 use crate::checkers::invariants::control::assert_detected;
 use Do::{Begin, End};
 use bytes::Bytes;
-use quorate::kv::types::command::{
+use quorate_dst::kit::linearizability::SearchResult;
+use quorate_kv::types::command::{
     Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp,
     TxnRequest,
 };
-use quorate::kv::types::reply::{
+use quorate_kv::types::reply::{
     DeleteRangeReply, KeyValue, PutReply, RangeReply, Reply, ReplyOp, TxnReply,
 };
-use quorate::kv::types::{ApiError, Command, GroupId, KeyRange, LogIndex};
-use quorate_dst::kit::linearizability::SearchResult;
+use quorate_kv::types::{ApiError, Command, GroupId, KeyRange, LogIndex};
 
 const G: GroupId = GroupId(1);
 

@@ -10,13 +10,13 @@ use crate::api::connection::server::{ConnectionInfo, RequestHandler};
 use crate::api::routing::refusal::{is_grpc, refusal};
 use crate::api::routing::{forwarding, http_endpoints as pages};
 use crate::api::{errors, gateway};
-use crate::kv::types::keyspace::DEFAULT_KEYSPACE;
-use crate::kv::types::{ApiError, GroupId, NodeId};
 use bytes::Bytes;
 use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::io::biased_select;
 use quorate_engine::transport::Tunnel;
 use quorate_engine::types::url::Url;
+use quorate_kv::types::keyspace::DEFAULT_KEYSPACE;
+use quorate_kv::types::{ApiError, GroupId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::sync::{Arc, MutexGuard, PoisonError};
@@ -264,7 +264,7 @@ impl Front {
             let refused = refusal(false, &in_flight_limits::too_many_requests());
             return ResponseFuture::of(std::future::ready(refused));
         }
-        request.extensions_mut().insert(in_flight.clone());
+        in_flight.attach(request.extensions_mut());
         let request =
             request.map(|body| TonicBody::new(MeteredBody::new(body, false, &via.load, counters)));
         let page = pages::answer(self.clone(), request, via.serves, via.is_secure);

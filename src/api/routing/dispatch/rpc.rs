@@ -6,17 +6,17 @@ use crate::api::admission::authentication::Credentials;
 use crate::api::admission::deadline::Deadline;
 use crate::api::admission::in_flight_limits::InFlight;
 use crate::api::admission::require_leader::{awaits_first_leader, first_leader, needs_leader};
-use crate::api::admission::txn_size::TxnOpsMax;
 use crate::api::admission::{authentication, in_flight_limits};
 use crate::api::errors;
-use crate::api::grpc::server::Incoming;
-use crate::api::proto::{etcdserverpb as pb, healthpb, quorate, v3electionpb, v3lockpb};
 use crate::api::routing::rpc_table;
 use crate::api::routing::rpc_table::{RPCS, Rpc};
 use crate::api::services::grpc_health::HealthService;
-use crate::kv::types::ApiError;
 use crate::migration;
 use quorate_engine::io::BoxFuture;
+use quorate_etcd_api::grpc::server::Incoming;
+use quorate_etcd_api::grpc::txn_size::TxnOpsMax;
+use quorate_etcd_api::proto::{etcdserverpb as pb, healthpb, quorate, v3electionpb, v3lockpb};
+use quorate_kv::types::ApiError;
 use std::sync::Arc;
 use tonic::Status;
 use tonic::body::Body as TonicBody;
@@ -32,7 +32,7 @@ impl Front {
     ) -> ResponseFuture {
         let services = &self.0;
         if let Some(in_flight) = &in_flight {
-            request.extensions_mut().insert(in_flight.clone());
+            in_flight.attach(request.extensions_mut());
         }
         let path = request.uri().path();
         let found = rpc_table::find(path);

@@ -4,21 +4,21 @@
 //! users and limits, and work while it is suspended or marked as deleted.
 
 use super::KeyspacesService;
-use crate::api::convert::event_to_proto;
-use crate::api::proto::etcdserverpb::WatchResponse;
-use crate::api::proto::quorate as pb;
 use crate::api::responses::step_stream::unfold;
 use crate::api::services::watch::large_events::interrupted;
-use crate::kv::mvcc::watch::{CreateRequest, LargeRevision, WatchOut};
-use crate::kv::mvcc::{FeedEnd, FeedLimits, KeyspaceView, ReadError};
-use crate::kv::types::keyspace::keyspace_id;
-use crate::kv::types::{ApiError, GroupId, KeyRange, LeaseId, Phase, StorageError};
 use crate::member::long_reads::slice_steps;
 use crate::member::stored_events::StoredEvents;
 use crate::member::watches::WatchOutput;
 use crate::member::{NodeHandle, WatchStream};
 use bytes::Bytes;
 use quorate_engine::io::biased_select;
+use quorate_etcd_api::convert::event_to_proto;
+use quorate_etcd_api::proto::etcdserverpb::WatchResponse;
+use quorate_etcd_api::proto::quorate as pb;
+use quorate_kv::mvcc::watch::{CreateRequest, LargeRevision, WatchOut};
+use quorate_kv::mvcc::{FeedEnd, FeedLimits, KeyspaceView, ReadError};
+use quorate_kv::types::keyspace::keyspace_id;
+use quorate_kv::types::{ApiError, GroupId, KeyRange, LeaseId, Phase, StorageError};
 use quorate_raft::probes::probe;
 use ring::digest::{Context, SHA256};
 use std::time::Duration;

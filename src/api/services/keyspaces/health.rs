@@ -5,13 +5,13 @@
 //! health check therefore does not wake a quiesced keyspace or load an evicted one, and it also
 //! works on a member without a replica.
 
-use crate::api::proto::quorate as pb;
-use crate::api::proto::quorate::KeyspaceState as State;
-use crate::kv::types::{GroupId, NodeId, Phase};
 use crate::member::NodeHandle;
 use crate::telemetry::metrics::{Page, Type};
 use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::types::placement::Members;
+use quorate_etcd_api::proto::quorate as pb;
+use quorate_etcd_api::proto::quorate::KeyspaceState as State;
+use quorate_kv::types::{GroupId, NodeId, Phase};
 use std::cmp::Reverse;
 use std::sync::Arc;
 
@@ -197,9 +197,9 @@ fn write_metrics(page: &mut Page, mut keyspaces: Vec<(&str, State)>, with_counts
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv::types::{KeyspaceInfo, Member};
     use quorate_engine::cluster::catalogue::CatalogueEntry;
     use quorate_engine::types::placement::Placement;
+    use quorate_kv::types::{KeyspaceInfo, Member};
 
     const GROUP: GroupId = GroupId(2);
 

@@ -1,19 +1,19 @@
 //! The Migration service. It finds the keyspace's leader, where `crate::migration` does the work.
 
 use super::KeyspacesService;
-use crate::api::convert;
-use crate::api::proto::etcdserverpb::AlarmResponse;
-use crate::api::proto::quorate as pb;
-use crate::api::proto::quorate::keyspaces_server::Keyspaces as _;
-use crate::api::proto::quorate::migration_client::MigrationClient;
-use crate::api::proto::quorate::migration_server::Migration;
 use crate::api::routing::forwarding::RelayChannel;
 use crate::api::services::common::{header, unexpected};
-use crate::kv::types::keyspace::{DEFAULT_KEYSPACE, is_keyspace_name};
-use crate::kv::types::reply::Reply;
-use crate::kv::types::{ApiError, GroupId};
 use crate::member::NodeHandle;
 use crate::migration::{self, operator, report};
+use quorate_etcd_api::convert;
+use quorate_etcd_api::proto::etcdserverpb::AlarmResponse;
+use quorate_etcd_api::proto::quorate as pb;
+use quorate_etcd_api::proto::quorate::keyspaces_server::Keyspaces as _;
+use quorate_etcd_api::proto::quorate::migration_client::MigrationClient;
+use quorate_etcd_api::proto::quorate::migration_server::Migration;
+use quorate_kv::types::keyspace::{DEFAULT_KEYSPACE, is_keyspace_name};
+use quorate_kv::types::reply::Reply;
+use quorate_kv::types::{ApiError, GroupId};
 use tonic::codegen::async_trait;
 use tonic::{Request, Response, Status};
 

@@ -8,22 +8,22 @@ mod placement;
 mod status;
 
 use super::snapshot;
-use crate::api::proto::etcdserverpb::{SnapshotResponse, WatchResponse};
-use crate::api::proto::quorate as pb;
-use crate::api::proto::quorate::keyspaces_server::Keyspaces;
 use crate::api::routing::keyspace_selection::Naming;
 use crate::api::routing::relay::Relay;
-use crate::kv::codec::load::decode_chunk;
-use crate::kv::types::keyspace::keyspace_id;
-use crate::kv::types::keyspace::{Limit, LoadId, is_keyspace_name};
-use crate::kv::types::reply::ClusterReply;
-use crate::kv::types::{ApiError, ClusterCommand, Command, GroupId, KeyspaceInfo, NodeId, Phase};
 use crate::member::GroupStats;
 use crate::member::NodeHandle;
 use health::Observer;
 use quorate_engine::codec::Reader;
 use quorate_engine::io::Mono;
 use quorate_engine::types::placement::PlaceCommand;
+use quorate_etcd_api::proto::etcdserverpb::{SnapshotResponse, WatchResponse};
+use quorate_etcd_api::proto::quorate as pb;
+use quorate_etcd_api::proto::quorate::keyspaces_server::Keyspaces;
+use quorate_kv::codec::load::decode_chunk;
+use quorate_kv::types::keyspace::keyspace_id;
+use quorate_kv::types::keyspace::{Limit, LoadId, is_keyspace_name};
+use quorate_kv::types::reply::ClusterReply;
+use quorate_kv::types::{ApiError, ClusterCommand, Command, GroupId, KeyspaceInfo, NodeId, Phase};
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::codegen::{BoxStream, async_trait};
@@ -257,7 +257,7 @@ impl Keyspaces for KeyspacesService {
         &self,
         request: Request<pb::KeyspaceExportRequest>,
     ) -> Result<Response<BoxStream<SnapshotResponse>>, Status> {
-        if request.get_ref().name == crate::kv::types::keyspace::DEFAULT_KEYSPACE {
+        if request.get_ref().name == quorate_kv::types::keyspace::DEFAULT_KEYSPACE {
             self.node.read_barrier().await?;
             return snapshot::stream(&self.node, &self.node, false).await;
         }

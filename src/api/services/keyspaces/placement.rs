@@ -3,13 +3,13 @@
 
 use super::KeyspacesService;
 use crate::api::connection::server::ConnectionInfo;
-use crate::api::proto::quorate as pb;
-use crate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use crate::api::routing::forwarding;
-use crate::kv::types::keyspace::DEFAULT_KEYSPACE;
-use crate::kv::types::reply::ClusterReply;
-use crate::kv::types::{ApiError, ClusterCommand, GroupId, Member, NodeId};
 use quorate_engine::types::placement::{Members, PlaceCommand, Placement};
+use quorate_etcd_api::proto::quorate as pb;
+use quorate_etcd_api::proto::quorate::keyspaces_client::KeyspacesClient;
+use quorate_kv::types::keyspace::DEFAULT_KEYSPACE;
+use quorate_kv::types::reply::ClusterReply;
+use quorate_kv::types::{ApiError, ClusterCommand, GroupId, Member, NodeId};
 use tonic::Request;
 use tonic::metadata::MetadataMap;
 

@@ -6,11 +6,11 @@
 
 use super::KeyspacesService;
 use super::health::Observer;
-use crate::api::proto::quorate as pb;
 use crate::api::routing::forwarding;
-use crate::kv::types::{ApiError, GroupId, NodeId};
 use quorate_engine::io::biased_select;
 use quorate_engine::types::placement::Members;
+use quorate_etcd_api::proto::quorate as pb;
+use quorate_kv::types::{ApiError, GroupId, NodeId};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::task::Poll;

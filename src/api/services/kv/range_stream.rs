@@ -1,18 +1,18 @@
 //! `KV.RangeStream` from etcd 3.7: streams a range in chunks that all reflect one revision, so that
 //! neither side has to hold the whole result.
 
-use crate::api::convert::{range_from_proto, range_reply_to_proto};
-use crate::api::proto::etcdserverpb as pb;
 use crate::api::responses::chunk_stream::{NextChunk, suspendable_chunk_stream};
 use crate::api::responses::range_reads::Paused;
 use crate::api::responses::range_reads::STEP_BYTES;
 use crate::api::services::common::header;
-use crate::kv::mvcc::{RangeRead, Totals};
-use crate::kv::types::StorageError;
-use crate::kv::types::command::RangeRequest;
-use crate::kv::types::reply::{KeyValue, RangeReply};
 use crate::member::NodeHandle;
 use crate::member::long_reads::{ReadPermit, ResponseTimeouts, slice_steps};
+use quorate_etcd_api::convert::{range_from_proto, range_reply_to_proto};
+use quorate_etcd_api::proto::etcdserverpb as pb;
+use quorate_kv::mvcc::{RangeRead, Totals};
+use quorate_kv::types::StorageError;
+use quorate_kv::types::command::RangeRequest;
+use quorate_kv::types::reply::{KeyValue, RangeReply};
 use tonic::Status;
 use tonic::codegen::BoxStream;
 

@@ -6,12 +6,12 @@
 //! etcd's API and reads its own file format. The job is only recorded and reported by Status until
 //! it is cancelled. No member changes its behaviour.
 
-use crate::api::proto::etcdserverpb as pb;
-use crate::api::proto::etcdserverpb::downgrade_request::DowngradeAction;
 use crate::api::services::common::header;
-use crate::kv::types::etcd_version::CLUSTER_VERSION;
-use crate::kv::types::{ApiError, ClusterCommand};
 use crate::member::NodeHandle;
+use quorate_etcd_api::proto::etcdserverpb as pb;
+use quorate_etcd_api::proto::etcdserverpb::downgrade_request::DowngradeAction;
+use quorate_kv::types::etcd_version::CLUSTER_VERSION;
+use quorate_kv::types::{ApiError, ClusterCommand};
 use tonic::Status;
 
 /// Returns the downgrade job for the Status response.

@@ -17,13 +17,13 @@
 use super::remote::Fetcher;
 use super::with_timeout;
 use crate::api::errors;
-use crate::backup::{Contents, Image};
-use crate::kv::mvcc::KeyspaceView;
-use crate::kv::types::{GroupId, Phase};
 use crate::member::NodeHandle;
+use quorate_backup::snapshot::{Contents, Image};
 use quorate_engine::cluster::catalogue::CatalogueEntry;
 use quorate_engine::io::{File, Mono};
 use quorate_engine::types::placement::Members;
+use quorate_kv::mvcc::KeyspaceView;
+use quorate_kv::types::{GroupId, Phase};
 use std::collections::BTreeMap;
 use std::future::{Future, poll_fn};
 use std::sync::Arc;

@@ -10,16 +10,18 @@ mod gather;
 mod remote;
 mod spool;
 
-use crate::api::proto::etcdserverpb as pb;
 use crate::api::responses::chunk_stream::{NextChunk, chunk_stream};
 use crate::api::routing::keyspace_selection::{LEFT_OUT_HEADER, MISSING_HEADER};
 use crate::api::routing::relay::Relay;
-use crate::backup::{Contents, Image, MissingKeyspace, Progress, SnapshotHasher, SnapshotWriter};
-use crate::kv::types::etcd_version::STORAGE_VERSION;
-use crate::kv::types::{ApiError, StorageError};
 use crate::member::NodeHandle;
 use crate::member::long_reads::{ReadPermit, ResponseTimeouts, SlicedWork, slice_steps};
+use quorate_backup::snapshot::{
+    Contents, Image, MissingKeyspace, Progress, SnapshotHasher, SnapshotWriter,
+};
 use quorate_engine::io::biased_select;
+use quorate_etcd_api::proto::etcdserverpb as pb;
+use quorate_kv::types::etcd_version::STORAGE_VERSION;
+use quorate_kv::types::{ApiError, StorageError};
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;

@@ -5,8 +5,8 @@
 //! That file is unlinked as soon as it is created, so its space is freed however the request or the
 //! process ends.
 
-use crate::kv::types::StorageError;
 use quorate_engine::io::{Disk, File, OpenMode};
+use quorate_kv::types::StorageError;
 use quorate_raft::buggify;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};

@@ -4,15 +4,15 @@
 //! to encode it. Between two chunks, a stream holds only its position, which may be inside an event.
 //! Many streams can therefore wait in the same large revision.
 
-use crate::api::convert::key_value_to_proto;
-use crate::api::responses::encoding::{WatchFrame, entry_len};
-use crate::kv::mvcc::watch::{EventRefs, Picked};
-use crate::kv::types::ApiError;
-use crate::kv::types::reply::{Event, EventKind, KeyValue};
 use crate::member::stored_events::{EventSink, StoredEvents};
 use bytes::{BufMut, Bytes};
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
+use quorate_etcd_api::convert::key_value_to_proto;
+use quorate_etcd_api::encoding::{WatchFrame, entry_len};
+use quorate_kv::mvcc::watch::{EventRefs, Picked};
+use quorate_kv::types::ApiError;
+use quorate_kv::types::reply::{Event, EventKind, KeyValue};
 use quorate_raft::buggify;
 use tonic::Status;
 
@@ -255,8 +255,8 @@ impl EventSink for Chunk {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::responses::encoding::{Encodings, split};
-    use crate::kv::types::LeaseId;
+    use quorate_etcd_api::encoding::{Encodings, split};
+    use quorate_kv::types::LeaseId;
 
     #[tokio::test]
     async fn the_chunks_add_up_to_the_buffered_encoding() {

@@ -5,7 +5,7 @@ use super::*;
 use crate::codec::raft::encode_conf_change;
 use crate::multiraft::output::{BOOT_INDEX, BOOT_TERM, hard_state_at};
 use crate::types::ConfState;
-use crate::types::{Entry, EntryKind, HardState, MessageBody, Term};
+use crate::types::{Entry, EntryKind, MessageBody, Term};
 use quorate_raft::types::message::SnapshotMeta;
 
 const GROUP: GroupId = GroupId(2);

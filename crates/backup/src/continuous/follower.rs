@@ -1,0 +1,498 @@
+//! Follows one keyspace: verifies that the server's revisions continue those in the backup, then
+//! records the keyspace's changes.
+//!
+//! Four loops run concurrently, so that a slow loop does not delay the others:
+//!
+//! - `revisions::read` records each revision as the watch delivers it.
+//! - `probe` polls the newest revision, leases and users. Once `read` has reached that revision,
+//!   `probe` marks the backup of the keyspace as up to date.
+//! - `take_bases` uploads base snapshots (full copies of the keyspace). The watch continues during
+//!   an upload, so no revision is missed.
+//! - `anchor` keeps a recent HashKV result in the backup. After a reconnect, that hash is used to
+//!   verify the server's revisions again.
+//!
+//! All four loops end when the watch ends. After that, a response could come from a cluster that
+//! has been re-created or restored in the meantime.
+
+mod continuity;
+
+use super::format::{
+    Anchor, Base, Change, DEFAULT, Entry, KeyspaceState, Leases, Members, Name, NewBase, Settings,
+    Users,
+};
+use super::journal::{Journal, Now};
+use super::shared::Shared;
+use super::{Error, base, lock, millis};
+use crate::snapshot::KeyspaceMeta;
+use quorate_engine::io::{Mono, biased_select, yield_now};
+use quorate_etcd_api::follower::Stop;
+use quorate_etcd_api::follower::connection::Client;
+use quorate_etcd_api::follower::revisions::{self, Destination, Position};
+use quorate_etcd_api::follower::snapshot::SnapshotFile;
+use quorate_etcd_api::follower::source::{Known, Probe, Protocol, Source, UsersPoller};
+use quorate_etcd_api::proto::mvccpb::{Event, KeyValue};
+use quorate_etcd_api::proto::quorate::{Keyspace, KeyspacePhase};
+use quorate_kv::types::GroupId;
+use quorate_raft::buggify;
+use quorate_raft::probes;
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::Notify;
+
+const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval between reads of leases and users. In clusters with many keyspaces, each keyspace's
+/// revision is also polled at this interval.
+const DETAILS_INTERVAL: Duration = Duration::from_millis(750);
+pub const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const BASE_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(120);
+/// If the cluster has at most this many keyspaces, the backup keeps a watch open on all of them. If
+/// it has more, the backup does not watch or wake idle named keyspaces, so that the servers can
+/// evict those keyspaces from memory.
+const ALWAYS_WATCHED_MAX: usize = 64;
+
+impl From<Error> for Stop {
+    fn from(error: Error) -> Stop {
+        Stop::Failed(error.to_string())
+    }
+}
+
+/// Follows keyspace `id` until its history diverges from the backup. After any other failure, the
+/// follower of a named keyspace retries, while the follower of the default keyspace returns so that
+/// the caller can reconnect.
+pub async fn follow(shared: &Shared, client: &Arc<Client>, id: u64) -> Stop {
+    let mut resumes = true;
+    loop {
+        let Err(stop) = attempt(shared, client, id, resumes).await;
+        resumes = !matches!(stop, Stop::Compacted);
+        if !resumes {
+            probes::probe("backup/next-revision-compacted");
+        }
+        match stop {
+            Stop::Failed(problem) if id != DEFAULT => {
+                probes::probe("backup/keyspace-retried");
+                let failures = shared.journal(|journal, _| {
+                    journal.fail(id, &problem);
+                    journal.liveness.get(&id).map_or(1, |liveness| liveness.failures)
+                });
+                shared.sleep(RETRY_INTERVAL * failures.min(4)).await;
+            }
+            Stop::Compacted => shared.sleep(PROBE_INTERVAL).await,
+            stop => return stop,
+        }
+    }
+}
+
+async fn attempt(
+    shared: &Shared,
+    client: &Arc<Client>,
+    id: u64,
+    resumes: bool,
+) -> Result<Infallible, Stop> {
+    let stored = shared.journal(|journal, _| journal.state.keyspaces.get(&id).cloned());
+    let stored = stored.ok_or_else(|| Stop::Failed("the keyspace has been deleted".to_string()))?;
+    let timeout = shared.options.request_timeout;
+    let Settings { name, phase, .. } = &stored.settings;
+    let is_serving = *phase == KeyspacePhase::Serving as i32;
+    let (source, head) = Source::open(client, timeout, id, name, is_serving).await?;
+    let position = Position { server_revision: head.revision, ..Position::default() };
+    let follower = Follower {
+        shared,
+        id,
+        name: stored.settings.name.clone(),
+        source,
+        progress: Mutex::new(Progress { position, ..Progress::default() }),
+        changed: Notify::new(),
+        probe_now: Notify::new(),
+    };
+    follower.check_identity(&head)?;
+    if head.revision < stored.revision {
+        probes::probe("backup/cluster-behind-backup");
+        return Err(follower.diverged(
+            &format!(
+                "the keyspace is at revision {} in the cluster, but at a later revision in the \
+                 backup",
+                head.revision
+            ),
+            &stored,
+        ));
+    }
+    let permit = shared.hash_permits.acquire().await;
+    let resumed = if resumes { follower.resume(&stored).await? } else { None };
+    let watch = match resumed {
+        Some(watch) => watch,
+        None => follower.begin_chain(&stored, head.revision).await?,
+    };
+    drop(permit);
+    follower.liveness(|liveness| liveness.is_verifying = false);
+    biased_select! {
+        stop = revisions::read(&follower, watch) => stop,
+        stop = follower.probe() => stop,
+        stop = follower.take_bases() => stop,
+        stop = follower.anchor() => stop,
+    }
+}
+
+struct Follower<'a> {
+    shared: &'a Shared,
+    id: u64,
+    name: String,
+    source: Source,
+    progress: Mutex<Progress>,
+    /// Notified whenever `progress` has changed.
+    changed: Notify,
+    /// Wakes the probe loop before its interval has elapsed.
+    probe_now: Notify,
+}
+
+#[derive(Default)]
+struct Progress {
+    chain: u64,
+    /// `position.revision` is the newest revision in the journal.
+    position: Position,
+    /// The sum of `Change::digest` over all changes in the journal since the backup's last gap.
+    digest: u64,
+    /// The newest base snapshot in the journal. `None` if the backup has had a gap in its revisions
+    /// and no snapshot has been recorded since.
+    base: Option<Base>,
+    /// A base snapshot that is uploaded but not yet in the journal. The `probe` loop adds it to the
+    /// journal after its next poll of the server.
+    uploaded: Option<Uploaded>,
+    is_taking_base: bool,
+    /// A number that changes whenever the server's users or roles change, or `None` before the
+    /// server is first polled. The field `base_users_version` holds this number as of the last base
+    /// snapshot. If the two differ and the backup uses etcd's API, a new snapshot is due, because
+    /// that API offers no other way to back up users.
+    users_version: Option<u64>,
+    base_users_version: u64,
+    anchor: Option<Anchor>,
+    is_anchor_due: bool,
+    /// The server's compact revision at the time when the backup last obtained a HashKV result.
+    compact_revision: i64,
+}
+
+struct Uploaded {
+    base: Base,
+    meta: KeyspaceMeta,
+    witness: Option<KeyValue>,
+    users_version: u64,
+}
+
+impl Destination for Follower<'_> {
+    fn source(&self) -> &Source {
+        &self.source
+    }
+
+    fn position<T>(&self, act: impl FnOnce(&mut Position) -> T) -> T {
+        act(&mut lock(&self.progress).position)
+    }
+
+    fn accept(&self, revision: i64, events: Vec<Event>, leases: BTreeMap<i64, i64>) {
+        self.update(|progress| {
+            let change = Change { chain: progress.chain, revision, events, leases };
+            progress.digest = progress.digest.wrapping_add(change.digest());
+            let entry = Entry::Change(change);
+            self.shared.journal(|journal, now| journal.record(self.id, entry, now));
+        });
+    }
+
+    async fn wait_for_space(&self) {
+        self.shared.wait_for_buffer_space().await;
+    }
+
+    fn idle(&self) -> Option<impl Future<Output = ()> + Send> {
+        let is_behind = |it: &Progress| it.position.server_revision > it.position.revision;
+        self.may_go_idle().then(|| self.wait(is_behind))
+    }
+}
+
+impl Follower<'_> {
+    fn update<T>(&self, change: impl FnOnce(&mut Progress) -> T) -> T {
+        let result = change(&mut lock(&self.progress));
+        self.changed.notify_waiters();
+        result
+    }
+
+    fn get<T>(&self, read: impl FnOnce(&Progress) -> T) -> T {
+        read(&lock(&self.progress))
+    }
+
+    async fn wait(&self, condition: impl Fn(&Progress) -> bool) {
+        loop {
+            let changed = self.changed.notified();
+            if self.get(&condition) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    fn liveness(&self, change: impl FnOnce(&mut super::journal::FollowerStatus)) {
+        self.shared.journal(|journal, _| journal.liveness.get_mut(&self.id).map(change));
+    }
+
+    fn has_many_keyspaces(&self) -> bool {
+        if buggify::limit("backup-many-keyspaces", false, true) {
+            return true;
+        }
+        self.shared.journal(|journal, _| journal.liveness.len() > ALWAYS_WATCHED_MAX)
+    }
+
+    fn may_go_idle(&self) -> bool {
+        self.id != DEFAULT && self.has_many_keyspaces()
+    }
+
+    async fn probe(&self) -> Result<Infallible, Stop> {
+        let (shared, clock) = (self.shared, &*self.shared.clock);
+        let (mut known, mut details_due) = (Known::default(), Mono::default());
+        let (mut poller, mut users_due) = (UsersPoller::new(shared.salt), Mono::default());
+        let mut has_catalogue = self.id == DEFAULT;
+        loop {
+            shared.wait_for_buffer_space().await;
+            let finishing = shared.finishing.notified();
+            // Take any uploaded snapshot out of `progress` before polling the server, not after, so
+            // that the poll is later than the snapshot. The poll checks that the keyspace still has
+            // the same ID. That proves that the snapshot is of this keyspace, and not of a new
+            // keyspace with the same name.
+            let uploaded = lock(&self.progress).uploaded.take();
+            let (began, is_last) = (clock.now(), shared.is_finishing());
+            let may_go_idle = self.may_go_idle();
+            known.details = is_last || may_go_idle || uploaded.is_some() || began >= details_due;
+            if is_last || !may_go_idle || uploaded.is_some() {
+                known.applied_index = 0;
+            }
+            self.get(|progress| {
+                known.compact_revision = progress.compact_revision;
+                known.leases = progress.position.leases.clone();
+            });
+            let probe = self.source.probe(&known).await?;
+            self.check_identity(&probe)?;
+            let catalogue = if has_catalogue { self.source.catalogue().await? } else { None };
+            let settings = |it: &Keyspace| (it.cluster_id, Settings::of(it));
+            let catalogue = catalogue.map(|all| all.iter().map(settings).collect());
+            has_catalogue = catalogue.is_some();
+            if known.details {
+                details_due = began + DETAILS_INTERVAL;
+                if self.source.protocol == Protocol::Etcd && (is_last || began >= users_due) {
+                    let entries = poller.poll(&self.source).await?;
+                    users_due = began + DETAILS_INTERVAL * entries.min(60) as u32;
+                }
+                self.update(|progress| progress.users_version = Some(poller.version));
+            }
+            if self.source.protocol == Protocol::Frozen
+                && probe.revision != self.get(|it| it.position.server_revision)
+            {
+                probes::probe("backup/frozen-keyspace-changed");
+                return Err(Stop::Compacted);
+            }
+            let server_revision = self.update(|progress| {
+                let compared = progress.anchor.map(|_| progress.compact_revision);
+                progress.is_anchor_due |=
+                    probe.is_compacted && compared == Some(known.compact_revision);
+                progress.position.server_revision =
+                    progress.position.server_revision.max(probe.revision);
+                progress.position.server_revision
+            });
+            self.wait(|progress| progress.position.revision >= server_revision).await;
+            if uploaded.is_some() || self.get(|progress| progress.base.is_some()) {
+                known.applied_index = probe.applied_index;
+                known.users_version =
+                    probe.users.as_ref().map_or(known.users_version, |it| it.version);
+                known.leases_digest = probe.leases.as_ref().map_or(known.leases_digest, |it| it.0);
+                let results = ProbeResults { began, is_last, probe, catalogue, uploaded };
+                self.update(|progress| {
+                    shared.journal(|journal, now| self.commit(results, progress, journal, now));
+                });
+                if self.id == DEFAULT {
+                    shared.catalogue_changed.notify_one();
+                }
+            }
+            let interval =
+                if self.has_many_keyspaces() { DETAILS_INTERVAL } else { PROBE_INTERVAL };
+            biased_select! {
+                () = finishing => {},
+                () = self.probe_now.notified() => {},
+                () = clock.sleep_until(began + interval) => {},
+            }
+        }
+    }
+
+    /// Records the results of one poll of the server in the journal. All the records get the
+    /// timestamp `now`.
+    fn commit(
+        &self,
+        results: ProbeResults,
+        progress: &mut Progress,
+        journal: &mut Journal,
+        now: Now,
+    ) {
+        let ProbeResults { began, is_last, mut probe, catalogue, uploaded } = results;
+        debug_assert!(
+            progress.position.revision >= probe.revision,
+            "a write is covered before it is recorded"
+        );
+        let id = self.id;
+        let Some(stored) = journal.state.keyspaces.get(&id) else { return };
+        let mut entries = Vec::new();
+        let mut stored_anchor = stored.anchor;
+        if let Some(Uploaded { base, meta, witness, users_version }) = uploaded {
+            probes::probe("backup/base-recorded");
+            debug_assert!(
+                base.revision <= progress.position.revision,
+                "a base is ahead of its chain"
+            );
+            let (revision, digest) = (progress.position.revision, progress.digest);
+            let new =
+                NewBase { base, revision, digest, witness, previous_revision: stored.revision };
+            entries.push(Entry::Base(Box::new(new)));
+            if self.source.protocol != Protocol::Native {
+                probe.users = Some(Users::new(users_version, &meta.users));
+            }
+            if self.source.protocol == Protocol::Frozen {
+                probe.leases =
+                    Some((0, meta.leases.iter().map(|(id, ttl)| (id.0, *ttl)).collect()));
+            }
+            stored_anchor = stored_anchor.filter(|_| progress.base.is_some());
+            (progress.base, progress.base_users_version) = (Some(base), users_version);
+            progress.is_taking_base = false;
+            let name =
+                if id == DEFAULT { String::new() } else { format!("keyspace {}: ", self.name) };
+            journal.messages.push(format!("{name}snapshot of revision {}", base.revision));
+        }
+        entries.extend(progress.anchor.filter(|it| Some(*it) != stored_anchor).map(Entry::Anchor));
+        entries.extend(probe.users.filter(|users| *users != stored.users).map(Entry::Users));
+        let has_new_leases = !progress.position.new_leases.is_empty();
+        if let Some((_, leases)) = probe.leases.take() {
+            progress.position.leases = Arc::new(leases);
+            let listed = probe.leases_revision.unwrap_or(probe.revision);
+            entries.extend(lease_changes(progress, stored, listed));
+        } else if has_new_leases && probe.has_details {
+            entries.extend(lease_changes(progress, stored, probe.revision));
+        }
+        if !probe.members.is_empty() && probe.members != journal.state.members {
+            entries.push(Entry::Members(Members { fingerprints: probe.members }));
+        }
+        journal.expire_one(id, now);
+        entries.into_iter().for_each(|entry| journal.record(id, entry, now));
+        if id == DEFAULT {
+            journal.set_catalogue(catalogue.unwrap_or_default(), began, now);
+        }
+        debug_assert!(progress.base.is_some(), "a chain without a base counts as covered");
+        journal.confirm(id, began, now);
+        let has_work =
+            progress.is_taking_base || progress.is_anchor_due || self.is_base_due(progress);
+        if let Some(liveness) = journal.liveness.get_mut(&id) {
+            let is_current = liveness.probed == began;
+            liveness.is_finished = is_last && is_current && !(self.shared.options.once && has_work);
+        }
+    }
+
+    fn is_base_due(&self, progress: &Progress) -> bool {
+        let Some(users_version) = progress.users_version else { return false };
+        let Some(base) = progress.base else { return true };
+        let options = &self.shared.options;
+        let (age, is_own) = (
+            self.shared.clock.wall_ms().abs_diff(base.time_ms),
+            lock(&self.shared.snapshotted).contains(&self.id),
+        );
+        let is_old = match (is_own, options.once) {
+            (true, true) => false,
+            (true, false) => age >= millis(options.snapshot_every).max(1_000),
+            (false, _) => age >= millis(options.snapshot_every),
+        };
+        is_old
+            || self.source.protocol == Protocol::Etcd
+                && users_version != progress.base_users_version
+    }
+
+    async fn take_bases(&self) -> Result<Infallible, Stop> {
+        let mut delay = RETRY_INTERVAL;
+        loop {
+            self.wait(|progress| !progress.is_taking_base && self.is_base_due(progress)).await;
+            self.update(|progress| progress.is_taking_base = true);
+            match self.take_base().await {
+                Ok(uploaded) => {
+                    lock(&self.shared.snapshotted).insert(self.id);
+                    self.update(|progress| progress.uploaded = Some(uploaded));
+                    self.probe_now.notify_one();
+                    delay = RETRY_INTERVAL;
+                }
+                // Retry with backoff. The other loops keep recording changes in the meantime.
+                Err(Stop::Failed(why)) if !self.shared.options.once => {
+                    probes::probe("backup/base-retried");
+                    if self.get(|progress| progress.base.is_some()) {
+                        let name = &self.name;
+                        self.shared.log(&format!(
+                            "warning: keyspace {name}: failed to take a new base snapshot: {why}"
+                        ));
+                    } else {
+                        self.shared.journal(|journal, _| journal.fail(self.id, &why));
+                    }
+                    self.shared.sleep(delay).await;
+                    delay = (delay * 2).min(BASE_RETRY_INTERVAL_MAX);
+                    self.update(|progress| progress.is_taking_base = false);
+                }
+                Err(stop) => return Err(stop),
+            }
+        }
+    }
+
+    async fn take_base(&self) -> Result<Uploaded, Stop> {
+        let shared = self.shared;
+        let _permit = shared.upload_permits.acquire().await;
+        let (chain, recorded, users_version) =
+            self.get(|it| (it.chain, it.position.revision, it.users_version));
+        let (history, sequence) = shared.journal(|it, _| (it.history.clone(), it.sequence));
+        self.liveness(|liveness| liveness.uploading_from = Some(sequence));
+        let time_ms = shared.clock.wall_ms();
+        let file = shared.location.scratch_file(&format!("base-{:x}", self.id));
+        probes::probe("backup/base-begun");
+        let mut download = self.source.snapshot().await?;
+        let mut received = SnapshotFile::new(file.create()?);
+        while let Some(chunk) = download.next().await? {
+            received.append(&chunk.blob).map_err(Error::from)?;
+            yield_now().await;
+        }
+        received.verify()?;
+        let (meta, witness) = base::open(&file)
+            .and_then(|it| Ok((it.keyspace_meta(GroupId::ROOT)?, base::newest_put(&it)?)))
+            .map_err(Error::from)?;
+        if meta.revision < recorded {
+            probes::probe("backup/outdated-base-refused");
+            return Err(Stop::Failed(
+                "the member that is being backed up sent an outdated snapshot: the backup already \
+                 contains a newer revision"
+                    .to_string(),
+            ));
+        }
+        let base = Base { sequence, revision: meta.revision, time_ms, chain };
+        let name = Name::Base { keyspace: self.id, base }.object_name(&history);
+        shared.location.upload_base(&name, &file).await?;
+        self.update(|progress| {
+            progress.position.server_revision = progress.position.server_revision.max(base.revision)
+        });
+        Ok(Uploaded { base, meta, witness, users_version: users_version.unwrap_or(0) })
+    }
+}
+
+/// The results of one iteration of the probe loop.
+struct ProbeResults {
+    began: Mono,
+    /// Whether this poll of the server started after the backup process was asked to stop.
+    is_last: bool,
+    probe: Probe,
+    catalogue: Option<BTreeMap<u64, Settings>>,
+    uploaded: Option<Uploaded>,
+}
+
+/// Returns the journal entry that brings the leases in `stored` up to date, or `None` if nothing
+/// changed. See `Position::live_leases` for `listed`.
+fn lease_changes(progress: &mut Progress, stored: &KeyspaceState, listed: i64) -> Option<Entry> {
+    let mut current = progress.position.live_leases(listed);
+    let ended: Vec<i64> =
+        stored.leases.keys().filter(|id| !current.contains_key(id)).copied().collect();
+    current.retain(|id, ttl| stored.leases.get(id) != Some(ttl));
+    (!ended.is_empty() || !current.is_empty())
+        .then_some(Entry::Leases(Leases { granted: current, ended }))
+}

@@ -1,0 +1,216 @@
+//! Verifies that a server continues the backed-up history of a keyspace. Also maintains the anchor,
+//! a stored HashKV result that the next connection uses for this check.
+
+use super::{DETAILS_INTERVAL, Follower, PROBE_INTERVAL};
+use crate::continuous::format::{Anchor, Change, DEFAULT, KeyspaceState};
+use quorate_engine::io::yield_now;
+use quorate_etcd_api::follower::Stop;
+use quorate_etcd_api::follower::revisions::{self, WATCH_IDLE_TIMEOUT};
+use quorate_etcd_api::follower::source::{Probe, Protocol, Watch};
+use quorate_raft::buggify;
+use quorate_raft::probes;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The backup stores a HashKV result (the anchor), and refreshes it after this many revisions.
+/// After a reconnect, the backup re-reads all revisions since the anchor to verify them, so this
+/// value limits that work.
+const ANCHOR_REVISIONS: i64 = 100_000;
+
+impl Follower<'_> {
+    pub(super) fn diverged(&self, evidence: &str, stored: &KeyspaceState) -> Stop {
+        let (name, revision) = (&self.name, stored.revision);
+        Stop::Diverged(format!(
+            "keyspace {name} has diverged from the backup at revision {revision}: {evidence}"
+        ))
+    }
+
+    pub(super) fn check_identity(&self, probe: &Probe) -> Result<(), Stop> {
+        self.shared.journal(|journal, _| {
+            if self.id == DEFAULT && probe.cluster_id != journal.cluster_id {
+                probes::probe("backup/other-cluster-id-refused");
+                return Err(Stop::Failed(
+                    "the endpoint that is being backed up now reports a different cluster ID than \
+                     the one recorded in the backup"
+                        .to_string(),
+                ));
+            }
+            let (known, found) = (&journal.state.members, &probe.members);
+            if !known.is_empty() && !found.is_empty() && !found.iter().any(|it| known.contains(it))
+            {
+                probes::probe("backup/all-directories-new");
+                return Err(Stop::Diverged("all members have new data directories".to_string()));
+            }
+            Ok(())
+        })
+    }
+
+    /// Resumes the backup where it left off, after two checks: the server must return the HashKV
+    /// result stored in `stored.anchor`, and its later revisions must match the backed-up
+    /// revisions. Returns `Stop::Diverged` on a mismatch, and `None` if a check is impossible, for
+    /// example after a compaction.
+    pub(super) async fn resume(&self, stored: &KeyspaceState) -> Result<Option<Watch>, Stop> {
+        let (Some(base), Some(anchor)) = (stored.base, stored.anchor) else { return Ok(None) };
+        let mut watch = self.source.watch(anchor.revision + 1).await?;
+        match self.source.hash(anchor.revision).await? {
+            Some(found) if found == (anchor.hash, anchor.compact_revision) => {}
+            // Hashes with different compact revisions cannot be compared. If the server's compact
+            // revision is higher, it has compacted since the stored hash was computed. If it is
+            // lower, etcd may have returned a hash that it cached before a compaction.
+            Some((_, compacted))
+                if compacted > anchor.compact_revision
+                    || compacted < anchor.compact_revision
+                        && self.source.protocol == Protocol::Etcd =>
+            {
+                probes::probe("backup/anchor-not-comparable");
+                return Ok(None);
+            }
+            Some(_) => {
+                probes::probe("backup/anchor-differs");
+                return Err(self.diverged(
+                    "the cluster and the backup have different hashes (HashKV) for the same \
+                     revision",
+                    stored,
+                ));
+            }
+            None => return Ok(None),
+        }
+        let (mut revision, mut digest, mut newer) = (anchor.revision, anchor.digest, Vec::new());
+        while revision < stored.revision {
+            let Some(batch) =
+                self.source.client.with_timeout(WATCH_IDLE_TIMEOUT, watch.next()).await?
+            else {
+                probes::probe("backup/comparison-compacted");
+                return Ok(None);
+            };
+            for (next, events) in batch {
+                if revision == stored.revision {
+                    newer.push((next, events));
+                } else if next == revision + 1 {
+                    digest = digest.wrapping_add(Change { events, ..Change::default() }.digest());
+                    revision = next;
+                } else {
+                    probes::probe("backup/comparison-skips-revision");
+                    return Ok(None);
+                }
+            }
+            yield_now().await;
+        }
+        if digest != stored.digest {
+            probes::probe("backup/writes-differ");
+            return Err(self.diverged(
+                "the cluster and the backup have different writes at the same revisions",
+                stored,
+            ));
+        }
+        probes::probe("backup/chain-resumed");
+        self.liveness(|liveness| liveness.is_unmatched = false);
+        self.update(|progress| {
+            (progress.chain, progress.position.revision, progress.digest) =
+                (base.chain, revision, digest);
+            (progress.base, progress.anchor) = (Some(base), Some(anchor));
+            progress.compact_revision = anchor.compact_revision;
+            progress.base_users_version = stored.users.version;
+            progress.position.leases = Arc::new(stored.leases.clone());
+        });
+        revisions::record(self, newer).await?;
+        Ok(Some(watch))
+    }
+
+    /// Starts a new chain (an unbroken sequence of base snapshots and changes) after
+    /// `server_revision`. A restore never combines the new chain with earlier records.
+    pub(super) async fn begin_chain(
+        &self,
+        stored: &KeyspaceState,
+        server_revision: i64,
+    ) -> Result<Watch, Stop> {
+        let watch = self.source.watch(server_revision + 1).await?;
+        if let Some(witness) = &stored.witness
+            && self.source.contradicts(witness).await?
+        {
+            probes::probe("backup/witness-missing");
+            return Err(self.diverged("the cluster is missing a write that the backup has", stored));
+        }
+        if stored.base.is_some() {
+            probes::probe("backup/chain-replaced");
+            self.shared.log(&format!(
+                "keyspace {}: cannot compare the cluster with the backup at revision {} (probably \
+                 compacted, or followed by a very large revision); taking a new base snapshot",
+                self.name, stored.revision
+            ));
+        }
+        self.shared.journal(|journal, now| {
+            if let Some(liveness) = journal.liveness.get_mut(&self.id) {
+                liveness.problem.get_or_insert_with(|| {
+                    "the backup is still taking a base snapshot of the keyspace".to_string()
+                });
+            }
+            if stored.base.is_some() {
+                journal.stall_one(self.id, now);
+            }
+        });
+        self.update(|progress| {
+            (progress.chain, progress.position.revision) =
+                (self.shared.entropy.u64(), server_revision);
+            progress.is_anchor_due = true;
+        });
+        Ok(watch)
+    }
+
+    /// Keeps the keyspace's stored HashKV result (the anchor) current: asks the server for a new
+    /// hash whenever the stored hash is missing or outdated.
+    pub(super) async fn anchor(&self) -> Result<Infallible, Stop> {
+        let clock = &*self.shared.clock;
+        loop {
+            self.wait(|progress| {
+                let is_outdated = |anchor: Anchor| {
+                    // The stored hash is useful only while the server can hash the same revision
+                    // again. The server refuses to hash a revision at or below its compact
+                    // revision, unless that is its newest revision. So once the hashed revision is
+                    // compacted, replace the stored hash after the next write.
+                    let is_unusable = anchor.revision <= progress.compact_revision;
+                    if buggify::limit(
+                        "backup-anchor",
+                        false,
+                        progress.position.revision - anchor.revision > 8,
+                    ) {
+                        return true;
+                    }
+                    progress.position.revision - anchor.revision
+                        > if is_unusable { 0 } else { ANCHOR_REVISIONS }
+                };
+                let is_due = progress.is_anchor_due || progress.anchor.is_some_and(is_outdated);
+                is_due && progress.position.revision >= progress.position.server_revision
+            })
+            .await;
+            let permit = self.shared.hash_permits.acquire().await;
+            let (began, (revision, digest)) =
+                (clock.now(), self.get(|it| (it.position.revision, it.digest)));
+            // Ignore a failure. Without a stored hash, the next reconnect takes a new base
+            // snapshot, so no data is lost.
+            let hash = self.source.hash(revision).await.ok().flatten();
+            drop(permit);
+            // Check separately whether `revision` is the server's compact revision, because the
+            // HashKV response can be misleading. If asked to hash its compact revision, etcd
+            // returns a result that it cached during that compaction, and that result reports the
+            // previous compact revision.
+            let is_compact_revision = self.source.is_compact_revision(revision).await?;
+            self.update(|progress| {
+                if let Some((hash, compact_revision)) = hash {
+                    progress.compact_revision =
+                        if is_compact_revision { revision } else { compact_revision };
+                    progress.anchor = Some(Anchor { revision, compact_revision, hash, digest });
+                }
+                progress.is_anchor_due = hash.is_none() && !self.shared.options.once;
+            });
+            self.probe_now.notify_one();
+            // HashKV reads the whole keyspace. To limit the load on the server, extend the pause
+            // before the next request by 20 times the duration of this one.
+            let pause = if hash.is_some() { PROBE_INTERVAL } else { DETAILS_INTERVAL * 4 };
+            let throttle =
+                if self.shared.options.once { Duration::ZERO } else { (clock.now() - began) * 20 };
+            self.shared.sleep(pause + throttle).await;
+        }
+    }
+}

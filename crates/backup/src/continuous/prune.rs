@@ -1,0 +1,261 @@
+//! Deletes the objects that only expired states need. A state has expired if it is older than the
+//! horizon, which is the start of the retention period. The newest state never expires.
+//!
+//! Before anything is deleted, a marker object records the horizon, so that readers can distinguish
+//! expired objects from lost objects.
+
+use super::format::{ALL_EXPIRED, Base, DEFAULT, Name, State};
+use super::history::{History, histories};
+use super::store::{Location, REQUESTS_MAX};
+use super::{Error, base, format1};
+use crate::restore::RestoreSource as _;
+use bytes::Bytes;
+use futures_util::future::join_all;
+use quorate_kv::types::Phase;
+use quorate_raft::probes::probe;
+use std::collections::BTreeMap;
+
+/// Number of failed deletes after which the rest of a list of objects is left for the next pass.
+const FAILURES_MAX: usize = 8;
+
+/// Deletes the expired objects of the history named `current`. Also deletes earlier histories that
+/// have expired completely. `horizon_ms` is the start of the retention period.
+///
+/// Segments with a sequence number of `pinned` or higher are kept, because a base snapshot that is
+/// still being uploaded will need them.
+///
+/// An earlier history is kept if it has a keyspace that the current one lacks. `kept` maps such
+/// histories to that keyspace's name, so that later passes need not read them again.
+pub async fn prune(
+    location: &Location,
+    current: &str,
+    horizon_ms: u64,
+    pinned: u64,
+    kept: &mut BTreeMap<String, String>,
+) -> Result<(), Error> {
+    let mut all = histories(location).await?;
+    let Some(at) = all.iter().position(|history| history.name == current) else { return Ok(()) };
+    let mut history = all.remove(at);
+    history.read_heartbeats(location).await?;
+    let Some(latest) = history.latest(location).await?.filter(State::has_default_base) else {
+        probe("backup/pruning-waits-for-base");
+        return Ok(());
+    };
+    let stored_horizons = history.horizons.clone();
+    let horizon_ms = stored_horizons.iter().copied().fold(horizon_ms, u64::max);
+    history.horizons.push(horizon_ms);
+    history.sort_and_mark_expired();
+    let mut expired = expired_objects(location, &history, horizon_ms, pinned).await?;
+    debug_assert!(
+        needed_objects(&history, &latest, pinned).iter().all(|name| !expired.contains(name)),
+        "an object that the newest state or an upload needs has expired"
+    );
+    if !expired.is_empty() && !stored_horizons.contains(&horizon_ms) {
+        probe("backup/pruning-begun");
+        let name = |time_ms| Name::Horizon { time_ms }.object_name(current);
+        location.put(&name(horizon_ms), Bytes::new()).await?;
+        expired.extend(stored_horizons.into_iter().map(name));
+    }
+    let mut result = delete(location, expired).await;
+    if !all.is_empty() && !latest.is_covered(None) {
+        probe("backup/earlier-history-kept");
+    }
+    // Delete earlier histories (backups of previous clusters) only once the current history is up
+    // to date for all keyspaces. Until then, an earlier one may hold the only complete backup.
+    if latest.is_covered(None) {
+        let first_segment = history.runs.iter().map(|run| run.segment(0).from_ms).min();
+        let began_ms = first_segment.unwrap_or(0).min(history.start_secs() * 1000 + 999);
+        for mut other in all.into_iter().filter(|other| !other.name.contains('/')) {
+            if other.is_being_deleted() {
+                probe("backup/history-deletion-resumed");
+                result = result.and(delete_history(location, &other).await);
+                continue;
+            }
+            if other.until_ms() >= horizon_ms {
+                continue;
+            }
+            let is_lacking = |name: &String| !latest.is_covered(Some(name));
+            if kept.get(&other.name).is_some_and(is_lacking) {
+                continue;
+            }
+            other.read_heartbeats(location).await?;
+            // Delete `other` only if it came before the current history. If the two were written at
+            // the same time, `other` belongs to another backup process that shares this location.
+            let is_predecessor = match other.cluster_id() == history.cluster_id() {
+                true => other.start_secs() < history.start_secs(),
+                false => other.start_secs() <= history.start_secs() && other.until_ms() <= began_ms,
+            };
+            if !is_predecessor {
+                probe("backup/concurrent-history-kept");
+            }
+            if is_predecessor && other.until_ms() < horizon_ms {
+                let names = named_keyspaces(location, &other).await;
+                match names.map(|names| names.into_iter().find(is_lacking)) {
+                    Ok(None) => {}
+                    Ok(Some(name)) => {
+                        probe("backup/history-kept-for-keyspace");
+                        kept.insert(other.name, name);
+                        continue;
+                    }
+                    Err(error) => {
+                        result = result.and(Err(error));
+                        continue;
+                    }
+                }
+                probe("backup/history-deletion-begun");
+                result = result.and(delete_history(location, &other).await);
+            }
+        }
+    }
+    result
+}
+
+/// Returns the named keyspaces that can be restored from the newest state of `history`, in either
+/// format.
+async fn named_keyspaces(location: &Location, history: &History) -> Result<Vec<String>, Error> {
+    let mut names = Vec::new();
+    if history.bases.keys().any(|(keyspace, _)| *keyspace != DEFAULT) {
+        let keyspaces = history.latest(location).await?.unwrap_or_default().keyspaces;
+        let stored = keyspaces.into_iter().filter(|(id, it)| *id != DEFAULT && it.base.is_some());
+        names.extend(stored.map(|(_, it)| it.settings.name));
+    }
+    if let Some(newest) = history.format1.iter().rfind(|it| it.is_base) {
+        let file = location.download_base(&newest.object_name(&history.name), newest.last).await?;
+        let listed = base::open(&file)?.listed()?.into_values();
+        names.extend(listed.filter(|it| it.phase != Phase::Loading).map(|it| it.name));
+    }
+    Ok(names)
+}
+
+/// Returns the base snapshots of `state`, the segment with each keyspace's last change, and the
+/// segments from `pinned` on. A segment in between may hold no change of the keyspace.
+fn needed_objects(history: &History, state: &State, pinned: u64) -> Vec<String> {
+    let ranges: Vec<_> = state.keyspaces.values().filter_map(|it| it.needed_segments()).collect();
+    let mut segments = history.segments();
+    segments.retain(|(it, _)| {
+        it.sequence >= pinned || ranges.iter().any(|range| *range.end() == it.sequence)
+    });
+    let bases = state.keyspaces.iter().filter_map(|(id, it)| history.base_object(*id, it.base?));
+    bases.chain(history.segment_objects(&segments)).map(|it| it.name).collect()
+}
+
+/// Deletes a whole history. A marker hides it from readers meanwhile, so that an interrupted
+/// deletion does not leave a history that is listed but cannot be restored.
+async fn delete_history(location: &Location, history: &History) -> Result<(), Error> {
+    let marker = Name::Horizon { time_ms: ALL_EXPIRED }.object_name(&history.name);
+    if !history.is_being_deleted() {
+        // Try a delete first. If the store forbids deletes, the history must stay restorable.
+        delete(location, vec![marker.clone()]).await?;
+        location.put(&marker, Bytes::new()).await?;
+    }
+    let mut objects = all_objects(history);
+    objects.retain(|name| *name != marker);
+    delete(location, objects).await?;
+    delete(location, vec![marker]).await
+}
+
+async fn delete(location: &Location, names: Vec<String>) -> Result<(), Error> {
+    let mut failures = Vec::new();
+    // Only objects of one kind are deleted together, which keeps the order between the kinds.
+    let kind = |name: &str| (name.ends_with(".base.gz"), name.ends_with(".changes.gz"));
+    let kinds = names.chunk_by(|a, b| kind(a) == kind(b));
+    let batches: Vec<&[String]> = kinds.flat_map(|names| names.chunks(REQUESTS_MAX)).collect();
+    for batch in batches {
+        let requests: Vec<_> = batch.iter().map(|name| location.store.delete(name)).collect();
+        for (result, name) in join_all(requests).await.into_iter().zip(batch) {
+            failures.extend(result.err().map(|why| format!("cannot delete {name}: {why}")));
+        }
+        if failures.len() >= FAILURES_MAX {
+            probe("backup/deletes-postponed");
+            break;
+        }
+    }
+    failures.into_iter().next().map_or(Ok(()), |first| Err(Error::Store(first)))
+}
+
+/// Returns the names of all objects in `history`, base snapshots first. Readers of format 1 do
+/// not know the marker of `delete_history`, but ignore a history without base snapshots.
+fn all_objects(history: &History) -> Vec<String> {
+    let old = |is_base| history.format1.iter().filter(move |it| it.is_base == is_base);
+    let bases = history.bases.keys().map(|&(keyspace, base)| Name::Base { keyspace, base });
+    let rest = (history.segments().into_iter().map(|(name, _)| Name::Segment(name)))
+        .chain(history.heartbeats.iter().map(|&run| Name::Heartbeat { run }))
+        .chain(history.horizons.iter().map(|&time_ms| Name::Horizon { time_ms }));
+    let files = (old(true).map(|it| it.file.clone()))
+        .chain(bases.chain(rest).map(|name| name.file()))
+        .chain(old(false).map(|it| it.file.clone()));
+    files.map(|file| format!("{}/{file}", history.name)).collect()
+}
+
+async fn expired_objects(
+    location: &Location,
+    history: &History,
+    horizon_ms: u64,
+    pinned: u64,
+) -> Result<Vec<String>, Error> {
+    // Collect the oldest states that must stay restorable, because they determine which old objects
+    // are still needed. Each run (the segments of one backup process) contributes at most its first
+    // unexpired state. A run contributes if it is one of the two oldest unexpired runs, or if it
+    // began before the retention period. Any other run continues from a collected state, and so
+    // needs no older objects.
+    let mut oldest: Vec<(u64, State)> = Vec::new();
+    let mut retained: Vec<_> =
+        history.runs.iter().filter_map(|run| Some((run, run.start?))).collect();
+    retained.sort_by_key(|(run, start)| run.segment(*start).sequence);
+    let mut replaces_format1 = false;
+    for (position, (run, start)) in retained.into_iter().enumerate() {
+        let name = run.segment(start);
+        if position < 2 || name.from_ms <= horizon_ms || start > 0 {
+            let state = history.replay(location, run, start, |_, _| false).await?;
+            replaces_format1 |= name.from_ms <= horizon_ms && state.has_default_base();
+            oldest.push((name.sequence, state));
+        }
+    }
+    let first_sequence = oldest.iter().map(|(sequence, _)| *sequence).min().unwrap_or(0);
+    let is_base_needed = |keyspace: u64, base: Base| {
+        oldest.iter().any(|(sequence, state)| match state.keyspaces.get(&keyspace) {
+            Some(state) => state.base.is_none_or(|it| match base.chain == it.chain {
+                true => base >= it,
+                false => base.sequence >= it.sequence,
+            }),
+            None => base.sequence >= *sequence,
+        })
+    };
+    let bases = history.bases.keys().filter(|(keyspace, base)| !is_base_needed(*keyspace, *base));
+    let mut names: Vec<Name> =
+        bases.map(|&(keyspace, base)| Name::Base { keyspace, base }).collect();
+
+    let keyspaces = oldest.iter().flat_map(|(_, state)| &state.keyspaces);
+    let mut needed: Vec<_> = keyspaces.filter_map(|(_, it)| it.needed_segments()).collect();
+    // `needed` covers only the base snapshots that the states in `oldest` refer to. For each newer
+    // snapshot that is kept, add all segments since its upload started, because a restore from that
+    // snapshot needs them.
+    for &(keyspace, base) in history.bases.keys().filter(|(id, base)| is_base_needed(*id, *base)) {
+        let is_recorded = |(_, state): &(u64, State)| {
+            state.keyspaces.get(&keyspace).is_some_and(|state| state.base == Some(base))
+        };
+        if !oldest.iter().any(is_recorded) {
+            probe("backup/segments-kept-for-newer-base");
+            needed.push(base.sequence..=u64::MAX);
+        }
+    }
+    if pinned < first_sequence {
+        probe("backup/segments-kept-for-upload");
+    }
+    needed.push(first_sequence.min(pinned)..=u64::MAX);
+    for run in &history.runs {
+        let expired = run.segments.iter().map(|(name, _)| *name).take(run.retained().start);
+        let before = names.len();
+        names.extend(
+            expired
+                .filter(|it| !needed.iter().any(|range| range.contains(&it.sequence)))
+                .map(Name::Segment),
+        );
+        if names.len() - before == run.segments.len() && history.heartbeats.contains(&run.id) {
+            names.push(Name::Heartbeat { run: run.id });
+        }
+    }
+    let files = names.iter().map(Name::file);
+    let old = format1::expired(&history.format1, horizon_ms, replaces_format1);
+    Ok(files.chain(old).map(|file| format!("{}/{file}", history.name)).collect())
+}

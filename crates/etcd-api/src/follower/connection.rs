@@ -1,0 +1,152 @@
+//! Connections to the cluster, which re-authenticate when the auth token expires.
+
+use bytes::Bytes;
+use http::{HeaderValue, Request, Response};
+use quorate_engine::io::{BoxFuture, BoxFutureRef, Clock, until};
+use std::future::{Future, poll_fn};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tonic::body::Body;
+use tonic::codegen::{Service, StdError};
+use tonic::{Code, Status};
+
+/// Opens a follower's connections to a cluster. Errors are messages for the operator.
+pub trait Connector: Send + Sync {
+    /// Returns the endpoints to try, in order. Called before each connection attempt.
+    fn endpoints(&self) -> BoxFutureRef<'_, Result<Vec<String>, String>>;
+
+    /// Opens an authenticated connection to `endpoint`. `keyspace` is set only for servers that
+    /// lack `Keyspaces.Follow`, whose named keyspaces must be read through the ordinary client API.
+    fn connect<'a>(
+        &'a self,
+        endpoint: &'a str,
+        keyspace: Option<&'a str>,
+    ) -> BoxFutureRef<'a, Result<Connection, String>>;
+}
+
+type Reply = BoxFuture<Result<Response<Body>, Status>>;
+
+/// A service that carries gRPC requests to one member.
+#[derive(Clone)]
+pub struct Connection(Arc<dyn Fn(Request<Body>) -> Reply + Send + Sync>);
+
+impl Connection {
+    pub fn new<S, B>(service: S) -> Connection
+    where
+        S: Service<Request<Body>, Response = Response<B>, Future: Send, Error: Into<StdError>>,
+        S: Clone + Send + Sync + 'static,
+        B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static,
+    {
+        fn unavailable(error: impl Into<StdError>) -> Status {
+            let error: StdError = error.into();
+            let mut cause: &dyn std::error::Error = &*error;
+            while let Some(source) = cause.source() {
+                cause = source;
+            }
+            Status::unavailable(cause.to_string())
+        }
+        Connection(Arc::new(move |request| {
+            let mut service = service.clone();
+            Box::pin(async move {
+                poll_fn(|cx| service.poll_ready(cx).map_err(unavailable)).await?;
+                Ok(service.call(request).await.map_err(unavailable)?.map(Body::new))
+            })
+        }))
+    }
+
+    /// Returns a connection that adds a header to each request.
+    pub fn with_header(self, name: &'static str, value: HeaderValue) -> Connection {
+        Connection(Arc::new(move |mut request| {
+            request.headers_mut().insert(name, value.clone());
+            self.0(request)
+        }))
+    }
+}
+
+impl Service<Request<Body>> for Connection {
+    type Response = Response<Body>;
+    type Error = Status;
+    type Future = Reply;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        Poll::Ready(Ok(()))
+    }
+    fn call(&mut self, request: Request<Body>) -> Reply {
+        self.0(request)
+    }
+}
+
+/// A client of one member that reconnects and re-authenticates when its token is rejected. Open
+/// streams stay on the old connection, so an expired token does not interrupt them.
+pub struct Client {
+    connector: Arc<dyn Connector>,
+    pub clock: Arc<dyn Clock>,
+    endpoint: String,
+    keyspace: Option<String>,
+    /// The current connection and its generation number, which counts from 1.
+    current: tokio::sync::Mutex<(Option<Connection>, u64)>,
+}
+
+impl Client {
+    pub fn new(connector: Arc<dyn Connector>, clock: Arc<dyn Clock>, endpoint: String) -> Client {
+        Client { connector, clock, endpoint, keyspace: None, current: Default::default() }
+    }
+
+    /// Returns a client of the same member that sends its requests to the named `keyspace`.
+    pub fn for_keyspace(&self, keyspace: &str) -> Client {
+        let client = Client::new(self.connector.clone(), self.clock.clone(), self.endpoint.clone());
+        Client { keyspace: Some(keyspace.to_string()), ..client }
+    }
+
+    /// Returns the current connection and its generation number, connecting first if there is none.
+    /// To replace a connection whose token the server refused, pass its generation as `rejected`.
+    async fn connection(&self, rejected: u64) -> Result<(Connection, u64), Status> {
+        let mut current = self.current.lock().await;
+        if let (Some(connection), number) = &*current
+            && *number != rejected
+        {
+            return Ok((connection.clone(), *number));
+        }
+        let connection = self.connector.connect(&self.endpoint, self.keyspace.as_deref()).await;
+        let connection = connection.map_err(Status::unavailable)?;
+        *current = (Some(connection.clone()), current.1 + 1);
+        Ok((connection, current.1))
+    }
+
+    /// Makes an idempotent call. If the token is rejected, re-authenticates and retries, for up to
+    /// three attempts in total.
+    pub async fn call<T, F>(
+        &self,
+        timeout: Duration,
+        call: impl Fn(Connection) -> F,
+    ) -> Result<T, Status>
+    where
+        F: Future<Output = Result<T, Status>>,
+    {
+        let (mut rejected, mut attempts) = (0, 0);
+        loop {
+            let (connection, number) = self.connection(rejected).await?;
+            attempts += 1;
+            match self.with_timeout(timeout, call(connection)).await {
+                Err(status) if attempts < 3 && needs_new_token(&status) => rejected = number,
+                outcome => return outcome,
+            }
+        }
+    }
+
+    pub async fn with_timeout<T>(
+        &self,
+        timeout: Duration,
+        future: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        let outcome = until(&*self.clock, self.clock.now() + timeout, future).await;
+        outcome
+            .unwrap_or_else(|| Err(Status::deadline_exceeded(format!("no answer in {timeout:?}"))))
+    }
+}
+
+pub fn needs_new_token(status: &Status) -> bool {
+    let texts = ["invalid auth token", "user name is empty", "revision of auth store is old"];
+    status.code() == Code::Unauthenticated || texts.iter().any(|it| status.message().contains(it))
+}

@@ -1,0 +1,59 @@
+//! Reads a keyspace of a running Quorate or etcd cluster through the public API. A continuous backup
+//! (`continuous`) and a migration (`migration`) differ only in where they store what is read.
+//!
+//! `connection` logs in, `source` has the RPCs, `revisions` turns a watch into an unbroken sequence of
+//! revisions with their leases, and `snapshot` verifies a download.
+//!
+//! This module spawns no tasks and needs no particular runtime.
+
+pub mod connection;
+pub mod link;
+pub mod revisions;
+pub mod snapshot;
+pub mod source;
+
+use quorate_kv::types::ApiError;
+use tonic::Status;
+
+/// Keyspace ID of the default keyspace. A named keyspace's ID is the cluster ID that its clients
+/// see.
+pub const DEFAULT: u64 = 0;
+
+/// The reason why an attempt to follow a keyspace ended.
+#[derive(Debug)]
+pub enum Stop {
+    Failed(String),
+    /// The server has compacted the next revision, so the follower needs a snapshot.
+    Compacted,
+    /// The server's revision history differs from the follower's.
+    Diverged(String),
+}
+
+impl From<Status> for Stop {
+    fn from(status: Status) -> Stop {
+        Stop::Failed(describe(&status))
+    }
+}
+
+impl From<ApiError> for Stop {
+    fn from(error: ApiError) -> Stop {
+        Status::from(error).into()
+    }
+}
+
+impl std::fmt::Display for Stop {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Stop::Failed(why) | Stop::Diverged(why) => f.write_str(why),
+            Stop::Compacted => f.write_str("the next revision has been compacted"),
+        }
+    }
+}
+
+/// Returns a status as text for the operator.
+pub fn describe(status: &Status) -> String {
+    match status.message() {
+        "" => status.code().to_string(),
+        message => message.to_string(),
+    }
+}

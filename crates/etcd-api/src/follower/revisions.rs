@@ -1,0 +1,131 @@
+//! Turns a watch into an unbroken sequence of revisions, and finds the TTLs of the leases that they
+//! use. Leases have no events, so their list has to be polled, and a short lease may never be in it.
+
+use super::Stop;
+use super::source::{Source, Watch};
+use crate::proto::mvccpb::Event;
+use quorate_engine::io::{until, yield_now};
+use quorate_raft::probes;
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A watch that delivers nothing for this long is considered idle, or stuck if the server has newer
+/// revisions.
+pub const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How far a follower has read.
+#[derive(Default)]
+pub struct Position {
+    /// The newest revision that the destination has received.
+    pub revision: i64,
+    /// The newest revision that the server is known to have.
+    pub server_revision: i64,
+    /// TTL in seconds, by lease ID, from the last probe that listed the leases.
+    pub leases: Arc<BTreeMap<i64, i64>>,
+    /// Leases that appeared in watch events but were missing when the server last listed its
+    /// leases. Maps each lease ID to (TTL in seconds, revision of the last event with that lease).
+    pub new_leases: BTreeMap<i64, (i64, i64)>,
+}
+
+impl Position {
+    pub fn ttl(&self, lease: i64) -> Option<i64> {
+        self.leases.get(&lease).or(self.new_leases.get(&lease).map(|it| &it.0)).copied()
+    }
+
+    /// Returns the live leases with their TTLs. `listed` is the revision at which the server last
+    /// listed its leases. A lease counts as live if it was in that list, or appears in a later event.
+    pub fn live_leases(&mut self, listed: i64) -> BTreeMap<i64, i64> {
+        self.new_leases.retain(|_, (_, mentioned)| *mentioned > listed);
+        let mut live = BTreeMap::clone(&self.leases);
+        for (id, (ttl, _)) in &self.new_leases {
+            live.entry(*id).or_insert(*ttl);
+        }
+        live
+    }
+}
+
+/// Where a follower stores the revisions.
+pub trait Destination: Sync {
+    fn source(&self) -> &Source;
+
+    fn position<T>(&self, act: impl FnOnce(&mut Position) -> T) -> T;
+
+    /// Takes the next revision, with the TTLs of the leases that `Position` did not have before it.
+    fn accept(&self, revision: i64, events: Vec<Event>, new_leases: BTreeMap<i64, i64>);
+
+    /// Waits until more revisions may be buffered.
+    fn wait_for_space(&self) -> impl Future<Output = ()> + Send;
+
+    /// If an idle watch should be closed, returns a future that resolves once it is needed again.
+    fn idle(&self) -> Option<impl Future<Output = ()> + Send>;
+}
+
+/// Passes each revision to `to` as the watch delivers it.
+pub async fn read(to: &impl Destination, mut watch: Watch) -> Result<Infallible, Stop> {
+    let clock = &*to.source().client.clock;
+    loop {
+        to.wait_for_space().await;
+        let expected = to.position(|it| it.server_revision);
+        match until(clock, clock.now() + WATCH_IDLE_TIMEOUT, watch.next()).await {
+            Some(batch) => record(to, batch?.ok_or(Stop::Compacted)?).await?,
+            None if to.position(|it| it.revision) < expected => {
+                probes::probe("backup/stuck-watch-given-up");
+                return Err(Stop::Failed("the watch stopped delivering events".to_string()));
+            }
+            None => {
+                if let Some(needed) = to.idle() {
+                    probes::probe("backup/idle-watch-closed");
+                    drop(watch);
+                    needed.await;
+                    watch = to.source().watch(to.position(|it| it.revision) + 1).await?;
+                }
+            }
+        }
+        yield_now().await;
+    }
+}
+
+/// Returns the leases that the events attach keys to.
+pub fn leases_of(events: &[Event]) -> impl Iterator<Item = i64> {
+    events.iter().filter_map(|event| Some(event.kv.as_ref()?.lease)).filter(|id| *id != 0)
+}
+
+/// Passes revisions from a watch to `to`.
+pub async fn record(to: &impl Destination, batch: Vec<(i64, Vec<Event>)>) -> Result<(), Stop> {
+    let used = || batch.iter().flat_map(|(_, events)| leases_of(events));
+    let mut ttls: BTreeMap<i64, i64> =
+        to.position(|it| used().filter_map(|id| Some((id, it.ttl(id)?))).collect());
+    let unknown = BTreeSet::from_iter(used().filter(|id| !ttls.contains_key(id)));
+    for ids in Vec::from_iter(unknown).chunks(10_000) {
+        ttls.extend(to.source().lease_ttls(ids.to_vec()).await?);
+    }
+    for (revision, events) in batch {
+        let mut new_leases = BTreeMap::new();
+        to.position(|position| {
+            if revision != position.revision + 1 {
+                probes::probe("backup/skipped-revision-refused");
+                // The watch skipped a revision. etcd does that if a compaction has removed all of
+                // the revision's events.
+                return Err(Stop::Compacted);
+            }
+            for id in leases_of(&events) {
+                if let Some((_, mentioned)) = position.new_leases.get_mut(&id) {
+                    *mentioned = revision;
+                } else if !position.leases.contains_key(&id) {
+                    probes::probe("backup/unlisted-lease-recorded");
+                    // A lease that no longer exists gets a TTL of 1 s, so that it also expires
+                    // promptly in the copy.
+                    let ttl = ttls.get(&id).copied().unwrap_or(1);
+                    position.new_leases.insert(id, (ttl, revision));
+                    new_leases.insert(id, ttl);
+                }
+            }
+            position.revision = revision;
+            Ok(())
+        })?;
+        to.accept(revision, events, new_leases);
+    }
+    Ok(())
+}

@@ -1,0 +1,674 @@
+//! The RPCs that read one keyspace from a Quorate or etcd server.
+
+use super::DEFAULT;
+use super::connection::{Client, Connection};
+use crate::proto::etcdserverpb as etcd;
+use crate::proto::etcdserverpb::auth_client::AuthClient;
+use crate::proto::etcdserverpb::kv_client::KvClient;
+use crate::proto::etcdserverpb::lease_client::LeaseClient;
+use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use crate::proto::etcdserverpb::watch_client::WatchClient;
+use crate::proto::mvccpb::{Event, KeyValue, event::EventType};
+use crate::proto::quorate as pb;
+use crate::proto::quorate::keyspaces_client::KeyspacesClient;
+use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use quorate_kv::auth::AuthState;
+use quorate_kv::types::ApiError;
+use quorate_raft::probes;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tonic::{Code, Status, Streaming};
+
+/// Timeout for RPCs in which the server reads the whole keyspace before it responds.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(300);
+const LEASE_CALLS_MAX: usize = 16;
+const ALL_KEYS: Bytes = Bytes::from_static(b"\0");
+
+/// Calls a unary or server-streaming RPC through `Client::call`.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! rpc {
+    ($client:expr, $timeout:expr, $Service:ident . $method:ident($request:expr)) => {{
+        let request = $request;
+        $client.call($timeout, move |connection| {
+            let request = Clone::clone(&request);
+            async move { Ok($Service::new(connection).$method(request).await?.into_inner()) }
+        })
+    }};
+}
+pub use rpc;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    /// Quorate's `Keyspaces.Probe` and `Keyspaces.Follow` RPCs.
+    Native,
+    /// etcd's API, used for etcd and for Quorate servers that lack `Keyspaces.Probe` and
+    /// `Keyspaces.Follow`.
+    Etcd,
+    /// Takes snapshots only. This is for a suspended keyspace on a Quorate server that lacks
+    /// `Keyspaces.Probe`. Such a keyspace refuses reads but can be exported. It cannot change, so
+    /// one snapshot is a complete copy.
+    Frozen,
+}
+
+pub struct Source {
+    pub protocol: Protocol,
+    /// A client that is connected to the default keyspace, for the `Keyspaces` and snapshot RPCs.
+    pub admin: Arc<Client>,
+    /// The client for watches and other reads. With `Protocol::Etcd` it is connected to the
+    /// keyspace that is followed. Otherwise it is the same client as `admin`.
+    pub client: Arc<Client>,
+    pub timeout: Duration,
+    id: u64,
+    name: String,
+}
+
+/// The argument of `Source::probe`: what the follower already knows about the keyspace. It lets the
+/// server omit data that has not changed.
+#[derive(Clone, Debug, Default)]
+pub struct Known {
+    /// Whether to read leases and users as well.
+    pub details: bool,
+    /// The keyspace's applied Raft index at an earlier poll, or 0 to force a read barrier. If the
+    /// index is still the same, the server may reply "unchanged" without a read barrier.
+    pub applied_index: u64,
+    pub compact_revision: i64,
+    pub users_version: u64,
+    pub leases_digest: u64,
+    pub leases: Arc<BTreeMap<i64, i64>>,
+}
+
+#[derive(Debug, Default)]
+pub struct Probe {
+    pub cluster_id: u64,
+    /// The keyspace's revision, which includes every write that was acknowledged before the
+    /// request. It is 0 if the server replied that nothing has changed since
+    /// `Known::applied_index`.
+    pub revision: i64,
+    pub applied_index: u64,
+    /// Whether the server's compact revision differs from `Known::compact_revision`.
+    pub is_compacted: bool,
+    /// The server's compact revision, if the protocol reports it.
+    pub compact_revision: Option<i64>,
+    pub members: Vec<u64>,
+    /// Whether the server compared its leases and users with those that the follower already has. If
+    /// so, `None` in the field `users` or `leases` means "unchanged". If not, it means "unknown".
+    pub has_details: bool,
+    /// The server's users, or `None` if they were not read or have not changed. The field `leases`
+    /// below is `None` in the same cases. Otherwise it holds (digest of all leases, TTL by lease
+    /// ID).
+    pub users: Option<Users>,
+    pub leases: Option<(u64, BTreeMap<i64, i64>)>,
+    /// A revision from before the leases were listed, if `revision` was read afterwards.
+    pub leases_revision: Option<i64>,
+}
+
+/// A keyspace's users and roles. A continuous backup stores this message.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Users {
+    /// A number that changes whenever users or roles change, or auth is enabled or disabled.
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+    /// The auth state, as returned by `AuthState::rows`.
+    #[prost(message, repeated, tag = "2")]
+    pub rows: Vec<pb::KeyspaceRow>,
+}
+
+pub fn is_delete(event: &Event) -> bool {
+    event.r#type == EventType::Delete as i32
+}
+
+/// Returns a copy of `put` with the value replaced by its CRC-32, for `Source::contradicts`. The
+/// copy shares no buffer with `put`.
+pub fn witness(put: &KeyValue) -> KeyValue {
+    KeyValue {
+        key: Bytes::copy_from_slice(&put.key),
+        value: Bytes::copy_from_slice(&crc32fast::hash(&put.value).to_be_bytes()),
+        ..*put
+    }
+}
+
+pub fn is_compacted(status: &Status) -> bool {
+    status.message().contains("has been compacted")
+}
+
+/// Returns whether `status` means that the server does not support keyspaces, or that the
+/// connection is restricted to a named keyspace.
+fn lacks_keyspaces(status: &Status) -> bool {
+    // The text of `ApiError::OnlyInDefaultKeyspace` varies between releases, but always has this
+    // suffix.
+    status.code() == Code::Unimplemented
+        || status.message().ends_with("ask in the default keyspace")
+}
+
+impl Source {
+    /// Detects which protocol the server supports for keyspace `id`. Returns the source and its
+    /// first probe.
+    pub async fn open(
+        admin: &Arc<Client>,
+        timeout: Duration,
+        id: u64,
+        name: &str,
+        is_serving: bool,
+    ) -> Result<(Source, Probe), Status> {
+        let (admin, client, name) = (admin.clone(), admin.clone(), name.to_string());
+        let mut source = Source { protocol: Protocol::Native, admin, client, timeout, id, name };
+        match source.probe(&Known::default()).await {
+            Err(status) if lacks_keyspaces(&status) => source.protocol = Protocol::Etcd,
+            probe => return Ok((source, probe?)),
+        }
+        probes::probe("backup/etcd-protocol-chosen");
+        if !is_serving {
+            source.protocol = Protocol::Frozen;
+        } else if id != DEFAULT {
+            source.client = Arc::new(source.admin.for_keyspace(&source.name));
+        }
+        let probe = source.probe(&Known::default()).await?;
+        Ok((source, probe))
+    }
+
+    /// Lists the named keyspaces, except those that are still being loaded. Returns `None` if
+    /// keyspaces are not available on this connection.
+    pub async fn catalogue(&self) -> Result<Option<Vec<pb::Keyspace>>, Status> {
+        let request = pb::KeyspaceListRequest::default();
+        let listed = match rpc!(self.admin, self.timeout, KeyspacesClient.list(request)).await {
+            Err(status) if lacks_keyspaces(&status) => return Ok(None),
+            listed => listed?.keyspaces,
+        };
+        Ok(Some(listed.into_iter().filter(|it| it.phase() != pb::KeyspacePhase::Loading).collect()))
+    }
+
+    /// Returns the ID of the named keyspace `name`, if the server has it.
+    pub async fn keyspace_id(&self, name: &str) -> Result<Option<u64>, Status> {
+        let request = pb::KeyspaceListRequest { name: name.to_string() };
+        match rpc!(self.admin, self.timeout, KeyspacesClient.list(request)).await {
+            Err(status) if lacks_keyspaces(&status) || status.code() == Code::NotFound => Ok(None),
+            listed => Ok(listed?.keyspaces.first().map(|it| it.cluster_id)),
+        }
+    }
+
+    pub fn request(&self) -> pb::KeyspaceProbeRequest {
+        pb::KeyspaceProbeRequest {
+            name: self.name.clone(),
+            cluster_id: self.id,
+            ..Default::default()
+        }
+    }
+
+    pub async fn probe(&self, known: &Known) -> Result<Probe, Status> {
+        let probe = match self.protocol {
+            Protocol::Native => self.probe_native(known).await?,
+            Protocol::Etcd => self.probe_etcd(known).await?,
+            Protocol::Frozen => self.probe_frozen().await?,
+        };
+        if self.id != DEFAULT && probe.cluster_id != self.id {
+            probes::probe("backup/recreated-keyspace-refused");
+            return Err(ApiError::KeyspaceNotFound.into());
+        }
+        Ok(probe)
+    }
+
+    async fn probe_native(&self, known: &Known) -> Result<Probe, Status> {
+        let request = pb::KeyspaceProbeRequest {
+            unless_applied: known.applied_index,
+            details: known.details,
+            users_version: known.users_version,
+            leases_digest: known.leases_digest,
+            ..self.request()
+        };
+        let response = rpc!(self.admin, self.timeout, KeyspacesClient.probe(request)).await?;
+        let (cluster_id, applied_index) = (response.cluster_id, known.applied_index);
+        if response.unchanged {
+            return Ok(Probe { cluster_id, applied_index, ..Probe::default() });
+        }
+        let leases = response.leases.iter().map(|lease| (lease.id, lease.ttl));
+        Ok(Probe {
+            cluster_id,
+            revision: response.revision,
+            applied_index: response.applied_index,
+            is_compacted: response.compact_revision != known.compact_revision,
+            compact_revision: Some(response.compact_revision),
+            leases: (known.details && response.leases_digest != known.leases_digest)
+                .then(|| (response.leases_digest, leases.collect())),
+            leases_revision: None,
+            members: response.members,
+            has_details: known.details,
+            users: (!response.users.is_empty())
+                .then_some(Users { version: response.users_version, rows: response.users }),
+        })
+    }
+
+    async fn range(&self, key: Bytes, revision: i64) -> Result<etcd::RangeResponse, Status> {
+        let request = etcd::RangeRequest { key, revision, ..Default::default() };
+        rpc!(self.client, self.timeout, KvClient.range(request)).await
+    }
+
+    async fn probe_etcd(&self, known: &Known) -> Result<Probe, Status> {
+        let mut probe = Probe::default();
+        if known.details {
+            // The leases are listed below with `LeaseLeases`, which a member answers from possibly
+            // stale local state. So do a linearizable read first, which makes the member catch up.
+            // The read is at the last known compact revision, so it also detects a new compaction.
+            let before = match self.range(ALL_KEYS, known.compact_revision.max(1)).await {
+                Err(status) if is_compacted(&status) => {
+                    probe.is_compacted = true;
+                    self.range(ALL_KEYS, 0).await?
+                }
+                response => response?,
+            };
+            probe.leases_revision = Some(before.header.unwrap_or_default().revision);
+            let request = etcd::LeaseLeasesRequest {};
+            let listed = rpc!(self.client, self.timeout, LeaseClient.lease_leases(request)).await?;
+            let (mut leases, mut new) = (BTreeMap::new(), Vec::new());
+            for etcd::LeaseStatus { id } in listed.leases {
+                match known.leases.get(&id) {
+                    Some(ttl) => drop(leases.insert(id, *ttl)),
+                    None => new.push(id),
+                }
+            }
+            leases.extend(self.lease_ttls(new).await?);
+            probe.leases = Some((0, leases));
+        }
+        let header = self.range(ALL_KEYS, 0).await?.header.unwrap_or_default();
+        Ok(Probe { cluster_id: header.cluster_id, revision: header.revision, ..probe })
+    }
+
+    async fn probe_frozen(&self) -> Result<Probe, Status> {
+        let request = pb::KeyspaceListRequest { name: self.name.clone() };
+        let listed = rpc!(self.admin, self.timeout, KeyspacesClient.list(request)).await?;
+        match listed.keyspaces.first() {
+            Some(it) if it.phase() == pb::KeyspacePhase::Serving => Err(Status::aborted("resumed")),
+            Some(it) if it.revision > 0 => {
+                Ok(Probe { cluster_id: it.cluster_id, revision: it.revision, ..Probe::default() })
+            }
+            _ => Err(ApiError::KeyspaceElsewhere.into()),
+        }
+    }
+
+    /// Returns the granted TTL, in seconds, of each lease in `ids` that still exists.
+    pub async fn lease_ttls(&self, ids: Vec<i64>) -> Result<BTreeMap<i64, i64>, Status> {
+        if self.protocol == Protocol::Native {
+            let request = pb::KeyspaceProbeRequest { lease_ids: ids, ..self.request() };
+            let response = rpc!(self.admin, self.timeout, KeyspacesClient.probe(request)).await?;
+            return Ok(response.leases.iter().map(|lease| (lease.id, lease.ttl)).collect());
+        }
+        let calls = stream::iter(ids).map(|id| {
+            let request = etcd::LeaseTimeToLiveRequest { id, keys: false };
+            rpc!(self.client, self.timeout, LeaseClient.lease_time_to_live(request))
+        });
+        let responses: Vec<_> = calls.buffered(LEASE_CALLS_MAX).try_collect().await?;
+        let alive = responses.iter().filter(|response| response.granted_ttl > 0);
+        Ok(alive.map(|response| (response.id, response.granted_ttl)).collect())
+    }
+
+    /// Returns the HashKV at `revision` and the compact revision that the hash depends on, or
+    /// `None` if the server cannot compute the hash.
+    pub async fn hash(&self, revision: i64) -> Result<Option<(u32, i64)>, Status> {
+        // The server refuses a request that names its compact revision. But if that revision is
+        // also its newest, a request for revision 0 (meaning "newest") returns the wanted hash. So
+        // if the first request fails, ask for revision 0, and check that the server hashed
+        // `revision`.
+        self.hash_by(&[revision, 0], revision).await
+    }
+
+    /// Like `hash`, but requests each of `numbers` in turn. A request for 0 avoids etcd's cache.
+    pub async fn hash_by(
+        &self,
+        numbers: &[i64],
+        revision: i64,
+    ) -> Result<Option<(u32, i64)>, Status> {
+        for &hash_at in numbers {
+            let response = match self.protocol {
+                Protocol::Native => {
+                    let request =
+                        pb::KeyspaceProbeRequest { hash_revision: Some(hash_at), ..self.request() };
+                    let response =
+                        rpc!(self.admin, SCAN_TIMEOUT, KeyspacesClient.probe(request)).await;
+                    response.map(|it| (it.hash, it.compact_revision, it.revision))
+                }
+                Protocol::Etcd => {
+                    let request = etcd::HashKvRequest { revision: hash_at };
+                    let response =
+                        rpc!(self.client, SCAN_TIMEOUT, MaintenanceClient.hash_kv(request)).await;
+                    response.map(|it| {
+                        (it.hash, it.compact_revision, it.header.unwrap_or_default().revision)
+                    })
+                }
+                Protocol::Frozen => break,
+            };
+            match response {
+                Ok((hash, compact_revision, newest)) => {
+                    return Ok(
+                        (hash_at != 0 || newest == revision).then_some((hash, compact_revision))
+                    );
+                }
+                Err(status) if is_compacted(&status) => {}
+                Err(status)
+                    if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) =>
+                {
+                    break;
+                }
+                Err(status) => return Err(status),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns whether the server's compact revision has reached `revision`, by trying to read the
+    /// revision before it. Only `Protocol::Etcd` needs this check, so other protocols return false.
+    pub async fn is_compact_revision(&self, revision: i64) -> Result<bool, Status> {
+        if self.protocol != Protocol::Etcd || revision <= 1 {
+            return Ok(false);
+        }
+        match self.range(ALL_KEYS, revision - 1).await {
+            Err(status) if is_compacted(&status) => Ok(true),
+            response => response.map(|_| false),
+        }
+    }
+
+    /// Returns the server's compact revision, which `probe` has found to be above `known`. With etcd's
+    /// API that takes a binary search, because the only direct answer comes with a scan of all keys.
+    pub async fn compact_revision(&self, probe: &Probe, known: i64) -> Result<i64, Status> {
+        let (mut low, mut high) = (known.max(1), probe.revision);
+        while probe.compact_revision.is_none() && low < high {
+            let middle = high - (high - low) / 2;
+            match self.is_compact_revision(middle).await? {
+                true => low = middle,
+                false => high = middle - 1,
+            }
+        }
+        Ok(probe.compact_revision.unwrap_or(low))
+    }
+
+    /// Returns true if the server's data proves that the put `expected` never happened in this
+    /// keyspace. `expected` has a checksum in place of its value (see `witness`).
+    pub async fn contradicts(&self, expected: &KeyValue) -> Result<bool, Status> {
+        if self.protocol != Protocol::Etcd && self.id != DEFAULT {
+            return Ok(false);
+        }
+        match self.range(expected.key.clone(), expected.mod_revision).await {
+            Err(status) if is_compacted(&status) => {}
+            response => return Ok(response?.kvs.first().map(witness).as_ref() != Some(expected)),
+        }
+        let current = self.range(expected.key.clone(), 0).await?.kvs;
+        Ok(current.first().is_some_and(|kv| {
+            let existed = kv.create_revision <= expected.mod_revision;
+            existed && kv.create_revision != expected.create_revision
+                || kv.mod_revision <= expected.mod_revision && witness(kv) != *expected
+        }))
+    }
+
+    /// Begins the download of a snapshot. Even a named keyspace is the default keyspace in it.
+    pub async fn snapshot(&self) -> Result<Download, Status> {
+        // etcd with TLS reports an error only in the trailers, so the first message belongs to the call.
+        let begin = async |response: tonic::Response<Streaming<etcd::SnapshotResponse>>| {
+            let mut chunks = response.into_inner();
+            Ok(Download {
+                client: self.admin.clone(),
+                first: Some(chunks.message().await?),
+                chunks,
+            })
+        };
+        let export = async |connection| {
+            let request = pb::KeyspaceExportRequest { name: self.name.clone() };
+            begin(KeyspacesClient::new(connection).export(request).await?).await
+        };
+        let snapshot = async |connection| {
+            begin(MaintenanceClient::new(connection).snapshot(etcd::SnapshotRequest {}).await?)
+                .await
+        };
+        match self.admin.call(SCAN_TIMEOUT, export).await {
+            Err(status)
+                if self.id == DEFAULT
+                    && (lacks_keyspaces(&status) || status.code() == Code::NotFound) =>
+            {
+                self.admin.call(SCAN_TIMEOUT, snapshot).await
+            }
+            download => download,
+        }
+    }
+
+    /// Opens a stream of all revisions from `start_revision` on.
+    pub async fn watch(&self, start_revision: i64) -> Result<Watch, Status> {
+        if self.protocol == Protocol::Frozen {
+            return Ok(Watch {
+                stream: None,
+                partial: Vec::new(),
+                partial_bytes: 0,
+                compacted: false,
+            });
+        }
+        let open = |connection: Connection| async move {
+            // HTTP/2 keeps a stream open at the server for as long as its requests have not ended.
+            let (is_open, dropped) = oneshot::channel();
+            let mut stream = if self.protocol == Protocol::Native {
+                let (name, cluster_id) = (self.name.clone(), self.id);
+                let request = pb::KeyspaceFollowRequest { name, cluster_id, start_revision };
+                KeyspacesClient::new(connection.clone()).follow(request).await?.into_inner()
+            } else {
+                let create = etcd::WatchCreateRequest {
+                    key: ALL_KEYS,
+                    range_end: ALL_KEYS,
+                    start_revision,
+                    fragment: true,
+                    ..Default::default()
+                };
+                let request_union = Some(etcd::watch_request::RequestUnion::CreateRequest(create));
+                let requests = stream::iter([etcd::WatchRequest { request_union }]);
+                let mut client = WatchClient::new(connection.clone());
+                let end = stream::once(dropped).filter_map(|_| std::future::ready(None));
+                client.watch(requests.chain(end)).await?.into_inner()
+            };
+            let created = stream.message().await?.ok_or_else(ended)?;
+            if created.canceled && created.compact_revision == 0 {
+                return Err(Status::unavailable(created.cancel_reason));
+            }
+            let compacted = created.canceled;
+            Ok(Watch {
+                stream: Some((stream, connection, is_open)),
+                partial: Vec::new(),
+                partial_bytes: 0,
+                compacted,
+            })
+        };
+        self.client.call(self.timeout, open).await
+    }
+}
+
+pub struct Download {
+    client: Arc<Client>,
+    /// The result of the first read, until `next` has returned it.
+    first: Option<Option<etcd::SnapshotResponse>>,
+    chunks: Streaming<etcd::SnapshotResponse>,
+}
+
+impl Download {
+    pub async fn next(&mut self) -> Result<Option<etcd::SnapshotResponse>, Status> {
+        match self.first.take() {
+            Some(first) => Ok(first),
+            None => self.client.with_timeout(SCAN_TIMEOUT, self.chunks.message()).await,
+        }
+    }
+}
+
+fn ended() -> Status {
+    Status::unavailable("the server closed the watch stream")
+}
+
+/// Maximum memory for the events of one revision. A snapshot replaces a larger revision,
+/// which could exhaust this process's memory, or make a segment too large to restore.
+const REVISION_BYTES_MAX: usize = 128 << 20;
+
+pub struct Watch {
+    /// The stream and its connection, which is kept open even if the client reconnects to renew its
+    /// token.
+    stream: Option<(Streaming<etcd::WatchResponse>, Connection, oneshot::Sender<()>)>,
+    /// Events of a revision that may continue in the next fragment.
+    partial: Vec<Event>,
+    partial_bytes: usize,
+    compacted: bool,
+}
+
+impl Watch {
+    /// Returns the next complete revisions with their events, or `None` if they have been
+    /// compacted or exceed `REVISION_BYTES_MAX`. Cancel-safe.
+    pub async fn next(&mut self) -> Result<Option<Vec<(i64, Vec<Event>)>>, Status> {
+        let Some((stream, ..)) = &mut self.stream else { return std::future::pending().await };
+        let mut revisions: Vec<(i64, Vec<Event>)> = Vec::new();
+        while revisions.is_empty() {
+            if self.compacted {
+                return Ok(None);
+            }
+            let message = stream.message().await?.ok_or_else(ended)?;
+            if message.canceled && message.compact_revision == 0 {
+                return Err(Status::unavailable(message.cancel_reason));
+            }
+            self.compacted = message.canceled;
+            let revision_of = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
+            if let Some(first) = self.partial.first() {
+                revisions.push((revision_of(first), std::mem::take(&mut self.partial)));
+            }
+            for event in message.events {
+                let (revision, event) = (revision_of(&event), canonical(event));
+                let bytes = size_of::<Event>() + prost::Message::encoded_len(&event);
+                match revisions.last_mut() {
+                    Some((last, events)) if *last == revision => events.push(event),
+                    _ => {
+                        revisions.push((revision, vec![event]));
+                        self.partial_bytes = 0;
+                    }
+                }
+                self.partial_bytes += bytes;
+                if self.partial_bytes > REVISION_BYTES_MAX {
+                    probes::probe("backup/large-revision-needs-base");
+                    revisions.pop();
+                    self.compacted = true;
+                    break;
+                }
+            }
+            if message.fragment && !self.compacted {
+                self.partial = revisions.pop().map(|(_, events)| events).unwrap_or_default();
+            }
+        }
+        Ok(Some(revisions))
+    }
+}
+
+/// Clears the event fields that differ between server implementations, so that the event's digest
+/// is the same for all servers.
+pub fn canonical(event: Event) -> Event {
+    let is_delete = is_delete(&event);
+    let kv = event.kv.map(|kv| match is_delete {
+        true => KeyValue { key: kv.key, mod_revision: kv.mod_revision, ..KeyValue::default() },
+        false => kv,
+    });
+    Event { r#type: event.r#type, kv, prev_kv: None }
+}
+
+/// Detects changes to users and roles by polling, because etcd's API cannot watch them.
+///
+/// Every auth RPC adds an entry to etcd's Raft log, even a read-only one. To keep an idle cluster
+/// idle, the poller calls these RPCs only if something other than its own calls has added Raft
+/// entries since the last poll.
+pub struct UsersPoller {
+    /// The server's Raft index after the last poll. While the index stays the same, users and roles
+    /// cannot have changed. `None` forces the next poll to read them.
+    index: Option<u64>,
+    pub version: u64,
+    /// On etcd 3.4, polling cannot detect a password change, and only a snapshot has the new
+    /// password. So if an etcd 3.4 cluster has users, this value is mixed into `version`. A follower
+    /// that changes it sees a changed version, and takes a snapshot.
+    salt: u64,
+}
+
+impl UsersPoller {
+    pub fn new(salt: u64) -> UsersPoller {
+        UsersPoller { index: None, version: 0, salt }
+    }
+
+    pub fn set_salt(&mut self, salt: u64) {
+        if std::mem::replace(&mut self.salt, salt) != salt {
+            self.index = None;
+        }
+    }
+
+    /// Checks the server for changes to users and roles, and updates `version`. Returns an upper
+    /// bound on the number of Raft entries that this check's own RPCs added.
+    pub async fn poll(&mut self, source: &Source) -> Result<u64, Status> {
+        let (client, timeout) = (&source.client, source.timeout);
+        let raft_index = || rpc!(client, timeout, MaintenanceClient.status(etcd::StatusRequest {}));
+        let before = raft_index().await?.raft_index;
+        if self.index == Some(before) {
+            return Ok(0);
+        }
+        let entries;
+        (self.version, entries) =
+            match rpc!(client, timeout, AuthClient.auth_status(etcd::AuthStatusRequest {})).await {
+                Err(status) if status.code() == Code::Unimplemented => self.digest(source).await?,
+                status => status.map(|it| (it.auth_revision << 1 | u64::from(it.enabled), 1))?,
+            };
+        let after = raft_index().await?.raft_index;
+        self.index = (after == before || after == before + entries).then_some(after);
+        Ok(entries)
+    }
+
+    /// Detects auth changes on etcd 3.4, which lacks the AuthStatus RPC. Reads all users and roles,
+    /// and returns their checksum and the number of Raft entries that these reads added.
+    async fn digest(&self, source: &Source) -> Result<(u64, u64), Status> {
+        use prost::Message as _;
+        let (client, timeout) = (&source.client, source.timeout);
+        let users =
+            rpc!(client, timeout, AuthClient.user_list(etcd::AuthUserListRequest {})).await?;
+        let roles =
+            rpc!(client, timeout, AuthClient.role_list(etcd::AuthRoleListRequest {})).await?;
+        let mut shown = format!("{:?} {:?}", users.users, roles.roles).into_bytes();
+        for name in users.users.iter().cloned() {
+            let user =
+                rpc!(client, timeout, AuthClient.user_get(etcd::AuthUserGetRequest { name }));
+            shown.extend(etcd::AuthUserGetResponse { header: None, ..user.await? }.encode_to_vec());
+        }
+        for role in roles.roles.iter().cloned() {
+            let role =
+                rpc!(client, timeout, AuthClient.role_get(etcd::AuthRoleGetRequest { role }));
+            shown.extend(etcd::AuthRoleGetResponse { header: None, ..role.await? }.encode_to_vec());
+        }
+        if !users.users.is_empty() {
+            // Authenticating without a user name always fails, and the error text shows whether
+            // auth is enabled.
+            let request = etcd::AuthenticateRequest::default();
+            let refusal = rpc!(client, timeout, AuthClient.authenticate(request)).await.err();
+            shown.push(u8::from(refusal.is_some_and(|it| it.message().contains("not enabled"))));
+            shown.extend(self.salt.to_be_bytes());
+        }
+        let entries = 2 + users.users.len() + roles.roles.len();
+        Ok((1 << 63 | u64::from(crc32fast::hash(&shown)), entries as u64))
+    }
+}
+
+impl Users {
+    pub fn new(version: u64, users: &AuthState) -> Users {
+        let rows = users.rows().into_iter().map(|(key, value)| pb::KeyspaceRow { key, value });
+        Users { version, rows: rows.collect() }
+    }
+
+    pub fn decode_rows(&self) -> Option<AuthState> {
+        let rows = self.rows.iter().map(|row| (row.key.clone(), row.value.clone()));
+        AuthState::load(rows).ok().filter(|_| !self.rows.is_empty())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recognizes_a_named_keyspace_connection_in_every_release() {
+        let released = "quorate: this is about the cluster's members: ask in the default keyspace";
+        assert!(lacks_keyspaces(&Status::permission_denied(released)));
+        assert!(lacks_keyspaces(&ApiError::OnlyInDefaultKeyspace.into()));
+        assert!(!lacks_keyspaces(&ApiError::PermissionDenied.into()));
+    }
+}

@@ -1,0 +1,324 @@
+//! Proptest strategies that generate the commands in a keyspace's Raft log.
+
+use crate::types::Revision;
+use crate::types::auth::{AuthCommand, Caller, Permission, PermissionKind};
+use crate::types::command::{
+    AlarmAction, AlarmKind, AlarmRequest, AnyCommand, ClusterCommand, Command, CompactRequest,
+    Compare, CompareResult, CompareTarget, DeleteRangeRequest, LeaseLeader, Proposal, PutRequest,
+    RangeRequest, RequestOp, SortOrder, SortTarget, TxnRequest,
+};
+use crate::types::keyspace::LoadId;
+use crate::types::load::{End, LoadChunk, Version};
+use crate::types::migration::{Access, Copying, MigrationCommand, Step};
+use crate::types::{
+    GroupId, Incarnation, KeyRange, LeaseId, LogIndex, NodeId, Phase, RequestId, Term,
+};
+use bytes::Bytes;
+use proptest::collection::vec;
+use proptest::option;
+use proptest::prelude::*;
+use proptest::sample::select;
+use quorate_engine::types::placement::{PlaceCommand, Reason, Stage};
+use quorate_raft::types::variants::Numbered;
+
+pub fn bytes() -> impl Strategy<Value = Bytes> {
+    vec(any::<u8>(), 0..40).prop_map(Bytes::from)
+}
+
+/// Generates numbers of every varint length.
+pub fn number() -> impl Strategy<Value = u64> {
+    (any::<u64>(), 0_u32..64).prop_map(|(n, shift)| n >> shift)
+}
+
+fn signed() -> impl Strategy<Value = i64> {
+    number().prop_map(|n| n as i64)
+}
+
+pub fn node() -> impl Strategy<Value = NodeId> {
+    prop_oneof![(0_u64..6).prop_map(NodeId), any::<u64>().prop_map(NodeId)]
+}
+
+fn lease_leader() -> impl Strategy<Value = LeaseLeader> {
+    (number(), number())
+        .prop_map(|(term, applied)| LeaseLeader { term: Term(term), applied: LogIndex(applied) })
+}
+
+fn lease() -> impl Strategy<Value = LeaseId> {
+    signed().prop_map(LeaseId)
+}
+
+fn key_range() -> impl Strategy<Value = KeyRange> {
+    (bytes(), bytes()).prop_map(|(key, end)| KeyRange { key, end })
+}
+
+pub fn put() -> impl Strategy<Value = PutRequest> {
+    (bytes(), bytes(), lease(), any::<(bool, bool, bool)>()).prop_map(
+        |(key, value, lease, (prev_kv, ignore_value, ignore_lease))| PutRequest {
+            key,
+            value,
+            lease,
+            prev_kv,
+            ignore_value,
+            ignore_lease,
+        },
+    )
+}
+
+fn delete_range() -> impl Strategy<Value = DeleteRangeRequest> {
+    (key_range(), any::<bool>()).prop_map(|(range, prev_kv)| DeleteRangeRequest { range, prev_kv })
+}
+
+pub fn range() -> impl Strategy<Value = RangeRequest> {
+    let (order, target) = (select(SortOrder::ALL), select(SortTarget::ALL));
+    let bounds = (signed(), signed(), signed(), signed());
+    (key_range(), signed(), signed(), order, target, any::<(bool, bool, bool)>(), bounds).prop_map(
+        |(range, limit, revision, sort_order, sort_target, flags, bounds)| RangeRequest {
+            range,
+            limit,
+            revision,
+            sort_order,
+            sort_target,
+            serializable: flags.0,
+            keys_only: flags.1,
+            count_only: flags.2,
+            min_mod_revision: bounds.0,
+            max_mod_revision: bounds.1,
+            min_create_revision: bounds.2,
+            max_create_revision: bounds.3,
+        },
+    )
+}
+
+fn compare() -> impl Strategy<Value = Compare> {
+    let result = select(CompareResult::ALL);
+    let target = prop_oneof![
+        signed().prop_map(CompareTarget::Version),
+        signed().prop_map(CompareTarget::Create),
+        signed().prop_map(CompareTarget::Mod),
+        bytes().prop_map(CompareTarget::Value),
+        signed().prop_map(CompareTarget::Lease),
+        Just(CompareTarget::Unknown),
+    ];
+    (key_range(), result, target).prop_map(|(range, result, target)| Compare {
+        range,
+        result,
+        target,
+    })
+}
+
+pub fn txn() -> impl Strategy<Value = TxnRequest> {
+    let leaf = prop_oneof![
+        range().prop_map(RequestOp::Range),
+        put().prop_map(RequestOp::Put),
+        delete_range().prop_map(RequestOp::DeleteRange),
+    ];
+    let op = leaf.prop_recursive(3, 12, 3, |op| {
+        (vec(compare(), 0..2), vec(op.clone(), 0..3), vec(op, 0..3)).prop_map(
+            |(compare, success, failure)| RequestOp::Txn(TxnRequest { compare, success, failure }),
+        )
+    });
+    (vec(compare(), 0..3), vec(op.clone(), 0..3), vec(op, 0..3))
+        .prop_map(|(compare, success, failure)| TxnRequest { compare, success, failure })
+}
+
+fn name() -> impl Strategy<Value = String> {
+    ".{0,8}"
+}
+
+fn auth_command() -> impl Strategy<Value = AuthCommand> {
+    let kind = select(PermissionKind::ALL);
+    let permission = (kind, key_range()).prop_map(|(kind, range)| Permission { kind, range });
+    prop_oneof![
+        Just(AuthCommand::Enable),
+        Just(AuthCommand::Disable),
+        (name(), name())
+            .prop_map(|(user, token_prefix)| AuthCommand::Authenticate { user, token_prefix }),
+        (name(), proptest::option::of(bytes()))
+            .prop_map(|(user, password_hash)| AuthCommand::UserAdd { user, password_hash }),
+        name().prop_map(|user| AuthCommand::UserDelete { user }),
+        (name(), bytes()).prop_map(|(user, password_hash)| {
+            AuthCommand::UserChangePassword { user, password_hash }
+        }),
+        (name(), name()).prop_map(|(user, role)| AuthCommand::UserGrantRole { user, role }),
+        (name(), name()).prop_map(|(user, role)| AuthCommand::UserRevokeRole { user, role }),
+        name().prop_map(|role| AuthCommand::RoleAdd { role }),
+        name().prop_map(|role| AuthCommand::RoleDelete { role }),
+        (name(), permission).prop_map(|(role, permission)| {
+            AuthCommand::RoleGrantPermission { role, permission }
+        }),
+        (name(), key_range())
+            .prop_map(|(role, range)| AuthCommand::RoleRevokePermission { role, range }),
+    ]
+}
+
+pub fn command() -> impl Strategy<Value = Command> {
+    let action = select(AlarmAction::ALL);
+    let alarm =
+        prop_oneof![Just(None), Just(Some(AlarmKind::NoSpace)), Just(Some(AlarmKind::Corrupt))];
+    prop_oneof![
+        put().prop_map(Command::Put),
+        delete_range().prop_map(Command::DeleteRange),
+        txn().prop_map(Command::Txn),
+        (signed(), any::<bool>()).prop_map(|(revision, physical)| Command::Compact(
+            CompactRequest { revision, physical }
+        )),
+        (lease(), signed()).prop_map(|(id, ttl_seconds)| Command::LeaseGrant { id, ttl_seconds }),
+        (vec(lease(), 0..4), proptest::option::of(lease_leader()))
+            .prop_map(|(ids, leader)| Command::LeaseRevoke { ids, leader }),
+        (vec((lease(), signed()), 0..4), proptest::option::of(lease_leader()))
+            .prop_map(|(remaining, leader)| Command::LeaseCheckpoint { remaining, leader }),
+        (action, node(), alarm).prop_map(|(action, member, kind)| Command::Alarm(AlarmRequest {
+            action,
+            member,
+            kind
+        })),
+        auth_command().prop_map(Command::Auth),
+        load_chunk().prop_map(|piece| Command::Load(Box::new(piece))),
+        migration_command().prop_map(|command| Command::Migration(Box::new(command))),
+    ]
+}
+
+fn migration_command() -> impl Strategy<Value = MigrationCommand> {
+    let parts = (0..18_usize, any::<[u64; 5]>(), load_chunk(), ".{0,8}", bytes(), any::<bool>());
+    parts.prop_map(
+        |(kind, [id, a, b, c, d], LoadChunk { versions, leases, .. }, text, data, flag)| {
+            let source = std::sync::Arc::new(Access {
+                endpoints: vec![text.clone()],
+                password: text.clone(),
+                key: data.clone(),
+                skips_verification: flag,
+                ..Access::default()
+            });
+            let (revision, ended) = (d as i64, leases.iter().map(|it| it.0).collect());
+            let copy = Copying { id: a, position: Revision::new(b as i64, c as i64), revision };
+            let steps = [
+                Step::Start { source, source_id: a, has_all_keyspaces: !flag },
+                Step::Revisions { versions: versions.clone(), leases: leases.clone() },
+                Step::BeginCopy { copy, compact_revision: !revision },
+                Step::Forget { copy: a, keys: vec![data.clone()] },
+                Step::Versions { copy: a, versions, leases: leases.clone() },
+                Step::EndCopy { copy: a, is_snapshot: flag },
+                Step::Leases { number: a, granted: leases, ended },
+                Step::Users { number: a, version: b, rows: vec![(data, text.clone().into())] },
+                Step::UsersChanged,
+                Step::Compact { revision },
+                Step::Forward,
+                Step::Hold { switch: a },
+                Step::Abort { switch: a },
+                Step::Unfenced { switch: a },
+                Step::Finish { switch: a, revision, lease_steps: b, user_steps: c },
+                Step::Promote { revision, skip_revisions: a as i64 },
+                Step::Stop,
+                Step::Diverge { reason: text },
+            ];
+            MigrationCommand { id, step: steps[kind].clone() }
+        },
+    )
+}
+
+fn load_chunk() -> impl Strategy<Value = LoadChunk> {
+    let version = (any::<[i64; 4]>(), lease(), bytes(), option::of(bytes())).prop_map(
+        |([main, sub, create, version], lease, key, value)| Version {
+            revision: Revision { main, sub },
+            create,
+            version,
+            lease,
+            key,
+            value,
+        },
+    );
+    let end = (signed(), signed(), vec((bytes(), bytes()), 0..3)).prop_map(
+        |(compact_revision, skip_revisions, users)| End { compact_revision, skip_revisions, users },
+    );
+    (any::<u64>(), vec(version, 0..3), vec((lease(), signed()), 0..3), option::of(end))
+        .prop_map(|(number, versions, leases, end)| LoadChunk { number, versions, leases, end })
+}
+
+fn phase() -> impl Strategy<Value = Phase> {
+    prop_oneof![Just(Phase::Serving), Just(Phase::Suspended), Just(Phase::Deleted)]
+}
+
+fn place_command() -> impl Strategy<Value = PlaceCommand> {
+    let parts = (0..7, any::<[u64; 4]>(), vec(node(), 0..3), ".{0,8}", any::<[Option<bool>; 2]>());
+    parts.prop_map(|(kind, [a, b, c, d], members, name, [is_drained, is_full])| {
+        let (group, member, members) = (GroupId(a), NodeId(b), members.into_iter().collect());
+        let (reason, stage) = (Reason::ALL[c as usize % 8], Stage::ALL[d as usize % 3]);
+        match kind {
+            0 => PlaceCommand::Create {
+                name,
+                quota_bytes: a,
+                load: (c < d).then_some(LoadId(c % 2 * d)),
+                copies: b,
+                away: members,
+            },
+            1 => PlaceCommand::Want { group, copies: b, pins: members },
+            2 => PlaceCommand::Mark { member, zone: (c < d).then_some(name), is_drained, is_full },
+            3 => PlaceCommand::Move { group, moves: b, target: members, reason },
+            4 => PlaceCommand::Report { group, moves: b, term: Term(c), index: LogIndex(d), stage },
+            5 => PlaceCommand::Weigh { group, weight: b as u16 },
+            _ => PlaceCommand::Forgotten { group, member, at: LogIndex(c) },
+        }
+    })
+}
+
+fn root_command() -> impl Strategy<Value = ClusterCommand> {
+    prop_oneof![
+        (node(), ".{0,8}", vec(".{0,12}", 0..3), any::<u64>()).prop_map(
+            |(id, name, client_urls, incarnation)| ClusterCommand::PublishMember {
+                id,
+                name,
+                client_urls,
+                incarnation: Incarnation(incarnation)
+            }
+        ),
+        (".{0,8}", any::<u64>())
+            .prop_map(|(name, quota_bytes)| ClusterCommand::CreateGroup { name, quota_bytes }),
+        (any::<u64>(), option::of(any::<u64>()), option::of(phase())).prop_map(
+            |(id, quota_bytes, phase)| {
+                ClusterCommand::ChangeGroup { group: GroupId(id), quota_bytes, phase }
+            }
+        ),
+        (any::<u64>(), option::of(phase())).prop_map(|(id, only_in)| {
+            ClusterCommand::DestroyGroup { group: GroupId(id), only_in }
+        }),
+        (".{0,8}", any::<u64>(), option::of(any::<u64>())).prop_map(|(name, quota_bytes, id)| {
+            ClusterCommand::CreateToLoad { name, quota_bytes, load: LoadId(id.unwrap_or(0)) }
+        }),
+        any::<u64>().prop_map(|id| ClusterCommand::GroupLoaded { group: GroupId(id) }),
+        (
+            any::<u64>(),
+            vec(
+                (
+                    (0..quorate_engine::types::group::LIMITS as u8)
+                        .prop_map(quorate_engine::types::group::LimitId),
+                    any::<u64>()
+                ),
+                0..3
+            )
+        )
+            .prop_map(|(id, limits)| ClusterCommand::SetLimits { group: GroupId(id), limits }),
+        place_command().prop_map(ClusterCommand::Place),
+        node().prop_map(|id| ClusterCommand::PromoteWhenReady { id }),
+        ".{0,8}".prop_map(|target| ClusterCommand::SetDowngrade { target }),
+        any::<(u32, [u64; 2])>().prop_map(|(version, members)| ClusterCommand::SetClusterVersion {
+            version: quorate_engine::types::version::ClusterVersion(version),
+            members: members.map(NodeId).to_vec(),
+        }),
+    ]
+}
+
+pub fn proposal() -> impl Strategy<Value = Proposal> {
+    let caller =
+        (name(), any::<u64>()).prop_map(|(user, auth_revision)| Caller { user, auth_revision });
+    let command = prop_oneof![
+        4 => command().prop_map(AnyCommand::Keyspace),
+        1 => root_command().prop_map(AnyCommand::Root),
+    ];
+    (any::<u64>(), number(), option::of(caller), command).prop_map(
+        |(origin, seq, caller, command)| Proposal {
+            id: RequestId { origin, seq },
+            caller,
+            command,
+        },
+    )
+}

@@ -1,0 +1,15 @@
+//! The binary encoding of a keyspace's commands in the Raft log.
+//!
+//! It uses the building blocks of `quorate_engine::codec`, and follows the same rules: decoders never
+//! panic, each value has exactly one encoding, and tags are never reused.
+
+#[cfg(test)]
+pub mod arbitrary;
+mod auth;
+pub mod command;
+mod key_range;
+pub mod load;
+#[doc(hidden)]
+pub mod migration;
+#[cfg(test)]
+mod tests;

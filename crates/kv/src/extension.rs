@@ -1,0 +1,200 @@
+//! The etcd-specific extension of the engine's core: its state, and the hooks that the core calls.
+
+use super::action::{KvAction, KvAnswer};
+use super::compactor::Compactor;
+use super::deletions::Deletions;
+use super::leases::{GroupLeases, LeaseQuery, LeaseReader};
+use super::mvcc::{Deletion, Keyspace};
+use super::request::Unproposed;
+use super::retention::Retention;
+use super::types::command::{AlarmAction, AlarmRequest};
+use super::types::{Command, GroupId, LogIndex, NodeId};
+use super::{Changes, Core, Effect, KvEffect, Request, admission, compactor, deletions, leases};
+use crate::types::limits;
+use bytes::Bytes;
+use quorate_engine::core::action::Token;
+use quorate_engine::core::config::CoreConfig;
+use quorate_engine::extension::CoreHooks;
+use quorate_engine::types::AlarmKind;
+use quorate_raft::types::prng::Prng;
+
+/// The settings of the core's etcd-specific extension.
+#[derive(Clone, Debug)]
+pub struct KvConfig {
+    /// Interval between checkpoints of long leases' remaining TTLs in the Raft log. `None` disables
+    /// them (etcd's default).
+    pub lease_checkpoint_ms: Option<u64>,
+    /// How much history automatic compaction keeps. `None` disables it.
+    pub auto_compaction: Option<Retention>,
+    /// Maximum total bytes of events queued in the watch streams of one keyspace.
+    pub watch_bytes_max: usize,
+}
+
+impl Default for KvConfig {
+    fn default() -> KvConfig {
+        KvConfig {
+            lease_checkpoint_ms: None,
+            auto_compaction: None,
+            watch_bytes_max: limits::WATCH_BUFFERS_BYTES_MAX,
+        }
+    }
+}
+
+/// The etcd-specific extension of the engine. Each core has one, which holds the state that is not
+/// per keyspace.
+#[derive(Debug)]
+pub struct KvExtension {
+    pub config: KvConfig,
+    pub(super) lease_ids: Prng,
+    pub(super) deletions: Deletions,
+    /// Whether the driver executes `KvEffect::Count`. Otherwise the apply worker counts.
+    #[doc(hidden)]
+    pub has_reader: bool,
+}
+
+/// The core's state for one keyspace.
+#[derive(Debug)]
+pub struct KvGroup {
+    pub(super) leases: GroupLeases,
+    /// The keyspace's latest revision. Its uncompacted history runs from `compacted` to this
+    /// revision.
+    pub(super) revision: i64,
+    pub(super) compacted: i64,
+    pub(super) compactor: Option<Compactor>,
+}
+
+impl Default for KvGroup {
+    fn default() -> KvGroup {
+        KvGroup { leases: GroupLeases::default(), revision: 0, compacted: -1, compactor: None }
+    }
+}
+
+/// The part of a `KvGroup` that stays in memory while its idle keyspace is evicted. A keyspace is
+/// evicted only if it has no leases.
+#[derive(Debug)]
+pub struct EvictedKvGroup {
+    timers_start_at: Option<LogIndex>,
+    revision: i64,
+    compacted: i64,
+    compactor: Option<Box<Compactor>>,
+}
+
+impl CoreHooks<Keyspace> for KvExtension {
+    type Config = KvConfig;
+    type Action = KvAction;
+    type Query = LeaseQuery;
+    type Answer = KvAnswer;
+    type Reader = LeaseReader;
+    type Group = KvGroup;
+    type EvictedGroup = EvictedKvGroup;
+
+    fn new(config: KvConfig, core: &CoreConfig) -> KvExtension {
+        KvExtension {
+            config,
+            lease_ids: Prng::stream(core.seed, "leases"),
+            deletions: Deletions::default(),
+            has_reader: false,
+        }
+    }
+
+    fn evict_group(group: &KvGroup) -> Option<EvictedKvGroup> {
+        (group.leases.is_empty() && !group.leases.has_source).then(|| EvictedKvGroup {
+            timers_start_at: group.leases.timers_start_at(),
+            revision: group.revision,
+            compacted: group.compacted,
+            compactor: group.compactor.clone().map(Box::new),
+        })
+    }
+
+    fn load_group(evicted: &EvictedKvGroup, is_leader: bool) -> KvGroup {
+        KvGroup {
+            leases: GroupLeases::empty(evicted.timers_start_at, is_leader),
+            revision: evicted.revision,
+            compacted: evicted.compacted,
+            compactor: evicted.compactor.as_deref().cloned(),
+        }
+    }
+
+    fn submit(core: &mut Core, group: GroupId, token: Token, mut request: Request) {
+        if let Err(error) = admission::prepare_proposal(core, group, &mut request.command) {
+            return core.respond(token, Err(error));
+        }
+        let unproposed = Unproposed { group, token, request };
+        match Deletion::of(&unproposed.request.command) {
+            None => admission::propose(core, unproposed),
+            Some(deletion) => deletions::propose_within_space(core, unproposed, deletion),
+        }
+    }
+
+    fn on_action(core: &mut Core, action: KvAction) {
+        match action {
+            KvAction::Lease { group, token, lease, renew } => {
+                core.begin_query(group, token, LeaseQuery::new([lease].into(), renew))
+            }
+            KvAction::Renew { group, token, leases } => {
+                core.begin_query(group, token, LeaseQuery::new(leases, true))
+            }
+            KvAction::Fence { group, token, alarm } => admission::fence(core, group, token, alarm),
+            KvAction::DeletionCounted(counting) => deletions::counted(core, *counting),
+        }
+    }
+
+    fn on_message(core: &mut Core, from: NodeId, message: &Bytes) {
+        leases::message_received(core, from, message);
+    }
+
+    fn dispatch_query(core: &mut Core, seq: u64) {
+        leases::dispatch(core, seq);
+    }
+
+    fn on_read(core: &mut Core, group: GroupId, reader: LeaseReader, is_confirmed: bool) {
+        match is_confirmed {
+            true => leases::confirmed(core, group, reader),
+            false => leases::read_failed(core, group, reader),
+        }
+    }
+
+    fn on_request_ended(&mut self, seq: u64) {
+        self.deletions.forget(seq);
+    }
+
+    fn on_tick(core: &mut Core) {
+        leases::retry(core);
+    }
+
+    fn on_scan(core: &mut Core, group: GroupId) {
+        leases::expire(core, group);
+        leases::checkpoint(core, group);
+        compactor::compact_history(core, group);
+    }
+
+    fn has_timers(group: &KvGroup, is_leader: bool) -> bool {
+        let has_history = |it: &Compactor| it.has_work(group.revision, group.compacted);
+        is_leader && !group.leases.is_empty() || group.compactor.as_ref().is_some_and(has_history)
+    }
+
+    fn on_leadership(core: &mut Core, group: GroupId, is_leader: bool) {
+        leases::leadership_changed(core, group, is_leader);
+    }
+
+    fn on_changes(core: &mut Core, group: GroupId, changes: Changes, is_snapshot: bool) {
+        let now = core.now_ms();
+        let state = &mut core.group_mut(group).extension;
+        (state.revision, state.compacted) = (changes.revision, changes.compact_revision);
+        state.leases.apply(changes.lease_changes, is_snapshot, now);
+        if let Some(done) =
+            state.compactor.as_mut().and_then(|it| it.compacted(now, state.compacted))
+        {
+            core.emit(Effect::Extension(KvEffect::AutoCompaction(group, done)));
+        }
+    }
+
+    fn on_progress(core: &mut Core, group: GroupId) {
+        leases::start_timers(core, group);
+    }
+
+    fn alarm_command(member: NodeId, kind: AlarmKind, is_raised: bool) -> Option<Request> {
+        let action = if is_raised { AlarmAction::Activate } else { AlarmAction::Deactivate };
+        Some(Command::Alarm(AlarmRequest { action, member, kind: Some(kind) }).into())
+    }
+}

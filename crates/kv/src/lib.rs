@@ -1,0 +1,43 @@
+//! etcd's semantics, as a state machine of the engine. Like the engine's core, this code is
+//! synchronous and deterministic.
+//!
+//! Each keyspace is one Raft group. [`mvcc::Keyspace`] is its state, and `machine` implements the
+//! engine's `StateMachine` trait for it. [`KvExtension`] adds what etcd does outside the log:
+//! admission checks, lease timers and automatic compaction.
+
+mod action;
+pub mod admission;
+mod aliases;
+mod apply_hooks;
+pub mod auth;
+pub mod codec;
+pub mod compactor;
+mod compat;
+pub mod deletions;
+mod effect;
+mod extension;
+pub mod lease_messages;
+pub mod leases;
+pub mod lessor;
+mod machine;
+pub mod mvcc;
+mod request;
+mod retention;
+#[doc(hidden)]
+pub mod status;
+pub mod types;
+
+#[doc(hidden)]
+pub use action::Counting;
+pub use action::{KvAction, KvAnswer};
+pub use aliases::{
+    Action, Answer, AppliedBatch, AppliedEntry, Applier, ApplyWorker, BootConfig, Core, Effect,
+    Engine, Outcome,
+};
+pub use effect::{Changes, Events, KvEffect};
+pub use extension::{KvConfig, KvExtension, KvGroup};
+pub use request::{AppliedCommand, Request, Response};
+
+// The names in release 0.2.
+#[doc(hidden)]
+pub use request::{AppliedCommand as Output, Response as Committed};

@@ -1,0 +1,173 @@
+//! Applies the steps of a migration, and refuses other changes while the keyspace has a source.
+//!
+//! `replica` has the steps that store the source's data.
+
+use super::error::ReadError;
+use super::key::META_MIGRATION;
+use super::load::ALL_LOADED;
+use super::write::Write;
+use super::{ApplyContext, Keyspace};
+use crate::codec::migration::{decode_state, encode_state};
+use crate::types::auth::AuthCommand;
+use crate::types::load::NUMBER_MAX;
+use crate::types::migration::{Access, Copying, Migration, MigrationCommand, Stage, Step};
+use crate::types::reply::LeaseChange;
+use crate::types::{ApiError, Command, Revision, StorageError};
+use quorate_raft::probes::probe;
+use std::sync::Arc;
+
+/// Refuses a step whose precondition does not hold.
+pub(super) fn require(holds: bool) -> Result<(), ApiError> {
+    if !holds {
+        probe("migration/step-superseded");
+    }
+    holds.then_some(()).ok_or(ApiError::Superseded)
+}
+
+impl Keyspace {
+    pub(super) fn load_migration(&mut self) -> Result<(), StorageError> {
+        let stored = self.meta.get(META_MIGRATION)?.map(|item| decode_state(&item.value));
+        let invalid = |_| StorageError::corrupt("keyspace", 0, "a migration", "invalid data");
+        self.migration = stored.transpose().map_err(invalid)?.map(Arc::new);
+        Ok(())
+    }
+
+    /// Returns whether another cluster decides, or last decided, this keyspace's contents.
+    #[doc(hidden)]
+    pub fn has_source(&self) -> bool {
+        self.migration.as_ref().is_some_and(|it| it.stage != Stage::Primary)
+    }
+
+    /// Refuses a command that would make the keyspace differ from its source.
+    pub(super) fn check_writable(&self, command: &Command) -> Result<(), ApiError> {
+        let is_local = matches!(
+            command,
+            Command::Migration(_)
+                | Command::Alarm(_)
+                | Command::Auth(AuthCommand::Authenticate { .. })
+        );
+        if is_local || !self.has_source() { Ok(()) } else { Err(ApiError::Following) }
+    }
+}
+
+impl Write<'_> {
+    /// Applies a step. Returns `None` if the budget has run out.
+    pub(super) fn migrate(
+        &mut self,
+        MigrationCommand { id, step }: &MigrationCommand,
+        at: &ApplyContext,
+    ) -> Result<Option<()>, ReadError> {
+        let current = self.keyspace.migration.clone().filter(|_| self.keyspace.has_source());
+        let mut next = match (&current, step) {
+            (Some(current), _) => Migration::clone(current),
+            (None, Step::Start { source, .. }) => self.begin(*id, source)?,
+            (None, _) => return Err(ApiError::Superseded.into()),
+        };
+        require(next.id == *id)?;
+        if !self.change_stage(&mut next, step)? {
+            require(next.is_active())?;
+            if self.replicate(&mut next, step, at)?.is_none() {
+                return Ok(None);
+            }
+        }
+        if !next.is_active() {
+            next.source = Arc::new(next.source.without_credentials());
+        }
+        if current.is_none() || next.stage == Stage::Primary {
+            self.lease_change(LeaseChange::HasSource(current.is_none()));
+        }
+        if current.as_deref() != Some(&next) {
+            let row = encode_state(&next);
+            self.state.digest.row(META_MIGRATION, Some(&row));
+            self.keyspace.meta.put(META_MIGRATION, row, true)?;
+            self.keyspace.migration = Some(Arc::new(next));
+        }
+        self.state.main = self.keyspace.state.revision + 1;
+        Ok(Some(()))
+    }
+
+    fn begin(&mut self, id: u64, source: &Arc<Access>) -> Result<Migration, ReadError> {
+        // A keyspace that has taken over never follows again, so a late `Start` cannot demote it.
+        let keyspace = &mut *self.keyspace;
+        let is_empty = keyspace.state.revision == 1 && keyspace.leases.is_empty();
+        require(is_empty && keyspace.state.compact_revision < 0 && keyspace.migration.is_none())?;
+        keyspace.set_next_chunk(ALL_LOADED)?;
+        Ok(Migration {
+            id,
+            source: source.clone(),
+            source_id: 0,
+            has_all_keyspaces: false,
+            stage: Stage::Following,
+            forwards: false,
+            switches: 0,
+            is_fenced: false,
+            copy: Some(Copying { id: 0, position: Revision::new(1, i64::MAX), revision: 0 }),
+            lease_steps: 0,
+            user_steps: 0,
+            users_version: None,
+            last_revision: 0,
+            reason: String::new(),
+        })
+    }
+
+    /// Applies `step` if it is one that changes the stage, and returns whether it is.
+    fn change_stage(&mut self, it: &mut Migration, step: &Step) -> Result<bool, ReadError> {
+        let is_steady = matches!(it.stage, Stage::Following | Stage::Forwarding);
+        let is_holding = |switch: &u64| it.stage == Stage::Holding && it.switches == *switch;
+        let is_at = |revision: &i64| it.copy.is_none() && self.keyspace.revision() == *revision;
+        match step {
+            Step::Start { source, source_id, has_all_keyspaces } => {
+                require([0, *source_id].contains(&it.source_id))?;
+                (it.source, it.source_id) = (source.clone(), *source_id);
+                it.has_all_keyspaces = *has_all_keyspaces;
+                if !it.is_active() {
+                    (it.stage, it.forwards, it.reason) = (Stage::Following, false, String::new());
+                }
+            }
+            Step::Forward => {
+                require(is_steady)?;
+                (it.stage, it.forwards) = (Stage::Forwarding, true);
+            }
+            Step::Hold { switch } => {
+                require(is_steady && it.switches.checked_add(1) == Some(*switch))?;
+                (it.stage, it.switches, it.is_fenced) = (Stage::Holding, *switch, true);
+            }
+            // This refuses the `Hold` of a switch that is still making its checks.
+            Step::Abort { switch } if is_steady && it.switches.checked_add(1) == Some(*switch) => {
+                it.switches = *switch;
+            }
+            Step::Abort { switch } => {
+                require(is_holding(switch))?;
+                probe("migration/switch-aborted");
+                it.stage = if it.forwards { Stage::Forwarding } else { Stage::Following };
+            }
+            Step::Unfenced { switch } => {
+                require(it.stage != Stage::Holding && it.switches == *switch)?;
+                it.is_fenced = false;
+            }
+            Step::Finish { switch, revision, lease_steps, user_steps } => {
+                require(is_holding(switch) && is_at(revision) && it.users_version.is_some())?;
+                require((it.lease_steps, it.user_steps) == (*lease_steps, *user_steps))?;
+                probe("migration/switch-finished");
+                (it.stage, it.last_revision) = (Stage::Primary, *revision);
+            }
+            Step::Promote { revision, skip_revisions } => {
+                require(is_at(revision) && (1..NUMBER_MAX).contains(skip_revisions))?;
+                probe("migration/promoted-without-source");
+                self.end_leases_without_keys()?;
+                self.keyspace.skip_revisions(*skip_revisions)?;
+                (it.stage, it.last_revision, it.is_fenced) = (Stage::Primary, *revision, false);
+            }
+            Step::Stop => {
+                require(!it.is_fenced)?;
+                it.stage = Stage::Stopped;
+            }
+            Step::Diverge { reason } => {
+                require(it.is_active())?;
+                (it.stage, it.reason) = (Stage::Diverged, reason.clone());
+            }
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+}

@@ -1,0 +1,186 @@
+//! etcd's v3 semantics for one keyspace, as a deterministic state machine over B+trees.
+//!
+//! A [`Keyspace`] is a replicated state machine. The same commands at the same log indexes give the
+//! same replies, events and state hash on every node and after every restart. Applying a command
+//! reads no clock, uses no randomness, and never depends on the progress of background work.
+//!
+//! ```text
+//!   Command + (index, term) ──▶ Keyspace::apply ──▶ Applied { reply, revision, events, … }
+//!                                   │ view()
+//!                                   ▼
+//!   RangeRequest ────────────▶ KeyspaceView ──▶ RangeRead   (any thread, never blocks apply)
+//!                                   │ feed
+//!                                   ▼
+//!   events ──────────────────▶ watch::Hub ──▶ WatchOut per stream
+//! ```
+//!
+//! ## Trees
+//!
+//! | kind | key | value |
+//! |---|---|---|
+//! | `BY_REV` | main, sub | every version of every key (`record`), for old reads, watch catch-up and HashKV |
+//! | `BY_KEY` | user key | the key's latest version, which is *live* unless it is a tombstone |
+//! | `BY_KEY_BUFFER` | user key | recent overwrites in a large keyspace, read as part of `BY_KEY` until merged into it |
+//! | `META` | see `key` | counters, state hashes, alarms, the source, users and roles |
+//! | `LEASES` | lease | TTL, checkpointed remaining TTL, index of the granting entry |
+//! | `LEASE_KEYS` | lease, key | empty; records that the key is attached to the lease |
+//!
+//! Two puts and a delete of `a`, then a put of `b`, leave:
+//!
+//! ```text
+//!   BY_REV  2.0 a=x v1      3.0 a=y v2 ←2.0     4.0 a ✝ ←3.0,2.0     5.0 b=z v1
+//!   BY_KEY  a → 4.0 ✝ (not live)      b → 5.0 =z v1 (live)
+//! ```
+//!
+//! The B+tree counts live keys in O(log n). A range at the latest revision reads only `BY_KEY` if
+//! the values are small. A read at an older revision starts at the key's latest version and follows
+//! the ancestor pointers in the records.
+//!
+//! ## Invariants
+//!
+//! - Each transaction that changes keys gets one main revision of its own; `sub` numbers its
+//!   changes from 0. Commands that change nothing leave the revision alone.
+//! - An error reply means that nothing was written.
+//! - A compaction takes effect logically when it is applied. The progress of `compact_step` is
+//!   never visible: reads below the compact revision are rejected, and feeds and hashes skip
+//!   versions that await removal.
+//! - `LEASE_KEYS` holds (lease, key) exactly while the key is live with that lease.
+//!
+//! ## Out of scope
+//!
+//! The engine, `member` and the rest of `kv` handle clocks, lease expiry and minimum TTLs, quotas,
+//! passwords and tokens, membership and wire encodings. Whatever apply needs from these is carried
+//! in the command.
+//!
+//! ## Why not one revision for an expiry of many leases?
+//!
+//! One `LeaseRevoke` may name many leases, to save log entries. Clients expect etcd's behaviour of
+//! one revision per lease, and a watcher should see the same events whether leases expire together
+//! or one by one. So each lease that has keys gets its own revision within the command.
+//!
+//! Read first: `apply`, then `put`, `range`, `record`.
+
+mod alarm;
+mod apply;
+mod auth;
+mod check;
+mod compact;
+mod compression;
+mod conversion;
+mod deferred_range;
+mod delete;
+mod delete_cost;
+mod error;
+mod feed;
+#[cfg(any(test, feature = "inside"))]
+mod fuzz;
+mod hash;
+mod history;
+mod import;
+mod index_entries;
+mod key;
+mod keyspace;
+mod lease;
+mod load;
+mod migration;
+mod put;
+mod range;
+mod range_read;
+mod record;
+mod replica;
+mod salvage;
+mod scan_cost;
+mod state_hash;
+mod txn;
+mod txn_plan;
+mod units;
+mod view;
+pub mod watch;
+mod work;
+mod write;
+
+#[cfg(test)]
+mod tests;
+
+pub use crate::types::reply::LeaseChange;
+pub use apply::Applied;
+#[doc(hidden)]
+pub use check::total_ops_max;
+pub use check::{check_delete, check_put, check_range, check_txn, is_read_only, quota_cost};
+#[cfg(any(test, feature = "inside"))]
+pub use compression::incompressible_text;
+pub use deferred_range::DeferredRange;
+pub(crate) use delete_cost::DeleteCounter;
+pub use delete_cost::{DeleteCost, Deletion};
+pub use error::ReadError;
+pub use feed::{Feed, FeedRevision};
+#[doc(hidden)]
+pub use feed::{FeedEnd, FeedLimits, event_bytes};
+#[cfg(any(test, feature = "inside"))]
+pub use fuzz::fuzz_record;
+pub use hash::{HashKv, HashRead};
+pub use history::{HistoryRead, HistoryValue};
+pub use import::{Import, ImportedState};
+pub use keyspace::{BY_KEY, BY_KEY_BUFFER, BY_REV, LEASE_KEYS, LEASES, META, TREE_KINDS};
+pub use lease::{LeaseInfo, LeaseKeysRead};
+pub use quorate_engine::ApplyContext;
+pub use range_read::{EntryCallback, RangeEntry, RangeRead, SuspendedRead, Totals};
+pub use record::NewRecord;
+#[doc(hidden)]
+pub use replica::LiveVersions;
+pub use salvage::Loss;
+#[doc(hidden)]
+pub use scan_cost::Scans;
+pub use txn::TxnRead;
+#[cfg(any(test, feature = "inside"))]
+pub use txn::complete;
+pub use view::KeyspaceView;
+#[doc(hidden)]
+pub use work::{long_keys, rewritten_keys};
+
+use super::auth::AuthState;
+use super::types::command::AlarmKind;
+use super::types::migration::Migration;
+use super::types::{GroupId, LogIndex, NodeId, Revision};
+use compact::CompactionRound;
+use conversion::Compression;
+use keyspace::State;
+use quorate_storage::btree::{Buffered, Tree};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use view::Pins;
+use write::WriteState;
+
+/// The raised alarms, by member.
+type Alarms = BTreeSet<(NodeId, AlarmKind)>;
+
+/// One keyspace. A single writer (the applier) owns it; readers take a [`KeyspaceView`].
+#[derive(Debug)]
+pub struct Keyspace {
+    group: GroupId,
+    by_rev: Tree,
+    by_key: Buffered,
+    meta: Tree,
+    leases: Tree,
+    lease_keys: Tree,
+    state: State,
+    alarms: Arc<Alarms>,
+    auth: Arc<AuthState>,
+    pins: Arc<Pins>,
+    /// Number of the next backup chunk that `load` expects.
+    next_chunk: u64,
+    /// Set if the keyspace follows another cluster, or has taken over from one.
+    migration: Option<Arc<Migration>>,
+    /// Whether events carry previous values.
+    want_prev_kv: bool,
+    /// The batch of obsolete versions that physical compaction is collecting or removing.
+    round: Option<CompactionRound>,
+    /// Number of versions written or removed since the keyspace was opened. `Pins` uses this count
+    /// to decide when to release an old tree root that it keeps for a paginated list.
+    changes: u64,
+    /// The applied index and the progress of compaction and compression, as last written to the
+    /// META tree. If the current values differ, `state` must be written again.
+    stored_progress: Option<(LogIndex, i64, Revision, Compression)>,
+    /// The large command that `apply_step` has begun and not finished.
+    suspended: Option<Box<WriteState>>,
+}

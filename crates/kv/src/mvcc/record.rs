@@ -1,0 +1,548 @@
+//! The encoding of one version of a key, in the by-revision and by-key trees.
+//!
+//! ```text
+//! flags (1)   1 tombstone · 2 the value is only in the by-revision tree · 4 has a lease
+//!             8 the key is omitted, because it is the tree's key · 16 the value is compressed
+//! main, sub                                          varints
+//! create revision, version, [lease, zigzag]          varints, absent in a tombstone
+//! depth, count, count × (main − ancestor's main, ancestor's sub)     varints
+//! [key length (varint), key,] value (the rest)
+//! ```
+//!
+//! A compressed value is its original length (a varint) and a zstd frame (`compression`).
+//!
+//! The by-revision tree holds every record in full, in write order. A put appends to its right
+//! edge, so a value is written once, next to values written at about the same time. The by-key tree
+//! holds one *index entry* per key: the record of the key's latest version, without the key. A
+//! value of a few bytes is inlined there, which costs little and saves a second lookup. A larger
+//! value is replaced by its length (a varint), so that a response can be sized without reading
+//! values. This keeps the by-key tree small, which matters because writes change its leaves at
+//! random.
+//!
+//! ## Ancestors: how an old version is found
+//!
+//! There is no index of old versions. Instead, a record points to older records of its key: first
+//! its parent (the version it replaced), then increasingly distant ones. With `depth` numbering the
+//! versions of a key from 1, the record at depth `d` points to `d − 1` and to the depths obtained
+//! by clearing the lowest set bits of `d − 1` one at a time:
+//!
+//! ```text
+//! depth   9 → 8             13 → 12, 8            16 → 15, 14, 12, 8
+//! ```
+//!
+//! A search hops to the farthest ancestor that is still too new, which halves the distance each
+//! time. A key with a million versions is searched in about twenty steps, a put adds no extra tree
+//! entry for history, and compaction finds an obsolete version through the record that replaced it.
+//!
+//! Pointers to ancestors at or below the compact revision are omitted, because no search may reach
+//! them. The pointer to the parent is the exception. The pointers depend only on the Raft log, so
+//! they are the same on every node.
+//!
+//! Why not an index entry for each old version? That would double the by-key work of every put and
+//! of every compacted revision, only to speed up a rare kind of read: the common case, a paginated
+//! list at a recent revision, is served from an old root of the by-key tree (`Pins`).
+
+use super::compression;
+use super::key::revision_key;
+use crate::types::reply::KeyValue;
+use crate::types::{LeaseId, Revision, StorageError};
+use bytes::Bytes;
+
+const TOMBSTONE: u8 = 1;
+const VALUE_APART: u8 = 2;
+const LEASED: u8 = 4;
+const KEY_APART: u8 = 8;
+const COMPRESSED: u8 = 16;
+
+/// Maximum size in bytes of a value that is also stored in the by-key tree. Inlining larger values
+/// would slow down keys-only ranges and counts, and enlarge the leaves that each put rewrites.
+pub(super) const INLINE_VALUE_MAX: usize = 32;
+
+/// A decoded record. Decoding is cheap, because the key and value are slices of the stored bytes.
+#[derive(Clone, Debug)]
+pub(super) struct Record {
+    pub revision: Revision,
+    pub create: i64,
+    pub version: i64,
+    pub lease: LeaseId,
+    flags: u8,
+    parts: Parts,
+    key: Bytes,
+    raw: Bytes,
+}
+
+/// The fields of a record to be written. A tombstone has `value: None`.
+#[derive(Clone, Copy, Debug)]
+pub struct NewRecord<'a> {
+    pub revision: Revision,
+    pub create: i64,
+    pub version: i64,
+    pub lease: LeaseId,
+    pub key: &'a [u8],
+    pub value: Option<&'a [u8]>,
+}
+
+/// The layout of an encoded record: the offsets of its sections. Also holds `depth`, the record's
+/// position in its key's chain of versions, starting at 1.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Parts {
+    depth: u64,
+    /// Offset and number of the ancestor pointers.
+    ancestors: (usize, usize),
+    /// Offset at which the record's header (flags, revisions, lease and ancestor pointers) ends,
+    /// and its key or value begins.
+    metadata_end: usize,
+    /// Offset of the value, which extends to the end of the record.
+    value_at: usize,
+}
+
+impl NewRecord<'_> {
+    fn flags(&self) -> u8 {
+        let tombstone = if self.value.is_none() { TOMBSTONE } else { 0 };
+        tombstone | if self.lease.is_none() { 0 } else { LEASED }
+    }
+
+    /// Whether clients can see this version; see [`Record::is_live`].
+    pub fn is_live(&self) -> bool {
+        self.value.is_some() && !self.key.is_empty()
+    }
+
+    /// Encodes this version into `out`, which must be empty.
+    ///
+    /// The record gets a pointer to `parent`, the key's previous version, unless `parent` is a
+    /// tombstone below the compact revision `compact`. It also gets pointers to some older
+    /// versions, but only to ones above `compact`.
+    pub(super) fn put(&self, parent: Option<&Record>, compact: i64, out: &mut Vec<u8>) -> Parts {
+        assert!(out.is_empty(), "record offsets assume an empty buffer");
+        let parent = parent.filter(|p| !(p.tombstone() && p.revision.main < compact));
+        let (depth, inherited) = match parent {
+            None => (1, Vec::new()),
+            Some(p) if p.revision.main <= compact => (2, Vec::new()),
+            Some(p) => (p.parts.depth.saturating_add(1), p.inherited(compact)),
+        };
+        let value = self.value.unwrap_or_default();
+        out.reserve(48 + 6 * inherited.len() + self.key.len() + value.len());
+        out.push(self.flags());
+        put_varint(out, self.revision.main as u64);
+        put_varint(out, self.revision.sub as u64);
+        if self.value.is_some() {
+            put_varint(out, self.create as u64);
+            put_varint(out, self.version as u64);
+            if !self.lease.is_none() {
+                put_varint(out, zigzag(self.lease.0));
+            }
+        }
+        put_varint(out, depth);
+        let count = usize::from(parent.is_some()) + inherited.len();
+        put_varint(out, count as u64);
+        let ancestors = (out.len(), count);
+        for ancestor in parent.map(|p| p.revision).iter().chain(&inherited) {
+            assert!(*ancestor < self.revision, "a version replaces an older one");
+            put_varint(out, (self.revision.main - ancestor.main) as u64);
+            put_varint(out, ancestor.sub as u64);
+        }
+        let metadata_end = out.len();
+        put_varint(out, self.key.len() as u64);
+        out.extend_from_slice(self.key);
+        let value_at = out.len();
+        out.extend_from_slice(value);
+        Parts { depth, ancestors, metadata_end, value_at }
+    }
+}
+
+impl Parts {
+    /// Returns the record `raw` with its value compressed, or `None` if it should be stored as it
+    /// is.
+    pub fn compress(&self, raw: &[u8]) -> Option<Vec<u8>> {
+        let (head, value) = raw.split_at(self.value_at);
+        if head[0] & (COMPRESSED | VALUE_APART) != 0 {
+            return None;
+        }
+        let frame = compression::compress(value)?;
+        let mut out = Vec::with_capacity(head.len() + 4 + frame.len());
+        out.extend_from_slice(head);
+        out[0] |= COMPRESSED;
+        put_varint(&mut out, value.len() as u64);
+        out.extend_from_slice(&frame);
+        Some(out)
+    }
+
+    /// Appends the by-key index entry for the full, uncompressed record `raw` to `out`.
+    pub fn put_index_entry(&self, raw: &[u8], out: &mut Vec<u8>) {
+        let value = &raw[self.value_at..];
+        let is_apart = value.len() > INLINE_VALUE_MAX;
+        let flags = out.len();
+        out.extend_from_slice(&raw[..self.metadata_end]);
+        out[flags] |= KEY_APART;
+        if is_apart {
+            out[flags] |= VALUE_APART;
+            put_varint(out, value.len() as u64);
+        } else {
+            out.extend_from_slice(value);
+        }
+    }
+}
+
+impl Record {
+    /// Encodes `new` as a record. `parent` is the key's previous version, and `compact` is the
+    /// compact revision; see [`NewRecord::put`].
+    pub fn encode(new: &NewRecord<'_>, parent: Option<&Record>, compact: i64) -> Record {
+        let mut out = Vec::new();
+        let parts = new.put(parent, compact, &mut out);
+        let raw = Bytes::from(out);
+        Record {
+            revision: new.revision,
+            create: new.create,
+            version: new.version,
+            lease: new.lease,
+            flags: new.flags(),
+            key: raw.slice(parts.value_at - new.key.len()..parts.value_at),
+            parts,
+            raw,
+        }
+    }
+
+    /// Returns the pointers to older versions that the key's next version copies from this record
+    /// (see "Ancestors" in the module documentation).
+    fn inherited(&self, compact: i64) -> Vec<Revision> {
+        let skip = self.parts.depth.trailing_zeros() as usize;
+        self.ancestors().skip(skip).take_while(|a| a.main > compact).collect()
+    }
+
+    /// Decodes a record from the by-revision tree.
+    pub fn decode(raw: Bytes) -> Result<Record, StorageError> {
+        Record::parse(None, raw).ok_or_else(|| {
+            StorageError::corrupt("keyspace", 0, "a key version record", "invalid data")
+        })
+    }
+
+    /// Like `decode`, but also checks that the record belongs under `tree_key` in the by-revision
+    /// tree. A scan that continues from a record's revision could otherwise loop forever.
+    pub fn decode_at(tree_key: &[u8], raw: Bytes) -> Result<Record, StorageError> {
+        let record = Record::decode(raw)?;
+        if tree_key != revision_key(record.revision) {
+            let found = format!("revision {} in another place", record.revision);
+            return Err(StorageError::corrupt("keyspace", 0, "records in revision order", found));
+        }
+        Ok(record)
+    }
+
+    /// Decodes the index entry that the by-key tree stores under `key`.
+    pub fn decode_index_entry(key: Bytes, raw: Bytes) -> Result<Record, StorageError> {
+        Record::parse(Some(key), raw).ok_or_else(invalid_index_entry)
+    }
+
+    fn parse(key: Option<Bytes>, raw: Bytes) -> Option<Record> {
+        let mut reader = VarintReader { bytes: &raw, at: 1 };
+        let flags = *raw.first()?;
+        let main = reader.non_negative()?;
+        let sub = reader.non_negative()?;
+        let (mut create, mut version, mut lease) = (0, 0, LeaseId::NONE);
+        if flags & TOMBSTONE == 0 {
+            create = reader.non_negative()?;
+            version = reader.non_negative()?;
+            if flags & LEASED != 0 {
+                lease = LeaseId(unzigzag(reader.varint()?));
+            }
+        }
+        let depth = reader.varint()?;
+        let count = reader.varint()?;
+        if depth == 0 || count > 64 {
+            return None;
+        }
+        let ancestors = (reader.at, count as usize);
+        for _ in 0..count {
+            let (distance, ancestor_sub) = (reader.non_negative()?, reader.non_negative()?);
+            // An ancestor must be older, or following the pointers would never end.
+            if distance > main || (distance == 0 && ancestor_sub >= sub) {
+                return None;
+            }
+        }
+        let metadata_end = reader.at;
+        let key = if flags & KEY_APART != 0 {
+            key?
+        } else {
+            let length = usize::try_from(reader.varint()?).ok()?;
+            let from = reader.at;
+            reader.at = from.checked_add(length).filter(|end| *end <= raw.len())?;
+            raw.slice(from..reader.at)
+        };
+        let (revision, value_at) = (Revision::new(main, sub), reader.at);
+        Some(Record {
+            revision,
+            create,
+            version,
+            lease,
+            flags,
+            parts: Parts { depth, ancestors, metadata_end, value_at },
+            key,
+            raw,
+        })
+    }
+
+    pub fn tombstone(&self) -> bool {
+        self.flags & TOMBSTONE != 0
+    }
+    /// Whether clients can see this version. They cannot see a tombstone, or a record with an empty
+    /// key. Such a record marks the last revision that a restore skipped (`--bump-revision`). etcd
+    /// writes the same marker and includes it in its hashes.
+    pub fn is_live(&self) -> bool {
+        !self.tombstone() && !self.key.is_empty()
+    }
+    pub fn raw(&self) -> &Bytes {
+        &self.raw
+    }
+    pub fn key(&self) -> &Bytes {
+        &self.key
+    }
+    /// Returns whether this record holds its value. An index entry may not.
+    pub fn has_value(&self) -> bool {
+        self.flags & VALUE_APART == 0
+    }
+    /// Returns the value, or `None` if it is stored only in the by-revision tree.
+    pub fn value(&self) -> Result<Option<Bytes>, StorageError> {
+        if !self.has_value() {
+            return Ok(None);
+        }
+        if self.flags & COMPRESSED == 0 {
+            return Ok(Some(self.raw.slice(self.parts.value_at..)));
+        }
+        let mut reader = VarintReader { bytes: &self.raw, at: self.parts.value_at };
+        let len = reader.varint().and_then(|len| usize::try_from(len).ok());
+        let value = len.and_then(|len| compression::decompress(&self.raw[reader.at..], len));
+        let expected = || format!("a compressed value at revision {}", self.revision);
+        let invalid = || StorageError::corrupt("keyspace", 0, expected(), "invalid data");
+        value.map(|value| Some(value.into())).ok_or_else(invalid)
+    }
+    /// Borrows the value of a record that `encode` has returned.
+    pub fn new_value(&self) -> &[u8] {
+        assert!(self.flags & (VALUE_APART | COMPRESSED) == 0, "a new record contains its value");
+        &self.raw[self.parts.value_at..]
+    }
+    /// Returns this record with its value compressed, or `None` if it should be stored as it is.
+    pub fn compressed(&self) -> Option<Bytes> {
+        self.parts.compress(&self.raw).map(Bytes::from)
+    }
+    /// Returns the length of the value in bytes, or `None` if this record holds neither the value
+    /// nor its length.
+    pub fn value_len(&self) -> Option<usize> {
+        if self.flags & (VALUE_APART | COMPRESSED) == 0 {
+            return Some(self.raw.len() - self.parts.value_at);
+        }
+        usize::try_from(VarintReader { bytes: &self.raw, at: self.parts.value_at }.varint()?).ok()
+    }
+    /// Returns the number of bytes by which compression has shortened this record.
+    pub fn saved_bytes(&self) -> u64 {
+        let len = self.value_len().filter(|_| self.flags & COMPRESSED != 0).unwrap_or(0);
+        len.saturating_sub(self.raw.len() - self.parts.value_at) as u64
+    }
+    /// Returns the revision of the key's previous version. Returns `None` if there was none, or if
+    /// it was a tombstone that was already compacted when this version was written.
+    pub fn parent(&self) -> Option<Revision> {
+        self.ancestors().next()
+    }
+    /// Older versions of the key, newest (the parent) first.
+    pub fn ancestors(&self) -> impl Iterator<Item = Revision> + '_ {
+        let mut reader = VarintReader { bytes: &self.raw, at: self.parts.ancestors.0 };
+        (0..self.parts.ancestors.1).map_while(move |_| {
+            let main = self.revision.main - reader.non_negative()?;
+            Some(Revision::new(main, reader.non_negative()?))
+        })
+    }
+    /// Returns the by-key index entry for this full, uncompressed record.
+    pub fn index_entry(&self) -> Bytes {
+        let mut out = Vec::with_capacity(self.parts.metadata_end + INLINE_VALUE_MAX);
+        self.parts.put_index_entry(&self.raw, &mut out);
+        Bytes::from(out)
+    }
+    /// Returns the key-value pair that a client sees, with the given value.
+    pub fn key_value(&self, value: Bytes) -> KeyValue {
+        KeyValue {
+            key: self.key.clone(),
+            value,
+            create_revision: self.create,
+            mod_revision: self.revision.main,
+            version: self.version,
+            lease: self.lease,
+        }
+    }
+}
+
+/// Returns whether an encoded index entry is a tombstone, and its lease.
+pub(super) fn tombstone_and_lease(raw: &[u8]) -> Result<(bool, LeaseId), StorageError> {
+    let read = || {
+        let flags = *raw.first()?;
+        if flags & (TOMBSTONE | LEASED) != LEASED {
+            return Some((flags & TOMBSTONE != 0, LeaseId::NONE));
+        }
+        let mut scan = VarintReader { bytes: raw, at: 1 };
+        for _ in ["main", "sub", "create", "version"] {
+            scan.non_negative()?;
+        }
+        Some((false, LeaseId(scan.signed()?)))
+    };
+    read().ok_or_else(invalid_index_entry)
+}
+
+fn invalid_index_entry() -> StorageError {
+    StorageError::corrupt("keyspace", 0, "a valid key index entry", "invalid data")
+}
+
+pub(super) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
+    while value >= 0x80 {
+        out.push(value as u8 | 0x80);
+        value >>= 7;
+    }
+    out.push(value as u8);
+}
+
+pub(super) fn zigzag(value: i64) -> u64 {
+    ((value << 1) ^ (value >> 63)) as u64
+}
+
+pub(super) fn unzigzag(value: u64) -> i64 {
+    (value >> 1) as i64 ^ -((value & 1) as i64)
+}
+
+/// A varint reader. Its methods return `None` at the end of the input or on overflow.
+pub(super) struct VarintReader<'a> {
+    pub bytes: &'a [u8],
+    pub at: usize,
+}
+
+impl VarintReader<'_> {
+    pub fn varint(&mut self) -> Option<u64> {
+        let mut value = 0;
+        for shift in (0..64).step_by(7) {
+            let byte = *self.bytes.get(self.at)?;
+            self.at += 1;
+            if shift == 63 && byte > 1 {
+                return None;
+            }
+            value |= u64::from(byte & 0x7f) << shift;
+            if byte & 0x80 == 0 {
+                return Some(value);
+            }
+        }
+        None
+    }
+    /// Reads a varint that fits in a non-negative `i64`.
+    pub fn non_negative(&mut self) -> Option<i64> {
+        i64::try_from(self.varint()?).ok()
+    }
+    pub fn signed(&mut self) -> Option<i64> {
+        self.varint().map(unzigzag)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn make(main: i64, parent: Option<&Record>, compact: i64) -> Record {
+        let new = NewRecord {
+            revision: Revision::new(main, 0),
+            create: 2,
+            version: main - 1,
+            lease: LeaseId(-3),
+            key: b"key",
+            value: Some(b"value"),
+        };
+        Record::encode(&new, parent, compact)
+    }
+
+    #[test]
+    fn ancestors_are_the_cleared_bits_of_depth() {
+        let mut records: Vec<Record> = Vec::new();
+        for depth in 1..=200_u64 {
+            let record = make(depth as i64 + 1, records.last(), -1);
+            let mut expected = Vec::new();
+            let mut d = depth - 1;
+            while d > 0 {
+                expected.push(Revision::new(d as i64 + 1, 0));
+                d &= d - 1;
+            }
+            assert_eq!(record.ancestors().collect::<Vec<_>>(), expected, "depth {depth}");
+            records.push(record);
+        }
+    }
+
+    /// In store format 1, an index entry includes the key, and values of up to 512 bytes.
+    #[test]
+    fn format_1_index_entries_are_read() {
+        let whole = make(9, None, -1);
+        let index_entry =
+            Record::decode_index_entry(Bytes::from_static(b"key"), whole.raw().clone()).unwrap();
+        assert_eq!(index_entry.key(), whole.key());
+        assert_eq!(index_entry.value().unwrap(), whole.value().unwrap());
+    }
+
+    #[test]
+    fn compaction_cuts_ancestors() {
+        let mut last: Option<Record> = None;
+        for main in 2..40 {
+            last = Some(make(main, last.as_ref(), -1));
+        }
+        let next = make(40, last.as_ref(), 35);
+        assert!(next.ancestors().skip(1).all(|a| a.main > 35));
+        assert_eq!(next.parent(), Some(Revision::new(39, 0)));
+        let alone = make(41, Some(&next), 40);
+        assert_eq!(alone.ancestors().collect::<Vec<_>>(), [Revision::new(40, 0)]);
+    }
+
+    proptest! {
+        #[test]
+        fn comes_back(
+            main in 0..i64::MAX, sub in 0..1000_i64, create in 0..i64::MAX, version in 0..i64::MAX,
+            lease in any::<i64>(), key in prop::collection::vec(any::<u8>(), 0..20),
+            value in prop::option::of(prop::collection::vec(any::<u8>(), 0..60)),
+        ) {
+            let lease = if value.is_some() { LeaseId(lease) } else { LeaseId::NONE };
+            let revision = Revision::new(main, sub);
+            let new = NewRecord {
+                revision, create, version, lease, key: &key, value: value.as_deref(),
+            };
+            let record = Record::decode(Record::encode(&new, None, 0).raw().clone()).unwrap();
+            prop_assert_eq!(record.revision, revision);
+            prop_assert_eq!(record.lease, lease);
+            prop_assert_eq!(record.key(), &key[..]);
+            prop_assert_eq!(record.tombstone(), value.is_none());
+            let index_entry = Record::decode_index_entry(Bytes::from(key.clone()), record.index_entry()).unwrap();
+            prop_assert_eq!(index_entry.key(), &key[..]);
+            prop_assert_eq!(index_entry.value_len(), value.as_ref().map(Vec::len).or(Some(0)));
+            if value.as_ref().is_none_or(|value| value.len() <= INLINE_VALUE_MAX) {
+                prop_assert_eq!(index_entry.value().unwrap(), record.value().unwrap());
+            } else {
+                prop_assert_eq!(index_entry.value().unwrap(), None);
+            }
+            prop_assert_eq!(index_entry.ancestors().collect::<Vec<_>>(), record.ancestors().collect::<Vec<_>>());
+            if let Some(value) = value {
+                prop_assert_eq!(record.create, create);
+                prop_assert_eq!(record.version, version);
+                prop_assert_eq!(record.value().unwrap(), Some(value.into()));
+            }
+        }
+
+        #[test]
+        fn garbage_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..40)) {
+            let raw = Bytes::from(bytes);
+            let found = [Record::decode(raw.clone()), Record::decode_index_entry(Bytes::new(), raw)];
+            for record in found.into_iter().flatten() {
+                let _ = (record.ancestors().count(), record.value_len(), record.index_entry());
+                let _ = (record.value(), record.compressed());
+            }
+        }
+
+        #[test]
+        fn varints_come_back(value: u64, signed: i64) {
+            let mut out = Vec::new();
+            put_varint(&mut out, value);
+            put_varint(&mut out, zigzag(signed));
+            let mut scan = VarintReader { bytes: &out, at: 0 };
+            prop_assert_eq!(scan.varint(), Some(value));
+            prop_assert_eq!(scan.signed(), Some(signed));
+            prop_assert_eq!(scan.varint(), None);
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! Stores a source's revisions, leases, users and compactions in a keyspace that follows it.
+//!
+//! When the source has compacted revisions that the keyspace lacks, a snapshot is merged into the
+//! keyspace instead of replacing it:
+//!
+//! 1. `BeginCopy` adopts the source's compact revision.
+//! 2. `Forget` deletes each key whose latest version the snapshot lacks. The tombstone follows that
+//!    version directly, so it is below the compact revision and nobody sees it.
+//! 3. `Versions` appends the snapshot's newer versions.
+//! 4. `EndCopy` restarts the physical compaction, which removes what steps 2 and 3 made obsolete.
+//!
+//! The first copy is the same, with nothing to forget. An interrupted copy continues in the same way
+//! from a newer snapshot.
+
+use super::error::ReadError;
+use super::key::lease_key;
+use super::lease::{LeaseInfo, LeaseKeysRead};
+use super::load::is_valid;
+use super::migration::require;
+use super::record::Record;
+use super::view::KeyspaceView;
+use super::write::Write;
+use super::{ApplyContext, Keyspace};
+use crate::auth::AuthState;
+use crate::types::limits::LEASE_TTL_SECONDS_MAX;
+use crate::types::load::{NUMBER_MAX, Version};
+use crate::types::migration::{Copying, Migration, Step};
+use crate::types::reply::LeaseChange;
+use crate::types::{ApiError, LeaseId, Revision, StorageError};
+use bytes::Bytes;
+use quorate_raft::probes::probe;
+use quorate_storage::btree::Cursor;
+
+/// Added to a version's sub revision to get that of the tombstone which `Step::Forget` writes.
+const FORGOTTEN: i64 = NUMBER_MAX;
+
+fn are_valid(leases: &[(LeaseId, i64)]) -> bool {
+    leases.iter().all(|(id, ttl)| !id.is_none() && *ttl <= LEASE_TTL_SECONDS_MAX)
+}
+
+/// Returns the migration's copy, if it has this ID.
+fn copy_of(migration: &mut Migration, id: u64) -> Result<&mut Copying, ApiError> {
+    migration.copy.as_mut().filter(|it| it.id == id && id != 0).ok_or(ApiError::Superseded)
+}
+
+impl Write<'_> {
+    /// Applies a step that stores data. Returns `None` if the budget has run out, and then has not
+    /// changed `migration`.
+    pub(super) fn replicate(
+        &mut self,
+        migration: &mut Migration,
+        step: &Step,
+        at: &ApplyContext,
+    ) -> Result<Option<()>, ReadError> {
+        let (state, is_new) = (&self.keyspace.state, !self.state.position.has_begun);
+        let position = Revision::new(state.revision, i64::MAX);
+        match step {
+            Step::Revisions { versions, leases } => {
+                require(migration.copy.is_none() && are_valid(leases))?;
+                require(!is_new || are_consecutive(position, versions))?;
+                if self.append(versions)?.is_none() {
+                    return Ok(None);
+                }
+                self.grant_all(leases, false, at)?;
+            }
+            &Step::BeginCopy { copy, compact_revision } => {
+                require(copy.position == migration.copy.map_or(position, |it| it.position))?;
+                require((state.revision..NUMBER_MAX).contains(&copy.revision))?;
+                require((state.compact_revision..=copy.revision).contains(&compact_revision))?;
+                self.keyspace.state.revision = state.revision.max(compact_revision);
+                if compact_revision > self.keyspace.state.compact_revision {
+                    self.keyspace.compact(compact_revision)?;
+                }
+                migration.copy = Some(copy);
+            }
+            Step::Forget { copy, keys } => {
+                copy_of(migration, *copy)?;
+                return Ok(self.forget(keys)?);
+            }
+            Step::Versions { copy, versions, leases } => {
+                let copy = copy_of(migration, *copy)?;
+                let mut last = copy.position;
+                let mut fits = |it: &Version| {
+                    let ascends = std::mem::replace(&mut last, it.revision) < it.revision;
+                    ascends && it.revision.main <= copy.revision && is_valid(it)
+                };
+                require(versions.iter().all(&mut fits) && are_valid(leases))?;
+                if self.store_versions(versions)?.is_none() {
+                    return Ok(None);
+                }
+                copy.position = last;
+                self.grant_all(leases, false, at)?;
+            }
+            Step::EndCopy { copy, is_snapshot } => {
+                require(copy_of(migration, *copy)?.revision == state.revision)?;
+                migration.copy = None;
+                if *is_snapshot {
+                    self.keyspace.restart_compaction();
+                }
+            }
+            Step::Leases { number, granted, ended } => {
+                require(*number == migration.lease_steps && are_valid(granted))?;
+                migration.lease_steps += 1;
+                self.grant_all(granted, true, at)?;
+                ended.iter().try_for_each(|id| self.end_lease(*id))?;
+            }
+            Step::Users { number, version, rows } => {
+                let users = AuthState::load(rows.clone()).map_err(|_| ApiError::Superseded)?;
+                require(*number == migration.user_steps && users.revision() < NUMBER_MAX as u64)?;
+                (migration.user_steps, migration.users_version) = (number + 1, Some(*version));
+                self.replace_users(users)?;
+            }
+            Step::UsersChanged => {
+                (migration.user_steps, migration.users_version) = (migration.user_steps + 1, None);
+            }
+            &Step::Compact { revision } => {
+                require(migration.copy.is_none() && revision <= state.revision)?;
+                if revision > state.compact_revision {
+                    self.keyspace.compact(revision)?;
+                }
+            }
+            _ => unreachable!("`change_stage` has applied the other steps"),
+        }
+        Ok(Some(()))
+    }
+
+    /// Stores whole revisions with their watch events.
+    fn append(&mut self, versions: &[Version]) -> Result<Option<()>, StorageError> {
+        for version in &versions[self.state.position.versions..] {
+            if self.budget == 0 {
+                return Ok(None);
+            }
+            self.state.position.versions += 1;
+            if version.revision.sub == 0 {
+                self.end_revision();
+            }
+            let latest = self.keyspace.latest_version(&version.key)?;
+            self.store(latest.as_ref(), &version.into())?;
+            self.reattach(latest, version)?;
+        }
+        self.end_revision();
+        self.keyspace.state.revision = self.state.main - 1;
+        Ok(Some(()))
+    }
+
+    fn forget(&mut self, keys: &[Bytes]) -> Result<Option<()>, StorageError> {
+        for key in &keys[self.state.position.versions..] {
+            if self.budget == 0 {
+                return Ok(None);
+            }
+            self.state.position.versions += 1;
+            let compacted = self.keyspace.state.compact_revision;
+            let latest = self.keyspace.latest_version(key)?;
+            let latest = latest.filter(|it| it.is_live() && it.revision.main < compacted);
+            let Some(Revision { main, sub }) = latest.as_ref().map(|it| it.revision) else {
+                continue;
+            };
+            probe("migration/key-forgotten");
+            let tombstone = Version {
+                revision: Revision::new(main, sub.saturating_add(FORGOTTEN)),
+                create: 0,
+                version: 0,
+                lease: LeaseId::NONE,
+                key: key.clone(),
+                value: None,
+            };
+            self.store_record(latest.as_ref(), &(&tombstone).into())?;
+            self.reattach(latest, &tombstone)?;
+        }
+        Ok(Some(()))
+    }
+
+    /// Grants the missing leases. If `replaces`, also corrects the TTLs of the others.
+    fn grant_all(
+        &mut self,
+        leases: &[(LeaseId, i64)],
+        replaces: bool,
+        at: &ApplyContext,
+    ) -> Result<(), StorageError> {
+        for &(id, ttl_seconds) in leases {
+            if replaces || !self.keyspace.has_lease(id)? {
+                let lease = LeaseInfo { id, ttl_seconds, granted: at.index, ..Default::default() };
+                self.keyspace.leases.put(&lease_key(id), lease.encode(), true)?;
+                self.lease_change(LeaseChange::Granted { id, ttl_seconds });
+            }
+        }
+        Ok(())
+    }
+
+    /// The deletions of an expiry arrive before the list that lacks the lease. If the source is lost in
+    /// between, a keep-alive must not tell the holder that it still has the lease and its keys.
+    pub(super) fn end_leases_without_keys(&mut self) -> Result<(), StorageError> {
+        self.keyspace.view().leases()?.iter().try_for_each(|lease| self.end_lease(lease.id))
+    }
+
+    /// Removes a lease, unless it has keys. Those would otherwise never expire if the source is lost
+    /// before their deletion arrives.
+    fn end_lease(&mut self, id: LeaseId) -> Result<(), StorageError> {
+        let has_keys = LeaseKeysRead::new(&self.keyspace.lease_keys.view(), id)?.next_key()?;
+        if has_keys.is_none() && self.keyspace.leases.remove(&lease_key(id))?.is_some() {
+            self.lease_change(LeaseChange::Revoked { id });
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether `versions` are the changes that directly follow `last`.
+fn are_consecutive(mut last: Revision, versions: &[Version]) -> bool {
+    versions.iter().all(|it| {
+        let Revision { main, sub } = std::mem::replace(&mut last, it.revision);
+        let next = [Revision::new(main, sub.saturating_add(1)), Revision::new(main + 1, 0)];
+        next.contains(&it.revision) && !it.key.is_empty() && is_valid(it)
+    })
+}
+
+impl Keyspace {
+    /// Makes the physical compaction scan the whole history again.
+    fn restart_compaction(&mut self) {
+        (self.state.compacted, self.state.compact_scan) = (-1, Revision::new(0, 0));
+        self.round = None;
+    }
+}
+
+/// Reads a keyspace's history in revision order, to find the latest versions of its live keys.
+#[derive(Debug)]
+#[doc(hidden)]
+pub struct LiveVersions {
+    view: KeyspaceView,
+    cursor: Cursor,
+}
+
+impl LiveVersions {
+    pub fn new(view: KeyspaceView) -> Result<LiveVersions, StorageError> {
+        let mut cursor = view.reads().by_rev.cursor_once();
+        cursor.seek_first()?;
+        Ok(LiveVersions { view, cursor })
+    }
+
+    /// Reads the next version. Returns it, with an empty value, if it is a live key's latest.
+    pub fn next(&mut self) -> Result<Option<Option<Version>>, StorageError> {
+        let Some((_, value, _)) = self.cursor.next()? else { return Ok(None) };
+        let record = Record::decode(value)?;
+        let is_live = record.is_live() && self.view.reads().is_newest_at(&record, i64::MAX)?;
+        let Record { revision, create, version, lease, .. } = record;
+        let (key, value) = (Bytes::copy_from_slice(record.key()), Some(Bytes::new()));
+        Ok(Some(is_live.then_some(Version { revision, create, version, lease, key, value })))
+    }
+}

@@ -1,0 +1,281 @@
+//! Immutable read snapshots (views) of a keyspace. This module also keeps (pins) old versions of
+//! the by-key tree, to speed up paginated lists.
+
+use super::range::TreeReader;
+use super::{Alarms, Keyspace};
+use crate::auth::AuthState;
+use crate::types::StorageError;
+use crate::types::command::{Command, PutRequest, RequestOp, TxnRequest};
+use crate::types::migration::{Migration, Stage};
+use quorate_raft::buggify;
+use quorate_storage::btree::View;
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// Maximum number of old versions of the by-key tree that are kept to speed up paginated lists
+/// (`Pins`). Each list in progress needs about one.
+const PINS_MAX: usize = 32;
+/// An old version of the by-key tree that is kept for a paginated list (`Pins`) is released after
+/// this many changes to the keyspace. Each change copies at most a leaf and its path, about 8 KiB.
+/// So an old version retains up to 32 MiB, an eighth of the default cache. At 1,000 writes per
+/// second, a list has about four seconds to finish.
+const PIN_AGE_CHANGES_MAX: u64 = 4096;
+/// An old version of the by-key tree that is kept for a paginated list (`Pins`) is released after
+/// this many checkpoints, even if its keyspace is idle. That is necessary because, while it is
+/// kept, no keyspace can reuse freed pages. Under light load there are two checkpoints per second.
+const PIN_AGE_CHECKPOINTS_MAX: u8 = 8;
+
+/// Old roots of the by-key tree, kept (pinned) to speed up paginated lists. A root is pinned when a
+/// range read is cut off by its limit, because the client will ask for the next page at the same
+/// revision. With the pinned root, that read is as cheap as one at the latest revision. Without it,
+/// the read gets the same result by walking back through each key's versions.
+#[derive(Debug, Default)]
+pub(super) struct Pins(Mutex<VecDeque<Pin>>);
+
+#[derive(Debug)]
+struct Pin {
+    revision: i64,
+    by_key: View,
+    /// The keyspace's change count (`Keyspace::changes`) in the view whose root is pinned. Used to
+    /// compute the pin's age.
+    changes: u64,
+    checkpoints: u8,
+}
+
+impl Pins {
+    fn lock(&self) -> MutexGuard<'_, VecDeque<Pin>> {
+        // Ignore poisoning: a panic cannot leave a partly added pin.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+    fn get(&self, revision: i64) -> Option<View> {
+        self.lock().iter().find(|pin| pin.revision == revision).map(|pin| pin.by_key.clone())
+    }
+    fn add(&self, revision: i64, by_key: &View, changes: u64) {
+        let mut pins = self.lock();
+        if pins.iter().any(|pin| pin.revision == revision) {
+            return;
+        }
+        if pins.len() == buggify::limit("list-pins", PINS_MAX, 1) {
+            pins.pop_front();
+        }
+        pins.push_back(Pin { revision, by_key: by_key.clone(), changes, checkpoints: 0 });
+    }
+    /// Releases the pinned roots that are more than `PIN_AGE_CHANGES_MAX` changes old. `changes` is
+    /// the keyspace's current change count. Does nothing if a reader holds the lock, because the
+    /// applier calls this for every new view and must not wait for readers.
+    pub fn expire(&self, changes: u64) {
+        if let Ok(mut pins) = self.0.try_lock()
+            && !buggify::sometimes("list-pins-locked", 2)
+        {
+            let age_max = buggify::limit("list-pin-age", PIN_AGE_CHANGES_MAX, 4);
+            pins.retain(|pin| changes.saturating_sub(pin.changes) <= age_max);
+        }
+    }
+    /// Called after each checkpoint. Releases the pinned roots that are more than
+    /// `PIN_AGE_CHECKPOINTS_MAX` checkpoints old.
+    pub fn age(&self) {
+        self.lock().retain_mut(|pin| {
+            pin.checkpoints += 1;
+            pin.checkpoints <= PIN_AGE_CHECKPOINTS_MAX
+        });
+    }
+    #[cfg(test)]
+    pub fn len(&self) -> usize {
+        self.lock().len()
+    }
+}
+
+/// An immutable view of a keyspace. Cloning is cheap. A view keeps its pages from being reused, so
+/// do not hold it longer than necessary.
+#[derive(Clone, Debug)]
+pub struct KeyspaceView(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    reads: TreeReader,
+    leases: View,
+    lease_keys: View,
+    alarms: Arc<Alarms>,
+    auth: Arc<AuthState>,
+    pins: Arc<Pins>,
+    changes: u64,
+    compaction_pending: bool,
+    loaded: Loaded,
+    migration: Option<Arc<Migration>>,
+    bytes: u64,
+    meta_bytes: u64,
+    saved_bytes: u64,
+}
+
+impl KeyspaceView {
+    pub(super) fn new(keyspace: &Keyspace) -> KeyspaceView {
+        KeyspaceView(Arc::new(Inner {
+            reads: keyspace.reads(keyspace.state.revision),
+            leases: keyspace.leases.view(),
+            lease_keys: keyspace.lease_keys.view(),
+            alarms: Arc::clone(&keyspace.alarms),
+            auth: Arc::clone(&keyspace.auth),
+            pins: Arc::clone(&keyspace.pins),
+            changes: keyspace.changes,
+            compaction_pending: keyspace.compaction_pending(),
+            loaded: keyspace.loaded(),
+            migration: keyspace.migration.clone(),
+            bytes: keyspace.bytes(),
+            meta_bytes: keyspace.meta.bytes(),
+            saved_bytes: keyspace.state.saved_bytes.unwrap_or(0),
+        }))
+    }
+
+    /// Returns a copy of this view whose trees are empty, so that it keeps no pages from being
+    /// reused. When a keyspace is removed from this member, tasks that still refer to the keyspace
+    /// get this copy.
+    pub fn emptied(&self) -> KeyspaceView {
+        let Inner { reads, leases, lease_keys, alarms, auth, changes, .. } = &*self.0;
+        KeyspaceView(Arc::new(Inner {
+            loaded: self.0.loaded,
+            migration: None,
+            reads: TreeReader {
+                by_key: reads.by_key.emptied(),
+                by_rev: reads.by_rev.emptied(),
+                ..reads.clone()
+            },
+            leases: leases.emptied(),
+            lease_keys: lease_keys.emptied(),
+            alarms: alarms.clone(),
+            auth: auth.clone(),
+            pins: Arc::default(),
+            changes: *changes,
+            compaction_pending: false,
+            bytes: 0,
+            meta_bytes: 0,
+            saved_bytes: 0,
+        }))
+    }
+
+    /// Whether the keyspace has no restore left to finish, so that it can serve clients. False
+    /// while a backup is partly restored. If the keyspace was created to receive a backup
+    /// (`is_restore_target`), also false before the first chunk arrives.
+    pub fn is_fully_restored(&self, is_restore_target: bool) -> bool {
+        self.0.loaded == Loaded::All || self.0.loaded == Loaded::Nothing && !is_restore_target
+    }
+
+    /// Returns the keyspace's migration, even if it has finished.
+    #[doc(hidden)]
+    pub fn migration(&self) -> Option<&Arc<Migration>> {
+        self.0.migration.as_ref()
+    }
+
+    /// Returns the keyspace's migration, unless the keyspace decides its own writes.
+    #[doc(hidden)]
+    pub fn source(&self) -> Option<&Arc<Migration>> {
+        self.migration().filter(|it| it.stage != Stage::Primary)
+    }
+
+    /// Returns whether the keys are partly copied from a source, and so must not be read.
+    #[doc(hidden)]
+    pub fn is_copying(&self) -> bool {
+        self.migration().is_some_and(|it| it.copy.is_some())
+    }
+
+    /// Returns whether the keyspace has any version of `key`, even a deletion.
+    #[doc(hidden)]
+    pub fn has_version_of(&self, key: &[u8]) -> Result<bool, StorageError> {
+        Ok(self.reads().by_key.get(key)?.is_some())
+    }
+
+    /// Returns an upper bound on the number of keys that `command` creates.
+    pub fn new_keys(&self, command: &Command) -> Result<u64, StorageError> {
+        match command {
+            Command::Put(put) => self.is_new(put).map(u64::from),
+            Command::Txn(txn) => self.new_keys_of(txn),
+            _ => Ok(0),
+        }
+    }
+
+    fn new_keys_of(&self, txn: &TxnRequest) -> Result<u64, StorageError> {
+        let new = |op: &RequestOp| match op {
+            RequestOp::Put(put) => self.is_new(put).map(u64::from),
+            RequestOp::Txn(nested) => self.new_keys_of(nested),
+            _ => Ok(0),
+        };
+        let branch = |ops: &[RequestOp]| ops.iter().map(new).sum::<Result<u64, _>>();
+        Ok(branch(&txn.success)?.max(branch(&txn.failure)?))
+    }
+
+    fn is_new(&self, put: &PutRequest) -> Result<bool, StorageError> {
+        Ok(!self.reads().by_key.get(&put.key)?.is_some_and(|item| item.live))
+    }
+
+    pub(super) fn reads(&self) -> &TreeReader {
+        &self.0.reads
+    }
+    /// Returns the old root of the by-key tree that is pinned at `revision`, if any.
+    pub(super) fn pinned(&self, revision: i64) -> Option<View> {
+        self.0.pins.get(revision)
+    }
+    pub(super) fn raised_alarms(&self) -> &Alarms {
+        &self.0.alarms
+    }
+    pub(super) fn lease_tree(&self) -> &View {
+        &self.0.leases
+    }
+    pub(super) fn lease_key_tree(&self) -> &View {
+        &self.0.lease_keys
+    }
+
+    /// Returns the latest revision in this view.
+    pub fn revision(&self) -> i64 {
+        self.0.reads.revision
+    }
+    /// Returns the revision below which reads are rejected, or −1 before the first compaction.
+    pub fn compact_revision(&self) -> i64 {
+        self.0.reads.compact_revision
+    }
+    /// Returns the keyspace's size in the store in bytes, including data not yet checkpointed.
+    pub fn bytes(&self) -> u64 {
+        self.0.bytes
+    }
+    /// Returns the size that the keyspace would have in the store without compression. Before cluster
+    /// version 3 this equals `bytes`, and it is too low while the history is being converted.
+    #[doc(hidden)]
+    pub fn uncompressed_bytes(&self) -> u64 {
+        self.0.bytes.saturating_add(self.0.saved_bytes)
+    }
+    /// Returns the size in bytes of the META tree, which holds users, roles and alarms.
+    pub fn meta_bytes(&self) -> u64 {
+        self.0.meta_bytes
+    }
+    /// Whether the last compaction still has versions to remove.
+    pub fn compaction_pending(&self) -> bool {
+        self.0.compaction_pending
+    }
+    /// Returns the number of live keys in the keyspace.
+    pub fn live_keys(&self) -> u64 {
+        self.0.reads.by_key.live()
+    }
+
+    /// Keeps (pins) this view's version of the by-key tree, so that the next pages of a paginated
+    /// list can be read from it.
+    pub(super) fn pin(&self) {
+        if self.0.loaded == Loaded::Part || self.is_copying() {
+            return;
+        }
+        self.0.pins.add(self.0.reads.revision, &self.0.reads.by_key, self.0.changes);
+    }
+
+    /// Returns the users and roles as of this view, so that a permission check and the read that it
+    /// allows see the same state.
+    pub fn auth(&self) -> &Arc<AuthState> {
+        &self.0.auth
+    }
+}
+
+/// How much of a backup has been restored into a keyspace through its Raft log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Loaded {
+    Nothing,
+    /// Only some of the backup's chunks have been applied. The latest revision may lack some of its
+    /// changes. Users and roles are missing, because they are in the last chunk.
+    Part,
+    All,
+}

@@ -1,0 +1,53 @@
+//! The limits of the etcd API, in addition to those of the engine.
+
+pub use quorate_engine::types::limits::*;
+
+/// Maximum bytes of partially received requests on one client thread. The same limit applies
+/// separately to the thread's unsent responses.
+pub const CLIENT_BUFFER_BYTES_MAX: usize = 128 << 20;
+/// Bytes by which a gRPC message may exceed the maximum request size, as in etcd.
+pub const GRPC_OVERHEAD_BYTES: usize = 512 * 1024;
+/// etcd's default for `--max-txn-ops`.
+pub const TXN_OPS_DEFAULT: usize = 128;
+/// Maximum nesting depth of txns. The decoder rejects deeper ones to protect the stack.
+pub const TXN_DEPTH_MAX: usize = 32;
+/// etcd's largest TTL, in seconds.
+pub const LEASE_TTL_SECONDS_MAX: i64 = 9_000_000_000;
+/// Maximum number of leases in one request to the core, or one message to the leader.
+#[doc(hidden)]
+pub const RENEWAL_BATCH_MAX: usize = 1_024;
+/// Maximum event bytes buffered for one watch stream. Beyond it, the stream's watchers become
+/// unsynced and catch up from the stored history.
+pub const WATCHER_BUFFER_BYTES_MAX: usize = 4 << 20;
+/// Maximum concurrent reads whose responses are too large to buffer. Each pins a view of the store
+/// and holds one chunk in memory.
+pub const LONG_READS_MAX: usize = 64;
+/// Maximum long reads waiting to start. Further ones get "too many requests".
+pub const LONG_READS_WAITING_MAX: usize = 1_024;
+/// Maximum total memory for sorting ranges by a field other than the key. This is enough to sort
+/// 1.6 million keys by a numeric field.
+pub const ORDER_BYTES_MAX: usize = 64 << 20;
+/// Maximum unsent bytes on all watch streams together. Beyond it, watchers become unsynced and
+/// catch up from the stored history.
+pub const WATCH_BUFFERS_BYTES_MAX: usize = 256 << 20;
+/// Maximum watchers on one stream. The limit bounds latency: an event must be delivered to all
+/// matching watchers before the next event can be.
+pub const WATCHERS_PER_STREAM_MAX: usize = 32_768;
+/// A watcher whose key and range end total at most this size does not count toward
+/// `WATCH_KEYS_BYTES_MAX`.
+pub const WATCH_KEY_BYTES_FREE: usize = 4 << 10;
+/// Maximum total size of the watched keys and range ends of one keyspace on one member. Only
+/// watchers above `WATCH_KEY_BYTES_FREE` count.
+pub const WATCH_KEYS_BYTES_MAX: usize = 64 << 20;
+/// Maximum watchers of one keyspace on one member. Each takes about half a kilobyte.
+pub const WATCHERS_MAX: usize = 262_144;
+/// A keyspace's uncompressed size may be this many times its quota. Kubernetes objects, JSON and
+/// text compress by far less.
+#[doc(hidden)]
+pub const UNCOMPRESSED_QUOTAS_MAX: u64 = 100;
+/// In a large key index, two keys may share a prefix of at most this size. Inner nodes hold such
+/// prefixes, and a write copies one node on each level.
+#[doc(hidden)]
+pub const SHARED_PREFIX_BYTES_MAX: usize = 256 << 10;
+/// A key index of at most this size has too few levels for shared prefixes to matter.
+pub(crate) const SMALL_INDEX_BYTES: u64 = 8 << 20;

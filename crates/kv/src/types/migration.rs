@@ -1,0 +1,231 @@
+//! The replicated state of a keyspace that follows another cluster, its *source*, and the commands
+//! that change that state. The server's `migration` proposes them, and `mvcc::migration` applies them.
+//!
+//! Every command states what its proposer has seen, and is refused if the state has moved on. So a
+//! command that is repeated, delayed or proposed by a deposed leader does no harm.
+
+use super::load::Version;
+use super::{LeaseId, Revision};
+use bytes::Bytes;
+use std::fmt;
+use std::sync::Arc;
+
+/// How to reach a source. Its `Debug` output omits the credentials.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Access {
+    pub endpoints: Vec<String>,
+    /// The keyspace of a Quorate source, or empty for the one that the endpoints select.
+    pub keyspace: String,
+    pub user: String,
+    pub password: String,
+    /// PEM data. Each may be empty.
+    pub ca: Bytes,
+    pub certificate: Bytes,
+    pub key: Bytes,
+    pub skips_verification: bool,
+}
+
+impl Access {
+    pub(crate) fn without_credentials(&self) -> Access {
+        let (endpoints, keyspace) = (self.endpoints.clone(), self.keyspace.clone());
+        Access { endpoints, keyspace, ..Access::default() }
+    }
+}
+
+impl fmt::Debug for Access {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Access { endpoints, keyspace, .. } = self;
+        let mut shown = f.debug_struct("Access");
+        shown.field("endpoints", endpoints).field("keyspace", keyspace).finish_non_exhaustive()
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stage {
+    /// The keyspace copies the source's changes, and refuses writes.
+    Following,
+    /// As `Following`, but the keyspace passes writes to the source.
+    Forwarding,
+    /// A switch is running. Writes wait, and the source may be fenced.
+    Holding,
+    /// The operator has stopped the migration. The keyspace stays read-only.
+    Stopped,
+    /// As `Stopped`, because the source does not continue the keyspace's history.
+    Diverged,
+    /// The keyspace has taken over, and decides its own writes.
+    Primary,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Migration {
+    /// A random number, from which the IDs of the fences are derived.
+    pub id: u64,
+    pub source: Arc<Access>,
+    /// The source's cluster ID, or 0 until it has been looked up by the keyspace's name.
+    pub source_id: u64,
+    /// Whether the source's named keyspaces are followed too. Only for the default keyspace.
+    pub has_all_keyspaces: bool,
+    pub stage: Stage,
+    /// Whether an aborted switch returns to `Stage::Forwarding`.
+    pub forwards: bool,
+    /// The number of switches that have begun, or were prevented.
+    pub switches: u64,
+    /// Whether the last switch may have left its fence on the source.
+    pub is_fenced: bool,
+    /// Set while the keys are no state that the source ever had. They must not be read then.
+    pub copy: Option<Copying>,
+    /// The numbers of `Step::Leases`, and of `Step::Users` and `Step::UsersChanged`, so far.
+    pub lease_steps: u64,
+    pub user_steps: u64,
+    /// Identifies the source's users and roles that the keyspace has. `None` if they are outdated.
+    pub users_version: Option<u64>,
+    /// In `Stage::Primary`, the last revision that came from the source.
+    pub last_revision: i64,
+    /// In `Stage::Diverged`, the evidence.
+    pub reason: String,
+}
+
+/// The progress of copying a snapshot, or a revision that is too large for one log entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Copying {
+    /// A random number, so that two copies cannot mix.
+    pub id: u64,
+    /// The last version that is stored.
+    pub position: Revision,
+    /// The revision at which the copy will be complete, or 0 before the first copy begins.
+    pub revision: i64,
+}
+
+impl Migration {
+    /// Returns whether members exchange requests with the source.
+    pub fn is_active(&self) -> bool {
+        matches!(self.stage, Stage::Following | Stage::Forwarding | Stage::Holding)
+    }
+
+    /// Returns the member ID under which the switch with this number raises its alarm. Each switch has
+    /// its own, so that a late request to lift an earlier fence cannot lift a later one.
+    pub fn fence(&self, switch: u64) -> u64 {
+        self.id.wrapping_add(switch)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MigrationCommand {
+    /// `Migration::id`.
+    pub id: u64,
+    pub step: Step,
+}
+
+/// Pairs of a lease's ID and its TTL in seconds.
+pub type Ttls = Vec<(LeaseId, i64)>;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Gives an empty keyspace a source, changes how its source is reached, or resumes following.
+    Start {
+        source: Arc<Access>,
+        source_id: u64,
+        has_all_keyspaces: bool,
+    },
+    /// Appends whole revisions, and grants the leases that they use.
+    Revisions {
+        versions: Vec<Version>,
+        leases: Ttls,
+    },
+    /// Begins or replaces a copy, which continues from `copy.position`.
+    BeginCopy {
+        copy: Copying,
+        compact_revision: i64,
+    },
+    /// Deletes keys that the source changed or deleted in revisions that it has compacted.
+    Forget {
+        copy: u64,
+        keys: Vec<Bytes>,
+    },
+    Versions {
+        copy: u64,
+        versions: Vec<Version>,
+        leases: Ttls,
+    },
+    /// Only a snapshot can have stored versions below the compact revision.
+    EndCopy {
+        copy: u64,
+        is_snapshot: bool,
+    },
+    /// `number` is `Migration::lease_steps` from before the source was read.
+    Leases {
+        number: u64,
+        granted: Ttls,
+        ended: Vec<LeaseId>,
+    },
+    /// `number` is `Migration::user_steps` from before the source was read.
+    Users {
+        number: u64,
+        version: u64,
+        rows: Vec<(Bytes, Bytes)>,
+    },
+    /// Marks the users and roles as outdated.
+    UsersChanged,
+    Compact {
+        revision: i64,
+    },
+    Forward,
+    /// Begins the switch with this number.
+    Hold {
+        switch: u64,
+    },
+    /// Ends the switch with this number, or prevents it if it is the next.
+    Abort {
+        switch: u64,
+    },
+    /// Records that the fence of an aborted switch has been lifted.
+    Unfenced {
+        switch: u64,
+    },
+    /// Completes a switch, if the keyspace still is in the state that was compared with the source.
+    Finish {
+        switch: u64,
+        revision: i64,
+        lease_steps: u64,
+        user_steps: u64,
+    },
+    /// Takes over from a lost source at `revision`, and skips those that the source may have used.
+    Promote {
+        revision: i64,
+        skip_revisions: i64,
+    },
+    Stop,
+    Diverge {
+        reason: String,
+    },
+}
+
+impl Step {
+    /// Returns the key versions that the step stores.
+    #[doc(hidden)]
+    pub fn versions(&self) -> &[Version] {
+        match self {
+            Step::Revisions { versions, .. } | Step::Versions { versions, .. } => versions,
+            _ => &[],
+        }
+    }
+
+    /// Returns whether the step changes keys or leases.
+    #[doc(hidden)]
+    pub fn changes_data(&self) -> bool {
+        self.has_no_events()
+            || matches!(self, Step::Revisions { .. } | Step::Leases { .. } | Step::Compact { .. })
+    }
+
+    /// Returns whether the step changes keys or the revision without watch events.
+    pub(crate) fn has_no_events(&self) -> bool {
+        matches!(
+            self,
+            Step::BeginCopy { .. }
+                | Step::Forget { .. }
+                | Step::Versions { .. }
+                | Step::EndCopy { .. }
+                | Step::Promote { .. }
+        )
+    }
+}
