@@ -15,6 +15,7 @@ use quorate_kv::types::limits::RENEWAL_BATCH_MAX;
 use quorate_kv::types::{ApiError, LeaseId};
 use quorate_kv::{Action, Answer, KvAction, KvAnswer};
 use quorate_raft::buggify;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -83,15 +84,23 @@ impl NodeHandle {
         view.auth().check_admin(caller.as_ref()).err()?;
         let caller = caller.map(Arc::new);
         let mut time_slice = TimeSlice::begin(self);
-        for (position, &lease) in leases.iter().enumerate() {
+        let mut sorted = leases.to_vec();
+        sorted.sort_unstable_by_key(|lease| lease.0 as u64);
+        sorted.dedup();
+        let mut refused = BTreeMap::new();
+        for part in sorted.chunks(slice_steps()).map(Vec::from) {
             let (view, caller) = (view.clone(), caller.clone());
-            let check = move || view.permits_lease(caller.as_deref(), need, lease);
-            if let Err(error) = self.read_short(check).await {
-                return Some((position, error));
+            match self.read_short(move || view.refused_leases(caller.as_deref(), need, &part)).await
+            {
+                Ok(found) => refused.extend(found),
+                Err(error) => return Some((0, error)),
             }
             time_slice.yield_if_over(self).await;
         }
-        None
+        leases
+            .iter()
+            .enumerate()
+            .find_map(|(position, lease)| Some((position, refused.remove(lease)?)))
     }
 
     /// Lists the keys of a lease. A long list shares the memory limit of sorted ranges.

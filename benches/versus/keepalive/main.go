@@ -70,6 +70,7 @@ type holder struct {
 	renewals atomic.Int64
 	// The keys of the leases that the client has stopped renewing.
 	abandoned sync.Map
+	firstLoss sync.Once
 }
 
 // hold grants a lease, attaches the key, and renews the lease in the background.
@@ -79,10 +80,15 @@ func (h *holder) hold(key string) {
 	}))
 	responses := must(h.client.KeepAlive(context.Background(), lease.ID))
 	go func() {
+		answers, last := 0, time.Now()
 		for range responses {
+			answers, last = answers+1, time.Now()
 			h.renewals.Add(1)
 		}
 		h.abandoned.Store(key, true)
+		h.firstLoss.Do(func() {
+			log.Printf("first loss: %s, after %d answers and then none for %v", key, answers, time.Since(last))
+		})
 	}()
 	_, err := retry(func(ctx context.Context) (*clientv3.PutResponse, error) {
 		return h.client.Put(ctx, key, "", clientv3.WithLease(lease.ID))

@@ -2,17 +2,16 @@
 
 use super::Keyspace;
 use super::error::ReadError;
-use super::key::META_AUTH;
-use super::lease::LeaseKeysRead;
+use super::key::{META_AUTH, attachment_key, lease_key};
 use super::view::KeyspaceView;
 use super::write::Write;
 use crate::auth::{AuthState, Need};
 use crate::types::auth::{AuthCommand, Caller, TokenChange};
 use crate::types::command::{Command, TxnRequest};
 use crate::types::reply::Reply;
-use crate::types::{KeyRange, LeaseId, LogIndex, StorageError};
+use crate::types::{ApiError, KeyRange, LeaseId, LogIndex, StorageError};
 use bytes::{BufMut, Bytes, BytesMut};
-use quorate_storage::btree::View;
+use quorate_storage::btree::{Cursor, View};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,6 +24,46 @@ pub(super) fn auth_row_key(row: &[u8]) -> Bytes {
     key.freeze()
 }
 
+/// A cursor over the keys of leases that only moves forward. Checking many leases in order thus reads
+/// each page once, where a search for each lease would take most of a renewal's time.
+struct Attachments {
+    cursor: Cursor,
+    current: Option<Bytes>,
+}
+
+impl Attachments {
+    /// Beyond this distance, a search is faster than stepping.
+    const STEPS_MAX: usize = 8;
+
+    fn of(lease_keys: &View) -> Attachments {
+        Attachments { cursor: lease_keys.cursor(), current: None }
+    }
+
+    /// Returns the lease's first key at or after `from`.
+    fn first(&mut self, id: LeaseId, from: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        let target = attachment_key(id, from);
+        for step in 0..=Self::STEPS_MAX {
+            if self.current.as_ref().is_some_and(|current| *current >= target) {
+                break;
+            }
+            let searches = self.current.is_none() || step == Self::STEPS_MAX;
+            if searches {
+                self.cursor.seek(&target)?;
+            }
+            self.current = self.cursor.next()?.map(|(key, ..)| key);
+            if self.current.is_none() {
+                break;
+            }
+        }
+        let prefix = lease_key(id);
+        Ok(self
+            .current
+            .as_ref()
+            .filter(|key| key.starts_with(&prefix))
+            .map(|key| key.slice(prefix.len()..)))
+    }
+}
+
 /// Returns the first key of a lease to which `caller` lacks the access `need`, if any. That key alone
 /// decides a permission check. A lease may have millions of keys, so this reads only one in each of
 /// the caller's ranges.
@@ -32,16 +71,16 @@ fn first_denied(
     auth: &AuthState,
     caller: Option<&Caller>,
     need: Need,
-    lease_keys: &View,
+    keys: &mut Attachments,
     id: LeaseId,
 ) -> Result<Vec<Bytes>, StorageError> {
-    let mut keys = LeaseKeysRead::new(lease_keys, id)?;
-    while let Some(key) = keys.next_key()? {
+    let mut from: &[u8] = &[];
+    while let Some(key) = keys.first(id, from)? {
         if auth.check_range(caller, need, &KeyRange::single(key.clone())).is_err() {
             return Ok(vec![key]);
         }
         let Some(next) = auth.next_denied(caller, need, &key) else { break };
-        keys.seek(next)?;
+        from = next;
     }
     Ok(Vec::new())
 }
@@ -56,7 +95,7 @@ fn check_command(
     // The puts of a txn often share a lease. A refusal ends the check, so one look is enough.
     let checked = RefCell::new(BTreeSet::new());
     let keys = |id: LeaseId| match checked.borrow_mut().insert(id) {
-        true => first_denied(auth, caller, Need::Write, &lease_keys(), id),
+        true => first_denied(auth, caller, Need::Write, &mut Attachments::of(&lease_keys()), id),
         false => Ok(Vec::new()),
     };
     let verdict = auth.check_command(caller, command, &keys).map_err(ReadError::from);
@@ -93,14 +132,48 @@ impl KeyspaceView {
         id: LeaseId,
     ) -> Result<(), ReadError> {
         self.auth().check_authenticated(caller)?;
-        let keys = || first_denied(self.auth(), caller, need, self.lease_key_tree(), id);
+        let keys = || {
+            first_denied(self.auth(), caller, need, &mut Attachments::of(self.lease_key_tree()), id)
+        };
         Ok(self.auth().check_lease(caller, need, keys)??)
+    }
+
+    /// Returns those of `leases` that `permits_lease` refuses, with its errors. The IDs must be distinct,
+    /// and ascend as unsigned numbers.
+    #[doc(hidden)]
+    pub fn refused_leases(
+        &self,
+        caller: Option<&Caller>,
+        need: Need,
+        leases: &[LeaseId],
+    ) -> Result<Vec<(LeaseId, ApiError)>, ReadError> {
+        assert!(
+            leases.is_sorted_by(|a, b| lease_key(*a) < lease_key(*b)),
+            "the cursor only moves forward"
+        );
+        self.auth().check_authenticated(caller)?;
+        let mut attachments = Attachments::of(self.lease_key_tree());
+        let mut refused = Vec::new();
+        for &id in leases {
+            let keys = || first_denied(self.auth(), caller, need, &mut attachments, id);
+            if let Err(error) = self.auth().check_lease(caller, need, keys)? {
+                refused.push((id, error));
+            }
+        }
+        Ok(refused)
     }
 
     /// Checks that `caller` may run a read-only txn.
     pub fn permits_txn(&self, caller: Option<&Caller>, txn: &TxnRequest) -> Result<(), ReadError> {
-        let keys =
-            |id: LeaseId| first_denied(self.auth(), caller, Need::Write, self.lease_key_tree(), id);
+        let keys = |id: LeaseId| {
+            first_denied(
+                self.auth(),
+                caller,
+                Need::Write,
+                &mut Attachments::of(self.lease_key_tree()),
+                id,
+            )
+        };
         Ok(self.auth().check_txn(caller, txn, &keys)??)
     }
 }

@@ -90,11 +90,6 @@ impl LeaseKeysRead {
         Ok(next.map(|(key, _, _)| key.slice(self.prefix.len()..)))
     }
 
-    /// Skips the keys before `key`.
-    pub(super) fn seek(&mut self, key: &[u8]) -> Result<(), StorageError> {
-        self.cursor.seek(&[&self.prefix, key].concat())
-    }
-
     /// Reads up to `steps` more keys, or fewer if they are long. Returns all keys once the last one
     /// has been read.
     pub fn advance(&mut self, mut steps: usize) -> Result<Option<Vec<Bytes>>, StorageError> {

@@ -141,3 +141,47 @@ fn checkpoints_set_and_clear_the_remainder() {
     assert_eq!(fixture.apply_in_term(&late, 5).reply, Err(ApiError::NotLeader));
     assert_eq!(remaining(&fixture), 0, "a deposed leader's checkpoint is ignored");
 }
+
+#[test]
+fn a_batch_of_leases_is_refused_exactly_where_a_key_is_out_of_reach() {
+    use crate::types::auth::{AuthCommand::*, Caller, Permission, PermissionKind};
+    let mut fixture = Fixture::new();
+    // Each bit of a lease's ID attaches one key, of which the user may write only "b" and "d".
+    let ids = (1..64).chain(-64..0);
+    for id in ids.clone() {
+        fixture.grant(id).unwrap();
+        for (bit, prefix) in ["a", "b", "c", "d", "e"].into_iter().enumerate() {
+            if id >> bit & 1 == 1 {
+                let key = format!("{prefix}{id}").into();
+                fixture.ok(Command::Put(PutRequest {
+                    key,
+                    lease: LeaseId(id),
+                    ..Default::default()
+                }));
+            }
+        }
+    }
+    let mut commands = Vec::new();
+    for name in ["root", "user"] {
+        commands.push(UserAdd { user: name.into(), password_hash: None });
+        commands.push(RoleAdd { role: name.into() });
+        commands.push(UserGrantRole { user: name.into(), role: name.into() });
+    }
+    for range in [KeyRange::new("b", "c"), KeyRange::new("d", "e")] {
+        let permission = Permission { kind: PermissionKind::Write, range };
+        commands.push(RoleGrantPermission { role: "user".into(), permission });
+    }
+    for command in commands.into_iter().chain([Enable]) {
+        fixture.ok(Command::Auth(command));
+    }
+    let view = fixture.keyspace.view();
+    let caller = Caller { user: "user".into(), auth_revision: view.auth().revision() };
+    for stride in [1, 3, 7, 31] {
+        let batch = Vec::from_iter(ids.clone().step_by(stride).map(LeaseId));
+        let denied = batch.iter().filter(|id| id.0 & 0b10101 != 0);
+        assert_eq!(
+            view.refused_leases(Some(&caller), crate::auth::Need::Write, &batch).unwrap(),
+            Vec::from_iter(denied.map(|id| (*id, ApiError::PermissionDenied)))
+        );
+    }
+}
