@@ -291,7 +291,7 @@ fn check_quota(
     source_quota_bytes: u64,
 ) -> Result<(), Status> {
     // Once the keyspace has the data, its own alarms report a lack of space.
-    if target.is_some_and(|it| it.view().source().is_some_and(|it| it.copy.is_none())) {
+    if target.is_some_and(|it| it.view().source().is_some_and(|it| it.stage.copy().is_none())) {
         return Ok(());
     }
     let (member, own) = (root.status(), target.map(NodeHandle::status));

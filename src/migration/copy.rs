@@ -242,7 +242,7 @@ impl Comparison {
         snapshot: &Arc<Snapshot>,
         meta: &KeyspaceMeta,
     ) -> Result<Comparison, Stop> {
-        let copy = view.migration().and_then(|it| it.copy);
+        let copy = view.migration().and_then(|it| it.stage.copy());
         let position = copy.map_or(Revision::new(view.revision(), i64::MAX), |it| it.position);
         let known_revision = copy.map_or(view.revision(), |it| it.revision);
         if meta.revision < known_revision {

@@ -22,7 +22,7 @@ use quorate_etcd_api::follower::source::{Known, Protocol, Source, Users, UsersPo
 use quorate_etcd_api::proto::mvccpb::Event;
 use quorate_kv::mvcc::KeyspaceView;
 use quorate_kv::types::ApiError;
-use quorate_kv::types::migration::{Migration, Stage, Step};
+use quorate_kv::types::migration::{Migration, Step};
 use quorate_raft::buggify;
 use quorate_raft::probes::probe;
 use std::collections::BTreeMap;
@@ -206,11 +206,11 @@ impl Driver<'_> {
         let has_users = self.source().protocol == Protocol::Native;
         loop {
             let (began, migration) = (self.node.now(), state(self.node)?);
-            if migration.stage == Stage::Holding {
+            if migration.stage.is_switching() {
                 self.finish_switch(&migration).await?;
                 continue;
             }
-            if migration.is_fenced || migration.switches > 0 && began >= fence_due {
+            if migration.stage.is_fenced() || migration.switches > 0 && began >= fence_due {
                 self.lift_fences(&migration).await?;
                 fence_due = began + FENCE_INTERVAL;
             }
@@ -221,7 +221,7 @@ impl Driver<'_> {
             } else {
                 self.synchronize(Depth::Revision).await?;
             }
-            let is_due = |it: &Migration| it.is_fenced || lacks_users(it);
+            let is_due = |it: &Migration| it.stage.is_fenced() || lacks_users(it);
             self.sleep_unless(began + POLL_INTERVAL, is_due).await;
         }
     }
@@ -299,7 +299,7 @@ impl Driver<'_> {
     /// that reading it has added there.
     async fn users_version(&self, poller: &mut UsersPoller) -> Result<(u64, u64), Stop> {
         // A switch must not wait for a snapshot merely because an hour has begun.
-        if state(self.node)?.stage != Stage::Holding {
+        if !state(self.node)?.stage.is_switching() {
             poller.set_salt(self.node.wall_ms() / PASSWORDS_INTERVAL_MS);
         }
         let entries = poller.poll(self.source()).await?;

@@ -24,7 +24,7 @@ use quorate_kv::Response;
 use quorate_kv::mvcc::KeyspaceView;
 use quorate_kv::types::auth::Caller;
 use quorate_kv::types::command::CompactRequest;
-use quorate_kv::types::migration::{Migration, Stage, Step};
+use quorate_kv::types::migration::{Migration, Step, Writes};
 use quorate_kv::types::reply::Reply;
 use quorate_kv::types::{ApiError, Command, LeaseId};
 use quorate_raft::probes::probe;
@@ -167,7 +167,7 @@ pub(crate) async fn change_users<'a>(
 /// Waits for the end of a switch, and returns the migration if the keyspace still has a source.
 async fn after_switch(node: &NodeHandle) -> Option<Arc<Migration>> {
     let settled = |view: &KeyspaceView| match view.source() {
-        Some(it) if it.stage == Stage::Holding => {
+        Some(it) if it.stage.is_switching() => {
             probe("migration/request-held");
             None
         }
@@ -186,7 +186,7 @@ async fn write<T>(
     let (deadline, mut is_current) = (node.now() + READ_TIMEOUT, false);
     loop {
         let Some(migration) = after_switch(node).await else { return Ok(None) };
-        if migration.stage == Stage::Forwarding {
+        if migration.stage.writes() == Writes::Forwarded {
             check(&node.view())?;
             let outcome = match Mirror::of(node)?.link(node, &migration).await {
                 Ok(link) => send_once(node, &link, call).await,
@@ -283,8 +283,8 @@ async fn send(connection: Connection, command: &Command) -> Result<(Reply, i64),
 async fn applied(node: &NodeHandle, revision: i64) -> Result<KeyspaceView, ApiError> {
     let check = |view: &KeyspaceView| match view.migration() {
         // The revisions after the last one are the keyspace's own.
-        Some(it) if it.stage == Stage::Primary => Some(revision <= it.last_revision),
-        Some(it) if it.copy.is_none() && view.revision() >= revision => Some(true),
+        Some(it) if let Some(last) = it.stage.last_revision() => Some(revision <= last),
+        Some(it) if it.stage.copy().is_none() && view.revision() >= revision => Some(true),
         Some(it) if it.is_active() => None,
         _ => Some(false),
     };
@@ -350,7 +350,7 @@ pub(crate) async fn keys_view(
     view: KeyspaceView,
     serializable: bool,
 ) -> Result<KeyspaceView, ApiError> {
-    let Some(forwards) = view.source().map(|it| it.forwards) else { return Ok(view) };
+    let Some(forwards) = view.source().map(|it| it.stage.forwards()) else { return Ok(view) };
     match view.is_copying() {
         true if !forwards => return Err(ApiError::Copying),
         false if serializable => return Ok(view),
@@ -373,7 +373,7 @@ pub(crate) async fn keys_view(
 async fn current_source(node: &NodeHandle) -> Result<Option<Arc<Migration>>, ApiError> {
     node.read_barrier().await?;
     let migration = node.view().source().cloned();
-    if migration.as_ref().is_none_or(|it| it.forwards) {
+    if migration.as_ref().is_none_or(|it| it.stage.forwards()) {
         return Ok(migration);
     }
     let settled = async { Ok(after_switch(node).await) };
@@ -385,7 +385,7 @@ pub(crate) async fn renew(node: &NodeHandle, leases: &[LeaseId]) -> Result<Vec<i
     let source = if node.has_source() { Box::pin(current_source(node)).await? } else { None };
     match source {
         None => node.renew(leases).await,
-        Some(migration) if !migration.forwards => Err(ApiError::Following),
+        Some(migration) if !migration.stage.forwards() => Err(ApiError::Following),
         Some(_) => {
             let parts: Vec<_> = leases.chunks(RENEWALS_PER_STREAM).map(Vec::from).collect();
             let streams = stream::iter(parts).map(|part| renew_at_source(node, part));
@@ -421,7 +421,7 @@ async fn renew_at_source(node: &NodeHandle, leases: Vec<LeaseId>) -> Result<Vec<
 /// keyspace that only follows reports the full TTL, which the lease would have after a switch.
 pub(crate) async fn time_to_live(node: &NodeHandle, lease: LeaseId) -> Result<LeaseTtl, ApiError> {
     let at_source = async || match current_source(node).await? {
-        Some(it) if !it.forwards => {
+        Some(it) if !it.stage.forwards() => {
             let view = node.hosted_view()?;
             let stored = node.read_short(move || view.lease(lease, false)).await?;
             let full = stored.map(|it| LeaseTtl { ttl: it.ttl_seconds, granted: it.ttl_seconds });
@@ -451,7 +451,7 @@ pub(crate) async fn time_to_live(node: &NodeHandle, lease: LeaseId) -> Result<Le
 
 /// Returns the source's leases in order, or `None` if the keyspace forwards to no source.
 pub(crate) async fn leases(node: &NodeHandle) -> Result<Option<Vec<LeaseId>>, ApiError> {
-    if !node.view().source().is_some_and(|it| it.forwards && it.is_active()) {
+    if !node.view().source().is_some_and(|it| it.stage.forwards() && it.is_active()) {
         return Ok(None);
     }
     node.read_barrier().await?;
@@ -468,7 +468,8 @@ pub(crate) async fn leases(node: &NodeHandle) -> Result<Option<Vec<LeaseId>>, Ap
 /// Keeps the connection for clients' requests open, and replaces it if its member stops answering.
 pub(super) async fn keep_connected(node: &NodeHandle, mirror: &Mirror) {
     loop {
-        let forwarding = |view: &KeyspaceView| view.source().filter(|it| it.forwards).cloned();
+        let forwarding =
+            |view: &KeyspaceView| view.source().filter(|it| it.stage.forwards()).cloned();
         let migration = node.wait_for_view(forwarding).await;
         if let Ok(link) = mirror.link(node, &migration).await
             && source_revision(node, mirror, &link).await.is_err()

@@ -70,7 +70,7 @@ async fn check_following(node: &NodeHandle) -> Result<(), Status> {
         } else if !node.leads() {
             return Err(ApiError::LeaderChanged.into());
         } else if report.is_connected
-            && migration.copy.is_none()
+            && migration.stage.copy().is_none()
             && lag < Duration::from_millis(500)
         {
             return Ok(());
@@ -86,10 +86,12 @@ async fn check_following(node: &NodeHandle) -> Result<(), Status> {
 pub(crate) async fn forward(node: &NodeHandle) -> Result<(), Status> {
     let migration = current(node).await?;
     match migration.stage {
-        Stage::Forwarding => return Ok(()),
-        Stage::Holding => return Err(refuse("a switch is running")),
-        Stage::Primary => return Err(refuse("the keyspace has taken over from its source")),
-        _ => check_following(node).await?,
+        Stage::Forwarding { .. } => return Ok(()),
+        Stage::Holding { .. } => return Err(refuse("a switch is running")),
+        Stage::Primary { .. } => return Err(refuse("the keyspace has taken over from its source")),
+        Stage::Following { .. } | Stage::Stopped { .. } | Stage::Diverged { .. } => {
+            check_following(node).await?
+        }
     }
     let link = connect(node, &migration).await.map_err(unreachable)?;
     let users =
@@ -130,11 +132,14 @@ pub(crate) async fn switch(
 ) -> Result<MigrationStatus, Status> {
     let migration = current(node).await?;
     match migration.stage {
-        Stage::Primary => return Ok(report::status(node)),
-        Stage::Holding => {
+        Stage::Primary { .. } => return Ok(report::status(node)),
+        Stage::Holding { .. } => {
             return outcome(node, migration.switches).await.map(|_| report::status(node));
         }
-        _ => check_following(node).await?,
+        Stage::Following { .. }
+        | Stage::Forwarding { .. }
+        | Stage::Stopped { .. }
+        | Stage::Diverged { .. } => check_following(node).await?,
     }
     if let Some((member, kind)) = node.view().alarms(None).first() {
         let kind = kind.name();
@@ -189,12 +194,12 @@ pub(crate) async fn switch(
 /// Waits for the end of the switch with this number, and returns the source's last revision.
 async fn outcome(node: &NodeHandle, switch: u64) -> Result<i64, Status> {
     let ended = |view: &KeyspaceView| {
-        view.migration().filter(|it| it.stage != Stage::Holding || it.switches != switch).cloned()
+        view.migration().filter(|it| !it.stage.is_switching() || it.switches != switch).cloned()
     };
     let ended = until(&**node.clock(), node.now() + OUTCOME_TIMEOUT, node.wait_for_view(ended));
     let migration = ended.await.ok_or(ApiError::Timeout)?;
-    if migration.stage == Stage::Primary {
-        return Ok(migration.last_revision);
+    if let Some(revision) = migration.stage.last_revision() {
+        return Ok(revision);
     }
     let status = report::status(node);
     let why = [&status.problem, &status.progress, "it took too long, or was cancelled"];
@@ -206,17 +211,19 @@ pub(crate) async fn abort(node: &NodeHandle) -> Result<(), Status> {
     let migration = loop {
         let it = current(node).await?;
         let switch = match it.stage {
-            Stage::Primary => return Err(refuse("the switch has finished, and cannot be undone")),
-            Stage::Stopped | Stage::Diverged => return Ok(()),
-            Stage::Holding => it.switches,
-            Stage::Following | Stage::Forwarding => it.switches + 1,
+            Stage::Primary { .. } => {
+                return Err(refuse("the switch has finished, and cannot be undone"));
+            }
+            Stage::Stopped { .. } | Stage::Diverged { .. } => return Ok(()),
+            Stage::Holding { .. } => it.switches,
+            Stage::Following { .. } | Stage::Forwarding { .. } => it.switches + 1,
         };
         if unless_superseded(node.propose_step(it.id, Step::Abort { switch }).await)? {
-            break Migration { stage: Stage::Following, switches: switch, ..Migration::clone(&it) };
+            break Migration { switches: switch, ..Migration::clone(&it) };
         }
     };
     let (id, switch) = (migration.id, migration.switches);
-    if migration.is_fenced {
+    if migration.stage.is_fenced() {
         let lifted = async { Ok(connect(node, &migration).await?.unfence(&migration).await?) };
         lifted.await.map_err(|why: Stop| {
             refuse(format!(
@@ -239,7 +246,7 @@ pub(crate) async fn promote(
         _ => return Err(Status::invalid_argument("quorate: the revision bump must be 1 to 2^50")),
     };
     let migration = current(node).await?;
-    if migration.stage == Stage::Primary {
+    if migration.stage.has_taken_over() {
         return Ok(());
     }
     if migration.is_active()
@@ -272,11 +279,15 @@ pub(crate) async fn promote(
 pub(crate) async fn stop(node: &NodeHandle) -> Result<(), Status> {
     let migration = current(node).await?;
     match migration.stage {
-        Stage::Primary => Err(refuse("the keyspace has taken over from its source")),
-        Stage::Stopped | Stage::Diverged => Ok(()),
-        _ if migration.is_fenced => {
+        Stage::Primary { .. } => Err(refuse("the keyspace has taken over from its source")),
+        Stage::Stopped { .. } | Stage::Diverged { .. } => Ok(()),
+        Stage::Holding { .. }
+        | Stage::Following { is_fenced: true, .. }
+        | Stage::Forwarding { is_fenced: true, .. } => {
             Err(refuse("a switch may have fenced the source. Run \"migrate abort\" first"))
         }
-        _ => Ok(node.propose_step(migration.id, Step::Stop).await?),
+        Stage::Following { .. } | Stage::Forwarding { .. } => {
+            Ok(node.propose_step(migration.id, Step::Stop).await?)
+        }
     }
 }

@@ -19,13 +19,13 @@ pub(super) fn name(node: &NodeHandle) -> String {
 
 fn phase(migration: &Migration) -> MigrationPhase {
     match migration.stage {
-        Stage::Following if migration.copy.is_some() => MigrationPhase::Copying,
-        Stage::Following => MigrationPhase::Following,
-        Stage::Forwarding => MigrationPhase::Forwarding,
-        Stage::Holding => MigrationPhase::Switching,
-        Stage::Stopped => MigrationPhase::Stopped,
-        Stage::Diverged => MigrationPhase::Diverged,
-        Stage::Primary => MigrationPhase::Primary,
+        Stage::Following { copy: Some(_), .. } => MigrationPhase::Copying,
+        Stage::Following { .. } => MigrationPhase::Following,
+        Stage::Forwarding { .. } => MigrationPhase::Forwarding,
+        Stage::Holding { .. } => MigrationPhase::Switching,
+        Stage::Stopped { .. } => MigrationPhase::Stopped,
+        Stage::Diverged { .. } => MigrationPhase::Diverged,
+        Stage::Primary { .. } => MigrationPhase::Primary,
     }
 }
 
@@ -42,20 +42,20 @@ pub(crate) fn status(node: &NodeHandle) -> MigrationStatus {
             source_keyspace: it.source.keyspace.clone(),
             source_cluster_id: it.source_id,
             all_keyspaces: it.has_all_keyspaces,
-            source_revision: match it.stage {
-                Stage::Primary => it.last_revision,
-                _ => report.source_revision.max(view.revision()),
-            },
+            source_revision: it
+                .stage
+                .last_revision()
+                .unwrap_or(report.source_revision.max(view.revision())),
             lag_ms: report.behind_since.map_or(0, |at| node.now().since(at).as_millis() as u64),
             verified_revision: report.verified_revision,
-            fenced: it.is_fenced,
+            fenced: it.stage.is_fenced(),
             caught_up: report.is_connected && (report.has_catalogue || !it.has_all_keyspaces),
             progress: report.progress.unwrap_or_default(),
-            problem: report.problem.unwrap_or_else(|| it.reason.clone()),
+            problem: report.problem.unwrap_or_else(|| it.stage.reason().to_string()),
             notes: report.notes,
             ..status
         };
-        if it.stage == Stage::Primary {
+        if it.stage.has_taken_over() {
             status.problem.clear();
         } else if it.is_active() && !node.leads() {
             status.problem = "the keyspace's leader cannot be reached".into();

@@ -10,7 +10,6 @@ use crate::servers::checker::Response;
 use crate::servers::select::{First, race};
 use quorate::api::proto::quorate::{self as pb, MigrationPhase, MigrationStatus};
 use quorate::kv::types::command::{CompactRequest, RangeRequest};
-use quorate::kv::types::migration::Stage;
 use quorate::kv::types::{Command, KeyRange, LeaseId};
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::Checked;
@@ -38,7 +37,7 @@ impl Scenario {
                     return;
                 }
                 let until_us = self.recorder().now_us() + self.draw(4 * SECOND);
-                while self.states().iter().all(|it| it.stage != Stage::Holding)
+                while self.states().iter().all(|it| !it.stage.is_switching())
                     && self.recorder().now_us() < until_us
                 {
                     self.sleep_us(MS).await;
@@ -193,7 +192,7 @@ impl Scenario {
             return check_equal(
                 "a promotion is refused only during a copy",
                 true,
-                self.states().iter().any(|it| it.copy.is_some()),
+                self.states().iter().any(|it| it.stage.copy().is_some()),
             );
         }
         // The leases of the workload expire, and their deletions reach the watchers.

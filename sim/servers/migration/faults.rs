@@ -4,7 +4,6 @@ use super::{FOLLOWER, SOURCE, Scenario};
 use crate::isolation::lock;
 use crate::plan::{MS, SECOND};
 use crate::servers::world::Role;
-use quorate::kv::types::migration::Stage;
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::Checked;
 use std::sync::Arc;
@@ -13,7 +12,7 @@ use std::sync::atomic::Ordering::Relaxed;
 impl Scenario {
     /// Injects faults until they are healed. With `aims`, only while a switch is holding.
     pub(super) async fn run_nemesis(self: Arc<Scenario>, aims: bool) -> Checked {
-        let is_holding = || self.states().iter().any(|it| it.stage == Stage::Holding);
+        let is_holding = || self.states().iter().any(|it| it.stage.is_switching());
         while !self.is_healed.load(Relaxed) {
             self.sleep_us(if aims { MS } else { self.draw(3 * SECOND) }).await;
             if aims && !(self.is_switching.load(Relaxed) && is_holding()) {

@@ -216,7 +216,8 @@ impl Scenario {
                 }
                 First::B(()) => self.recorder().note(|| format!("{what}: no answer")),
             }
-            let diverged = self.states().into_iter().find(|it| it.stage == Stage::Diverged);
+            let diverged =
+                self.states().into_iter().find(|it| matches!(it.stage, Stage::Diverged { .. }));
             if let Some(state) = diverged.filter(|_| what != "diverge") {
                 self.recorder().check(check_diverged(true, false, &state.reason));
             }

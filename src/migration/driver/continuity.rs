@@ -14,7 +14,7 @@ use quorate_etcd_api::proto::mvccpb::Event;
 use quorate_kv::mvcc::{FeedEnd, FeedLimits};
 use quorate_kv::types::ApiError;
 use quorate_kv::types::command::AlarmKind;
-use quorate_kv::types::migration::{Migration, Stage, Step};
+use quorate_kv::types::migration::{Migration, Step};
 use quorate_raft::buggify;
 use quorate_raft::probes::probe;
 
@@ -52,14 +52,14 @@ impl Driver<'_> {
             self.propose(Step::Start { source, source_id, has_all_keyspaces: false }).await?;
         }
         // A copy can take minutes, during which the source must accept writes.
-        if migration.is_fenced && migration.stage != Stage::Holding {
+        if migration.stage.is_fenced() && !migration.stage.is_switching() {
             self.lift_fences(migration).await?;
         }
         let is_far_behind = self.source().protocol != Protocol::Native
             && head.revision - revision
                 > buggify::limit("migration-backlog", BACKLOG_MAX, 20) as i64;
         let (mut last, mut spooled) = (None, None);
-        if *needs_snapshot || migration.copy.is_some() || is_far_behind {
+        if *needs_snapshot || migration.stage.copy().is_some() || is_far_behind {
             spooled = Spool::during(self.node, self.source(), Box::pin(self.copy())).await?;
             *needs_snapshot = false;
         } else {
@@ -125,7 +125,8 @@ impl Driver<'_> {
 
     async fn copy(&self) -> Result<(), Stop> {
         let (node, before) = (self.node, state(self.node)?);
-        if before.copy.is_some() && !node.view().alarms(Some(AlarmKind::NoSpace)).is_empty() {
+        if before.stage.copy().is_some() && !node.view().alarms(Some(AlarmKind::NoSpace)).is_empty()
+        {
             return Err(ApiError::NoSpace.into());
         }
         self.source().probe(&Known::default()).await?;
@@ -135,7 +136,7 @@ impl Driver<'_> {
         };
         let (snapshot, meta) = copy::download(node, self.mirror, &self.link).await?;
         // The users come before the first key, so that no client reads what it has no permission for.
-        if before.copy.is_some_and(|it| it.revision == 0) {
+        if before.stage.copy().is_some_and(|it| it.revision == 0) {
             let users = &meta.users;
             let version = polled.unwrap_or(users.revision() << 1 | u64::from(users.is_enabled()));
             self.propose(Step::Users { number: before.user_steps, version, rows: users.rows() })

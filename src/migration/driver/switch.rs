@@ -10,7 +10,7 @@ use quorate_etcd_api::follower::Stop;
 use quorate_etcd_api::follower::revisions::Destination as _;
 use quorate_etcd_api::follower::source::Protocol;
 use quorate_kv::mvcc::KeyspaceView;
-use quorate_kv::types::migration::{Migration, Stage, Step};
+use quorate_kv::types::migration::{Migration, Step};
 use quorate_raft::buggify;
 use std::time::Duration;
 
@@ -65,9 +65,9 @@ impl Driver<'_> {
 
     /// Lifts the fences of aborted switches. `migration` must not be holding.
     pub(super) async fn lift_fences(&self, migration: &Migration) -> Result<(), Stop> {
-        assert!(migration.stage != Stage::Holding, "only an aborted switch loses its fence");
+        assert!(!migration.stage.is_switching(), "only an aborted switch loses its fence");
         self.link.unfence(migration).await?;
-        if migration.is_fenced {
+        if migration.stage.is_fenced() {
             unless_superseded(self.propose(Step::Unfenced { switch: migration.switches }).await)?;
         }
         Ok(())
@@ -77,7 +77,7 @@ impl Driver<'_> {
 /// Aborts each switch that takes too long, whatever the rest of the driver is waiting for.
 pub(super) async fn abort_if_slow(node: &NodeHandle, mirror: &Mirror) {
     let holding = |view: &KeyspaceView| {
-        view.source().filter(|it| it.stage == Stage::Holding).map(|it| (it.id, it.switches))
+        view.source().filter(|it| it.stage.is_switching()).map(|it| (it.id, it.switches))
     };
     loop {
         let (id, switch) = node.wait_for_view(holding).await;

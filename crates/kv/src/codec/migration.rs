@@ -4,14 +4,13 @@
 use super::load::{
     decode_ttls, decode_users, decode_versions, encode_ttls, encode_users, encode_versions,
 };
-use crate::types::migration::{Access, Copying, Migration, MigrationCommand, Stage, Step};
+use crate::types::migration::{Access, Copying, Ending, Migration, MigrationCommand, Stage, Step};
 use crate::types::{LeaseId, Revision};
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_engine::codec::reader::{DecodeError, Reader};
 use quorate_engine::codec::varint::{
     put_bool, put_bytes, put_bytes_list, put_strings, put_varint, put_zigzag,
 };
-use quorate_raft::types::variants::{Numbered, numbered};
 use std::sync::Arc;
 
 const START: u8 = 1;
@@ -33,9 +32,16 @@ const PROMOTE: u8 = 16;
 const STOP: u8 = 17;
 const DIVERGE: u8 = 18;
 
-numbered!(Stage {
-    0 => Following, 1 => Forwarding, 2 => Holding, 3 => Stopped, 4 => Diverged, 5 => Primary
-});
+fn stage_tag(stage: &Stage) -> u8 {
+    match stage {
+        Stage::Following { .. } => 0,
+        Stage::Forwarding { .. } => 1,
+        Stage::Holding { .. } => 2,
+        Stage::Stopped { .. } => 3,
+        Stage::Diverged { .. } => 4,
+        Stage::Primary { .. } => 5,
+    }
+}
 
 pub(super) fn encode_step(MigrationCommand { id, step }: &MigrationCommand, out: &mut BytesMut) {
     put_varint(out, *id);
@@ -166,38 +172,59 @@ pub(crate) fn encode_state(state: &Migration) -> Bytes {
     encode_access(&state.source, out);
     put_varint(out, state.source_id);
     put_bool(out, state.has_all_keyspaces);
-    out.put_u8(state.stage.number());
-    put_bool(out, state.forwards);
+    out.put_u8(stage_tag(&state.stage));
+    put_bool(out, state.stage.forwards());
     put_varint(out, state.switches);
-    put_bool(out, state.is_fenced);
-    put_bool(out, state.copy.is_some());
-    state.copy.iter().for_each(|copy| encode_copy(copy, out));
+    put_bool(out, state.stage.is_fenced());
+    put_bool(out, state.stage.copy().is_some());
+    state.stage.copy().iter().for_each(|copy| encode_copy(copy, out));
     put_varint(out, state.lease_steps);
     put_varint(out, state.user_steps);
     put_bool(out, state.users_version.is_some());
     state.users_version.iter().for_each(|version| put_varint(out, *version));
-    put_zigzag(out, state.last_revision);
-    put_bytes(out, state.reason.as_bytes());
+    put_zigzag(out, state.stage.last_revision().unwrap_or(0));
+    put_bytes(out, state.stage.reason().as_bytes());
     out.split().freeze()
 }
 
 pub(crate) fn decode_state(bytes: &Bytes) -> Result<Migration, DecodeError> {
     let r = &mut Reader::new(bytes);
+    let id = r.varint("migration ID")?;
+    let source = decode_access(r)?;
+    let source_id = r.varint("source ID")?;
+    let has_all_keyspaces = r.bool("all-keyspaces flag")?;
+    let unknown = r.error("known migration stage");
+    let tag = r.u8("migration stage")?;
+    let was_forwarding = r.bool("forwarding flag")?;
+    let switches = r.varint("switches")?;
+    let is_fenced = r.bool("fence flag")?;
+    let copy = r.option("copy flag", decode_copy)?;
+    let lease_steps = r.varint("lease steps")?;
+    let user_steps = r.varint("user steps")?;
+    let users_version = r.option("users flag", |r| r.varint("users version"))?;
+    let last_revision = r.zigzag("last revision")?;
+    let reason = r.string("reason")?;
+    let ending = Ending { was_forwarding, reason };
+    // Every stage stores all fields. Those that it lacks have fixed values.
+    let stage = match tag {
+        0 => Stage::Following { is_fenced, copy },
+        1 => Stage::Forwarding { is_fenced, copy },
+        2 => Stage::Holding { was_forwarding, copy },
+        3 => Stage::Stopped { copy, ending },
+        4 => Stage::Diverged { is_fenced, copy, ending },
+        5 => Stage::Primary { is_fenced, last_revision, ending },
+        _ => return Err(unknown),
+    };
     let state = Migration {
-        id: r.varint("migration ID")?,
-        source: decode_access(r)?,
-        source_id: r.varint("source ID")?,
-        has_all_keyspaces: r.bool("all-keyspaces flag")?,
-        stage: r.variant("migration stage", "known migration stage")?,
-        forwards: r.bool("forwarding flag")?,
-        switches: r.varint("switches")?,
-        is_fenced: r.bool("fence flag")?,
-        copy: r.option("copy flag", decode_copy)?,
-        lease_steps: r.varint("lease steps")?,
-        user_steps: r.varint("user steps")?,
-        users_version: r.option("users flag", |r| r.varint("users version"))?,
-        last_revision: r.zigzag("last revision")?,
-        reason: r.string("reason")?,
+        id,
+        source,
+        source_id,
+        has_all_keyspaces,
+        stage,
+        switches,
+        lease_steps,
+        user_steps,
+        users_version,
     };
     r.finish().map(|()| state)
 }

@@ -10,7 +10,7 @@ use super::{ApplyContext, Keyspace};
 use crate::codec::migration::{decode_state, encode_state};
 use crate::types::auth::AuthCommand;
 use crate::types::load::NUMBER_MAX;
-use crate::types::migration::{Access, Copying, Migration, MigrationCommand, Stage, Step};
+use crate::types::migration::{Access, Copying, Ending, Migration, MigrationCommand, Stage, Step};
 use crate::types::reply::LeaseChange;
 use crate::types::{ApiError, Command, Revision, StorageError};
 use quorate_raft::probes::probe;
@@ -35,7 +35,7 @@ impl Keyspace {
     /// Returns whether another cluster decides, or last decided, this keyspace's contents.
     #[doc(hidden)]
     pub fn has_source(&self) -> bool {
-        self.migration.as_ref().is_some_and(|it| it.stage != Stage::Primary)
+        self.migration.as_ref().is_some_and(|it| !it.stage.has_taken_over())
     }
 
     /// Refuses a command that would make the keyspace differ from its source.
@@ -73,7 +73,7 @@ impl Write<'_> {
         if !next.is_active() {
             next.source = Arc::new(next.source.without_credentials());
         }
-        if current.is_none() || next.stage == Stage::Primary {
+        if current.is_none() || next.stage.has_taken_over() {
             self.lease_change(LeaseChange::HasSource(current.is_none()));
         }
         if current.as_deref() != Some(&next) {
@@ -97,76 +97,98 @@ impl Write<'_> {
             source: source.clone(),
             source_id: 0,
             has_all_keyspaces: false,
-            stage: Stage::Following,
-            forwards: false,
+            stage: Stage::Following {
+                is_fenced: false,
+                copy: Some(Copying { id: 0, position: Revision::new(1, i64::MAX), revision: 0 }),
+            },
             switches: 0,
-            is_fenced: false,
-            copy: Some(Copying { id: 0, position: Revision::new(1, i64::MAX), revision: 0 }),
             lease_steps: 0,
             user_steps: 0,
             users_version: None,
-            last_revision: 0,
-            reason: String::new(),
         })
     }
 
     /// Applies `step` if it is one that changes the stage, and returns whether it is.
-    fn change_stage(&mut self, it: &mut Migration, step: &Step) -> Result<bool, ReadError> {
-        let is_steady = matches!(it.stage, Stage::Following | Stage::Forwarding);
-        let is_holding = |switch: &u64| it.stage == Stage::Holding && it.switches == *switch;
-        let is_at = |revision: &i64| it.copy.is_none() && self.keyspace.revision() == *revision;
-        match step {
-            Step::Start { source, source_id, has_all_keyspaces } => {
-                require([0, *source_id].contains(&it.source_id))?;
-                (it.source, it.source_id) = (source.clone(), *source_id);
-                it.has_all_keyspaces = *has_all_keyspaces;
-                if !it.is_active() {
-                    (it.stage, it.forwards, it.reason) = (Stage::Following, false, String::new());
+    fn change_stage(&mut self, state: &mut Migration, step: &Step) -> Result<bool, ReadError> {
+        let is_steady = state.is_active() && !state.stage.is_switching();
+        let is_next = |switch: u64| is_steady && state.switches.checked_add(1) == Some(switch);
+        let is_running = |switch: u64| state.stage.is_switching() && state.switches == switch;
+        // What the next stage may inherit.
+        let is_fenced = state.stage.is_fenced();
+        let copy = state.stage.copy();
+        let was_forwarding = state.stage.forwards();
+        let ending = Ending { was_forwarding, reason: state.stage.reason().to_string() };
+        let is_at = |revision: i64| copy.is_none() && self.keyspace.revision() == revision;
+        match *step {
+            Step::Start { ref source, source_id, has_all_keyspaces } => {
+                require([0, source_id].contains(&state.source_id))?;
+                state.source = source.clone();
+                state.source_id = source_id;
+                state.has_all_keyspaces = has_all_keyspaces;
+                if !state.is_active() {
+                    state.stage = Stage::Following { is_fenced, copy };
                 }
             }
             Step::Forward => {
                 require(is_steady)?;
-                (it.stage, it.forwards) = (Stage::Forwarding, true);
+                state.stage = Stage::Forwarding { is_fenced, copy };
             }
             Step::Hold { switch } => {
-                require(is_steady && it.switches.checked_add(1) == Some(*switch))?;
-                (it.stage, it.switches, it.is_fenced) = (Stage::Holding, *switch, true);
+                require(is_next(switch))?;
+                state.switches = switch;
+                state.stage = Stage::Holding { was_forwarding, copy };
             }
             // This refuses the `Hold` of a switch that is still making its checks.
-            Step::Abort { switch } if is_steady && it.switches.checked_add(1) == Some(*switch) => {
-                it.switches = *switch;
-            }
+            Step::Abort { switch } if is_next(switch) => state.switches = switch,
             Step::Abort { switch } => {
-                require(is_holding(switch))?;
+                require(is_running(switch))?;
                 probe("migration/switch-aborted");
-                it.stage = if it.forwards { Stage::Forwarding } else { Stage::Following };
+                state.stage = match was_forwarding {
+                    true => Stage::Forwarding { is_fenced, copy },
+                    false => Stage::Following { is_fenced, copy },
+                };
             }
             Step::Unfenced { switch } => {
-                require(it.stage != Stage::Holding && it.switches == *switch)?;
-                it.is_fenced = false;
+                require(state.switches == switch)?;
+                match &mut state.stage {
+                    Stage::Following { is_fenced, .. }
+                    | Stage::Forwarding { is_fenced, .. }
+                    | Stage::Diverged { is_fenced, .. } => *is_fenced = false,
+                    Stage::Stopped { .. } => {}
+                    Stage::Holding { .. } | Stage::Primary { .. } => require(false)?,
+                }
             }
             Step::Finish { switch, revision, lease_steps, user_steps } => {
-                require(is_holding(switch) && is_at(revision) && it.users_version.is_some())?;
-                require((it.lease_steps, it.user_steps) == (*lease_steps, *user_steps))?;
+                require(is_running(switch) && is_at(revision) && state.users_version.is_some())?;
+                require((state.lease_steps, state.user_steps) == (lease_steps, user_steps))?;
                 probe("migration/switch-finished");
-                (it.stage, it.last_revision) = (Stage::Primary, *revision);
+                state.stage = Stage::Primary { is_fenced, last_revision: revision, ending };
             }
             Step::Promote { revision, skip_revisions } => {
-                require(is_at(revision) && (1..NUMBER_MAX).contains(skip_revisions))?;
+                require(is_at(revision) && (1..NUMBER_MAX).contains(&skip_revisions))?;
                 probe("migration/promoted-without-source");
                 self.end_leases_without_keys()?;
-                self.keyspace.skip_revisions(*skip_revisions)?;
-                (it.stage, it.last_revision, it.is_fenced) = (Stage::Primary, *revision, false);
+                self.keyspace.skip_revisions(skip_revisions)?;
+                state.stage = Stage::Primary { is_fenced: false, last_revision: revision, ending };
             }
             Step::Stop => {
-                require(!it.is_fenced)?;
-                it.stage = Stage::Stopped;
+                require(!is_fenced)?;
+                state.stage = Stage::Stopped { copy, ending };
             }
-            Step::Diverge { reason } => {
-                require(it.is_active())?;
-                (it.stage, it.reason) = (Stage::Diverged, reason.clone());
+            Step::Diverge { ref reason } => {
+                require(state.is_active())?;
+                let ending = Ending { was_forwarding, reason: reason.clone() };
+                state.stage = Stage::Diverged { is_fenced, copy, ending };
             }
-            _ => return Ok(false),
+            Step::Revisions { .. }
+            | Step::BeginCopy { .. }
+            | Step::Forget { .. }
+            | Step::Versions { .. }
+            | Step::EndCopy { .. }
+            | Step::Leases { .. }
+            | Step::Users { .. }
+            | Step::UsersChanged
+            | Step::Compact { .. } => return Ok(false),
         }
         Ok(true)
     }

@@ -40,7 +40,12 @@ fn are_valid(leases: &[(LeaseId, i64)]) -> bool {
 
 /// Returns the migration's copy, if it has this ID.
 fn copy_of(migration: &mut Migration, id: u64) -> Result<&mut Copying, ApiError> {
-    migration.copy.as_mut().filter(|it| it.id == id && id != 0).ok_or(ApiError::Superseded)
+    migration
+        .stage
+        .copy_mut()?
+        .as_mut()
+        .filter(|it| it.id == id && id != 0)
+        .ok_or(ApiError::Superseded)
 }
 
 impl Write<'_> {
@@ -56,7 +61,7 @@ impl Write<'_> {
         let position = Revision::new(state.revision, i64::MAX);
         match step {
             Step::Revisions { versions, leases } => {
-                require(migration.copy.is_none() && are_valid(leases))?;
+                require(migration.stage.copy().is_none() && are_valid(leases))?;
                 require(!is_new || are_consecutive(position, versions))?;
                 if self.append(versions)?.is_none() {
                     return Ok(None);
@@ -64,14 +69,16 @@ impl Write<'_> {
                 self.grant_all(leases, false, at)?;
             }
             &Step::BeginCopy { copy, compact_revision } => {
-                require(copy.position == migration.copy.map_or(position, |it| it.position))?;
+                require(
+                    copy.position == migration.stage.copy().map_or(position, |it| it.position),
+                )?;
                 require((state.revision..NUMBER_MAX).contains(&copy.revision))?;
                 require((state.compact_revision..=copy.revision).contains(&compact_revision))?;
                 self.keyspace.state.revision = state.revision.max(compact_revision);
                 if compact_revision > self.keyspace.state.compact_revision {
                     self.keyspace.compact(compact_revision)?;
                 }
-                migration.copy = Some(copy);
+                *migration.stage.copy_mut()? = Some(copy);
             }
             Step::Forget { copy, keys } => {
                 copy_of(migration, *copy)?;
@@ -93,7 +100,7 @@ impl Write<'_> {
             }
             Step::EndCopy { copy, is_snapshot } => {
                 require(copy_of(migration, *copy)?.revision == state.revision)?;
-                migration.copy = None;
+                *migration.stage.copy_mut()? = None;
                 if *is_snapshot {
                     self.keyspace.restart_compaction();
                 }
@@ -114,7 +121,7 @@ impl Write<'_> {
                 (migration.user_steps, migration.users_version) = (migration.user_steps + 1, None);
             }
             &Step::Compact { revision } => {
-                require(migration.copy.is_none() && revision <= state.revision)?;
+                require(migration.stage.copy().is_none() && revision <= state.revision)?;
                 if revision > state.compact_revision {
                     self.keyspace.compact(revision)?;
                 }

@@ -5,7 +5,8 @@
 //! command that is repeated, delayed or proposed by a deposed leader does no harm.
 
 use super::load::Version;
-use super::{LeaseId, Revision};
+use super::{ApiError, LeaseId, Revision};
+use Stage::{Diverged, Following, Forwarding, Holding, Primary, Stopped};
 use bytes::Bytes;
 use std::fmt;
 use std::sync::Arc;
@@ -40,20 +41,126 @@ impl fmt::Debug for Access {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// `copy` is set while the keys are no state that the source ever had, and must not be read.
+/// `is_fenced` is set while the last switch may have left its fence on the source.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stage {
     /// The keyspace copies the source's changes, and refuses writes.
-    Following,
+    Following { is_fenced: bool, copy: Option<Copying> },
     /// As `Following`, but the keyspace passes writes to the source.
-    Forwarding,
+    Forwarding { is_fenced: bool, copy: Option<Copying> },
     /// A switch is running. Writes wait, and the source may be fenced.
-    Holding,
+    Holding { was_forwarding: bool, copy: Option<Copying> },
     /// The operator has stopped the migration. The keyspace stays read-only.
-    Stopped,
+    Stopped { copy: Option<Copying>, ending: Ending },
     /// As `Stopped`, because the source does not continue the keyspace's history.
-    Diverged,
-    /// The keyspace has taken over, and decides its own writes.
-    Primary,
+    Diverged { is_fenced: bool, copy: Option<Copying>, ending: Ending },
+    /// The keyspace has taken over after the source's `last_revision`, and decides its own writes.
+    Primary { is_fenced: bool, last_revision: i64, ending: Ending },
+}
+
+/// How the keyspace stopped following.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Ending {
+    pub was_forwarding: bool,
+    /// The evidence of a divergence, or empty.
+    pub reason: String,
+}
+
+/// What becomes of a client's write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Writes {
+    Refused,
+    Forwarded,
+    Held,
+    Local,
+}
+
+// Other code asks these methods or matches all stages, so that the compiler leads to each decision
+// that a new stage needs.
+impl Stage {
+    pub fn writes(&self) -> Writes {
+        match self {
+            Following { .. } | Stopped { .. } | Diverged { .. } => Writes::Refused,
+            Forwarding { .. } => Writes::Forwarded,
+            Holding { .. } => Writes::Held,
+            Primary { .. } => Writes::Local,
+        }
+    }
+
+    pub fn is_switching(&self) -> bool {
+        self.writes() == Writes::Held
+    }
+
+    pub fn has_taken_over(&self) -> bool {
+        self.writes() == Writes::Local
+    }
+
+    /// Returns whether the source's clients have been allowed to move here.
+    pub fn forwards(&self) -> bool {
+        match self {
+            Following { .. } => false,
+            Forwarding { .. } => true,
+            Holding { was_forwarding, .. } => *was_forwarding,
+            Stopped { ending, .. } | Diverged { ending, .. } | Primary { ending, .. } => {
+                ending.was_forwarding
+            }
+        }
+    }
+
+    pub fn is_fenced(&self) -> bool {
+        match self {
+            Following { is_fenced, .. }
+            | Forwarding { is_fenced, .. }
+            | Diverged { is_fenced, .. }
+            | Primary { is_fenced, .. } => *is_fenced,
+            Holding { .. } => true,
+            Stopped { .. } => false,
+        }
+    }
+
+    pub fn copy(&self) -> Option<Copying> {
+        match self {
+            Following { copy, .. }
+            | Forwarding { copy, .. }
+            | Holding { copy, .. }
+            | Stopped { copy, .. }
+            | Diverged { copy, .. } => *copy,
+            Primary { .. } => None,
+        }
+    }
+
+    /// Fails in a stage that takes no data from the source.
+    pub(crate) fn copy_mut(&mut self) -> Result<&mut Option<Copying>, ApiError> {
+        match self {
+            Following { copy, .. } | Forwarding { copy, .. } | Holding { copy, .. } => Ok(copy),
+            Stopped { .. } | Diverged { .. } | Primary { .. } => Err(ApiError::Superseded),
+        }
+    }
+
+    pub fn last_revision(&self) -> Option<i64> {
+        match self {
+            Primary { last_revision, .. } => Some(*last_revision),
+            Following { .. }
+            | Forwarding { .. }
+            | Holding { .. }
+            | Stopped { .. }
+            | Diverged { .. } => None,
+        }
+    }
+
+    fn ending(&self) -> Option<&Ending> {
+        match self {
+            Following { .. } | Forwarding { .. } | Holding { .. } => None,
+            Stopped { ending, .. } | Diverged { ending, .. } | Primary { ending, .. } => {
+                Some(ending)
+            }
+        }
+    }
+
+    pub fn reason(&self) -> &str {
+        self.ending().map_or("", |ending| &ending.reason)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,23 +173,13 @@ pub struct Migration {
     /// Whether the source's named keyspaces are followed too. Only for the default keyspace.
     pub has_all_keyspaces: bool,
     pub stage: Stage,
-    /// Whether an aborted switch returns to `Stage::Forwarding`.
-    pub forwards: bool,
     /// The number of switches that have begun, or were prevented.
     pub switches: u64,
-    /// Whether the last switch may have left its fence on the source.
-    pub is_fenced: bool,
-    /// Set while the keys are no state that the source ever had. They must not be read then.
-    pub copy: Option<Copying>,
     /// The numbers of `Step::Leases`, and of `Step::Users` and `Step::UsersChanged`, so far.
     pub lease_steps: u64,
     pub user_steps: u64,
     /// Identifies the source's users and roles that the keyspace has. `None` if they are outdated.
     pub users_version: Option<u64>,
-    /// In `Stage::Primary`, the last revision that came from the source.
-    pub last_revision: i64,
-    /// In `Stage::Diverged`, the evidence.
-    pub reason: String,
 }
 
 /// The progress of copying a snapshot, or a revision that is too large for one log entry.
@@ -99,7 +196,7 @@ pub struct Copying {
 impl Migration {
     /// Returns whether members exchange requests with the source.
     pub fn is_active(&self) -> bool {
-        matches!(self.stage, Stage::Following | Stage::Forwarding | Stage::Holding)
+        self.stage.ending().is_none()
     }
 
     /// Returns the member ID under which the switch with this number raises its alarm. Each switch has

@@ -4,7 +4,7 @@ use super::import::{assert_same, random_history, versions};
 use super::*;
 use crate::types::Revision;
 use crate::types::load::Version;
-use crate::types::migration::{Access, Copying, MigrationCommand, Stage, Step};
+use crate::types::migration::{Access, Copying, MigrationCommand, Step};
 use quorate_raft::types::prng::Prng;
 
 fn step(step: Step) -> Command {
@@ -81,7 +81,7 @@ fn only_the_current_switch_finishes_and_only_in_the_state_that_was_compared() {
 
     own.reopen();
     let migration = own.keyspace.view().migration().cloned().unwrap();
-    assert_eq!((migration.stage, migration.source.password.as_str()), (Stage::Primary, ""));
+    assert_eq!((migration.stage.has_taken_over(), migration.source.password.as_str()), (true, ""));
     for command in [start(), step(Step::Abort { switch: 2 })] {
         assert_eq!(own.refused(command), ApiError::Superseded);
     }
