@@ -726,6 +726,28 @@ pub mod paths {
     }
 }
 
+/// The services that were released with a `NodeHandle`.
+mod services {
+    use crate::api::services::access::KeyspaceAccess;
+    use crate::api::services::{auth, kv, lease, maintenance};
+    use quorate_etcd_api::proto::etcdserverpb as pb;
+
+    macro_rules! delegate {
+        ($server:ident::$Trait:ident, $module:ident::$Service:ident $(, $field:ident)*) => {
+            impl pb::$server::Delegate for $module::$Service {
+                fn current(&self) -> Box<dyn pb::$server::$Trait> {
+                    let node = KeyspaceAccess::new(&self.node);
+                    Box::new($module::$Service { node, $($field: self.$field.clone()),* })
+                }
+            }
+        };
+    }
+    delegate!(auth_server::Auth, auth::AuthService, options);
+    delegate!(kv_server::Kv, kv::KvService);
+    delegate!(lease_server::Lease, lease::LeaseService, options, counters);
+    delegate!(maintenance_server::Maintenance, maintenance::MaintenanceService);
+}
+
 impl crate::api::routing::keyspace_selection::Naming {
     #[doc(hidden)]
     #[deprecated(note = "use `keyspace_url`")]

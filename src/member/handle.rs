@@ -507,6 +507,11 @@ impl NodeHandle {
         }
     }
 
+    /// Returns the revision that this member has applied.
+    pub(crate) fn revision(&self) -> i64 {
+        self.view().revision()
+    }
+
     /// Returns the root group's applied state: the membership and the list of keyspaces.
     pub fn cluster_state(&self) -> Arc<ClusterState> {
         lock(&self.shared.root).clone()

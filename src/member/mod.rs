@@ -7,6 +7,7 @@
 //! `start` opens a data directory and runs the member, and `restore` creates a data directory from
 //! a backup.
 
+pub(crate) mod following;
 mod frontend;
 pub(crate) mod growth;
 pub mod handle;

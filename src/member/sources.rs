@@ -2,6 +2,7 @@
 //! wait for their progress, and a way to propose their steps.
 
 use super::NodeHandle;
+use super::following::Migrations;
 use quorate_engine::core::action::Token;
 use quorate_engine::io::{Clock, Mono, TaskKind, biased_select};
 use quorate_engine::runtime::shared::lock;
@@ -10,7 +11,6 @@ use quorate_kv::types::command::AlarmRequest;
 use quorate_kv::types::migration::{MigrationCommand, Step};
 use quorate_kv::types::{ApiError, Command, GroupId};
 use quorate_kv::{Action, Answer, KvAction, Response};
-use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -28,8 +28,8 @@ pub(crate) struct Sources {
     /// For each, a signal that it has a new view.
     followed: Mutex<BTreeMap<GroupId, Arc<Notify>>>,
     added: Notify,
-    /// The state of `crate::migration`, whose protobuf types stay out of this module.
-    pub service: OnceLock<Arc<dyn Any + Send + Sync>>,
+    /// Set by `migration::start`.
+    pub migrations: OnceLock<Arc<Migrations>>,
     /// `NodeHandle::last_client` of the default keyspace, in milliseconds.
     last_client_ms: AtomicU64,
 }

@@ -1,7 +1,7 @@
 //! Checks whether a keyspace can follow a source. It changes nothing on either side.
 
-use super::mirror::Service;
 use crate::member::NodeHandle;
+use crate::member::following::Migrations;
 use futures_util::future::join_all;
 use quorate_engine::types::version::ClusterVersion;
 use quorate_etcd_api::follower::link::{Link, TIMEOUT, is, is_fence};
@@ -160,7 +160,7 @@ async fn connect_all(
     access: &Arc<Access>,
     source_id: u64,
 ) -> Result<Vec<Link>, Status> {
-    let service = Service::of(root)?;
+    let service = Migrations::of(root)?;
     let open = access
         .endpoints
         .iter()

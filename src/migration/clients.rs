@@ -5,8 +5,8 @@
 //! stream of keep-alives open is missed.
 
 use super::check::missing_members;
-use super::mirror::Service;
 use crate::member::NodeHandle;
+use crate::member::following::Migrations;
 use crate::telemetry::series::Series;
 use futures_util::future::join_all;
 use quorate_engine::io::until;
@@ -92,7 +92,7 @@ async fn observe(
     migration: &Migration,
     endpoint: &str,
 ) -> Result<(u64, Activity), Stop> {
-    let (dialer, access) = (&Service::of(node)?.dialer, &migration.source);
+    let (dialer, access) = (&Migrations::of(node)?.dialer, &migration.source);
     let link = Link::open(node.clock(), dialer, access, endpoint, migration.source_id).await?;
     let (source, began) = (&link.source, node.now());
     let status = rpc!(source.admin, TIMEOUT, MaintenanceClient.status(StatusRequest {})).await?;

@@ -3,9 +3,9 @@
 //!
 //! Files are read and written on the long-read worker, because this task shares its thread.
 
-use super::mirror::{Mirror, Service};
 use super::queue::{entry_bytes, take_entry};
 use crate::member::NodeHandle;
+use crate::member::following::{Migrations, SourceState};
 use crate::member::long_reads::slice_steps;
 use bytes::Bytes;
 use quorate_backup::snapshot::{self, KeyspaceMeta, Snapshot, Versions};
@@ -70,10 +70,10 @@ pub(super) async fn create_file(
 /// Downloads a snapshot that has every change which the link's member has applied.
 pub(super) async fn download(
     node: &NodeHandle,
-    mirror: &Mirror,
+    following: &SourceState,
     link: &Link,
 ) -> Result<(Arc<Snapshot>, KeyspaceMeta), Stop> {
-    let service = Service::of(node)?;
+    let service = Migrations::of(node)?;
     let _permit = service.snapshots.acquire().await;
     let mut download = link.source.snapshot().await?;
     let first = download.next().await?.unwrap_or_default();
@@ -99,9 +99,9 @@ pub(super) async fn download(
         })
         .await?;
         let text = format!("downloading a snapshot: {} of {} MiB", bytes >> 20, total >> 20);
-        mirror.update(|it| it.progress = Some(text));
+        following.update(|it| it.progress = Some(text));
     }
-    mirror.update(|it| it.progress = None);
+    following.update(|it| it.progress = None);
     written.verify()?;
     blocking(node, move || {
         let snapshot = snapshot::open_snapshot(file).map_err(failed)?;
@@ -143,12 +143,12 @@ pub(super) async fn store_leases(
 /// snapshot was requested.
 pub(super) async fn merge(
     node: &NodeHandle,
-    mirror: &Mirror,
+    following: &SourceState,
     (snapshot, meta): (Arc<Snapshot>, KeyspaceMeta),
     id: u64,
     lease_steps: u64,
 ) -> Result<(), Stop> {
-    let progress = |text: String| mirror.update(|it| it.progress = Some(text));
+    let progress = |text: String| following.update(|it| it.progress = Some(text));
     progress("comparing a snapshot with the keyspace".into());
     // Compare everything before the first change, so that a restored source leaves the keyspace whole.
     let view = node.view();
@@ -205,7 +205,7 @@ pub(super) async fn merge(
     let leases = meta.leases.iter().map(|(id, ttl)| (id.0, *ttl)).collect();
     store_leases(node, id, lease_steps, leases).await?;
     node.propose_step(id, Step::EndCopy { copy: copy.id, is_snapshot: true }).await?;
-    mirror.update(|it| it.progress = None);
+    following.update(|it| it.progress = None);
     Ok(())
 }
 

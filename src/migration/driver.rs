@@ -9,10 +9,10 @@
 mod continuity;
 mod switch;
 
-use super::mirror::{Mirror, Service};
 use super::queue::Queue;
 use super::{copy, standby, verify};
 use crate::member::NodeHandle;
+use crate::member::following::{Migrations, SourceState};
 use quorate_engine::io::{Mono, biased_select, until};
 use quorate_engine::runtime::shared::lock;
 use quorate_etcd_api::follower::Stop;
@@ -47,21 +47,21 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(2);
 
 /// Follows the source of the migration `id`. Never returns.
-pub(super) async fn drive(node: &NodeHandle, mirror: &Mirror, id: u64) {
+pub(super) async fn drive(node: &NodeHandle, following: &SourceState, id: u64) {
     biased_select! {
-        () = follow(node, mirror, id) => {},
-        () = switch::abort_if_slow(node, mirror) => {},
+        () = follow(node, following, id) => {},
+        () = switch::abort_if_slow(node, following) => {},
     }
 }
 
-async fn follow(node: &NodeHandle, mirror: &Mirror, id: u64) {
+async fn follow(node: &NodeHandle, following: &SourceState, id: u64) {
     let keyspace = super::report::name(node);
     let (mut needs_snapshot, mut delay) = (false, RETRY_INTERVAL);
     loop {
         let began = node.now();
-        mirror.update(|it| *it.behind_since.get_or_insert(began));
-        let Err(stop) = attempt(node, mirror, id, &mut needs_snapshot).await;
-        let (was_connected, was_copying) = mirror
+        following.update(|it| *it.behind_since.get_or_insert(began));
+        let Err(stop) = attempt(node, following, id, &mut needs_snapshot).await;
+        let (was_connected, was_copying) = following
             .update(|it| (std::mem::take(&mut it.is_connected), it.progress.take().is_some()));
         delay = if was_connected { RETRY_INTERVAL } else { RETRY_INTERVAL_MAX.min(delay * 2) };
         if let Stop::Compacted = stop {
@@ -73,7 +73,8 @@ async fn follow(node: &NodeHandle, mirror: &Mirror, id: u64) {
             needs_snapshot = true;
         } else {
             let problem = stop.to_string();
-            if mirror.update(|it| it.problem.replace(problem.clone())).as_ref() != Some(&problem) {
+            if following.update(|it| it.problem.replace(problem.clone())).as_ref() != Some(&problem)
+            {
                 tracing::warn!(keyspace, problem, "cannot follow the source");
             }
         }
@@ -93,17 +94,17 @@ async fn follow(node: &NodeHandle, mirror: &Mirror, id: u64) {
 
 async fn attempt(
     node: &NodeHandle,
-    mirror: &Mirror,
+    following: &SourceState,
     id: u64,
     needs_snapshot: &mut bool,
 ) -> Result<Infallible, Stop> {
     node.read_barrier_in_any_phase().await?;
     let (migration, revision) = (state(node)?, node.view().revision());
-    let link = link::connect(node.clock(), &Service::of(node)?.dialer, &migration).await?;
+    let link = link::connect(node.clock(), &Migrations::of(node)?.dialer, &migration).await?;
     let position = Position { server_revision: link.head.revision, ..Position::default() };
     let driver = Driver {
         node,
-        mirror,
+        following,
         id,
         link,
         position: Mutex::new(position),
@@ -125,7 +126,7 @@ async fn attempt(
         stop = Box::pin(driver.poll()) => stop,
         stop = Box::pin(driver.poll_users()) => stop,
         stop = Box::pin(driver.verify()) => stop,
-        stop = Box::pin(standby::copy_catalogue(node, mirror, &driver.link, id, has_all)) => stop,
+        stop = Box::pin(standby::copy_catalogue(node, following, &driver.link, id, has_all)) => stop,
     }
 }
 
@@ -136,7 +137,7 @@ fn state(node: &NodeHandle) -> Result<Arc<Migration>, ApiError> {
 /// One connection's worth of following.
 struct Driver<'a> {
     node: &'a NodeHandle,
-    mirror: &'a Mirror,
+    following: &'a SourceState,
     id: u64,
     link: Link,
     position: Mutex<Position>,
@@ -232,7 +233,7 @@ impl Driver<'_> {
         let (began, before, own) = (node.now(), state(node)?, node.view());
         let (own_revision, compacted) = (own.revision(), own.compact_revision());
         drop(own);
-        self.mirror.update(|it| *it.behind_since.get_or_insert(began));
+        self.following.update(|it| *it.behind_since.get_or_insert(began));
         let known = Known {
             details: depth != Depth::Revision,
             applied_index: 0,
@@ -247,11 +248,11 @@ impl Driver<'_> {
         self.check_revision(probe.revision, own_revision)?;
         let revision = probe.revision;
         self.position(|it| it.server_revision = it.server_revision.max(revision));
-        self.mirror.update(|it| it.source_revision = revision);
+        self.following.update(|it| it.source_revision = revision);
         let has_it =
             |it: &KeyspaceView| (!it.is_copying() && it.revision() >= revision).then_some(());
         node.wait_for_view(has_it).await;
-        self.mirror.update(|it| {
+        self.following.update(|it| {
             if it.problem.take().is_some() {
                 tracing::info!(keyspace = super::report::name(node), "following the source again");
             }
@@ -317,7 +318,7 @@ impl Driver<'_> {
         let mut number = before.user_steps;
         if before.users_version != Some(version) {
             probe("migration/users-copied-from-snapshot");
-            let (_, meta) = Box::pin(copy::download(self.node, self.mirror, &self.link)).await?;
+            let (_, meta) = Box::pin(copy::download(self.node, self.following, &self.link)).await?;
             let step = Step::Users { number, version, rows: meta.users.rows() };
             number += u64::from(unless_superseded(self.propose(step).await)?);
         }
@@ -325,16 +326,16 @@ impl Driver<'_> {
     }
 
     async fn verify(&self) -> Result<Infallible, Stop> {
-        let (node, mirror, mut has_differed) = (self.node, self.mirror, false);
-        let (mut due, mut is_reusable) = (mirror.read(|it| it.verify_after), false);
+        let (node, following, mut has_differed) = (self.node, self.following, false);
+        let (mut due, mut is_reusable) = (following.read(|it| it.verify_after), false);
         loop {
-            let requested = mirror.wait(|it| it.preparations.0 > it.preparations.1);
+            let requested = following.wait(|it| it.preparations.0 > it.preparations.1);
             until(&**node.clock(), due, requested).await;
-            let (request, done) = mirror.read(|it| it.preparations);
+            let (request, done) = following.read(|it| it.preparations);
             if request > done {
                 self.prepare_switch().await?;
                 if is_reusable {
-                    mirror.update(|it| it.preparations.1 = request);
+                    following.update(|it| it.preparations.1 = request);
                     continue;
                 }
             }
@@ -346,14 +347,14 @@ impl Driver<'_> {
             let longest = Duration::from_micros(node.view().bytes() / COMPARED_BYTES_PER_US_MIN);
             let (now, took) = (node.now(), longest.min(node.now() - began));
             // Each comparison reads the whole keyspace on both sides.
-            mirror.update(|it| it.verify_after = now + took * 20);
+            following.update(|it| it.verify_after = now + took * 20);
             due = now + DETAILS_INTERVAL + took * 20;
             // A switch does not repeat a long comparison. The source is the same while this connection lasts.
             is_reusable = is_equal == Some(true) && took > REPEATED_MAX;
             match is_equal {
                 Some(true) => {
                     has_differed = false;
-                    mirror.update(|it| {
+                    following.update(|it| {
                         (it.verified_revision, it.preparations.1) = (revision, request)
                     });
                     let interval =

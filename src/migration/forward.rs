@@ -1,5 +1,4 @@
-//! Serves the clients of a keyspace that has a source. The services call these functions for every
-//! keyspace; without a source they do nothing more than the member would.
+//! Serves the clients of a keyspace that has a source. Only `KeyspaceAccess` calls these functions.
 //!
 //! A write is checked against the local users, sent to the source as its root user, and acknowledged
 //! once this member has applied its revision. It is sent again only if the source certainly did not
@@ -8,8 +7,8 @@
 //! A fenced source refuses writes, but still answers reads and renews leases. So those need a local
 //! read barrier first, which shows that the keyspace had not taken over when the request arrived.
 
-use super::mirror::Mirror;
 use crate::member::NodeHandle;
+use crate::member::following::SourceState;
 use crate::member::handle::LeaseTtl;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use quorate_engine::io::{BoxFutureRef, biased_select, until};
@@ -23,7 +22,7 @@ use quorate_etcd_api::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate_kv::Response;
 use quorate_kv::mvcc::KeyspaceView;
 use quorate_kv::types::auth::Caller;
-use quorate_kv::types::command::CompactRequest;
+use quorate_kv::types::command::{CompactRequest, DeleteRangeRequest, PutRequest, TxnRequest};
 use quorate_kv::types::migration::{Migration, Step, Writes};
 use quorate_kv::types::reply::Reply;
 use quorate_kv::types::{ApiError, Command, LeaseId};
@@ -78,7 +77,8 @@ const RESULTS: &[ApiError] = &[
 ];
 
 /// Sends a request over a connection to the source.
-type Call<'a, T> = &'a (dyn Fn(Connection) -> BoxFutureRef<'a, Result<T, Status>> + Sync);
+pub(crate) type Call<'a, T> =
+    &'a (dyn Fn(Connection) -> BoxFutureRef<'a, Result<T, Status>> + Sync);
 
 async fn within<T>(
     node: &NodeHandle,
@@ -89,34 +89,23 @@ async fn within<T>(
     until(&**node.clock(), node.now() + timeout, work).await.unwrap_or(Err(error))
 }
 
-/// Like `NodeHandle::propose_as`, but lets the source decide if there is one.
-pub(crate) async fn propose(
-    node: &NodeHandle,
-    caller: Option<Caller>,
-    command: Command,
-) -> Result<Response, ApiError> {
-    if node.has_source()
-        && let Some(response) = Box::pin(propose_at_source(node, caller.as_ref(), &command)).await?
-    {
-        return Ok(response);
-    }
-    node.propose_as(caller, command).await
-}
-
-/// Like `propose`, but does not wait for the result.
-pub(crate) fn propose_and_forget(node: &NodeHandle, caller: Option<Caller>, command: Command) {
-    if !node.has_source() {
-        return node.propose_and_forget(caller, command);
-    }
-    let handle = node.clone();
-    node.spawn("forwarded-undo", async move { drop(propose(&handle, caller, command).await) });
+/// A command that the source decides.
+#[derive(Clone, Copy)]
+pub(crate) enum Forwarded<'a> {
+    Put(&'a PutRequest),
+    DeleteRange(&'a DeleteRangeRequest),
+    Txn(&'a TxnRequest),
+    Compact(&'a CompactRequest),
+    LeaseGrant { id: LeaseId, ttl_seconds: i64 },
+    LeaseRevoke(LeaseId),
 }
 
 /// Returns `None` if the keyspace has taken over, and the source has not applied the command.
-async fn propose_at_source(
+pub(crate) async fn propose(
     node: &NodeHandle,
     caller: Option<&Caller>,
     command: &Command,
+    request: Forwarded<'_>,
 ) -> Result<Option<Response>, ApiError> {
     let forward = async {
         let _writing = node.admit(caller.is_some(), command).await?;
@@ -129,7 +118,7 @@ async fn propose_at_source(
             view.refused_by_alarm(command).map_or(Ok(()), Err)?;
             view.permits(caller, command).0.map_err(|error| node.read_failed(error))
         };
-        let call = |connection| Box::pin(send(connection, command)) as BoxFutureRef<'_, _>;
+        let call = |connection| Box::pin(send(connection, request)) as BoxFutureRef<'_, _>;
         let Some((id, (reply, revision))) = write(node, &check, &call).await? else {
             return Ok(None);
         };
@@ -188,7 +177,7 @@ async fn write<T>(
         let Some(migration) = after_switch(node).await else { return Ok(None) };
         if migration.stage.writes() == Writes::Forwarded {
             check(&node.view())?;
-            let outcome = match Mirror::of(node)?.link(node, &migration).await {
+            let outcome = match SourceState::of(node)?.link(node, &migration).await {
                 Ok(link) => send_once(node, &link, call).await,
                 Err(_) => Err(ApiError::SourceUnavailable),
             };
@@ -243,38 +232,45 @@ async fn send_once<T>(node: &NodeHandle, link: &Link, call: Call<'_, T>) -> Resu
 }
 
 /// Sends a command to the source, and returns its reply and revision.
-async fn send(connection: Connection, command: &Command) -> Result<(Reply, i64), Status> {
+async fn send(connection: Connection, command: Forwarded<'_>) -> Result<(Reply, i64), Status> {
     let grpc = Grpc::new(connection).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let (header, reply) = match command {
-        Command::Put(put) => {
-            let it = KvClient(grpc).put(convert::put_to_proto(put.clone())).await?.into_inner();
-            (it.header, Reply::Put(convert::put_reply_from_proto(it)))
+        Forwarded::Put(put) => {
+            let response =
+                KvClient(grpc).put(convert::put_to_proto(put.clone())).await?.into_inner();
+            (response.header, Reply::Put(convert::put_reply_from_proto(response)))
         }
-        Command::DeleteRange(delete) => {
+        Forwarded::DeleteRange(delete) => {
             let request = convert::delete_to_proto(delete.clone());
-            let it = KvClient(grpc).delete_range(request).await?.into_inner();
-            (it.header, Reply::DeleteRange(convert::delete_reply_from_proto(it)))
+            let response = KvClient(grpc).delete_range(request).await?.into_inner();
+            (response.header, Reply::DeleteRange(convert::delete_reply_from_proto(response)))
         }
-        Command::Txn(txn) => {
-            let it = KvClient(grpc).txn(convert::txn_to_proto(txn.clone())).await?.into_inner();
+        Forwarded::Txn(txn) => {
+            let response =
+                KvClient(grpc).txn(convert::txn_to_proto(txn.clone())).await?.into_inner();
             let unfit = || Status::internal("the response does not fit the transaction");
-            (it.header, Reply::Txn(convert::txn_reply_from_proto(txn, it).ok_or_else(unfit)?))
+            (
+                response.header,
+                Reply::Txn(convert::txn_reply_from_proto(txn, response).ok_or_else(unfit)?),
+            )
         }
-        &Command::Compact(CompactRequest { revision, physical }) => {
+        Forwarded::Compact(&CompactRequest { revision, physical }) => {
             let request = etcd::CompactionRequest { revision, physical };
             (KvClient(grpc).compact(request).await?.into_inner().header, Reply::Compact)
         }
-        &Command::LeaseGrant { id, ttl_seconds } => {
+        Forwarded::LeaseGrant { id, ttl_seconds } => {
             let request = etcd::LeaseGrantRequest { id: id.0, ttl: ttl_seconds };
-            let it = LeaseClient(grpc).lease_grant(request).await?.into_inner();
-            (it.header, Reply::LeaseGrant { id: LeaseId(it.id), ttl_seconds: it.ttl })
+            let response = LeaseClient(grpc).lease_grant(request).await?.into_inner();
+            (
+                response.header,
+                Reply::LeaseGrant { id: LeaseId(response.id), ttl_seconds: response.ttl },
+            )
         }
-        Command::LeaseRevoke { ids, leader: None } if ids.len() == 1 => {
-            let request = etcd::LeaseRevokeRequest { id: ids[0].0 };
-            let it = LeaseClient(grpc).lease_revoke(request).await?.into_inner();
-            (it.header, Reply::LeaseRevoke)
+        Forwarded::LeaseRevoke(id) => {
+            let request = etcd::LeaseRevokeRequest { id: id.0 };
+            let response = LeaseClient(grpc).lease_revoke(request).await?.into_inner();
+            (response.header, Reply::LeaseRevoke)
         }
-        other => unreachable!("no service forwards {}", other.name()),
     };
     Ok((reply, header.unwrap_or_default().revision))
 }
@@ -296,7 +292,7 @@ async fn applied(node: &NodeHandle, revision: i64) -> Result<KeyspaceView, ApiEr
 /// over. The caller must have passed a read barrier.
 async fn ask<T, F: Future<Output = Result<T, Status>>>(
     node: &NodeHandle,
-    request: impl Fn(Arc<Mirror>, Arc<Link>) -> F,
+    request: impl Fn(Arc<SourceState>, Arc<Link>) -> F,
 ) -> Result<Option<T>, ApiError> {
     let asking = async {
         loop {
@@ -304,9 +300,9 @@ async fn ask<T, F: Future<Output = Result<T, Status>>>(
             if !migration.is_active() {
                 return Err(ApiError::Following);
             }
-            let mirror = Mirror::of(node)?;
-            if let Ok(link) = mirror.link(node, &migration).await {
-                match request(mirror, link.clone()).await {
+            let following = SourceState::of(node)?;
+            if let Ok(link) = following.link(node, &migration).await {
+                match request(following, link.clone()).await {
                     Ok(answer) => return Ok(Some(answer)),
                     Err(_) => link.discard(),
                 }
@@ -325,14 +321,18 @@ async fn ask<T, F: Future<Output = Result<T, Status>>>(
 }
 
 /// Returns a revision that the source had after this call. Concurrent callers share one request.
-async fn source_revision(node: &NodeHandle, mirror: &Mirror, link: &Link) -> Result<i64, Status> {
-    let begun = mirror.rounds.load(Ordering::SeqCst);
-    let mut last = mirror.last_round.lock().await;
+async fn source_revision(
+    node: &NodeHandle,
+    following: &SourceState,
+    link: &Link,
+) -> Result<i64, Status> {
+    let begun = following.rounds.load(Ordering::SeqCst);
+    let mut last = following.last_round.lock().await;
     if last.0 <= begun {
         if link.is_discarded() {
             return Err(ApiError::SourceUnavailable.into());
         }
-        let (round, own) = (mirror.rounds.fetch_add(1, Ordering::SeqCst) + 1, node.view());
+        let (round, own) = (following.rounds.fetch_add(1, Ordering::SeqCst) + 1, node.view());
         let own_revision = if own.source().is_some() { own.revision() } else { 0 };
         drop(own);
         let probe = link.source.probe(&Known::default()).await.inspect_err(|_| link.discard())?;
@@ -356,17 +356,14 @@ pub(crate) async fn keys_view(
         false if serializable => return Ok(view),
         _ => drop(view),
     }
-    Box::pin(async move {
-        let current = |mirror: Arc<Mirror>, link: Arc<Link>| async move {
-            source_revision(node, &mirror, &link).await
-        };
-        let revision = if serializable { None } else { ask(node, current).await? };
-        let applied = applied(node, revision.unwrap_or(0));
-        let view = within(node, node.request_timeout(), ApiError::Timeout, applied).await?;
-        node.check_served()?;
-        Ok(view)
-    })
-    .await
+    let current = |following: Arc<SourceState>, link: Arc<Link>| async move {
+        source_revision(node, &following, &link).await
+    };
+    let revision = if serializable { None } else { ask(node, current).await? };
+    let applied = applied(node, revision.unwrap_or(0));
+    let view = within(node, node.request_timeout(), ApiError::Timeout, applied).await?;
+    node.check_served()?;
+    Ok(view)
 }
 
 /// Returns the migration as of a read barrier, if the keyspace has a source.
@@ -382,8 +379,7 @@ async fn current_source(node: &NodeHandle) -> Result<Option<Arc<Migration>>, Api
 
 /// Like `NodeHandle::renew`, but renews the leases at the source if there is one.
 pub(crate) async fn renew(node: &NodeHandle, leases: &[LeaseId]) -> Result<Vec<i64>, ApiError> {
-    let source = if node.has_source() { Box::pin(current_source(node)).await? } else { None };
-    match source {
+    match current_source(node).await? {
         None => node.renew(leases).await,
         Some(migration) if !migration.stage.forwards() => Err(ApiError::Following),
         Some(_) => {
@@ -417,10 +413,13 @@ async fn renew_at_source(node: &NodeHandle, leases: Vec<LeaseId>) -> Result<Vec<
     }
 }
 
-/// Like `NodeHandle::lease_time_to_live`, but asks the source if the keyspace forwards to one. A
+/// Asks the source for a lease's TTL, or returns `None` if the keyspace has taken over. A
 /// keyspace that only follows reports the full TTL, which the lease would have after a switch.
-pub(crate) async fn time_to_live(node: &NodeHandle, lease: LeaseId) -> Result<LeaseTtl, ApiError> {
-    let at_source = async || match current_source(node).await? {
+pub(crate) async fn time_to_live(
+    node: &NodeHandle,
+    lease: LeaseId,
+) -> Result<Option<LeaseTtl>, ApiError> {
+    match current_source(node).await? {
         Some(it) if !it.stage.forwards() => {
             let view = node.hosted_view()?;
             let stored = node.read_short(move || view.lease(lease, false)).await?;
@@ -440,13 +439,7 @@ pub(crate) async fn time_to_live(node: &NodeHandle, lease: LeaseId) -> Result<Le
             ask(node, query).await
         }
         None => Ok(None),
-    };
-    if node.has_source()
-        && let Some(ttl) = Box::pin(at_source()).await?
-    {
-        return Ok(ttl);
     }
-    node.lease_time_to_live(lease).await
 }
 
 /// Returns the source's leases in order, or `None` if the keyspace forwards to no source.
@@ -466,13 +459,13 @@ pub(crate) async fn leases(node: &NodeHandle) -> Result<Option<Vec<LeaseId>>, Ap
 }
 
 /// Keeps the connection for clients' requests open, and replaces it if its member stops answering.
-pub(super) async fn keep_connected(node: &NodeHandle, mirror: &Mirror) {
+pub(super) async fn keep_connected(node: &NodeHandle, following: &SourceState) {
     loop {
         let forwarding =
             |view: &KeyspaceView| view.source().filter(|it| it.stage.forwards()).cloned();
         let migration = node.wait_for_view(forwarding).await;
-        if let Ok(link) = mirror.link(node, &migration).await
-            && source_revision(node, mirror, &link).await.is_err()
+        if let Ok(link) = following.link(node, &migration).await
+            && source_revision(node, following, &link).await.is_err()
         {
             link.discard();
         }

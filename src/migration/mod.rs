@@ -21,7 +21,6 @@ mod clients;
 mod copy;
 mod driver;
 pub(crate) mod forward;
-mod mirror;
 pub(crate) mod operator;
 mod queue;
 pub(crate) mod report;
@@ -35,7 +34,7 @@ pub use quorate_etcd_api::follower::link::{CONNECTION_CLOSED, Dialer};
 pub use quorate_kv::types::migration::Access;
 
 use crate::member::NodeHandle;
-use mirror::{Mirror, Service};
+use crate::member::following::{Migrations, SourceState};
 use quorate_engine::io::biased_select;
 use quorate_kv::types::GroupId;
 use quorate_kv::types::migration::Migration;
@@ -47,12 +46,12 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Lets the member's keyspaces follow their sources until it stops. `root` is the default keyspace.
 pub fn start(root: &NodeHandle, dialer: Arc<dyn Dialer>) {
-    let (service, node) = (Service::install(root, dialer), root.clone());
+    let (service, node) = (Migrations::install(root, dialer), root.clone());
     root.spawn("migrations", async move {
         loop {
             for group in node.sources().groups() {
-                if let Some(mirror) = service.claim(group) {
-                    node.spawn("migration", attend(node.clone(), group, mirror));
+                if let Some(following) = service.claim(group) {
+                    node.spawn("migration", serve_keyspace(node.clone(), group, following));
                 }
             }
             node.sources().added().await;
@@ -61,7 +60,7 @@ pub fn start(root: &NodeHandle, dialer: Arc<dyn Dialer>) {
 }
 
 /// Runs a keyspace's part of this member's work for as long as it has a source.
-async fn attend(root: NodeHandle, group: GroupId, mirror: Arc<Mirror>) {
+async fn serve_keyspace(root: NodeHandle, group: GroupId, following: Arc<SourceState>) {
     let followed = || root.of_group(group).filter(|it| it.has_state() && it.has_source());
     while let Some(node) = followed() {
         let Some(migration) = node.view().source().cloned() else { continue };
@@ -78,13 +77,13 @@ async fn attend(root: NodeHandle, group: GroupId, mirror: Arc<Mirror>) {
         let (is_active, has_all) = (migration.is_active(), migration.has_all_keyspaces);
         biased_select! {
             () = changed => {},
-            () = only_if(is_active && leads, driver::drive(&node, &mirror, migration.id)) => {},
-            () = only_if(is_active, forward::keep_connected(&node, &mirror)) => {},
+            () = only_if(is_active && leads, driver::drive(&node, &following, migration.id)) => {},
+            () = only_if(is_active, forward::keep_connected(&node, &following)) => {},
             () = only_if(is_active && has_all, standby::adopt_keyspaces(&node, &migration)) => {},
         }
-        mirror.reset().await;
+        following.reset().await;
     }
-    mirror.release(group);
+    following.release(group);
     root.sources().forget(group);
     if followed().is_some() {
         root.sources().note(group);

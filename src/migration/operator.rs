@@ -2,9 +2,9 @@
 
 use super::check::{check_alarms, refuse};
 use super::driver::unless_superseded;
-use super::mirror::{Mirror, Service};
 use super::{clients, report, verify};
 use crate::member::NodeHandle;
+use crate::member::following::{Migrations, SourceState};
 use quorate_engine::io::{biased_select, until};
 use quorate_etcd_api::follower::link::{self, Link};
 use quorate_etcd_api::follower::source::rpc;
@@ -37,7 +37,7 @@ async fn current(node: &NodeHandle) -> Result<Arc<Migration>, Status> {
 }
 
 async fn connect(node: &NodeHandle, migration: &Migration) -> Result<Link, Stop> {
-    link::connect(node.clock(), &Service::of(node)?.dialer, migration).await
+    link::connect(node.clock(), &Migrations::of(node)?.dialer, migration).await
 }
 
 fn unreachable(why: Stop) -> Status {
@@ -53,7 +53,7 @@ pub(crate) async fn start(
     let id = node.view().source().map_or_else(|| node.random_id() as u64, |it| it.id);
     let (keyspace, endpoints) = (report::name(node), source.endpoints.join(","));
     node.propose_step(id, Step::Start { source, source_id, has_all_keyspaces }).await?;
-    Mirror::of(node)?.update(|it| it.problem = None);
+    SourceState::of(node)?.update(|it| it.problem = None);
     tracing::info!(keyspace, endpoints, "following another cluster");
     Ok(())
 }
@@ -62,7 +62,7 @@ pub(crate) async fn start(
 async fn check_following(node: &NodeHandle) -> Result<(), Status> {
     let deadline = node.now() + CATCH_UP_TIMEOUT;
     loop {
-        let (migration, report) = (node.view().source().cloned(), Mirror::report_of(node));
+        let (migration, report) = (node.view().source().cloned(), SourceState::report_of(node));
         let migration = migration.ok_or(ApiError::Superseded)?;
         let lag = report.behind_since.map_or(Duration::ZERO, |at| node.now().since(at));
         if !migration.is_active() {
@@ -109,8 +109,8 @@ pub(crate) async fn forward(node: &NodeHandle) -> Result<(), Status> {
 
 /// Waits until the driver has compared the data, and has done what else it can before the pause.
 async fn prepare(node: &NodeHandle) -> Result<(), Status> {
-    let mirror = Mirror::of(node)?;
-    let request = mirror.update(|it| {
+    let following = SourceState::of(node)?;
+    let request = following.update(|it| {
         it.preparations.0 += 1;
         it.preparations.0
     });
@@ -121,7 +121,7 @@ async fn prepare(node: &NodeHandle) -> Result<(), Status> {
         }
     };
     biased_select! {
-        () = mirror.wait(|it| it.preparations.1 >= request) => Ok(()),
+        () = following.wait(|it| it.preparations.1 >= request) => Ok(()),
         outcome = failed => outcome,
     }
 }

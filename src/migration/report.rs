@@ -1,7 +1,7 @@
 //! A migration's status and metrics.
 
-use super::mirror::{Mirror, Report};
 use crate::member::NodeHandle;
+use crate::member::following::{Report, SourceState};
 use crate::telemetry::metrics::{Page, Type};
 use quorate_etcd_api::proto::quorate::{MigrationPhase, MigrationStatus};
 use quorate_kv::types::keyspace::DEFAULT_KEYSPACE;
@@ -35,7 +35,7 @@ pub(crate) fn status(node: &NodeHandle) -> MigrationStatus {
     let mut status =
         MigrationStatus { keyspace: name(node), revision: view.revision(), ..Default::default() };
     if let Some(it) = view.migration() {
-        let report = if it.is_active() { Mirror::report_of(node) } else { Report::default() };
+        let report = if it.is_active() { SourceState::report_of(node) } else { Report::default() };
         status = MigrationStatus {
             phase: phase(it) as i32,
             endpoints: it.source.endpoints.clone(),
@@ -150,6 +150,6 @@ pub(crate) fn metrics(page: &mut Page, root: &NodeHandle) {
     }
     let help = "Number of the source's named keyspaces that a standby should follow and cannot. Only \
                 the default keyspace's leader reports more than 0.";
-    let unfollowed = Mirror::report_of(root).unfollowed;
+    let unfollowed = SourceState::report_of(root).unfollowed;
     page.one("quorate_migration_unfollowed_keyspaces", Type::Gauge, help, unfollowed);
 }

@@ -5,8 +5,8 @@
 //! migration's, so that no client can write to it. The new keyspace's own leader, which may be another
 //! member, then gives it its source.
 
-use super::mirror::Mirror;
 use crate::member::NodeHandle;
+use crate::member::following::SourceState;
 use quorate_engine::types::placement::PlaceCommand;
 use quorate_etcd_api::follower::Stop;
 use quorate_etcd_api::follower::link::Link;
@@ -26,7 +26,7 @@ const NOTES_MAX: usize = 10;
 /// Creates the source's named keyspaces here, and copies their settings. It deletes none.
 pub(super) async fn copy_catalogue(
     root: &NodeHandle,
-    mirror: &Mirror,
+    following: &SourceState,
     link: &Link,
     id: u64,
     has_all_keyspaces: bool,
@@ -54,7 +54,8 @@ pub(super) async fn copy_catalogue(
         }
         notes.truncate(NOTES_MAX);
         let is_whole = own.all(|it| it.keyspace.phase != Phase::Loading);
-        mirror.update(|it| (it.notes, it.unfollowed, it.has_catalogue) = (notes, count, is_whole));
+        following
+            .update(|it| (it.notes, it.unfollowed, it.has_catalogue) = (notes, count, is_whole));
         root.sleep_until(root.now() + INTERVAL).await;
     }
 }

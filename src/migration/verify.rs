@@ -3,8 +3,8 @@
 //! An etcd member applies no writes while it computes a HashKV. So a large etcd that may still accept
 //! writes is compared key by key instead, in pages. That omits the old versions of the keys.
 
-use super::mirror::Service;
 use crate::member::NodeHandle;
+use crate::member::following::Migrations;
 use crate::member::long_reads::slice_steps;
 use bytes::Bytes;
 use quorate_etcd_api::convert::key_value_to_proto;
@@ -101,7 +101,7 @@ pub(super) async fn compare_hashes(
     revision: i64,
     compacted: i64,
 ) -> Result<Option<bool>, Stop> {
-    let service = Service::of(node)?;
+    let service = Migrations::of(node)?;
     let _permit = service.hashes.acquire().await;
     // For its compact revision, etcd returns a hash that it cached before that compaction.
     let hash = match [compacted, node.view().compact_revision()].contains(&revision) {

@@ -18,6 +18,7 @@ use super::http_options::HttpOptions;
 use super::rpc_table::Counters;
 use crate::api::connection::server::{OpenPort, Server, ServerOptions, yield_to_other_connections};
 use crate::api::monitoring::health_checks::Checks;
+use crate::api::services::access::KeyspaceAccess;
 use crate::api::services::auth::AuthService;
 use crate::api::services::cluster::ClusterService;
 use crate::api::services::election::ElectionService;
@@ -47,12 +48,12 @@ struct Services {
     /// The keyspace's name, or `None` for the default keyspace.
     keyspace: Option<String>,
     routes: Mutex<RouteCache>,
-    kv: KvService,
+    kv: KvService<KeyspaceAccess>,
     watch: WatchService,
-    lease: LeaseService,
+    lease: LeaseService<KeyspaceAccess>,
     cluster: ClusterService,
-    maintenance: MaintenanceService,
-    auth: AuthService,
+    maintenance: MaintenanceService<KeyspaceAccess>,
+    auth: AuthService<KeyspaceAccess>,
     lock: LockService,
     election: ElectionService,
     keyspaces: KeyspacesService,
@@ -85,14 +86,15 @@ impl Front {
         let bytes = node.limits().request_bytes_max + GRPC_OVERHEAD_BYTES;
         let Setup { options, counters, naming, relay, .. } = setup.clone();
         let watch = WatchService::new(node.clone(), options.clone(), bytes, counters.clone());
-        let lease = LeaseService { node: node.clone(), options: options.clone(), counters };
+        let lease =
+            LeaseService { node: KeyspaceAccess::new(&node), options: options.clone(), counters };
         Front(Arc::new(Services {
-            kv: KvService { node: node.clone() },
+            kv: KvService { node: KeyspaceAccess::new(&node) },
             watch,
             lease,
             cluster: ClusterService { node: node.clone(), naming: naming.clone() },
-            maintenance: MaintenanceService { node: node.clone() },
-            auth: AuthService { node: node.clone(), options },
+            maintenance: MaintenanceService { node: KeyspaceAccess::new(&node) },
+            auth: AuthService { node: KeyspaceAccess::new(&node), options },
             lock: LockService { node: node.clone() },
             election: ElectionService { node: node.clone() },
             keyspaces: KeyspacesService { node: node.clone(), naming, relay },

@@ -1,11 +1,11 @@
 //! The Auth service: manages users and roles, and issues tokens in exchange for passwords.
 
-use super::common::{fresh_view, header, unexpected};
+use super::access::{KeyspaceAccess, Read};
+use super::common::{header, unexpected};
 use crate::api::admission::authentication::caller_of;
 use crate::api::admission::password;
 use crate::api::admission::tokens::{AuthOptions, TokenKind};
 use crate::member::NodeHandle;
-use crate::migration::forward;
 use bytes::Bytes;
 use quorate_engine::io::BoxFutureRef;
 use quorate_etcd_api::proto::authpb;
@@ -16,7 +16,6 @@ use quorate_kv::mvcc::KeyspaceView;
 use quorate_kv::types::auth::{AuthCommand, Caller, Permission, PermissionKind, ROOT};
 use quorate_kv::types::reply::Reply;
 use quorate_kv::types::{ApiError, Command, KeyRange};
-use std::any::Any;
 use std::sync::Arc;
 use tonic::codegen::async_trait;
 use tonic::{Request, Response, Status};
@@ -28,34 +27,13 @@ const TOKEN_LETTERS: usize = 16;
 /// Anybody can send a name of any length.
 const LOGGED_NAME_BYTES: usize = 128;
 
-pub struct AuthService {
-    pub node: NodeHandle,
+/// The default of `N` is the form that earlier releases had.
+pub struct AuthService<N = NodeHandle> {
+    pub node: N,
     pub options: Arc<AuthOptions>,
 }
 
-impl AuthService {
-    /// Refuses a change after which the members could no longer log in to the keyspace's source.
-    fn check_keeps_source_user(
-        &self,
-        caller: Option<&Caller>,
-        request: &dyn Any,
-    ) -> Result<(), Status> {
-        let revoked = request.downcast_ref::<pb::AuthUserRevokeRoleRequest>();
-        let name = (revoked.filter(|it| it.role == ROOT).map(|it| &it.name))
-            .or(request.downcast_ref::<pb::AuthUserChangePasswordRequest>().map(|it| &it.name))
-            .or(request.downcast_ref::<pb::AuthUserDeleteRequest>().map(|it| &it.name));
-        let view = self.node.view();
-        let source = view.source().filter(|it| it.is_active() && !it.source.user.is_empty());
-        if name.is_none() || name != source.map(|it| &it.source.user) {
-            return Ok(());
-        }
-        view.auth().check_admin(caller)?;
-        Err(Status::failed_precondition(
-            "quorate: the keyspace logs in to its source as this user. First run \"quorate ctl \
-             migrate start\" with another --source-user",
-        ))
-    }
-
+impl AuthService<KeyspaceAccess> {
     async fn change(
         &self,
         caller: Option<Caller>,
@@ -72,7 +50,7 @@ impl AuthService {
 
     /// Returns a linearizable view for reading users and roles, and the matching response header.
     async fn auth_view(&self) -> Result<(KeyspaceView, Option<pb::ResponseHeader>), Status> {
-        let view = fresh_view(&self.node, false).await?;
+        let view = self.node.view(Read::Users).await?;
         let header = header(&self.node, view.revision());
         Ok((view, Some(header)))
     }
@@ -164,9 +142,9 @@ fn permission_to_proto(permission: Permission) -> authpb::Permission {
 }
 
 macro_rules! changes {
-    ($($method:ident($request:ident) -> $response:ident: |$service:ident, $r:ident| $command:expr;)*) => {
+    ($($method:ident($request:ident) -> $response:ident: |$service:ident, $r:ident| $command:expr $(, locks out $locked_out:expr)?;)*) => {
         #[async_trait]
-        impl Auth for AuthService {
+        impl Auth for AuthService<KeyspaceAccess> {
             async fn auth_status(
                 &self,
                 _: Request<pb::AuthStatusRequest>,
@@ -182,7 +160,7 @@ macro_rules! changes {
                 request: Request<pb::AuthenticateRequest>,
             ) -> Result<Response<pb::AuthenticateResponse>, Status> {
                 let request = request.into_inner();
-                fresh_view(&self.node, false).await?;
+                self.node.view(Read::Users).await?;
                 let (token, revision) = self.token(&request.name, &request.password).await?;
                 let header = Some(header(&self.node, revision));
                 Ok(Response::new(pb::AuthenticateResponse { header, token }))
@@ -245,21 +223,19 @@ macro_rules! changes {
                 ) -> Result<Response<pb::$response>, Status> {
                     let caller = caller_of(&request);
                     let ($service, $r) = (self, request.into_inner());
-                    if self.node.has_source() {
-                        self.check_keeps_source_user(caller.as_ref(), &$r)?;
-                        // The source hashes passwords itself, so it gets the request, not the command.
-                        let call = |connection| {
-                            let request = Clone::clone(&$r);
-                            Box::pin(async move {
-                                let response = AuthClient::new(connection).$method(request).await?;
-                                Ok(response.into_inner().header.unwrap_or_default().revision)
-                            }) as BoxFutureRef<'_, _>
-                        };
-                        let forwarded = forward::change_users(&self.node, caller.as_ref(), &call);
-                        if let Some(revision) = forwarded.await? {
-                            let header = Some(header(&self.node, revision));
-                            return Ok(Response::new(pb::$response { header }));
-                        }
+                    let locked_out = None$(.or($locked_out))?;
+                    // The source hashes passwords itself, so it gets the request, not the command.
+                    let call = |connection| {
+                        let request = Clone::clone(&$r);
+                        Box::pin(async move {
+                            let response = AuthClient::new(connection).$method(request).await?;
+                            Ok(response.into_inner().header.unwrap_or_default().revision)
+                        }) as BoxFutureRef<'_, _>
+                    };
+                    let forwarded = self.node.change_users(caller.as_ref(), locked_out, &call);
+                    if let Some(revision) = forwarded.await? {
+                        let header = Some(header(&self.node, revision));
+                        return Ok(Response::new(pb::$response { header }));
                     }
                     let command = $command;
                     let header = Some(self.change(caller, command).await?);
@@ -285,13 +261,16 @@ changes! {
         |service, r| {
             let password_hash = service.hash(r.password).await?;
             AuthCommand::UserChangePassword { user: r.name, password_hash }
-        };
+        },
+        locks out Some(&r.name);
     user_delete(AuthUserDeleteRequest) -> AuthUserDeleteResponse:
-        |_service, r| AuthCommand::UserDelete { user: r.name };
+        |_service, r| AuthCommand::UserDelete { user: r.name },
+        locks out Some(&r.name);
     user_grant_role(AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse:
         |_service, r| AuthCommand::UserGrantRole { user: r.user, role: r.role };
     user_revoke_role(AuthUserRevokeRoleRequest) -> AuthUserRevokeRoleResponse:
-        |_service, r| AuthCommand::UserRevokeRole { user: r.name, role: r.role };
+        |_service, r| AuthCommand::UserRevokeRole { user: r.name, role: r.role },
+        locks out (r.role == ROOT).then_some(&r.name);
     role_add(AuthRoleAddRequest) -> AuthRoleAddResponse:
         |_service, r| AuthCommand::RoleAdd { role: r.name };
     role_delete(AuthRoleDeleteRequest) -> AuthRoleDeleteResponse:

@@ -1,7 +1,6 @@
 //! Helpers that all services share: the response header, and views of the keyspace for reads.
 
 use crate::member::NodeHandle;
-use crate::migration::forward;
 use quorate_etcd_api::proto::etcdserverpb::ResponseHeader;
 use quorate_kv::mvcc::KeyspaceView;
 use quorate_kv::types::ApiError;
@@ -47,13 +46,4 @@ pub async fn fresh_view(node: &NodeHandle, serializable: bool) -> Result<Keyspac
         return Err(ApiError::Corrupt);
     }
     Ok(view)
-}
-
-/// Like `fresh_view`, for reading keys. If the keyspace follows another cluster, the view also has the
-/// writes that the source has acknowledged.
-pub(crate) async fn keys_view(
-    node: &NodeHandle,
-    serializable: bool,
-) -> Result<KeyspaceView, ApiError> {
-    forward::keys_view(node, fresh_view(node, serializable).await?, serializable).await
 }

@@ -1,5 +1,6 @@
 //! The Election service: elects one leader at a time for a name, and publishes the leader's value.
 
+use super::access::KeyspaceAccess;
 use super::lock_recipe::{
     LeaseTxn, RangeWatch, Recipe, Undo, created_at, get, key_of, prefix_range, put,
 };
@@ -23,7 +24,7 @@ pub struct ElectionService {
 
 impl ElectionService {
     fn recipe<T>(&self, request: &Request<T>) -> Recipe {
-        Recipe { node: self.node.clone(), caller: caller_of(request) }
+        Recipe { node: KeyspaceAccess::new(&self.node), caller: caller_of(request) }
     }
 }
 

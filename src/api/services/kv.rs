@@ -2,14 +2,14 @@
 
 pub(crate) mod range_stream;
 
-use super::common::{header, keys_view, unexpected};
+use super::access::{KeyspaceAccess, Read};
+use super::common::{header, unexpected};
 use crate::api::admission::authentication::caller_of;
 use crate::api::errors::{in_keyspace, not_for_learners};
 use crate::api::responses::large_response::ResponsePlan;
 use crate::api::responses::range_reads;
 use crate::api::responses::range_reads::Ranges;
 use crate::member::NodeHandle;
-use crate::migration::forward;
 use quorate_engine::io::Mono;
 use quorate_etcd_api::convert;
 use quorate_etcd_api::proto::etcdserverpb as pb;
@@ -23,11 +23,12 @@ use quorate_kv::types::summary;
 use tonic::codegen::{BoxStream, async_trait};
 use tonic::{Request, Response, Status};
 
-pub struct KvService {
-    pub node: NodeHandle,
+/// The default of `N` is the form that earlier releases had.
+pub struct KvService<N = NodeHandle> {
+    pub node: N,
 }
 
-impl KvService {
+impl KvService<KeyspaceAccess> {
     /// Proposes a command and waits until it is applied. Returns the response header, the command's
     /// reply, and any range reads that were postponed during apply. The caller must run those reads
     /// to complete the reply.
@@ -38,7 +39,7 @@ impl KvService {
     ) -> Result<(pb::ResponseHeader, Reply, Vec<RangeRead>), Status> {
         let _scanning = self.node.admit_scans(caller.is_some(), &command).await?;
         let _permit = self.node.admit_growth(caller.is_some(), &command).await?;
-        let done = forward::propose(&self.node, caller, command).await;
+        let done = self.node.propose_as(caller, command).await;
         let done = done.map_err(|error| in_keyspace(&self.node, error))?;
         let late = done.late.into_iter().map(DeferredRange::read).collect::<Result<_, _>>()?;
         Ok((header(&self.node, done.revision), done.reply, late))
@@ -67,7 +68,7 @@ impl Drop for Timed<'_> {
 }
 
 #[async_trait]
-impl Kv for KvService {
+impl Kv for KvService<KeyspaceAccess> {
     async fn range(
         &self,
         request: Request<pb::RangeRequest>,
@@ -79,7 +80,7 @@ impl Kv for KvService {
         }
         let request = convert::range_from_proto(request.into_inner())?;
         let _timed = Timed { node: &self.node, began: self.node.now(), request: request.clone() };
-        let view = keys_view(&self.node, request.serializable).await?;
+        let view = self.node.view(Read::Keys { serializable: request.serializable }).await?;
         view.auth().check_read(caller.as_ref(), &request)?;
         let header = Some(header(&self.node, view.revision()));
         match range_reads::ranges(&self.node, vec![view.read(request)?]).await? {
@@ -100,7 +101,7 @@ impl Kv for KvService {
     ) -> Result<Response<BoxStream<pb::RangeStreamResponse>>, Status> {
         let caller = caller_of(&request);
         let request = range_stream::check(request.into_inner())?;
-        let view = keys_view(&self.node, request.serializable).await?;
+        let view = self.node.view(Read::Keys { serializable: request.serializable }).await?;
         view.auth().check_read(caller.as_ref(), &request)?;
         let read = view.read(request)?;
         Ok(Response::new(range_stream::stream(&self.node, read)))
@@ -146,7 +147,7 @@ impl Kv for KvService {
         let txn = convert::txn_from_proto(request.into_inner(), ops_max)?;
         mvcc::check_txn(&txn, ops_max)?;
         let (header, mut reply, late) = if mvcc::is_read_only(&txn) {
-            let view = keys_view(&self.node, may_be_stale(&txn)).await?;
+            let view = self.node.view(Read::Keys { serializable: may_be_stale(&txn) }).await?;
             view.permits_txn(caller.as_ref(), &txn)
                 .map_err(|error| self.node.read_failed(error))?;
             let header = header(&self.node, view.revision());

@@ -2,13 +2,13 @@
 
 mod keep_alive;
 
-use super::common::{header, keys_view, unexpected};
+use super::access::{KeyspaceAccess, MayLag, Read};
+use super::common::{header, unexpected};
 use crate::api::admission::authentication::caller_of;
 use crate::api::admission::tokens::AuthOptions;
 use crate::api::errors::in_keyspace;
 use crate::api::routing::rpc_table::Counters;
 use crate::member::NodeHandle;
-use crate::migration::forward;
 use quorate_etcd_api::proto::etcdserverpb as pb;
 use quorate_etcd_api::proto::etcdserverpb::lease_server::Lease;
 use quorate_kv::auth::Need;
@@ -19,14 +19,15 @@ use std::sync::Arc;
 use tonic::codegen::{BoxStream, async_trait};
 use tonic::{Request, Response, Status, Streaming};
 
-pub struct LeaseService {
-    pub node: NodeHandle,
+/// The default of `N` is the form that earlier releases had.
+pub struct LeaseService<N = NodeHandle> {
+    pub node: N,
     pub options: Arc<AuthOptions>,
     pub counters: Arc<Counters>,
 }
 
 #[async_trait]
-impl Lease for LeaseService {
+impl Lease for LeaseService<KeyspaceAccess> {
     async fn lease_grant(
         &self,
         request: Request<pb::LeaseGrantRequest>,
@@ -35,7 +36,9 @@ impl Lease for LeaseService {
         // The node raises a TTL that is too short, rejects one that is too long, and chooses an ID
         // if the ID is 0.
         let command = Command::LeaseGrant { id: LeaseId(request.id), ttl_seconds: request.ttl };
-        let done = forward::propose(&self.node, None, command)
+        let done = self
+            .node
+            .propose_as(None, command)
             .await
             .map_err(|error| in_keyspace(&self.node, error))?;
         let Reply::LeaseGrant { id, ttl_seconds } = done.reply else { unexpected(&done.reply) };
@@ -54,7 +57,7 @@ impl Lease for LeaseService {
         let caller = caller_of(&request);
         let ids = vec![LeaseId(request.into_inner().id)];
         let command = Command::LeaseRevoke { ids, leader: None };
-        let done = forward::propose(&self.node, caller, command).await?;
+        let done = self.node.propose_as(caller, command).await?;
         let header = Some(header(&self.node, done.revision));
         Ok(Response::new(pb::LeaseRevokeResponse { header }))
     }
@@ -76,7 +79,7 @@ impl Lease for LeaseService {
         let lease = LeaseId(request.id);
         let mut checked = None;
         if request.keys {
-            let view = keys_view(&self.node, false).await?;
+            let view = self.node.view(Read::Keys { serializable: false }).await?;
             if let Some((_, error)) =
                 self.node.first_refused(&view, caller, Need::Read, &[lease]).await
             {
@@ -84,7 +87,7 @@ impl Lease for LeaseService {
             }
             checked = Some(view);
         }
-        let info = forward::time_to_live(&self.node, lease).await?;
+        let info = self.node.lease_time_to_live(lease).await?;
         // The keys come from the view that was checked. They are read last, so that no waiting
         // request holds them.
         let keys = match checked.filter(|_| info.ttl >= 0) {
@@ -92,7 +95,7 @@ impl Lease for LeaseService {
             None => Vec::new(),
         };
         Ok(Response::new(pb::LeaseTimeToLiveResponse {
-            header: Some(header(&self.node, self.node.view().revision())),
+            header: Some(header(&self.node, self.node.revision())),
             id: request.id,
             ttl: info.ttl,
             granted_ttl: info.granted,
@@ -107,8 +110,8 @@ impl Lease for LeaseService {
         let caller = caller_of(&request);
         self.node.auth().check_authenticated(caller.as_ref())?;
         // As in etcd, this reads the member's applied state without a read barrier.
-        let forwarded = forward::leases(&self.node).await?;
-        let view = self.node.hosted_view()?;
+        let forwarded = self.node.source_leases().await?;
+        let view = self.node.hosted_view(MayLag)?;
         let (leases, _permit) = match forwarded {
             Some(leases) => (leases, None),
             None => self.node.leases_of(view.clone(), |lease| lease.id).await?,

@@ -1,5 +1,6 @@
 //! The Lock service: named locks that are held for as long as a lease is alive.
 
+use super::access::KeyspaceAccess;
 use super::lock_recipe::{
     LeaseTxn, Recipe, Undo, created_at, first_created, get, key_of, prefix_range, put,
 };
@@ -24,7 +25,7 @@ impl Lock for LockService {
         &self,
         request: Request<pb::LockRequest>,
     ) -> Result<Response<pb::LockResponse>, Status> {
-        let recipe = Recipe { node: self.node.clone(), caller: caller_of(&request) };
+        let recipe = Recipe { node: KeyspaceAccess::new(&self.node), caller: caller_of(&request) };
         let request = request.into_inner();
         let prefix = prefix_range(&request.name);
         let read_owner = RequestOp::Range(first_created(&prefix));
@@ -71,7 +72,7 @@ impl Lock for LockService {
         &self,
         request: Request<pb::UnlockRequest>,
     ) -> Result<Response<pb::UnlockResponse>, Status> {
-        let recipe = Recipe { node: self.node.clone(), caller: caller_of(&request) };
+        let recipe = Recipe { node: KeyspaceAccess::new(&self.node), caller: caller_of(&request) };
         let key = request.into_inner().key;
         if key.is_empty() {
             return Err(super::lock_recipe::unknown(quorate_kv::types::ApiError::EmptyKey));

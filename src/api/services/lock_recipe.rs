@@ -9,13 +9,13 @@
 //! match that, convert an `ApiError` with the function `unknown`. A plain `?` keeps the error's
 //! code.
 
-use super::common::{any_view, header, unexpected};
+use super::access::{KeyspaceAccess, Read};
+use super::common::{header, unexpected};
 use crate::api::errors::row;
 use crate::api::responses::range_reads;
+use crate::member::WatchStream;
 use crate::member::stored_events::StoredEvents;
 use crate::member::watches::WatchOutput;
-use crate::member::{NodeHandle, WatchStream};
-use crate::migration::forward;
 use bytes::Bytes;
 use quorate_etcd_api::proto::etcdserverpb::ResponseHeader;
 use quorate_kv::auth::Need;
@@ -53,7 +53,7 @@ pub fn unknown(error: ApiError) -> Status {
 /// An in-process client of the keyspace that acts with one caller's permissions.
 #[derive(Clone)]
 pub struct Recipe {
-    pub node: NodeHandle,
+    pub node: KeyspaceAccess,
     pub caller: Option<Caller>,
 }
 
@@ -64,7 +64,7 @@ impl Recipe {
 
     async fn propose(&self, command: Command) -> Result<Committed, Status> {
         let _permit = self.node.admit_growth(self.caller.is_some(), &command).await?;
-        forward::propose(&self.node, self.caller.clone(), command).await.map_err(unknown)
+        self.node.propose_as(self.caller.clone(), command).await.map_err(unknown)
     }
 
     /// Runs the transaction that `txn` builds for `lease`. If `lease` is 0, this first checks that
@@ -112,8 +112,7 @@ impl Recipe {
     }
 
     async fn linearizable_view(&self) -> Result<KeyspaceView, Status> {
-        let view = any_view(&self.node, false).await.map_err(unknown)?;
-        forward::keys_view(&self.node, view, false).await.map_err(unknown)
+        self.node.view(Read::Locks).await.map_err(unknown)
     }
 
     /// Runs a linearizable read, and returns the reply and its revision.
@@ -206,7 +205,7 @@ impl Drop for Undo {
         if let Some(undo) = self.undo.take().filter(|_| !self.recipe.node.is_closed()) {
             // Nothing waits for the result.
             let Recipe { node, caller } = &self.recipe;
-            forward::propose_and_forget(node, caller.clone(), undo);
+            node.propose_and_forget(caller.clone(), undo);
         }
     }
 }

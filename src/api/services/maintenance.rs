@@ -3,7 +3,8 @@
 
 pub(crate) mod downgrade;
 
-use super::common::{any_view, header, unexpected};
+use super::access::{KeyspaceAccess, MayLag, Read};
+use super::common::{header, unexpected};
 use super::snapshot;
 use crate::api::admission::authentication::caller_of;
 use crate::member::NodeHandle;
@@ -19,14 +20,15 @@ use quorate_kv::types::reply::Reply;
 use tonic::codegen::{BoxStream, async_trait};
 use tonic::{Request, Response, Status};
 
-pub struct MaintenanceService {
-    pub node: NodeHandle,
+/// The default of `N` is the form that earlier releases had.
+pub struct MaintenanceService<N = NodeHandle> {
+    pub node: N,
 }
 
-impl MaintenanceService {
+impl MaintenanceService<KeyspaceAccess> {
     /// Returns this member's current revision, and the hash of the history up to `revision`.
     async fn hash_at(&self, revision: i64) -> Result<(i64, HashKv), Status> {
-        let view = self.node.hosted_view()?;
+        let view = self.node.hosted_view(MayLag)?;
         let mut read = view.read_hash(revision)?;
         let _place = self.node.acquire_read_permit().await?;
         let hash = self.node.run_in_slices(move || read.advance(slice_steps()).transpose()).await?;
@@ -46,7 +48,7 @@ fn signed(bytes: u64) -> i64 {
 }
 
 #[async_trait]
-impl Maintenance for MaintenanceService {
+impl Maintenance for MaintenanceService<KeyspaceAccess> {
     async fn alarm(
         &self,
         request: Request<pb::AlarmRequest>,
@@ -54,7 +56,7 @@ impl Maintenance for MaintenanceService {
         let caller = caller_of(&request);
         let message = request.into_inner();
         let is_get = message.action == pb::alarm_request::AlarmAction::Get as i32;
-        let view = any_view(&self.node, is_get).await?;
+        let view = self.node.view(Read::Alarms { serializable: is_get }).await?;
         // A permission error takes precedence over an invalid request.
         let auth = view.auth();
         let caller = caller.as_ref();
@@ -81,7 +83,7 @@ impl Maintenance for MaintenanceService {
         if now.leader.is_none() {
             errors.push("etcdserver: no leader".to_string());
         }
-        let view = self.node.view();
+        let view = self.node.local_view(MayLag);
         errors.extend(view.alarms(None).iter().map(alarm_text));
         let disk = self.node.disk_report();
         errors.extend(disk.is_full().then(|| format!("quorate: {disk}")));

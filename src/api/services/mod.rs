@@ -1,5 +1,6 @@
 //! The gRPC services, one file or folder each.
 
+pub(crate) mod access;
 pub mod auth;
 pub mod cluster;
 pub mod common;

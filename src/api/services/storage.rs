@@ -26,7 +26,7 @@ impl Storage for StorageService {
             root.catalogue.groups.get(group).map_or(DEFAULT_KEYSPACE, |it| &it.keyspace.name).into()
         };
         Ok(Response::new(pb::StorageStatusResponse {
-            header: Some(header(&self.node, self.node.view().revision())),
+            header: Some(header(&self.node, self.node.revision())),
             damaged_entries: status.damaged_entries,
             damaged_pages: status.damaged_pages,
             damaged_keyspaces: status.damaged_groups.iter().map(name).collect(),
@@ -41,7 +41,7 @@ impl Storage for StorageService {
         &self,
         _: Request<pb::ScrubRequest>,
     ) -> Result<Response<pb::ScrubResponse>, Status> {
-        let header = Some(header(&self.node, self.node.view().revision()));
+        let header = Some(header(&self.node, self.node.revision()));
         Ok(Response::new(pb::ScrubResponse { header, ticket: self.node.start_scrub() }))
     }
 }

@@ -60,7 +60,7 @@ impl UpgradeService {
             }
         };
         Response::new(pb::UpgradeStatusResponse {
-            header: Some(header(node, node.view().revision())),
+            header: Some(header(node, node.revision())),
             cluster_version: status.cluster_version.0.into(),
             supported_version: ClusterVersion::LATEST.0.into(),
             members: status.members.iter().map(member).collect(),

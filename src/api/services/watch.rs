@@ -229,7 +229,7 @@ impl Session {
         };
         checked.await.map_err(|error| {
             let status = in_keyspace(node, error);
-            let revision = node.view().revision();
+            let revision = node.revision();
             WatchFrame {
                 header: Some(header(node, revision)),
                 watch_id: -1,

@@ -46,7 +46,7 @@ impl Driver<'_> {
     ) -> Result<(Watch, Option<Spool>), Stop> {
         let head = &self.link.head;
         self.check_revision(head.revision, revision)?;
-        self.mirror.update(|it| it.source_revision = head.revision);
+        self.following.update(|it| it.source_revision = head.revision);
         if migration.source_id == 0 {
             let (source, source_id) = (migration.source.clone(), head.cluster_id);
             self.propose(Step::Start { source, source_id, has_all_keyspaces: false }).await?;
@@ -134,7 +134,7 @@ impl Driver<'_> {
             Protocol::Native => None,
             _ => Some(self.users_version(&mut *self.users.lock().await).await?.0),
         };
-        let (snapshot, meta) = copy::download(node, self.mirror, &self.link).await?;
+        let (snapshot, meta) = copy::download(node, self.following, &self.link).await?;
         // The users come before the first key, so that no client reads what it has no permission for.
         if before.stage.copy().is_some_and(|it| it.revision == 0) {
             let users = &meta.users;
@@ -142,6 +142,6 @@ impl Driver<'_> {
             self.propose(Step::Users { number: before.user_steps, version, rows: users.rows() })
                 .await?;
         }
-        copy::merge(node, self.mirror, (snapshot, meta), self.id, before.lease_steps).await
+        copy::merge(node, self.following, (snapshot, meta), self.id, before.lease_steps).await
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{Depth, Driver, state, unless_superseded};
 use crate::member::NodeHandle;
-use crate::migration::mirror::Mirror;
+use crate::member::following::SourceState;
 use crate::migration::report;
 use futures_util::future::try_join3;
 use quorate_engine::io::until;
@@ -75,7 +75,7 @@ impl Driver<'_> {
 }
 
 /// Aborts each switch that takes too long, whatever the rest of the driver is waiting for.
-pub(super) async fn abort_if_slow(node: &NodeHandle, mirror: &Mirror) {
+pub(super) async fn abort_if_slow(node: &NodeHandle, following: &SourceState) {
     let holding = |view: &KeyspaceView| {
         view.source().filter(|it| it.stage.is_switching()).map(|it| (it.id, it.switches))
     };
@@ -86,7 +86,7 @@ pub(super) async fn abort_if_slow(node: &NodeHandle, mirror: &Mirror) {
         let limit =
             if is_early { Duration::from_millis(node.random_id() as u64 % 20) } else { HOLD_MAX };
         if until(&**node.clock(), node.now() + limit, ended).await.is_none() {
-            let problem = mirror.read(|it| it.problem.clone().or(it.progress.clone()));
+            let problem = following.read(|it| it.problem.clone().or(it.progress.clone()));
             let (keyspace, problem) = (report::name(node), problem.unwrap_or_default());
             tracing::warn!(
                 keyspace,

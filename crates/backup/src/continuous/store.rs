@@ -50,7 +50,7 @@ pub struct Location {
 }
 
 /// A temporary file that is removed on drop.
-pub(super) struct ScratchFile {
+pub struct ScratchFile {
     pub disk: Arc<dyn Disk>,
     pub path: PathBuf,
 }

@@ -8,10 +8,10 @@ use crate::api::admission::require_leader::{LeaderLost, leader_lost};
 use crate::api::admission::tokens::AuthOptions;
 use crate::api::responses::step_stream::unfold;
 use crate::api::routing::rpc_table::{Counters, KEEP_ALIVE};
-use crate::api::services::common::{header, keys_view};
-use crate::member::NodeHandle;
+use crate::api::services::access::{KeyspaceAccess, MayLag, Read};
+use crate::api::services::common::header;
 use crate::member::time_slice::TimeSlice;
-use crate::migration::{self, forward};
+use crate::migration;
 use futures_util::{StreamExt, future, stream};
 use quorate_engine::io::biased_select;
 use quorate_etcd_api::proto::etcdserverpb as pb;
@@ -33,7 +33,7 @@ type Refusal = Option<(usize, ApiError)>;
 
 /// Returns the responses to a stream of requests.
 pub(super) fn responses(
-    node: &NodeHandle,
+    node: &KeyspaceAccess,
     options: Arc<AuthOptions>,
     counters: Arc<Counters>,
     request: Request<Requests>,
@@ -74,7 +74,7 @@ impl KeepAlive {
         }
         inbox.receive_during(node, future::ready(())).await;
         // etcd fills in the header before it renews the lease.
-        let header = Some(header(node, node.view().revision()));
+        let header = Some(header(node, node.revision()));
         let Batch { leases, mut requests, .. } = std::mem::take(&mut inbox.batch);
         let (ttls, error) = if leases.is_empty() {
             (Vec::new(), Some(inbox.end.take()?.err()?))
@@ -143,7 +143,11 @@ impl Inbox {
 
     /// Receives requests until `work` is done. They must not be left in the connection, which h2
     /// closes if too many small frames are unread.
-    async fn receive_during<T>(&mut self, node: &NodeHandle, work: impl Future<Output = T>) -> T {
+    async fn receive_during<T>(
+        &mut self,
+        node: &KeyspaceAccess,
+        work: impl Future<Output = T>,
+    ) -> T {
         let receiving = async {
             let mut time_slice = TimeSlice::begin(node);
             while self.end.is_none() && self.batch.requests.len() < BATCH_MAX {
@@ -160,7 +164,7 @@ impl Inbox {
 }
 
 struct Renewer {
-    node: NodeHandle,
+    node: KeyspaceAccess,
     options: Arc<AuthOptions>,
     credentials: Credentials,
 }
@@ -170,20 +174,22 @@ impl Renewer {
     async fn renew(&self, leases: &[LeaseId]) -> Result<(Vec<i64>, Refusal), ApiError> {
         let node = &self.node;
         if !node.auth_enabled() {
-            return Ok((forward::renew(node, leases).await?, None));
+            return Ok((node.renew(leases).await?, None));
         }
         let permitted = |refusal: &Refusal| refusal.as_ref().map_or(leases.len(), |(at, _)| *at);
         let version = |view: &KeyspaceView| (view.revision(), view.auth().revision());
-        let local = node.view();
+        let local = node.local_view(MayLag);
         let checked = version(&local);
         if self.check(local, leases).await?.is_some() {
             // This member may be behind, so only a linearizable view can refuse a renewal.
-            let refusal = self.check(keys_view(node, false).await?, leases).await?;
-            return Ok((forward::renew(node, &leases[..permitted(&refusal)]).await?, refusal));
+            let refusal =
+                self.check(node.view(Read::Keys { serializable: false }).await?, leases).await?;
+            return Ok((node.renew(&leases[..permitted(&refusal)]).await?, refusal));
         }
         // The answer needs a linearizable view too, which shows a key that was just attached. The
         // renewals do not wait for it, or their leases could expire meanwhile.
-        let (ttls, view) = future::join(forward::renew(node, leases), keys_view(node, false)).await;
+        let (ttls, view) =
+            future::join(node.renew(leases), node.view(Read::Keys { serializable: false })).await;
         let view = view?;
         let refusal =
             if version(&view) == checked { None } else { self.check(view, leases).await? };

@@ -42,7 +42,7 @@ pub async fn handle(
     }
     let (major, minor) = major_minor(CLUSTER_VERSION).expect("our own version");
     Ok(pb::DowngradeResponse {
-        header: Some(header(node, node.view().revision())),
+        header: Some(header(node, node.revision())),
         version: format!("{major}.{minor}"),
     })
 }

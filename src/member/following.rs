@@ -13,44 +13,45 @@ use std::sync::{Arc, Mutex, Weak};
 use tokio::sync::{Notify, Semaphore};
 
 /// The state of one member.
-pub(super) struct Service {
+pub(crate) struct Migrations {
     pub dialer: Arc<dyn Dialer>,
-    mirrors: Mutex<BTreeMap<GroupId, Arc<Mirror>>>,
+    keyspaces: Mutex<BTreeMap<GroupId, Arc<SourceState>>>,
     /// Snapshots and hashes each read a whole keyspace on the source, so few run at once.
     pub snapshots: Semaphore,
     pub hashes: Semaphore,
 }
 
-impl Service {
-    pub fn install(root: &NodeHandle, dialer: Arc<dyn Dialer>) -> Arc<Service> {
+impl Migrations {
+    pub fn install(root: &NodeHandle, dialer: Arc<dyn Dialer>) -> Arc<Migrations> {
         let (snapshots, hashes) = (Semaphore::new(2), Semaphore::new(2));
-        let service = Arc::new(Service { dialer, mirrors: Mutex::default(), snapshots, hashes });
-        assert!(root.sources().service.set(service.clone()).is_ok(), "migrations start once");
+        let service =
+            Arc::new(Migrations { dialer, keyspaces: Mutex::default(), snapshots, hashes });
+        assert!(root.sources().migrations.set(service.clone()).is_ok(), "migrations start once");
         service
     }
 
     /// Fails in a member for which `migration::start` has not been called.
-    pub fn of(node: &NodeHandle) -> Result<Arc<Service>, ApiError> {
-        let service = node.sources().service.get().cloned();
-        service.and_then(|it| it.downcast().ok()).ok_or(ApiError::SourceUnavailable)
+    pub fn of(node: &NodeHandle) -> Result<Arc<Migrations>, ApiError> {
+        node.sources().migrations.get().cloned().ok_or(ApiError::SourceUnavailable)
     }
 
-    fn mirror(self: &Arc<Service>, group: GroupId) -> Arc<Mirror> {
-        let new = || Arc::new(Mirror { service: Arc::downgrade(self), ..Mirror::default() });
-        lock(&self.mirrors).entry(group).or_insert_with(new).clone()
+    fn following(self: &Arc<Migrations>, group: GroupId) -> Arc<SourceState> {
+        let new =
+            || Arc::new(SourceState { service: Arc::downgrade(self), ..SourceState::default() });
+        lock(&self.keyspaces).entry(group).or_insert_with(new).clone()
     }
 
-    /// Returns the keyspace's mirror, unless a task attends to it already.
-    pub fn claim(self: &Arc<Service>, group: GroupId) -> Option<Arc<Mirror>> {
-        Some(self.mirror(group)).filter(|it| !it.is_attended.swap(true, Ordering::AcqRel))
+    /// Returns the keyspace's state, unless it has a task already.
+    pub fn claim(self: &Arc<Migrations>, group: GroupId) -> Option<Arc<SourceState>> {
+        Some(self.following(group)).filter(|it| !it.has_task.swap(true, Ordering::AcqRel))
     }
 }
 
 /// The state of one keyspace that has a source.
 #[derive(Default)]
-pub(super) struct Mirror {
-    service: Weak<Service>,
-    is_attended: AtomicBool,
+pub(crate) struct SourceState {
+    service: Weak<Migrations>,
+    has_task: AtomicBool,
     /// The connection for clients' requests. The driver has its own, so that they wait for no snapshot.
     link: tokio::sync::Mutex<Option<Arc<Link>>>,
     /// The number of requests for the source's revision that have begun.
@@ -63,7 +64,7 @@ pub(super) struct Mirror {
 
 /// What the driver has found. It is empty on other members than the leader.
 #[derive(Clone, Default)]
-pub(super) struct Report {
+pub(crate) struct Report {
     /// Why the last attempt to follow failed, until the keyspace has caught up again.
     pub problem: Option<String>,
     pub progress: Option<String>,
@@ -86,19 +87,23 @@ pub(super) struct Report {
     pub preparations: (u64, u64),
 }
 
-impl Mirror {
-    pub fn of(node: &NodeHandle) -> Result<Arc<Mirror>, ApiError> {
-        Ok(Service::of(node)?.mirror(node.group()))
+impl SourceState {
+    pub fn of(node: &NodeHandle) -> Result<Arc<SourceState>, ApiError> {
+        Ok(Migrations::of(node)?.following(node.group()))
     }
 
-    /// Returns the driver's report, without creating a mirror.
+    /// Returns the driver's report, without creating any state.
     pub fn report_of(node: &NodeHandle) -> Report {
-        let mirror = |it: Arc<Service>| lock(&it.mirrors).get(&node.group()).cloned();
-        Service::of(node).ok().and_then(mirror).map(|it| it.read(Report::clone)).unwrap_or_default()
+        let following = |it: Arc<Migrations>| lock(&it.keyspaces).get(&node.group()).cloned();
+        Migrations::of(node)
+            .ok()
+            .and_then(following)
+            .map(|it| it.read(Report::clone))
+            .unwrap_or_default()
     }
 
     pub fn release(&self, group: GroupId) {
-        self.service.upgrade().iter().for_each(|it| drop(lock(&it.mirrors).remove(&group)));
+        self.service.upgrade().iter().for_each(|it| drop(lock(&it.keyspaces).remove(&group)));
     }
 
     pub async fn reset(&self) {
@@ -132,7 +137,7 @@ impl Mirror {
         if let Some(link) = current.as_ref().filter(|it| it.is_usable(&migration.source)) {
             return Ok(link.clone());
         }
-        let link = link::connect(node.clock(), &Service::of(node)?.dialer, migration).await?;
+        let link = link::connect(node.clock(), &Migrations::of(node)?.dialer, migration).await?;
         Ok(current.insert(Arc::new(link)).clone())
     }
 }

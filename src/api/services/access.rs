@@ -1,0 +1,157 @@
+//! The services' one way to a keyspace. It decides between this member and a migration's source.
+
+use super::common::{any_view, fresh_view};
+use crate::member::NodeHandle;
+use crate::member::handle::LeaseTtl;
+use crate::migration::forward::{self, Call, Forwarded};
+use quorate_kv::Response;
+use quorate_kv::mvcc::KeyspaceView;
+use quorate_kv::types::auth::Caller;
+use quorate_kv::types::{ApiError, Command, LeaseId};
+use tonic::Status;
+
+/// A `NodeHandle` whose methods for reading and writing are replaced by those below. A read must say
+/// how current it has to be, and a write goes where `forwarded` says.
+#[derive(Clone)]
+pub(crate) struct KeyspaceAccess(NodeHandle);
+
+/// What a read needs.
+#[derive(Clone, Copy)]
+pub(crate) enum Read {
+    /// Keys and leases. Unless `serializable`, with every write that either cluster has acknowledged.
+    Keys { serializable: bool },
+    /// Like linearizable `Keys`. As in etcd, locks and elections ignore the CORRUPT alarm.
+    Locks,
+    /// Users and roles. A change through this cluster is acknowledged only once it has arrived here.
+    Users,
+    /// This cluster's alarms, which a source does not share.
+    Alarms { serializable: bool },
+}
+
+/// Says that the caller accepts this member's own state, which may be behind its leader or its source,
+/// and may have only a part of the source's keys.
+pub(crate) struct MayLag;
+
+/// Returns what to send to the source, or `None` if the command goes to the keyspace's own log.
+fn forwarded(command: &Command) -> Option<Forwarded<'_>> {
+    match command {
+        Command::Put(put) => Some(Forwarded::Put(put)),
+        Command::DeleteRange(delete) => Some(Forwarded::DeleteRange(delete)),
+        Command::Txn(txn) => Some(Forwarded::Txn(txn)),
+        Command::Compact(compact) => Some(Forwarded::Compact(compact)),
+        &Command::LeaseGrant { id, ttl_seconds } => Some(Forwarded::LeaseGrant { id, ttl_seconds }),
+        Command::LeaseRevoke { ids, leader: None } if ids.len() == 1 => {
+            Some(Forwarded::LeaseRevoke(ids[0]))
+        }
+        // Alarms and logins belong to each cluster. `change_users` forwards the other auth requests.
+        Command::Alarm(_) | Command::Auth(_) | Command::Migration(_) => None,
+        // A keyspace with a source refuses these when it applies them.
+        Command::LeaseRevoke { .. } | Command::LeaseCheckpoint { .. } | Command::Load(_) => None,
+    }
+}
+
+impl std::ops::Deref for KeyspaceAccess {
+    type Target = NodeHandle;
+
+    fn deref(&self) -> &NodeHandle {
+        &self.0
+    }
+}
+
+// The calls into `forward` are boxed, so that they do not enlarge the future of every request.
+impl KeyspaceAccess {
+    pub fn new(node: &NodeHandle) -> KeyspaceAccess {
+        KeyspaceAccess(node.clone())
+    }
+
+    pub async fn view(&self, read: Read) -> Result<KeyspaceView, ApiError> {
+        let (view, serializable) = match read {
+            Read::Keys { serializable } => (fresh_view(self, serializable).await?, serializable),
+            Read::Locks => (any_view(self, false).await?, false),
+            Read::Users => return fresh_view(self, false).await,
+            Read::Alarms { serializable } => return any_view(self, serializable).await,
+        };
+        match view.source() {
+            Some(_) => Box::pin(forward::keys_view(self, view, serializable)).await,
+            None => Ok(view),
+        }
+    }
+
+    /// Returns the state that this member has applied, or an empty one if it has no replica.
+    pub fn local_view(&self, _: MayLag) -> KeyspaceView {
+        self.0.view()
+    }
+
+    /// Like `local_view`, but fails without a replica.
+    pub fn hosted_view(&self, _: MayLag) -> Result<KeyspaceView, ApiError> {
+        self.0.hosted_view()
+    }
+
+    pub async fn propose(&self, command: Command) -> Result<Response, ApiError> {
+        self.propose_as(None, command).await
+    }
+
+    pub async fn propose_as(
+        &self,
+        caller: Option<Caller>,
+        command: Command,
+    ) -> Result<Response, ApiError> {
+        if self.has_source()
+            && let Some(request) = forwarded(&command)
+            && let Some(response) =
+                Box::pin(forward::propose(self, caller.as_ref(), &command, request)).await?
+        {
+            return Ok(response);
+        }
+        self.0.propose_as(caller, command).await
+    }
+
+    pub fn propose_and_forget(&self, caller: Option<Caller>, command: Command) {
+        if !self.has_source() {
+            return self.0.propose_and_forget(caller, command);
+        }
+        let access = self.clone();
+        self.spawn("forwarded-undo", async move { drop(access.propose_as(caller, command).await) });
+    }
+
+    /// Lets the source change its users or roles, and returns its revision. Returns `None` if the caller
+    /// must propose the change itself. `locked_out` is the user whose login the change would end.
+    pub async fn change_users<'a>(
+        &self,
+        caller: Option<&Caller>,
+        locked_out: Option<&String>,
+        call: Call<'a, i64>,
+    ) -> Result<Option<i64>, Status> {
+        let Some(migration) = self.0.view().source().cloned() else { return Ok(None) };
+        let user = &migration.source.user;
+        if migration.is_active() && !user.is_empty() && locked_out == Some(user) {
+            self.auth().check_admin(caller)?;
+            return Err(Status::failed_precondition(
+                "quorate: the keyspace logs in to its source as this user. First run \"quorate ctl \
+                 migrate start\" with another --source-user",
+            ));
+        }
+        Ok(Box::pin(forward::change_users(self, caller, call)).await?)
+    }
+
+    pub async fn renew(&self, leases: &[LeaseId]) -> Result<Vec<i64>, ApiError> {
+        match self.has_source() {
+            true => Box::pin(forward::renew(self, leases)).await,
+            false => self.0.renew(leases).await,
+        }
+    }
+
+    pub async fn lease_time_to_live(&self, lease: LeaseId) -> Result<LeaseTtl, ApiError> {
+        if self.has_source()
+            && let Some(ttl) = Box::pin(forward::time_to_live(self, lease)).await?
+        {
+            return Ok(ttl);
+        }
+        self.0.lease_time_to_live(lease).await
+    }
+
+    /// Returns the leases in order, if a source has the current list.
+    pub async fn source_leases(&self) -> Result<Option<Vec<LeaseId>>, ApiError> {
+        forward::leases(self).await
+    }
+}
