@@ -5,7 +5,15 @@
 use quorate_dst::coverage::{self, AREAS};
 use std::path::Path;
 
-const SOURCES: [&str; 4] = ["crates/raft/src", "crates/storage/src", "crates/engine/src", "src"];
+const SOURCES: [&str; 7] = [
+    "crates/raft/src",
+    "crates/storage/src",
+    "crates/engine/src",
+    "crates/kv/src",
+    "crates/etcd-api/src",
+    "crates/backup/src",
+    "src",
+];
 
 fn scan(path: &Path, names: &mut Vec<String>) {
     if let Ok(entries) = std::fs::read_dir(path) {

@@ -25,7 +25,7 @@ pub mod paths {
         }
         #[deprecated]
         pub mod checks {
-            pub use crate::api::monitoring::health_checks::{
+            pub use crate::api::health_checks::{
                 CheckCounts, CheckResponse as Verdict, Checks, HealthCounts as Found, Query,
                 SelectedChecks as Asked, asked, health, run,
             };
@@ -37,7 +37,7 @@ pub mod paths {
         #[deprecated]
         pub mod front {
             pub use crate::api::admission::require_leader::{LeaderLost, leader_lost};
-            pub use crate::api::routing::dispatch::{
+            pub use crate::api::dispatch::{
                 CountedBody, Front, ResponseFuture as Answering, Setup,
             };
         }
@@ -51,7 +51,7 @@ pub mod paths {
         }
         #[deprecated]
         pub mod http {
-            pub use crate::api::routing::http_endpoints::{HttpOptions, answer};
+            pub use crate::api::dispatch::http_endpoints::{HttpOptions, answer};
         }
         #[deprecated]
         pub mod keyspaces {
@@ -95,17 +95,17 @@ pub mod paths {
         }
         #[deprecated]
         pub mod relay {
+            pub use crate::api::relay_channels::{
+                CONNECTION_WINDOW_BYTES, Relay, RelayChannel as Way, STREAM_WINDOW_BYTES,
+            };
             pub use crate::api::routing::forwarding::{
                 forward as pass, is_forwarded as is_told, read_origin_headers as told_way,
                 write_origin_headers as tell_way,
             };
-            pub use crate::api::routing::relay::{
-                CONNECTION_WINDOW_BYTES, Relay, RelayChannel as Way, STREAM_WINDOW_BYTES,
-            };
         }
         #[deprecated]
         pub mod rpcs {
-            pub use crate::api::routing::rpc_table::{
+            pub use crate::api::rpc_table::{
                 Access, CODE_NAMES, CODES, Counters, KEEP_ALIVE, Kind, RPCS, Rpc, RpcCounts, WATCH,
                 add, find, unknown,
             };
@@ -726,6 +726,18 @@ pub mod paths {
     }
 }
 
+/// What release 0.3 had in `api::routing`, `api::gateway` and `api::monitoring`.
+pub mod routing_items {
+    pub use crate::api::dispatch::{self, http_endpoints};
+    pub use crate::api::rpc_table;
+}
+pub mod gateway_items {
+    pub use crate::api::dispatch::http_endpoints::answer_json as answer;
+}
+pub mod monitoring_items {
+    pub use crate::api::health_checks;
+}
+
 /// The services that were released with a `NodeHandle`.
 mod services {
     use crate::api::services::access::KeyspaceAccess;
@@ -884,7 +896,7 @@ impl crate::telemetry::logger::EventLogger {
     }
 }
 
-impl crate::api::routing::rpc_table::Rpc {
+impl crate::api::rpc_table::Rpc {
     #[doc(hidden)]
     #[deprecated(note = "use `is_rate_limited`")]
     pub fn is_paced(&self) -> bool {
@@ -892,7 +904,7 @@ impl crate::api::routing::rpc_table::Rpc {
     }
 }
 
-impl crate::api::routing::rpc_table::Counters {
+impl crate::api::rpc_table::Counters {
     #[doc(hidden)]
     #[deprecated(note = "use `count_client_version`")]
     pub fn client(&self, rpc: usize, version: Option<&::http::HeaderValue>) {
@@ -900,7 +912,7 @@ impl crate::api::routing::rpc_table::Counters {
     }
 }
 
-impl crate::api::routing::dispatch::Front {
+impl crate::api::dispatch::Front {
     #[doc(hidden)]
     #[deprecated(note = "use `metrics_permit`")]
     pub async fn metrics_turn(&self) -> tokio::sync::SemaphorePermit<'_> {

@@ -14,6 +14,9 @@
 // Declared first, because its macros replace `eprint!` and `eprintln!` in the modules below.
 #[macro_use]
 pub mod common;
+mod man_pages;
+#[cfg(feature = "inside")]
+pub mod reference_docs;
 
 pub mod allocator;
 mod client;
@@ -58,8 +61,8 @@ impl Tool {
 
 /// Returns the clap definitions of `ctl` and `utl`. Either tool needs both definitions when it
 /// generates the completion script for the whole `quorate` binary.
-fn tool_commands() -> common::man_pages::ToolCommands {
-    common::man_pages::ToolCommands { ctl: ctl::command(), utl: utl::command() }
+fn tool_commands() -> man_pages::ToolCommands {
+    man_pages::ToolCommands { ctl: ctl::command(), utl: utl::command() }
 }
 
 /// Returns the output of a tool's `version` command. A tool that is invoked as `etcdctl` or

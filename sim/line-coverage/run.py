@@ -22,7 +22,12 @@ REQUIRED = {
     "engine": "crates/engine/src/",
     "MVCC": "crates/kv/src/mvcc/",
 }
-OTHERS = {"other server code": "src/", "program": "cli/src/"}
+OTHERS = {
+    "other server code": "src/",
+    "client API": "crates/etcd-api/src/",
+    "backups": "crates/backup/src/",
+    "program": "cli/src/",
+}
 HARNESSES = ("/harness.rs", "/fuzz.rs")
 DEFAULT_SEEDS = {"members": range(1, 1001), "servers": range(1, 101)}
 

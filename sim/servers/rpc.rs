@@ -195,7 +195,7 @@ enum Part {
 
 fn serve(
     sim_process: &Arc<SimProcess>,
-    front: quorate::api::routing::dispatch::Front,
+    front: quorate::api::dispatch::Front,
     request: http::Request<tonic::body::Body>,
     via: ConnectionInfo,
     mut head: oneshot::Sender<http::Response<()>>,

@@ -20,24 +20,6 @@ const POLL_US: u64 = 20 * MS;
 /// The time after which a member closes a silent bulk stream (`transport::wire::silence_max`).
 const BULK_SILENCE_US: u64 = 30 * SECOND;
 
-/// What the waits need to know about the run.
-#[derive(Default)]
-pub struct Liveness {
-    /// Whether the cluster must make progress, because no fault is active.
-    pub is_required: AtomicBool,
-    /// When a connection last became half-open. Healing the network does not close it.
-    pub half_open_us: Mutex<Option<u64>>,
-    pub transfers: Mutex<Transfers>,
-    steps: AtomicU64,
-}
-
-impl Liveness {
-    /// Records that the calling task has completed one of its finitely many steps.
-    pub fn step_done(&self) {
-        self.steps.fetch_add(1, Relaxed);
-    }
-}
-
 /// Runs `World::finish` as a task.
 pub fn spawn<T: Send + 'static>(
     world: &Arc<World>,

@@ -5,16 +5,16 @@ use super::log_capture::LogCounts;
 use super::net::Fabric;
 use super::process::SimProcess;
 use super::run_state::Recorder;
-use super::wait::Liveness;
 use crate::checkers::invariants;
 use crate::isolation::lock;
 use crate::plan::Plan;
-use quorate::api::routing::dispatch::Front;
+use quorate::api::dispatch::Front;
 use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use quorate::kv::types::{GroupId, NodeId};
 use quorate::member::{NodeHandle, Running};
 use quorate::migration::Dialer;
 use quorate_dst::faults::Fault;
+use quorate_dst::kit::progress::Transfers;
 use quorate_engine::io::MemDisk;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -277,4 +277,22 @@ impl World {
 pub fn member_ids(world: &World) -> Option<Vec<NodeId>> {
     let node = world.hosts().find_map(|host| world.node(host))?;
     Some(node.members().into_iter().map(|member| member.id).collect())
+}
+
+/// What the waits need to know about the run.
+#[derive(Default)]
+pub struct Liveness {
+    /// Whether the cluster must make progress, because no fault is active.
+    pub is_required: AtomicBool,
+    /// When a connection last became half-open. Healing the network does not close it.
+    pub half_open_us: Mutex<Option<u64>>,
+    pub transfers: Mutex<Transfers>,
+    pub steps: AtomicU64,
+}
+
+impl Liveness {
+    /// Records that the calling task has completed one of its finitely many steps.
+    pub fn step_done(&self) {
+        self.steps.fetch_add(1, Relaxed);
+    }
 }

@@ -9,7 +9,7 @@ use quorate::kv::types::{Command, GroupId};
 use quorate_dst::kit::raft::Violation;
 use quorate_engine::core::action::RequestResult;
 
-pub type SideCluster = quorate_dst::cluster::Cluster<Keyspace>;
+pub type SideCluster = quorate_dst::world::cluster::Cluster<Keyspace>;
 
 pub fn put(key: &'static str, value: &'static [u8]) -> Command {
     Command::Put(PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() })

@@ -13,11 +13,16 @@ pub mod connection;
 mod console;
 #[doc(hidden)]
 pub mod diagnosis;
+pub mod dispatch;
 pub mod errors;
 pub mod gateway;
+pub mod health_checks;
 pub mod monitoring;
+pub(crate) mod relay_channels;
 pub mod responses;
 pub mod routing;
+pub(crate) mod rpc_latency;
+pub mod rpc_table;
 pub mod services;
 
 pub use quorate_etcd_api::{convert, grpc, proto};

@@ -9,9 +9,9 @@ use super::{
     GroupSlot, GroupStats, KeyspaceSlot, KvFrontend, Shared, WatchRegistry, growth, long_commands,
     long_reads, watches,
 };
+use crate::member::observer;
 use crate::telemetry::logger::EventLogger;
 use crate::telemetry::metrics::Metrics;
-use crate::telemetry::observer;
 use quorate_engine::apply::checkpoint::CheckpointPolicy;
 use quorate_engine::apply::snapshots::InstallStep;
 use quorate_engine::io::{Mono, TaskHandle, TaskKind};

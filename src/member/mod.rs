@@ -16,6 +16,8 @@ pub mod keyspace_limits;
 mod leases;
 pub(crate) mod long_commands;
 pub mod long_reads;
+mod metrics;
+mod observer;
 mod resize;
 mod snapshot_contents;
 pub(crate) mod sources;

@@ -6,6 +6,7 @@ use super::following::Migrations;
 use quorate_engine::core::action::Token;
 use quorate_engine::io::{Clock, Mono, TaskKind, biased_select};
 use quorate_engine::runtime::shared::lock;
+use quorate_engine::types::limits::request_timeout_ms;
 use quorate_kv::mvcc::KeyspaceView;
 use quorate_kv::types::command::AlarmRequest;
 use quorate_kv::types::migration::{MigrationCommand, Step};
@@ -121,7 +122,7 @@ impl NodeHandle {
 
     /// Returns the time after which a client's request fails.
     pub(crate) fn request_timeout(&self) -> Duration {
-        Duration::from_millis(5_000 + 2 * self.shared.election_ms.load(Ordering::Relaxed))
+        Duration::from_millis(request_timeout_ms(self.shared.election_ms.load(Ordering::Relaxed)))
     }
 
     pub(crate) fn clock(&self) -> &Arc<dyn Clock> {

@@ -2,5 +2,4 @@
 
 pub mod logger;
 pub mod metrics;
-pub(crate) mod observer;
 pub(crate) mod series;

@@ -38,7 +38,7 @@ use generate::{SCENARIOS, Scenario, sequence};
 use known::Differences;
 use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
-use quorate::api::routing::rpc_table::{RPCS, find};
+use quorate::api::rpc_table::{RPCS, find};
 use quorate_requires::requires;
 use quorate_test_support::harness;
 use runner::{Op, Runner};

@@ -3,8 +3,8 @@
 
 use crate::harness::{Cluster, WAIT_TIMEOUT, http_get, is_quorate, repository};
 use crate::keyspaces::ok;
-use quorate::api::routing::rpc_table;
-use quorate::api::routing::rpc_table::{Access, RPCS};
+use quorate::api::rpc_table;
+use quorate::api::rpc_table::{Access, RPCS};
 use quorate_requires::requires;
 use std::collections::BTreeMap;
 use std::process::Command;

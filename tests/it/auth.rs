@@ -9,7 +9,7 @@ use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate::api::proto::etcdserverpb::watch_client::WatchClient;
 use quorate::api::proto::{authpb, v3electionpb, v3lockpb};
-use quorate::api::routing::rpc_table::{Access, Kind, RPCS};
+use quorate::api::rpc_table::{Access, Kind, RPCS};
 use quorate_requires::requires;
 use std::collections::BTreeMap;
 use std::time::Duration;

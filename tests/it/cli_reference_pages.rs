@@ -6,7 +6,7 @@ use crate::harness::repository;
 #[test]
 fn flags_and_commands_are_current() {
     let dir = repository().join("docs/reference");
-    for (name, page) in quorate_cli::common::reference_docs::pages() {
+    for (name, page) in quorate_cli::reference_docs::pages() {
         let path = dir.join(name);
         if std::env::var_os("UPDATE_DOCS").is_some() {
             std::fs::create_dir_all(&dir).expect("the directory can be created");

@@ -109,14 +109,10 @@ fn packaging_and_docs_name_this_release() {
 #[test]
 fn the_published_packages_hold_what_their_builds_read() {
     for (package, files) in [
-        (
-            "quorate",
-            [
-                "src/lib.rs",
-                "crates/etcd-api/generated/descriptors.bin",
-                "src/api/console/index.html",
-            ],
-        ),
+        ("quorate", ["src/lib.rs", "docs/monitoring.md", "src/api/console/index.html"]),
+        ("quorate-etcd-api", ["src/lib.rs", "generated/descriptors.bin", "generated/quorate.rs"]),
+        ("quorate-kv", ["src/lib.rs", "src/machine.rs", "src/mvcc/mod.rs"]),
+        ("quorate-backup", ["src/lib.rs", "src/restore.rs", "src/snapshot/mod.rs"]),
         ("quorate-raft", ["src/lib.rs", "src/replica.rs", "src/types/mod.rs"]),
         ("quorate-storage", ["src/lib.rs", "src/btree/mod.rs", "src/wal/mod.rs"]),
         ("quorate-tls", ["src/lib.rs", "src/verify.rs", "src/x509/mod.rs"]),

@@ -1,14 +1,23 @@
 //! Enforces the rules about the source code that neither Cargo nor `clippy.toml` can express: which
 //! modules may use async code or name the operating system, that the server has no unused public
 //! functions, and that nothing uses the paths of earlier releases.
-//! It also forbids import cycles.
+
+mod cycles;
 
 use crate::harness::repository;
 use quorate_requires::requires;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// The source directories of the libraries, relative to the repository root.
-const LIBRARIES: [&str; 4] = ["crates/raft/src", "crates/storage/src", "crates/engine/src", "src"];
+const LIBRARIES: [&str; 7] = [
+    "crates/raft/src",
+    "crates/storage/src",
+    "crates/engine/src",
+    "crates/kv/src",
+    "crates/etcd-api/src",
+    "crates/backup/src",
+    "src",
+];
 
 /// One source file, with its comments and string literals blanked out.
 struct Source {
@@ -164,21 +173,15 @@ const ASYNC_MODULES: [&str; 12] = [
     "src/api/",
     "src/compat.rs",
     "crates/backup/src/continuous/",
-    "crates/etcd-api/src/follower/",
+    "crates/etcd-api/",
     "src/member/",
     "src/migration/",
     "src/startup/",
     "src/telemetry/",
 ];
-/// The modules that may use protobuf. The backup modules are included because the rows in snapshot
-/// files are protobuf messages.
-const PROTOBUF_MODULES: [&str; 5] = [
-    "src/api/",
-    "crates/backup/src/snapshot/",
-    "crates/backup/src/continuous/",
-    "crates/etcd-api/src/follower/",
-    "src/migration/",
-];
+/// The modules that may use protobuf. The rows in snapshot files are protobuf messages.
+const PROTOBUF_MODULES: [&str; 5] =
+    ["src/api/", "src/migration/", "crates/backup/", "crates/etcd-api/", "crates/kv/src/status.rs"];
 /// Individual files that wrap the operating system or a library, each with the otherwise banned
 /// words that it may use.
 const EXCEPTIONS: &[(&str, &[&str])] = &[
@@ -276,8 +279,8 @@ fn the_libraries_name_no_flag_tool_or_keyspace_of_the_server() {
     assert_none(&found, "Other applications show these messages too; add such advice in src/:");
 }
 
-/// Checks that every public function in src/ and cli/src is used. The compiler's dead-code lint
-/// does not check the public functions of a library. The libraries in crates/ are exempt, because
+/// Checks that every public function of the server and the program is used. The compiler's dead-code lint
+/// does not check the public functions of a library. The engine's libraries are exempt, because
 /// their functions are also meant for other projects.
 #[test]
 fn every_public_function_of_the_server_is_used() {
@@ -298,7 +301,10 @@ fn every_public_function_of_the_server_is_used() {
         *uses.entry(word).or_default() += 1;
     }
     let mut unused = Vec::new();
-    let is_checked = |path: &str| !path.starts_with("crates/") && !path.ends_with("/compat.rs");
+    let is_checked = |path: &str| {
+        !LIBRARIES[..3].iter().any(|engine| path.starts_with(engine))
+            && !path.ends_with("/compat.rs")
+    };
     for source in all.iter().filter(|source| is_checked(&source.path)) {
         for ((_, before), (line, code)) in
             source.non_test_lines().zip(source.non_test_lines().skip(1))
@@ -360,69 +366,32 @@ fn nothing_uses_the_paths_of_earlier_releases() {
     assert_none(&found, "These paths exist only for programs written against earlier releases:");
 }
 
-/// Returns the paths that `code` names from `crate` or `super`, and all their prefixes. Like `root`
-/// and `module`, they are written as file paths without an extension.
-fn named_paths(code: &str, root: &str, module: &str) -> BTreeSet<String> {
-    let mut spaced = String::new();
-    for c in code.chars() {
-        if c.is_alphanumeric() || c == '_' { spaced.push(c) } else { spaced.extend([' ', c, ' ']) }
-    }
-    let (mut found, mut braces) = (BTreeSet::new(), Vec::<String>::new());
-    let (mut path, mut continues) = (String::new(), false);
-    for token in spaced.replace(":  :", "::").split_whitespace() {
-        match (token, std::mem::take(&mut continues)) {
-            ("::", _) => continues = true,
-            ("{", true) => {
-                braces.push(path.clone());
-                continues = true;
-            }
-            (",", _) if !braces.is_empty() => {
-                (path, continues) = (braces[braces.len() - 1].clone(), true)
-            }
-            ("}", _) => drop(braces.pop()),
-            ("crate", _) => path = root.to_string(),
-            ("super", is_chained) => {
-                let child = if is_chained { &path } else { module };
-                path = child.rsplit_once('/').unwrap_or_default().0.to_string();
-            }
-            (name, true) if !path.is_empty() => {
-                path = format!("{path}/{name}");
-                found.insert(path.clone());
-            }
-            _ => path.clear(),
-        }
-    }
-    found
-}
-
-/// Imports between a module and its own submodules do not count.
+/// `KeyspaceAccess` hides these methods from the services. A helper with a `NodeHandle` still has them.
 #[test]
-fn imports_form_no_cycle() {
-    let example = named_paths("use super::{a::B, c}; x::y(crate::d);", "src", "src/m/n");
-    assert_eq!(Vec::from_iter(example), ["src/d", "src/m/a", "src/m/a/B", "src/m/c"]);
-
-    let is_within = |a: &str, b: &str| std::path::Path::new(a).starts_with(b);
-    let mut imports = BTreeMap::new();
-    for source in sources(&[&LIBRARIES[..], &["cli/src", "crates/dst/src"]].concat()) {
-        let Some(at) = source.path.find("src/") else { continue };
-        if !source.is_test() && !source.path.ends_with("/compat.rs") {
-            let module = source.path.trim_end_matches(".rs").trim_end_matches("/mod");
-            let code: Vec<_> = source.non_test_lines().map(|it| it.1).collect();
-            let mut named = named_paths(&code.join(" "), &source.path[..at + 3], module);
-            named.retain(|other| !is_within(module, other) && !is_within(other, module));
-            imports.insert(module.to_string(), named);
+fn services_decide_about_a_source_in_one_place() {
+    // Backups and their feed copy this cluster's own state.
+    let exempt = ["/access.rs", "/common.rs", "/snapshot/", "/backup_feed.rs"];
+    let mut found = Vec::new();
+    for source in sources(&["src/api/services"]) {
+        if exempt.iter().any(|part| source.path.contains(part)) {
+            continue;
+        }
+        for (line, code) in source.non_test_lines() {
+            let bypasses = [
+                ".view()",
+                ".hosted_view()",
+                "fresh_view",
+                "any_view",
+                "forward::",
+                "has_source",
+                ".keep_alive(",
+            ];
+            if bypasses.iter().any(|word| has_word(code, word)) {
+                found.push(format!("{}:{line}", source.path));
+            }
         }
     }
-    let mut cyclic = Vec::new();
-    for (module, named) in &imports {
-        let (mut reached, mut pending) = (BTreeSet::new(), Vec::from_iter(named));
-        while let Some(next) = pending.pop() {
-            pending
-                .extend(imports.get(next).filter(|_| reached.insert(next)).into_iter().flatten());
-        }
-        cyclic.extend(reached.take(module).cloned());
-    }
-    assert_none(&cyclic, "These modules import each other. Move what they share below them:");
+    assert_none(&found, "Use KeyspaceAccess, or the result is stale during a migration:");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use super::*;
 use quorate::kv::types::auth::AuthCommand;
-use quorate_dst::cluster::applier::{apply, checkpoint, round};
+use quorate_dst::world::cluster::applier::{apply, checkpoint, round};
 
 #[test]
 fn a_group_stays_loaded_until_its_compaction_is_finished_and_saved() {

@@ -29,8 +29,8 @@ use quorate::kv::types::command::{
 use quorate::kv::types::{ApiError, ClusterCommand, Command, GroupId, KeyRange, LeaseId, NodeId};
 use quorate::kv::{Action, BootConfig, Request};
 use quorate::member::restore::{RestoreError, StoreSource};
-use quorate_dst::cluster::applier::GROUP;
-use quorate_dst::cluster::{KeyValue, TestCluster, dyn_disk, group_ids};
+use quorate_dst::world::cluster::applier::GROUP;
+use quorate_dst::world::cluster::{KeyValue, TestCluster, dyn_disk, group_ids};
 use quorate_dst::world::live_member::STORE;
 use quorate_engine::io::{Disk, MemDisk, OpenMode};
 use quorate_engine::multiraft::wire::NodeMessage;

@@ -1,7 +1,7 @@
 //! A group that meets a damaged page of the store is set aside, and reopened after the repair.
 
 use super::*;
-use quorate_dst::cluster::applier::{apply, damage, evict, next_entry};
+use quorate_dst::world::cluster::applier::{apply, damage, evict, next_entry};
 use quorate_engine::StateMachine;
 use quorate_engine::apply::QuarantineChange;
 use quorate_engine::apply::snapshots::InstallReady;

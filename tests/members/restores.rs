@@ -3,7 +3,7 @@
 use super::*;
 use quorate::kv::types::{Incarnation, Member as Row};
 use quorate::member::restore::{RestoreConfig, Restored, restore};
-use quorate_dst::cluster::url;
+use quorate_dst::world::cluster::url;
 use quorate_engine::boot::{Bootstrap, boot};
 use quorate_engine::cluster::membership::member_id;
 use quorate_engine::core::config::CoreConfig;

@@ -7,12 +7,12 @@ use prost::Message as _;
 use quorate::api::proto::etcdserverpb::{
     self as pb, watch_request::RequestUnion, watch_server::Watch as _,
 };
-use quorate::api::routing::rpc_table::Counters;
+use quorate::api::rpc_table::Counters;
 use quorate::api::services::watch::WatchService;
 use quorate::kv::types::limits::WATCHER_BUFFER_BYTES_MAX;
 use quorate::member::handle::RequestLimits;
 use quorate::member::start::{self, Running, StartConfig};
-use quorate_dst::cluster::new_config;
+use quorate_dst::world::cluster::new_config;
 use quorate_engine::boot::{Bootstrap, boot};
 use quorate_engine::io::{Io, tokio_backend};
 use std::pin::Pin;

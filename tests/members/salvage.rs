@@ -3,7 +3,7 @@
 use super::*;
 use quorate::kv::mvcc::Loss;
 use quorate::member::restore::{AtDamagedEntry, Missing, salvage};
-use quorate_dst::cluster::applier::damage;
+use quorate_dst::world::cluster::applier::damage;
 
 #[test]
 fn a_damaged_key_is_reported_unless_the_wal_has_overwritten_it() {

@@ -9,9 +9,6 @@ pub(crate) mod go_duration;
 pub(crate) mod go_number;
 pub(crate) mod go_quote;
 pub(crate) mod help_examples;
-pub(crate) mod man_pages;
 pub(crate) mod normalize_args;
 pub(crate) mod parse_args;
 pub(crate) mod progress;
-#[cfg(feature = "inside")]
-pub mod reference_docs;

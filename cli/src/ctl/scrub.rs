@@ -14,7 +14,7 @@ use tonic::Code;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait for a member to start scrubbing, and how long to wait for its repairs after the
 /// scrub has ended.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Args)]
 pub struct Scrub {
@@ -85,14 +85,14 @@ impl Pass {
     /// Waits for the scrub to end, and for the repairs of any damage that it found. The returned
     /// status counts only the repairs made since the scrub started.
     async fn finish(mut self) -> Result<StorageStatusResponse, Failure> {
-        let mut deadline = Instant::now() + PATIENCE;
+        let mut deadline = Instant::now() + TIMEOUT;
         let mut was_complete = false;
         loop {
             let mut status = self.member.status(StorageStatusRequest {}).await?.into_inner();
             status.repairs = status.repairs.saturating_sub(self.repairs_before);
             let is_complete = status.completed_ticket >= self.ticket;
             if !is_complete && status.scrubbing {
-                deadline = Instant::now() + PATIENCE;
+                deadline = Instant::now() + TIMEOUT;
             }
             let is_late = Instant::now() >= deadline;
             // Poll once more after the scrub has completed, because damage that it found at the

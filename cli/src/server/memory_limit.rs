@@ -4,7 +4,7 @@
 //! serves clients, and each such thread has its own buffers. At their default sizes, those buffers
 //! could exceed the memory limit, and the kernel would kill the member under load.
 
-use quorate::api::routing::rpc_table::Counters;
+use quorate::api::rpc_table::Counters;
 use quorate::kv::types::limits;
 use quorate::member::NodeHandle;
 use std::path::Path;

@@ -15,11 +15,12 @@ pub(super) use backup_location::temporary;
 
 use super::Exit;
 use super::common::format::human_bytes;
+use super::common::help_examples;
 use super::common::parse_args::parse_command_line;
 use super::common::progress::Progress;
-use super::common::{help_examples, man_pages};
 use crate::client::output::Format;
 use crate::common::terminal::error_line;
+use crate::man_pages;
 use clap::{CommandFactory as _, Parser, Subcommand};
 use quorate_engine::boot;
 use quorate_engine::boot::rewrite::rewrite;

@@ -30,6 +30,8 @@
 #![deny(missing_docs)]
 
 mod machine;
+#[doc(hidden)]
+pub mod nemesis;
 mod report;
 mod simulation;
 
@@ -40,8 +42,6 @@ mod workload;
 
 #[doc(hidden)]
 pub mod checkers;
-#[doc(hidden)]
-pub mod cluster;
 #[doc(hidden)]
 pub mod coverage;
 #[doc(hidden)]

@@ -3,7 +3,6 @@
 use crate::Fault;
 use crate::coverage;
 use crate::kit::faults::Counters;
-use crate::runner::totals::Totals;
 use std::fmt;
 use std::fmt::Debug;
 
@@ -38,8 +37,8 @@ pub struct Summary {
     pub undecided: u64,
     pub(crate) faults: Counters<Fault>,
     /// How often a member was given the application's current binary, and its previous one.
-    swaps: (u64, u64),
-    probes: std::collections::BTreeMap<&'static str, u64>,
+    pub(crate) swaps: (u64, u64),
+    pub(crate) probes: std::collections::BTreeMap<&'static str, u64>,
 }
 
 impl Summary {
@@ -58,28 +57,6 @@ impl Summary {
         let own = self.probes.iter().filter(|it| !coverage::is_built_in(it.0));
         let own = Vec::from_iter(own.map(|(name, count)| format!("{name:?} {count}")));
         (!own.is_empty()).then(|| format!("probes reached: {}", own.join(", ")))
-    }
-
-    pub(crate) fn of(totals: Totals) -> Summary {
-        let count =
-            |name| totals.counts.get(name).or(totals.probes.get(name)).copied().unwrap_or(0);
-        Summary {
-            runs: totals.seeds,
-            trace_hash: totals.trace,
-            virtual_ms: totals.virtual_us / 1000,
-            commands: count("commands"),
-            reads: count("reads"),
-            duplicates: count("duplicates"),
-            elections: totals.elections,
-            restarts: totals.restarts,
-            checkpoints: count("checkpoint-finished"),
-            snapshots: totals.snapshots,
-            evictions: count("keyspace-folded"),
-            undecided: count("undecided"),
-            swaps: (count("upgrades"), count("rollbacks")),
-            faults: totals.faults,
-            probes: totals.probes,
-        }
     }
 }
 

@@ -1,5 +1,7 @@
 //! The `Simulation` builder, which combines a workload with the checks to run on it.
 
+mod runs;
+
 use crate::job::Job;
 use crate::machine::binaries::Previous;
 use crate::machine::history;
@@ -184,7 +186,7 @@ where
     /// a directory `quorate-dst` next to the test executable.
     #[track_caller]
     pub fn run(&self) -> Summary {
-        match runner::library::run_from_environment(&self.spec) {
+        match runs::run_from_environment(&self.spec) {
             Ok(summary) => summary,
             Err(report) => panic!("{report}"),
         }
@@ -193,7 +195,7 @@ where
     /// Runs the seeds, and returns the first failure after shrinking it. Unlike [`run`](Self::run),
     /// it reads no environment variables and writes no files.
     pub fn check(&self) -> Result<Summary, Box<Failure>> {
-        runner::library::check(&self.spec, None)
+        runs::check(&self.spec, None)
     }
 
     /// Runs a seed, and returns its tape.
@@ -208,6 +210,6 @@ where
     /// Replays a recorded run, such as [`Failure::tape`], without shrinking it. A tape that cannot
     /// be parsed is reported as a failure whose invariant is `tape`.
     pub fn replay(&self, tape: &str) -> Result<Summary, Box<Failure>> {
-        runner::library::check(&self.spec, Some(tape))
+        runs::check(&self.spec, Some(tape))
     }
 }

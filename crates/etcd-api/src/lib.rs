@@ -10,6 +10,11 @@ pub mod proto;
 
 /// The metadata header in which Quorate's tools name the keyspace.
 pub const KEYSPACE_HEADER: &str = "quorate-keyspace";
+/// The response header with the number of keyspaces that a snapshot lacks; absent if it lacks none.
+pub const LEFT_OUT_HEADER: &str = "quorate-keyspaces-left-out";
+/// The response header with a comma-separated list of the keyspaces that are missing from a
+/// snapshot. A long list is truncated.
+pub const MISSING_HEADER: &str = "quorate-keyspaces-missing";
 
 // The tests of `convert` share the generators of commands, which the library omits.
 #[cfg(test)]

@@ -198,3 +198,11 @@ impl CoreHooks<Keyspace> for KvExtension {
         Some(Command::Alarm(AlarmRequest { action, member, kind: Some(kind) }).into())
     }
 }
+
+#[cfg(any(test, feature = "inside"))]
+impl KvGroup {
+    /// Returns the keyspace's lease timers, for the simulator to check.
+    pub fn lessor(&self) -> &crate::lessor::Lessor {
+        &self.leases.lessor
+    }
+}

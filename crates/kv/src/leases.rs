@@ -24,7 +24,7 @@ use std::sync::Arc;
 /// The lease timers of one keyspace.
 #[derive(Debug, Default)]
 pub(super) struct GroupLeases {
-    lessor: Lessor,
+    pub(super) lessor: Lessor,
     /// The log index that a new leader must apply before it starts the lease timers. Entries up to
     /// that index may still change a lease's remaining TTL.
     timers_start_at: Option<LogIndex>,
@@ -96,14 +96,6 @@ impl GroupLeases {
             }
             self.lessor.changed(change, now_ms);
         }
-    }
-}
-
-#[cfg(any(test, feature = "inside"))]
-impl super::KvGroup {
-    /// Returns the keyspace's lease timers, for the simulator to check.
-    pub fn lessor(&self) -> &Lessor {
-        &self.leases.lessor
     }
 }
 

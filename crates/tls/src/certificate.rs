@@ -1,6 +1,5 @@
 //! A certificate summary for log output, and the reasons for rejecting a certificate.
 
-use super::x509::Certificate;
 use std::net::IpAddr;
 
 /// A summary of a presented certificate. It is empty if none was presented or it is malformed.
@@ -18,34 +17,6 @@ pub struct CertificateSummary {
     pub dns_names: Vec<String>,
     /// The IP addresses among the subject alternative names.
     pub addresses: Vec<IpAddr>,
-}
-
-impl CertificateSummary {
-    /// Summarizes a parsed certificate.
-    pub fn of(certificate: &Certificate) -> CertificateSummary {
-        CertificateSummary {
-            subject: certificate.subject.text.clone(),
-            issuer: certificate.issuer.text.clone(),
-            common_name: certificate.subject.common_name.clone(),
-            serial: certificate.serial.clone(),
-            dns_names: certificate.extensions.names.dns.clone(),
-            addresses: certificate.extensions.names.addresses.clone(),
-        }
-    }
-
-    /// Summarizes a DER certificate. The summary is empty if the certificate is malformed.
-    pub fn read(der: &[u8]) -> CertificateSummary {
-        Certificate::parse(der)
-            .map(|certificate| CertificateSummary::of(&certificate))
-            .unwrap_or_default()
-    }
-
-    /// Builds the error for this certificate not being valid for the host `wanted`.
-    pub fn not_valid_for(&self, wanted: String) -> RejectReason {
-        let addresses = self.addresses.iter().map(ToString::to_string);
-        let names = self.dns_names.iter().map(|name| name.escape_debug().to_string());
-        RejectReason::Name { wanted, covers: names.chain(addresses).collect() }
-    }
 }
 
 /// The reason for rejecting a certificate.

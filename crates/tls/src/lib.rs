@@ -19,6 +19,7 @@ mod material;
 mod options;
 pub mod peer_address;
 pub mod pem;
+mod public_pem;
 mod self_signed;
 pub mod suites;
 #[cfg(test)]

@@ -17,7 +17,6 @@ mod responses;
 mod self_test;
 
 pub use permissions::RequiredPermission;
-pub use self_test::self_check;
 
 use super::call::{Answer, Call, CallId};
 use super::linearizability::{Record, Verdict};
@@ -338,4 +337,10 @@ fn unique_value(command: &Command) -> Option<&Bytes> {
         Command::Put(put) if !put.value.is_empty() => Some(&put.value),
         _ => None,
     }
+}
+
+pub fn self_check() {
+    self_test::self_check();
+    leases::self_check();
+    permissions::self_check();
 }

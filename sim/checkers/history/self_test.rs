@@ -94,8 +94,6 @@ pub fn self_check() {
     }
     writes();
     reads();
-    super::leases::self_check();
-    super::permissions::self_check();
 }
 
 fn writes() {

@@ -14,6 +14,7 @@ pub use audit::self_check;
 use super::Operator;
 use super::model::{Restored, Window};
 use super::refusals::{Files, is_unchanged, is_usable};
+use super::restore::Point;
 use crate::isolation::lock;
 use crate::plan::{MS, SECOND};
 use crate::servers::process::{Costs, SimProcess};
@@ -100,17 +101,6 @@ fn location(store: Arc<dyn ObjectStore>, disk: Arc<dyn Disk>) -> Location {
     let scratch = Path::new("/scratch");
     disk.create_dir_all(scratch).expect("this disk has no faults");
     Location { store, disk, scratch: scratch.to_path_buf() }
-}
-
-/// The target of a point-in-time restore from the continuous backup.
-#[derive(Clone, Debug)]
-pub struct Point {
-    /// The time to restore to. `None` restores the newest state of the history that `choice`
-    /// selects.
-    at_us: Option<u64>,
-    /// A random number that selects which timeline to restore, if the backup has several timelines
-    /// and none of them includes `at_us`.
-    choice: usize,
 }
 
 pub struct Backup {

@@ -1,10 +1,10 @@
 //! Checks refused starts and restores: exactly the invalid input is refused, and a refusal changes no file.
 
-use super::files::put_file;
 use crate::checkers::invariants::control::control;
 use quorate_dst::ensure;
 use quorate_dst::kit::raft::Checked;
 use quorate_engine::io::MemDisk;
+use quorate_engine::io::{Disk, OpenMode};
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::path::{Path, PathBuf};
@@ -53,9 +53,10 @@ pub fn self_check() {
     control("operator-refused", |corrupt| is_usable("a snapshot", !corrupt, &()));
     control("refusal-destroys", |corrupt| {
         let disk = MemDisk::new(1);
-        put_file(&disk, Path::new("/data/db"), b"precious");
+        let file = Disk::open(&disk, Path::new("/db"), OpenMode::CreateNew);
+        file.and_then(|file| file.write_at(&[b"precious"], 0)).expect("this disk has no faults");
         let before = Files::of(&disk);
-        disk.overwrite("/data/db", 0, if corrupt { b"P" } else { b"p" });
+        disk.overwrite("/db", 0, if corrupt { b"P" } else { b"p" });
         is_unchanged("a start", &before, &disk)
     });
 }

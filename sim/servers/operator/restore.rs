@@ -1,6 +1,5 @@
 //! Steps that lose the cluster and bring it back, and that test backups by restoring them.
 
-use super::continuous::Point;
 use super::files::{Kind, SavedFile, put_file};
 use super::model::{History, Keyspace, Observed, Restored, Span, check_state};
 use super::refusals::{Files, is_unchanged, is_usable};
@@ -380,4 +379,15 @@ impl Operator {
         }
         Ok(())
     }
+}
+
+/// The target of a point-in-time restore from the continuous backup.
+#[derive(Clone, Debug)]
+pub struct Point {
+    /// The time to restore to. `None` restores the newest state of the history that `choice`
+    /// selects.
+    pub at_us: Option<u64>,
+    /// A random number that selects which timeline to restore, if the backup has several timelines
+    /// and none of them includes `at_us`.
+    pub choice: usize,
 }

@@ -2,7 +2,7 @@
 //! RPC requires.
 
 use super::tokens::{AuthOptions, TokenKind};
-use crate::api::routing::rpc_table::Access;
+use crate::api::rpc_table::Access;
 use crate::member::NodeHandle;
 use quorate_kv::types::ApiError;
 use quorate_kv::types::auth::Caller;

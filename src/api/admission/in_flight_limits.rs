@@ -5,7 +5,7 @@
 //! per-connection allowance. Other connections are served as usual. A client can open many
 //! connections, so the allowance shrinks when the thread has twice its limit.
 
-use crate::api::routing::rpc_table::Counters;
+use crate::api::rpc_table::Counters;
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
 use quorate_etcd_api::grpc::server::MessageMeter;

@@ -2,7 +2,6 @@
 //! requests in flight.
 
 pub mod authentication;
-pub(crate) mod deadline;
 pub(crate) mod in_flight_limits;
 pub mod password;
 pub(crate) mod require_leader;

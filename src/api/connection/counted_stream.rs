@@ -1,7 +1,7 @@
 //! A client connection's byte stream, which counts bytes, combines short writes and shares its
 //! thread fairly.
 
-use crate::api::routing::rpc_table::{Counters, add};
+use crate::api::rpc_table::{Counters, add};
 use quorate_engine::tls::stream::Stream;
 use std::io;
 use std::pin::Pin;

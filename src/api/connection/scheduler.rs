@@ -29,7 +29,7 @@ use tokio::sync::Semaphore;
 const LIGHT_SHARE: u32 = 16;
 /// A connection waits in line for at most this many times as long as it has run. Otherwise a flood of
 /// new connections, which skip the line, could starve it.
-const PATIENCE: u32 = 128;
+const WAIT_FACTOR_MAX: u32 = 128;
 
 thread_local! {
     /// A recent reading of the thread's CPU time, and when it was taken. Each costs a system call.
@@ -82,7 +82,7 @@ impl RunQueue {
             poll_fn(|cx| futures.poll_runnable(cx)).await;
             let mut turn = None;
             if used >= TIME_SLICE {
-                turn = tokio::time::timeout(used * PATIENCE, line.acquire()).await.ok();
+                turn = tokio::time::timeout(used * WAIT_FACTOR_MAX, line.acquire()).await.ok();
                 tokio::task::yield_now().await;
                 used = Duration::ZERO;
             }

@@ -24,8 +24,8 @@ use super::unread_bodies::UnreadBodies;
 use super::whole_lines::{LineBudget, LineJoiner, ResponseBody};
 use crate::api::admission::authentication::CertificateName;
 use crate::api::admission::in_flight_limits::ConnectionLoad;
-use crate::api::routing::relay;
-use crate::api::routing::rpc_table::Counters;
+use crate::api::relay_channels;
+use crate::api::rpc_table::Counters;
 use bytes::Bytes;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -532,8 +532,8 @@ fn tunnel_builder(queue: RunQueue) -> auto::Builder<RunQueue> {
         builder(&ServerOptions { keepalive_interval, ..ServerOptions::default() }, queue);
     builder
         .http2()
-        .initial_connection_window_size(relay::CONNECTION_WINDOW_BYTES)
-        .initial_stream_window_size(relay::STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(relay_channels::CONNECTION_WINDOW_BYTES)
+        .initial_stream_window_size(relay_channels::STREAM_WINDOW_BYTES)
         .max_header_list_size(8 * HEADER_BYTES_MAX);
     builder
 }

@@ -5,7 +5,7 @@
 //! too high by the frames that h2 has discarded. It therefore only says when to look at the bodies.
 
 use crate::api::admission::in_flight_limits::{Buffer, Charge, ConnectionLoad, too_many_requests};
-use crate::api::routing::rpc_table::Counters;
+use crate::api::rpc_table::Counters;
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;

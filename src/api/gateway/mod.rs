@@ -33,8 +33,11 @@ pub mod internals {
     pub use super::routes::PATHS;
 }
 
-use super::routing::dispatch::Front;
-use super::routing::rpc_table::{Kind, RPCS};
+use crate::api::admission::in_flight_limits::InFlight;
+use crate::api::rpc_table::{Kind, RPCS};
+#[doc(hidden)]
+pub use crate::compat::gateway_items::*;
+use crate::member::NodeHandle;
 use bytes::Bytes;
 use http_body::Frame;
 use request::Requests;
@@ -57,29 +60,25 @@ pub(crate) fn is_stream(path: &str) -> bool {
     routes::find(path).is_some_and(|route| RPCS[route.rpc].kind != Kind::Unary)
 }
 
-pub async fn answer(front: Front, request: Request<TonicBody>) -> Response<TonicBody> {
-    match call_rpc(front, request).await {
-        Ok(response) => response,
-        Err(status) => response::refusal(&status),
-    }
-}
-
 /// Builds the JSON error response for `status`.
 pub fn refusal(status: &Status) -> Response<TonicBody> {
     response::refusal(status)
 }
 
-async fn call_rpc(
-    front: Front,
+/// Answers a JSON request by passing its gRPC form to `rpc`.
+pub(super) async fn call_rpc<F: Future<Output = Response<TonicBody>>>(
+    node: &NodeHandle,
+    message_bytes_max: usize,
     request: Request<TonicBody>,
+    rpc: impl FnOnce(Request<TonicBody>, Option<InFlight>) -> F,
 ) -> Result<Response<TonicBody>, Status> {
     let route = routes::find(request.uri().path()).ok_or_else(|| Status::not_found("Not Found"))?;
     if request.method() != Method::POST {
         return Err(Status::unimplemented("Method Not Allowed"));
     }
     let (head, body) = request.into_parts();
-    let mut requests = Requests::new(body, route.input.clone(), front.message_bytes_max());
-    requests.node = Some(front.node().clone());
+    let mut requests = Requests::new(body, route.input.clone(), message_bytes_max);
+    requests.node = Some(node.clone());
     let kind = RPCS[route.rpc].kind;
     // Read the first message before calling the RPC, so that invalid JSON fails the whole request.
     let body = match (kind, requests.next().await?) {
@@ -92,10 +91,8 @@ async fn call_rpc(
             TonicBody::new(Once(Some(first.unwrap_or(request::EMPTY))))
         }
     };
-    let response = front
-        .rpc(grpc_request(route, &head.headers, body), head.extensions.get().cloned())
-        .await
-        .map(TonicBody::new);
+    let response =
+        rpc(grpc_request(route, &head.headers, body), head.extensions.get().cloned()).await;
     match kind {
         Kind::Unary => response::unary(response, &route.output).await,
         Kind::ServerStream | Kind::BidiStream => {

@@ -1,8 +1,8 @@
 //! Maps the gateway's paths to RPCs. The paths are etcd's, and a test checks that no RPC is
 //! missing.
 
-use crate::api::routing::rpc_table;
-use crate::api::routing::rpc_table::RPCS;
+use crate::api::rpc_table;
+use crate::api::rpc_table::RPCS;
 use prost_reflect::{DescriptorPool, MessageDescriptor};
 use quorate_etcd_api::proto::DESCRIPTORS;
 use std::sync::LazyLock;

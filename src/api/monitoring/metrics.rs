@@ -4,10 +4,10 @@
 //! gauges), because dashboards and alerts depend on them. A metric that this server does not
 //! measure is omitted instead of being reported as zero, unless its absence would fire an alert.
 
-use super::health_checks::HealthCounts;
-use super::rpc_latency;
-use crate::api::routing::rpc_table;
-use crate::api::routing::rpc_table::{CODE_NAMES, Counters, RPCS, Rpc, RpcCounts};
+use crate::api::health_checks::HealthCounts;
+use crate::api::rpc_latency;
+use crate::api::rpc_table;
+use crate::api::rpc_table::{CODE_NAMES, Counters, RPCS, Rpc, RpcCounts};
 use crate::member::GroupStats;
 use crate::member::NodeHandle;
 use crate::member::handle::MemberStatus;

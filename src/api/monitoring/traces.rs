@@ -7,7 +7,7 @@
 //! Only the protobuf types of `opentelemetry-proto` are used. The OpenTelemetry SDK's tracer and
 //! exporter are not, because this server must get its clocks, random numbers and tasks from `Io`.
 
-use crate::api::routing::rpc_table::Rpc;
+use crate::api::rpc_table::Rpc;
 use opentelemetry_proto::tonic::collector::trace::v1::{
     ExportTraceServiceRequest, ExportTraceServiceResponse,
 };

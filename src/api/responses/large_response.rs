@@ -6,7 +6,7 @@
 //! ```
 //!
 //! tonic encodes each message as a whole. A service therefore returns an empty message and stores
-//! the real body in the response's extensions, and `routing::dispatch` substitutes that body. If a
+//! the real body in the response's extensions, and `dispatch` substitutes that body. If a
 //! client stops reading, its response keeps the view open and fills the stream's HTTP/2
 //! flow-control window, until a timeout in `member::long_reads` expires.
 //!
@@ -189,7 +189,7 @@ impl ResponsePlan {
     }
 }
 
-/// A response extension that holds the real body of a large response. `routing::dispatch` takes the
+/// A response extension that holds the real body of a large response. `dispatch` takes the
 /// body out, and sends it instead of the empty message that the service returned.
 #[derive(Clone)]
 pub struct LargeBodySlot(Arc<Mutex<Option<LargeBody>>>);

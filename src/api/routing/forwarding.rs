@@ -7,10 +7,10 @@
 //! names, and are trusted only on a tunnel. A forwarded request is never retried.
 
 use super::refusal::refusal;
-use super::relay::unreachable_status;
 use crate::api::admission::authentication::CertificateName;
 use crate::api::admission::in_flight_limits::InFlight;
 use crate::api::connection::server::{ConnectionInfo, Serves};
+use crate::api::relay_channels::unreachable_status;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, Response};
@@ -21,7 +21,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service as _;
 
-pub use super::relay::{Relay, RelayChannel};
+pub use crate::api::relay_channels::{Relay, RelayChannel};
 
 const KEYSPACE: &str = "quorate-via-keyspace";
 const CERTIFICATE: &str = "quorate-via-certificate";

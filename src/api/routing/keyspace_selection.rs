@@ -17,13 +17,7 @@ use tonic::Status;
 use tonic::codegen::http::uri::Authority;
 use tonic::codegen::http::{HeaderValue, Request, header};
 
-pub use quorate_etcd_api::KEYSPACE_HEADER;
-
-/// The response header with the number of keyspaces that a snapshot lacks; absent if it lacks none.
-pub const LEFT_OUT_HEADER: &str = "quorate-keyspaces-left-out";
-/// The response header with a comma-separated list of the keyspaces that are missing from a
-/// snapshot. A long list is truncated.
-pub const MISSING_HEADER: &str = "quorate-keyspaces-missing";
+pub use quorate_etcd_api::{KEYSPACE_HEADER, LEFT_OUT_HEADER, MISSING_HEADER};
 
 /// The form of `KEYSPACE_HEADER` in requests to the JSON gateway.
 const GATEWAY_KEYSPACE_HEADER: &str = "grpc-metadata-quorate-keyspace";

@@ -1,10 +1,8 @@
-//! Finds the keyspace, the member and the handler for each request.
+//! Selects a request's keyspace, and forwards the request if another member has that keyspace.
 
-pub mod dispatch;
 pub mod forwarding;
-pub mod http_endpoints;
-mod http_options;
 pub mod keyspace_selection;
-mod refusal;
-pub(crate) mod relay;
-pub mod rpc_table;
+pub(super) mod refusal;
+
+#[doc(hidden)]
+pub use crate::compat::routing_items::*;

@@ -5,7 +5,7 @@ use tonic::Status;
 use tonic::body::Body as TonicBody;
 use tonic::codegen::http;
 
-pub(super) fn is_grpc<B>(request: &http::Request<B>) -> bool {
+pub(crate) fn is_grpc<B>(request: &http::Request<B>) -> bool {
     let kind = request.headers().get(http::header::CONTENT_TYPE);
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }

@@ -7,7 +7,7 @@ use super::common::{header, unexpected};
 use crate::api::admission::authentication::caller_of;
 use crate::api::admission::tokens::AuthOptions;
 use crate::api::errors::in_keyspace;
-use crate::api::routing::rpc_table::Counters;
+use crate::api::rpc_table::Counters;
 use crate::member::NodeHandle;
 use quorate_etcd_api::proto::etcdserverpb as pb;
 use quorate_etcd_api::proto::etcdserverpb::lease_server::Lease;

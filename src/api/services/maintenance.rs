@@ -149,7 +149,7 @@ impl Maintenance for MaintenanceService<KeyspaceAccess> {
         request: Request<pb::SnapshotRequest>,
     ) -> Result<Response<BoxStream<pb::SnapshotResponse>>, Status> {
         if self.node.is_default() {
-            // `routing::dispatch` puts the relay (this thread's channels to other members) in the
+            // `dispatch` puts the relay (this thread's channels to other members) in the
             // request's extensions.
             let relay = request.extensions().get().cloned().unwrap_or_default();
             let user = caller_of(&request).map(|caller| caller.user);

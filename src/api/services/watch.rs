@@ -12,7 +12,7 @@ use crate::api::admission::require_leader::{LeaderLost, updates_lost};
 use crate::api::admission::tokens::AuthOptions;
 use crate::api::errors::in_keyspace;
 use crate::api::responses::step_stream::{flat, unfold};
-use crate::api::routing::rpc_table::{CODE_NAMES, Counters, WATCH};
+use crate::api::rpc_table::{CODE_NAMES, Counters, WATCH};
 use crate::member::time_slice::TimeSlice;
 use crate::member::watches::WatchOutput;
 use crate::member::{NodeHandle, WatchStream};

@@ -1,8 +1,8 @@
 //! Backups of a member that runs in this process, on an in-memory disk.
 
 use crate::api::connection::server::{ConnectionInfo, RequestHandler};
-use crate::api::routing::dispatch::{Front, Setup};
-use crate::api::routing::rpc_table::Counters;
+use crate::api::dispatch::{Front, Setup};
+use crate::api::rpc_table::Counters;
 use crate::member::handle::RequestLimits;
 use crate::member::start::{self, Running, StartConfig};
 use crate::member::tests::lone_config;

@@ -1,12 +1,11 @@
 //! Formats a member's metrics for Prometheus.
 
 use super::{Histogram, Metrics, Page, PeerMetrics, Snapshots, Type};
-use crate::member::long_reads::LongReadQueue;
 use quorate_engine::runtime::peers::PeerStatus;
 use quorate_engine::runtime::shared::lock;
 use quorate_kv::types::NodeId;
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 /// Writes a metric family with one sample per peer. `label` is the name of the label that holds the
 /// peer's ID: "To", "From" or "Remote". With "Remote", each sample also gets a "Local" label with
@@ -32,68 +31,20 @@ fn histogram(page: &mut Page, name: &str, help: &str, histogram: &Histogram) {
     page.histogram(name, &[], histogram);
 }
 
-fn long_reads(page: &mut Page, queue: &LongReadQueue) {
-    let (running, waiting) = queue.now();
-    let counters = &queue.counters;
-    let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-    for (name, kind, help, value) in [
-        (
-            "quorate_long_reads",
-            Type::Gauge,
-            "Number of long reads in progress. Long reads are large Range requests, hash requests \
-             and streamed responses.",
-            running as u64,
-        ),
-        (
-            "quorate_long_reads_waiting",
-            Type::Gauge,
-            "Number of long reads (such as large Range requests) that are queued because too many \
-             are already running.",
-            waiting as u64,
-        ),
-        (
-            "quorate_long_reads_refused_total",
-            Type::Counter,
-            "Number of long reads (such as large Range requests) that were refused. A long read is \
-             refused if too many others are queued, if it waits too long to start, or if sorting \
-             its result needs too much memory.",
-            count(&counters.refused),
-        ),
-        (
-            "quorate_answers_abandoned_total",
-            Type::Counter,
-            "Number of large responses aborted because the client did not read them in time.",
-            count(&counters.abandoned),
-        ),
-    ] {
-        page.one(name, kind, help, value);
-    }
-    page.renamed(
-        "quorate_long_read_turns_total",
-        "quorate_long_read_time_slices_total",
-        Type::Counter,
-        "Number of time slices (about 0.5 ms each) spent on long reads, such as large Range \
-         requests.",
-        count(&counters.turns),
-    );
-}
-
 impl Metrics {
     /// Writes all of the member's metrics, including the transport's counters, to `page`. `local`
     /// is this member's ID.
-    pub fn write_to(
+    pub(crate) fn write_own(
         &self,
         page: &mut Page,
         local: NodeId,
         now: &BTreeMap<NodeId, PeerStatus>,
-        queue: &LongReadQueue,
     ) {
         self.disk(page);
         self.disk_space(page);
         self.member(page);
         self.totals(page);
         self.peers(page, local, now);
-        long_reads(page, queue);
     }
 
     fn disk_space(&self, page: &mut Page) {

@@ -33,7 +33,7 @@ const SOURCES: [&str; 10] = [
     "crates/engine/src/types",
     "crates/engine/src/transport",
     "crates/engine/src/multiraft/wire.rs",
-    "crates/engine/src/repair/message.rs",
+    "crates/engine/src/multiraft/repair_message.rs",
     "crates/engine/src/cluster/change.rs",
     "crates/engine/src/cluster/membership.rs",
     "crates/kv/src/types",

@@ -17,9 +17,9 @@ use std::time::{Duration, Instant};
 use tonic::Code;
 
 /// How long to retry a membership change that fails with one of the errors in `TEMPORARY`.
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 /// How long to wait for the member to disconnect. `kill` returns before the process has exited.
-const EXIT_PATIENCE: Duration = Duration::from_secs(3);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Errors of a membership change that go away on a retry. "unhealthy cluster" is returned for five
 /// seconds after any member has connected. "member not found" is returned if the new member would
 /// get the ID of a member that was just removed. That can happen because the ID is derived in part
@@ -49,7 +49,7 @@ impl Replace {
         let (name, peer_urls) = (&self.name, urls(&self.peer_urls)?);
         let wanted = normalized(&peer_urls).map_err(Failure::usage)?;
         let mut cluster = ctl.cluster().await?;
-        let mut deadline = Instant::now() + PATIENCE;
+        let mut deadline = Instant::now() + TIMEOUT;
         let mut may_add = self.resume;
         loop {
             let request = pb::MemberListRequest { linearizable: true };
@@ -80,7 +80,7 @@ impl Replace {
                         removed => removed.map(drop),
                     };
                     removed.inspect(|()| {
-                        deadline = Instant::now() + PATIENCE;
+                        deadline = Instant::now() + TIMEOUT;
                         eprintln!("Removed member {:x} ({name})", lost.id);
                     })
                 }
@@ -193,7 +193,7 @@ fn normalized(urls: &[String]) -> Result<BTreeSet<String>, String> {
 /// Fails if the member to replace is running. A running member with that name may be the
 /// replacement that an earlier `member replace` added.
 async fn check_disconnected(ctl: &Ctl, lost: &pb::Member) -> CommandResult {
-    let deadline = Instant::now() + EXIT_PATIENCE;
+    let deadline = Instant::now() + EXIT_TIMEOUT;
     while is_connected(ctl, lost).await? {
         if Instant::now() >= deadline {
             let name = lost.name.escape_debug();

@@ -11,7 +11,7 @@
 //! run that is broken on purpose.
 
 use crate::kit::invariants::Violation;
-pub use crate::kit::invariants::{control, is_rule_disabled, with_rule_disabled};
+pub use crate::kit::invariants::{control, is_rule_disabled, report, with_rule_disabled};
 use std::cell::Cell;
 use std::fmt::Debug;
 
@@ -240,17 +240,6 @@ macro_rules! broken {
     ($rule:literal, $detail:expr $(,)?) => {
         $crate::checkers::invariants::report($crate::rule!($rule), || $detail.into())
     };
-}
-
-pub fn report<T: Default>(
-    rule: &'static str,
-    detail: impl FnOnce() -> String,
-) -> Result<T, Violation> {
-    if is_rule_disabled(rule) {
-        Ok(T::default())
-    } else {
-        Err(Violation { rule, detail: detail() })
-    }
 }
 
 thread_local! {

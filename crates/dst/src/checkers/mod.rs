@@ -2,15 +2,7 @@
 //! `kit::raft`.
 
 pub mod early;
-mod final_checks;
-mod full_disks;
 pub mod grace_periods;
-pub mod handshake;
 pub mod invariants;
 pub mod monitors;
 pub mod older_checkpoint;
-mod quorum_liveness;
-mod repair;
-mod service;
-mod storage;
-mod wait;

@@ -5,7 +5,6 @@
 
 mod act;
 pub mod crash_points;
-pub mod nemesis;
 
 pub use act::Act;
 
@@ -196,12 +195,6 @@ impl Fault {
     /// Returns whether the fault delivers a copy of a message even after its connection has closed.
     pub fn is_late_copy(self) -> bool {
         matches!(self, Fault::LateReplay | Fault::TurnReplay)
-    }
-
-    /// Returns whether the nemesis injects the fault as a discrete action (`Act`). The other faults
-    /// apply throughout a run, and change how links, crashes and clocks behave.
-    pub fn is_act(self) -> bool {
-        nemesis::Nemesis::act((1, 1), 1, self, 1, [0; 3]).is_some()
     }
 }
 

@@ -109,3 +109,14 @@ pub mod control {
         VIOLATED.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
+
+pub fn report<T: Default>(
+    rule: &'static str,
+    detail: impl FnOnce() -> String,
+) -> Result<T, Violation> {
+    if is_rule_disabled(rule) {
+        Ok(T::default())
+    } else {
+        Err(Violation { rule, detail: detail() })
+    }
+}

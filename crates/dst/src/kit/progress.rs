@@ -10,8 +10,8 @@
 //! - Work that has started over more than `REPEATS_MAX` times no longer counts.
 
 use super::invariants::Checked;
+use super::invariants::report;
 use super::{MS, SECOND};
-use crate::checkers::invariants::report;
 use quorate_engine::apply::snapshots::InstallStep;
 use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::repair::RepairStatus;

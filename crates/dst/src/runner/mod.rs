@@ -12,11 +12,10 @@ pub(crate) mod args;
 
 mod crash_points;
 mod determinism;
-mod failure;
-pub(crate) mod library;
+pub(crate) mod failure;
 pub mod scheduler;
-mod shrink;
-mod source;
+pub(crate) mod shrink;
+pub(crate) mod source;
 pub(crate) mod totals;
 
 use crate::checkers::invariants;

@@ -11,9 +11,9 @@ pub mod simplify;
 
 use crate::coverage::{Features, Kind, Mark};
 use crate::faults::Fault::{self, *};
-use crate::faults::nemesis::log_uniform;
 use crate::job::Outcome;
 use crate::kit::trace::hash_bytes;
+use crate::nemesis::log_uniform;
 use crate::plan::variation::{AGAIN, BRIEF, Branch, WITH};
 use crate::plan::{MEMBERS_MAX, MS, SECOND, Seed, pick};
 use archive::Archive;

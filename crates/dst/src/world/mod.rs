@@ -7,8 +7,11 @@
 
 mod application;
 pub mod calls;
+pub mod checks;
 pub mod client;
 pub mod clock;
+#[doc(hidden)]
+pub mod cluster;
 mod core_monitors;
 mod crash_points;
 mod decisions;

@@ -138,7 +138,7 @@ impl CoreConfig {
     }
     /// Returns the request timeout in milliseconds: as in etcd, 5 s plus two election timeouts.
     pub fn request_ms(&self) -> u64 {
-        5_000 + 2 * self.election_ms()
+        crate::types::limits::request_timeout_ms(self.election_ms())
     }
 }
 

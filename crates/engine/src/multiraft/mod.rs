@@ -29,6 +29,7 @@ pub mod host;
 pub mod liveness;
 pub mod outbox;
 pub mod output;
+pub(crate) mod repair_message;
 pub mod trim;
 pub mod wire;
 

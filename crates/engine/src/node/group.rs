@@ -1,14 +1,17 @@
 //! Writes, reads and leadership of one Raft group.
 
+pub(super) mod versions;
+pub(super) mod watch;
+
 use super::frontend::NodeFrontend;
 use super::lifecycle::Handle;
-use super::versions::Needs;
-use super::watch::{Commands, Watch};
 use crate::cluster::catalogue::CatalogueEntry;
 use crate::cluster::state::ClusterState;
 use crate::core::action::{Action, Answer, AnswerOf, Token};
 use crate::io::Mono;
 use crate::managed::{Indexed, Managed, Operation, RequestError};
+use crate::node::group::versions::Needs;
+use crate::node::group::watch::{Commands, Watch};
 use crate::runtime::shared::{Shared, lock};
 use crate::runtime::slots::GroupSlot;
 use crate::types::Member;
@@ -212,10 +215,11 @@ impl<M: StateMachine> Group<M> {
     }
 
     /// Starts a wait that lasts as long as a request may.
-    pub(super) fn patience(&self) -> Patience<'_, M> {
+    pub(super) fn backoff(&self) -> Backoff<'_, M> {
         let election_ms = self.shared().election_ms.load(Ordering::Relaxed);
-        let until = self.shared().io.clock.now() + Duration::from_millis(5_000 + 2 * election_ms);
-        Patience { member: &self.member, until, pause: Duration::from_millis(1) }
+        let until = self.shared().io.clock.now()
+            + Duration::from_millis(crate::types::limits::request_timeout_ms(election_ms));
+        Backoff { member: &self.member, until, pause: Duration::from_millis(1) }
     }
 
     /// Returns the group's state as the runtime shares it with readers. Loads the group first if it
@@ -263,13 +267,13 @@ impl<M: StateMachine> Group<M> {
 }
 
 /// Polls for a condition that is normally true at once, with growing pauses.
-pub(super) struct Patience<'a, M: StateMachine> {
+pub(super) struct Backoff<'a, M: StateMachine> {
     member: &'a Handle<M>,
     until: Mono,
     pause: Duration,
 }
 
-impl<M: StateMachine> Patience<'_, M> {
+impl<M: StateMachine> Backoff<'_, M> {
     /// Pauses, or returns false if the time is up.
     pub async fn wait(&mut self) -> Result<bool, Error> {
         if self.member.shared.io.clock.now() >= self.until {

@@ -15,14 +15,12 @@ mod log;
 mod membership;
 mod metrics;
 mod status;
-mod versions;
-mod watch;
 
+pub use crate::node::group::watch::{Commands, Watch};
 pub use config::{Config, PeerTls};
 pub use error::{ExitError, StartError};
 pub use group::Group;
 pub use status::{Damage, Status};
-pub use watch::{Commands, Watch};
 
 use crate::core::action::{Action, AnswerOf};
 use crate::types::group::ROOT_GROUP_NAME;

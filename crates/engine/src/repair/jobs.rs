@@ -1,6 +1,6 @@
 //! What the core asks the workers to do about damage, and what they report back.
 
-use super::message::{EntryRequest, RangeFetch, RangeOffer};
+use crate::multiraft::repair_message::{EntryRequest, RangeFetch, RangeOffer};
 use crate::multiraft::wire::NodeMessage;
 use crate::types::{Entry, GroupId, LogIndex, NodeId, Term};
 use bytes::Bytes;

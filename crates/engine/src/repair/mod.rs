@@ -17,12 +17,11 @@
 
 mod event;
 mod jobs;
-mod message;
 
+pub use crate::multiraft::repair_message::{EntryRequest, Holding, RepairMessage, WalPosition};
+pub(crate) use crate::multiraft::repair_message::{RangeFetch, RangeOffer};
 pub use event::{RepairEvent, RepairStatus, ScrubStatus};
 pub use jobs::{ApplyRepairJob, RepairAction, StoreRepairJob, WalRepairJob};
-pub use message::{EntryRequest, Holding, RepairMessage, WalPosition};
-pub(crate) use message::{RangeFetch, RangeOffer};
 
 /// How often and how fast the scrubber reads the store and the WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

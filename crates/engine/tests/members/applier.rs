@@ -1,7 +1,9 @@
 //! A member's applier and apply worker, driven directly, without the core.
 
 use super::*;
-use quorate_dst::cluster::applier::{apply, checkpoint, damage, evict, finish, next_entry, round};
+use quorate_dst::world::cluster::applier::{
+    apply, checkpoint, damage, evict, finish, next_entry, round,
+};
 use quorate_engine::apply::snapshots::{InstallReady, SnapshotServer};
 use quorate_engine::apply::space::CheckpointAttempt;
 use quorate_engine::boot::boot;

@@ -1,7 +1,7 @@
 //! Starts on new, interrupted and mismatched data directories.
 
 use super::*;
-use quorate_dst::cluster::new_config;
+use quorate_dst::world::cluster::new_config;
 use quorate_engine::apply::meta::GroupMeta;
 use quorate_engine::boot::{BootError, Bootstrap, boot};
 use quorate_engine::types::{ClusterId, Incarnation};

@@ -2,7 +2,7 @@
 //! of the file taken during writes.
 
 use super::*;
-use quorate_dst::cluster::STEP_MS;
+use quorate_dst::world::cluster::STEP_MS;
 use quorate_engine::apply::meta::GroupMeta;
 use quorate_engine::io::OpenMode;
 use quorate_storage::btree::{Store, StoreOptions};

@@ -1,7 +1,7 @@
 //! What happens to requests, and what a member reports, while a group changes or lacks a leader.
 
 use super::*;
-use quorate_dst::cluster::Intercepted;
+use quorate_dst::world::cluster::Intercepted;
 
 const OTHER: GroupId = GroupId(2);
 

@@ -1,6 +1,6 @@
 //! The state machine of these tests: a map of strings in one tree.
 
-use quorate_dst::cluster::KeyValue;
+use quorate_dst::world::cluster::KeyValue;
 use quorate_engine::{
     ApplyContext, Bytes, GroupId, StateMachine, StorageError, Tree, View, decode, encode,
 };

@@ -24,8 +24,8 @@ mod upgrade;
 
 use bytes::Bytes;
 use machine::Map;
-use quorate_dst::cluster::applier::GROUP;
-use quorate_dst::cluster::{KeyValue, TestCluster, carries, dyn_disk, group_ids, url};
+use quorate_dst::world::cluster::applier::GROUP;
+use quorate_dst::world::cluster::{KeyValue, TestCluster, carries, dyn_disk, group_ids, url};
 use quorate_dst::world::live_member::STORE;
 use quorate_engine::boot::force_new_cluster::Tail;
 use quorate_engine::cluster::membership::MembershipChange;

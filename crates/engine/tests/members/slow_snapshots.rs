@@ -1,7 +1,7 @@
 //! A follower needs only one Raft snapshot, however many entries are written during the transfer.
 
 use super::*;
-use quorate_dst::cluster::applier::drop_page_cache;
+use quorate_dst::world::cluster::applier::drop_page_cache;
 use quorate_dst::world::slot::initial_member_id;
 use quorate_engine::repair::RepairAction;
 use quorate_engine::types::Message;

@@ -1,7 +1,7 @@
 //! The repair of a damaged store from the other members.
 
 use super::*;
-use quorate_dst::cluster::Intercepted;
+use quorate_dst::world::cluster::Intercepted;
 use quorate_engine::repair::{RepairAction, RepairMessage, RepairStatus};
 
 /// Returns three members that can repair each other, and one that does not lead.

@@ -1,7 +1,7 @@
 //! Damaged log entries on the only member of a cluster, which has no peer to fetch them from.
 
 use super::*;
-use quorate_dst::cluster::applier::checkpoint;
+use quorate_dst::world::cluster::applier::checkpoint;
 use quorate_engine::boot::BootError;
 use quorate_engine::boot::force_new_cluster::caught_up;
 use quorate_storage::io::mem_disk::{CrashMode, CrashPlan};

@@ -46,7 +46,6 @@ macro_rules! with_hash {
 
 mod private;
 mod public;
-mod public_pem;
 
 pub use private::PrivateKey;
 pub use public::PublicKey;

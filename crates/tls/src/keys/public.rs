@@ -66,7 +66,7 @@ impl PublicKey {
         }
     }
 
-    pub(super) fn rsa(modulus: &[u8], exponent: &[u8]) -> Result<PublicKey, String> {
+    pub(crate) fn rsa(modulus: &[u8], exponent: &[u8]) -> Result<PublicKey, String> {
         let (bits, min, max) = (bit_length(modulus), RSA_BITS.start(), RSA_BITS.end());
         if bits < *min {
             return Err(format!("an RSA key of {bits} bits is too weak; the minimum is {min}"));

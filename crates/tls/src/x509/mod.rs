@@ -17,6 +17,7 @@ pub use extensions::Usage;
 pub use names::Name;
 
 use super::keys::{Hash, PublicKey, Scheme};
+use crate::certificate::{CertificateSummary, RejectReason};
 use extensions::Extensions;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -211,4 +212,32 @@ fn pss_hash(algorithm: &AlgorithmIdentifier<'_>) -> Option<Hash> {
         && parameters.salt_length() as usize == hash.bytes()
         && parameters.trailer_field() == 1;
     is_standard.then_some(hash)
+}
+
+impl CertificateSummary {
+    /// Summarizes a parsed certificate.
+    pub fn of(certificate: &Certificate) -> CertificateSummary {
+        CertificateSummary {
+            subject: certificate.subject.text.clone(),
+            issuer: certificate.issuer.text.clone(),
+            common_name: certificate.subject.common_name.clone(),
+            serial: certificate.serial.clone(),
+            dns_names: certificate.extensions.names.dns.clone(),
+            addresses: certificate.extensions.names.addresses.clone(),
+        }
+    }
+
+    /// Summarizes a DER certificate. The summary is empty if the certificate is malformed.
+    pub fn read(der: &[u8]) -> CertificateSummary {
+        Certificate::parse(der)
+            .map(|certificate| CertificateSummary::of(&certificate))
+            .unwrap_or_default()
+    }
+
+    /// Builds the error for this certificate not being valid for the host `wanted`.
+    pub fn not_valid_for(&self, wanted: String) -> RejectReason {
+        let addresses = self.addresses.iter().map(ToString::to_string);
+        let names = self.dns_names.iter().map(|name| name.escape_debug().to_string());
+        RejectReason::Name { wanted, covers: names.chain(addresses).collect() }
+    }
 }

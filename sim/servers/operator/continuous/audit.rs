@@ -4,11 +4,11 @@
 use super::super::Operator;
 use super::TOLERANCE_US;
 use super::bucket::Objects;
-use super::trial_restores::Trial;
 use crate::checkers::invariants::control::control;
 use crate::isolation::lock;
 use crate::plan::{MS, SECOND};
 use quorate::api::proto::quorate::KeyspacePhase;
+use quorate::continuous::Location;
 use quorate::continuous::{HistoryListing, Status};
 use quorate_dst::ensure;
 use quorate_dst::kit::raft::Checked;
@@ -219,4 +219,13 @@ pub fn self_check() {
     control("backup-growth", |corrupt| {
         check_at_most("histories", (1 + usize::from(corrupt), 1), &[])
     });
+}
+
+/// A copy of the backup, with its listing.
+pub struct Trial {
+    pub what: String,
+    pub location: Location,
+    pub listed: Vec<HistoryListing>,
+    /// The covered periods of all histories, in virtual microseconds.
+    pub covered: Vec<(u64, u64)>,
 }

@@ -1,9 +1,9 @@
 //! Checks exactly what `--keep=0` leaves of a copy of the continuous backup.
 
 use super::super::Operator;
+use super::audit::Trial;
 use super::audit::check_at_most;
 use super::bucket::{Bucket, Objects};
-use super::trial_restores::Trial;
 use crate::isolation::lock;
 use quorate::continuous::{HistoryListing, Options};
 use quorate_dst::ensure;

@@ -4,6 +4,7 @@ use super::super::Operator;
 use super::super::model::{KEYS_MAX, Observed, Window, check_state};
 use super::super::refusals::is_usable;
 use super::super::restore::observe_store;
+use super::audit::Trial;
 use super::audit::check_report;
 use super::bucket::{Bucket, Objects};
 use super::{TOLERANCE_US, location};
@@ -17,15 +18,6 @@ use quorate_dst::ensure;
 use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_engine::io::{Disk, MemDisk};
 use std::sync::Arc;
-
-/// A copy of the backup, with its listing.
-pub struct Trial {
-    pub what: String,
-    location: Location,
-    pub listed: Vec<HistoryListing>,
-    /// The covered periods of all histories, in virtual microseconds.
-    pub covered: Vec<(u64, u64)>,
-}
 
 pub fn select(history: &HistoryListing, target: Target, allow_incomplete: bool) -> Selection {
     Selection {

@@ -8,8 +8,8 @@ mod placement;
 mod status;
 
 use super::snapshot;
+use crate::api::relay_channels::Relay;
 use crate::api::routing::keyspace_selection::Naming;
-use crate::api::routing::relay::Relay;
 use crate::member::GroupStats;
 use crate::member::NodeHandle;
 use health::Observer;

@@ -7,7 +7,7 @@ use crate::api::admission::authentication::Credentials;
 use crate::api::admission::require_leader::{LeaderLost, leader_lost};
 use crate::api::admission::tokens::AuthOptions;
 use crate::api::responses::step_stream::unfold;
-use crate::api::routing::rpc_table::{Counters, KEEP_ALIVE};
+use crate::api::rpc_table::{Counters, KEEP_ALIVE};
 use crate::api::services::access::{KeyspaceAccess, MayLag, Read};
 use crate::api::services::common::header;
 use crate::member::time_slice::TimeSlice;

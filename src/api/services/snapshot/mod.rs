@@ -10,9 +10,8 @@ mod gather;
 mod remote;
 mod spool;
 
+use crate::api::relay_channels::Relay;
 use crate::api::responses::chunk_stream::{NextChunk, chunk_stream};
-use crate::api::routing::keyspace_selection::{LEFT_OUT_HEADER, MISSING_HEADER};
-use crate::api::routing::relay::Relay;
 use crate::member::NodeHandle;
 use crate::member::long_reads::{ReadPermit, ResponseTimeouts, SlicedWork, slice_steps};
 use quorate_backup::snapshot::{
@@ -20,6 +19,7 @@ use quorate_backup::snapshot::{
 };
 use quorate_engine::io::biased_select;
 use quorate_etcd_api::proto::etcdserverpb as pb;
+use quorate_etcd_api::{LEFT_OUT_HEADER, MISSING_HEADER};
 use quorate_kv::types::etcd_version::STORAGE_VERSION;
 use quorate_kv::types::{ApiError, StorageError};
 use std::future::Future;

@@ -7,13 +7,13 @@
 //! No term, vote, log, membership or data may change on either side. The final checks verify that
 //! the real member is accepted when it returns.
 
-use crate::checkers::handshake::{
-    check_clusters_refuse_each_other, check_impostors, check_wrong_cluster_id,
-};
 use crate::checkers::invariants::is_corrupted;
-use crate::cluster::Cluster;
 use crate::faults::Fault;
 use crate::kit::raft::{Checked, Violation};
+use crate::world::checks::handshake::{
+    check_clusters_refuse_each_other, check_impostors, check_wrong_cluster_id,
+};
+use crate::world::cluster::Cluster;
 use crate::world::live_member::{FOREIGN_CLUSTER, Live, MemberSetup, Origin};
 use crate::world::{Application, World};
 use crate::{broken, ensure};

@@ -7,11 +7,11 @@
 mod unreplicated;
 
 use crate::checkers::invariants::is_corrupted;
-use crate::cluster::Cluster;
 use crate::ensure;
 use crate::faults::Fault;
 use crate::kit::raft::{Checked, Violation};
 use crate::plan::{MS, Plan, pick};
+use crate::world::cluster::Cluster;
 use crate::world::live_member::{Live, WAL_DIR};
 use crate::world::slot::initial_member_id;
 use crate::world::{Application, Slot, World};

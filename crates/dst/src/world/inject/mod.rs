@@ -33,10 +33,10 @@ pub use foreign_cluster::Foreign;
 pub use roster::Roster;
 
 use super::{Event, HeldDuplicate, World};
-use crate::faults::nemesis::Nemesis;
 use crate::faults::{Act, Fault};
 use crate::kit::progress::{Progress, Transfers};
 use crate::kit::raft::Checked;
+use crate::nemesis::Nemesis;
 use crate::plan::Plan;
 use crate::world::Application;
 use crate::world::client::CallId;

@@ -7,11 +7,11 @@
 //! each member's WAL position can reveal it.
 
 use crate::checkers::invariants::is_corrupted;
-use crate::cluster::Cluster;
 use crate::ensure;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
 use crate::plan::{MS, Plan};
+use crate::world::cluster::Cluster;
 use crate::world::{Application, Slot, World};
 use quorate_engine::core::SCAN_MS;
 use quorate_engine::core::action::{Action, StopReason};

@@ -7,10 +7,10 @@
 
 use super::Phase;
 use crate::checkers::monitors::fetches;
-use crate::faults::nemesis::log_uniform;
 use crate::faults::{Act, Fault};
 use crate::kit::net::SILENCE_US;
 use crate::kit::seed;
+use crate::nemesis::log_uniform;
 use crate::plan::{MS, SECOND};
 use crate::world::{Application, Event, World};
 use quorate_engine::types::{ClusterCommand, GroupId};

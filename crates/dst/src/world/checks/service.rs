@@ -11,7 +11,7 @@ const NO_TIMEOUT_US: u64 = 1_000_000 * SECOND;
 
 impl<A: Application> World<A> {
     /// Checks that every group answers a linearizable call and accepts a write.
-    pub(super) fn check_service(&mut self) -> Checked {
+    pub(crate) fn check_service(&mut self) -> Checked {
         self.resume_keyspaces()?;
         for group in self.groups() {
             self.check_serves(group, Probe::Read, None)?;
@@ -28,7 +28,7 @@ impl<A: Application> World<A> {
 
     /// Reads all data linearizably from every remaining member, to verify that no acknowledged
     /// write was lost.
-    pub(super) fn read_everything(&mut self) -> Checked {
+    pub(crate) fn read_everything(&mut self) -> Checked {
         for m in 0..self.slots.len() {
             for group in self.groups() {
                 self.check_serves(group, Probe::ReadAll, Some(m))?;

@@ -1,11 +1,11 @@
 //! Waiting for a group's changes, and following its applied commands.
 
-use super::Group;
 use crate::StateMachine;
 use crate::core::action::{Action, AnswerOf};
 use crate::io::biased_select;
 use crate::managed::RequestError;
 use crate::multiraft::output::BOOT_INDEX;
+use crate::node::Group;
 use crate::{Error, LogIndex, NodeId};
 use std::collections::VecDeque;
 use std::fmt;
@@ -20,7 +20,7 @@ pub struct Watch<M: StateMachine> {
 }
 
 impl<M: StateMachine> Watch<M> {
-    pub(super) fn new(group: &Group<M>) -> Watch<M> {
+    pub(crate) fn new(group: &Group<M>) -> Watch<M> {
         let notify = group.shared().frontend.watch(group.id());
         Watch { group: group.clone(), notify, seen: (group.applied(), group.leader()) }
     }
@@ -62,7 +62,7 @@ pub struct Commands<M: StateMachine> {
 }
 
 impl<M: StateMachine> Commands<M> {
-    pub(super) fn new(group: &Group<M>, after: LogIndex) -> Commands<M> {
+    pub(crate) fn new(group: &Group<M>, after: LogIndex) -> Commands<M> {
         // A group's log begins after `BOOT_INDEX`.
         Commands { watch: Watch::new(group), read: after.max(BOOT_INDEX), ready: VecDeque::new() }
     }
@@ -87,7 +87,7 @@ impl<M: StateMachine> Commands<M> {
 
     async fn read_log(&mut self) -> Result<(), RequestError> {
         let (group, from) = (&self.watch.group, self.read.next());
-        let mut patience = group.patience();
+        let mut backoff = group.backoff();
         let entries = loop {
             let read = |token| Action::ReadApplied { token, group: group.id(), from };
             match group.request(read).await? {
@@ -96,7 +96,7 @@ impl<M: StateMachine> Commands<M> {
                     return Err(RequestError::LogTrimmed { up_to: trimmed });
                 }
                 // The core has yet to learn of the applied index, or is repairing the entry.
-                AnswerOf::Entries { .. } if patience.wait().await? => {}
+                AnswerOf::Entries { .. } if backoff.wait().await? => {}
                 AnswerOf::Entries { .. } => return Err(Error::Timeout.into()),
                 other => unreachable!("a read of the log was answered with {other:?}"),
             }

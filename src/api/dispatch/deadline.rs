@@ -3,7 +3,7 @@
 //! When the deadline passes, the RPC's future is dropped, which cancels whatever work the RPC was
 //! waiting for.
 
-use crate::api::routing::dispatch::Front;
+use crate::api::dispatch::Front;
 use quorate_engine::io::{BoxFuture, Mono};
 use std::sync::Arc;
 use std::task::{Context, Poll};

@@ -7,8 +7,8 @@
 //! entry that a restart from either checkpoint would need. So if only the newest meta page is lost,
 //! the member must be able to recover all data from the older checkpoint.
 
-use super::invariants::is_corrupted;
-use super::older_checkpoint::without_newest_meta;
+use crate::checkers::invariants::is_corrupted;
+use crate::checkers::older_checkpoint::without_newest_meta;
 use crate::ensure;
 use crate::kit::raft::Checked;
 use crate::world::live_member::{STORE, WAL_DIR};

@@ -3,8 +3,8 @@
 //! The counters are sharded by client thread, so that threads share no cache line on the hot path.
 //! Readers sum over the shards.
 
-use crate::api::monitoring::health_checks::Checks;
-use crate::api::monitoring::rpc_latency::Timing;
+use crate::api::health_checks::Checks;
+use crate::api::rpc_latency::Timing;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -365,15 +365,15 @@ mod tests {
         // Parse the service definitions as text: lines with `rpc Name(` below `service Service {`.
         let mut declared = BTreeSet::new();
         for text in [
-            include_str!("../../../proto/rpc.proto"),
-            include_str!("../../../proto/health.proto"),
-            include_str!("../../../proto/keyspaces.proto"),
-            include_str!("../../../proto/storage.proto"),
-            include_str!("../../../proto/members.proto"),
-            include_str!("../../../proto/upgrade.proto"),
-            include_str!("../../../proto/migration.proto"),
-            include_str!("../../../proto/v3lock.proto"),
-            include_str!("../../../proto/v3election.proto"),
+            include_str!("../../proto/rpc.proto"),
+            include_str!("../../proto/health.proto"),
+            include_str!("../../proto/keyspaces.proto"),
+            include_str!("../../proto/storage.proto"),
+            include_str!("../../proto/members.proto"),
+            include_str!("../../proto/upgrade.proto"),
+            include_str!("../../proto/migration.proto"),
+            include_str!("../../proto/v3lock.proto"),
+            include_str!("../../proto/v3election.proto"),
         ] {
             let word = |line: &str, key: &str| {
                 let rest = line.trim().strip_prefix(key)?;

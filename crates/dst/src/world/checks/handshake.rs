@@ -5,7 +5,7 @@
 //! dialer's hello, and the dialer checks the acceptor's reply by the same rules, whatever the
 //! acceptor decided.
 
-use super::invariants::is_corrupted;
+use crate::checkers::invariants::is_corrupted;
 use crate::kit::handshake::round_trip_hello;
 use crate::world::live_member::Live;
 use bytes::BytesMut;

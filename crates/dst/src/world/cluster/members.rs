@@ -1,14 +1,15 @@
 //! A cluster for tests: members with production settings, which the test starts, stops and disturbs.
 //! Every method panics if an invariant of the world is violated.
 
+use super::Cluster;
 use super::script::{Node, Script};
-use super::{Cluster, KeyValue};
 use crate::faults::Fault;
 use crate::kit::raft::Violation;
 use crate::plan::{MS, Plan};
 use crate::world::live_member::{CLUSTER, Live, MemberSetup, Origin};
 use crate::world::slot::{first_url, initial_member_id};
 use crate::world::{Slot, World};
+use bytes::Bytes;
 use quorate_engine::StateMachine;
 use quorate_engine::boot::engine::Engine;
 use quorate_engine::boot::{BootConfig, BootError, Bootstrap, boot};
@@ -322,4 +323,12 @@ impl<K: KeyValue> TestCluster<K> {
             self.step(1);
         }
     }
+}
+
+/// How tests write and read a state machine.
+pub trait KeyValue {
+    type Machine: StateMachine;
+
+    fn put(key: &str, value: &str) -> <Self::Machine as StateMachine>::Command;
+    fn get(view: &<Self::Machine as StateMachine>::View, key: &str) -> Option<Bytes>;
 }

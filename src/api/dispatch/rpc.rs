@@ -3,13 +3,13 @@
 use super::response::{Call, ResponseFuture};
 use super::{Front, Services};
 use crate::api::admission::authentication::Credentials;
-use crate::api::admission::deadline::Deadline;
 use crate::api::admission::in_flight_limits::InFlight;
 use crate::api::admission::require_leader::{awaits_first_leader, first_leader, needs_leader};
 use crate::api::admission::{authentication, in_flight_limits};
+use crate::api::dispatch::deadline::Deadline;
 use crate::api::errors;
-use crate::api::routing::rpc_table;
-use crate::api::routing::rpc_table::{RPCS, Rpc};
+use crate::api::rpc_table;
+use crate::api::rpc_table::{RPCS, Rpc};
 use crate::api::services::grpc_health::HealthService;
 use crate::migration;
 use quorate_engine::io::BoxFuture;

@@ -1,10 +1,6 @@
 //! Runs a `Simulation` inside an ordinary test, until the first failure. Fixed seeds run on the test's
 //! thread, and a search on all cores.
 
-use super::args::{Args, Mode};
-use super::lock;
-use super::source::Source;
-use super::{failure, shrink};
 use crate::faults::Fault;
 use crate::job::{Job, Outcome};
 use crate::kit::invariants::catch_panic;
@@ -13,7 +9,11 @@ use crate::machine::plan::Plan;
 use crate::machine::spec::Spec;
 use crate::plan::Seed;
 use crate::runner::Tier;
+use crate::runner::args::{Args, Mode};
+use crate::runner::lock;
+use crate::runner::source::Source;
 use crate::runner::totals::Totals;
+use crate::runner::{failure, shrink};
 use crate::search::Space;
 use crate::{Failure, Machine, Summary, machine};
 use std::collections::BTreeMap;
@@ -130,4 +130,28 @@ pub fn run_from_environment<M: Machine>(spec: &Spec<M>) -> Result<Summary, Strin
         ended?.inspect(|line| println!("{line}"));
         Ok(summary)
     })
+}
+
+impl Summary {
+    pub(crate) fn of(totals: Totals) -> Summary {
+        let count =
+            |name| totals.counts.get(name).or(totals.probes.get(name)).copied().unwrap_or(0);
+        Summary {
+            runs: totals.seeds,
+            trace_hash: totals.trace,
+            virtual_ms: totals.virtual_us / 1000,
+            commands: count("commands"),
+            reads: count("reads"),
+            duplicates: count("duplicates"),
+            elections: totals.elections,
+            restarts: totals.restarts,
+            checkpoints: count("checkpoint-finished"),
+            snapshots: totals.snapshots,
+            evictions: count("keyspace-folded"),
+            undecided: count("undecided"),
+            swaps: (count("upgrades"), count("rollbacks")),
+            faults: totals.faults,
+            probes: totals.probes,
+        }
+    }
 }

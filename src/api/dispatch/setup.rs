@@ -1,11 +1,11 @@
 //! What the services of all keyspaces share on one client thread.
 
 use crate::api::admission::tokens::AuthOptions;
+use crate::api::dispatch::http_options::HttpOptions;
 use crate::api::monitoring::traces::Tracer;
-use crate::api::routing::http_options::HttpOptions;
+use crate::api::relay_channels::Relay;
 use crate::api::routing::keyspace_selection::Naming;
-use crate::api::routing::relay::Relay;
-use crate::api::routing::rpc_table::Counters;
+use crate::api::rpc_table::Counters;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 

@@ -1,5 +1,6 @@
 //! What a test asks of a `TestCluster`, and the states that it waits for.
 
+use super::KeyValue;
 use super::{TestCluster, group_ids};
 use bytes::Bytes;
 use quorate_engine::StateMachine;
@@ -9,14 +10,6 @@ use quorate_engine::core::action::{Action, RequestResult, Token};
 use quorate_engine::types::{ClusterCommand, GroupId, NodeId};
 use quorate_raft::Role;
 use std::collections::BTreeSet;
-
-/// How tests write and read a state machine.
-pub trait KeyValue {
-    type Machine: StateMachine;
-
-    fn put(key: &str, value: &str) -> <Self::Machine as StateMachine>::Command;
-    fn get(view: &<Self::Machine as StateMachine>::View, key: &str) -> Option<Bytes>;
-}
 
 impl<M: StateMachine, K: KeyValue<Machine = M>> TestCluster<K> {
     pub fn applier(&self, id: NodeId) -> &Applier<M> {

@@ -1,8 +1,8 @@
 //! The application's versions.
 
-use super::{Group, Node};
 use crate::core::action::{Action, AnswerOf};
 use crate::managed::{Answer, Managed, Operation, Request, RequestError, Versions};
+use crate::node::{Group, Node};
 use crate::types::version::ClusterVersion;
 use crate::{GroupId, StateMachine};
 use serde::{Serialize, de::DeserializeOwned};
@@ -56,13 +56,13 @@ impl<M: StateMachine> Group<M> {
 
     /// Gives a new cluster some time to reach cluster version 3, which it does once all its initial
     /// members have started. Returns whether it has.
-    pub(super) async fn wait_for_cluster_version(&self) -> Result<bool, RequestError> {
+    pub(crate) async fn wait_for_cluster_version(&self) -> Result<bool, RequestError> {
         if self.member.has_services.load(Ordering::Relaxed) {
             return Ok(true);
         }
-        let mut patience = self.patience();
+        let mut backoff = self.backoff();
         while self.member.cluster_state().version < ClusterVersion::V3 {
-            if !patience.wait().await? {
+            if !backoff.wait().await? {
                 return Ok(false);
             }
         }
@@ -71,7 +71,7 @@ impl<M: StateMachine> Group<M> {
     }
 
     /// Starts a cluster that has never held data at the newest version that its members support.
-    pub(super) async fn settle_new_cluster(&self) -> Result<(), RequestError> {
+    pub(crate) async fn settle_new_cluster(&self) -> Result<(), RequestError> {
         let is_new = || {
             let (version, is_unused) = self.root_version();
             is_unused && version == 1 && self.member.cluster_state().catalogue.groups.is_empty()
@@ -94,7 +94,7 @@ impl<M: StateMachine> Group<M> {
     }
 
     /// Waits for what `operation` needs, as far as waiting can help. The core makes the checks.
-    pub(super) async fn prepare(&self, needs: Needs) -> Result<(), RequestError> {
+    pub(crate) async fn prepare(&self, needs: Needs) -> Result<(), RequestError> {
         self.settle_new_cluster().await?;
         let (active, _) = if M::VERSION > 1 { self.root_version() } else { (1, false) };
         if needs.version > active {
@@ -108,7 +108,7 @@ impl<M: StateMachine> Group<M> {
     }
 
     /// Migrates this group now, if it is at `version` and a newer one is active.
-    pub(super) async fn migrate_from(&self, version: u32) -> Result<(), RequestError> {
+    pub(crate) async fn migrate_from(&self, version: u32) -> Result<(), RequestError> {
         if version < M::VERSION && self.id() != GroupId::ROOT {
             self.root().barrier().await?;
             if self.root_version().0 > version {
@@ -121,7 +121,7 @@ impl<M: StateMachine> Group<M> {
 
 /// What an operation needs of the cluster.
 #[derive(Clone, Copy)]
-pub(super) struct Needs {
+pub(crate) struct Needs {
     version: u32,
     stamp: bool,
 }

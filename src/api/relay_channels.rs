@@ -130,6 +130,6 @@ impl Service<Uri> for TunnelConnector {
     }
 }
 
-pub(super) fn unreachable_status() -> Status {
+pub(crate) fn unreachable_status() -> Status {
     ApiError::KeyspaceElsewhere.into()
 }

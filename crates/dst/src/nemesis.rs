@@ -1,6 +1,6 @@
 //! The nemesis, which decides which fault to inject next, and when.
 
-use super::{Act, Fault};
+use crate::faults::{Act, Fault};
 use crate::kit::seed;
 use crate::plan::variation::Branch;
 use crate::plan::{MS, Plan, SECOND};
@@ -196,5 +196,13 @@ impl Nemesis {
             | Fault::GroupSuspend) => Act::Members { fault: about, draw: c },
             _ => return None,
         })
+    }
+}
+
+impl Fault {
+    /// Returns whether the nemesis injects the fault as a discrete action (`Act`). The other faults
+    /// apply throughout a run, and change how links, crashes and clocks behave.
+    pub fn is_act(self) -> bool {
+        Nemesis::act((1, 1), 1, self, 1, [0; 3]).is_some()
     }
 }

@@ -1,17 +1,18 @@
 //! Plain HTTP requests. This module serves `/version`, `/health`, `/livez`, `/readyz`, `/metrics`
 //! and `/debug/vars`, and dispatches to the JSON `gateway` and the web `console`.
 
-use super::dispatch::Front;
 use crate::api::admission::in_flight_limits::{InFlight, too_many_requests};
 use crate::api::connection::port_kinds;
 use crate::api::connection::server::Serves;
 use crate::api::console;
+use crate::api::dispatch::Front;
 use crate::api::gateway;
-use crate::api::monitoring::health_checks;
-use crate::api::monitoring::health_checks::Query;
+use crate::api::health_checks;
+use crate::api::health_checks::Query;
 use crate::api::monitoring::metrics;
 use crate::member::NodeHandle;
 use crate::telemetry::metrics::Page;
+use futures_util::FutureExt as _;
 use quorate_kv::types::etcd_version::{CLUSTER_VERSION, ETCD_VERSION, STORAGE_VERSION};
 use tonic::body::Body;
 use tonic::codegen::Body as _;
@@ -19,7 +20,7 @@ use tonic::codegen::http::{
     HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, header,
 };
 
-pub use super::http_options::HttpOptions;
+pub use crate::api::dispatch::http_options::HttpOptions;
 
 const PLAIN: &str = "text/plain; charset=utf-8";
 
@@ -71,11 +72,11 @@ pub async fn answer(
         response
     } else if options.gateway && gateway::owns(request.uri().path()) {
         match &options.json_streams {
-            None => gateway::answer(front, request).await,
+            None => answer_json(front, request).await,
             Some(streams) => {
                 // The semaphore is never closed, so this cannot fail.
                 let permit = streams.clone().acquire_owned().await.ok();
-                let answer = gateway::answer(front, request).await;
+                let answer = answer_json(front, request).await;
                 answer.map(|body| Body::new(port_kinds::PermitBody { body, permit }))
             }
         }
@@ -127,6 +128,14 @@ fn redirect_to_clean_path(uri: &Uri) -> Option<Response<Body>> {
     let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
     let response = Response::builder().status(StatusCode::TEMPORARY_REDIRECT);
     response.header(header::LOCATION, clean + &query).body(Body::empty()).ok()
+}
+
+#[doc(hidden)]
+pub async fn answer_json(front: Front, request: Request<Body>) -> Response<Body> {
+    let rpc =
+        |request, in_flight| front.rpc(request, in_flight).map(|response| response.map(Body::new));
+    let answered = gateway::call_rpc(front.node(), front.message_bytes_max(), request, rpc).await;
+    answered.unwrap_or_else(|status| gateway::refusal(&status))
 }
 
 async fn page(front: &Front, method: &Method, uri: &Uri) -> Response<Body> {

@@ -1,6 +1,6 @@
 //! Reads a public key from a PEM file, which may hold a bare key or a certificate.
 
-use super::PublicKey;
+use crate::keys::PublicKey;
 use crate::pem::Pem;
 use crate::x509::Certificate;
 use pkcs8::SubjectPublicKeyInfoRef;

@@ -6,8 +6,8 @@ mod members;
 mod requests;
 mod script;
 
+pub use members::KeyValue;
 pub use members::{STEP_MS, TestCluster, Tune, dyn_disk, group_ids, new_config, url};
-pub use requests::KeyValue;
 pub use script::{Intercepted, Node, Script, carries};
 
 use crate::job::Job;

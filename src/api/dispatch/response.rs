@@ -3,13 +3,13 @@
 
 use super::setup::Setup;
 use super::{Front, Services};
-use crate::api::admission::deadline;
-use crate::api::admission::deadline::Deadline;
 use crate::api::admission::in_flight_limits::InFlight;
+use crate::api::dispatch::deadline;
+use crate::api::dispatch::deadline::Deadline;
 use crate::api::monitoring::traces::Open;
 use crate::api::responses::large_response::LargeBodySlot;
-use crate::api::routing::rpc_table;
-use crate::api::routing::rpc_table::{KEEP_ALIVE, RPCS};
+use crate::api::rpc_table;
+use crate::api::rpc_table::{KEEP_ALIVE, RPCS};
 use crate::member::time_slice::TIME_SLICE;
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};

@@ -6,6 +6,9 @@
 //! Requests are dispatched with a `match` instead of a router. There are only a few services and
 //! the path identifies the service, so a put pays for nothing else.
 
+mod deadline;
+pub mod http_endpoints;
+mod http_options;
 mod response;
 mod routes;
 mod rpc;
@@ -14,10 +17,10 @@ mod setup;
 pub use response::{CountedBody, ResponseFuture};
 pub use setup::Setup;
 
-use super::http_options::HttpOptions;
-use super::rpc_table::Counters;
 use crate::api::connection::server::{OpenPort, Server, ServerOptions, yield_to_other_connections};
-use crate::api::monitoring::health_checks::Checks;
+use crate::api::dispatch::http_options::HttpOptions;
+use crate::api::health_checks::Checks;
+use crate::api::rpc_table::Counters;
 use crate::api::services::access::KeyspaceAccess;
 use crate::api::services::auth::AuthService;
 use crate::api::services::cluster::ClusterService;

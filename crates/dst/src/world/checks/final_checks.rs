@@ -85,7 +85,7 @@ impl<A: Application> World<A> {
     }
 
     /// Waits until the replicas on `members` have applied all entries that are committed now.
-    pub(super) fn wait_for_replicas(&mut self, members: &[usize]) -> Checked {
+    pub(crate) fn wait_for_replicas(&mut self, members: &[usize]) -> Checked {
         for group in self.groups() {
             let index = self.checkers.safety.committed_index(group);
             let has_applied = |w: &World<A>, m: usize| {

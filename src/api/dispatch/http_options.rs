@@ -42,7 +42,7 @@ fn is_any(list: &[String]) -> bool {
 impl HttpOptions {
     /// Returns the `Access-Control-Allow-Origin` value for a request, or `None` if its origin is
     /// not allowed.
-    pub(super) fn origin(&self, headers: &HeaderMap) -> Option<HeaderValue> {
+    pub(crate) fn origin(&self, headers: &HeaderMap) -> Option<HeaderValue> {
         if is_any(&self.origins) {
             return Some(HeaderValue::from_static("*"));
         }
