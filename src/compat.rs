@@ -1475,13 +1475,13 @@ mod wrappers {
             Some(&mut self.0.get_mut(group)?.0)
         }
         pub fn peek<R>(&self, group: GroupId, look: impl FnOnce(&T) -> R) -> Option<R> {
-            self.0.peek(group, |it| look(&it.0))
+            self.0.peek(group, |unfolded| look(&unfolded.0))
         }
         pub fn unfolded(&self) -> impl Iterator<Item = (&GroupId, &T)> {
             self.0.loaded().map(|(group, it)| (group, &it.0))
         }
         pub fn fold(&mut self, mut fold: impl FnMut(GroupId, &T) -> Option<T::Folded>) {
-            self.0.evict(|group, it| fold(group, &it.0))
+            self.0.evict(|group, unfolded| fold(group, &unfolded.0))
         }
     }
 
@@ -1749,8 +1749,8 @@ mod wrappers {
         }
         pub fn compaction(&self, group: GroupId) -> Option<(i64, u64)> {
             Some(self.0.applier.compaction(group))
-                .filter(|it| it.is_pending())
-                .map(|it| (it.target, it.records))
+                .filter(|compaction| compaction.is_pending())
+                .map(|compaction| (compaction.target, compaction.records))
         }
         pub fn versions(&self, group: GroupId) -> u64 {
             self.0.applier.compaction(group).records
@@ -2530,7 +2530,7 @@ mod wrappers {
             pub struct $name { $(pub $field: Field<$inner, $kind>,)* $(pub $own: $of,)* inner: Arc<$inner> }
             impl $name {
                 fn wrap(inner: Arc<$inner>, $($own: $of),*) -> $name {
-                    $name { $($field: Field(inner.clone(), |it| &it.$($path).+),)* $($own,)* inner }
+                    $name { $($field: Field(inner.clone(), |slot| &slot.$($path).+),)* $($own,)* inner }
                 }
             }
         };
@@ -2625,11 +2625,11 @@ mod wrappers {
                 frontend,
             ));
             let core = CoreMailbox(inner.clone());
-            let root = Converted::new(&inner, |it| old_root(lock(&it.root).clone()));
-            let watched = Converted::new(&inner, |it| {
-                lock(&it.frontend.watched)
+            let root = Converted::new(&inner, |shared| old_root(lock(&shared.root).clone()));
+            let watched = Converted::new(&inner, |shared| {
+                lock(&shared.frontend.watched)
                     .iter()
-                    .map(|(id, it)| (*id, old_slot(it.clone())))
+                    .map(|(id, shared)| (*id, old_slot(shared.clone())))
                     .collect()
             });
             Shared::wrap(inner, io, cluster, node, core, root, watched, OnceLock::new())

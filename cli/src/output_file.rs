@@ -57,7 +57,7 @@ impl Drop for PartialFile {
 fn is_replaceable(target: &Path) -> bool {
     let follow = |path: &PathBuf| Some(path.parent()?.join(fs::read_link(path).ok()?));
     let mut links = std::iter::successors(Some(target.to_path_buf()), follow).take(LINKS_MAX);
-    fs::metadata(target).ok().is_none_or(|it| it.is_file())
+    fs::metadata(target).ok().is_none_or(|metadata| metadata.is_file())
         && !links.any(|path| path.starts_with("/proc/self/fd") || path.starts_with("/dev/fd"))
 }
 
@@ -77,7 +77,7 @@ fn try_lock(path: &Path) -> io::Result<Option<File>> {
         Ok(()) => {
             // The previous holder may have removed the file after it was opened here.
             let locked = file.metadata()?.ino();
-            Ok(fs::metadata(path).is_ok_and(|it| it.ino() == locked).then_some(file))
+            Ok(fs::metadata(path).is_ok_and(|metadata| metadata.ino() == locked).then_some(file))
         }
     }
 }

@@ -161,7 +161,7 @@ fn row(command: &Command, arg: &Arg) -> String {
         arg.get_help().unwrap_or_else(|| panic!("{name} of {} has no help", command.get_name()));
     let mut text = sentence(&help.to_string());
     let choices: Vec<String> =
-        arg.get_possible_values().iter().map(|it| code(it.get_name())).collect();
+        arg.get_possible_values().iter().map(|value| code(value.get_name())).collect();
     if !choices.is_empty() && !arg.is_require_equals_set() && arg.get_action().takes_values() {
         text += &format!(" One of {}.", choices.join(", "));
     }

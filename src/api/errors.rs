@@ -43,7 +43,9 @@ pub(super) fn in_keyspace(node: &NodeHandle, error: ApiError) -> Status {
     let root = node.cluster_state();
     let keyspace = root.catalogue.groups.get(&node.group()).map(|listed| &listed.keyspace);
     // The keyspace or its limit may have been removed since the request was refused.
-    let Some((name, max)) = keyspace.and_then(|it| Some((&it.name, it.limits.of(limit)?))) else {
+    let Some((name, max)) =
+        keyspace.and_then(|keyspace| Some((&keyspace.name, keyspace.limits.of(limit)?)))
+    else {
         return error.into();
     };
     let (code, text) = row(&error);

@@ -43,7 +43,7 @@ impl Migrations {
 
     /// Returns the keyspace's state, unless it has a task already.
     pub fn claim(self: &Arc<Migrations>, group: GroupId) -> Option<Arc<SourceState>> {
-        Some(self.following(group)).filter(|it| !it.has_task.swap(true, Ordering::AcqRel))
+        Some(self.following(group)).filter(|state| !state.has_task.swap(true, Ordering::AcqRel))
     }
 }
 
@@ -94,20 +94,26 @@ impl SourceState {
 
     /// Returns the driver's report, without creating any state.
     pub fn report_of(node: &NodeHandle) -> Report {
-        let following = |it: Arc<Migrations>| lock(&it.keyspaces).get(&node.group()).cloned();
+        let following =
+            |migrations: Arc<Migrations>| lock(&migrations.keyspaces).get(&node.group()).cloned();
         Migrations::of(node)
             .ok()
             .and_then(following)
-            .map(|it| it.read(Report::clone))
+            .map(|state| state.read(Report::clone))
             .unwrap_or_default()
     }
 
     pub fn release(&self, group: GroupId) {
-        self.service.upgrade().iter().for_each(|it| drop(lock(&it.keyspaces).remove(&group)));
+        self.service
+            .upgrade()
+            .iter()
+            .for_each(|migrations| drop(lock(&migrations.keyspaces).remove(&group)));
     }
 
     pub async fn reset(&self) {
-        self.update(|it| *it = Report { preparations: it.preparations, ..Report::default() });
+        self.update(|report| {
+            *report = Report { preparations: report.preparations, ..Report::default() }
+        });
         *self.link.lock().await = None;
     }
 
@@ -134,7 +140,7 @@ impl SourceState {
     /// Returns the connection for clients' requests, and opens it if necessary.
     pub async fn link(&self, node: &NodeHandle, migration: &Migration) -> Result<Arc<Link>, Stop> {
         let mut current = self.link.lock().await;
-        if let Some(link) = current.as_ref().filter(|it| it.is_usable(&migration.source)) {
+        if let Some(link) = current.as_ref().filter(|link| link.is_usable(&migration.source)) {
             return Ok(link.clone());
         }
         let link = link::connect(node.clock(), &Migrations::of(node)?.dialer, migration).await?;

@@ -71,8 +71,8 @@ pub(super) fn open(shared: &Shared, group: GroupId, view: &KeyspaceView) -> Arc<
     if let Ok(root) = shared.root.try_lock()
         && named.len() > 2 * root.catalogue.groups.len()
     {
-        named.retain(|group, it| {
-            Arc::strong_count(it) > 1 || root.catalogue.groups.contains_key(group)
+        named.retain(|group, growth| {
+            Arc::strong_count(growth) > 1 || root.catalogue.groups.contains_key(group)
         });
     }
     let growth = named.entry(group).or_default();
@@ -108,7 +108,7 @@ impl NodeHandle {
     /// Returns the uncompressed size of a named keyspace, without loading it into memory.
     pub(crate) fn uncompressed_bytes_of(&self, group: GroupId) -> u64 {
         let named = lock(&self.shared.frontend.growths.named);
-        named.get(&group).map_or(0, |it| it.uncompressed_bytes.load(Ordering::Relaxed))
+        named.get(&group).map_or(0, |growth| growth.uncompressed_bytes.load(Ordering::Relaxed))
     }
 
     /// Returns the limit on the uncompressed size of a keyspace with the quota `own`; 0 means none.

@@ -275,8 +275,9 @@ impl NodeHandle {
         );
         self.shared.frontend.metrics.file_age(page, self.shared.io.clock.now());
         lock(&self.shared.frontend.metrics.recent).write_to(page, self.now());
-        let refusals = self.shared.streams.get().map(|it| it.refusals()).unwrap_or_default();
-        let called = self.shared.streams.get().and_then(|it| it.last_unknown_call());
+        let refusals =
+            self.shared.streams.get().map(|streams| streams.refusals()).unwrap_or_default();
+        let called = self.shared.streams.get().and_then(|streams| streams.last_unknown_call());
         crate::telemetry::metrics::refusals::write(
             page,
             &refusals,

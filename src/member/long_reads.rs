@@ -445,8 +445,10 @@ impl<T: Send> Expire for Mutex<Kept<T>> {
         let mut kept = lock(self);
         let Some(began) = kept.began else { return false };
         let ResponseTimeouts { idle, idle_while_contended, total } = kept.timeouts;
-        let has_queue =
-            kept.queue.as_ref().is_some_and(|it| it.available_permits() < WAITING_READS_MAX);
+        let has_queue = kept
+            .queue
+            .as_ref()
+            .is_some_and(|semaphore| semaphore.available_permits() < WAITING_READS_MAX);
         let idle = if is_contended || has_queue { idle_while_contended } else { idle };
         let is_expired = now.since(kept.touched) > idle || now.since(began) > total;
         let Some(state) = kept.state.take_if(|_| is_expired) else { return false };

@@ -146,7 +146,7 @@ impl NodeHandle {
     }
 
     fn last_client_ms(&self) -> &AtomicU64 {
-        self.limiter().map_or(&self.sources().last_client_ms, |it| &it.last_client_ms)
+        self.limiter().map_or(&self.sources().last_client_ms, |limiter| &limiter.last_client_ms)
     }
 
     /// Records a request of a client other than a keyspace that follows this one.

@@ -67,8 +67,8 @@ async fn opening(
     );
     let fingerprint = initial_state::load_or_compute(&*io.disk, &data_dir, &member.state.applier)
         .map_err(|error| OpenError::Boot(error.into()))?;
-    let server_version =
-        fingerprint.map_or(QUORATE_VERSION.to_string(), |it| it.append_to(QUORATE_VERSION));
+    let server_version = fingerprint
+        .map_or(QUORATE_VERSION.to_string(), |fingerprint| fingerprint.append_to(QUORATE_VERSION));
     member.state.bounds.save_entries = config.checkpoint_entries.max(1);
     member.core.extension.has_reader = true;
 

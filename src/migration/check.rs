@@ -45,7 +45,7 @@ fn access_of(request: pb::MigrationStartRequest) -> Result<Access, Status> {
     let is_default = ["", DEFAULT_KEYSPACE].contains(&request.keyspace.as_str());
     if !(1..=ENDPOINTS_MAX).contains(&endpoints.len()) {
         invalid(&format!("a source needs 1 to {ENDPOINTS_MAX} endpoints"))
-    } else if endpoints.iter().any(|it| it.contains('@')) {
+    } else if endpoints.iter().any(|endpoint| endpoint.contains('@')) {
         invalid("an endpoint must not contain credentials, because endpoints are shown and logged")
     } else if !keyspace.is_empty() && !is_keyspace_name(&keyspace) {
         invalid("the source's keyspace name is not valid")
@@ -75,10 +75,12 @@ pub(crate) async fn check(
         ));
     }
     let current = target.map(check_target).transpose()?.flatten();
-    let links = connect_all(root, &access, current.as_ref().map_or(0, |it| it.source_id)).await?;
+    let links =
+        connect_all(root, &access, current.as_ref().map_or(0, |migration| migration.source_id))
+            .await?;
     let (link, id) = (&links[0], links[0].head.cluster_id);
     // Clients such as Patroni refuse a known cluster ID with a lower Raft term.
-    if target.is_some_and(|it| it.cluster_id().0 == id) {
+    if target.is_some_and(|keyspace| keyspace.cluster_id().0 == id) {
         return Err(refuse(format!(
             "the source has this keyspace's own cluster ID, {id:x}. If it is another cluster, create \
              this one with a different --initial-cluster-token"
@@ -99,7 +101,7 @@ pub(crate) async fn check(
         let at = |why: String| refuse(format!("{}: {why}", link.endpoint));
         let request = etcd::StatusRequest {};
         let status = rpc!(link.source.admin, TIMEOUT, MaintenanceClient.status(request)).await;
-        let status = status.map_err(|it| at(explain(&describe(&it))))?;
+        let status = status.map_err(|status| at(explain(&describe(&status))))?;
         check_version(&status.version).map_err(at)?;
         check_role(link).await.map_err(at)?;
         check_limits(root, link).await.map_err(at)?;
@@ -115,7 +117,8 @@ pub(crate) async fn check(
             TIMEOUT,
             KeyspacesClient.list(pb::KeyspaceListRequest { name })
         );
-        let bytes: u64 = list.await.map_err(failed)?.keyspaces.iter().map(|it| it.bytes).sum();
+        let bytes: u64 =
+            list.await.map_err(failed)?.keyspaces.iter().map(|keyspace| keyspace.bytes).sum();
         let is_named = !access.keyspace.is_empty();
         found.bytes = if is_named { bytes } else { found.bytes.saturating_sub(bytes) };
         quota_bytes = 0;
@@ -164,7 +167,7 @@ async fn connect_all(
     let open = access
         .endpoints
         .iter()
-        .map(|it| Link::open(root.clock(), &service.dialer, access, it, source_id));
+        .map(|endpoint| Link::open(root.clock(), &service.dialer, access, endpoint, source_id));
     let (mut links, mut failures) = (Vec::new(), Vec::new());
     for (endpoint, opened) in access.endpoints.iter().zip(join_all(open).await) {
         match opened {
@@ -177,7 +180,8 @@ async fn connect_all(
     if !failures.is_empty() {
         return Err(refuse(format!("cannot use the source: {}", failures.join("; "))));
     }
-    if let Some(other) = links.iter().find(|it| it.head.cluster_id != links[0].head.cluster_id) {
+    if let Some(other) = links.iter().find(|link| link.head.cluster_id != links[0].head.cluster_id)
+    {
         let (a, b) = (&links[0].endpoint, &other.endpoint);
         return Err(refuse(format!("{a} and {b} belong to different clusters")));
     }
@@ -257,8 +261,9 @@ pub(super) async fn check_alarms(link: &Link, migration: Option<&Migration>) -> 
     let alarms = link
         .alarms()
         .await
-        .map_err(|it| refuse(format!("{}: {}", link.endpoint, describe(&it))))?;
-    match alarms.iter().find(|alarm| migration.is_none_or(|it| !is_fence(it, alarm))) {
+        .map_err(|status| refuse(format!("{}: {}", link.endpoint, describe(&status))))?;
+    match alarms.iter().find(|alarm| migration.is_none_or(|migration| !is_fence(migration, alarm)))
+    {
         Some(alarm) => Err(refuse(format!(
             "the source has a {} alarm for member {:x}. Resolve it first",
             alarm.alarm().as_str_name(),
@@ -291,12 +296,17 @@ fn check_quota(
     source_quota_bytes: u64,
 ) -> Result<(), Status> {
     // Once the keyspace has the data, its own alarms report a lack of space.
-    if target.is_some_and(|it| it.view().source().is_some_and(|it| it.stage.copy().is_none())) {
+    if target.is_some_and(|keyspace| {
+        keyspace.view().source().is_some_and(|migration| migration.stage.copy().is_none())
+    }) {
         return Ok(());
     }
     let (member, own) = (root.status(), target.map(NodeHandle::status));
-    let used = member.db_bytes_in_use.saturating_sub(target.map_or(0, |it| it.view().bytes()));
-    let named = own.filter(|it| it.quota_bytes != member.quota_bytes).map(|it| it.quota_bytes);
+    let used =
+        member.db_bytes_in_use.saturating_sub(target.map_or(0, |keyspace| keyspace.view().bytes()));
+    let named = own
+        .filter(|status| status.quota_bytes != member.quota_bytes)
+        .map(|member| member.quota_bytes);
     for (quota, used, remedy) in [
         (member.quota_bytes, used, "--quota-backend-bytes"),
         (named.unwrap_or(0), 0, "the keyspace's quota"),
@@ -330,8 +340,12 @@ pub(super) async fn missing_members(link: &Link, answering: &[u64]) -> Result<St
     let request = etcd::MemberListRequest::default();
     let members =
         rpc!(link.source.admin, TIMEOUT, ClusterClient.member_list(request)).await?.members;
-    let missing = members.iter().filter(|it| !it.is_learner && !answering.contains(&it.id));
-    Ok(missing.map(|it| format!("{:x} ({})", it.id, it.name)).collect::<Vec<_>>().join(", "))
+    let missing =
+        members.iter().filter(|member| !member.is_learner && !answering.contains(&member.id));
+    Ok(missing
+        .map(|member| format!("{:x} ({})", member.id, member.name))
+        .collect::<Vec<_>>()
+        .join(", "))
 }
 
 #[cfg(test)]

@@ -127,8 +127,8 @@ fn activity(pages: Vec<String>) -> Option<Activity> {
     for page in pages {
         let sum = |name, label, is_counted: fn(&str) -> bool| -> f64 {
             Series::named(&page, name)
-                .filter(|it| is_counted(it.label(label)))
-                .map(|it| it.value)
+                .filter(|series| is_counted(series.label(label)))
+                .map(|series| series.value)
                 .sum()
         };
         let requests = "etcd_server_client_requests_total";

@@ -99,9 +99,9 @@ pub(super) async fn download(
         })
         .await?;
         let text = format!("downloading a snapshot: {} of {} MiB", bytes >> 20, total >> 20);
-        following.update(|it| it.progress = Some(text));
+        following.update(|report| report.progress = Some(text));
     }
-    following.update(|it| it.progress = None);
+    following.update(|report| report.progress = None);
     written.verify()?;
     blocking(node, move || {
         let snapshot = snapshot::open_snapshot(file).map_err(failed)?;
@@ -148,7 +148,7 @@ pub(super) async fn merge(
     id: u64,
     lease_steps: u64,
 ) -> Result<(), Stop> {
-    let progress = |text: String| following.update(|it| it.progress = Some(text));
+    let progress = |text: String| following.update(|report| report.progress = Some(text));
     progress("comparing a snapshot with the keyspace".into());
     // Compare everything before the first change, so that a restored source leaves the keyspace whole.
     let view = node.view();
@@ -180,8 +180,9 @@ pub(super) async fn merge(
     let read = |rest: Peekable<Versions>| {
         let mut rest = Some(rest);
         node.run_in_slices(move || {
-            let is_stored =
-                |it: &Result<Version, _>| it.as_ref().is_ok_and(|it| it.revision <= copy.position);
+            let is_stored = |it: &Result<Version, _>| {
+                it.as_ref().is_ok_and(|version| version.revision <= copy.position)
+            };
             let versions = rest.as_mut()?;
             if (0..slice_steps()).all(|_| versions.next_if(is_stored).is_some()) {
                 return None;
@@ -205,7 +206,7 @@ pub(super) async fn merge(
     let leases = meta.leases.iter().map(|(id, ttl)| (id.0, *ttl)).collect();
     store_leases(node, id, lease_steps, leases).await?;
     node.propose_step(id, Step::EndCopy { copy: copy.id, is_snapshot: true }).await?;
-    following.update(|it| it.progress = None);
+    following.update(|report| report.progress = None);
     Ok(())
 }
 
@@ -242,9 +243,9 @@ impl Comparison {
         snapshot: &Arc<Snapshot>,
         meta: &KeyspaceMeta,
     ) -> Result<Comparison, Stop> {
-        let copy = view.migration().and_then(|it| it.stage.copy());
-        let position = copy.map_or(Revision::new(view.revision(), i64::MAX), |it| it.position);
-        let known_revision = copy.map_or(view.revision(), |it| it.revision);
+        let copy = view.migration().and_then(|migration| migration.stage.copy());
+        let position = copy.map_or(Revision::new(view.revision(), i64::MAX), |copy| copy.position);
+        let known_revision = copy.map_or(view.revision(), |copy| copy.revision);
         if meta.revision < known_revision {
             let revision = meta.revision;
             return Err(restored(format!(
@@ -252,7 +253,8 @@ impl Comparison {
             )));
         }
         let (_, is_pending) = snapshot.compaction(GroupId::ROOT).map_err(failed)?;
-        let own = LiveVersions::new(view.clone()).map_err(|it| node.read_failed(it.into()))?;
+        let own =
+            LiveVersions::new(view.clone()).map_err(|error| node.read_failed(error.into()))?;
         Ok(Comparison {
             node: node.clone(),
             own: Some(own),
@@ -278,14 +280,15 @@ impl Comparison {
                 }
                 continue;
             }
-            let until = self.live.as_ref().map_or(self.position, |it| it.revision);
-            let theirs =
-                self.theirs.next_if(|it| it.as_ref().map_or(true, |it| it.revision <= until));
+            let until = self.live.as_ref().map_or(self.position, |version| version.revision);
+            let theirs = self
+                .theirs
+                .next_if(|it| it.as_ref().map_or(true, |version| version.revision <= until));
             let theirs = theirs.transpose().map_err(failed)?;
-            let own = self
-                .live
-                .take_if(|own| theirs.as_ref().is_none_or(|it| it.revision == own.revision));
-            let is_put = |it: &Version| it.value.is_some() && !it.key.is_empty();
+            let own = self.live.take_if(|own| {
+                theirs.as_ref().is_none_or(|version| version.revision == own.revision)
+            });
+            let is_put = |version: &Version| version.value.is_some() && !version.key.is_empty();
             let differs_at = match (own, theirs) {
                 (None, None) => return Ok(true),
                 (Some(own), None) if own.revision.main < self.compact_revision => {

@@ -59,10 +59,11 @@ async fn follow(node: &NodeHandle, following: &SourceState, id: u64) {
     let (mut needs_snapshot, mut delay) = (false, RETRY_INTERVAL);
     loop {
         let began = node.now();
-        following.update(|it| *it.behind_since.get_or_insert(began));
+        following.update(|report| *report.behind_since.get_or_insert(began));
         let Err(stop) = attempt(node, following, id, &mut needs_snapshot).await;
-        let (was_connected, was_copying) = following
-            .update(|it| (std::mem::take(&mut it.is_connected), it.progress.take().is_some()));
+        let (was_connected, was_copying) = following.update(|report| {
+            (std::mem::take(&mut report.is_connected), report.progress.take().is_some())
+        });
         delay = if was_connected { RETRY_INTERVAL } else { RETRY_INTERVAL_MAX.min(delay * 2) };
         if let Stop::Compacted = stop {
             probe("migration/overtaken-by-compaction");
@@ -73,7 +74,8 @@ async fn follow(node: &NodeHandle, following: &SourceState, id: u64) {
             needs_snapshot = true;
         } else {
             let problem = stop.to_string();
-            if following.update(|it| it.problem.replace(problem.clone())).as_ref() != Some(&problem)
+            if following.update(|report| report.problem.replace(problem.clone())).as_ref()
+                != Some(&problem)
             {
                 tracing::warn!(keyspace, problem, "cannot follow the source");
             }
@@ -85,9 +87,10 @@ async fn follow(node: &NodeHandle, following: &SourceState, id: u64) {
         }
         // A copy that fails again and again must not keep the source busy with snapshots.
         let pause = if was_copying { delay.max((node.now() - began) / 2) } else { delay };
-        let switches = node.view().source().map(|it| it.switches);
-        let switch =
-            node.wait_for_view(|it| (it.source().map(|it| it.switches) != switches).then_some(()));
+        let switches = node.view().source().map(|migration| migration.switches);
+        let switch = node.wait_for_view(|view| {
+            (view.source().map(|migration| migration.switches) != switches).then_some(())
+        });
         until(&**node.clock(), node.now() + pause, switch).await;
     }
 }
@@ -158,8 +161,8 @@ impl Destination for Driver<'_> {
 
     fn accept(&self, revision: i64, events: Vec<Event>, _: BTreeMap<i64, i64>) {
         // Also name the listed leases, because the list may not be stored before the source is lost.
-        let ttls = |it: &mut Position| {
-            leases_of(&events).filter_map(|id| Some((id, it.ttl(id)?))).collect()
+        let ttls = |position: &mut Position| {
+            leases_of(&events).filter_map(|id| Some((id, position.ttl(id)?))).collect()
         };
         let leases = self.position(ttls);
         self.queue.push(revision, events, leases);
@@ -198,7 +201,9 @@ impl Driver<'_> {
 
     /// Sleeps until `at`, or until the migration's state satisfies `is_due`.
     async fn sleep_unless(&self, at: Mono, is_due: impl Fn(&Migration) -> bool) {
-        let due = self.node.wait_for_view(|view| view.source().filter(|it| is_due(it)).map(drop));
+        let due = self
+            .node
+            .wait_for_view(|view| view.source().filter(|migration| is_due(migration)).map(drop));
         until(&**self.node.clock(), at, due).await;
     }
 
@@ -215,14 +220,16 @@ impl Driver<'_> {
                 self.lift_fences(&migration).await?;
                 fence_due = began + FENCE_INTERVAL;
             }
-            let lacks_users = |it: &Migration| has_users && it.users_version.is_none();
+            let lacks_users =
+                |migration: &Migration| has_users && migration.users_version.is_none();
             if began >= details_due || lacks_users(&migration) {
                 self.synchronize(Depth::Details).await?;
                 details_due = began + DETAILS_INTERVAL;
             } else {
                 self.synchronize(Depth::Revision).await?;
             }
-            let is_due = |it: &Migration| it.stage.is_fenced() || lacks_users(it);
+            let is_due =
+                |migration: &Migration| migration.stage.is_fenced() || lacks_users(migration);
             self.sleep_unless(began + POLL_INTERVAL, is_due).await;
         }
     }
@@ -233,24 +240,24 @@ impl Driver<'_> {
         let (began, before, own) = (node.now(), state(node)?, node.view());
         let (own_revision, compacted) = (own.revision(), own.compact_revision());
         drop(own);
-        self.following.update(|it| *it.behind_since.get_or_insert(began));
+        self.following.update(|report| *report.behind_since.get_or_insert(began));
         let known = Known {
             details: depth != Depth::Revision,
             applied_index: 0,
             compact_revision: compacted,
             users_version: before.users_version.unwrap_or(0),
             leases_digest: *leases_digest,
-            leases: self.position(|it| {
-                if depth == Depth::Ttls { Arc::default() } else { it.leases.clone() }
+            leases: self.position(|position| {
+                if depth == Depth::Ttls { Arc::default() } else { position.leases.clone() }
             }),
         };
         let mut probe = self.source().probe(&known).await?;
         self.check_revision(probe.revision, own_revision)?;
         let revision = probe.revision;
-        self.position(|it| it.server_revision = it.server_revision.max(revision));
-        self.following.update(|it| it.source_revision = revision);
+        self.position(|position| position.server_revision = position.server_revision.max(revision));
+        self.following.update(|report| report.source_revision = revision);
         let has_it =
-            |it: &KeyspaceView| (!it.is_copying() && it.revision() >= revision).then_some(());
+            |view: &KeyspaceView| (!view.is_copying() && view.revision() >= revision).then_some(());
         node.wait_for_view(has_it).await;
         self.following.update(|it| {
             if it.problem.take().is_some() {
@@ -292,7 +299,8 @@ impl Driver<'_> {
             let began = self.node.now();
             let (_, entries) = self.synchronize_users().await?;
             let interval = DETAILS_INTERVAL * entries.clamp(1, 60) as u32;
-            self.sleep_unless(began + interval, |it| it.users_version.is_none()).await;
+            self.sleep_unless(began + interval, |migration| migration.users_version.is_none())
+                .await;
         }
     }
 
@@ -327,15 +335,15 @@ impl Driver<'_> {
 
     async fn verify(&self) -> Result<Infallible, Stop> {
         let (node, following, mut has_differed) = (self.node, self.following, false);
-        let (mut due, mut is_reusable) = (following.read(|it| it.verify_after), false);
+        let (mut due, mut is_reusable) = (following.read(|report| report.verify_after), false);
         loop {
-            let requested = following.wait(|it| it.preparations.0 > it.preparations.1);
+            let requested = following.wait(|report| report.preparations.0 > report.preparations.1);
             until(&**node.clock(), due, requested).await;
-            let (request, done) = following.read(|it| it.preparations);
+            let (request, done) = following.read(|report| report.preparations);
             if request > done {
                 self.prepare_switch().await?;
                 if is_reusable {
-                    following.update(|it| it.preparations.1 = request);
+                    following.update(|report| report.preparations.1 = request);
                     continue;
                 }
             }
@@ -347,15 +355,15 @@ impl Driver<'_> {
             let longest = Duration::from_micros(node.view().bytes() / COMPARED_BYTES_PER_US_MIN);
             let (now, took) = (node.now(), longest.min(node.now() - began));
             // Each comparison reads the whole keyspace on both sides.
-            following.update(|it| it.verify_after = now + took * 20);
+            following.update(|report| report.verify_after = now + took * 20);
             due = now + DETAILS_INTERVAL + took * 20;
             // A switch does not repeat a long comparison. The source is the same while this connection lasts.
             is_reusable = is_equal == Some(true) && took > REPEATED_MAX;
             match is_equal {
                 Some(true) => {
                     has_differed = false;
-                    following.update(|it| {
-                        (it.verified_revision, it.preparations.1) = (revision, request)
+                    following.update(|report| {
+                        (report.verified_revision, report.preparations.1) = (revision, request)
                     });
                     let interval =
                         buggify::limit("migration-verify", VERIFY_INTERVAL, DETAILS_INTERVAL);

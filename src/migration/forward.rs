@@ -207,7 +207,8 @@ async fn send_once<T>(node: &NodeHandle, link: &Link, call: Call<'_, T>) -> Resu
     let sent = link.keyspace.call(node.request_timeout(), async |connection| {
         may_have_effect.store(true, Ordering::Relaxed);
         let outcome = call(connection).await;
-        let is_refused = |it: &Status| needs_new_token(it) || it.message() == CONNECTION_CLOSED;
+        let is_refused =
+            |status: &Status| needs_new_token(status) || status.message() == CONNECTION_CLOSED;
         may_have_effect.store(!outcome.as_ref().is_err_and(is_refused), Ordering::Relaxed);
         outcome
     });
@@ -215,7 +216,8 @@ async fn send_once<T>(node: &NodeHandle, link: &Link, call: Call<'_, T>) -> Resu
         Ok(result) => return Ok(result),
         Err(status) => status,
     };
-    if let Some(error) = [ApiError::Corrupt].iter().chain(RESULTS).find(|it| is(&status, it)) {
+    if let Some(error) = [ApiError::Corrupt].iter().chain(RESULTS).find(|error| is(&status, error))
+    {
         return Err(error.clone());
     }
     if status.code() == Code::ResourceExhausted && status.message().contains("larger than max") {
@@ -350,7 +352,9 @@ pub(crate) async fn keys_view(
     view: KeyspaceView,
     serializable: bool,
 ) -> Result<KeyspaceView, ApiError> {
-    let Some(forwards) = view.source().map(|it| it.stage.forwards()) else { return Ok(view) };
+    let Some(forwards) = view.source().map(|migration| migration.stage.forwards()) else {
+        return Ok(view);
+    };
     match view.is_copying() {
         true if !forwards => return Err(ApiError::Copying),
         false if serializable => return Ok(view),
@@ -370,7 +374,7 @@ pub(crate) async fn keys_view(
 async fn current_source(node: &NodeHandle) -> Result<Option<Arc<Migration>>, ApiError> {
     node.read_barrier().await?;
     let migration = node.view().source().cloned();
-    if migration.as_ref().is_none_or(|it| it.stage.forwards()) {
+    if migration.as_ref().is_none_or(|migration| migration.stage.forwards()) {
         return Ok(migration);
     }
     let settled = async { Ok(after_switch(node).await) };
@@ -423,7 +427,8 @@ pub(crate) async fn time_to_live(
         Some(it) if !it.stage.forwards() => {
             let view = node.hosted_view()?;
             let stored = node.read_short(move || view.lease(lease, false)).await?;
-            let full = stored.map(|it| LeaseTtl { ttl: it.ttl_seconds, granted: it.ttl_seconds });
+            let full =
+                stored.map(|lease| LeaseTtl { ttl: lease.ttl_seconds, granted: lease.ttl_seconds });
             Ok(Some(full.unwrap_or(LeaseTtl { ttl: -1, granted: 0 })))
         }
         Some(_) => {
@@ -444,14 +449,18 @@ pub(crate) async fn time_to_live(
 
 /// Returns the source's leases in order, or `None` if the keyspace forwards to no source.
 pub(crate) async fn leases(node: &NodeHandle) -> Result<Option<Vec<LeaseId>>, ApiError> {
-    if !node.view().source().is_some_and(|it| it.stage.forwards() && it.is_active()) {
+    if !node
+        .view()
+        .source()
+        .is_some_and(|migration| migration.stage.forwards() && migration.is_active())
+    {
         return Ok(None);
     }
     node.read_barrier().await?;
     let list = |_, link: Arc<Link>| async move {
         let (request, timeout) = (etcd::LeaseLeasesRequest {}, link.source.timeout);
         let listed = rpc!(link.keyspace, timeout, LeaseClient.lease_leases(request)).await?;
-        let mut ids: Vec<_> = listed.leases.iter().map(|it| LeaseId(it.id)).collect();
+        let mut ids: Vec<_> = listed.leases.iter().map(|lease| LeaseId(lease.id)).collect();
         ids.sort_unstable();
         Ok(ids)
     };
@@ -461,8 +470,9 @@ pub(crate) async fn leases(node: &NodeHandle) -> Result<Option<Vec<LeaseId>>, Ap
 /// Keeps the connection for clients' requests open, and replaces it if its member stops answering.
 pub(super) async fn keep_connected(node: &NodeHandle, following: &SourceState) {
     loop {
-        let forwarding =
-            |view: &KeyspaceView| view.source().filter(|it| it.stage.forwards()).cloned();
+        let forwarding = |view: &KeyspaceView| {
+            view.source().filter(|migration| migration.stage.forwards()).cloned()
+        };
         let migration = node.wait_for_view(forwarding).await;
         if let Ok(link) = following.link(node, &migration).await
             && source_revision(node, following, &link).await.is_err()

@@ -61,7 +61,8 @@ pub fn start(root: &NodeHandle, dialer: Arc<dyn Dialer>) {
 
 /// Runs a keyspace's part of this member's work for as long as it has a source.
 async fn serve_keyspace(root: NodeHandle, group: GroupId, following: Arc<SourceState>) {
-    let followed = || root.of_group(group).filter(|it| it.has_state() && it.has_source());
+    let followed =
+        || root.of_group(group).filter(|keyspace| keyspace.has_state() && keyspace.has_source());
     while let Some(node) = followed() {
         let Some(migration) = node.view().source().cloned() else { continue };
         let leads = node.leads();

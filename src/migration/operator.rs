@@ -50,10 +50,10 @@ pub(crate) async fn start(
     source_id: u64,
     has_all_keyspaces: bool,
 ) -> Result<(), Status> {
-    let id = node.view().source().map_or_else(|| node.random_id() as u64, |it| it.id);
+    let id = node.view().source().map_or_else(|| node.random_id() as u64, |migration| migration.id);
     let (keyspace, endpoints) = (report::name(node), source.endpoints.join(","));
     node.propose_step(id, Step::Start { source, source_id, has_all_keyspaces }).await?;
-    SourceState::of(node)?.update(|it| it.problem = None);
+    SourceState::of(node)?.update(|report| report.problem = None);
     tracing::info!(keyspace, endpoints, "following another cluster");
     Ok(())
 }
@@ -110,9 +110,9 @@ pub(crate) async fn forward(node: &NodeHandle) -> Result<(), Status> {
 /// Waits until the driver has compared the data, and has done what else it can before the pause.
 async fn prepare(node: &NodeHandle) -> Result<(), Status> {
     let following = SourceState::of(node)?;
-    let request = following.update(|it| {
-        it.preparations.0 += 1;
-        it.preparations.0
+    let request = following.update(|report| {
+        report.preparations.0 += 1;
+        report.preparations.0
     });
     let failed = async {
         loop {
@@ -121,7 +121,7 @@ async fn prepare(node: &NodeHandle) -> Result<(), Status> {
         }
     };
     biased_select! {
-        () = following.wait(|it| it.preparations.1 >= request) => Ok(()),
+        () = following.wait(|report| report.preparations.1 >= request) => Ok(()),
         outcome = failed => outcome,
     }
 }
@@ -163,8 +163,9 @@ pub(crate) async fn switch(
         check_following(node).await
     };
     let switch = migration.switches + 1;
-    let is_taken =
-        |view: &KeyspaceView| view.migration().filter(|it| it.switches >= switch).map(drop);
+    let is_taken = |view: &KeyspaceView| {
+        view.migration().filter(|migration| migration.switches >= switch).map(drop)
+    };
     biased_select! {
         () = node.wait_for_view(is_taken) => Ok(()),
         checked = checks => checked,
@@ -194,7 +195,9 @@ pub(crate) async fn switch(
 /// Waits for the end of the switch with this number, and returns the source's last revision.
 async fn outcome(node: &NodeHandle, switch: u64) -> Result<i64, Status> {
     let ended = |view: &KeyspaceView| {
-        view.migration().filter(|it| !it.stage.is_switching() || it.switches != switch).cloned()
+        view.migration()
+            .filter(|migration| !migration.stage.is_switching() || migration.switches != switch)
+            .cloned()
     };
     let ended = until(&**node.clock(), node.now() + OUTCOME_TIMEOUT, node.wait_for_view(ended));
     let migration = ended.await.ok_or(ApiError::Timeout)?;

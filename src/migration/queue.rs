@@ -91,7 +91,8 @@ impl Queue {
     fn take(&self) -> Queued {
         let mut revisions = lock(&self.revisions);
         let mut all = revisions.0.pop_front().expect("a revision is queued");
-        while let Some(next) = revisions.0.pop_front_if(|it| all.bytes + it.bytes <= entry_bytes())
+        while let Some(next) =
+            revisions.0.pop_front_if(|queued| all.bytes + queued.bytes <= entry_bytes())
         {
             all.versions.extend(next.versions);
             all.leases.extend(next.leases);

@@ -14,7 +14,7 @@ const SERIES_MAX: usize = 100;
 pub(super) fn name(node: &NodeHandle) -> String {
     let state = node.cluster_state();
     let listed = state.catalogue.groups.get(&node.group());
-    listed.map_or(DEFAULT_KEYSPACE, |it| &it.keyspace.name).to_string()
+    listed.map_or(DEFAULT_KEYSPACE, |entry| &entry.keyspace.name).to_string()
 }
 
 fn phase(migration: &Migration) -> MigrationPhase {
@@ -119,8 +119,8 @@ pub(crate) fn metrics(page: &mut Page, root: &NodeHandle) {
         page.value(name, &[("keyspace", &it.keyspace), ("phase", &phase)], 1);
     }
 
-    let is_active = |it: &MigrationStatus| {
-        !matches!(it.phase(), MigrationPhase::Stopped | MigrationPhase::Diverged)
+    let is_active = |status: &MigrationStatus| {
+        !matches!(status.phase(), MigrationPhase::Stopped | MigrationPhase::Diverged)
     };
     all.retain(|(leads, it)| *leads && is_active(it));
     type Value = fn(&MigrationStatus) -> f64;
@@ -129,19 +129,19 @@ pub(crate) fn metrics(page: &mut Page, root: &NodeHandle) {
             "quorate_migration_lag_seconds",
             "For how long the keyspace has not been known to have all of its source's revisions. \
              Only its leader reports this.",
-            |it| it.lag_ms as f64 / 1000.0,
+            |status| status.lag_ms as f64 / 1000.0,
         ),
         (
             "quorate_migration_lag_revisions",
             "Number of the source's known revisions that the keyspace lacks. Only its leader \
              reports this.",
-            |it| (it.source_revision - it.revision) as f64,
+            |status| (status.source_revision - status.revision) as f64,
         ),
         (
             "quorate_migration_failing",
             "1 if the keyspace's last attempt to follow its source failed, otherwise 0. Only its \
              leader reports this.",
-            |it| f64::from(!it.problem.is_empty()),
+            |status| f64::from(!status.problem.is_empty()),
         ),
     ];
     for (name, help, value) in gauges {

@@ -173,7 +173,7 @@ impl Spool {
     async fn pass(&self, chunk: Chunk, to: &impl Destination) -> Result<(), Stop> {
         to.wait_for_space().await;
         let revision_of = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-        let (events, has) = (self.read(chunk).await?, to.position(|it| it.revision));
+        let (events, has) = (self.read(chunk).await?, to.position(|position| position.revision));
         let revisions = events.chunk_by(|a, b| revision_of(a) == revision_of(b));
         let revisions = revisions.map(|events| (revision_of(&events[0]), events.to_vec()));
         record(to, revisions.filter(|(revision, _)| *revision > has).collect()).await

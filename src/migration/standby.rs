@@ -43,19 +43,22 @@ pub(super) async fn copy_catalogue(
             }
         }
         let (count, state) = (notes.len(), root.cluster_state());
-        let mut own = state.catalogue.groups.values().filter(|it| it.load == Some(LoadId(id)));
-        let kept = catalogue.iter().filter(|it| it.phase() != pb::KeyspacePhase::Deleted);
-        let kept = BTreeSet::from_iter(kept.map(|it| &it.name));
-        for it in own.clone().map(|it| &it.keyspace) {
+        let mut own =
+            state.catalogue.groups.values().filter(|entry| entry.load == Some(LoadId(id)));
+        let kept =
+            catalogue.iter().filter(|keyspace| keyspace.phase() != pb::KeyspacePhase::Deleted);
+        let kept = BTreeSet::from_iter(kept.map(|keyspace| &keyspace.name));
+        for it in own.clone().map(|entry| &entry.keyspace) {
             if it.phase != Phase::Deleted && !kept.contains(&it.name) {
                 let name = &it.name;
                 notes.push(format!("the source has deleted keyspace {name}. Delete it here too"));
             }
         }
         notes.truncate(NOTES_MAX);
-        let is_whole = own.all(|it| it.keyspace.phase != Phase::Loading);
-        following
-            .update(|it| (it.notes, it.unfollowed, it.has_catalogue) = (notes, count, is_whole));
+        let is_whole = own.all(|entry| entry.keyspace.phase != Phase::Loading);
+        following.update(|report| {
+            (report.notes, report.unfollowed, report.has_catalogue) = (notes, count, is_whole)
+        });
         root.sleep_until(root.now() + INTERVAL).await;
     }
 }
@@ -77,7 +80,7 @@ async fn copy_settings(root: &NodeHandle, theirs: &pb::Keyspace, load: LoadId) -
         };
         return Ok(root.propose_cluster(create).await.map(drop)?);
     };
-    let listed = state.catalogue.groups.get(&group).filter(|it| it.load == Some(load));
+    let listed = state.catalogue.groups.get(&group).filter(|entry| entry.load == Some(load));
     let taken = || Stop::Failed("this cluster has its own keyspace of that name".into());
     let own = &listed.ok_or_else(taken)?.keyspace;
     if matches!(own.phase, Phase::Loading | Phase::Deleted) {
@@ -112,7 +115,7 @@ pub(super) async fn adopt_keyspaces(root: &NodeHandle, migration: &Migration) {
     loop {
         let state = root.cluster_state();
         for (group, listed) in &state.catalogue.groups {
-            let leads = || root.stats(*group).is_some_and(|it| it.leader == root.member_id());
+            let leads = || root.stats(*group).is_some_and(|stats| stats.leader == root.member_id());
             if listed.load == Some(LoadId(migration.id)) && leads() {
                 let keyspace = listed.keyspace.name.clone();
                 let source = Access { keyspace, ..Access::clone(&migration.source) };

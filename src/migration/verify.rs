@@ -113,12 +113,12 @@ pub(super) async fn compare_hashes(
     if compact_revision.max(0) < compacted {
         return Ok(Some(false));
     }
-    let behind = Some(node.view()).filter(|it| it.compact_revision() < compact_revision);
+    let behind = Some(node.view()).filter(|view| view.compact_revision() < compact_revision);
     if let Some(id) = behind.and_then(|view| Some(view.source()?.id)) {
         let _ = node.propose_step(id, Step::Compact { revision: compact_revision }).await;
     }
-    let view = node.hosted_view().ok().filter(|it| it.compact_revision() == compact_revision);
-    let Some(Ok(mut read)) = view.map(|it| it.read_hash(revision)) else { return Ok(None) };
+    let view = node.hosted_view().ok().filter(|view| view.compact_revision() == compact_revision);
+    let Some(Ok(mut read)) = view.map(|view| view.read_hash(revision)) else { return Ok(None) };
     let own = node.run_in_slices(move || read.advance(slice_steps()).transpose()).await?;
     Ok(Some(own.map_err(|error| node.read_failed(error.into()))?.hash == hash))
 }

@@ -162,7 +162,7 @@ fn with_store(found: &Found) -> Result<Action, Refusal> {
     let (dir, wal) = (found.data_dir.display(), found.wal.path.display());
     let own = |wanted: fn(bool) -> bool| {
         let mut others = found.other_wals.iter();
-        others.find(|it| matches!(it.quorate, QuorateWal::Own { is_ahead } if wanted(is_ahead)))
+        others.find(|dir| matches!(dir.quorate, QuorateWal::Own { is_ahead } if wanted(is_ahead)))
     };
     match (&found.wal.quorate, own(|_| true)) {
         (QuorateWal::Own { .. }, _) => match own(|is_ahead| is_ahead) {
@@ -211,7 +211,7 @@ fn without_store(found: &Found) -> Result<Action, Refusal> {
     let is_vacant = |wal: &&WalDir| {
         !wal.has_etcd && matches!(wal.quorate, QuorateWal::Absent | QuorateWal::Leftover)
     };
-    let Some(wal) = [&found.wal].into_iter().chain(&found.other_wals).find(|it| !is_vacant(it))
+    let Some(wal) = [&found.wal].into_iter().chain(&found.other_wals).find(|dir| !is_vacant(dir))
     else {
         return Ok(Action::Bootstrap);
     };

@@ -192,7 +192,7 @@ fn store_file(
     let (path, restoring) = (snap_dir.join("db"), snap_dir.join("db.restoring"));
     let identity = |path: &Path| {
         Store::open_or_older(disk.clone(), path, StoreOptions::default(), OpenMode::Read)
-            .map(|it| it.identity())
+            .map(|store| store.identity())
     };
     if disk.exists(&restoring)? {
         return Ok((StoreFile::Restoring, identity(&restoring).ok()));

@@ -35,7 +35,7 @@ impl Options {
             name: Some(cluster.name.clone()),
             advertised: cluster.advertise_peer_urls.clone(),
             listen: self.start.listen_peers.clone(),
-            own: members.iter().find(|it| it.name == cluster.name).cloned(),
+            own: members.iter().find(|member| member.name == cluster.name).cloned(),
             members,
             token: cluster.token.clone(),
             peers: cluster.other_peer_urls().into_iter().cloned().collect(),

@@ -205,7 +205,8 @@ impl EventLogger {
     /// keyspace, whose messages omit that field.
     pub(crate) fn keyspace(&self, group: GroupId) -> Option<String> {
         let listed = lock(&self.root).catalogue.groups.get(&group).cloned();
-        let name = || listed.map_or_else(|| unnamed(group).name, |it| it.keyspace.name.clone());
+        let name =
+            || listed.map_or_else(|| unnamed(group).name, |entry| entry.keyspace.name.clone());
         (group != GroupId::ROOT).then(name)
     }
 

@@ -255,7 +255,7 @@ impl http_body::Body for RangeBody {
             self.progress
                 .get_or_insert_with(begin)
                 .iter_mut()
-                .for_each(|it| it.add(data.len() as u64));
+                .for_each(|progress| progress.add(data.len() as u64));
         }
         Poll::Ready(frame)
     }
@@ -341,7 +341,7 @@ impl Connection {
         let has_valid = endpoints.iter().any(|endpoint| is_valid(&endpoint));
         loop {
             let mut attempts = JoinSet::new();
-            for endpoint in endpoints.iter().filter(|it| !has_valid || is_valid(it)) {
+            for endpoint in endpoints.iter().filter(|endpoint| !has_valid || is_valid(endpoint)) {
                 let (place, connect) = self.dialer(endpoint, Port::Clients, None)?;
                 let place = request_timeout.into_iter().fold(place, Endpoint::timeout);
                 attempts.spawn(async move { place.connect_with_connector(connect).await });

@@ -57,7 +57,8 @@ pub fn millis(text: &str) -> Option<u64> {
 /// Formats milliseconds in the largest unit that divides them evenly.
 pub fn text(ms: u64) -> String {
     let units = [(3_600_000, "h"), (60_000, "m"), (1_000, "s")];
-    let (scale, unit) = units.into_iter().find(|it| ms.is_multiple_of(it.0)).unwrap_or((1, "ms"));
+    let (scale, unit) =
+        units.into_iter().find(|unit| ms.is_multiple_of(unit.0)).unwrap_or((1, "ms"));
     format!("{}{unit}", ms / scale)
 }
 

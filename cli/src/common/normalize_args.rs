@@ -78,7 +78,7 @@ pub fn normalize(tool: &Command, mut args: Vec<OsString>) -> Vec<OsString> {
         out.push(command.get_name().into());
         path.0.push(command);
     }
-    let name = path.0[1..].iter().map(|it| it.get_name()).collect::<Vec<_>>().join(" ");
+    let name = path.0[1..].iter().map(|command| command.get_name()).collect::<Vec<_>>().join(" ");
     let ignores_arguments = IGNORE_ARGUMENTS.contains(&name.as_str());
     let mut args = args.into_iter();
     while let Some(arg) = args.next() {
@@ -116,7 +116,8 @@ fn push(out: &mut Vec<OsString>, name: &str, value: Option<OsString>) {
 }
 
 fn needs_value(flag: &Arg) -> bool {
-    flag.get_action().takes_values() && flag.get_num_args().is_none_or(|it| it.min_values() > 0)
+    flag.get_action().takes_values()
+        && flag.get_num_args().is_none_or(|range| range.min_values() > 0)
 }
 
 /// The top-level command, followed by the subcommands found so far.
@@ -125,7 +126,7 @@ struct CommandPath<'a>(Vec<&'a Command>);
 impl<'a> CommandPath<'a> {
     fn flag(&self, is_wanted: impl Fn(&Arg) -> bool) -> Option<&'a Arg> {
         let (last, above) = self.0.split_last()?;
-        let inherited = above.iter().flat_map(|it| it.get_arguments());
+        let inherited = above.iter().flat_map(|command| command.get_arguments());
         let mut all = last.get_arguments().chain(inherited.filter(|flag| flag.is_global_set()));
         all.find(|flag| is_wanted(flag))
     }
@@ -165,11 +166,14 @@ impl<'a> CommandPath<'a> {
     fn subcommand(&self, word: &OsStr) -> Option<&'a Command> {
         let (parent, word) = (self.0.last()?, word.to_str()?);
         parent.find_subcommand(word).or_else(|| {
-            let begin = parent.get_subcommands().filter(|it| {
-                it.get_all_aliases().chain([it.get_name()]).any(|name| name.starts_with(word))
+            let begin = parent.get_subcommands().filter(|command| {
+                command
+                    .get_all_aliases()
+                    .chain([command.get_name()])
+                    .any(|name| name.starts_with(word))
             });
             let (own, etcd_commands): (Vec<_>, Vec<_>) =
-                begin.partition(|it| NEWER_COMMANDS.contains(&it.get_name()));
+                begin.partition(|command| NEWER_COMMANDS.contains(&command.get_name()));
             match (&etcd_commands[..], &own[..]) {
                 ([only], _) | ([], [only]) => Some(*only),
                 _ => None,

@@ -30,7 +30,8 @@ pub struct Diagnose {
 impl Diagnose {
     pub async fn run(&self, ctl: &Ctl) -> CommandResult {
         let mut survey = ctl.survey(Detail::Full).await?;
-        let is_electing = |it: &EndpointReport| Unhealthy::of(it).has(KeyspaceState::NoLeader);
+        let is_electing =
+            |report: &EndpointReport| Unhealthy::of(report).has(KeyspaceState::NoLeader);
         if survey.endpoints.iter().any(is_electing) {
             tokio::time::sleep(ELECTION_WAIT).await;
             survey = ctl.survey(Detail::Full).await?;
@@ -38,9 +39,12 @@ impl Diagnose {
         let is_named = |name: &&str| !["", DEFAULT_KEYSPACE].contains(name);
         let keyspace = ctl.connection.keyspace.as_deref().filter(is_named);
         let mut found = Diagnosis::of(&survey.endpoints, keyspace);
-        let versions = survey.endpoints.iter().filter_map(|it| it.upgrade.as_ref());
+        let versions = survey.endpoints.iter().filter_map(|report| report.upgrade.as_ref());
         let versions = versions.max_by_key(|status| {
-            (status.members.iter().filter(|it| it.connected).count(), status.supported_version)
+            (
+                status.members.iter().filter(|member| member.connected).count(),
+                status.supported_version,
+            )
         });
         if let Some(status) = versions {
             let (releases, summary) = (upgrade::releases(status), upgrade::summary(status));

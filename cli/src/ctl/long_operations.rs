@@ -49,7 +49,7 @@ impl Ctl {
     async fn replicas_on(&self, id: u64) -> Result<(u64, bool), Failure> {
         let mut client = KeyspacesClient::new(self.member().await?);
         let reply = client.sites(SitesRequest::default()).await?.into_inner();
-        let replicas = reply.sites.iter().find(|it| it.id == id).map_or(0, |it| it.copies);
+        let replicas = reply.sites.iter().find(|site| site.id == id).map_or(0, |site| site.copies);
         Ok((replicas, replicas > 0 && reply.moving > 0))
     }
 
@@ -75,7 +75,7 @@ impl Ctl {
                 && let Ok(list) =
                     cluster.member_list(pb::MemberListRequest { linearizable: true }).await
                 && let pb::MemberListResponse { header, members } = list.into_inner()
-                && members.iter().all(|it| it.id != id)
+                && members.iter().all(|member| member.id != id)
             {
                 return Ok(pb::MemberRemoveResponse { header, members });
             }

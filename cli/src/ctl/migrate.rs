@@ -212,8 +212,8 @@ impl Cluster {
             }
         }
         all.push(own);
-        if all.iter().any(|it| it.phase() != MigrationPhase::NoSource) {
-            all.retain(|it| it.phase() != MigrationPhase::NoSource);
+        if all.iter().any(|status| status.phase() != MigrationPhase::NoSource) {
+            all.retain(|status| status.phase() != MigrationPhase::NoSource);
         } else {
             all.drain(..all.len() - 1);
         }
@@ -231,9 +231,9 @@ impl Cluster {
         let (mut done, mut failures) = (Vec::<MigrationStatus>::new(), Vec::new());
         while failures.is_empty() {
             let mut due = self.statuses(scope.all_keyspaces).await?;
-            due.retain(|it| done.iter().all(|done| done.keyspace != it.keyspace));
+            due.retain(|status| done.iter().all(|done| done.keyspace != status.keyspace));
             if due.len() > 1 {
-                due.retain(|it| it.keyspace != DEFAULT_KEYSPACE);
+                due.retain(|status| status.keyspace != DEFAULT_KEYSPACE);
             } else if due.is_empty() {
                 break;
             }
@@ -257,7 +257,7 @@ impl Cluster {
             return status::print(ctl, &done, scope.all_keyspaces);
         }
         // Their next step would be wrong while the others have not taken this one.
-        done.iter_mut().for_each(|it| it.next_step.clear());
+        done.iter_mut().for_each(|status| status.next_step.clear());
         status::print(ctl, &done, true)?;
         Err(list_causes(
             "not all keyspaces took the step. Remove the causes, and run the command again. The \
@@ -287,7 +287,9 @@ impl Cluster {
         let (mut shown_at, mut healthy_at) = (Instant::now(), Instant::now());
         loop {
             let all = self.statuses(is_all).await?;
-            let Some(behind) = all.iter().find(|it| !status::has_caught_up(it)) else {
+            let Some(behind) =
+                all.iter().find(|migration_status| !status::has_caught_up(migration_status))
+            else {
                 return Ok(all);
             };
             let line = format!("keyspace {}: {}", behind.keyspace, status::why_behind(behind));
@@ -324,8 +326,9 @@ impl Cluster {
         let mut stopped = Vec::new();
         if request.all_keyspaces {
             stopped = self.statuses(true).await?;
-            stopped.retain(|it| {
-                it.phase() == MigrationPhase::Stopped && it.source_keyspace == it.keyspace
+            stopped.retain(|status| {
+                status.phase() == MigrationPhase::Stopped
+                    && status.source_keyspace == status.keyspace
             });
         }
         for MigrationStatus { keyspace, source_keyspace, .. } in stopped {
@@ -383,9 +386,9 @@ impl Migrate {
                     cluster.step(&keyspace, promote(last_revision.unwrap_or(0))).await?;
                 }
                 cluster
-                    .step_all(ctl, &switch.scope, |it| match it.keyspace == keyspace {
+                    .step_all(ctl, &switch.scope, |status| match status.keyspace == keyspace {
                         true => promote(last_revision.unwrap_or(0)),
-                        false => promote(it.revision),
+                        false => promote(status.revision),
                     })
                     .await
             }

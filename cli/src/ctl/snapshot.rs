@@ -51,7 +51,7 @@ pub(super) async fn save(ctl: &Ctl, keyspace: Option<&str>, named: &Path) -> Com
     let done = download(member, keyspace, partial).await.and_then(|downloaded| {
         let saved = open(partial).map_err(|error| error.to_string())?;
         let incomplete =
-            why_incomplete(&saved, downloaded.left_out).map_err(|it| it.to_string())?;
+            why_incomplete(&saved, downloaded.left_out).map_err(|error| error.to_string())?;
         let name = || {
             // A scheduled job that always writes the same file must not lose its last good backup.
             // So if the existing file is a complete snapshot and the new one is worse, keep the
@@ -59,7 +59,8 @@ pub(super) async fn save(ctl: &Ctl, keyspace: Option<&str>, named: &Path) -> Com
             // also worse if one of its keyspaces was saved without a quorum, while all keyspaces in
             // the existing file were saved with one.
             let is_complete = |old: &Source| old.missing().is_ok_and(|missing| missing.is_empty());
-            let is_confirmed = |it: &Source| it.warnings().is_ok_and(|found| found.is_empty());
+            let is_confirmed =
+                |source: &Source| source.warnings().is_ok_and(|found| found.is_empty());
             let is_better = |old: Source| {
                 is_complete(&old)
                     && (incomplete.is_some() || is_confirmed(&old) && !is_confirmed(&saved))

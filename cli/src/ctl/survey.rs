@@ -74,7 +74,7 @@ async fn probe(connection: &Connection, endpoint: &str, detail: Detail) -> Endpo
     let read = reads.then(|| began.elapsed());
     let request = pb::MemberListRequest { linearizable: false };
     let list = ClusterClient::new(channel.clone()).member_list(request).await;
-    let member_list = list.map(|it| it.into_inner().members).unwrap_or_default();
+    let member_list = list.map(|response| response.into_inner().members).unwrap_or_default();
     let (mut upgrade, mut keyspaces) = (None, None);
     if detail == Detail::Full {
         let reply = UpgradeClient::new(channel.clone()).status(UpgradeStatusRequest {}).await;
@@ -122,8 +122,10 @@ impl Ctl {
             endpoints = self.probe_from(given.clone(), detail).await;
         }
         let mut members: Vec<_> = endpoints.iter().flat_map(EndpointReport::members).collect();
-        members.sort_by_key(|it| (it.id, it.name.is_empty(), it.peer_ur_ls.is_empty()));
-        members.dedup_by_key(|it| it.id);
+        members.sort_by_key(|member| {
+            (member.id, member.name.is_empty(), member.peer_ur_ls.is_empty())
+        });
+        members.dedup_by_key(|member| member.id);
         Ok(Survey { at: Instant::now(), members, endpoints })
     }
 

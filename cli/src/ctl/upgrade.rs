@@ -123,7 +123,8 @@ fn names(
     status: &UpgradeStatusResponse,
     is_selected: impl Fn(&UpgradeMember) -> bool,
 ) -> Option<String> {
-    let names: Vec<String> = status.members.iter().filter(|it| is_selected(it)).map(name).collect();
+    let names: Vec<String> =
+        status.members.iter().filter(|member| is_selected(member)).map(name).collect();
     (!names.is_empty()).then(|| names.join(", "))
 }
 
@@ -152,11 +153,11 @@ pub(super) fn summary(status: &UpgradeStatusResponse) -> String {
     if is_finalized(status) {
         return format!("Cluster version {}.", cluster_version(status));
     }
-    let rollback = match names(status, |it| it.required_version > version) {
+    let rollback = match names(status, |member| member.required_version > version) {
         None => "Any member can be rolled back.".to_string(),
         Some(names) => format!("These members can no longer be rolled back: {names}."),
     };
-    let is_behind = |it: &UpgradeMember| it.supported_version < target || !it.connected;
+    let is_behind = |member: &UpgradeMember| member.supported_version < target || !member.connected;
     let finalize = "\"quorate ctl upgrade finalize\"";
     let next = if target <= version {
         "The member that answered this request runs an older release than other members. The \
@@ -186,7 +187,10 @@ pub(super) fn summary(status: &UpgradeStatusResponse) -> String {
 pub(super) fn releases(status: &UpgradeStatusResponse) -> String {
     let releases: BTreeSet<&str> = status.members.iter().map(release).collect();
     let with_members = |wanted: &str| {
-        format!("{wanted} ({})", names(status, |it| release(it) == wanted).unwrap_or_default())
+        format!(
+            "{wanted} ({})",
+            names(status, |member| release(member) == wanted).unwrap_or_default()
+        )
     };
     releases.into_iter().map(with_members).collect::<Vec<_>>().join(", ")
 }

@@ -210,11 +210,11 @@ fn extent(bases: &[BaseListing]) -> String {
     let has_gaps = bases.windows(2).any(|it| it[1].first_revision - 1 > it[0].last_revision);
     format!(
         "revisions {} to {}, {} to {}, {}{}",
-        bases.iter().map(|it| it.first_revision).fold(first.first_revision, i64::min),
-        bases.iter().map(|it| it.last_revision).fold(last.last_revision, i64::max),
-        to_the_second(bases.iter().map(|it| it.from_ms).fold(first.from_ms, u64::min)),
-        to_the_second(bases.iter().map(|it| it.until_ms).fold(last.until_ms, u64::max)),
-        human_bytes(bases.iter().map(|it| it.bytes).sum::<u64>()),
+        bases.iter().map(|listing| listing.first_revision).fold(first.first_revision, i64::min),
+        bases.iter().map(|listing| listing.last_revision).fold(last.last_revision, i64::max),
+        to_the_second(bases.iter().map(|listing| listing.from_ms).fold(first.from_ms, u64::min)),
+        to_the_second(bases.iter().map(|listing| listing.until_ms).fold(last.until_ms, u64::max)),
+        human_bytes(bases.iter().map(|listing| listing.bytes).sum::<u64>()),
         if has_gaps { ", with gaps" } else { "" },
     )
 }
@@ -255,7 +255,8 @@ fn list(histories: &[HistoryListing]) -> Exit {
             push_line!(out, "  keyspace {}: {state}{}", keyspace.name, problem.unwrap_or_default());
         }
     }
-    let problems = histories.iter().filter_map(|it| Some(error_line(it.problem.as_ref()?)));
+    let problems =
+        histories.iter().filter_map(|listing| Some(error_line(listing.problem.as_ref()?)));
     let problems: String = problems.collect();
     if problems.is_empty() {
         return Exit::print(out);

@@ -57,7 +57,7 @@ impl Salvage {
         }
         let paths = self.paths(&**disk, &file)?;
         // Salvaging uses temporary store files. Remove any that an interrupted run left behind.
-        let clean_up = || paths.iter().for_each(|it| _ = disk.unlink(&it.scratch));
+        let clean_up = || paths.iter().for_each(|paths| _ = disk.unlink(&paths.scratch));
         clean_up();
         let exit = self.save(disk, &file, &paths);
         clean_up();
@@ -98,12 +98,9 @@ impl Salvage {
         let (image, origins) = Image::newest_of(&salvaged.sources)?;
         let missing = salvaged.missing(&origins);
         let mut missing: Vec<String> = missing.iter().map(ToString::to_string).collect();
-        missing.extend(
-            image
-                .missing()
-                .iter()
-                .map(|it| format!("keyspace {}: everything; {}", it.name, it.reason)),
-        );
+        missing.extend(image.missing().iter().map(|missing_keyspace| {
+            format!("keyspace {}: everything; {}", missing_keyspace.name, missing_keyspace.reason)
+        }));
         // These warnings say that the end of the WAL is unreadable. That part may have held
         // acknowledged writes, so report the warnings as missing data.
         for source in &salvaged.sources {

@@ -29,14 +29,14 @@ impl UnpackedFile {
     /// temporary directory.
     pub fn of(file: &Path, dir: Option<&Path>) -> Result<UnpackedFile, String> {
         // Opening a named pipe would wait for a writer.
-        if std::fs::metadata(file).is_ok_and(|it| it.file_type().is_fifo()) {
+        if std::fs::metadata(file).is_ok_and(|metadata| metadata.file_type().is_fifo()) {
             return Err(format!(
                 "{} is a pipe, but a snapshot is not read in order: copy it to a file first",
                 file.display()
             ));
         }
         let mut magic = [0; 4];
-        let opened = File::open(file).ok().filter(|it| it.read_exact_at(&mut magic, 0).is_ok());
+        let opened = File::open(file).ok().filter(|file| file.read_exact_at(&mut magic, 0).is_ok());
         let Some(packed) = opened.filter(|_| magic == ZIP || magic.starts_with(&GZIP)) else {
             // Resolve links and `..`, so that the WAL next to the file is found however the path is
             // spelled.

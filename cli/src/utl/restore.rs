@@ -106,7 +106,7 @@ impl Restore {
         // `server_config`, which replaces the flag's default value with a member list that matches
         // `--name`.
         config.initial_cluster =
-            parse_cluster(&self.initial_cluster).map_err(|it| it.to_string())?;
+            parse_cluster(&self.initial_cluster).map_err(|error| error.to_string())?;
         // Never overwrite an existing store, whichever member it belongs to.
         let taken = disk.exists(&config.data_dir.join("member/snap/db"));
         if taken.map_err(|error| error.to_string())? {

@@ -94,7 +94,7 @@ fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<d
     // Damage to the last WAL write cannot be told apart from a write that a power failure
     // interrupted (a torn write). Such damage therefore causes only a warning.
     let (damaged, torn): (Vec<_>, Vec<_>) =
-        wal.damaged_entries.iter().partition(|it| it.was_synced);
+        wal.damaged_entries.iter().partition(|entry| entry.was_synced);
     if let Some(first) = torn.first() {
         writeln!(
             text,
@@ -137,7 +137,7 @@ fn list_damaged_entries(entries: &[DamagedEntry]) -> String {
             path.display()
         )
     };
-    entries.iter().filter(|it| it.was_synced).map(line).collect()
+    entries.iter().filter(|entry| entry.was_synced).map(line).collect()
 }
 
 fn report_to_exit(path: &Path, report: &VerifyReport) -> Exit {

@@ -182,7 +182,9 @@ pub struct MissingKeyspace {
 impl MissingKeyspace {
     /// Formats the keyspaces for a message: `keyspace "a" (reason), keyspace "b" (reason)`.
     pub fn list(missing: &[MissingKeyspace]) -> String {
-        let one = |it: &MissingKeyspace| format!("keyspace {:?} ({})", it.name, it.reason);
+        let one = |missing_keyspace: &MissingKeyspace| {
+            format!("keyspace {:?} ({})", missing_keyspace.name, missing_keyspace.reason)
+        };
         missing.iter().map(one).collect::<Vec<_>>().join(", ")
     }
 }
@@ -319,7 +321,8 @@ fn build(
             keyspace.skip_revisions(config.skip_revisions)?;
         }
     }
-    let mut keyspaces: Vec<_> = keyspaces.into_iter().map(|it| (it.group(), it)).collect();
+    let mut keyspaces: Vec<_> =
+        keyspaces.into_iter().map(|keyspace| (keyspace.group(), keyspace)).collect();
     let (listed, replicas) = (source.listed()?, source.replicas()?);
     init_store(&store, &mut keyspaces, initial, config.members.clone(), &listed, &replicas)?;
     let revisions: Vec<_> = keyspaces.iter().map(|(group, it)| (*group, it.revision())).collect();

@@ -115,7 +115,7 @@ impl Compactor {
 /// or that follows another cluster.
 pub(super) fn compact_history(core: &mut Core, group: GroupId) {
     let default = core.extension.config.auto_compaction;
-    let retention = match core.root().catalogue.groups.get(&group).map(|it| &it.keyspace) {
+    let retention = match core.root().catalogue.groups.get(&group).map(|entry| &entry.keyspace) {
         Some(keyspace) if keyspace.phase != Phase::Serving => None,
         Some(keyspace) => Retention::of(&keyspace.limits).or(default),
         None => default,

@@ -169,7 +169,8 @@ impl CoreHooks<Keyspace> for KvExtension {
     }
 
     fn has_timers(group: &KvGroup, is_leader: bool) -> bool {
-        let has_history = |it: &Compactor| it.has_work(group.revision, group.compacted);
+        let has_history =
+            |compactor: &Compactor| compactor.has_work(group.revision, group.compacted);
         is_leader && !group.leases.is_empty() || group.compactor.as_ref().is_some_and(has_history)
     }
 
@@ -183,7 +184,7 @@ impl CoreHooks<Keyspace> for KvExtension {
         (state.revision, state.compacted) = (changes.revision, changes.compact_revision);
         state.leases.apply(changes.lease_changes, is_snapshot, now);
         if let Some(done) =
-            state.compactor.as_mut().and_then(|it| it.compacted(now, state.compacted))
+            state.compactor.as_mut().and_then(|compactor| compactor.compacted(now, state.compacted))
         {
             core.emit(Effect::Extension(KvEffect::AutoCompaction(group, done)));
         }

@@ -65,7 +65,8 @@ pub(crate) fn updates_lost(node: &NodeHandle, headers: &http::HeaderMap) -> Lead
     let node = node.clone();
     Box::pin(async move {
         let left_behind = async {
-            let has_stopped = || node.view().source().is_some_and(|it| !it.is_active());
+            let has_stopped =
+                || node.view().source().is_some_and(|migration| !migration.is_active());
             while !node.disk_report().is_left_behind {
                 if node.has_source() && has_stopped() {
                     return;

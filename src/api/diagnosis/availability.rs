@@ -25,7 +25,8 @@ pub fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
             service(cluster, member, found);
         }
     }
-    let reports = cluster.responding.iter().map(|it| it.report).chain(cluster.failed.clone());
+    let reports =
+        cluster.responding.iter().map(|member| member.report).chain(cluster.failed.clone());
     for report in reports {
         if let Some(why) = denial(report) {
             found.add(
@@ -50,8 +51,9 @@ fn denial(report: &EndpointReport) -> Option<&String> {
 }
 
 fn quorum(cluster: &Cluster<'_>, found: &mut Diagnosis) {
-    let is_leaderless =
-        |it: &Member<'_>| it.has_leader == Some(false) && !cluster.refused.contains_key(&it.id);
+    let is_leaderless = |member: &Member<'_>| {
+        member.has_leader == Some(false) && !cluster.refused.contains_key(&member.id)
+    };
     if cluster.has_leader() || !cluster.responding.iter().any(is_leaderless) {
         return;
     }
@@ -79,10 +81,12 @@ fn quorum(cluster: &Cluster<'_>, found: &mut Diagnosis) {
     let any = |is: &dyn Fn(&Member<'_>) -> bool| cluster.responding.iter().any(is);
     let remedy = if lacks_quorum {
         "an election needs a majority of the voting members".to_string()
-    } else if voters == 0 || any(&|it| it.disconnected().any(|id| cluster.running.contains(&id))) {
+    } else if voters == 0
+        || any(&|member| member.disconnected().any(|id| cluster.running.contains(&id)))
+    {
         CHECK_PEER_URLS.to_string()
     } else {
-        let next = match any(&|it| it.is_damaged || it.full_disk.is_some()) {
+        let next = match any(&|member| member.is_damaged || member.full_disk.is_some()) {
             true => "Damaged data or a full disk can prevent an election, so resolve that first",
             false => "If no leader is elected within a few seconds, read their log output",
         };
@@ -96,7 +100,7 @@ fn unreachable(cluster: &Cluster<'_>, found: &mut Diagnosis) {
         "check the address, the network and the TLS settings between this client and the member";
     let is_cut_off = |id: u64| {
         !cluster.running.contains(&id)
-            && cluster.responding.iter().any(|it| it.peers.contains_key(&id))
+            && cluster.responding.iter().any(|member| member.peers.contains_key(&id))
     };
     let remedy = |id: u64| match cluster.refused.contains_key(&id) {
         true => "its peers refused it when it last connected, so resolve that first",
@@ -107,8 +111,9 @@ fn unreachable(cluster: &Cluster<'_>, found: &mut Diagnosis) {
     };
     let mut unasked = cluster.members.clone();
     for report in &cluster.failed {
-        let owner = cluster.members.values().find(|it| it.client_ur_ls.contains(&report.endpoint));
-        let owner = owner.and_then(|it| unasked.remove(&it.id)).map(|it| it.id);
+        let owner =
+            cluster.members.values().find(|member| member.client_ur_ls.contains(&report.endpoint));
+        let owner = owner.and_then(|member| unasked.remove(&member.id)).map(|member| member.id);
         let (Err(why), None) = (&report.status, denial(report)) else { continue };
         let endpoint = printable(&report.endpoint);
         let problem = match owner {
@@ -126,7 +131,8 @@ fn unreachable(cluster: &Cluster<'_>, found: &mut Diagnosis) {
     }
     unasked.retain(|id, _| cluster.find(*id).is_none() && !cluster.unstarted.contains(id));
     // A member that is refused itself cannot know whether the others are reachable.
-    let has_witness = cluster.responding.iter().any(|it| !cluster.refused.contains_key(&it.id));
+    let has_witness =
+        cluster.responding.iter().any(|member| !cluster.refused.contains_key(&member.id));
     for &id in unasked.keys().filter(|id| has_witness && is_cut_off(**id)) {
         found.add(
             "unreachable",
@@ -199,7 +205,7 @@ fn service(cluster: &Cluster<'_>, member: &Member<'_>, found: &mut Diagnosis) {
             if member
                 .report
                 .series("quorate_migration_phase")
-                .any(|it| it.label("keyspace") == name)
+                .any(|series| series.label("keyspace") == name)
             {
                 remedy = "the keyspace has another cluster as its source, without which it serves \
                           only serializable reads. Run `quorate ctl migrate status`";

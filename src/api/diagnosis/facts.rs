@@ -34,8 +34,9 @@ impl<'a> Member<'a> {
     fn new(report: &'a EndpointReport) -> Member<'a> {
         let (id, status) = (report.id(), report.status.as_ref().ok());
         let flag = |name| report.gauge(name).map(|value| value > 0.0);
-        let described =
-            status.and_then(|it| it.errors.iter().find_map(|it| it.strip_prefix(DISK_FULL)));
+        let described = status.and_then(|response| {
+            response.errors.iter().find_map(|error| error.strip_prefix(DISK_FULL))
+        });
         let exported = (report.sum("quorate_disk_full") > 0.0)
             .then_some("free up space on the full disk. See docs/disk-full.md");
         let peers = report.series("etcd_network_active_peers");
@@ -44,15 +45,16 @@ impl<'a> Member<'a> {
             id,
             label: printable(&report.endpoint),
             leads: flag("etcd_server_is_leader")
-                .unwrap_or(status.is_some_and(|it| it.leader == id)),
-            has_leader: flag("etcd_server_has_leader").or(status.map(|it| it.leader != 0)),
+                .unwrap_or(status.is_some_and(|response| response.leader == id)),
+            has_leader: flag("etcd_server_has_leader")
+                .or(status.map(|response| response.leader != 0)),
             is_learner: flag("etcd_server_is_learner")
-                .unwrap_or(status.is_some_and(|it| it.is_learner)),
+                .unwrap_or(status.is_some_and(|response| response.is_learner)),
             is_catching_up: status.is_none() && flag("quorate_server_is_current") == Some(false),
             is_damaged: report.sum("quorate_storage_damaged") > 0.0,
             full_disk: described.or(exported),
-            members: report.members().into_iter().map(|it| (it.id, it)).collect(),
-            peers: peers.map(|it| (it.id("Remote"), it.value > 0.0)).collect(),
+            members: report.members().into_iter().map(|member| (member.id, member)).collect(),
+            peers: peers.map(|series| (series.id("Remote"), series.value > 0.0)).collect(),
         }
     }
 
@@ -102,34 +104,38 @@ pub struct Cluster<'a> {
 
 impl<'a> Cluster<'a> {
     pub fn new(reports: &'a [EndpointReport], keyspace: Option<&'a str>) -> Cluster<'a> {
-        let (responding, failed): (Vec<_>, Vec<_>) = reports.iter().partition(|it| it.responds());
+        let (responding, failed): (Vec<_>, Vec<_>) =
+            reports.iter().partition(|report| report.responds());
         let mut responding: Vec<Member<'a>> = responding.into_iter().map(Member::new).collect();
-        let listed = responding.iter().flat_map(|it| it.members.values());
+        let listed = responding.iter().flat_map(|member| member.members.values());
         let names: BTreeMap<u64, String> = listed
-            .filter(|it| !it.name.is_empty())
-            .map(|it| (it.id, printable(&it.name)))
+            .filter(|member| !member.name.is_empty())
+            .map(|member| (member.id, printable(&member.name)))
             .collect();
         for member in &mut responding {
             if let Some(name) = names.get(&member.id) {
                 member.label = format!("{name} at {}", member.label);
             }
         }
-        let best = responding.iter().max_by_key(|it| {
-            (!it.members.is_empty(), it.rank(), !it.report.member_list.is_empty())
+        let best = responding.iter().max_by_key(|member| {
+            (!member.members.is_empty(), member.rank(), !member.report.member_list.is_empty())
         });
         let mut unstarted = BTreeSet::new();
-        if let Some(best) = best.filter(|it| !it.is_catching_up) {
+        if let Some(best) = best.filter(|member| !member.is_catching_up) {
             let pending = best.report.series("quorate_operation_pending");
-            let pending = pending.filter(|it| it.label("operation") == "member_start");
-            unstarted.extend(pending.map(|it| it.id("subject")));
+            let pending = pending.filter(|series| series.label("operation") == "member_start");
+            unstarted.extend(pending.map(|series| series.id("subject")));
             unstarted.extend(best.members.keys().filter(|_| !best.report.member_list.is_empty()));
             unstarted.retain(|id| !names.contains_key(id));
         }
         Cluster {
             keyspace,
             failed,
-            members: best.map(|it| it.members.clone()).unwrap_or_default(),
-            running: responding.iter().flat_map(|it| it.connected().chain([it.id])).collect(),
+            members: best.map(|member| member.members.clone()).unwrap_or_default(),
+            running: responding
+                .iter()
+                .flat_map(|member| member.connected().chain([member.id]))
+                .collect(),
             unstarted,
             refused: refusals(&responding),
             responding,
@@ -138,11 +144,11 @@ impl<'a> Cluster<'a> {
     }
 
     pub fn best(&self) -> Option<&Member<'a>> {
-        self.responding.iter().max_by_key(|it| (it.rank(), it.report.status.is_ok()))
+        self.responding.iter().max_by_key(|member| (member.rank(), member.report.status.is_ok()))
     }
 
     pub fn find(&self, id: u64) -> Option<&Member<'a>> {
-        self.responding.iter().find(|it| it.id == id)
+        self.responding.iter().find(|member| member.id == id)
     }
 
     pub fn has_leader(&self) -> bool {
@@ -150,7 +156,7 @@ impl<'a> Cluster<'a> {
     }
 
     pub fn voters(&self) -> impl Iterator<Item = u64> {
-        self.members.values().filter(|it| !it.is_learner).map(|it| it.id)
+        self.members.values().filter(|member| !member.is_learner).map(|member| member.id)
     }
 
     /// Returns the members that show no sign of running.
@@ -171,12 +177,13 @@ fn refusals<'a>(responding: &[Member<'a>]) -> BTreeMap<u64, BTreeMap<&'a str, BT
     let mut refused: BTreeMap<u64, BTreeMap<&'a str, BTreeSet<u64>>> = BTreeMap::new();
     for member in responding {
         let current = member.report.series("quorate_peer_refused");
-        let current =
-            current.map(|it| (it.id("Remote"), it.label("by") == "remote", it.label("reason")));
+        let current = current.map(|series| {
+            (series.id("Remote"), series.label("by") == "remote", series.label("reason"))
+        });
         // Release 0.2 exports only this reason.
         let older = member.report.series("quorate_peer_initial_state_mismatch");
         for (peer, by_peer, reason) in
-            current.chain(older.map(|it| (it.id("Remote"), false, "initial_state")))
+            current.chain(older.map(|series| (series.id("Remote"), false, "initial_state")))
         {
             let is_left_out = match reason {
                 // Each side refuses the other. The one without a leader is left out.

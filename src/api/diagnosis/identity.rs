@@ -14,8 +14,8 @@ pub fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
         // Each named keyspace has a cluster ID of its own, which the metric does not show.
         let exported =
             member.report.series("quorate_cluster_id").find(|_| cluster.keyspace.is_none());
-        let id = member.report.header().map(|it| it.cluster_id);
-        if let Some(id) = id.or(exported.map(|it| it.id("cluster_id"))) {
+        let id = member.report.header().map(|header| header.cluster_id);
+        if let Some(id) = id.or(exported.map(|series| series.id("cluster_id"))) {
             by_cluster.entry(id).or_default().push(&member.label);
         }
     }
@@ -57,11 +57,12 @@ pub fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
 }
 
 fn leaders(cluster: &Cluster<'_>, found: &mut Diagnosis) {
-    let leaders: Vec<&Member<'_>> = cluster.responding.iter().filter(|it| it.leads).collect();
+    let leaders: Vec<&Member<'_>> =
+        cluster.responding.iter().filter(|member| member.leads).collect();
     let are_apart = |a: &Member<'_>, b: &Member<'_>| {
         !std::ptr::eq(a, b) && (a.id == b.id || a.omits(b) || a.peers.get(&b.id) == Some(&false))
     };
-    let serving = || leaders.iter().filter(|it| it.serves());
+    let serving = || leaders.iter().filter(|member| member.serves());
     let remedy = if serving().any(|a| serving().any(|b| are_apart(a, b))) {
         "each has a quorum of its own, so these are separate clusters with one cluster ID, and \
          clients see different data on them. Stop the members of the cluster that you did not \
@@ -74,11 +75,11 @@ fn leaders(cluster: &Cluster<'_>, found: &mut Diagnosis) {
         // Two connected members that both serve were asked before and after a leader change.
         return;
     };
-    let describe = |it: &&Member<'_>| {
-        let exported = it.report.sum("etcd_debugging_mvcc_current_revision") as i64;
-        let revision = it.report.header().map_or(exported, |it| it.revision);
-        let reads = if it.serves() { "" } else { ", serves no reads" };
-        format!("{} (revision {revision}, members: {}{reads})", it.label, it.members.len())
+    let describe = |member: &&Member<'_>| {
+        let exported = member.report.sum("etcd_debugging_mvcc_current_revision") as i64;
+        let revision = member.report.header().map_or(exported, |header| header.revision);
+        let reads = if member.serves() { "" } else { ", serves no reads" };
+        format!("{} (revision {revision}, members: {}{reads})", member.label, member.members.len())
     };
     let problem =
         format!("there are {} leaders: {}", leaders.len(), list(leaders.iter().map(describe)));
@@ -88,7 +89,7 @@ fn leaders(cluster: &Cluster<'_>, found: &mut Diagnosis) {
 fn duplicates(cluster: &Cluster<'_>, found: &mut Diagnosis) {
     for same in cluster.responding.chunk_by(|a, b| a.id == b.id && a.id != 0) {
         if let [first, _, ..] = same {
-            let labels = list(same.iter().map(|it| &it.label));
+            let labels = list(same.iter().map(|member| &member.label));
             found.add(
                 "duplicate-member",
                 format!("several processes run as member {:x}: {labels}", first.id),
@@ -111,13 +112,18 @@ fn duplicates(cluster: &Cluster<'_>, found: &mut Diagnosis) {
 
 fn member_lists(cluster: &Cluster<'_>, found: &mut Diagnosis) {
     // A member that is catching up is expected to have an old list, and serves it to no client.
-    let members =
-        || cluster.responding.iter().filter(|it| !it.is_catching_up && !it.members.is_empty());
-    let have_urls = members().all(|it| !it.report.member_list.is_empty());
+    let members = || {
+        cluster
+            .responding
+            .iter()
+            .filter(|member| !member.is_catching_up && !member.members.is_empty())
+    };
+    let have_urls = members().all(|member| !member.report.member_list.is_empty());
     let mut lists: BTreeMap<Vec<_>, Vec<&str>> = BTreeMap::new();
     for member in members() {
         let rows = member.members.values();
-        let rows = rows.map(|it| (it.id, it.is_learner, have_urls.then_some(&it.peer_ur_ls)));
+        let rows = rows
+            .map(|member| (member.id, member.is_learner, have_urls.then_some(&member.peer_ur_ls)));
         lists.entry(rows.collect()).or_default().push(&member.label);
     }
     if lists.len() < 2 {
@@ -152,7 +158,7 @@ fn refusal(
     if by.iter().all(has_other_directory) && reason == "unknown_member" {
         return;
     }
-    let name = cluster.find(id).map_or_else(|| cluster.name(id), |it| it.label.clone());
+    let name = cluster.find(id).map_or_else(|| cluster.name(id), |member| member.label.clone());
     let peers = cluster.names(by.iter().copied());
     let (why, remedy) = match reason {
         "initial_state" => {

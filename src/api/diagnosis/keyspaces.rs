@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 const NAMED_MAX: usize = 20;
 
 pub(super) fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
-    let views = cluster.responding.iter().map(|it| (it, Unhealthy::of(it.report)));
+    let views = cluster.responding.iter().map(|member| (member, Unhealthy::of(member.report)));
     let best = views.max_by_key(|(it, unhealthy)| {
         // Release 0.1 reports no keyspace health, and only a replica can report a missing leader.
         let has_details = it.report.keyspaces.is_some();
@@ -33,7 +33,7 @@ pub fn labelled(page: &str) -> impl Iterator<Item = (&str, State)> {
     page.lines().filter_map(|line| {
         let labels = line.strip_prefix(UNHEALTHY_METRIC)?.strip_prefix("{keyspace=\"")?;
         let (name, state) = labels.strip_suffix("\"} 1")?.split_once("\",state=\"")?;
-        Some((name, STATES.into_iter().find(|it| label(*it) == state)?))
+        Some((name, STATES.into_iter().find(|keyspace_state| label(*keyspace_state) == state)?))
     })
 }
 
@@ -68,12 +68,16 @@ impl Unhealthy {
     }
 
     pub fn from_status(status: &pb::KeyspaceStatusResponse) -> Unhealthy {
-        let named = status.members.iter().filter(|it| !it.name.is_empty());
-        let names: BTreeMap<u64, String> = named.map(|it| (it.id, printable(&it.name))).collect();
+        let named = status.members.iter().filter(|site| !site.name.is_empty());
+        let names: BTreeMap<u64, String> =
+            named.map(|site| (site.id, printable(&site.name))).collect();
         let member_name = |id: &u64| names.get(id).cloned().unwrap_or_else(|| format!("{id:x}"));
         let mut all = Unhealthy::default();
-        for keyspace in status.keyspaces.iter().filter(|it| it.phase() != Phase::Deleted) {
-            if let Some(health) = keyspace.health.as_ref().filter(|it| it.state() != State::Healthy)
+        for keyspace in
+            status.keyspaces.iter().filter(|keyspace| keyspace.phase() != Phase::Deleted)
+        {
+            if let Some(health) =
+                keyspace.health.as_ref().filter(|health| health.state() != State::Healthy)
             {
                 let mut unreachable: Vec<_> = health.unreachable.iter().map(member_name).collect();
                 unreachable.sort();

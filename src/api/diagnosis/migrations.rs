@@ -12,12 +12,13 @@ const STATUS: &str = "`quorate ctl migrate status --all-keyspaces` shows the cau
 pub fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
     // The best-connected member comes last, so that its values stand.
     let mut members: Vec<_> = cluster.responding.iter().collect();
-    members.sort_by_key(|it| it.rank());
-    let series = |name| members.iter().flat_map(move |it| it.report.series(name));
-    let values =
-        |name| BTreeMap::from_iter(series(name).map(|it| (it.label("keyspace"), it.value)));
-    let phases =
-        series("quorate_migration_phase").map(|it| (it.label("keyspace"), it.label("phase")));
+    members.sort_by_key(|member| member.rank());
+    let series = |name| members.iter().flat_map(move |member| member.report.series(name));
+    let values = |name| {
+        BTreeMap::from_iter(series(name).map(|series| (series.label("keyspace"), series.value)))
+    };
+    let phases = series("quorate_migration_phase")
+        .map(|series| (series.label("keyspace"), series.label("phase")));
     let (lags, failing) =
         (values("quorate_migration_lag_seconds"), values("quorate_migration_failing"));
 
@@ -49,8 +50,9 @@ pub fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
             STATUS,
         );
     }
-    let unfollowed =
-        series("quorate_migration_unfollowed_keyspaces").map(|it| it.value).fold(0.0, f64::max);
+    let unfollowed = series("quorate_migration_unfollowed_keyspaces")
+        .map(|series| series.value)
+        .fold(0.0, f64::max);
     if unfollowed > 0.0 {
         let problem = format!(
             "this standby does not follow all of its source's keyspaces (missing: {unfollowed})"

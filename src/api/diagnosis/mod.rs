@@ -58,8 +58,7 @@ impl Diagnosis {
     }
 
     pub fn json(&self) -> Value {
-        let finding =
-            |it: &Finding| json!({ "kind": it.kind, "problem": it.problem, "remedy": it.remedy });
+        let finding = |finding: &Finding| json!({ "kind": finding.kind, "problem": finding.problem, "remedy": finding.remedy });
         let problems: Vec<Value> = self.problems.iter().map(finding).collect();
         json!({ "healthy": problems.is_empty(), "problems": problems, "notes": self.notes })
     }

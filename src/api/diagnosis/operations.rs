@@ -50,10 +50,9 @@ pub fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
 /// Reports the operations that the root group records. Returns whether one is a member's removal.
 fn replicated(cluster: &Cluster<'_>, found: &mut Diagnosis) -> bool {
     // Release 0.2 does not export the operations, so prefer a newer member.
-    let observer = cluster
-        .responding
-        .iter()
-        .max_by_key(|it| (it.serves(), it.report.gauge("quorate_cluster_id").is_some(), it.rank()));
+    let observer = cluster.responding.iter().max_by_key(|member| {
+        (member.serves(), member.report.gauge("quorate_cluster_id").is_some(), member.rank())
+    });
     let Some(observer) = observer else { return false };
     let mut pending: BTreeMap<&str, Vec<_>> = BTreeMap::new();
     for series in observer.report.series("quorate_operation_pending") {
@@ -62,8 +61,8 @@ fn replicated(cluster: &Cluster<'_>, found: &mut Diagnosis) -> bool {
     const MOVES: &str = "`quorate ctl keyspace placement` shows the moves. They continue by \
                          themselves while each keyspace has a quorum and a member to move to";
     for (operation, series) in &pending {
-        let members = cluster.names(series.iter().map(|it| it.id("subject")));
-        let subjects = list(series.iter().map(|it| printable(it.label("subject"))));
+        let members = cluster.names(series.iter().map(|series| series.id("subject")));
+        let subjects = list(series.iter().map(|series| printable(series.label("subject"))));
         let (what, remedy) = match *operation {
             "member_removal" => (
                 format!("the removal of {members}"),
@@ -102,8 +101,8 @@ fn local(cluster: &Cluster<'_>, found: &mut Diagnosis) {
         ("quorate_compaction_running", "A compaction"),
         ("quorate_scrub_running", "A scrub"),
     ] {
-        let busy = cluster.responding.iter().filter(|it| it.report.sum(metric) > 0.0);
-        let busy = list(busy.map(|it| &it.label));
+        let busy = cluster.responding.iter().filter(|member| member.report.sum(metric) > 0.0);
+        let busy = list(busy.map(|member| &member.label));
         if !busy.is_empty() {
             found.notes.push(format!("{what} is still running on {busy}."));
         }
@@ -131,8 +130,10 @@ fn long_commands(cluster: &Cluster<'_>, found: &mut Diagnosis) {
 
 fn upgrade(cluster: &Cluster<'_>, found: &mut Diagnosis) {
     const FINISH: &str = "this is expected during an upgrade; finish the upgrade or roll it back. See docs/upgrade.md";
-    let statuses = cluster.responding.iter().filter_map(|it| it.report.status.as_ref().ok());
-    let versions: BTreeSet<String> = statuses.map(|it| printable(&it.version)).collect();
+    let statuses =
+        cluster.responding.iter().filter_map(|member| member.report.status.as_ref().ok());
+    let versions: BTreeSet<String> =
+        statuses.map(|response| printable(&response.version)).collect();
     if versions.len() > 1 {
         found.add(
             "mixed-versions",
@@ -142,15 +143,17 @@ fn upgrade(cluster: &Cluster<'_>, found: &mut Diagnosis) {
     }
     let (mut releases, mut locked) = (BTreeSet::new(), BTreeSet::new());
     // A member that is cut off remembers the releases that its peers ran earlier.
-    let best = cluster.best().map(|it| it.rank());
-    for member in cluster.responding.iter().filter(|it| Some(it.rank()) == best) {
+    let best = cluster.best().map(|member| member.rank());
+    for member in cluster.responding.iter().filter(|member| Some(member.rank()) == best) {
         let exported = member.report.series("quorate_member_supported_cluster_version");
-        releases.extend(exported.map(|it| printable(it.label("release"))));
+        releases.extend(exported.map(|series| printable(series.label("release"))));
         if let Some(status) = &member.report.upgrade {
-            releases.extend(status.members.iter().map(|it| printable(&it.release)));
-            let ahead =
-                status.members.iter().filter(|it| it.required_version > status.cluster_version);
-            locked.extend(ahead.map(|it| it.id));
+            releases.extend(status.members.iter().map(|member| printable(&member.release)));
+            let ahead = status
+                .members
+                .iter()
+                .filter(|member| member.required_version > status.cluster_version);
+            locked.extend(ahead.map(|member| member.id));
         }
     }
     releases.remove("");

@@ -52,8 +52,8 @@ impl EndpointReport {
     /// Returns the member's ID, or 0 if it is unknown. The metric comes first, because another
     /// member may answer the Status request for a placed keyspace.
     pub fn id(&self) -> u64 {
-        let exported = self.series("etcd_server_id").next().map(|it| it.id("server_id"));
-        exported.or(self.header().map(|it| it.member_id)).unwrap_or(0)
+        let exported = self.series("etcd_server_id").next().map(|series| series.id("server_id"));
+        exported.or(self.header().map(|header| header.member_id)).unwrap_or(0)
     }
 
     /// Returns the member's own member list. If MemberList failed, the list comes from the metrics.
@@ -62,12 +62,14 @@ impl EndpointReport {
         if !self.member_list.is_empty() {
             return self.member_list.iter().take(SERIES_MAX).cloned().collect();
         }
-        let mut details: BTreeMap<u64, Series<'_>> =
-            self.series("quorate_member_info").map(|it| (it.id("Remote"), it)).collect();
+        let mut details: BTreeMap<u64, Series<'_>> = self
+            .series("quorate_member_info")
+            .map(|series| (series.id("Remote"), series))
+            .collect();
         let member = |series: Series<'_>| {
             let id = series.id("Remote");
             let details = details.remove(&id);
-            let label = |name| details.map_or("", |it| it.label(name));
+            let label = |name| details.map_or("", |series| series.label(name));
             pb::Member {
                 id,
                 name: label("name").to_string(),
@@ -100,12 +102,12 @@ impl EndpointReport {
 
     /// Returns the value of a metric without labels, if the member exports it.
     pub(super) fn gauge(&self, name: &str) -> Option<f64> {
-        self.series(name).next().map(|it| it.value)
+        self.series(name).next().map(|series| series.value)
     }
 
     /// Returns the sum of a metric over all its label values.
     pub fn sum(&self, name: &str) -> f64 {
-        self.all_series(name).map(|it| it.value).sum()
+        self.all_series(name).map(|series| series.value).sum()
     }
 
     /// Returns the upper bound, in seconds, of the bucket that holds the 99th percentile of the
@@ -132,30 +134,36 @@ impl EndpointReport {
 /// addresses, of which only one may work from here, for example through a tunnel.
 pub fn merge(mut reports: Vec<EndpointReport>) -> Vec<EndpointReport> {
     let members = reports.iter().flat_map(EndpointReport::members);
-    let advertised: BTreeMap<String, u64> =
-        members.flat_map(|it| it.client_ur_ls.into_iter().map(move |url| (url, it.id))).collect();
+    let advertised: BTreeMap<String, u64> = members
+        .flat_map(|member| member.client_ur_ls.into_iter().map(move |url| (url, member.id)))
+        .collect();
     for report in &mut reports {
         if let Some(url) = advertised.keys().find(|url| is_same_endpoint(url, &report.endpoint)) {
             report.endpoint = url.clone();
         }
     }
-    let id = |it: &EndpointReport| match it.id() {
-        0 => advertised.get(&it.endpoint).copied().unwrap_or(0),
+    let id = |report: &EndpointReport| match report.id() {
+        0 => advertised.get(&report.endpoint).copied().unwrap_or(0),
         id => id,
     };
-    reports.sort_by_cached_key(|it| {
-        (id(it), it.status.is_err(), it.metrics.is_empty(), !advertised.contains_key(&it.endpoint))
+    reports.sort_by_cached_key(|report| {
+        (
+            id(report),
+            report.status.is_err(),
+            report.metrics.is_empty(),
+            !advertised.contains_key(&report.endpoint),
+        )
     });
     // The ID alone does not identify a process: two that share an ID are a problem to report.
     let mut processes: Vec<(u64, [Option<u64>; 2])> = Vec::new();
     let mut endpoints = BTreeSet::new();
-    reports.retain(|it| {
-        let started = it.gauge("process_start_time_seconds").map(f64::to_bits);
-        let (id, marks) = (id(it), [it.header().map(|it| it.cluster_id), started]);
+    reports.retain(|report| {
+        let started = report.gauge("process_start_time_seconds").map(f64::to_bits);
+        let (id, marks) = (id(report), [report.header().map(|header| header.cluster_id), started]);
         let is_known = processes.iter().any(|(other, others)| {
             *other == id && marks.iter().zip(others).all(|(a, b)| a.or(*b) == b.or(*a))
         });
-        let is_new = (id == 0 || !is_known) && endpoints.insert(it.endpoint.clone());
+        let is_new = (id == 0 || !is_known) && endpoints.insert(report.endpoint.clone());
         processes.extend(is_new.then_some((id, marks)));
         is_new
     });

@@ -17,7 +17,7 @@ const CLOCK_OFFSET_SECONDS_MAX: f64 = 1.0;
 pub fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
     alarms(cluster, found);
     let indexes: Vec<_> =
-        cluster.responding.iter().filter_map(|it| Some((it, indexes(it)?))).collect();
+        cluster.responding.iter().filter_map(|member| Some((member, indexes(member)?))).collect();
     for (member, (_, applied)) in &indexes {
         // The indexes of separate clusters cannot be compared.
         let peers = indexes.iter().filter(|(other, _)| !member.omits(other));
@@ -45,7 +45,12 @@ fn indexes(member: &Member<'_>) -> Option<(u64, u64)> {
     let gauge = |name| member.report.gauge(name).map(|it| it as u64);
     let exported = gauge("etcd_server_proposals_committed_total")
         .zip(gauge("etcd_server_proposals_applied_total"));
-    exported.or(member.report.status.as_ref().ok().map(|it| (it.raft_index, it.raft_applied_index)))
+    exported.or(member
+        .report
+        .status
+        .as_ref()
+        .ok()
+        .map(|response| (response.raft_index, response.raft_applied_index)))
 }
 
 /// Returns the bytes in use and the quota, if the member has a quota.
@@ -61,15 +66,20 @@ fn usage(member: &Member<'_>) -> Option<[u64; 2]> {
 fn alarms(cluster: &Cluster<'_>, found: &mut Diagnosis) {
     let (mut alarms, mut keyspaces) = (BTreeSet::new(), BTreeSet::new());
     // A member without a leader may still have alarms that the cluster has cleared.
-    for member in cluster.responding.iter().filter(|it| it.is_led() || !cluster.has_leader()) {
-        let active = |name| member.report.series(name).filter(|it| it.value > 0.0);
+    for member in
+        cluster.responding.iter().filter(|member| member.is_led() || !cluster.has_leader())
+    {
+        let active = |name| member.report.series(name).filter(|series| series.value > 0.0);
         alarms.extend(member.report.alarms());
         if cluster.keyspace.is_none() && member.report.status.is_err() {
             let exported = active("etcd_debugging_server_alarms");
-            alarms.extend(exported.map(|it| (it.id("server_id"), it.label("alarm_type"))));
+            alarms.extend(
+                exported.map(|series| (series.id("server_id"), series.label("alarm_type"))),
+            );
         }
-        keyspaces
-            .extend(active("quorate_keyspace_alarms").map(|it| printable(it.label("keyspace"))));
+        keyspaces.extend(
+            active("quorate_keyspace_alarms").map(|series| printable(series.label("keyspace"))),
+        );
     }
     for (id, alarm) in alarms {
         match (id, alarm) {
@@ -98,7 +108,7 @@ fn alarms(cluster: &Cluster<'_>, found: &mut Diagnosis) {
             ),
         }
     }
-    let for_nospace = match cluster.responding.iter().any(|it| it.full_disk.is_some()) {
+    let for_nospace = match cluster.responding.iter().any(|member| member.full_disk.is_some()) {
         true => "first free up space on the member whose disk is full",
         false => {
             "compare the keyspace's size with its quota and limits in `quorate ctl keyspace list`"
@@ -121,7 +131,7 @@ fn nospace(cluster: &Cluster<'_>, id: u64, found: &mut Diagnosis) {
     let member = cluster.find(id);
     // The alarm stays until a quarter of the quota is free.
     let is_at_quota = member.and_then(usage).is_some_and(|[used, quota]| used > quota / 4 * 3);
-    let (cause, remedy) = if member.is_some_and(|it| it.full_disk.is_some()) {
+    let (cause, remedy) = if member.is_some_and(|member| member.full_disk.is_some()) {
         (
             ", and its disk is full",
             "free up space on the full disk; the alarm then clears by itself".to_string(),
@@ -204,8 +214,11 @@ fn uncompressed_size(member: &Member<'_>, found: &mut Diagnosis) {
         ["quorate_uncompressed_bytes", "quorate_uncompressed_limit_bytes"],
         ["quorate_keyspace_uncompressed_bytes", "quorate_keyspace_uncompressed_limit_bytes"],
     ] {
-        let limits: BTreeMap<_, _> =
-            member.report.series(limit).map(|it| (it.label("keyspace"), it.value)).collect();
+        let limits: BTreeMap<_, _> = member
+            .report
+            .series(limit)
+            .map(|series| (series.label("keyspace"), series.value))
+            .collect();
         for size in member.report.series(size) {
             let name = size.label("keyspace");
             let Some(limit) = limits.get(name).filter(|it| **it > 0.0 && size.value > 0.8 * **it)

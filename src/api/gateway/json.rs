@@ -29,7 +29,7 @@ pub fn to_message(kind: &MessageDescriptor, text: &[u8]) -> Result<Vec<u8>, Stat
 /// `base64` command and Python's `encodebytes` write them.
 fn unwrap_base64(kind: &Kind, value: &mut Value) {
     match (kind, value) {
-        (_, Value::Array(values)) => values.iter_mut().for_each(|it| unwrap_base64(kind, it)),
+        (_, Value::Array(values)) => values.iter_mut().for_each(|value| unwrap_base64(kind, value)),
         (Kind::Bytes, Value::String(text)) => text.retain(|c| c != '\n' && c != '\r'),
         (Kind::Message(message), Value::Object(fields)) => {
             for (name, value) in fields {

@@ -68,19 +68,21 @@ pub fn long_commands(page: &mut Page, node: &NodeHandle) {
 
 fn pending(root: &ClusterState) -> [(&'static str, Vec<String>); 6] {
     let catalogue = &root.catalogue;
-    let unstarted = root.members.values().filter(|it| it.name.is_empty());
+    let unstarted = root.members.values().filter(|member| member.name.is_empty());
     let has_replicas = |id: &NodeId| catalogue.placements().any(|(_, it)| it.holders.contains(id));
     let draining = catalogue.sites.iter().filter(|(id, it)| it.is_drained && has_replicas(id));
-    let groups = || catalogue.groups.values().filter(|it| it.keyspace.phase != Phase::Deleted);
-    let misplaced =
-        groups().filter(|it| it.placement.as_deref().is_some_and(|it| is_misplaced(root, it)));
-    let loading = groups().filter(|it| it.keyspace.phase == Phase::Loading);
+    let groups =
+        || catalogue.groups.values().filter(|entry| entry.keyspace.phase != Phase::Deleted);
+    let misplaced = groups().filter(|entry| {
+        entry.placement.as_deref().is_some_and(|placement| is_misplaced(root, placement))
+    });
+    let loading = groups().filter(|entry| entry.keyspace.phase == Phase::Loading);
     [
-        ("member_start", unstarted.map(|it| it.id.to_string()).collect()),
+        ("member_start", unstarted.map(|member| member.id.to_string()).collect()),
         ("member_removal", root.departing().iter().map(ToString::to_string).collect()),
         ("member_drain", draining.map(|(id, _)| id.to_string()).collect()),
-        ("keyspace_move", misplaced.map(|it| it.keyspace.name.clone()).collect()),
-        ("keyspace_restore", loading.map(|it| it.keyspace.name.clone()).collect()),
+        ("keyspace_move", misplaced.map(|entry| entry.keyspace.name.clone()).collect()),
+        ("keyspace_restore", loading.map(|entry| entry.keyspace.name.clone()).collect()),
         ("downgrade", Vec::from_iter((!root.downgrade.is_empty()).then(|| root.downgrade.clone()))),
     ]
 }

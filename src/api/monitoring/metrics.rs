@@ -213,8 +213,9 @@ fn placements(page: &mut Page, node: &NodeHandle) {
     let root = node.cluster_state();
     let up = root.members.keys().copied().filter(|id| node.reaches(*id)).collect();
     let placed = || root.catalogue.placements().map(|(_, it)| it);
-    let short = placed().filter(|it| (it.homes.intersection(&up).count() as u64) < it.copies);
-    let moving = placed().filter(|it| it.is_moving());
+    let short = placed()
+        .filter(|placement| (placement.homes.intersection(&up).count() as u64) < placement.copies);
+    let moving = placed().filter(|placement| placement.is_moving());
     page.one(
         "quorate_keyspaces_moving",
         Type::Gauge,

@@ -326,7 +326,8 @@ async fn next_chunk(node: NodeHandle, mut remaining: Remaining) -> NextChunk<Byt
         };
         if let Some(read) = read {
             let suspended = buggify::sometimes("long-reads", 4).then(|| read.suspend()).flatten();
-            let paused = suspended.map_or(Paused::Pinned(read), |it| Paused::Suspended(it.into()));
+            let paused =
+                suspended.map_or(Paused::Pinned(read), |read| Paused::Suspended(read.into()));
             remaining.parts.push_front(Part::Entries(tag, paused, len.saturating_sub(bytes.len())));
         }
         // The chunk is empty if the range ended exactly at the end of the previous chunk.

@@ -23,7 +23,11 @@ impl Storage for StorageService {
     ) -> Result<Response<pb::StorageStatusResponse>, Status> {
         let (status, root) = (self.node.repair_status(), self.node.cluster_state());
         let name = |group| {
-            root.catalogue.groups.get(group).map_or(DEFAULT_KEYSPACE, |it| &it.keyspace.name).into()
+            root.catalogue
+                .groups
+                .get(group)
+                .map_or(DEFAULT_KEYSPACE, |entry| &entry.keyspace.name)
+                .into()
         };
         Ok(Response::new(pb::StorageStatusResponse {
             header: Some(header(&self.node, self.node.revision())),

@@ -47,14 +47,15 @@ impl UpgradeService {
                 // This member has not reported the cluster version that its data directory
                 // requires. If the cluster is already at `LATEST`, assume that version, because
                 // there is no higher one. Otherwise the required version is unknown.
-                _ => Some(status.cluster_version).filter(|it| *it == ClusterVersion::LATEST),
+                _ => Some(status.cluster_version)
+                    .filter(|version| *version == ClusterVersion::LATEST),
             };
             pb::UpgradeMember {
                 id: id.0,
-                name: root.members.get(&id).map(|it| it.name.clone()).unwrap_or_default(),
-                supported_version: release.as_ref().map_or(0, |it| it.supported.0.into()),
-                release: release.map(|it| it.name).unwrap_or_default(),
-                required_version: required.map_or(0, |it| it.0.into()),
+                name: root.members.get(&id).map(|member| member.name.clone()).unwrap_or_default(),
+                supported_version: release.as_ref().map_or(0, |release| release.supported.0.into()),
+                release: release.map(|release| release.name).unwrap_or_default(),
+                required_version: required.map_or(0, |version| version.0.into()),
                 connected: member.is_connected,
                 hold: member.report.is_some_and(|report| report.hold),
             }

@@ -46,7 +46,7 @@ impl Driver<'_> {
     ) -> Result<(Watch, Option<Spool>), Stop> {
         let head = &self.link.head;
         self.check_revision(head.revision, revision)?;
-        self.following.update(|it| it.source_revision = head.revision);
+        self.following.update(|report| report.source_revision = head.revision);
         if migration.source_id == 0 {
             let (source, source_id) = (migration.source.clone(), head.cluster_id);
             self.propose(Step::Start { source, source_id, has_all_keyspaces: false }).await?;
@@ -67,7 +67,7 @@ impl Driver<'_> {
             last = self.last_events(revision)?;
         }
         let revision = if last.is_some() { revision } else { self.node.view().revision() };
-        self.position(|it| it.revision = revision);
+        self.position(|position| position.revision = revision);
         if let Some((watch, spool)) = spooled.filter(|(_, spool)| spool.newest() >= revision) {
             return Ok((watch, Some(spool)));
         }
@@ -119,8 +119,9 @@ impl Driver<'_> {
         let feed = view.feed_within(revision, revision, limits, false, &mut |_, _| true);
         let (feed, end) = feed.map_err(|error| self.node.read_failed(error))?;
         let found = feed.revisions.first().filter(|_| !matches!(end, FeedEnd::LargeRevision(_)));
-        Ok(found
-            .map(|it| it.events.iter().map(|it| canonical(event_to_proto(it, false))).collect()))
+        Ok(found.map(|revision| {
+            revision.events.iter().map(|event| canonical(event_to_proto(event, false))).collect()
+        }))
     }
 
     async fn copy(&self) -> Result<(), Stop> {
@@ -136,7 +137,7 @@ impl Driver<'_> {
         };
         let (snapshot, meta) = copy::download(node, self.following, &self.link).await?;
         // The users come before the first key, so that no client reads what it has no permission for.
-        if before.stage.copy().is_some_and(|it| it.revision == 0) {
+        if before.stage.copy().is_some_and(|copy| copy.revision == 0) {
             let users = &meta.users;
             let version = polled.unwrap_or(users.revision() << 1 | u64::from(users.is_enabled()));
             self.propose(Step::Users { number: before.user_steps, version, rows: users.rows() })

@@ -25,7 +25,9 @@ impl Driver<'_> {
     /// Does what would otherwise lengthen the pause.
     pub(super) async fn prepare_switch(&self) -> Result<(), Stop> {
         if self.source().protocol != Protocol::Native {
-            if state(self.node)?.users_version.is_some_and(|it| it & DIGEST_VERSION != 0)
+            if state(self.node)?
+                .users_version
+                .is_some_and(|users_version| users_version & DIGEST_VERSION != 0)
                 && self.node.auth().users().next().is_some()
             {
                 self.propose(Step::UsersChanged).await?;
@@ -38,7 +40,8 @@ impl Driver<'_> {
     /// Fences the source, copies its final state, and proposes that the keyspace takes over.
     pub(super) async fn finish_switch(&self, migration: &Migration) -> Result<(), Stop> {
         self.link.fence(migration).await?;
-        let has_few_leases = self.position(|it| it.leases.len() <= LEASES_READ_AGAIN_MAX);
+        let has_few_leases =
+            self.position(|position| position.leases.len() <= LEASES_READ_AGAIN_MAX);
         let keys = self.synchronize(if has_few_leases { Depth::Ttls } else { Depth::Details });
         let users = async {
             match self.source().protocol {
@@ -77,7 +80,9 @@ impl Driver<'_> {
 /// Aborts each switch that takes too long, whatever the rest of the driver is waiting for.
 pub(super) async fn abort_if_slow(node: &NodeHandle, following: &SourceState) {
     let holding = |view: &KeyspaceView| {
-        view.source().filter(|it| it.stage.is_switching()).map(|it| (it.id, it.switches))
+        view.source()
+            .filter(|migration| migration.stage.is_switching())
+            .map(|migration| (migration.id, migration.switches))
     };
     loop {
         let (id, switch) = node.wait_for_view(holding).await;
@@ -86,7 +91,8 @@ pub(super) async fn abort_if_slow(node: &NodeHandle, following: &SourceState) {
         let limit =
             if is_early { Duration::from_millis(node.random_id() as u64 % 20) } else { HOLD_MAX };
         if until(&**node.clock(), node.now() + limit, ended).await.is_none() {
-            let problem = following.read(|it| it.problem.clone().or(it.progress.clone()));
+            let problem =
+                following.read(|report| report.problem.clone().or(report.progress.clone()));
             let (keyspace, problem) = (report::name(node), problem.unwrap_or_default());
             tracing::warn!(
                 keyspace,

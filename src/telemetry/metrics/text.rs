@@ -319,13 +319,18 @@ fn snapshots(
 ) {
     type Value = fn(&Snapshots) -> u64;
     let families: [(&str, Type, &str, Value); 3] = [
-        ("success", Type::Counter, "Number of completed Raft snapshot transfers.", |it| {
-            it.succeeded
+        ("success", Type::Counter, "Number of completed Raft snapshot transfers.", |snapshots| {
+            snapshots.succeeded
         }),
-        ("failures", Type::Counter, "Number of failed Raft snapshot transfers.", |it| it.failed),
-        ("inflights_total", Type::Gauge, "Number of Raft snapshot transfers in progress.", |it| {
-            it.under_way.len() as u64
+        ("failures", Type::Counter, "Number of failed Raft snapshot transfers.", |snapshots| {
+            snapshots.failed
         }),
+        (
+            "inflights_total",
+            Type::Gauge,
+            "Number of Raft snapshot transfers in progress.",
+            |snapshots| snapshots.under_way.len() as u64,
+        ),
     ];
     for (what, kind, help, value) in families {
         let name = format!("snapshot_{direction}_{what}");

@@ -180,7 +180,7 @@ fn history(text: &str) -> Result<History, String> {
     };
     // Reject `0s` and `0revisions`. They look like "keep no history", but a retention of 0 means
     // "use the server's `--auto-compaction-retention`", which may keep all history.
-    let parsed = parsed.filter(|it| text == "0" || it.ms > 0 || it.revisions > 0);
+    let parsed = parsed.filter(|history| text == "0" || history.ms > 0 || history.revisions > 0);
     parsed.ok_or_else(|| {
         "expected how much history to keep: a duration such as 1h, a count such as \
          1000revisions, `all` (keep all history), \
@@ -265,8 +265,8 @@ impl Keyspace {
                     watchers,
                     requests_per_second,
                     bytes_per_second,
-                    history_ms: history.map(|it| it.ms),
-                    history_revisions: history.map(|it| it.revisions),
+                    history_ms: history.map(|history| history.ms),
+                    history_revisions: history.map(|history| history.revisions),
                 });
                 let request =
                     pb::KeyspaceChangeRequest { name: name.clone(), limits, ..Default::default() };

@@ -147,7 +147,7 @@ impl Cluster {
                 .await?
                 .keyspaces
                 .pop()
-                .and_then(|it| it.placement)
+                .and_then(|keyspace| keyspace.placement)
                 .unwrap_or_default();
             let is_placed =
                 it.homes.len() as u64 == it.copies && (it.pins.is_empty() || it.pins == it.homes);

@@ -165,8 +165,8 @@ impl NewKeyspace {
         let source = wal.open(file)?;
         source.verify_checksum()?;
         let name = &self.name;
-        let has_namesake = source.missing()?.iter().any(|it| it.name == *name)
-            || source.keyspaces()?.iter().skip(1).any(|it| it.info.name == *name);
+        let has_namesake = source.missing()?.iter().any(|keyspace| keyspace.name == *name)
+            || source.keyspaces()?.iter().skip(1).any(|summary| summary.info.name == *name);
         if from.is_none() && has_namesake {
             return Err(format!(
                 "{} contains both the default keyspace and a keyspace named {name}. Choose which \
@@ -179,12 +179,15 @@ impl NewKeyspace {
         let is_wanted = |group, name: &str| {
             name == from || (group == GroupId::ROOT && from == DEFAULT_KEYSPACE)
         };
-        let found = source.keyspaces()?.into_iter().find(|it| is_wanted(it.group, &it.info.name));
+        let found = source
+            .keyspaces()?
+            .into_iter()
+            .find(|summary| is_wanted(summary.group, &summary.info.name));
         let Some(keyspace) = found else {
             let missing = source.missing()?.into_iter().find(|keyspace| keyspace.name == from);
             let why = missing.map_or(
                 "run `snapshot status --keyspaces` to list the keyspaces in the file".into(),
-                |it| it.reason,
+                |keyspace| keyspace.reason,
             );
             return Err(format!("{} has no keyspace {from}: {why}", file.display()).into());
         };

@@ -101,7 +101,8 @@ impl Replace {
                 // No member has this name. Fail instead of adding a member, because the name may be
                 // mistyped.
                 (None, None) if !may_add => {
-                    let names: Vec<&str> = list.members.iter().map(|it| it.name.as_str()).collect();
+                    let names: Vec<&str> =
+                        list.members.iter().map(|member| member.name.as_str()).collect();
                     return Err(format!(
                         "no member is named {name}; the members are {names:?}. If an interrupted \
                          `member replace` has already removed that member, run the command again \
@@ -214,7 +215,7 @@ async fn is_connected(ctl: &Ctl, member: &pb::Member) -> Result<bool, Failure> {
             Err("etcd and Quorate 0.1 do not support this command; use `member remove` and `member add`".to_string().into())
         }
         status => {
-            Ok(status?.into_inner().members.iter().any(|it| it.id == member.id && it.connected))
+            Ok(status?.into_inner().members.iter().any(|upgrade_member| upgrade_member.id == member.id && upgrade_member.connected))
         }
     }
 }

@@ -63,7 +63,11 @@ impl Source {
         };
         Ok(MigrationStartRequest {
             keyspace,
-            endpoints: self.source_endpoints.iter().map(|it| it.trim().to_string()).collect(),
+            endpoints: self
+                .source_endpoints
+                .iter()
+                .map(|endpoint| endpoint.trim().to_string())
+                .collect(),
             source_keyspace: self.source_keyspace.clone().unwrap_or_default(),
             all_keyspaces: self.all_keyspaces,
             user,

@@ -27,7 +27,7 @@ pub fn has_caught_up(status: &MigrationStatus) -> bool {
 
 pub fn why_behind(status: &MigrationStatus) -> String {
     let texts = [&status.progress, &status.problem];
-    texts.into_iter().find(|it| !it.is_empty()).cloned().unwrap_or_else(|| {
+    texts.into_iter().find(|text| !text.is_empty()).cloned().unwrap_or_else(|| {
         match is_following(status) {
             true => format!(
                 "{}, at revision {} of {}",
@@ -108,15 +108,15 @@ fn describe(out: &mut Printer, status: &MigrationStatus) {
 pub fn print(ctl: &Ctl, all: &[MigrationStatus], is_list: bool) -> CommandResult {
     let Some(last) = all.last() else { return Ok(()) };
     if ctl.format == Format::Json {
-        return all.iter().try_for_each(|it| ctl.print(&Renderings::of(it, &|_| {})));
+        return all.iter().try_for_each(|status| ctl.print(&Renderings::of(status, &|_| {})));
     }
     let rows: Vec<_> = all.iter().map(row).collect();
     let simple = |out: &mut Printer| match is_list {
         true => {
             out.table(&COLUMNS, &rows);
-            let is_primary = |it: &&MigrationStatus| it.phase() == MigrationPhase::Primary;
-            let first = all.iter().find(|it| !has_caught_up(it));
-            let first = first.or(all.iter().rfind(|it| !is_primary(it))).unwrap_or(last);
+            let is_primary = |status: &&MigrationStatus| status.phase() == MigrationPhase::Primary;
+            let first = all.iter().find(|status| !has_caught_up(status));
+            let first = first.or(all.iter().rfind(|status| !is_primary(status))).unwrap_or(last);
             if !first.next_step.is_empty() {
                 let (name, next) = (&first.keyspace, &first.next_step);
                 out.line(format_args!("Next for keyspace {name}: {next}"));

@@ -226,7 +226,10 @@ pub fn parse(
         let value = raw.as_bytes().splitn(2, |byte| *byte == b'=').nth(1);
         let value = value.map(|value| OsStr::from_bytes(value).to_owned());
         match name {
-            "version" if value.as_ref().and_then(|it| parse_bool(it.to_str()?)) == Some(false) => {
+            "version"
+                if value.as_ref().and_then(|argument| parse_bool(argument.to_str()?))
+                    == Some(false) =>
+            {
                 continue;
             }
             "version" => return Err(Exit::print(version())),

@@ -34,7 +34,7 @@ pub fn open(file: &ScratchFile) -> Result<Snapshot, RestoreError> {
 /// Returns the snapshot's newest key version with its value replaced by a checksum (see
 /// `source::witness`), or `None` if that version is not a put.
 pub fn newest_put(snapshot: &Snapshot) -> Result<Option<KeyValue>, RestoreError> {
-    let version = snapshot.newest_version(GroupId::ROOT)?.filter(|it| !it.key.is_empty());
+    let version = snapshot.newest_version(GroupId::ROOT)?.filter(|version| !version.key.is_empty());
     Ok(version.and_then(|version| {
         Some(witness(&KeyValue {
             value: version.value?,

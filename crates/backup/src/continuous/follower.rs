@@ -202,7 +202,8 @@ impl Destination for Follower<'_> {
     }
 
     fn idle(&self) -> Option<impl Future<Output = ()> + Send> {
-        let is_behind = |it: &Progress| it.position.server_revision > it.position.revision;
+        let is_behind =
+            |progress: &Progress| progress.position.server_revision > progress.position.revision;
         self.may_go_idle().then(|| self.wait(is_behind))
     }
 }
@@ -269,7 +270,7 @@ impl Follower<'_> {
             let probe = self.source.probe(&known).await?;
             self.check_identity(&probe)?;
             let catalogue = if has_catalogue { self.source.catalogue().await? } else { None };
-            let settings = |it: &Keyspace| (it.cluster_id, Settings::of(it));
+            let settings = |keyspace: &Keyspace| (keyspace.cluster_id, Settings::of(keyspace));
             let catalogue = catalogue.map(|all| all.iter().map(settings).collect());
             has_catalogue = catalogue.is_some();
             if known.details {
@@ -281,7 +282,7 @@ impl Follower<'_> {
                 self.update(|progress| progress.users_version = Some(poller.version));
             }
             if self.source.protocol == Protocol::Frozen
-                && probe.revision != self.get(|it| it.position.server_revision)
+                && probe.revision != self.get(|progress| progress.position.server_revision)
             {
                 probes::probe("backup/frozen-keyspace-changed");
                 return Err(Stop::Compacted);
@@ -298,7 +299,7 @@ impl Follower<'_> {
             if uploaded.is_some() || self.get(|progress| progress.base.is_some()) {
                 known.applied_index = probe.applied_index;
                 known.users_version =
-                    probe.users.as_ref().map_or(known.users_version, |it| it.version);
+                    probe.users.as_ref().map_or(known.users_version, |users| users.version);
                 known.leases_digest = probe.leases.as_ref().map_or(known.leases_digest, |it| it.0);
                 let results = ProbeResults { began, is_last, probe, catalogue, uploaded };
                 self.update(|progress| {
@@ -360,7 +361,9 @@ impl Follower<'_> {
                 if id == DEFAULT { String::new() } else { format!("keyspace {}: ", self.name) };
             journal.messages.push(format!("{name}snapshot of revision {}", base.revision));
         }
-        entries.extend(progress.anchor.filter(|it| Some(*it) != stored_anchor).map(Entry::Anchor));
+        entries.extend(
+            progress.anchor.filter(|anchor| Some(*anchor) != stored_anchor).map(Entry::Anchor),
+        );
         entries.extend(probe.users.filter(|users| *users != stored.users).map(Entry::Users));
         let has_new_leases = !progress.position.new_leases.is_empty();
         if let Some((_, leases)) = probe.leases.take() {
@@ -441,9 +444,10 @@ impl Follower<'_> {
     async fn take_base(&self) -> Result<Uploaded, Stop> {
         let shared = self.shared;
         let _permit = shared.upload_permits.acquire().await;
-        let (chain, recorded, users_version) =
-            self.get(|it| (it.chain, it.position.revision, it.users_version));
-        let (history, sequence) = shared.journal(|it, _| (it.history.clone(), it.sequence));
+        let (chain, recorded, users_version) = self
+            .get(|progress| (progress.chain, progress.position.revision, progress.users_version));
+        let (history, sequence) =
+            shared.journal(|journal, _| (journal.history.clone(), journal.sequence));
         self.liveness(|liveness| liveness.uploading_from = Some(sequence));
         let time_ms = shared.clock.wall_ms();
         let file = shared.location.scratch_file(&format!("base-{:x}", self.id));
@@ -456,7 +460,9 @@ impl Follower<'_> {
         }
         received.verify()?;
         let (meta, witness) = base::open(&file)
-            .and_then(|it| Ok((it.keyspace_meta(GroupId::ROOT)?, base::newest_put(&it)?)))
+            .and_then(|snapshot| {
+                Ok((snapshot.keyspace_meta(GroupId::ROOT)?, base::newest_put(&snapshot)?))
+            })
             .map_err(Error::from)?;
         if meta.revision < recorded {
             probes::probe("backup/outdated-base-refused");

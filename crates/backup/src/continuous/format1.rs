@@ -112,7 +112,8 @@ pub fn chains(objects: &[Object]) -> Vec<Chain<'_>> {
 /// Returns the base snapshot and the changes from which `target` is restored.
 pub fn choose(objects: &[Object], target: Target) -> Result<Chain<'_>, Error> {
     let mut chains = chains(objects);
-    let describe = |it: &Object| format!("{} (revision {})", format_time(it.time_ms()), it.last);
+    let describe =
+        |object: &Object| format!("{} (revision {})", format_time(object.time_ms()), object.last);
     let at = match target {
         Target::Latest => chains.len().checked_sub(1),
         Target::Revision(revision) => chains.iter().rposition(|chain| chain.base.last <= revision),
@@ -120,12 +121,12 @@ pub fn choose(objects: &[Object], target: Target) -> Result<Chain<'_>, Error> {
         // snapshot's name is rounded down to the second, so the snapshot may contain writes from up
         // to 999 ms later.
         Target::Time { until_ms, .. } => {
-            chains.iter().rposition(|it| it.base.time_ms() + 999 < until_ms)
+            chains.iter().rposition(|chain| chain.base.time_ms() + 999 < until_ms)
         }
     };
     let Some(at) = at else {
-        let oldest = chains.first().map(|it| {
-            format!("; the earliest time that you can restore to is {}", describe(it.base))
+        let oldest = chains.first().map(|chain| {
+            format!("; the earliest time that you can restore to is {}", describe(chain.base))
         });
         return Err(Error::Refused(format!(
             "the requested time or revision is older than every snapshot in the backup{}",
@@ -208,10 +209,10 @@ pub async fn state_to_continue(
 /// needed to restore some time after `horizon_ms`. If `is_replaced` is true, all such times can be
 /// restored from format 2 objects, so no file is kept.
 pub fn expired(objects: &[Object], horizon_ms: u64, is_replaced: bool) -> Vec<String> {
-    let bases = objects.iter().filter(|it| it.is_base && it.time_ms() <= horizon_ms);
+    let bases = objects.iter().filter(|object| object.is_base && object.time_ms() <= horizon_ms);
     let needed =
         if is_replaced { i64::MAX } else { bases.map(|base| base.last).max().unwrap_or(0) };
-    let mut expired: Vec<&Object> = objects.iter().filter(|it| it.last < needed).collect();
+    let mut expired: Vec<&Object> = objects.iter().filter(|object| object.last < needed).collect();
     expired.sort_by_key(|object| !object.is_base);
     expired.into_iter().map(|object| object.file.clone()).collect()
 }

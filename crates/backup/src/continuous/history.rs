@@ -145,7 +145,8 @@ impl History {
     /// base snapshot in format 1. A history that is being deleted has nothing to restore.
     pub fn has_base(&self) -> bool {
         let has_format2 = !self.bases.is_empty() && !self.runs.is_empty();
-        !self.is_being_deleted() && (has_format2 || self.format1.iter().any(|it| it.is_base))
+        !self.is_being_deleted()
+            && (has_format2 || self.format1.iter().any(|object| object.is_base))
     }
 
     pub fn is_being_deleted(&self) -> bool {
@@ -217,7 +218,8 @@ impl History {
                 continue;
             }
             let name = Name::Heartbeat { run: run.id }.object_name(&self.name);
-            let decode = |bytes| Heartbeat::decode(bytes).map_err(|it| Error::damaged(&name, it));
+            let decode =
+                |bytes| Heartbeat::decode(bytes).map_err(|error| Error::damaged(&name, error));
             let heartbeat = match location.read(&name).await.and_then(decode) {
                 Err(Error::Damaged(problem)) => {
                     probe("backup/heartbeat-damaged");
@@ -234,10 +236,12 @@ impl History {
                 // The heartbeat refers to a segment that was not listed. Either the segment was
                 // written after the listing, or it is lost. List again to find out.
                 let again = histories(location).await?;
-                let mut runs =
-                    again.iter().filter(|it| it.name == self.name).flat_map(|it| &it.runs);
-                let is_there = |it: &Run| it.segment(it.last()).sequence >= heartbeat.sequence;
-                if !runs.any(|it| it.id == run.id && is_there(it)) {
+                let mut runs = again
+                    .iter()
+                    .filter(|history| history.name == self.name)
+                    .flat_map(|history| &history.runs);
+                let is_there = |run: &Run| run.segment(run.last()).sequence >= heartbeat.sequence;
+                if !runs.any(|other| other.id == run.id && is_there(other)) {
                     probe("backup/newest-segment-missing");
                     run.problem = Some(missing_segment(&self.name, heartbeat.sequence).to_string());
                 }
@@ -271,9 +275,9 @@ impl History {
         // Users, leases and settings change no revision. The times then decide, provided that the
         // run's last segment was written beside another process.
         let end = run.segment(run.last()).sequence;
-        let is_concurrent = others.iter().any(|it| {
-            it.id != run.id
-                && (it.segment(0).sequence..=it.segment(it.last()).sequence).contains(&end)
+        let is_concurrent = others.iter().any(|other| {
+            other.id != run.id
+                && (other.segment(0).sequence..=other.segment(other.last()).sequence).contains(&end)
         });
         let is_newer =
             !is_ahead(&last_state, &state) && (is_ahead(&state, &last_state) || is_concurrent);

@@ -56,7 +56,7 @@ pub async fn list(location: &Location) -> Result<Vec<HistoryListing>, Error> {
                 last_revision: chain.last().last,
                 from_ms: chain.base.time_ms(),
                 until_ms: chain.last().time_ms(),
-                bytes: chain.after.iter().fold(chain.base.bytes, |sum, it| sum + it.bytes),
+                bytes: chain.after.iter().fold(chain.base.bytes, |sum, object| sum + object.bytes),
             });
         }
         match describe(location, &mut history, &mut listing).await {
@@ -101,7 +101,9 @@ async fn describe(
         }
     }
     listing.outages = timeline.outages;
-    listing.outages.retain(|it| it.until_ms.saturating_sub(it.from_ms) > millis(TOLERANCE));
+    listing
+        .outages
+        .retain(|outage| outage.until_ms.saturating_sub(outage.from_ms) > millis(TOLERANCE));
     let segments = history.segments().into_iter().map(|(name, bytes)| (name.from_ms, bytes));
     let sizes: Vec<_> =
         segments.chain(history.bases.iter().map(|(it, bytes)| (it.1.time_ms, *bytes))).collect();
@@ -138,8 +140,8 @@ async fn describe(
 
 /// Returns the default keyspace's revision in `state` if it is restored from `base`, and else 0.
 fn revision_from(state: &State, base: Base) -> i64 {
-    let default = state.keyspaces.get(&DEFAULT).filter(|it| it.base == Some(base));
-    default.map_or(0, |it| it.revision)
+    let default = state.keyspaces.get(&DEFAULT).filter(|state| state.base == Some(base));
+    default.map_or(0, |state| state.revision)
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

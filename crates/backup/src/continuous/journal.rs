@@ -185,7 +185,7 @@ impl Journal {
         (self.from_ms, self.newest_ms) = (now.wall_ms, now.wall_ms);
         self.liveness
             .values_mut()
-            .for_each(|it| it.confirmed_ms = it.confirmed_ms.min(now.wall_ms));
+            .for_each(|follower| follower.confirmed_ms = follower.confirmed_ms.min(now.wall_ms));
     }
 
     pub fn record(&mut self, keyspace: u64, entry: Entry, now: Now) {
@@ -229,7 +229,7 @@ impl Journal {
         // keyspace's backup is up to date.
         let default = self.state.keyspaces.get(&DEFAULT);
         let was_covered = default.is_some_and(|default| default.stall.is_none());
-        let listed_before = self.liveness.get(&DEFAULT).map_or(probed, |it| it.probed);
+        let listed_before = self.liveness.get(&DEFAULT).map_or(probed, |follower| follower.probed);
         for (id, settings) in listed {
             if self.state.keyspaces.get(&id).map(|known| &known.settings) == Some(&settings) {
                 continue;
@@ -301,8 +301,8 @@ impl Journal {
     /// If the pending records hold data, marks the keyspaces that may be from another history than
     /// that data.
     fn mark_unmatched(&mut self, now: Now) {
-        let has_no_data = |it: &Record| {
-            matches!(it.entry, Some(Entry::Stalled(_) | Entry::Covered(()) | Entry::Anchor(_)))
+        let has_no_data = |record: &Record| {
+            matches!(record.entry, Some(Entry::Stalled(_) | Entry::Covered(()) | Entry::Anchor(_)))
         };
         if self.pending.iter().all(has_no_data) {
             return;
@@ -310,7 +310,7 @@ impl Journal {
         let unmatched = self.liveness.iter().filter(|(_, liveness)| liveness.is_unmatched);
         for id in unmatched.map(|(id, _)| *id).collect::<Vec<_>>() {
             let stall = self.state.keyspaces[&id].stall.clone();
-            if let Some(mut stall) = stall.filter(|it| !it.reason.ends_with(UNMATCHED)) {
+            if let Some(mut stall) = stall.filter(|stall| !stall.reason.ends_with(UNMATCHED)) {
                 probe("backup/unmatched-keyspace-marked");
                 stall.reason.push_str(UNMATCHED);
                 self.record(id, Entry::Stalled(stall), now);
@@ -346,11 +346,11 @@ impl Journal {
     /// Marks every keyspace as stalled (not up to date) whose backup has not been confirmed as up
     /// to date within `TOLERANCE`.
     pub fn expire(&mut self, now: Now) {
-        let is_expired = |it: &FollowerStatus| now.mono - it.probed > TOLERANCE;
+        let is_expired = |follower: &FollowerStatus| now.mono - follower.probed > TOLERANCE;
         // If the whole cluster is unreachable, mark all keyspaces as stalled as soon as one has
         // timed out. Their backups then end at about the same time, which a restore accepts as one
         // complete state.
-        let is_unreachable = self.liveness.values().all(|it| it.failures > 0);
+        let is_unreachable = self.liveness.values().all(|follower| follower.failures > 0);
         let all = is_unreachable && self.liveness.values().any(is_expired);
         self.stall(|liveness| all || is_expired(liveness), now);
     }
@@ -358,7 +358,7 @@ impl Journal {
     /// Marks keyspace `id` as stalled if its backup has not been confirmed as up to date within
     /// `TOLERANCE`.
     pub fn expire_one(&mut self, id: u64, now: Now) {
-        if self.liveness.get(&id).is_some_and(|it| now.mono - it.probed > TOLERANCE) {
+        if self.liveness.get(&id).is_some_and(|follower| now.mono - follower.probed > TOLERANCE) {
             self.stall_one(id, now);
         }
     }

@@ -119,10 +119,14 @@ async fn named_keyspaces(location: &Location, history: &History) -> Result<Vec<S
         let stored = keyspaces.into_iter().filter(|(id, it)| *id != DEFAULT && it.base.is_some());
         names.extend(stored.map(|(_, it)| it.settings.name));
     }
-    if let Some(newest) = history.format1.iter().rfind(|it| it.is_base) {
+    if let Some(newest) = history.format1.iter().rfind(|object| object.is_base) {
         let file = location.download_base(&newest.object_name(&history.name), newest.last).await?;
         let listed = base::open(&file)?.listed()?.into_values();
-        names.extend(listed.filter(|it| it.phase != Phase::Loading).map(|it| it.name));
+        names.extend(
+            listed
+                .filter(|keyspace| keyspace.phase != Phase::Loading)
+                .map(|keyspace| keyspace.name),
+        );
     }
     Ok(names)
 }
@@ -130,13 +134,14 @@ async fn named_keyspaces(location: &Location, history: &History) -> Result<Vec<S
 /// Returns the base snapshots of `state`, the segment with each keyspace's last change, and the
 /// segments from `pinned` on. A segment in between may hold no change of the keyspace.
 fn needed_objects(history: &History, state: &State, pinned: u64) -> Vec<String> {
-    let ranges: Vec<_> = state.keyspaces.values().filter_map(|it| it.needed_segments()).collect();
+    let ranges: Vec<_> =
+        state.keyspaces.values().filter_map(|state| state.needed_segments()).collect();
     let mut segments = history.segments();
     segments.retain(|(it, _)| {
         it.sequence >= pinned || ranges.iter().any(|range| *range.end() == it.sequence)
     });
     let bases = state.keyspaces.iter().filter_map(|(id, it)| history.base_object(*id, it.base?));
-    bases.chain(history.segment_objects(&segments)).map(|it| it.name).collect()
+    bases.chain(history.segment_objects(&segments)).map(|object| object.name).collect()
 }
 
 /// Deletes a whole history. A marker hides it from readers meanwhile, so that an interrupted
@@ -176,14 +181,14 @@ async fn delete(location: &Location, names: Vec<String>) -> Result<(), Error> {
 /// Returns the names of all objects in `history`, base snapshots first. Readers of format 1 do
 /// not know the marker of `delete_history`, but ignore a history without base snapshots.
 fn all_objects(history: &History) -> Vec<String> {
-    let old = |is_base| history.format1.iter().filter(move |it| it.is_base == is_base);
+    let old = |is_base| history.format1.iter().filter(move |object| object.is_base == is_base);
     let bases = history.bases.keys().map(|&(keyspace, base)| Name::Base { keyspace, base });
     let rest = (history.segments().into_iter().map(|(name, _)| Name::Segment(name)))
         .chain(history.heartbeats.iter().map(|&run| Name::Heartbeat { run }))
         .chain(history.horizons.iter().map(|&time_ms| Name::Horizon { time_ms }));
-    let files = (old(true).map(|it| it.file.clone()))
+    let files = (old(true).map(|object| object.file.clone()))
         .chain(bases.chain(rest).map(|name| name.file()))
-        .chain(old(false).map(|it| it.file.clone()));
+        .chain(old(false).map(|object| object.file.clone()));
     files.map(|file| format!("{}/{file}", history.name)).collect()
 }
 
@@ -214,9 +219,9 @@ async fn expired_objects(
     let first_sequence = oldest.iter().map(|(sequence, _)| *sequence).min().unwrap_or(0);
     let is_base_needed = |keyspace: u64, base: Base| {
         oldest.iter().any(|(sequence, state)| match state.keyspaces.get(&keyspace) {
-            Some(state) => state.base.is_none_or(|it| match base.chain == it.chain {
-                true => base >= it,
-                false => base.sequence >= it.sequence,
+            Some(state) => state.base.is_none_or(|other| match base.chain == other.chain {
+                true => base >= other,
+                false => base.sequence >= other.sequence,
             }),
             None => base.sequence >= *sequence,
         })
@@ -248,7 +253,7 @@ async fn expired_objects(
         let before = names.len();
         names.extend(
             expired
-                .filter(|it| !needed.iter().any(|range| range.contains(&it.sequence)))
+                .filter(|name| !needed.iter().any(|range| range.contains(&name.sequence)))
                 .map(Name::Segment),
         );
         if names.len() - before == run.segments.len() && history.heartbeats.contains(&run.id) {

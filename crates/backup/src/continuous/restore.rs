@@ -48,7 +48,7 @@ pub(super) async fn choose_history(
             // Two processes that start together can each begin a history, and the one that began
             // later may have been abandoned.
             if let Some(other) =
-                all.iter().find(|it| matches(it) && it.until_ms() > history.until_ms())
+                all.iter().find(|other| matches(other) && other.until_ms() > history.until_ms())
             {
                 return Err(Error::Refused(format!(
                     "the cluster's newest history is {}, but {} was written to more recently; choose one with --history",
@@ -114,9 +114,11 @@ pub(super) async fn prepare_in(
             }
         }
     };
-    let default = prepared.report.keyspaces.iter().find(|it| it.name == DEFAULT_KEYSPACE);
+    let default = prepared.report.keyspaces.iter().find(|report| report.name == DEFAULT_KEYSPACE);
     let in_format1 = history.format1.iter().map(|object| object.last).max().unwrap_or(0);
-    if selection.target == Target::Latest && default.is_some_and(|it| it.revision < in_format1) {
+    if selection.target == Target::Latest
+        && default.is_some_and(|report| report.revision < in_format1)
+    {
         prepared.report.warnings.push(format!(
             "the backup also holds revision {in_format1} of the default keyspace, which is newer \
              than the restored revision but was saved by an earlier release of Quorate. To restore \
@@ -125,7 +127,9 @@ pub(super) async fn prepare_in(
     }
     if selection.history.is_none() && selection.cluster_id.is_some() {
         let mut others = histories(location).await?;
-        others.retain(|it| it.cluster_id() == history.cluster_id() && it.name != history.name);
+        others.retain(|other| {
+            other.cluster_id() == history.cluster_id() && other.name != history.name
+        });
         if others.iter().any(History::has_base) {
             let warning = "this cluster also has older backup histories (separate timelines, such \
                 as the one before a restore). To restore from one of them, use --history";
@@ -171,7 +175,7 @@ async fn at_time(
     };
     let timeline = history.timeline(location, selection.keyspace.as_deref(), overlaps).await?;
     let spans =
-        timeline.covered.iter().filter(|it| it.from_ms <= until_ms && it.until_ms >= from_ms);
+        timeline.covered.iter().filter(|span| span.from_ms <= until_ms && span.until_ms >= from_ms);
     if let Some((time_ms, run)) = spans.map(|span| (span.until_ms.min(until_ms), span.run)).max() {
         return history.at_time(location, &history.runs[run], time_ms).await.map(Some);
     }
@@ -180,7 +184,7 @@ async fn at_time(
     for run in history.runs.iter().rev().filter(|run| overlaps(run)) {
         let point = history.at_time(location, run, until_ms.min(run.until_ms)).await?;
         let has_keyspace =
-            selection.keyspace.as_ref().is_none_or(|it| point.state.find(it).is_some());
+            selection.keyspace.as_ref().is_none_or(|keyspace| point.state.find(keyspace).is_some());
         if has_keyspace && point.state.keyspaces.values().any(KeyspaceState::is_covered) {
             probe("backup/partly-covered-time-chosen");
             return Ok(Some(point));
@@ -197,8 +201,10 @@ async fn nearest(
     time_ms: u64,
 ) -> Result<String, Error> {
     let covered = history.timeline(location, only, |_| true).await?.covered;
-    let before = covered.iter().map(|it| (it.until_ms, it.run)).filter(|it| it.0 <= time_ms).max();
-    let after = covered.iter().map(|it| (it.from_ms, it.run)).filter(|it| it.0 > time_ms).min();
+    let before =
+        covered.iter().map(|span| (span.until_ms, span.run)).filter(|it| it.0 <= time_ms).max();
+    let after =
+        covered.iter().map(|span| (span.from_ms, span.run)).filter(|it| it.0 > time_ms).min();
     let mut states = Vec::new();
     for (time_ms, run) in before.into_iter().chain(after) {
         let state = history.at_time(location, &history.runs[run], time_ms).await?.state;
@@ -225,8 +231,8 @@ async fn not_found(
     let name = only.unwrap_or(DEFAULT_KEYSPACE);
     let Some(last) = history.last_point(location, (name, None), only).await? else {
         let state = history.latest(location).await?.unwrap_or_default();
-        let stored = state.keyspaces.values().filter(|it| it.base.is_some());
-        let names: Vec<&str> = stored.map(|it| &*it.settings.name).collect();
+        let stored = state.keyspaces.values().filter(|state| state.base.is_some());
+        let names: Vec<&str> = stored.map(|state| &*state.settings.name).collect();
         return Ok(Error::Refused(match names.is_empty() {
             true => format!(
                 "backup history {} has no base snapshot yet, so there is nothing to restore",
@@ -271,9 +277,10 @@ fn coverage_problems(point: &Point, selection: &Selection) -> Vec<(String, bool)
     let subject = point.state.find(only.unwrap_or(DEFAULT_KEYSPACE)).map(|(_, keyspace)| keyspace);
     let is_any_covered = keyspaces().any(KeyspaceState::is_covered);
     let newest_ms =
-        keyspaces().filter_map(|it| Some(it.stall.as_ref()?.since_ms)).max().unwrap_or(0);
+        keyspaces().filter_map(|state| Some(state.stall.as_ref()?.since_ms)).max().unwrap_or(0);
     let mut found = Vec::new();
-    for keyspace in keyspaces().filter(|it| only.is_none_or(|name| it.settings.name == name)) {
+    for keyspace in keyspaces().filter(|state| only.is_none_or(|name| state.settings.name == name))
+    {
         let (name, Some(stall)) = (&keyspace.settings.name, &keyspace.stall) else { continue };
         if keyspace.base.is_none() {
             probe("backup/keyspace-without-base-reported");
@@ -412,7 +419,7 @@ async fn download(
             base_revision: base.revision,
         });
     }
-    report.time_ms = report.keyspaces.iter().map(|it| it.time_ms).max().unwrap_or(0);
+    report.time_ms = report.keyspaces.iter().map(|report| report.time_ms).max().unwrap_or(0);
 
     let mut spool = Spool::create(location)?;
     let mut unreadable = None;
@@ -471,7 +478,9 @@ pub(super) async fn download_format1(
     let mut listed = snapshot.listed()?;
     listed.insert(GroupId::ROOT, default);
     let (only, replicas) = (selection.keyspace.as_deref(), snapshot.replicas()?);
-    listed.retain(|_, it| it.phase != Phase::Loading && only.is_none_or(|name| it.name == name));
+    listed.retain(|_, keyspace| {
+        keyspace.phase != Phase::Loading && only.is_none_or(|name| keyspace.name == name)
+    });
     let mut report = Report { history: history.name.clone(), ..Report::default() };
     let mut parts = Vec::new();
     for (group, info) in listed {
@@ -488,10 +497,10 @@ pub(super) async fn download_format1(
             target,
         };
         if group == GroupId::ROOT {
-            let expected = chain
-                .after
-                .iter()
-                .map(|it| Object { name: it.object_name(&history.name), bytes: it.bytes });
+            let expected = chain.after.iter().map(|object| Object {
+                name: object.object_name(&history.name),
+                bytes: object.bytes,
+            });
             let location = &location.read_ahead(expected);
             for object in &chain.after {
                 let changes = object.changes(location, &history.name).await?;

@@ -78,7 +78,8 @@ pub async fn run(
         never = shared.keep_pruning(), if !shared.options.once => match never {},
     };
     let outcome = shared.close();
-    let bytes: usize = shared.with(|inner, _| inner.outbox.iter().map(|it| it.bytes).sum());
+    let bytes: usize =
+        shared.with(|inner, _| inner.outbox.iter().map(|segment| segment.bytes).sum());
     let timeout = FLUSH_TIMEOUT + Duration::from_secs(bytes as u64 >> 20);
     let written = until(&*shared.clock, shared.clock.now() + timeout, shared.flush()).await;
     let written = written.unwrap_or_else(|| {
@@ -108,7 +109,10 @@ impl Shared {
                 // keyspace. A failure in the default keyspace counts as a lost connection, and
                 // `keep_connected` decides when to stop reconnecting.
                 journal.liveness.get(&DEFAULT).is_some_and(|default| default.is_finished)
-                    && journal.liveness.values().all(|it| it.is_finished || it.failures >= attempts)
+                    && journal
+                        .liveness
+                        .values()
+                        .all(|follower| follower.is_finished || follower.failures >= attempts)
             };
             while !self.with(is_done) {
                 self.sleep(TICK / 5).await;
@@ -294,7 +298,9 @@ impl Shared {
         all.retain(|history| history.cluster_id() == cluster_id && !history.name.contains('/'));
         let start_secs = all.last().map_or(0, History::start_secs);
         let mut stored = None;
-        if let Some(mut history) = all.pop().filter(|it| !has_diverged && !it.is_being_deleted()) {
+        if let Some(mut history) =
+            all.pop().filter(|history| !has_diverged && !history.is_being_deleted())
+        {
             match self.stored_state(&mut history).await {
                 Ok(state) => stored = Some((history, state)),
                 Err(Error::Damaged(why)) => self.log(&format!(
@@ -333,9 +339,11 @@ impl Shared {
             return format1::state_to_continue(&self.location, &history.name, &history.format1)
                 .await;
         };
-        let sequences: BTreeSet<u64> = history.segments().iter().map(|it| it.0.sequence).collect();
+        let sequences: BTreeSet<u64> =
+            history.segments().iter().map(|segment| segment.0.sequence).collect();
         for (id, keyspace) in &mut state.keyspaces {
-            let has_base = keyspace.base.is_none_or(|it| history.bases.contains_key(&(*id, it)));
+            let has_base =
+                keyspace.base.is_none_or(|base| history.bases.contains_key(&(*id, base)));
             // Pruning deletes the expired segments in which the keyspace did not change, and another
             // process's segment may have the number of a lost one. Only the contents then tell.
             let is_complete = match keyspace.needed_segments() {

@@ -70,7 +70,8 @@ impl Inner {
     }
 
     pub fn is_verifying(&mut self, now: Now) -> bool {
-        let is_open = |journal: &Journal| journal.liveness.values().any(|it| it.is_verifying);
+        let is_open =
+            |journal: &Journal| journal.liveness.values().any(|follower| follower.is_verifying);
         let is_open = self.journal.as_ref().is_some_and(is_open);
         // The check begins once the default keyspace has caught up, which a full buffer prevents.
         let is_blocked = |journal: &Journal| {
@@ -94,7 +95,7 @@ impl Shared {
         let now = Now { mono: self.clock.now(), wall_ms: self.clock.wall_ms() };
         let mut inner = lock(&self.inner);
         let result = act(&mut inner, now);
-        let messages = inner.journal.as_mut().map(|it| std::mem::take(&mut it.messages));
+        let messages = inner.journal.as_mut().map(|journal| std::mem::take(&mut journal.messages));
         drop(inner);
         messages.iter().flatten().for_each(|message| self.log(message));
         result

@@ -43,7 +43,10 @@ impl State {
     pub fn is_covered(&self, only: Option<&str>) -> bool {
         match only {
             Some(name) => self.find(name).is_some_and(|(_, keyspace)| keyspace.is_covered()),
-            None => self.has_default_base() && self.keyspaces.values().all(|it| it.stall.is_none()),
+            None => {
+                self.has_default_base()
+                    && self.keyspaces.values().all(|state| state.stall.is_none())
+            }
         }
     }
 }

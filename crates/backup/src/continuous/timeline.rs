@@ -101,10 +101,11 @@ impl History {
                     state
                 });
                 for record in &segment.records {
-                    let Some(entry) = record.entry.as_ref().filter(|it| it.is_transition()) else {
+                    let Some(entry) = record.entry.as_ref().filter(|entry| entry.is_transition())
+                    else {
                         continue;
                     };
-                    let replaced = state.keyspaces.get(&DEFAULT).and_then(|it| it.base);
+                    let replaced = state.keyspaces.get(&DEFAULT).and_then(|state| state.base);
                     if let (Entry::Base(new), DEFAULT) = (entry, record.keyspace) {
                         let bases = &mut builder.timeline.bases;
                         if let Some(old) = replaced.and_then(|old| bases.get_mut(&old)) {
@@ -170,7 +171,8 @@ impl History {
                 let first = checkpoint.find(name).filter(|(_, it)| it.base.is_some());
                 let first = first.map(|(id, keyspace)| (id, keyspace.revision));
                 let has_transitions = range.clone().any(|at| run.segment(at).has_transitions);
-                let is_later = first.is_none_or(|(_, first)| revision.is_some_and(|it| first > it));
+                let is_later = first
+                    .is_none_or(|(_, first)| revision.is_some_and(|revision| first > revision));
                 if is_later && !has_transitions {
                     continue;
                 }
@@ -247,8 +249,12 @@ impl History {
                     last_id = Some(id);
                     let oldest =
                         if begins_chain == Some(id) { base.revision } else { keyspace.revision };
-                    let is_exact = search.revision.is_none_or(|it| it == keyspace.revision);
-                    if search.revision.is_none_or(|it| (oldest..=keyspace.revision).contains(&it)) {
+                    let is_exact =
+                        search.revision.is_none_or(|revision| revision == keyspace.revision);
+                    if search
+                        .revision
+                        .is_none_or(|revision| (oldest..=keyspace.revision).contains(&revision))
+                    {
                         let is_covered =
                             is_exact && search.revision.is_some() && state.is_covered(search.only);
                         if is_covered || !best.as_ref().is_some_and(|best| best.is_covered) {
@@ -265,7 +271,7 @@ impl History {
                     }
                 }
                 let Some(record) = next else { break };
-                let chain = state.keyspaces.get(&record.keyspace).and_then(|it| it.chain());
+                let chain = state.keyspaces.get(&record.keyspace).and_then(|state| state.chain());
                 begins_chain = match &record.entry {
                     Some(Entry::Base(new)) if chain != Some(new.base.chain) => {
                         Some(record.keyspace)
@@ -330,7 +336,7 @@ impl TimelineBuilder<'_> {
         // An `Outage` records that one keyspace's backup failed while the cluster was reachable. If
         // the default keyspace's backup is not up to date, the whole cluster was unreachable, so
         // record no outages.
-        let is_connected = state.keyspaces.get(&DEFAULT).is_some_and(|it| it.is_covered());
+        let is_connected = state.keyspaces.get(&DEFAULT).is_some_and(|state| state.is_covered());
         let stall = |id: &u64| state.keyspaces.get(id)?.stall.as_ref().filter(|_| is_connected);
         let ended = self.stalls.extract_if(.., |id, _| stall(id).is_none());
         self.timeline

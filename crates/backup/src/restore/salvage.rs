@@ -143,7 +143,7 @@ pub fn salvage_all(
     paths: &[SalvagePaths],
     at_damaged_entry: AtDamagedEntry,
 ) -> Result<Salvaged, RestoreError> {
-    let open = |it: &SalvagePaths| Directory::open(disk, &it.store, &it.wal_dir);
+    let open = |paths: &SalvagePaths| Directory::open(disk, &paths.store, &paths.wal_dir);
     let dirs = paths.iter().map(open).collect::<Result<Vec<_>, _>>()?;
     let cluster = |dir: &Directory| dir.store.identity().cluster;
     if let Some(other) = dirs.iter().find(|dir| cluster(dir) != cluster(&dirs[0])) {
@@ -215,7 +215,7 @@ impl Directory {
             )));
         }
         let wal = OpenWal::open(disk, wal_dir);
-        if wal.as_ref().is_ok_and(|it| !it.belongs_to(&store)) {
+        if wal.as_ref().is_ok_and(|wal| !wal.belongs_to(&store)) {
             probe("restore/salvage-refuses-foreign-wal");
             return Err(RestoreError::NoSource(format!(
                 "the WAL in {} does not belong to {}; pass that member's --wal-dir, or an empty directory if its WAL is lost",
@@ -226,11 +226,11 @@ impl Directory {
         // If the newest checkpoint is damaged, the previous checkpoint may still be intact, because it
         // refers to partly different pages. Start from the previous checkpoint if it is intact and the
         // WAL has every entry since.
-        if wal.as_ref().is_ok_and(|it| it.damaged.is_empty())
+        if wal.as_ref().is_ok_and(|wal| wal.damaged.is_empty())
             && !is_intact
             && let Ok(Some(older)) = Store::open_older_to_read(disk.clone(), path, options)
             && older.verify()?.is_clean()
-            && wal.as_ref().is_ok_and(|it| it.bridges(&older, &store))
+            && wal.as_ref().is_ok_and(|wal| wal.bridges(&older, &store))
         {
             probe("restore/salvage-uses-older-checkpoint");
             store = older;
@@ -242,7 +242,7 @@ impl Directory {
 /// Returns whether a majority of each group's voters have a WAL that is readable to its end. The
 /// other WALs then hold no acknowledged write that these lack.
 fn has_quorum_of_wals(dirs: &[Directory], source: &StoreSource) -> bool {
-    let whole = dirs.iter().filter(|dir| dir.wal.as_ref().is_ok_and(|it| !it.has_invalid_tail));
+    let whole = dirs.iter().filter(|dir| dir.wal.as_ref().is_ok_and(|wal| !wal.has_invalid_tail));
     let whole: Vec<_> = whole.map(|dir| dir.store.identity().node).collect();
     source.applier().groups().all(|group| {
         let voters = &source.meta(group).conf.voters;
@@ -277,7 +277,7 @@ fn replay(
 
 fn name_of(source: &StoreSource, group: GroupId) -> String {
     let root = source.applier().root();
-    root.catalogue.groups.get(&group).map_or(DEFAULT_KEYSPACE, |it| &it.keyspace.name).into()
+    root.catalogue.groups.get(&group).map_or(DEFAULT_KEYSPACE, |entry| &entry.keyspace.name).into()
 }
 
 /// Creates a store at `scratch`, and copies the undamaged data of the store `from` into it. Gaps

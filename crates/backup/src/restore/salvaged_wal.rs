@@ -73,7 +73,11 @@ impl OpenWal {
     /// Returns this WAL's copy of an entry that is damaged in another WAL, if the copy is intact.
     fn copy_of(&self, &DamagedEntry { group, index, term, .. }: &DamagedEntry) -> Option<Entry> {
         self.logs.get(&group).filter(|log| log.start.0 < index && index <= log.last)?;
-        self.wal.read(group, index, index, REPLAY_BYTES).ok()?.pop().filter(|it| it.term == term)
+        self.wal
+            .read(group, index, index, REPLAY_BYTES)
+            .ok()?
+            .pop()
+            .filter(|entry| entry.term == term)
     }
 }
 
@@ -97,7 +101,8 @@ pub(super) fn replay_logs(
         let (wal, log) = logs[at];
         logs.drain(..=at);
         let applied = source.meta(group).applied;
-        let mut damaged = wal.damaged.iter().filter(|it| it.group == group && it.index > applied);
+        let mut damaged =
+            wal.damaged.iter().filter(|entry| entry.group == group && entry.index > applied);
         loop {
             let damage = damaged.next();
             let end = damage.map_or(log.last, |it| it.index.prev());

@@ -139,20 +139,20 @@ impl StoreSource {
             match logs.get(&group) {
                 Some(log) if continues(log, &before) => {
                     // The last write before a crash may be torn. Any other damage fails the read.
-                    let torn = damaged.iter().find(|it| {
-                        it.group == group && !it.was_synced && it.index > before.applied
+                    let torn = damaged.iter().find(|entry| {
+                        entry.group == group && !entry.was_synced && entry.index > before.applied
                     });
                     if torn.is_some() {
                         probe("restore/torn-entry-skipped");
                     }
                     let last = torn.map_or(log.last, |it| it.index.prev());
-                    self.warnings.extend(torn.map(|it| {
+                    self.warnings.extend(torn.map(|damaged_entry| {
                         format!(
                             "the last write to the WAL is incomplete, so the restore of one \
                              keyspace (internal ID {group}) stops before Raft log entry {}. If the \
                              member lost power, this is harmless. If it did not, the disk may be \
                              faulty, and the restore may lack acknowledged writes",
-                            it.index
+                            damaged_entry.index
                         )
                     }));
                     while self.meta(group).applied < last {
@@ -205,7 +205,8 @@ impl StoreSource {
     pub(super) fn set_timestamp_from(&mut self, disk: &Arc<dyn Disk>, store: &Path, dir: &Path) {
         let segments = disk.list(dir).into_iter().flatten().filter(|name| name.ends_with(".wal"));
         let files = segments.map(|name| dir.join(name)).chain([store.to_path_buf()]);
-        self.timestamp = files.filter_map(|it| modified(disk, &it)).max_by_key(|time| time.unix_ms);
+        self.timestamp =
+            files.filter_map(|path| modified(disk, &path)).max_by_key(|time| time.unix_ms);
     }
 
     pub(super) fn apply(&mut self, group: GroupId, entries: &[Entry]) -> Result<(), StorageError> {
@@ -293,7 +294,7 @@ impl StoreSource {
             return "the keyspace's restore had not finished".into();
         }
         let (root, node) = (self.applier.root(), self.applier.store().identity().node);
-        match listed.placement.as_ref().filter(|it| !it.homes.contains(&node)) {
+        match listed.placement.as_ref().filter(|placement| !placement.homes.contains(&node)) {
             Some(placement) => format!("its replicas are on {}", root.names_of(&placement.homes)),
             None => "the member's replica was incomplete".into(),
         }

@@ -104,13 +104,20 @@ impl Entry {
             // the first member, which is in the database from the start.
             return self.index > 1;
         }
-        let is_housekeeping = Request::decode(self.data.clone()).is_ok_and(|it| {
-            matches!(&it.v2_method[..], b"QGET" | b"SYNC")
-                || &it.v2_method[..] == b"PUT" && it.v2_path.starts_with(b"/0/")
+        let is_housekeeping = Request::decode(self.data.clone()).is_ok_and(|request| {
+            matches!(&request.v2_method[..], b"QGET" | b"SYNC")
+                || &request.v2_method[..] == b"PUT" && request.v2_path.starts_with(b"/0/")
         });
-        let is_read = ReadRequest::decode(self.data.clone()).is_ok_and(|it| {
-            let reads = [it.authenticate, it.get_user, it.list_users, it.list_roles, it.get_role];
-            it.alarm.is_some_and(|alarm| alarm.action == 0) || reads.iter().any(Option::is_some)
+        let is_read = ReadRequest::decode(self.data.clone()).is_ok_and(|request| {
+            let reads = [
+                request.authenticate,
+                request.get_user,
+                request.list_users,
+                request.list_roles,
+                request.get_role,
+            ];
+            request.alarm.is_some_and(|alarm| alarm.action == 0)
+                || reads.iter().any(Option::is_some)
         });
         !(self.data.is_empty() || is_housekeeping || is_read)
     }

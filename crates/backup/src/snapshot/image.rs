@@ -179,7 +179,7 @@ impl Image {
             // from a deposed leader.
             let has_it = |store: &StoreSource| {
                 let root = store.applier().root();
-                let name = root.catalogue.groups.get(&group).map(|it| &it.keyspace.name);
+                let name = root.catalogue.groups.get(&group).map(|entry| &entry.keyspace.name);
                 name == Some(&listed.keyspace.name) && store.view(group).is_some()
             };
             match newest(group, &has_it).and_then(|(at, store)| Some((at, store.view(group)?))) {

@@ -46,7 +46,7 @@ impl Snapshot {
             // because etcd's compaction may have removed a later tombstone.
             revision: newest.max(compact_revision),
             compact_revision,
-            leases: self.leases(group)?.iter().map(|it| (it.id, it.ttl_seconds)).collect(),
+            leases: self.leases(group)?.iter().map(|lease| (lease.id, lease.ttl_seconds)).collect(),
             users: self.users(group)?,
         })
     }

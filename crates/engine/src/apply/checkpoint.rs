@@ -288,7 +288,7 @@ impl<M: StateMachine> Applier<M> {
         debug_assert!(
             self.groups
                 .values()
-                .map(|it| M::Extension::data_version(&it.machine))
+                .map(|state| M::Extension::data_version(&state.machine))
                 .chain([self.root.version])
                 .all(|version| version.store_format() <= self.store.format()),
             "a release that cannot read this checkpoint could open it"
@@ -345,8 +345,8 @@ impl<M: StateMachine> Applier<M> {
         debug_assert!(
             self.pending_snapshots[..running.pending_snapshots].iter().all(|(group, snapshot)| {
                 let stored = self.store.metas_of(*group).0;
-                let stored = stored.and_then(|it| GroupMeta::decode(&it, &self.path).ok());
-                stored.is_some_and(|it| it.applied >= snapshot.index)
+                let stored = stored.and_then(|stored| GroupMeta::decode(&stored, &self.path).ok());
+                stored.is_some_and(|meta| meta.applied >= snapshot.index)
             }),
             "a snapshot is reported as durable, but is not in the checkpoint"
         );

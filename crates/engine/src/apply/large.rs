@@ -156,13 +156,13 @@ impl<M: StateMachine> Applier<M> {
                 .groups
                 .get(&group)
                 .and_then(|state| state.unfinished.as_ref())
-                .is_some_and(|it| it.awaits_space)
+                .is_some_and(|unfinished| unfinished.awaits_space)
     }
 
     /// Tries again to spill the commands that are waiting for disk space.
     pub(crate) fn retry_spills(&mut self) -> Result<(), StorageError> {
         let waiting: Vec<_> =
-            self.unfinished.iter().copied().filter(|it| self.awaits_space(*it)).collect();
+            self.unfinished.iter().copied().filter(|group| self.awaits_space(*group)).collect();
         waiting.into_iter().try_for_each(|group| self.end_step(group, u64::MAX))
     }
 

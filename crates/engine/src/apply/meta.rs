@@ -37,7 +37,12 @@ impl GroupMeta {
     /// If `node` has hosted the group since the group was created, the replica starts from the
     /// group's initial state, at `BOOT_INDEX`. Otherwise it starts empty and needs a Raft snapshot.
     pub fn born(listed: &CatalogueEntry, node: NodeId) -> GroupMeta {
-        if !listed.placement.as_ref().map_or(&*listed.born, |it| &it.natives).contains(&node) {
+        if !listed
+            .placement
+            .as_ref()
+            .map_or(&*listed.born, |placement| &placement.natives)
+            .contains(&node)
+        {
             return GroupMeta::default();
         }
         let start = (BOOT_INDEX, BOOT_TERM);

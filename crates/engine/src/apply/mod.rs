@@ -318,7 +318,7 @@ impl<M: StateMachine> Applier<M> {
         trees: Vec<Tree>,
     ) -> Result<M, StorageError> {
         let listed = self.root.catalogue.groups.get(&group);
-        let name = listed.map_or(ROOT_GROUP_NAME, |it| &it.keyspace.name);
+        let name = listed.map_or(ROOT_GROUP_NAME, |entry| &entry.keyspace.name);
         let replica = Replica {
             group,
             name,
@@ -498,7 +498,7 @@ impl<M: StateMachine> Applier<M> {
             return Ok(None);
         }
         debug_assert!(
-            self.meta(group).map(|it| it.applied).max(self.quarantines.published(group))
+            self.meta(group).map(|meta| meta.applied).max(self.quarantines.published(group))
                 <= Some(meta.index),
             "a snapshot takes group {group} back"
         );

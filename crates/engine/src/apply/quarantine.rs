@@ -102,7 +102,7 @@ impl<M: StateMachine> Quarantines<M> {
     /// If the group is quarantined, returns the applied index of the last view that was published
     /// to its readers.
     pub fn published(&self, group: GroupId) -> Option<LogIndex> {
-        self.groups.get(&group).map(|it| it.published)
+        self.groups.get(&group).map(|quarantined| quarantined.published)
     }
 
     /// Ends the group's quarantine. Returns the replies that the group was holding back until its
@@ -238,8 +238,9 @@ impl<M: StateMachine> Applier<M> {
         group: GroupId,
         entries: &[Entry],
     ) -> Result<Option<AppliedBatch<M>>, StorageError> {
-        let is_possible =
-            |it: &&mut Quarantined<M>| it.can_reopen && self.checkpoints >= it.reopen_after;
+        let is_possible = |quarantined: &&mut Quarantined<M>| {
+            quarantined.can_reopen && self.checkpoints >= quarantined.reopen_after
+        };
         let Some(quarantined) = self.quarantines.groups.get_mut(&group).filter(is_possible) else {
             probe("repair/reopening-refused");
             return Ok(None);
@@ -268,7 +269,10 @@ impl<M: StateMachine> Applier<M> {
                 applied.next(),
                 published,
             ));
-            self.quarantines.groups.entry(group).and_modify(|it| it.replay = Some(replay));
+            self.quarantines
+                .groups
+                .entry(group)
+                .and_modify(|quarantined| quarantined.replay = Some(replay));
             return Ok(None);
         }
         debug_assert_eq!(

@@ -92,7 +92,7 @@ impl<M: StateMachine> Applier<M> {
         self.opener.retain(&|group| {
             let (newest, older) = self.store.metas_of(group);
             let stored = newest.into_iter().chain(older);
-            let stored = stored.map(|it| GroupMeta::decode(&it, &self.path).ok());
+            let stored = stored.map(|stored| GroupMeta::decode(&stored, &self.path).ok());
             let loaded = groups.get(&group).map(|state| Some(state.meta.clone()));
             let installed = stored.chain(loaded).map(|meta| Some(meta?.installed.0));
             installed.collect::<Option<_>>().filter(|_| !quarantined(group))

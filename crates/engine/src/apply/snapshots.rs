@@ -70,7 +70,7 @@ impl Offered {
     /// Returns whether the follower `to` can get the chunk that `fetch` asks for.
     fn serves(&self, to: NodeId, fetch: &SnapshotFetch) -> bool {
         let Pin { group, id, meta, .. } = &self.pin;
-        let sent = self.streamed.as_ref().and_then(|it| it.sent.as_ref());
+        let sent = self.streamed.as_ref().and_then(|streamed| streamed.sent.as_ref());
         let is_at_start = sent.is_none_or(|(peer, chunk)| *peer == to && chunk.after.is_none());
         (*group, meta.index) == (fetch.group, fetch.meta_index)
             && (*id == fetch.id || fetch.id == 0 && is_at_start)

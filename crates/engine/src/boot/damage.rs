@@ -38,7 +38,9 @@ impl Recovery {
         let mut all: Vec<Discarded> = Vec::new();
         for first in self.wal.damaged_entries() {
             let Some((applied, hard, last)) = self.log(first.group) else { continue };
-            if first.index > applied && all.last().is_none_or(|it| it.first.group != first.group) {
+            if first.index > applied
+                && all.last().is_none_or(|discarded| discarded.first.group != first.group)
+            {
                 all.push(Discarded { first, last, commit: hard.commit });
             }
         }
@@ -54,8 +56,9 @@ impl Recovery {
         if root.members.len() != 1 || self.wal.has_conf_change_after(GroupId::ROOT, applied) {
             return Ok(());
         }
-        let is_needed =
-            |it: &Discarded| it.first.was_synced && !root.catalogue.is_destroyed(it.first.group);
+        let is_needed = |discarded: &Discarded| {
+            discarded.first.was_synced && !root.catalogue.is_destroyed(discarded.first.group)
+        };
         match self.unapplied_damage().into_iter().find(is_needed) {
             Some(Discarded { first, last, .. }) => {
                 probe("startup/lost-entry-refused");
@@ -86,9 +89,9 @@ pub fn discard_damaged_entries<M: StateMachine>(
     }
     // Lower the commit indexes before truncating, so that a crash between the two steps cannot
     // leave a log that ends before its commit index.
-    let lowered = |it: &Discarded| {
-        let (group, (_, hard, _)) = (it.first.group, recovery.log(it.first.group)?);
-        let commit = hard.commit.min(it.first.index.prev());
+    let lowered = |discarded: &Discarded| {
+        let (group, (_, hard, _)) = (discarded.first.group, recovery.log(discarded.first.group)?);
+        let commit = hard.commit.min(discarded.first.index.prev());
         Some(Record::HardState { group, hard: HardState { commit, ..hard } })
     };
     let records = discarded.iter().filter_map(lowered).collect();

@@ -62,8 +62,9 @@ pub fn caught_up<M: StateMachine>(
         let mut end = if tail == Tail::Kept { last } else { hard.commit };
         // The last write before a crash may be torn, so stop before a damaged entry that was never
         // synced. Any other damaged entry makes the WAL read below fail.
-        if let Some(torn) =
-            damaged.iter().find(|it| it.group == group && !it.was_synced && it.index <= end)
+        if let Some(torn) = damaged
+            .iter()
+            .find(|entry| entry.group == group && !entry.was_synced && entry.index <= end)
             && member.state.applier.meta(group).is_some_and(|meta| meta.applied < torn.index)
         {
             probe("restore/forced-cluster-skips-torn-entry");

@@ -121,12 +121,12 @@ impl Recovery {
         // WAL.
         let root = ClusterState::load(&store.tree(GroupId::ROOT, TreeKind(ROOT_TREE)))?;
         for (&group, log) in &logs {
-            let has_moved = root.catalogue.placement(group).is_some_and(|it| {
+            let has_moved = root.catalogue.placement(group).is_some_and(|placement| {
                 // The group has moved away if this member is listed in `left` and the log is that
                 // of the old replica. The old replica was removed at or before the log index in
                 // `cleared`. So a log that starts after that index belongs to a new replica,
                 // created when the group moved back to this member.
-                it.left.contains_key(&config.core.node) && log.start.0 <= it.cleared.0
+                placement.left.contains_key(&config.core.node) && log.start.0 <= placement.cleared.0
             });
             if has_moved {
                 probe("recovery/log-of-moved-group-kept");
@@ -216,7 +216,7 @@ impl Recovery {
             .count() as u64;
         if !repair_records.is_empty() {
             wal.write(&Batch { records: repair_records })
-                .map_err(|it| lacks_segment(it, &config))?;
+                .map_err(|error| lacks_segment(error, &config))?;
             wal.sync()?;
         }
         record_wal_dir(&*disk, &config)?;

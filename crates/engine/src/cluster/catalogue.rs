@@ -44,7 +44,7 @@ pub struct CatalogueEntry {
 impl CatalogueEntry {
     /// Returns whether `member` should have a replica of this group.
     pub fn is_on(&self, member: NodeId) -> bool {
-        self.placement.as_ref().is_none_or(|it| it.holders.contains(&member))
+        self.placement.as_ref().is_none_or(|placement| placement.holders.contains(&member))
     }
 }
 
@@ -209,7 +209,7 @@ impl Catalogue {
                 encode_members(born, &mut out);
                 encode_group(info, &mut out);
                 encode_load(*load, &mut out);
-                placement.iter().for_each(|it| encode_placement(it, &mut out));
+                placement.iter().for_each(|placement| encode_placement(placement, &mut out));
                 tree.put(&row(GROUP, group.0), out.freeze(), true)?
             }
             None => tree.remove(&row(GROUP, group.0))?,

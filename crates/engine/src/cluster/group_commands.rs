@@ -31,7 +31,7 @@ impl ClusterState {
             // Otherwise the group would receive chunks of two backups.
             let CatalogueEntry { keyspace: existing, load: loaded, .. } =
                 &*self.catalogue.groups[&group];
-            let copies = |it: Option<&Placement>| it.map(|it| it.copies);
+            let copies = |it: Option<&Placement>| it.map(|placement| placement.copies);
             let is_same = copies(self.catalogue.placement(group)) == copies(placement.as_ref())
                 && existing.quota_bytes == quota_bytes
                 && (existing.phase == phase || existing.phase == Phase::Serving)
@@ -41,7 +41,8 @@ impl ClusterState {
         if self.catalogue.groups.len() >= limits::GROUPS_MAX {
             return Ok(Err(Error::TooManyGroups));
         }
-        let born = placement.as_ref().map_or_else(|| self.staying(), |it| it.homes.clone());
+        let born =
+            placement.as_ref().map_or_else(|| self.staying(), |placement| placement.homes.clone());
         if born.is_empty() {
             return Ok(Err(placement.map_or(Error::NotEnoughStarted, |_| Error::BadReplicaCount)));
         }

@@ -175,7 +175,7 @@ impl<M: StateMachine> Core<M> {
         let is_full = self.lacking_bytes(if self.disk.is_full { 5 } else { 4 }) != (0, 0);
         // If a quorum is waiting for a snapshot that did not fit, give it most of the reserve file.
         let needs_reserve = self.disk.fetch_pause_ms > 0
-            && self.disk.group_states.values().any(|it| self.now_ms < it.needed_until_ms);
+            && self.disk.group_states.values().any(|state| self.now_ms < state.needed_until_ms);
         let reserve_bytes = self.config.disk_reserve_bytes / if needs_reserve { 8 } else { 1 };
         if reserve_bytes < self.disk.policy.reserve_bytes {
             self.disk.fetch_free_bytes = 0;
@@ -226,7 +226,8 @@ impl<M: StateMachine> Core<M> {
         down.retain(|id| self.root.members.contains_key(id));
         let stalled = std::mem::take(&mut self.disk.stalled);
         for group in self.host.awake() {
-            let Some(replica) = self.host.replica(group).filter(|it| it.leads_from().is_some())
+            let Some(replica) =
+                self.host.replica(group).filter(|replica| replica.leads_from().is_some())
             else {
                 continue;
             };
@@ -253,7 +254,7 @@ impl<M: StateMachine> Core<M> {
 
     pub(super) fn on_needed(&mut self, from: NodeId, group: GroupId) {
         let lacks_space = self.is_disk_exhausted() || self.disk.fetch_pause_ms > 0;
-        let follows = self.groups.get(&group).is_some_and(|it| it.soft.leader == from);
+        let follows = self.groups.get(&group).is_some_and(|group| group.soft.leader == from);
         if self.disk.is_full && lacks_space && follows && self.host.is_awake(group) {
             self.disk.group_states.entry(group).or_default().needed_until_ms =
                 self.now_ms + NEEDED_MS;
@@ -268,7 +269,7 @@ impl<M: StateMachine> Core<M> {
             store_lacks_bytes: store,
             wal_lacks_bytes: wal,
             checkpoint_lacks_bytes: self.disk.store.missing_bytes,
-            is_left_behind: self.disk.group_states.values().any(|it| it.is_left_behind),
+            is_left_behind: self.disk.group_states.values().any(|state| state.is_left_behind),
         };
         if std::mem::replace(&mut self.disk.reported, report) != report {
             self.out.push(Effect::Report(Event::DiskChanged(report)));
@@ -312,7 +313,7 @@ impl<M: StateMachine> Core<M> {
     /// Returns whether this member's disk is full and the group cannot commit without this member.
     pub(super) fn full_disk_blocks(&self, group: GroupId) -> bool {
         let is_needed =
-            |it: &GroupDiskState| it.is_stuck_leading || self.now_ms < it.needed_until_ms;
+            |state: &GroupDiskState| state.is_stuck_leading || self.now_ms < state.needed_until_ms;
         let conf = &self.groups[&group].conf;
         let is_voter = conf.voters.contains(&self.config.node);
         self.disk.is_full
@@ -351,7 +352,7 @@ impl<M: StateMachine> Core<M> {
     /// Returns whether this member is refusing committed entries for lack of disk space. It then
     /// applies nothing new, so it could not answer a client write that it proposed.
     pub(super) fn is_left_behind(&self, group: GroupId) -> bool {
-        self.disk.group_states.get(&group).is_some_and(|it| it.is_left_behind)
+        self.disk.group_states.get(&group).is_some_and(|state| state.is_left_behind)
     }
 
     /// Returns whether there is enough disk space to pass a peer's message to Raft. Dropping the
@@ -365,7 +366,7 @@ impl<M: StateMachine> Core<M> {
                 // they can be buffered for the next leader. Once every transfer has failed
                 // (`is_stuck_leading`) and the disk is exhausted, drop those that add data.
                 let is_stuck =
-                    self.disk.group_states.get(&group).is_some_and(|it| it.is_stuck_leading);
+                    self.disk.group_states.get(&group).is_some_and(|state| state.is_stuck_leading);
                 if is_stuck
                     && self.is_disk_exhausted()
                     && !self.has_alarm(group, AlarmKind::NoSpace)

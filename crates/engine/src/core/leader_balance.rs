@@ -86,10 +86,9 @@ impl<M: StateMachine> Core<M> {
     /// Returns whether forwarded proposals must be buffered because Raft would drop them now.
     pub(super) fn must_buffer_proposals(&self, group: GroupId) -> bool {
         (group != GroupId::ROOT || self.disk.is_full)
-            && self
-                .host
-                .replica(group)
-                .is_some_and(|it| it.leads_from().is_none() || it.is_transferring_leadership())
+            && self.host.replica(group).is_some_and(|replica| {
+                replica.leads_from().is_none() || replica.is_transferring_leadership()
+            })
     }
 
     pub(super) fn buffer_proposals(&mut self, group: GroupId, data: Vec<Bytes>) {
@@ -123,9 +122,9 @@ impl<M: StateMachine> Core<M> {
     }
 
     fn has_accepting_leader(&self, group: GroupId) -> bool {
-        self.host
-            .replica(group)
-            .is_some_and(|it| !it.leader().is_none() && !it.is_transferring_leadership())
+        self.host.replica(group).is_some_and(|replica| {
+            !replica.leader().is_none() && !replica.is_transferring_leadership()
+        })
     }
 
     fn forward(&mut self, group: GroupId, data: Bytes) {

@@ -253,7 +253,7 @@ impl<M: StateMachine> Core<M> {
     /// forwarded in that time would time out.
     fn transfer_before_demotion(&mut self, group: GroupId) -> bool {
         let stay = self.wanted_conf().voters;
-        let Some(status) = self.status(group).filter(|it| !stay.contains(&it.id)) else {
+        let Some(status) = self.status(group).filter(|status| !stay.contains(&status.id)) else {
             return false;
         };
         let caught_up = status.progress.iter().filter(|peer| peer.matched >= status.commit);

@@ -117,7 +117,11 @@ impl LogRepair {
     /// has answered that it has already trimmed that entry.
     pub fn trimmed_by_peer(&self, group: GroupId) -> Option<LogIndex> {
         let search = self.searches.get(&group)?.as_ref()?;
-        search.answers.values().any(|it| *it == Holding::Trimmed).then_some(search.request.from)
+        search
+            .answers
+            .values()
+            .any(|holding| *holding == Holding::Trimmed)
+            .then_some(search.request.from)
     }
 
     fn next_round(&mut self) -> u64 {
@@ -191,7 +195,7 @@ impl<M: StateMachine> Core<M> {
 
         let (round, retry_ms) = (self.repair.log.next_round(), self.repair_retry_ms());
         let search = self.repair.log.searches.entry(group).or_default();
-        search.take_if(|it| (it.request.from, it.request.term) != (from, term));
+        search.take_if(|search| (search.request.from, search.request.term) != (from, term));
         let search = search.get_or_insert_with(|| Search {
             request: EntryRequest { group, round, from, to, term },
             answers: BTreeMap::new(),
@@ -242,7 +246,8 @@ impl<M: StateMachine> Core<M> {
         let all_answered = |accepts: fn(&Holding) -> bool| {
             voters.iter().all(|id| search.answers.get(id).is_some_and(accepts))
         };
-        let is_only_here = !voters.is_empty() && all_answered(|it| *it == Holding::Absent);
+        let is_only_here =
+            !voters.is_empty() && all_answered(|holding| *holding == Holding::Absent);
         let is_torn = !damage.was_synced
             && all_answered(|it| matches!(it, Holding::Absent | Holding::Unconfirmed));
         let is_undisputed = is_known
@@ -317,7 +322,8 @@ impl<M: StateMachine> Core<M> {
             Some(replica) if replica.log_term(from) != Some(term) => Holding::Absent,
             Some(replica) => {
                 let cached = replica.cached_entries(from, to, limits::APPEND_BYTES_MAX);
-                let damage = replica.damaged_from(from).next().filter(|it| it.index == from);
+                let damage =
+                    replica.damaged_from(from).next().filter(|damage| damage.index == from);
                 match damage {
                     _ if !cached.is_empty() => Holding::Intact(cached),
                     Some(Damage { was_synced: true, .. }) => Holding::Damaged,
@@ -351,7 +357,8 @@ impl<M: StateMachine> Core<M> {
         let Some(replica) = self.host.replica(group) else {
             return self.logged(group).is_some_and(|(_, last)| from <= last);
         };
-        let is_torn = replica.damaged_from(from).any(|it| it.index == from && !it.was_synced);
+        let is_torn =
+            replica.damaged_from(from).any(|damage| damage.index == from && !damage.was_synced);
         replica.log_start().0 >= from || replica.log_term(from) == Some(term) && !is_torn
     }
 
@@ -408,7 +415,8 @@ impl<M: StateMachine> Core<M> {
 
     pub(super) fn entries_replaced(&mut self, group: GroupId, entries: &[(LogIndex, Term)]) {
         if self.repair.log.searches.contains_key(&group) {
-            let repaired = self.host.with_replica(group, |it, fx| it.mark_repaired(entries, fx));
+            let repaired =
+                self.host.with_replica(group, |replica, fx| replica.mark_repaired(entries, fx));
             self.repair.totals.entries_repaired += repaired as u64;
             self.review_log(group);
         }

@@ -259,7 +259,8 @@ impl<M: StateMachine> Core<M> {
     pub(super) fn retry_confs(&mut self) {
         let leads = self.groups.get(&GroupId::ROOT).is_some_and(|entry| entry.leads());
         let (now, applied) = (self.now_ms, self.applied_index(GroupId::ROOT));
-        let is_due = |it: &mut Doubtful| applied >= Some(it.index) || now >= it.until_ms;
+        let is_due =
+            |doubtful: &mut Doubtful| applied >= Some(doubtful.index) || now >= doubtful.until_ms;
         for it in self.membership.doubtful.extract_if(.., is_due).collect::<Vec<_>>() {
             self.handle_change(it.from, it.id, it.change, false);
         }

@@ -84,7 +84,10 @@ impl WalPositions {
         // the report came from this process, compare it with this process's latest count. Such a
         // report can be higher only if the machine's memory was reverted along with its disk.
         let recovered = self.recovered?;
-        let own = self.highest.get(&reported.member).filter(|it| it.origin == reported.origin);
+        let own = self
+            .highest
+            .get(&reported.member)
+            .filter(|position| position.origin == reported.origin);
         Some(own.map_or(recovered, |it| it.batches))
     }
 }

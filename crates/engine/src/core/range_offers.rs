@@ -50,7 +50,10 @@ impl<M: StateMachine> Core<M> {
     /// Pins a snapshot if the group has reached the index at which it pauses.
     pub(super) fn review_pause(&mut self, group: GroupId) {
         if let Some(pause) = self.repair.pauses.0.get_mut(&group)
-            && self.groups.get(&group).is_some_and(|it| it.applied >= pause.index.max(LogIndex(1)))
+            && self
+                .groups
+                .get(&group)
+                .is_some_and(|group| group.applied >= pause.index.max(LogIndex(1)))
             && std::mem::take(&mut pause.owes_offer)
         {
             self.on_apply_worker(ApplyRepairJob::PinRanges(group));

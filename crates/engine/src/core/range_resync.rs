@@ -198,9 +198,9 @@ impl<M: StateMachine> Core<M> {
         {
             probe("repair/range-fetch-begun");
             debug_assert!(
-                sources.iter().map(|(source, _)| &offers[source]).all(|it| (
-                    it.meta.index,
-                    it.digest
+                sources.iter().map(|(source, _)| &offers[source]).all(|offer| (
+                    offer.meta.index,
+                    offer.digest
                 ) == (
                     index,
                     offers[&sender].digest
@@ -226,7 +226,7 @@ impl<M: StateMachine> Core<M> {
     /// a combined one.
     pub(super) fn send_fetch(&mut self, sender: NodeId, fetch: SnapshotFetch) {
         let transfer = self.repair.ranges.transfer(fetch.group, fetch.meta_index);
-        let Some(transfer) = transfer.filter(|it| it.sender == sender) else {
+        let Some(transfer) = transfer.filter(|transfer| transfer.sender == sender) else {
             // The leader's snapshot may have taken the place of a combined one.
             self.range_fetch_ended(fetch.group);
             return self.send(sender, NodeMessage::SnapshotFetch(fetch));
@@ -263,7 +263,7 @@ impl<M: StateMachine> Core<M> {
     /// Handles the reply that `from` cannot supply the next chunk of its pinned snapshot `id`.
     pub(super) fn chunk_refused(&mut self, from: NodeId, group: GroupId, id: u64, index: LogIndex) {
         let transfer = self.repair.ranges.transfer(group, index);
-        let Some(transfer) = transfer.filter(|it| it.sources[0] == (from, id)) else {
+        let Some(transfer) = transfer.filter(|transfer| transfer.sources[0] == (from, id)) else {
             return self.snapshot_gone(from, group, id, index);
         };
         let Some(fetch) = transfer.unanswered.clone() else { return };

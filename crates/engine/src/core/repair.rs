@@ -187,7 +187,7 @@ impl<M: StateMachine> Core<M> {
         let groups: BTreeSet<GroupId> = log.groups().into_iter().chain(store.groups()).collect();
         RepairStatus {
             damaged_entries: replicas
-                .map(|it| it.damaged_from(LogIndex::ZERO).count() as u64)
+                .map(|replica| replica.damaged_from(LogIndex::ZERO).count() as u64)
                 .sum(),
             damaged_pages: store.damaged_pages(),
             damaged_groups: groups.into_iter().collect(),

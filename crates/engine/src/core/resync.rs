@@ -139,7 +139,7 @@ impl<M: StateMachine> Core<M> {
             // The leadership transfer may not have begun: it needs an active follower, and a quorum
             // check briefly marks all followers as inactive. Delay the next attempt only if the
             // transfer has begun.
-            let has_begun = self.status(group).is_some_and(|it| !it.transferee.is_none());
+            let has_begun = self.status(group).is_some_and(|status| !status.transferee.is_none());
             if let Some(resync) = self.repair.resyncs.own.get_mut(&group).filter(|_| has_begun) {
                 resync.transfer_at_ms = now + 3 * election_ms;
             }
@@ -154,7 +154,7 @@ impl<M: StateMachine> Core<M> {
 
     pub(super) fn snapshot_requested(&mut self, peer: NodeId, group: GroupId, at_least: LogIndex) {
         let has_state =
-            self.groups.get(&group).is_some_and(|it| it.applied >= at_least.max(LogIndex(1)));
+            self.groups.get(&group).is_some_and(|group| group.applied >= at_least.max(LogIndex(1)));
         if !has_state {
             probe("repair/snapshot-withheld-as-old");
         }

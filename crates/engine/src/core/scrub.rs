@@ -104,7 +104,8 @@ impl<M: StateMachine> Core<M> {
         let is_due = scrubber.pass.is_none() && interval_ms > 0 && now >= due_ms;
         // A `StartScrub` request restarts a running pass, because that pass may already have gone
         // past the data that the requester wants checked.
-        let served = scrubber.pass.as_ref().map_or(scrubber.status.request_done, |it| it.request);
+        let served =
+            scrubber.pass.as_ref().map_or(scrubber.status.request_done, |pass| pass.request);
         if is_due || scrubber.requested > served {
             probe("scrub/pass-begun");
             if scrubber.pass.is_some() {

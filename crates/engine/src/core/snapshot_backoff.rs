@@ -41,7 +41,7 @@ impl<M: StateMachine> Core<M> {
     pub(super) fn offer_postponed_snapshots(&mut self) {
         self.repair.backoffs.0.retain(|&(group, to), backoff| {
             let is_damaged = self.repair.store.is_damaged(group);
-            let leads = self.groups.get(&group).is_some_and(|it| it.leads());
+            let leads = self.groups.get(&group).is_some_and(|group| group.leads());
             let is_due = |at_ms: &mut u64| !is_damaged || self.now_ms >= *at_ms;
             if leads && backoff.offer_at_ms.take_if(is_due).is_some() {
                 backoff.doublings = (backoff.doublings + 1).min(DOUBLINGS_MAX);

@@ -84,7 +84,8 @@ impl StoreRepair {
             page.leaf.is_none()
                 || !page.is_writing && peers.iter().all(|id| page.refused_by.contains(id))
         };
-        damage.quarantine.is_some_and(|it| !it.can_reopen) || damage.pages.values().any(is_hopeless)
+        damage.quarantine.is_some_and(|quarantine| !quarantine.can_reopen)
+            || damage.pages.values().any(is_hopeless)
     }
 
     /// Forgets the group's damaged pages, because a snapshot has replaced its trees.
@@ -140,7 +141,8 @@ impl<M: StateMachine> Core<M> {
     }
 
     pub(super) fn released(&mut self, group: GroupId) {
-        if self.repair.store.0.get_mut(&group).and_then(|it| it.quarantine.take()).is_some() {
+        if self.repair.store.0.get_mut(&group).and_then(|damage| damage.quarantine.take()).is_some()
+        {
             self.report_repair(RepairEvent::Released(group));
             self.review_store(group);
             self.review_resync(group);
@@ -173,12 +175,14 @@ impl<M: StateMachine> Core<M> {
         }
         // Try to reopen a quarantined group even while some of its pages are still damaged, because
         // applying its entries may not need those pages.
-        let is_due = |it: &&mut Quarantine| it.can_reopen && now >= it.reopen_at_ms && !is_fetching;
+        let is_due = |quarantine: &&mut Quarantine| {
+            quarantine.can_reopen && now >= quarantine.reopen_at_ms && !is_fetching
+        };
         let reopens = damage
             .quarantine
             .as_mut()
             .filter(is_due)
-            .map(|it| it.reopen_at_ms = now + 4 * retry_ms);
+            .map(|quarantine| quarantine.reopen_at_ms = now + 4 * retry_ms);
         let remind_at_ms = damage.remind_at_ms.get_or_insert(now + REMINDER_MS);
         if now >= *remind_at_ms && !is_fetching {
             *remind_at_ms = now + REMINDER_MS;
@@ -225,7 +229,7 @@ impl<M: StateMachine> Core<M> {
         }
         let damage = self.repair.store.0.get_mut(&group).expect("the page was just found");
         damage.pages.remove(&offset);
-        damage.quarantine.iter_mut().for_each(|it| it.reopen_at_ms = now);
+        damage.quarantine.iter_mut().for_each(|quarantine| quarantine.reopen_at_ms = now);
         self.repair.totals.pages_repaired += 1;
         self.report_repair(RepairEvent::PageRepaired(group, offset));
         self.review_store(group);

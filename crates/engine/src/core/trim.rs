@@ -69,13 +69,13 @@ impl<M: StateMachine> Core<M> {
         recipients.retain(|peer, (snapshot, until)| {
             let replica = self.host.replica(group).expect("every group has a replica");
             let status = replica.status();
-            let Some(progress) = status.progress.iter().find(|it| it.id == *peer) else {
+            let Some(progress) = status.progress.iter().find(|status| status.id == *peer) else {
                 return false;
             };
             let is_fetching = progress.matched < *snapshot;
             // A damaged entry cannot be sent, so only another snapshot gets the follower past it.
             let is_blocked =
-                replica.damaged_from(progress.matched.next()).any(|it| it.index <= held);
+                replica.damaged_from(progress.matched.next()).any(|damage| damage.index <= held);
             let is_catching_up = progress.matched < held
                 && !is_blocked
                 && self.is_present(*peer)

@@ -307,8 +307,9 @@ impl<M: StateMachine> Core<M> {
         // Keep the timer for automatic finalization stopped while any member has set
         // `UpgradeConfig::hold`. If it kept running, restarting that member without `hold` could
         // finalize the upgrade immediately.
-        let is_ready =
-            |it: MemberVersion| it.supports(target) && !it.report.is_some_and(|it| it.hold);
+        let is_ready = |version: MemberVersion| {
+            version.supports(target) && !version.report.is_some_and(|version| version.hold)
+        };
         let all_upgraded = is_member && self.member_versions().all(|(_, it)| is_ready(it));
         let since_ms = self.upgrade.all_upgraded_since_ms.unwrap_or(now);
         self.upgrade.all_upgraded_since_ms = all_upgraded.then_some(since_ms);

@@ -43,7 +43,8 @@ impl<M: StateMachine> Core<M> {
         self.weights.weighed_ms = self.now_ms;
         let before = std::mem::take(&mut self.weights.writes);
         for (group, placement) in self.root.clone().catalogue.placements() {
-            let seen = self.groups.peek(group, |it| (it.leads(), it.used_bytes, it.applied));
+            let seen =
+                self.groups.peek(group, |group| (group.leads(), group.used_bytes, group.applied));
             let Some((true, used_bytes, applied)) = seen else {
                 continue;
             };

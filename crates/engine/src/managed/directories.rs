@@ -114,7 +114,7 @@ impl Directories {
         let mut listing = lock(&self.listing);
         let is_unused = |name: &Name| {
             let names =
-                |all: Vec<_>| all.into_iter().any(|it| listing.resolve(name.0, it) == *name);
+                |all: Vec<_>| all.into_iter().any(|index| listing.resolve(name.0, index) == *name);
             !in_use(name.0).is_none_or(names)
         };
         let unused: Vec<Name> = listing.complete.iter().copied().filter(is_unused).collect();

@@ -74,7 +74,8 @@ impl<M: StateMachine> Managed<M> {
         release.check(group, context.version).map_err(StorageError::application)?;
         let sessions = tree.as_ref().map(SessionTable::load).transpose()?.unwrap_or_default();
         let mut machine = M::open_with(&context, trees)?;
-        let backing = machine.backing().map(|it| (it.stored_index(), it.has_journal()));
+        let backing =
+            machine.backing().map(|backing| (backing.stored_index(), backing.has_journal()));
         let (opened_at, has_journal) = backing.unwrap_or_default();
         check_store(&context, source, header.stored_index, opened_at)?;
         Ok(Managed {

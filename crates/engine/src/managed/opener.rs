@@ -77,7 +77,11 @@ impl<M: StateMachine> Opener<Managed<M>> for ManagedOpener {
             member: replica.member,
             values: self.values.clone(),
             applied: replica.applied,
-            dir: self.directories.as_ref().map(|it| it.open(replica)).transpose()?,
+            dir: self
+                .directories
+                .as_ref()
+                .map(|directories| directories.open(replica))
+                .transpose()?,
             ..OpenContext::detached(replica.group, 1)
         };
         Managed::open_replica(context, self.release, replica.source, trees)
@@ -95,10 +99,10 @@ impl<M: StateMachine> Opener<Managed<M>> for ManagedOpener {
     }
 
     fn discard(&self, group: GroupId, index: LogIndex) -> Result<(), StorageError> {
-        self.directories.as_ref().map_or(Ok(()), |it| it.discard(group, index))
+        self.directories.as_ref().map_or(Ok(()), |directories| directories.discard(group, index))
     }
 
     fn retain(&self, in_use: InUse<'_>) -> Result<(), StorageError> {
-        self.directories.as_ref().map_or(Ok(()), |it| it.retain(in_use))
+        self.directories.as_ref().map_or(Ok(()), |directories| directories.retain(in_use))
     }
 }

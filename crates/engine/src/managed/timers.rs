@@ -67,7 +67,7 @@ impl Timers {
             return;
         }
         let before = self.groups.insert(group, Timer { version, due_ms, retry_ms: 0 });
-        let is_same = before.is_some_and(|it| it.version == version);
+        let is_same = before.is_some_and(|timer| timer.version == version);
         self.next_ms = if is_same { self.next_ms.min(due_ms.unwrap_or(u64::MAX)) } else { 0 };
     }
 
@@ -90,9 +90,10 @@ impl Timers {
         if now_ms < self.next_ms {
             return Vec::new();
         }
-        let due_ms = |it: &Timer| if it.version < active { Some(0) } else { it.due_ms };
+        let due_ms = |timer: &Timer| if timer.version < active { Some(0) } else { timer.due_ms };
         self.next_ms = self.groups.values().filter_map(due_ms).min().unwrap_or(u64::MAX);
-        let is_due = |it: &Timer| due_ms(it).is_some_and(|at| at.max(it.retry_ms) <= now_ms);
+        let is_due =
+            |timer: &Timer| due_ms(timer).is_some_and(|at| at.max(timer.retry_ms) <= now_ms);
         self.groups.iter().filter(|(_, it)| is_due(it)).map(|(group, _)| *group).collect()
     }
 

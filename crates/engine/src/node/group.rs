@@ -173,7 +173,7 @@ impl<M: StateMachine> Group<M> {
         // membership and catalogue. The core may update those later than the state machine's view.
         if self.id != GroupId::ROOT
             && shared.is_current(self.id)
-            && shared.slot(self.id).is_some_and(|it| it.status.alone.load(Ordering::Acquire))
+            && shared.slot(self.id).is_some_and(|slot| slot.status.alone.load(Ordering::Acquire))
         {
             return Ok(());
         }
@@ -198,7 +198,10 @@ impl<M: StateMachine> Group<M> {
         }
         let waiter = shared.clone();
         let waited = self.member.run(async move { waiter.wait_current(id).await }).await?;
-        waited.map_err(|it| RequestError::CatchingUp { group: it.group, has_leader: it.has_leader })
+        waited.map_err(|reason| RequestError::CatchingUp {
+            group: reason.group,
+            has_leader: reason.has_leader,
+        })
     }
 
     pub(super) fn shared(&self) -> &Shared<NodeFrontend<M>> {
@@ -289,13 +292,14 @@ impl<M: StateMachine> Backoff<'_, M> {
 /// between members, a new member has a replica before it starts serving, and an old member keeps its
 /// replica after it has stopped serving.
 pub(super) fn is_home(entry: &CatalogueEntry, member: NodeId) -> bool {
-    entry.placement.as_ref().is_none_or(|it| it.homes.contains(&member))
+    entry.placement.as_ref().is_none_or(|placement| placement.homes.contains(&member))
 }
 
 /// Returns the members that serve `group`.
 pub(super) fn hosts(state: &ClusterState, group: GroupId) -> Vec<Member> {
     let placement = state.catalogue.placement(group);
-    let serves = |member: &&Member| placement.is_none_or(|it| it.homes.contains(&member.id));
+    let serves =
+        |member: &&Member| placement.is_none_or(|placement| placement.homes.contains(&member.id));
     state.members.values().filter(serves).map(super::membership::without_secret).collect()
 }
 

@@ -45,7 +45,8 @@ pub(super) async fn identify(
     };
     let decided = startup::decide(io, &settings).await;
     let decision = decided.map_err(|refusal| refused(config, urls.own.to_string(), refusal))?;
-    if let Some(stored) = decision.stored.as_ref().filter(|it| it.peer_urls != [urls.own.as_str()])
+    if let Some(stored) =
+        decision.stored.as_ref().filter(|member| member.peer_urls != [urls.own.as_str()])
     {
         tracing::warn!(
             registered = stored.peer_urls.join(","),

@@ -101,20 +101,20 @@ fn write_status(page: &mut Page, status: &Status, binary_version: u32) {
     let Status { groups, damage, .. } = status;
     let sum = |of: &dyn Fn(&GroupStatus) -> u64| groups.iter().map(of).sum::<u64>();
     let active = groups.first().map_or(1, |root| root.version);
-    let led = sum(&|it| (it.leader == Some(status.id)).into());
-    let unapplied = sum(&|it| it.committed.0.saturating_sub(it.applied.0));
+    let led = sum(&|group_status| (group_status.leader == Some(status.id)).into());
+    let unapplied = sum(&|status| status.committed.0.saturating_sub(status.applied.0));
     for (name, help, value) in [
         ("groups", "Groups with a replica on this member.", groups.len() as u64),
         ("groups_led", "Groups that this member leads.", led),
         (
             "groups_without_leader",
             "Groups with no known leader.",
-            sum(&|it| it.leader.is_none().into()),
+            sum(&|status| status.leader.is_none().into()),
         ),
         (
             "groups_unmigrated",
             "Groups below the active version.",
-            sum(&|it| (it.version < active).into()),
+            sum(&|status| (status.version < active).into()),
         ),
         ("unapplied_entries", "Committed log entries that are not applied yet.", unapplied),
         ("store_file_bytes", "Size of the store file.", status.file_bytes),
@@ -150,8 +150,9 @@ fn write_status(page: &mut Page, status: &Status, binary_version: u32) {
         "Entries that the peer lacks, in the groups that this member leads.",
     );
     for id in status.peers.keys() {
-        let lag =
-            sum(&|it| it.peers.iter().filter(|peer| peer.id == *id).map(|peer| peer.lag).sum());
+        let lag = sum(&|status| {
+            status.peers.iter().filter(|peer| peer.id == *id).map(|peer| peer.lag).sum()
+        });
         page.value(name, &[("peer", &id.to_string())], lag);
     }
 }

@@ -65,7 +65,7 @@ where
         Ok(Status {
             id: shared.node,
             cluster_version: root.version,
-            peers: peers.map(|id| (*id, streams.get(id).is_some_and(|it| it.is_up))).collect(),
+            peers: peers.map(|id| (*id, streams.get(id).is_some_and(|peer| peer.is_up))).collect(),
             groups,
             file_bytes: pressure.file_bytes,
             used_bytes: pressure.in_use_bytes,

@@ -83,7 +83,7 @@ async fn catch_up<F: Frontend>(shared: Arc<Shared<F>>, group: GroupId, generatio
         shared.core.send(Action::ReadInAnyPhase { group, token });
         match answer.await.unwrap_or_else(|_| Err(Error::Stopped.into())) {
             Ok(_) => {
-                shared.readiness.remove_if(group, |it| it.generation == generation);
+                shared.readiness.remove_if(group, |pending| pending.generation == generation);
                 if group == GroupId::ROOT {
                     tracing::info!("this member has caught up and serves clients");
                 }
@@ -102,7 +102,7 @@ impl<F: Frontend> Shared<F> {
         let root = lock(&self.root).clone();
         let listed = root.catalogue.groups.get(&group);
         CatchingUp {
-            group: listed.map_or(ROOT_GROUP_NAME, |it| &it.keyspace.name).to_string(),
+            group: listed.map_or(ROOT_GROUP_NAME, |entry| &entry.keyspace.name).to_string(),
             cause,
             has_leader: self.leader(group).is_some_and(|leader| !leader.is_none()),
         }

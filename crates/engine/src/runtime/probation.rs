@@ -239,18 +239,22 @@ impl<F: Frontend> CallerCheck<F> {
 
     /// Returns the addresses of the caller's cluster, if its member list confirms the hello.
     async fn confirm(&self, hello: &Hello, addrs: &[String], own: &Member) -> Option<Vec<String>> {
-        let is_here = |it: &Member| {
-            it.id == own.id || it.peer_urls.iter().any(|url| own.peer_urls.contains(url))
+        let is_here = |member: &Member| {
+            member.id == own.id || member.peer_urls.iter().any(|url| own.peer_urls.contains(url))
         };
         for addr in addrs {
             let Ok(list) = roster::ask(&self.shared.io, addr).await else { continue };
             let (here, others): (Vec<_>, Vec<_>) = list.members.into_iter().partition(is_here);
             if list.cluster == self.shared.cluster
                 && !here.is_empty()
-                && others.iter().any(|it| it.id == hello.from)
+                && others.iter().any(|member| member.id == hello.from)
             {
                 return Some(
-                    others.iter().flat_map(|it| &it.peer_urls).map(|url| address_of(url)).collect(),
+                    others
+                        .iter()
+                        .flat_map(|member| &member.peer_urls)
+                        .map(|url| address_of(url))
+                        .collect(),
                 );
             }
         }

@@ -128,7 +128,10 @@ impl Readiness {
     /// on a data directory calls this, so that its replicas are not reported as recovering from an
     /// unclean shutdown.
     pub fn mark_all_new(&self) {
-        lock(&self.state).pending.values_mut().for_each(|it| it.cause = Cause::NewReplica);
+        lock(&self.state)
+            .pending
+            .values_mut()
+            .for_each(|pending| pending.cause = Cause::NewReplica);
     }
 
     /// Stops tracking a replica that has caught up or left this member.
@@ -177,6 +180,9 @@ impl Readiness {
     }
 
     pub fn is_pending(&self, group: GroupId, generation: u64) -> bool {
-        lock(&self.state).pending.get(&group).is_some_and(|it| it.generation == generation)
+        lock(&self.state)
+            .pending
+            .get(&group)
+            .is_some_and(|pending| pending.generation == generation)
     }
 }

@@ -118,10 +118,12 @@ pub async fn start<F: Frontend>(
     let peers = streams.peers().expect("the transport has started");
     let weak = Arc::downgrade(&shared);
     peers.set_is_open(move || {
-        weak.upgrade().is_some_and(|it| {
+        weak.upgrade().is_some_and(|shared| {
             // A member that no cluster has accepted yet may need this very caller to catch up.
-            let is_new = lock(&it.root).members.values().all(|member| member.incarnation.is_none());
-            (is_new || it.is_current(GroupId::ROOT)) && F::authenticates_clients(&it) == Some(false)
+            let is_new =
+                lock(&shared.root).members.values().all(|member| member.incarnation.is_none());
+            (is_new || shared.is_current(GroupId::ROOT))
+                && F::authenticates_clients(&shared) == Some(false)
         })
     });
     if let Some(check) = caller_check {

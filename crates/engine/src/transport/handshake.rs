@@ -102,7 +102,9 @@ impl LocalIdentity {
         let yours = book.published(hello.to);
         let proofs = Proofs {
             own: proof(self.incarnation, Known::Own, side, &hello, peer_nonce),
-            yours: yours.map_or(0, |it| proof(it, Known::Yours, side, &hello, peer_nonce)),
+            yours: yours.map_or(0, |incarnation| {
+                proof(incarnation, Known::Yours, side, &hello, peer_nonce)
+            }),
         };
         let mut hello = Hello { proofs, ..hello };
         book.history.introduce(&mut hello.server_version);

@@ -143,7 +143,8 @@ impl Inbound {
         // A peer opens one tunnel (a stream that relays client requests) for each of its threads.
         // So many tunnels could use up the limit on inbound streams and leave none for Raft. To
         // prevent that, the first `8 * PEER_INBOUND_MAX` tunnels do not count toward the limit.
-        let is_tunnel = |it: &&InboundStream| matches!(it.from, Some((_, StreamKind::Tunnel, _)));
+        let is_tunnel =
+            |stream: &&InboundStream| matches!(stream.from, Some((_, StreamKind::Tunnel, _)));
         let tunnels =
             self.streams.values().filter(is_tunnel).count().min(8 * limits::PEER_INBOUND_MAX);
         if self.closed || self.streams.len() - tunnels >= limits::PEER_INBOUND_MAX {

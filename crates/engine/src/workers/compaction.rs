@@ -86,7 +86,8 @@ impl CompactionPacer {
         now_ms: u64,
     ) -> Option<GroupId> {
         let is_due = is_urgent || now_ms >= self.resume_at_ms();
-        let is_behind = |group: &GroupId| self.running.get(group).is_some_and(|it| it.is_behind);
+        let is_behind =
+            |group: &GroupId| self.running.get(group).is_some_and(|running| running.is_behind);
         let mut due = candidates.filter(|group| is_due || is_behind(group)).peekable();
         let first = *due.peek()?;
         due.find(|group| *group > self.last).or(Some(first))

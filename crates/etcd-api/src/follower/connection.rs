@@ -148,5 +148,6 @@ impl Client {
 
 pub fn needs_new_token(status: &Status) -> bool {
     let texts = ["invalid auth token", "user name is empty", "revision of auth store is old"];
-    status.code() == Code::Unauthenticated || texts.iter().any(|it| status.message().contains(it))
+    status.code() == Code::Unauthenticated
+        || texts.iter().any(|text| status.message().contains(text))
 }

@@ -67,10 +67,10 @@ pub async fn read(to: &impl Destination, mut watch: Watch) -> Result<Infallible,
     let clock = &*to.source().client.clock;
     loop {
         to.wait_for_space().await;
-        let expected = to.position(|it| it.server_revision);
+        let expected = to.position(|position| position.server_revision);
         match until(clock, clock.now() + WATCH_IDLE_TIMEOUT, watch.next()).await {
             Some(batch) => record(to, batch?.ok_or(Stop::Compacted)?).await?,
-            None if to.position(|it| it.revision) < expected => {
+            None if to.position(|position| position.revision) < expected => {
                 probes::probe("backup/stuck-watch-given-up");
                 return Err(Stop::Failed("the watch stopped delivering events".to_string()));
             }
@@ -79,7 +79,8 @@ pub async fn read(to: &impl Destination, mut watch: Watch) -> Result<Infallible,
                     probes::probe("backup/idle-watch-closed");
                     drop(watch);
                     needed.await;
-                    watch = to.source().watch(to.position(|it| it.revision) + 1).await?;
+                    watch =
+                        to.source().watch(to.position(|position| position.revision) + 1).await?;
                 }
             }
         }
@@ -96,7 +97,7 @@ pub fn leases_of(events: &[Event]) -> impl Iterator<Item = i64> {
 pub async fn record(to: &impl Destination, batch: Vec<(i64, Vec<Event>)>) -> Result<(), Stop> {
     let used = || batch.iter().flat_map(|(_, events)| leases_of(events));
     let mut ttls: BTreeMap<i64, i64> =
-        to.position(|it| used().filter_map(|id| Some((id, it.ttl(id)?))).collect());
+        to.position(|position| used().filter_map(|id| Some((id, position.ttl(id)?))).collect());
     let unknown = BTreeSet::from_iter(used().filter(|id| !ttls.contains_key(id)));
     for ids in Vec::from_iter(unknown).chunks(10_000) {
         ttls.extend(to.source().lease_ttls(ids.to_vec()).await?);

@@ -178,7 +178,12 @@ impl Source {
             Err(status) if lacks_keyspaces(&status) => return Ok(None),
             listed => listed?.keyspaces,
         };
-        Ok(Some(listed.into_iter().filter(|it| it.phase() != pb::KeyspacePhase::Loading).collect()))
+        Ok(Some(
+            listed
+                .into_iter()
+                .filter(|keyspace| keyspace.phase() != pb::KeyspacePhase::Loading)
+                .collect(),
+        ))
     }
 
     /// Returns the ID of the named keyspace `name`, if the server has it.
@@ -186,7 +191,7 @@ impl Source {
         let request = pb::KeyspaceListRequest { name: name.to_string() };
         match rpc!(self.admin, self.timeout, KeyspacesClient.list(request)).await {
             Err(status) if lacks_keyspaces(&status) || status.code() == Code::NotFound => Ok(None),
-            listed => Ok(listed?.keyspaces.first().map(|it| it.cluster_id)),
+            listed => Ok(listed?.keyspaces.first().map(|keyspace| keyspace.cluster_id)),
         }
     }
 
@@ -327,14 +332,20 @@ impl Source {
                         pb::KeyspaceProbeRequest { hash_revision: Some(hash_at), ..self.request() };
                     let response =
                         rpc!(self.admin, SCAN_TIMEOUT, KeyspacesClient.probe(request)).await;
-                    response.map(|it| (it.hash, it.compact_revision, it.revision))
+                    response.map(|response| {
+                        (response.hash, response.compact_revision, response.revision)
+                    })
                 }
                 Protocol::Etcd => {
                     let request = etcd::HashKvRequest { revision: hash_at };
                     let response =
                         rpc!(self.client, SCAN_TIMEOUT, MaintenanceClient.hash_kv(request)).await;
-                    response.map(|it| {
-                        (it.hash, it.compact_revision, it.header.unwrap_or_default().revision)
+                    response.map(|response| {
+                        (
+                            response.hash,
+                            response.compact_revision,
+                            response.header.unwrap_or_default().revision,
+                        )
                     })
                 }
                 Protocol::Frozen => break,
@@ -608,7 +619,9 @@ impl UsersPoller {
         (self.version, entries) =
             match rpc!(client, timeout, AuthClient.auth_status(etcd::AuthStatusRequest {})).await {
                 Err(status) if status.code() == Code::Unimplemented => self.digest(source).await?,
-                status => status.map(|it| (it.auth_revision << 1 | u64::from(it.enabled), 1))?,
+                status => status.map(|response| {
+                    (response.auth_revision << 1 | u64::from(response.enabled), 1)
+                })?,
             };
         let after = raft_index().await?.raft_index;
         self.index = (after == before || after == before + entries).then_some(after);
@@ -640,7 +653,9 @@ impl UsersPoller {
             // auth is enabled.
             let request = etcd::AuthenticateRequest::default();
             let refusal = rpc!(client, timeout, AuthClient.authenticate(request)).await.err();
-            shown.push(u8::from(refusal.is_some_and(|it| it.message().contains("not enabled"))));
+            shown.push(u8::from(
+                refusal.is_some_and(|status| status.message().contains("not enabled")),
+            ));
             shown.extend(self.salt.to_be_bytes());
         }
         let entries = 2 + users.users.len() + roles.roles.len();

@@ -135,7 +135,9 @@ fn payload_bytes(command: &Command) -> usize {
     match command {
         Command::Put(put) => put.key.len() + put.value.len(),
         Command::DeleteRange(delete) => delete.range.key.len() + delete.range.end.len(),
-        Command::Migration(it) => it.step.versions().iter().map(|it| it.cost_bytes()).sum(),
+        Command::Migration(it) => {
+            it.step.versions().iter().map(|version| version.cost_bytes()).sum()
+        }
         _ => 192,
     }
 }

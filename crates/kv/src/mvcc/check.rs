@@ -60,7 +60,9 @@ pub fn quota_cost(command: &Command) -> u64 {
             let versions = chunk.versions.iter().map(|version| version.cost_bytes());
             (versions.sum::<usize>() + 64 * chunk.leases.len()) as u64
         }
-        Command::Migration(it) => it.step.versions().iter().map(|it| it.cost_bytes() as u64).sum(),
+        Command::Migration(it) => {
+            it.step.versions().iter().map(|version| version.cost_bytes() as u64).sum()
+        }
         Command::Txn(txn) => txn_cost(txn),
         _ => 0,
     }

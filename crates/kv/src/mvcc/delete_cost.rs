@@ -68,7 +68,7 @@ impl Deletion {
     /// Returns `None` for ranges and leases.
     pub fn cost_of_single_keys(&self) -> Option<u64> {
         let is_single = self.leases.is_empty() && self.ranges.iter().all(KeyRange::is_single);
-        is_single.then(|| self.ranges.iter().map(|it| RANGE_BYTES + key_bytes(&it.key)).sum())
+        is_single.then(|| self.ranges.iter().map(|range| RANGE_BYTES + key_bytes(&range.key)).sum())
     }
 
     /// Returns an upper bound on the disk space, in bytes, that any deletion needs if the keyspace

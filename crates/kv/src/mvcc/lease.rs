@@ -218,7 +218,7 @@ impl Write<'_> {
         while let (done, is_begun) = self.state.position.leases
             && let Some(&id) = ids.get(done)
         {
-            if is_begun || self.keyspace.lease(id)?.is_some_and(|it| it.is_known_to(leader)) {
+            if is_begun || self.keyspace.lease(id)?.is_some_and(|lease| lease.is_known_to(leader)) {
                 if !is_begun {
                     self.keyspace.leases.remove(&lease_key(id))?;
                     self.end_revision();

@@ -133,7 +133,8 @@ impl Keyspace {
         // With no stored history, the chunk must start after revision 1, because a keyspace's first
         // write creates revision 2.
         let mut newest = last.map_or(Revision::new(1, i64::MAX), |last| last.revision);
-        let mut follows = |it: &Version| std::mem::replace(&mut newest, it.revision) < it.revision;
+        let mut follows =
+            |version: &Version| std::mem::replace(&mut newest, version.revision) < version.revision;
         let is_lease = |(id, ttl): &(LeaseId, i64)| !id.is_none() && *ttl <= LEASE_TTL_SECONDS_MAX;
         Ok(is_unused
             && chunk.versions.iter().all(|version| follows(version) && is_valid(version))

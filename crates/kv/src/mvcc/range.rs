@@ -144,7 +144,8 @@ impl TreeReader {
 
     /// Like `find_at`, but also skips the changes from `hidden_from` on.
     fn visible_at(&self, record: Record, main: i64) -> Result<Option<Record>, StorageError> {
-        let is_hidden = |it: &mut Record| self.hidden_from.is_some_and(|from| it.revision >= from);
+        let is_hidden =
+            |record: &mut Record| self.hidden_from.is_some_and(|from| record.revision >= from);
         let mut found = self.find_at(record, main)?;
         while let Some(hidden) = found.take_if(is_hidden) {
             // A parent that is gone was a tombstone, which compaction has removed.

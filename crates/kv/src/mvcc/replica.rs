@@ -44,7 +44,7 @@ fn copy_of(migration: &mut Migration, id: u64) -> Result<&mut Copying, ApiError>
         .stage
         .copy_mut()?
         .as_mut()
-        .filter(|it| it.id == id && id != 0)
+        .filter(|copy| copy.id == id && id != 0)
         .ok_or(ApiError::Superseded)
 }
 
@@ -70,7 +70,7 @@ impl Write<'_> {
             }
             &Step::BeginCopy { copy, compact_revision } => {
                 require(
-                    copy.position == migration.stage.copy().map_or(position, |it| it.position),
+                    copy.position == migration.stage.copy().map_or(position, |copy| copy.position),
                 )?;
                 require((state.revision..NUMBER_MAX).contains(&copy.revision))?;
                 require((state.compact_revision..=copy.revision).contains(&compact_revision))?;
@@ -87,9 +87,9 @@ impl Write<'_> {
             Step::Versions { copy, versions, leases } => {
                 let copy = copy_of(migration, *copy)?;
                 let mut last = copy.position;
-                let mut fits = |it: &Version| {
-                    let ascends = std::mem::replace(&mut last, it.revision) < it.revision;
-                    ascends && it.revision.main <= copy.revision && is_valid(it)
+                let mut fits = |version: &Version| {
+                    let ascends = std::mem::replace(&mut last, version.revision) < version.revision;
+                    ascends && version.revision.main <= copy.revision && is_valid(version)
                 };
                 require(versions.iter().all(&mut fits) && are_valid(leases))?;
                 if self.store_versions(versions)?.is_none() {
@@ -158,8 +158,9 @@ impl Write<'_> {
             self.state.position.versions += 1;
             let compacted = self.keyspace.state.compact_revision;
             let latest = self.keyspace.latest_version(key)?;
-            let latest = latest.filter(|it| it.is_live() && it.revision.main < compacted);
-            let Some(Revision { main, sub }) = latest.as_ref().map(|it| it.revision) else {
+            let latest =
+                latest.filter(|record| record.is_live() && record.revision.main < compacted);
+            let Some(Revision { main, sub }) = latest.as_ref().map(|record| record.revision) else {
                 continue;
             };
             probe("migration/key-forgotten");
@@ -213,10 +214,10 @@ impl Write<'_> {
 
 /// Returns whether `versions` are the changes that directly follow `last`.
 fn are_consecutive(mut last: Revision, versions: &[Version]) -> bool {
-    versions.iter().all(|it| {
-        let Revision { main, sub } = std::mem::replace(&mut last, it.revision);
+    versions.iter().all(|version| {
+        let Revision { main, sub } = std::mem::replace(&mut last, version.revision);
         let next = [Revision::new(main, sub.saturating_add(1)), Revision::new(main + 1, 0)];
-        next.contains(&it.revision) && !it.key.is_empty() && is_valid(it)
+        next.contains(&version.revision) && !version.key.is_empty() && is_valid(version)
     })
 }
 

@@ -107,7 +107,7 @@ impl<'a> Replicas<'a> {
     fn new(group: GroupId, own: &'a Store, stores: &[&'a Store]) -> Result<Self, StorageError> {
         let read_counters = |store: &Store| {
             let stored = get_intact(store, group, META, META_STATE)?;
-            Ok::<_, StorageError>(stored.and_then(|it| State::decode(&it)))
+            Ok::<_, StorageError>(stored.and_then(|stored| State::decode(&stored)))
         };
         let (counters, mut others) = (read_counters(own)?, Vec::new());
         for &store in stores {
@@ -126,7 +126,9 @@ impl<'a> Replicas<'a> {
             }
             others.push((store, theirs));
         }
-        others.sort_by_key(|(_, theirs)| std::cmp::Reverse(theirs.as_ref().map(|it| it.applied)));
+        others.sort_by_key(|(_, theirs)| {
+            std::cmp::Reverse(theirs.as_ref().map(|state| state.applied))
+        });
         Ok(Replicas { group, own, counters, others })
     }
 
@@ -179,7 +181,7 @@ fn get_intact(
 ) -> Result<Option<Bytes>, StorageError> {
     match store.tree(group, kind).get(key) {
         Err(error) if error.is_damaged_page() => Ok(None),
-        item => Ok(item?.map(|it| it.value)),
+        item => Ok(item?.map(|item| item.value)),
     }
 }
 
@@ -212,13 +214,13 @@ impl Keyspace {
             let trees: Result<_, StorageError> = TREE_KINDS.into_iter().map(copy).collect();
             return Ok((Keyspace::from_trees(group, trees?)?, Vec::new()));
         }
-        for (kind, gaps) in gaps.iter_mut().filter(|it| !it.1.is_empty() && !others.is_empty()) {
+        for (kind, gaps) in gaps.iter_mut().filter(|gap| !gap.1.is_empty() && !others.is_empty()) {
             *gaps = replicas.scan(*kind, &mut |_, _| Ok(()))?;
         }
         let mut losses = Vec::new();
         let Meta { counters, loaded, migration, mut state } = read_meta(&replicas, &mut losses)?;
         let mut latest = latest_in_gaps(group, from, &gaps[&BY_REV])?;
-        let mut newest = latest.values().map(|it| it.revision.main).max().unwrap_or(1);
+        let mut newest = latest.values().map(|record| record.revision.main).max().unwrap_or(1);
         replicas.scan(BY_REV, &mut |_, value| {
             let record = Record::decode(value)?;
             newest = newest.max(record.revision.main);
@@ -228,7 +230,7 @@ impl Keyspace {
             Ok(())
         })?;
         latest.values_mut().try_for_each(|entry| replicas.complete(entry))?;
-        state.revision = counters.as_ref().map_or(newest, |it| it.revision);
+        state.revision = counters.as_ref().map_or(newest, |state| state.revision);
         // If part of the history is lost, a read at an old revision could return a wrong result.
         // Prevent such reads by compacting up to the latest revision. Do the same if the keyspace's
         // counters are lost.
@@ -243,7 +245,9 @@ impl Keyspace {
         state.compaction_pending = compact_revision >= 0;
         if !gaps[&BY_REV].is_empty() {
             let ranges = gaps[&BY_KEY].iter().chain(&gaps[&BY_KEY_BUFFER]);
-            losses.extend(ranges.map(|it| Loss::UncertainKeys(it.from.clone(), it.to.clone())));
+            losses.extend(
+                ranges.map(|range| Loss::UncertainKeys(range.from.clone(), range.to.clone())),
+            );
         }
         let mut import = Import::new(into, group, compact_revision);
         import_history(&replicas, latest, &mut import, &mut losses)?;
@@ -254,11 +258,11 @@ impl Keyspace {
         let mut keyspace = import.finish(state)?;
         if !gaps[&LEASES].is_empty() {
             probe("restore/salvage-recreates-leases");
-            losses.push(Loss::Leases(gaps[&LEASES].iter().map(|it| it.entries).sum()));
+            losses.push(Loss::Leases(gaps[&LEASES].iter().map(|range| range.entries).sum()));
             keyspace.recreate_leases(&mut losses)?;
         }
         // If the record of a restore's progress is lost, assume that the restore had finished.
-        let is_lost = gaps[&META].iter().any(|it| it.contains(META_LOADED));
+        let is_lost = gaps[&META].iter().any(|range| range.contains(META_LOADED));
         let assumed = is_lost.then(|| Bytes::copy_from_slice(&ALL_LOADED.to_le_bytes()));
         if let Some(loaded) = loaded.or(assumed) {
             keyspace.meta.put(META_LOADED, loaded, true)?;
@@ -303,7 +307,8 @@ fn read_meta(replicas: &Replicas<'_>, losses: &mut Vec<Loss>) -> Result<Meta, St
     })?;
     // Users and roles are the last rows of the META tree. Keep all of them or none: an incomplete
     // set could grant access that nobody intended, or lock the root user out.
-    let is_whole = gaps.iter().all(|it| it.to.as_ref().is_some_and(|to| to[..] <= [META_AUTH][..]));
+    let is_whole =
+        gaps.iter().all(|range| range.to.as_ref().is_some_and(|to| to[..] <= [META_AUTH][..]));
     if !is_whole {
         probe("restore/salvage-drops-users");
     }
@@ -325,8 +330,8 @@ fn latest_in_gaps(
         from.tree(group, kind).view().scan_intact(&mut |key, value| {
             let record = Record::decode_index_entry(key.clone(), value)?;
             let revision = revision_key(record.revision);
-            let gap = gaps[..gaps.partition_point(|it| it.from[..] <= revision[..])].last();
-            match gap.is_some_and(|it| it.contains(&revision)) {
+            let gap = gaps[..gaps.partition_point(|range| range.from[..] <= revision[..])].last();
+            match gap.is_some_and(|range| range.contains(&revision)) {
                 true => latest.insert(key, record),
                 false => latest.remove(&key),
             };
@@ -357,7 +362,9 @@ fn import_history(
     };
     replicas.scan(BY_REV, &mut |_, value| {
         let record = Record::decode(value)?;
-        while let Some(earlier) = recovered.first_entry().filter(|it| *it.key() < record.revision) {
+        while let Some(earlier) =
+            recovered.first_entry().filter(|entry| *entry.key() < record.revision)
+        {
             push(&earlier.remove())?;
         }
         if lost.contains_key(record.key()) { Ok(()) } else { push(&record) }

@@ -168,13 +168,13 @@ impl KeyspaceView {
     /// Returns the keyspace's migration, unless the keyspace decides its own writes.
     #[doc(hidden)]
     pub fn source(&self) -> Option<&Arc<Migration>> {
-        self.migration().filter(|it| !it.stage.has_taken_over())
+        self.migration().filter(|migration| !migration.stage.has_taken_over())
     }
 
     /// Returns whether the keys are partly copied from a source, and so must not be read.
     #[doc(hidden)]
     pub fn is_copying(&self) -> bool {
-        self.migration().is_some_and(|it| it.stage.copy().is_some())
+        self.migration().is_some_and(|migration| migration.stage.copy().is_some())
     }
 
     /// Returns whether the keyspace has any version of `key`, even a deletion.

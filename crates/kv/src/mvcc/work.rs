@@ -61,7 +61,8 @@ impl Estimate<'_> {
     fn value(&mut self, key: &Bytes) -> Result<(), StorageError> {
         self.values += 1;
         if self.values > UNMEASURED_VALUES && self.units <= self.budget {
-            self.units += self.keyspace.latest_version(key)?.map_or(1, |it| read_units(&it, true));
+            self.units +=
+                self.keyspace.latest_version(key)?.map_or(1, |record| read_units(&record, true));
         }
         Ok(())
     }

@@ -71,7 +71,8 @@ impl Jws {
     /// Returns a signed token with `claims`, or `None` without a private key.
     pub fn sign(&self, claims: &Value) -> Option<String> {
         let header = json!({ "alg": self.method, "typ": "JWT" });
-        let message = [header, claims.clone()].map(|it| BASE64.encode(it.to_string())).join(".");
+        let message =
+            [header, claims.clone()].map(|value| BASE64.encode(value.to_string())).join(".");
         let signature = match &self.keys {
             Keys::Secret(key) => hmac::sign(key, message.as_bytes()).as_ref().to_vec(),
             Keys::Pair { scheme, private, public } => {
@@ -105,7 +106,7 @@ impl Jws {
             serde_json::from_slice(&BASE64.decode(part).ok()?).ok()
         };
         object(claims).filter(|_| {
-            object(header).is_some_and(|it| it.get("alg").is_some_and(|alg| alg == self.method))
+            object(header).is_some_and(|map| map.get("alg").is_some_and(|alg| alg == self.method))
         })
     }
 }
@@ -126,7 +127,7 @@ impl Keys {
             Method::Ed25519 => (Scheme::Ed25519, "Ed25519".to_string()),
         };
         // As in etcd, an empty file is the same as no file.
-        let [private, public] = [private, public].map(|file| file.filter(|it| !it.is_empty()));
+        let [private, public] = [private, public].map(|file| file.filter(|file| !file.is_empty()));
         let private = private.map(private_key).transpose();
         let private = private.map_err(|error| format!("priv-key: {error}"))?;
         let public = public.map(PublicKey::from_pem).transpose();

@@ -56,7 +56,7 @@ impl KeyspacesService {
         let params = request.get_ref();
         let group = self.identify(&params.name, params.cluster_id).await?;
         if params.clients {
-            let activity = self.node.of_group(group).map(|it| it.client_activity());
+            let activity = self.node.of_group(group).map(|keyspace| keyspace.client_activity());
             let (idle, watchers) = activity.unwrap_or((Duration::MAX, 0));
             let client_idle_ms = Some(u64::try_from(idle.as_millis()).unwrap_or(u64::MAX));
             return Ok(pb::KeyspaceProbeResponse {
@@ -166,7 +166,7 @@ fn add_details(
             let lease = view.lease(LeaseId(*id), false)?;
             response
                 .leases
-                .extend(lease.map(|it| pb::KeyspaceLease { id: *id, ttl: it.ttl_seconds }));
+                .extend(lease.map(|lease| pb::KeyspaceLease { id: *id, ttl: lease.ttl_seconds }));
         }
         return Ok(response);
     }
@@ -177,7 +177,8 @@ fn add_details(
     }
     response.leases_digest = short_digest(digest);
     if response.leases_digest != params.leases_digest {
-        let all = leases.iter().map(|it| pb::KeyspaceLease { id: it.id.0, ttl: it.ttl_seconds });
+        let all =
+            leases.iter().map(|lease| pb::KeyspaceLease { id: lease.id.0, ttl: lease.ttl_seconds });
         response.leases = all.collect();
     }
     response.users_version = view.auth().revision() << 1 | u64::from(view.auth().is_enabled());
@@ -261,7 +262,9 @@ impl Feed {
             match out {
                 WatchOut::Events { batches, .. } => {
                     for batch in batches {
-                        message.events.extend(batch.iter().map(|it| event_to_proto(it, false)));
+                        message
+                            .events
+                            .extend(batch.iter().map(|event| event_to_proto(event, false)));
                         self.next = batch.revision + 1;
                     }
                 }

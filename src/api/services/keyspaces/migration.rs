@@ -43,7 +43,7 @@ impl KeyspacesService {
     ) -> Result<Place<M>, Status> {
         let (group, node) = (self.group_of(name).await?, &self.node);
         let hops = request.metadata().get_all(HOPS_HEADER).iter().count();
-        let leader = node.stats(group).map(|it| it.leader).filter(|id| node.reaches(*id));
+        let leader = node.stats(group).map(|stats| stats.leader).filter(|id| node.reaches(*id));
         let other = node.host_of(group).or(leader.filter(|id| *id != node.member_id()));
         let Some(member) = other.filter(|_| hops < HOPS_MAX) else {
             return Ok(Place::Here(self.local_replica(group).await?));

@@ -133,7 +133,11 @@ impl KeyspacesService {
             Err(error) if error.code() == Code::Unimplemented => {
                 let (mut client, request) =
                     self.forward_to(host, original, pb::KeyspaceListRequest { name });
-                client.list(request).await.map(|it| it.into_inner().keyspaces).unwrap_or_default()
+                client
+                    .list(request)
+                    .await
+                    .map(|response| response.into_inner().keyspaces)
+                    .unwrap_or_default()
             }
             Err(_) => Vec::new(),
         }

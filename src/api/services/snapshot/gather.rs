@@ -78,8 +78,9 @@ pub async fn gather(node: &NodeHandle, fetcher: Fetcher) -> Result<Image, Status
         // Fetch the keyspaces on other members first, and the local ones last. Reading a local
         // keyspace opens a view of the store, and the store cannot reuse that view's pages until
         // the snapshot ends. So open the views as late as possible.
-        let (local, remote): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut pending).into_iter().partition(|it| node.host_of(*it).is_none());
+        let (local, remote): (Vec<_>, Vec<_>) = std::mem::take(&mut pending)
+            .into_iter()
+            .partition(|group| node.host_of(*group).is_none());
         for groups in remote.chunks(1).chain(local.chunks(BARRIERS_MAX)) {
             let listed = |group: &GroupId| &*root.catalogue.groups[group];
             let tried = groups.iter().map(|group| gathering.try_local(*group, listed(group)));
@@ -97,7 +98,9 @@ pub async fn gather(node: &NodeHandle, fetcher: Fetcher) -> Result<Image, Status
     // Refresh this member's list of keyspaces, so that the loop below leaves out any keyspace that
     // was destroyed while the data was being collected. The data for such a keyspace may be wrong:
     // remote keyspaces are fetched by name, and a new keyspace may have taken that name.
-    if gathering.is_confirmed && found.values().any(|it| !matches!(it, Source::Confirmed(_))) {
+    if gathering.is_confirmed
+        && found.values().any(|source| !matches!(source, Source::Confirmed(_)))
+    {
         gathering.confirm_default().await;
     }
     node.check_served()?;
@@ -127,7 +130,9 @@ impl Gathering<'_> {
     /// Returns the group's voters according to this member's copy of the cluster state.
     fn voters(&self, group: GroupId) -> Members {
         let root = self.node.cluster_state();
-        root.catalogue.placement(group).map_or_else(|| root.staying(), |it| it.homes.clone())
+        root.catalogue
+            .placement(group)
+            .map_or_else(|| root.staying(), |placement| placement.homes.clone())
     }
 
     fn reaches_majority(&self, group: GroupId) -> bool {
@@ -272,7 +277,7 @@ fn complete_view(replica: &NodeHandle, listed: &CatalogueEntry) -> Option<Keyspa
 
 /// Runs the futures concurrently, polling them in order.
 async fn join_all<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
-    let mut running: Vec<_> = futures.into_iter().map(|it| (Box::pin(it), None)).collect();
+    let mut running: Vec<_> = futures.into_iter().map(|future| (Box::pin(future), None)).collect();
     poll_fn(|cx| {
         for (future, output) in running.iter_mut().filter(|(_, output)| output.is_none()) {
             if let Poll::Ready(value) = future.as_mut().poll(cx) {

@@ -81,7 +81,8 @@ impl Settings {
             limits: Some(self.limits),
             ..Default::default()
         };
-        let member = ctl.member().await.map_err(|it| tonic::Status::unavailable(it.text))?;
+        let member =
+            ctl.member().await.map_err(|failure| tonic::Status::unavailable(failure.text))?;
         KeyspacesClient::new(member).change(request).await.map(drop)
     }
 }

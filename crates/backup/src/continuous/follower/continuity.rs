@@ -186,7 +186,7 @@ impl Follower<'_> {
             .await;
             let permit = self.shared.hash_permits.acquire().await;
             let (began, (revision, digest)) =
-                (clock.now(), self.get(|it| (it.position.revision, it.digest)));
+                (clock.now(), self.get(|progress| (progress.position.revision, progress.digest)));
             // Ignore a failure. Without a stored hash, the next reconnect takes a new base
             // snapshot, so no data is lost.
             let hash = self.source.hash(revision).await.ok().flatten();

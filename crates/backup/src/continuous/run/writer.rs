@@ -126,7 +126,8 @@ impl Shared {
     pub async fn prune(&self) {
         let current = self.with(|inner, _| {
             let journal = inner.journal.as_ref()?;
-            let pinned = journal.liveness.values().filter_map(|it| it.uploading_from).min();
+            let pinned =
+                journal.liveness.values().filter_map(|follower| follower.uploading_from).min();
             Some((journal.history.clone(), pinned.unwrap_or(u64::MAX)))
         });
         let Some((history, pinned)) = current else { return };
@@ -169,7 +170,7 @@ impl Shared {
             let oldest = inner.outbox.front().map(|sealed| sealed.since).or(journal.pending_since);
             status.lag = oldest.map_or(Duration::ZERO, |since| now.mono - since);
             status.alive_ms =
-                journal.liveness.values().map(|it| it.confirmed_ms).max().unwrap_or(0);
+                journal.liveness.values().map(|follower| follower.confirmed_ms).max().unwrap_or(0);
             for (id, keyspace) in &journal.state.keyspaces {
                 status.keyspaces.push(KeyspaceStatus {
                     name: keyspace.settings.name.clone(),

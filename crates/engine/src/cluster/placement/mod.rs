@@ -91,7 +91,8 @@ impl Catalogue {
         member: NodeId,
         is_up: impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
-        let placement = self.placement(group).filter(|it| !it.homes.contains(&member))?;
+        let placement =
+            self.placement(group).filter(|placement| !placement.homes.contains(&member))?;
         let up: Vec<NodeId> = placement.homes.iter().copied().filter(|id| is_up(*id)).collect();
         self.leader_among(group, &up).or(up.first().or(placement.homes.first()).copied())
     }
@@ -127,7 +128,9 @@ impl ClusterState {
                 if !pins.is_empty() && pins.len() as u64 != copies {
                     return Ok(Err(Error::BadReplicaCount));
                 }
-                self.change_placement(tree, group, |it| (it.copies, it.pins) = (copies, pins))
+                self.change_placement(tree, group, |placement| {
+                    (placement.copies, placement.pins) = (copies, pins)
+                })
             }
             PlaceCommand::Mark { member, zone, is_drained, is_full } => {
                 if !self.members.contains_key(&member) {
@@ -143,29 +146,31 @@ impl ClusterState {
                 self.catalogue.store_site(tree, member).map(|()| Ok(ClusterReply::Done))
             }
             PlaceCommand::Move { group, moves, target, reason } => {
-                self.change_placement(tree, group, |it| {
-                    let is_known = |id| staying.contains(id) || it.holders.contains(id);
-                    let all_may = target.iter().all(|id| is_known(id) && !it.is_left_by(*id));
-                    if it.moves == moves && !target.is_empty() && all_may {
-                        it.holders.extend(&target);
-                        (it.target, it.reason, it.moves) = (target, reason, moves + 1);
+                self.change_placement(tree, group, |placement| {
+                    let is_known = |id| staying.contains(id) || placement.holders.contains(id);
+                    let all_may =
+                        target.iter().all(|id| is_known(id) && !placement.is_left_by(*id));
+                    if placement.moves == moves && !target.is_empty() && all_may {
+                        placement.holders.extend(&target);
+                        (placement.target, placement.reason, placement.moves) =
+                            (target, reason, moves + 1);
                     }
                 })
             }
             PlaceCommand::Report { group, moves, term, index, stage } => {
-                self.change_placement(tree, group, |it| match stage {
-                    Stage::Taken => it.mover = it.mover.max(term),
-                    _ if (it.moves, it.mover) != (moves, term) => {}
-                    Stage::Arrived => it.homes = it.target.clone(),
-                    Stage::Cleared => clear(it, at, (index, term)),
+                self.change_placement(tree, group, |placement| match stage {
+                    Stage::Taken => placement.mover = placement.mover.max(term),
+                    _ if (placement.moves, placement.mover) != (moves, term) => {}
+                    Stage::Arrived => placement.homes = placement.target.clone(),
+                    Stage::Cleared => clear(placement, at, (index, term)),
                 })
             }
             PlaceCommand::Weigh { group, weight } => {
-                self.change_placement(tree, group, |it| it.weight = weight)
+                self.change_placement(tree, group, |placement| placement.weight = weight)
             }
             PlaceCommand::Forgotten { group, member, at } => {
-                self.change_placement(tree, group, |it| {
-                    it.left.retain(|id, since| (*id, *since) != (member, at))
+                self.change_placement(tree, group, |placement| {
+                    placement.left.retain(|id, since| (*id, *since) != (member, at))
                 })
             }
         }
@@ -206,8 +211,9 @@ impl ClusterState {
     ) -> Result<(), StorageError> {
         let placed: Vec<GroupId> = self.catalogue.placements().map(|(group, _)| group).collect();
         for group in placed {
-            let alone = |it: &mut Placement| {
-                *it = Placement { copies: it.copies, ..settled_on(Members::from([member])) };
+            let alone = |placement: &mut Placement| {
+                *placement =
+                    Placement { copies: placement.copies, ..settled_on(Members::from([member])) };
             };
             let done = match has(group) {
                 true => self.change_placement(tree, group, alone)?.map(drop),

@@ -53,7 +53,7 @@ fn verify(mut frames: Frames) -> Result<(Manifest, Vec<Part>), BackupError> {
                 parts.push(Part { position, frames: frames.clone(), checksum: 0 })
             }
             Frame::Items(_) if !parts.is_empty() => {}
-            Frame::End if parts.last().is_some_and(|it| it.position.group == GroupId::ROOT) => {
+            Frame::End if parts.last().is_some_and(|part| part.position.group == GroupId::ROOT) => {
                 break;
             }
             _ => return Err(frames.invalid("its content is malformed")),
@@ -89,7 +89,7 @@ impl Backups {
             for part in found {
                 // The checksum breaks a tie, so that the order of the files does not matter.
                 let (group, rank) =
-                    (part.position.group, |it: &Part| (it.position.index, it.checksum));
+                    (part.position.group, |part: &Part| (part.position.index, part.checksum));
                 if parts.get(&group).is_none_or(|other| rank(other) < rank(&part)) {
                     newest = if group == GroupId::ROOT { Some(manifest.clone()) } else { newest };
                     parts.insert(group, part);
@@ -97,7 +97,8 @@ impl Backups {
             }
         }
         let manifest = newest.ok_or(BackupError::Config("no backup file is given".into()))?;
-        let listed: BTreeMap<_, _> = manifest.groups.iter().map(|it| (it.0, &it.1)).collect();
+        let listed: BTreeMap<_, _> =
+            manifest.groups.iter().map(|group| (group.0, &group.1)).collect();
         parts.retain(|group, _| *group == GroupId::ROOT || listed.contains_key(group));
         let missing = listed.iter().filter(|(group, _)| !parts.contains_key(group));
         let groups: Vec<String> = missing.map(|(_, name)| name.to_string()).collect();
@@ -120,7 +121,7 @@ impl Backups {
     fn start(&self) -> (LogIndex, Term) {
         let positions = || self.parts.values().map(|part| part.position);
         let index = positions().map(|it| it.index).max().unwrap_or_default();
-        (index.next(), positions().map(|it| it.term).max().unwrap_or_default().next())
+        (index.next(), positions().map(|position| position.term).max().unwrap_or_default().next())
     }
 }
 
@@ -173,7 +174,7 @@ fn build<M: StateMachine>(
     let (applied, installed) = (start.0, start.0);
     let mut machines = Vec::new();
     for (&group, part) in &backups.parts {
-        let name = listed.get(&group).map_or(ROOT_GROUP_NAME, |it| &it.name);
+        let name = listed.get(&group).map_or(ROOT_GROUP_NAME, |group| &group.name);
         let replica =
             Replica { group, name, member: node, applied, installed, source: Source::Snapshot };
         machines.push((group, load(&store, &*opener, replica, part.frames.clone())?));

@@ -76,14 +76,14 @@ impl BackupWriter {
     ) -> Result<BackupWriter, StorageError> {
         // Name the missing directory, not a temporary file in it.
         path.parent()
-            .filter(|it| !it.as_os_str().is_empty())
-            .map_or(Ok(()), |it| disk.sync_dir(it))?;
+            .filter(|path| !path.as_os_str().is_empty())
+            .map_or(Ok(()), |path| disk.sync_dir(path))?;
         let temporary = path.with_added_extension(format!("{nonce:016x}.partial"));
         let frames = Frames::create(&*disk, &temporary)?;
         let mut writer =
             BackupWriter { disk, path: path.into(), temporary: Some(temporary), frames };
         let groups = root.catalogue.groups.iter().map(|(group, listed)| {
-            let replicas = listed.placement.as_ref().map_or(0, |it| it.copies);
+            let replicas = listed.placement.as_ref().map_or(0, |placement| placement.copies);
             (*group, listed.keyspace.name.clone(), replicas)
         });
         let (cluster_name, groups) = (cluster_name.to_string(), groups.collect());

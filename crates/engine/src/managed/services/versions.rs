@@ -94,7 +94,8 @@ pub(super) fn review<M: StateMachine>(core: &mut Core<Managed<M>>, asks: bool) {
 fn tally<M: StateMachine>(core: &Core<Managed<M>>, round: &Round) -> Versions {
     let peers = core.upgrade_status().members;
     let started = core.root().members.values().filter(|member| {
-        member.incarnation.is_some() || peers.get(&member.id).is_some_and(|it| it.is_connected)
+        member.incarnation.is_some()
+            || peers.get(&member.id).is_some_and(|version| version.is_connected)
     });
     let members: BTreeMap<_, _> =
         started.map(|member| (member.id, round.answers.get(&member.id).copied())).collect();

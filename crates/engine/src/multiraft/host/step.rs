@@ -65,10 +65,8 @@ impl Host {
             }
             if ready > 0 {
                 debug_assert!(
-                    slot.waiting
-                        .range(..ready)
-                        .all(|it| it.index <= slot.durable_commit
-                            || it.kind != EntryKind::ConfChange),
+                    slot.waiting.range(..ready).all(|entry| entry.index <= slot.durable_commit
+                        || entry.kind != EntryKind::ConfChange),
                     "group {group}: a configuration change is applied before its commit is durable"
                 );
                 self.output

@@ -64,8 +64,9 @@ impl<F: Frontend> Shared<F> {
             return;
         }
         let root = lock(&self.root).clone();
-        let name =
-            |id| root.catalogue.groups.get(&id).map_or(ROOT_GROUP_NAME, |it| &it.keyspace.name);
+        let name = |id| {
+            root.catalogue.groups.get(&id).map_or(ROOT_GROUP_NAME, |entry| &entry.keyspace.name)
+        };
         let (replica, advice) = (event.group().map(name), F::advice(&event));
         match event.level() {
             Level::ERROR => tracing::error!(replica, "{event}{advice}"),

@@ -98,7 +98,8 @@ impl<F: Frontend> GroupSlot<F> {
             // still receives entries. Clients then reopen their streams (such as watches) on the
             // new replicas. If the streams stayed open here, they would stall once the entries
             // stop.
-            let is_leaving = listed.placement.as_ref().is_some_and(|it| it.is_left_by(node));
+            let is_leaving =
+                listed.placement.as_ref().is_some_and(|placement| placement.is_left_by(node));
             self.close(listed.keyspace.phase != Phase::Serving || is_leaving);
         }
     }

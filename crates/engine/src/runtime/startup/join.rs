@@ -35,7 +35,7 @@ pub(super) async fn run(io: &Io, settings: &Settings) -> Result<Decision, Refusa
                 )),
                 Ok(roster) => {
                     // This member's own name may have no address until it is healthy.
-                    if !roster.members.iter().any(|it| urls_of(it) == own_urls) {
+                    if !roster.members.iter().any(|member| urls_of(member) == own_urls) {
                         let rows: Vec<Url> = roster.members.iter().flat_map(urls_of).collect();
                         let all = settings.peers.iter().chain(&own_urls).chain(&rows).collect();
                         names.learn(all, io).await;
@@ -91,11 +91,13 @@ pub fn assign(
 ) -> Result<NodeId, Refusal> {
     check_peer(settings, peer, roster)?;
     let own = settings.own.as_ref().ok_or(Refusal::NotListed)?;
-    let find =
-        |entry: &Member| roster.members.iter().find(|it| names.same(&urls_of(it), &urls_of(entry)));
+    let find = |entry: &Member| {
+        roster.members.iter().find(|member| names.same(&urls_of(member), &urls_of(entry)))
+    };
     let Some(listed) = find(own) else {
         probe("startup/join-refused-as-not-added");
-        let has_others = settings.members.iter().all(|it| it == own || find(it).is_some());
+        let has_others =
+            settings.members.iter().all(|member| member == own || find(member).is_some());
         return Err(Refusal::NotAdded { roster: roster.clone(), has_others });
     };
     // An initial member must bootstrap. With the right settings it gets here only because another

@@ -221,7 +221,7 @@ fn check_member(
         Some(name) => member.name == *name || member.id == node && member.name.is_empty(),
         None => urls_of(member) == settings.advertised,
     };
-    match (root.members.get(&node), root.members.values().find(|it| is_meant(it))) {
+    match (root.members.get(&node), root.members.values().find(|member| is_meant(member))) {
         (Some(owner), Some(other)) if !is_meant(owner) => {
             probe("startup/other-name-refused");
             Err(Refusal::OtherMember { cluster, owner: Box::new(owner.clone()), other: other.id })
@@ -266,8 +266,11 @@ fn describes(settings: &Settings, cluster: ClusterId, node: NodeId, root: &Clust
     if settings.cluster_name.is_some() {
         return settings.cluster_id() == cluster;
     }
-    let is_known = |it: &Member| root.members.contains_key(&it.id) || root.removed.contains(&it.id);
-    let is_initial = |it: &Member| member_id(&it.peer_urls, &settings.token, None) == it.id;
+    let is_known = |member: &Member| {
+        root.members.contains_key(&member.id) || root.removed.contains(&member.id)
+    };
+    let is_initial =
+        |member: &Member| member_id(&member.peer_urls, &settings.token, None) == member.id;
     // A member that stopped before it finished joining has no membership to compare.
     root.members.is_empty()
         || settings.members.iter().any(is_known)

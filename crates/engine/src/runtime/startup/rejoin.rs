@@ -46,7 +46,7 @@ pub(super) async fn run(io: &mut Io, settings: &Settings) -> Result<Option<Decis
         Some(Probation::Superseded(peers)) => Some(peers),
         _ => None,
     };
-    let initial = settings.own.as_ref().map_or(NodeId::NONE, |it| it.id);
+    let initial = settings.own.as_ref().map_or(NodeId::NONE, |member| member.id);
     let (cluster, node) =
         found.as_ref().map_or((settings.cluster_id(), initial), |(it, _)| (it.cluster, it.node));
     let is_alone = settings.peers.is_empty();
@@ -54,7 +54,7 @@ pub(super) async fn run(io: &mut Io, settings: &Settings) -> Result<Option<Decis
         None => !settings.must_join && !initial.is_none(),
         // An initial member that no cluster has ever accepted may have been replaced since.
         Some((_, root)) => {
-            let is_unused = root.members.values().all(|it| it.incarnation.is_none());
+            let is_unused = root.members.values().all(|member| member.incarnation.is_none());
             superseded_by.is_some() || is_unused && root.members.len() > 1 && node == initial
         }
     };
@@ -77,11 +77,14 @@ pub(super) async fn run(io: &mut Io, settings: &Settings) -> Result<Option<Decis
     // by itself.
     let is_any_id = peers_decide || is_alone && found.is_none();
     let mut rosters: Vec<Roster> = answers.into_iter().map(|(_, roster)| roster).collect();
-    rosters.retain(|it| it.cluster == cluster || is_any_id && settings.has_cluster_name(it));
-    let is_here = |it: &Member| it.id == node || is_at_own_urls(settings, it);
-    let others = rosters.iter().flat_map(|it| &it.members).filter(|it| !is_here(it));
+    rosters.retain(|roster| {
+        roster.cluster == cluster || is_any_id && settings.has_cluster_name(roster)
+    });
+    let is_here = |member: &Member| member.id == node || is_at_own_urls(settings, member);
+    let others =
+        rosters.iter().flat_map(|roster| &roster.members).filter(|member| !is_here(member));
     let mut peers: Vec<String> =
-        others.flat_map(|it| &it.peer_urls).map(|url| address_of(url)).collect();
+        others.flat_map(|member| &member.peer_urls).map(|url| address_of(url)).collect();
     peers.sort();
     peers.dedup();
 
@@ -101,7 +104,7 @@ pub(super) async fn run(io: &mut Io, settings: &Settings) -> Result<Option<Decis
         return Ok(Some(Decision { ask: Some(peers), ..Decision::join(roster, added) }));
     }
     let is_taken = found.is_none() && has_run(settings, cluster, node, &rosters);
-    if peers_decide && (is_taken || rosters.iter().any(|it| it.cluster != cluster)) {
+    if peers_decide && (is_taken || rosters.iter().any(|roster| roster.cluster != cluster)) {
         probe("startup/joins-instead-of-bootstrap");
         // The member cannot bootstrap, but its peers may be about to apply its addition.
         return join::run(io, settings).await.map(Some);
@@ -114,9 +117,12 @@ pub(super) async fn run(io: &mut Io, settings: &Settings) -> Result<Option<Decis
         // Later starts must not depend on a call: none comes while the member is being replaced.
         Probation::Superseded(peers.clone()).write(&*disk, data_dir, incarnation)?;
     }
-    let listed = rosters.iter().find(|it| it.cluster == cluster).map_or(&[][..], |it| &it.members);
+    let listed = rosters
+        .iter()
+        .find(|roster| roster.cluster == cluster)
+        .map_or(&[][..], |roster| &roster.members);
     let (io, calls) = (&*io, FuturesUnordered::new());
-    for peer in listed.iter().filter(|it| it.id != node) {
+    for peer in listed.iter().filter(|member| member.id != node) {
         calls.push(announce::lost_directory(io, cluster, node, peer));
     }
     // The start is refused whether or not the peers learn why.
@@ -133,7 +139,7 @@ async fn member_lists(
     known: Option<&[String]>,
     mut timeout: Duration,
 ) -> Vec<(String, Roster)> {
-    let mut addrs: Vec<String> = settings.peers.iter().map(|it| it.address()).collect();
+    let mut addrs: Vec<String> = settings.peers.iter().map(|url| url.address()).collect();
     if addrs.is_empty() && settings.expects_calls {
         let deadline = io.clock.now() + CALL_EXPECTED_WITHIN;
         if let Some(hello) = until(&*io.clock, deadline, contact.next_hello()).await {
@@ -144,7 +150,8 @@ async fn member_lists(
     }
     addrs.extend(known.unwrap_or_default().iter().cloned());
     let mut rosters = Vec::new();
-    let ask = |addr: String| async move { roster::ask(io, &addr).await.map(|it| (addr, it)) };
+    let ask =
+        |addr: String| async move { roster::ask(io, &addr).await.map(|roster| (addr, roster)) };
     let mut answers: FuturesUnordered<_> = addrs.iter().cloned().map(ask).collect();
     let deadline = io.clock.now() + timeout;
     loop {
@@ -170,7 +177,9 @@ async fn member_lists(
 fn check_agreement(settings: &Settings, answers: &[(String, Roster)]) -> Result<(), Refusal> {
     let mut first = None;
     for peer in &settings.peers {
-        let Some((_, roster)) = answers.iter().find(|it| it.0 == peer.address()) else { continue };
+        let Some((_, roster)) = answers.iter().find(|answer| answer.0 == peer.address()) else {
+            continue;
+        };
         join::check_peer(settings, peer, roster)?;
         if *first.get_or_insert(roster.cluster) != roster.cluster {
             probe("startup/disagreeing-peers-refused");
@@ -192,9 +201,12 @@ fn replacement<'a>(
     node: NodeId,
     rosters: &'a [Roster],
 ) -> Option<(&'a Roster, NodeId)> {
-    let has_changed = |it: &Roster| cluster_id(it.members.iter().map(|it| it.id)) != it.cluster;
-    let rows =
-        || rosters.iter().flat_map(|roster| roster.members.iter().map(move |it| (roster, it)));
+    let has_changed = |roster: &Roster| {
+        cluster_id(roster.members.iter().map(|member| member.id)) != roster.cluster
+    };
+    let rows = || {
+        rosters.iter().flat_map(|roster| roster.members.iter().map(move |member| (roster, member)))
+    };
     let is_unstarted = |id| rows().all(|(_, it)| it.id != id || it.name.is_empty());
     let found = rows().find(|(roster, it)| {
         it.id != node && has_changed(roster) && is_at_own_urls(settings, it) && is_unstarted(it.id)
@@ -205,8 +217,7 @@ fn replacement<'a>(
 /// Returns whether `cluster` has seen its initial member `node` start, or has removed it.
 fn has_run(settings: &Settings, cluster: ClusterId, node: NodeId, rosters: &[Roster]) -> bool {
     let has_started = |member: &Member| identity::has_started(member, settings.name.is_some());
-    rosters
-        .iter()
-        .filter(|roster| roster.cluster == cluster)
-        .any(|roster| roster.members.iter().find(|it| it.id == node).is_none_or(has_started))
+    rosters.iter().filter(|roster| roster.cluster == cluster).any(|roster| {
+        roster.members.iter().find(|member| member.id == node).is_none_or(has_started)
+    })
 }

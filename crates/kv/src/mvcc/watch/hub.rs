@@ -536,7 +536,7 @@ impl Hub {
     #[doc(hidden)]
     pub fn skip_changes(&mut self, revision: i64, changed: Option<&KeyRange>) {
         let is_affected = |watched: &KeyRange| {
-            changed.is_none_or(|it| it.contains(&watched.key) || watched.contains(&it.key))
+            changed.is_none_or(|range| range.contains(&watched.key) || watched.contains(&range.key))
         };
         if revision <= self.revision {
             return;
