@@ -51,7 +51,7 @@
 //! }
 //! ```
 //!
-//! `docs/engine.md` in the repository is the guide, and `examples/` has whole programs. Applications
+//! `docs/engine/README.md` in the repository is the guide, and `examples/` has whole programs. Applications
 //! need only the items at the top level of this crate. [`extension`] is for servers that extend the
 //! engine itself, as Quorate's etcd server does. TLS is the default Cargo feature `tls`.
 

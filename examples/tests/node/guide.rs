@@ -5,17 +5,17 @@ use crate::machine::Shard;
 use crate::sharded_kv::Command;
 use quorate_engine::{Config, Node, PeerTls, RequestError};
 
-const GUIDE: &str = include_str!("../../../docs/engine.md");
+const GUIDE: &str = include_str!("../../../docs/engine/README.md");
 const BANK: &str = include_str!("../../src/bin/bank.rs");
 const PAGES: [&str; 8] = [
     GUIDE,
-    include_str!("../../../docs/engine-cluster.md"),
-    include_str!("../../../docs/engine-operations.md"),
-    include_str!("../../../docs/engine-sessions.md"),
-    include_str!("../../../docs/engine-simulator-features.md"),
-    include_str!("../../../docs/engine-state.md"),
-    include_str!("../../../docs/engine-upgrades.md"),
-    include_str!("../../../docs/engine-waiting.md"),
+    include_str!("../../../docs/engine/cluster.md"),
+    include_str!("../../../docs/engine/operations.md"),
+    include_str!("../../../docs/engine/sessions.md"),
+    include_str!("../../../docs/engine/simulator-features.md"),
+    include_str!("../../../docs/engine/state.md"),
+    include_str!("../../../docs/engine/upgrades.md"),
+    include_str!("../../../docs/engine/waiting.md"),
 ];
 const SOURCES: [&str; 9] = [
     BANK,

@@ -164,7 +164,7 @@ async fn a_survivor_becomes_a_cluster_and_its_learners_are_promoted() {
     assert_eq!(Vec::from_iter(status.peers.into_values()), [true, true]);
     let metrics = nodes[2].metrics().await.unwrap();
     assert!(metrics.contains("\nquorate_engine_groups 2\n"), "{metrics}");
-    let page = include_str!("../../../docs/engine-operations.md");
+    let page = include_str!("../../../docs/engine/operations.md");
     for line in metrics.lines().filter_map(|line| line.strip_prefix("# TYPE quorate_engine_")) {
         assert!(page.contains(&format!("`{}`", line.split(' ').next().unwrap())), "{line}");
     }

@@ -55,7 +55,7 @@ fn sharded_kv() {
 
 #[test]
 fn the_guide_shows_both_tests_in_at_most_30_lines_each() {
-    let guide = include_str!("../../../docs/engine-simulator.md");
+    let guide = include_str!("../../../docs/engine/simulator.md");
     let blocks = guide.split("```rust\n").skip(1).map(|rest| rest.split_once("```").unwrap().0);
     let blocks: Vec<&str> = blocks.collect();
     let [imports, bank, sharded_kv] = blocks[..] else { panic!("{} blocks", blocks.len()) };

@@ -13,6 +13,12 @@
 //!
 //! The caller generates a new incarnation (the data directory's random ID) for every attempt. That
 //! is safe because an incomplete bootstrap never published its incarnation to the cluster.
+//!
+//! # Why are the initial members in the store and not in the log?
+//!
+//! etcd begins each Raft log with entries that add the initial members. Quorate writes them into
+//! the first checkpoint instead, at index 1 and term 1 on every member. The log then contains only
+//! configuration changes that went through consensus.
 
 use super::state_dir::{STATE_DIR, remove_all};
 use super::{BootConfig, BootError, Bootstrap, init_store, init_wal};

@@ -5,6 +5,14 @@
 //! ```
 //!
 //! An application's command without a stamp has the engine's plain encoding instead (tag 0).
+//!
+//! # Why do versions and time travel in the commands?
+//!
+//! The proposing member stamps a command with the active application version and its clock. A group
+//! migrates when it applies the first entry with a higher version, and its time is the maximum of
+//! its stamps. Both are therefore functions of the group's own log, and need no order between
+//! groups. The leader of an idle group proposes an empty entry when one is due. A machine that uses
+//! neither keeps the encoding of earlier releases.
 
 use crate::codec::checksum::crc32;
 use crate::codec::proposal::{FORMAT, decode_header, encode_header};

@@ -41,6 +41,23 @@
 //! Why not an index entry for each old version? That would double the by-key work of every put and
 //! of every compacted revision, only to speed up a rare kind of read: the common case, a paginated
 //! list at a recent revision, is served from an old root of the by-key tree (`Pins`).
+//!
+//! # Why does the key index have one entry per key?
+//!
+//! With one entry per key instead of one per version, a get of a small value is one lookup, a put
+//! updates the index in one leaf, and live keys can be counted from subtree counts. Older versions
+//! are found in O(log versions) through ancestor pointers in the history tree.
+//!
+//! In a large index, random overwrites would still dirty one page each. They are therefore
+//! collected in a small second tree and merged in key order (`storage/btree/buffered.rs`). Readers
+//! see the two trees as one.
+//!
+//! # Why is an old version not stored as a delta?
+//!
+//! A delta against the next version would have to be written when that version arrives, so every
+//! update would rewrite an old page of the history. A delta against the previous version would make
+//! reads of current values follow a chain. In both cases a damaged page would lose versions on
+//! other pages too. docs/performance.md shows what the first kind would save.
 
 use super::compression;
 use super::key::revision_key;
