@@ -7,14 +7,14 @@ use crate::isolation::lock;
 use crate::plan::{MS, SECOND};
 use madsim::task::JoinHandle;
 use quorate::kv::types::GroupId;
-use quorate_dst::kit::progress::{Progress, Replica, Transfers, Waited};
+use quorate_dst::kit::progress::{Progress, Replica, Waited};
 use quorate_dst::kit::raft::Checked;
 use quorate_dst::{broken, rule};
 use std::future::{pending, poll_fn};
 use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, Mutex};
 
 const POLL_US: u64 = 20 * MS;
 /// The time after which a member closes a silent bulk stream (`transport::wire::silence_max`).

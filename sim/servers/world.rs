@@ -293,6 +293,6 @@ pub struct Liveness {
 impl Liveness {
     /// Records that the calling task has completed one of its finitely many steps.
     pub fn step_done(&self) {
-        self.steps.fetch_add(1, Relaxed);
+        self.steps.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
     }
 }

@@ -10,7 +10,6 @@
 //! Some invariants can be violated only by a whole run. Each of those names a *canary*, which is a
 //! run that is broken on purpose.
 
-use crate::kit::invariants::Violation;
 pub use crate::kit::invariants::{control, is_rule_disabled, report, with_rule_disabled};
 use std::cell::Cell;
 use std::fmt::Debug;

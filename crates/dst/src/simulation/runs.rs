@@ -1,6 +1,8 @@
 //! Runs a `Simulation` inside an ordinary test, until the first failure. Fixed seeds run on the test's
 //! thread, and a search on all cores.
 
+#![allow(clippy::disallowed_methods, reason = "the runs are spread over real threads")]
+
 use crate::faults::Fault;
 use crate::job::{Job, Outcome};
 use crate::kit::invariants::catch_panic;

@@ -245,6 +245,7 @@ impl LiveVersions {
     }
 
     /// Reads the next version. Returns it, with an empty value, if it is a live key's latest.
+    #[allow(clippy::should_implement_trait, reason = "it can fail")]
     pub fn next(&mut self) -> Result<Option<Option<Version>>, StorageError> {
         let Some((_, value, _)) = self.cursor.next()? else { return Ok(None) };
         let record = Record::decode(value)?;

@@ -12,7 +12,7 @@ use crate::isolation::lock;
 use crate::plan::MS;
 use quorate::backup::restore_source;
 use quorate::continuous::{
-    self, Error, HistoryListing, Location, MemoryStore, Options, Report, Selection, Target,
+    self, Error, HistoryListing, MemoryStore, Options, Report, Selection, Target,
 };
 use quorate_dst::ensure;
 use quorate_dst::kit::raft::{Checked, Violation};
