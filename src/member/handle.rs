@@ -253,7 +253,8 @@ impl NodeHandle {
         if let Some(listed) = lock(&self.shared.root).catalogue.groups.get(&slot.group) {
             // All keyspaces share the store file, so report only this keyspace's own data.
             let bytes = lock(&slot.view).bytes();
-            (status.db_bytes, status.db_bytes_in_use) = (bytes, bytes);
+            status.db_bytes = bytes;
+            status.db_bytes_in_use = bytes;
             if listed.keyspace.quota_bytes > 0 {
                 status.quota_bytes = listed.keyspace.quota_bytes;
             }

@@ -429,7 +429,8 @@ impl<T> HeldResponse<T> {
     /// timeout.
     pub fn put(&self, state: T, now: Mono) {
         let mut kept = lock(&self.0);
-        (kept.state, kept.touched) = (Some(state), now);
+        kept.state = Some(state);
+        kept.touched = now;
         kept.began.get_or_insert(now);
     }
 }
@@ -452,7 +453,8 @@ impl<T: Send> Expire for Mutex<Kept<T>> {
         let idle = if is_contended || has_queue { idle_while_contended } else { idle };
         let is_expired = now.since(kept.touched) > idle || now.since(began) > total;
         let Some(state) = kept.state.take_if(|_| is_expired) else { return false };
-        (kept.state, kept.began) = ((kept.suspend)(state), None);
+        kept.state = (kept.suspend)(state);
+        kept.began = None;
         kept.state.is_none()
     }
 }

@@ -59,7 +59,9 @@ impl Sources {
 
     /// Removes a keyspace that has no source any more. The caller must then check that again.
     pub fn forget(&self, group: GroupId) {
-        lock(&self.followed).remove(&group).iter().for_each(|changed| changed.notify_waiters());
+        if let Some(changed) = &lock(&self.followed).remove(&group) {
+            changed.notify_waiters();
+        }
     }
 }
 

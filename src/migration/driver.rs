@@ -263,7 +263,8 @@ impl Driver<'_> {
             if it.problem.take().is_some() {
                 tracing::info!(keyspace = super::report::name(node), "following the source again");
             }
-            (it.behind_since, it.is_connected) = (None, true);
+            it.behind_since = None;
+            it.is_connected = true;
         });
 
         let (lease_steps, user_steps) = (before.lease_steps, before.user_steps);

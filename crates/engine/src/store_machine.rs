@@ -209,7 +209,8 @@ impl<T: StoreMachine> Backing for InStore<T> {
     fn commit(&mut self, index: LogIndex) -> Result<(), StorageError> {
         if std::mem::take(&mut self.has_uncommitted) {
             self.store.commit(index).map_err(failed("commit"))?;
-            (self.committed, self.is_synced) = (index, false);
+            self.committed = index;
+            self.is_synced = false;
         }
         Ok(())
     }

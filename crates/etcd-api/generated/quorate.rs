@@ -687,9 +687,8 @@ crate::grpc::service! {
     KeyspaceDeleteResponse; "Load" load(KeyspaceLoadRequest) -> Keyspace; "Sites"
     sites(SitesRequest) -> SitesResponse; "Probe" probe(KeyspaceProbeRequest) ->
     KeyspaceProbeResponse; } server_stream { "Export" export(KeyspaceExportRequest) ->
-    crate ::proto::etcdserverpb::SnapshotResponse; "Follow"
-    follow(KeyspaceFollowRequest) -> crate ::proto::etcdserverpb::WatchResponse; }
-    bidi_stream {}
+    crate ::proto::etcdserverpb::SnapshotResponse; "Follow" follow(KeyspaceFollowRequest)
+    -> crate ::proto::etcdserverpb::WatchResponse; } bidi_stream {}
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PromoteWhenReadyRequest {

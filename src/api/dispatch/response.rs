@@ -188,7 +188,9 @@ const UNSENT_PAUSE: Duration = Duration::from_millis(50);
 impl CountedBody {
     /// Discards the remainder of the body and returns trailers with `status`.
     fn end_with(&mut self, status: &Status) -> Frame<Bytes> {
-        (self.inner, self.deadline, self.delayed) = (TonicBody::empty(), None, None);
+        self.inner = TonicBody::empty();
+        self.deadline = None;
+        self.delayed = None;
         let mut trailers = http::HeaderMap::new();
         // This cannot fail, because the messages are ASCII.
         let _ = status.add_header(&mut trailers);

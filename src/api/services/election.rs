@@ -54,7 +54,9 @@ async fn proclaim(
     if !outcome.reply.succeeded {
         return Err(not_leader());
     }
-    outcome.new_lease.into_iter().for_each(Undo::disarm);
+    if let Some(undo) = outcome.new_lease {
+        undo.disarm();
+    }
     Ok(outcome.revision)
 }
 
@@ -77,7 +79,9 @@ impl Election for ElectionService {
         };
         let LeaseTxn { lease, reply, revision, new_lease } =
             recipe.txn_with_lease(request.lease, txn).await?;
-        new_lease.into_iter().for_each(Undo::disarm);
+        if let Some(undo) = new_lease {
+            undo.disarm();
+        }
         let key = key_of(&prefix, lease);
         let mut own_revision = revision;
         let waiting = Undo::put(&recipe, key.clone());

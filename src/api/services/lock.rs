@@ -40,7 +40,9 @@ impl Lock for LockService {
         };
         let LeaseTxn { lease, reply, revision, new_lease } =
             recipe.txn_with_lease(request.lease, txn).await?;
-        new_lease.into_iter().for_each(Undo::disarm);
+        if let Some(undo) = new_lease {
+            undo.disarm();
+        }
         let key = key_of(&prefix, lease);
         let created = |op: &ReplyOp| match op {
             ReplyOp::Range { reply, .. } => reply.kvs.first().map(|kv| kv.create_revision),

@@ -355,7 +355,8 @@ impl Follower<'_> {
                     Some((0, meta.leases.iter().map(|(id, ttl)| (id.0, *ttl)).collect()));
             }
             stored_anchor = stored_anchor.filter(|_| progress.base.is_some());
-            (progress.base, progress.base_users_version) = (Some(base), users_version);
+            progress.base = Some(base);
+            progress.base_users_version = users_version;
             progress.is_taking_base = false;
             let name =
                 if id == DEFAULT { String::new() } else { format!("keyspace {}: ", self.name) };

@@ -281,7 +281,8 @@ impl Journal {
     pub fn fail(&mut self, id: u64, problem: &str) {
         let Some(liveness) = self.liveness.get_mut(&id) else { return };
         liveness.failures += 1;
-        (liveness.is_verifying, liveness.is_finished) = (false, false);
+        liveness.is_verifying = false;
+        liveness.is_finished = false;
         if liveness.problem.replace(problem.to_string()).as_deref() != Some(problem) {
             let name = &self.state.keyspaces[&id].settings.name;
             self.messages.push(format!("keyspace {name} cannot be backed up: {problem}"));
@@ -322,7 +323,8 @@ impl Journal {
     pub fn fail_all(&mut self, problem: &str) {
         for liveness in self.liveness.values_mut() {
             liveness.failures += 1;
-            (liveness.is_verifying, liveness.is_finished) = (false, false);
+            liveness.is_verifying = false;
+            liveness.is_finished = false;
             // Keep the first error message. The message differs for every endpoint that is tried,
             // and each change of message would add a `Stalled` record to the backup.
             if liveness.failures == 1 {
@@ -335,7 +337,9 @@ impl Journal {
     /// history.
     pub fn discard(&mut self) {
         self.pending.clear();
-        (self.pending_bytes, self.pending_since, self.follows_base) = (0, None, false);
+        self.pending_bytes = 0;
+        self.pending_since = None;
+        self.follows_base = false;
         self.liveness.clear();
         for keyspace in self.state.keyspaces.values_mut() {
             let reason = "the cluster was re-created or restored".to_string();

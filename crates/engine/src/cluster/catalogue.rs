@@ -209,7 +209,9 @@ impl Catalogue {
                 encode_members(born, &mut out);
                 encode_group(info, &mut out);
                 encode_load(*load, &mut out);
-                placement.iter().for_each(|placement| encode_placement(placement, &mut out));
+                if let Some(placement) = placement {
+                    encode_placement(placement, &mut out);
+                }
                 tree.put(&row(GROUP, group.0), out.freeze(), true)?
             }
             None => tree.remove(&row(GROUP, group.0))?,

@@ -113,10 +113,14 @@ pub fn encode_place(command: &PlaceCommand, out: &mut BytesMut) {
         PlaceCommand::Mark { member, zone, is_drained, is_full } => {
             put_numbers(out, &[3, member.0]);
             put_bool(out, zone.is_some());
-            zone.iter().for_each(|zone| put_bytes(out, zone.as_bytes()));
+            if let Some(zone) = zone {
+                put_bytes(out, zone.as_bytes());
+            }
             for mark in [is_drained, is_full] {
                 put_bool(out, mark.is_some());
-                mark.iter().for_each(|mark| put_bool(out, *mark));
+                if let Some(mark) = mark {
+                    put_bool(out, *mark);
+                }
             }
         }
         PlaceCommand::Move { group, moves, target, reason } => {

@@ -171,7 +171,9 @@ pub fn encode_cluster_command(command: &ClusterCommand, out: &mut BytesMut) {
             put_bool(out, quota_bytes.is_some());
             quota_bytes.iter().for_each(|bytes| put_varint(out, *bytes));
             put_bool(out, phase.is_some());
-            phase.iter().for_each(|phase| out.put_u8(phase.number()));
+            if let Some(phase) = phase {
+                out.put_u8(phase.number());
+            }
         }
         ClusterCommand::DestroyGroup { group, only_in } => {
             out.put_u8(DESTROY_GROUP);

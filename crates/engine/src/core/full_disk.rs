@@ -164,8 +164,10 @@ impl<M: StateMachine> Core<M> {
 
     pub(super) fn wal_measured(&mut self, space: WalSpace, is_blocked: bool) {
         let disk = &mut self.disk;
-        (disk.wal, disk.is_wal_blocked) = (space, is_blocked);
-        (disk.wal_accepted, disk.is_measuring) = (0, false);
+        disk.wal = space;
+        disk.is_wal_blocked = is_blocked;
+        disk.wal_accepted = 0;
+        disk.is_measuring = false;
         self.review_disk();
     }
 
@@ -285,10 +287,12 @@ impl<M: StateMachine> Core<M> {
         let Some(status) = self.status(group) else { return };
         let group_state = self.disk.group_states.entry(group).or_default();
         if !self.groups[&group].leads() {
-            (group_state.offered, group_state.is_stuck_leading) = (Vec::new(), false);
+            group_state.offered = Vec::new();
+            group_state.is_stuck_leading = false;
             return;
         }
-        (group_state.refuses_since, group_state.is_left_behind) = (None, false);
+        group_state.refuses_since = None;
+        group_state.is_left_behind = false;
         if self.now_ms < group_state.offer_ends_ms || !status.transferee.is_none() {
             return;
         }
@@ -390,7 +394,8 @@ impl<M: StateMachine> Core<M> {
         let bytes = entries.iter().map(|entry| entry.cost() as u64).sum();
         if !self.is_disk_exhausted() {
             if let Some(group_state) = self.disk.group_states.get_mut(&group) {
-                (group_state.refuses_since, group_state.is_left_behind) = (None, false);
+                group_state.refuses_since = None;
+                group_state.is_left_behind = false;
             }
             return self.reserve_wal_space(bytes);
         }
@@ -409,7 +414,8 @@ impl<M: StateMachine> Core<M> {
             // Clear the record of refused entries only if Raft will append these ones. It rejects
             // entries that would leave a gap after the end of the log.
             if entries[0].index <= last.next() {
-                (group_state.refuses_since, group_state.is_left_behind) = (None, false);
+                group_state.refuses_since = None;
+                group_state.is_left_behind = false;
             }
             return true;
         }
@@ -427,9 +433,11 @@ impl<M: StateMachine> Core<M> {
 
     /// Ends the backoff for snapshot fetches, and notes that the group has caught up by a snapshot.
     pub(super) fn snapshot_fitted(&mut self, group: GroupId) {
-        (self.disk.fetch_pause_ms, self.disk.fetch_at_ms) = (0, 0);
+        self.disk.fetch_pause_ms = 0;
+        self.disk.fetch_at_ms = 0;
         if let Some(group_state) = self.disk.group_states.get_mut(&group) {
-            (group_state.refuses_since, group_state.is_left_behind) = (None, false);
+            group_state.refuses_since = None;
+            group_state.is_left_behind = false;
         }
     }
 

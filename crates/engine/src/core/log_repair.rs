@@ -272,7 +272,8 @@ impl<M: StateMachine> Core<M> {
             }
             if !search.is_second_round && !voters.is_empty() {
                 probe("repair/second-round-begun");
-                (search.request.round, search.is_second_round) = (round, true);
+                search.request.round = round;
+                search.is_second_round = true;
                 search.answers.clear();
                 let request = search.request;
                 self.ask_for_entries(request);

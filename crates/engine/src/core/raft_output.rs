@@ -55,7 +55,8 @@ impl<M: StateMachine> Core<M> {
         for (group, conf) in output.confs {
             let commit = self.host.replica(group).expect("every group has a replica").commit();
             let entry = self.group_mut(group);
-            (entry.conf, entry.commit_at_reconfiguration) = (conf, commit);
+            entry.conf = conf;
+            entry.commit_at_reconfiguration = commit;
         }
         for (group, context, index) in output.reads_ready {
             self.group_mut(group).reads.ready(context, index);

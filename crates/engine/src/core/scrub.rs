@@ -57,7 +57,8 @@ impl Scrubber {
 impl<M: StateMachine> Core<M> {
     /// Sets how often and how fast the scrubber runs.
     pub fn configure_scrub(&mut self, config: ScrubConfig) {
-        (self.repair.scrubber.config, self.repair.scrubber.due_ms) = (config, None);
+        self.repair.scrubber.config = config;
+        self.repair.scrubber.due_ms = None;
     }
 
     /// Returns the scrubber's settings, or `None` if it has ended because the member is stopping.

@@ -203,7 +203,8 @@ impl<M: StateMachine> Managed<M> {
         if sequence > session.sequence {
             let is_new = at.index > self.opened_at;
             let reply = is_new.then(|| self.machine.apply(command, at)).transpose()?;
-            (session.sequence, session.digest) = (sequence, digest);
+            session.sequence = sequence;
+            session.digest = digest;
             session.reply = reply.as_ref().and_then(codec.encode).map(Into::into);
             session.renew(tree, id, now_ms)?;
             return Ok(reply.map_or(Reply::Refused(RequestError::ReplyLost), Reply::Applied));

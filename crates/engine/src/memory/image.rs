@@ -126,7 +126,9 @@ impl Image {
                 tree.put(&key, Bytes::copy_from_slice(chunk), true)?;
             }
         }
-        (self.image_bytes, self.journal_bytes, self.journal_chunks) = (bytes.len(), 0, 0);
+        self.image_bytes = bytes.len();
+        self.journal_bytes = 0;
+        self.journal_chunks = 0;
         self.needs_save = false;
         Ok(())
     }

@@ -226,7 +226,8 @@ impl<T: MemoryMachine> StateMachine for InMemory<T> {
     }
 
     fn migrate(&mut self, version: u32) -> Result<(), StorageError> {
-        (self.version, self.image.needs_save) = (version, true);
+        self.version = version;
+        self.image.needs_save = true;
         self.state.write().0.migrate(version);
         Ok(())
     }

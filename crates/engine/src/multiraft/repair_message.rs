@@ -191,7 +191,9 @@ impl RepairMessage {
                 out.put_u8(4);
                 put_leaf(out, leaf);
                 put_bool(out, image.is_some());
-                image.iter().for_each(|image| put_bytes(out, image));
+                if let Some(image) = image {
+                    put_bytes(out, image);
+                }
             }
             RepairMessage::SnapshotRequest { group, at_least } => {
                 out.put_u8(5);

@@ -88,7 +88,8 @@ impl HistoryFile {
         if self.saved.is_empty() {
             self.disk.sync_dir(&self.dir)?;
         }
-        (self.file, self.saved) = (Some(file), runs);
+        self.file = Some(file);
+        self.saved = runs;
         Ok(())
     }
 

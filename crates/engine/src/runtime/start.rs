@@ -132,7 +132,8 @@ pub async fn start<F: Frontend>(
     let check = check_unseen_members(shared.clone(), data_dir.into(), incarnation);
     io.tasks.spawn("unseen-members", TaskKind::Shared, Box::pin(check));
     let mut running = tasks::spawn(shared, engine, streams);
-    (running.marker, running.outdated) = (Some(marker), Some(outdated));
+    running.marker = Some(marker);
+    running.outdated = Some(outdated);
     Ok(running)
 }
 

@@ -104,7 +104,8 @@ impl CompactionPacer {
         is_urgent: bool,
         now_ms: u64,
     ) -> usize {
-        (self.last, self.step_began_ms) = (group, Some(now_ms));
+        self.last = group;
+        self.step_began_ms = Some(now_ms);
         if state.is_pending() {
             let Compaction { target, records, .. } = state;
             let new = Running { target, removed: 0, began_ms: now_ms, records, is_behind: false };

@@ -44,7 +44,9 @@ pub(super) fn encode_versions(versions: &[Version], out: &mut BytesMut) {
         }
         put_bytes(out, key);
         put_bool(out, value.is_some());
-        value.iter().for_each(|value| put_bytes(out, value));
+        if let Some(value) = value {
+            put_bytes(out, value);
+        }
     }
 }
 

@@ -177,11 +177,15 @@ pub(crate) fn encode_state(state: &Migration) -> Bytes {
     put_varint(out, state.switches);
     put_bool(out, state.stage.is_fenced());
     put_bool(out, state.stage.copy().is_some());
-    state.stage.copy().iter().for_each(|copy| encode_copy(copy, out));
+    if let Some(copy) = &state.stage.copy() {
+        encode_copy(copy, out);
+    }
     put_varint(out, state.lease_steps);
     put_varint(out, state.user_steps);
     put_bool(out, state.users_version.is_some());
-    state.users_version.iter().for_each(|version| put_varint(out, *version));
+    if let Some(version) = &state.users_version {
+        put_varint(out, *version);
+    }
     put_zigzag(out, state.stage.last_revision().unwrap_or(0));
     put_bytes(out, state.stage.reason().as_bytes());
     out.split().freeze()

@@ -496,7 +496,8 @@ mod tests {
         let converting = Compression::Converting(Revision::new(300, 1));
         let uncounted = [Compression::Off, converting, Compression::On].map(|it| (it, None));
         for (compression, saved_bytes) in uncounted.into_iter().chain([(converting, Some(300))]) {
-            (state.compression, state.saved_bytes) = (compression, saved_bytes);
+            state.compression = compression;
+            state.saved_bytes = saved_bytes;
             let bytes = state.encode();
             assert_eq!(State::decode(&bytes), Some(state.clone()));
             assert_eq!(bytes[0] == 1, compression == Compression::Off, "what release 0.1 accepts");

@@ -284,7 +284,8 @@ impl RangeRead {
             (_, None) => {
                 self.walk.restart();
                 (self.passed, self.live, self.stage) = (0, 0, Stage::Walking);
-                (self.last, self.prefetched) = (None, 0);
+                self.last = None;
+                self.prefetched = 0;
             }
         }
     }

@@ -118,7 +118,8 @@ impl Write<'_> {
                 self.replace_users(users)?;
             }
             Step::UsersChanged => {
-                (migration.user_steps, migration.users_version) = (migration.user_steps + 1, None);
+                migration.user_steps = migration.user_steps + 1;
+                migration.users_version = None;
             }
             &Step::Compact { revision } => {
                 require(migration.stage.copy().is_none() && revision <= state.revision)?;

@@ -109,7 +109,8 @@ impl Follower<'_> {
         self.update(|progress| {
             (progress.chain, progress.position.revision, progress.digest) =
                 (base.chain, revision, digest);
-            (progress.base, progress.anchor) = (Some(base), Some(anchor));
+            progress.base = Some(base);
+            progress.anchor = Some(anchor);
             progress.compact_revision = anchor.compact_revision;
             progress.base_users_version = stored.users.version;
             progress.position.leases = Arc::new(stored.leases.clone());
