@@ -357,7 +357,7 @@ fn nothing_uses_the_paths_of_earlier_releases() {
         for (at, code) in source.code.lines().enumerate() {
             let is_released = code.contains(root)
                 && paths.iter().any(|path| has_word(code, &format!("{root}{path}")));
-            let is_reexport = code.starts_with("pub use ") && code.ends_with("::*;");
+            let is_reexport = code.trim().starts_with("pub use ") && code.ends_with("::*;");
             if is_released || (has_word(code, "compat::") && !is_reexport) {
                 found.push(format!("{}:{}: {}", source.path, at + 1, code.trim()));
             }

@@ -219,7 +219,7 @@ impl Scenario {
             let diverged =
                 self.states().into_iter().find(|it| matches!(it.stage, Stage::Diverged { .. }));
             if let Some(state) = diverged.filter(|_| what != "diverge") {
-                self.recorder().check(check_diverged(true, false, &state.stage.reason()));
+                self.recorder().check(check_diverged(true, false, state.stage.reason()));
             }
             self.sleep_us(100 * MS).await;
         }

@@ -123,23 +123,8 @@ impl KeyspaceView {
         check_command(self.auth(), caller, command, || self.lease_key_tree().clone())
     }
 
-    /// Checks that `caller` has the access `need` to every key of a lease.
-    #[doc(hidden)]
-    pub fn permits_lease(
-        &self,
-        caller: Option<&Caller>,
-        need: Need,
-        id: LeaseId,
-    ) -> Result<(), ReadError> {
-        self.auth().check_authenticated(caller)?;
-        let keys = || {
-            first_denied(self.auth(), caller, need, &mut Attachments::of(self.lease_key_tree()), id)
-        };
-        Ok(self.auth().check_lease(caller, need, keys)??)
-    }
-
-    /// Returns those of `leases` that `permits_lease` refuses, with its errors. The IDs must be distinct,
-    /// and ascend as unsigned numbers.
+    /// Returns those of `leases` with a key to which `caller` lacks the access `need`. The IDs must be
+    /// distinct, and ascend as unsigned numbers.
     #[doc(hidden)]
     pub fn refused_leases(
         &self,

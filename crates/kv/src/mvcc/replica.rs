@@ -118,7 +118,7 @@ impl Write<'_> {
                 self.replace_users(users)?;
             }
             Step::UsersChanged => {
-                migration.user_steps = migration.user_steps + 1;
+                migration.user_steps += 1;
                 migration.users_version = None;
             }
             &Step::Compact { revision } => {

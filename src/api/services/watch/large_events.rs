@@ -128,7 +128,7 @@ impl LargeEvents {
         };
         let (Chunk { out, sent, .. }, _) = self.source.scan(chunk, true).await?;
         assert!((1..=self.left).contains(&out.len()), "both scans see the same events");
-        self.left = self.left - out.len();
+        self.left -= out.len();
         self.sent = sent;
         Ok(Some(out.into()))
     }
