@@ -91,3 +91,16 @@ async fn a_client_without_an_account_fills_neither_the_raft_log_nor_the_log_outp
     let (status, error) = HttpClient::new(&member.client()).post("/v3/kv/txn", &empty_operations);
     assert!(status == 429 && error.contains("values"), "{error}");
 }
+
+#[test]
+fn an_http_client_that_has_left_loses_its_place_in_the_queue_for_hashing() {
+    use std::io::{Read as _, Write as _};
+    // One hash takes several seconds.
+    let cluster = Cluster::start("left", 1, &["--bcrypt-cost=16"]);
+    let mut socket = std::net::TcpStream::connect(cluster.members[0].client()).unwrap();
+    let body = r#"{"name":"a","password":"b"}"#;
+    let head = "POST /v3/auth/user/add HTTP/1.1\r\nhost: localhost\r\ncontent-length";
+    write!(socket, "{head}: {}\r\n\r\n{body}", body.len()).unwrap();
+    socket.shutdown(std::net::Shutdown::Write).unwrap();
+    assert_eq!(socket.read(&mut [0]).unwrap(), 0);
+}

@@ -203,7 +203,9 @@ async fn keep_alive(ctl: &Ctl, id: i64, once: bool) -> CommandResult {
         let reply = match ctl.renew(id).await {
             // Retry until the TTL runs out, because the lease survives an election or a member's
             // restart.
-            Err(_) if Instant::now() < until => {
+            Err(failure)
+                if Instant::now() < until && !failure.text.contains("permission denied") =>
+            {
                 tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }

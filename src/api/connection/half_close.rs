@@ -22,12 +22,17 @@ const RESPONSE_WAIT: Duration = Duration::from_secs(10);
 /// The JSON routes that wait for other clients. As in etcd, the end of the input cancels them at
 /// once: a client that is gone must not acquire a lock.
 const WAITING_ROUTES: [&str; 4] = ["/watch", "/lock", "/campaign", "/observe"];
+/// The routes that hash a password, and their shorter wait. Otherwise clients that are gone would fill
+/// the queue for hashing, and nobody could log in.
+const HASHING_ROUTES: [&str; 3] = ["/authenticate", "/user/add", "/user/changepw"];
+const HASHING_WAIT: Duration = Duration::from_secs(1);
 
 /// What a connection's stream knows about its latest request.
 #[derive(Debug, Default)]
 pub(super) struct LatestRequest {
     is_http1: AtomicBool,
     is_waiting: AtomicBool,
+    is_hashing: AtomicBool,
 }
 
 impl LatestRequest {
@@ -35,7 +40,9 @@ impl LatestRequest {
         if request.version() < http::Version::HTTP_2 {
             let path = request.uri().path();
             self.is_http1.store(true, Relaxed);
-            self.is_waiting.store(WAITING_ROUTES.iter().any(|it| path.ends_with(it)), Relaxed);
+            let is_in = |routes: &[&str]| routes.iter().any(|route| path.ends_with(route));
+            self.is_waiting.store(is_in(&WAITING_ROUTES), Relaxed);
+            self.is_hashing.store(is_in(&HASHING_ROUTES), Relaxed);
         }
     }
 }
@@ -80,7 +87,9 @@ impl<S: AsyncRead + Unpin> HalfClose<S> {
             return Poll::Pending;
         }
         if !self.request.is_waiting.load(Relaxed) {
-            let start = || Box::pin(tokio::time::sleep(RESPONSE_WAIT));
+            let wait =
+                if self.request.is_hashing.load(Relaxed) { HASHING_WAIT } else { RESPONSE_WAIT };
+            let start = || Box::pin(tokio::time::sleep(wait));
             ready!(self.timeout.get_or_insert_with(start).as_mut().poll(cx));
         }
         Poll::Ready(io::ErrorKind::ConnectionAborted.into())
