@@ -198,6 +198,8 @@ fn a_majority_that_is_reverted_right_after_an_election_loses_its_quorum() {
     wait_for_output(intact, &["diagnose"], "keep every data directory");
     let has_exited = |member: &mut Member| member.exits_within(Duration::from_secs(5)).is_some();
     assert!(reverted.iter_mut().any(has_exited));
+    // The other member may still run, and --force-new-cluster would then be ignored.
+    reverted.iter_mut().for_each(Member::kill);
     assert_survivor_has(intact, "precious");
     assert_eq!(ctl(intact, &["get", "other"]).stdout, "");
 }
