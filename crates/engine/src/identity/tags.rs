@@ -1,6 +1,11 @@
 //! Lists of numbers that a member adds to its version in hellos and member lists, such as
-//! `0.4.0+process.7f.2a`. A hello is sent before the peer's release is known, so it cannot gain
-//! fields, but every release ignores these suffixes.
+//! `0.4.0+process.7f.2a`. A peer may have been rolled back since its last hello, so a hello cannot
+//! gain fields. But every release ignores these suffixes.
+
+use crate::types::version::ClusterVersion;
+
+/// Tags are sent only to peers that support this version.
+pub const SINCE: ClusterVersion = ClusterVersion::V4;
 
 /// The sender's random process ID, and the number of WAL batches with which the process started.
 pub const PROCESS: &str = "process";

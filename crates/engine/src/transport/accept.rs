@@ -17,6 +17,7 @@ use super::wire::{
 use crate::codec::frame::FRAME_HEADER_BYTES;
 use crate::identity::tags;
 use crate::io::{Connection, Listener, TaskKind, WriteHalf, biased_select, until};
+use crate::types::version::ClusterVersion;
 use crate::types::{NodeId, limits};
 use bytes::BytesMut;
 use std::sync::Arc;
@@ -225,6 +226,7 @@ async fn run_handshake(
             drop(callers.try_send(UnknownCaller { hello: hello.clone(), is_proven: true }));
         }
         let answer = ctx.local.hello(hello.from, hello.kind, nonce);
+        let answer = book.with_history(answer, ClusterVersion(hello.protocol_version));
         (verdict, ctx.local.with_proofs(&book, Side::Acceptor, hello.nonce, answer))
     };
     if verdict == Verdict::Accept
@@ -308,6 +310,9 @@ async fn send_roster(ctx: &Context, writer: &mut dyn WriteHalf) -> Result<(), St
 
 fn version_for_roster(ctx: &Context) -> String {
     let (book, mut version) = (ctx.book(), ctx.local.server_version.clone());
+    if book.cluster_version() < tags::SINCE {
+        return version;
+    }
     book.history.introduce(&mut version);
     for id in book.replaceable.iter().filter(|_| book.history.verdict.is_none()) {
         tags::add(&mut version, tags::REPLACEABLE, &[id.0]);

@@ -6,7 +6,7 @@
 
 use super::hello::{DirectoryMark, Hello};
 use crate::cluster::membership::cluster_id;
-use crate::identity::History;
+use crate::identity::{History, tags};
 use crate::types::version::{ClusterVersion, QUORATE_VERSION};
 use crate::types::{ClusterId, Incarnation, Member, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -119,6 +119,23 @@ impl PeerBook {
         self.releases.get(&id)
     }
 
+    /// Returns a cluster version that the member is known to support.
+    pub(super) fn supported_by(&self, id: NodeId) -> ClusterVersion {
+        self.release(id)
+            .map(|release| release.supported)
+            .unwrap_or_default()
+            .max(self.cluster_version)
+    }
+
+    /// Adds this member's history to a hello, if its recipient `supports` that.
+    pub(super) fn with_history(&self, mut hello: Hello, supports: ClusterVersion) -> Hello {
+        if supports >= tags::SINCE {
+            self.history.introduce(&mut hello.server_version);
+            self.history.report_runs(hello.to, &mut hello.server_version);
+        }
+        hello
+    }
+
     /// Sets whether to accept unknown peers without proof of identity. Removed members are still
     /// refused. A joining member needs this if it could not fetch the member list.
     pub fn admit_unknown(&mut self, admit: bool) {
@@ -227,6 +244,30 @@ mod tests {
         assert!(book.is_removed(peer));
         book.add(peer, None);
         assert_eq!((book.expected(peer), book.is_removed(peer)), (None, false), "added again");
+    }
+
+    #[test]
+    fn the_history_is_sent_only_to_a_peer_that_is_known_to_support_it() {
+        let (mut book, peer) = (book([2]), NodeId(2));
+        book.history = History::new(crate::identity::Run::from_numbers([1, 7, 0, 0]), Vec::new());
+        let local = crate::transport::LocalIdentity {
+            cluster: ClusterId(1),
+            node: peer,
+            incarnation: Incarnation(1),
+            server_version: "0.4.0".into(),
+            peer_urls: Vec::new(),
+        };
+        let hello = local.hello(peer, crate::transport::StreamKind::Messages, 1);
+        let sent = |book: &PeerBook| {
+            book.with_history(hello.clone(), book.supported_by(peer)).server_version
+        };
+        assert_eq!(sent(&book), "0.4.0");
+        book.note_release(&hello);
+        assert_eq!(sent(&book), "0.4.0+process.7.0");
+        book.note_release(&Hello { protocol_version: 3, ..hello.clone() });
+        assert_eq!(sent(&book), "0.4.0");
+        book.set_cluster_version(ClusterVersion::V4);
+        assert_eq!(sent(&book), "0.4.0+process.7.0");
     }
 
     #[test]

@@ -231,24 +231,32 @@ pub(super) async fn connect(
     addr: &str,
 ) -> Result<(Stream, Framing), DialError> {
     let clock = &*ctx.io.clock;
-    let mut stream = open(ctx, peer, addr).await.map_err(DialError::Stream)?;
-    let deadline = clock.now() + HANDSHAKE_TIMEOUT;
-    let framing = until(clock, deadline, run_handshake(ctx, peer, kind, &mut stream)).await;
-    Ok((stream, framing.ok_or(DialError::Stream(StreamError::Silent))??))
+    for _ in 0..2 {
+        let mut stream = open(ctx, peer, addr).await.map_err(DialError::Stream)?;
+        let deadline = clock.now() + HANDSHAKE_TIMEOUT;
+        let framing = until(clock, deadline, run_handshake(ctx, peer, kind, &mut stream)).await;
+        if let Some(framing) = framing.ok_or(DialError::Stream(StreamError::Silent))?? {
+            return Ok((stream, framing));
+        }
+    }
+    Err(DialError::Refused)
 }
 
-/// Runs the dialer's side of the handshake.
+/// Runs the dialer's side of the handshake. Returns `None` if it must be repeated, because the peer
+/// turns out to check the history that this member has left out.
 async fn run_handshake(
     ctx: &Context,
     peer: &Peer,
     kind: StreamKind,
     stream: &mut Stream,
-) -> Result<Framing, DialError> {
+) -> Result<Option<Framing>, DialError> {
     let nonce = ctx.io.entropy.u64();
     let hello = ctx.local.hello(peer.id, kind, nonce);
     let mut answer = exchange(ctx, stream, Greeting::Hello(hello.clone())).await?;
+    let supported = ctx.book().supported_by(peer.id);
     if let Greeting::Again { nonce: peer_nonce } = answer {
         let hello = ctx.local.with_proofs(&ctx.book(), Side::Dialer, peer_nonce, hello);
+        let hello = ctx.book().with_history(hello, supported);
         answer = exchange(ctx, stream, Greeting::Hello(hello)).await?;
     }
     let Greeting::Reply(reply) = answer else {
@@ -258,13 +266,21 @@ async fn run_handshake(
     };
     let verdict = check_reply(&ctx.local, &ctx.book(), peer.id, nonce, &reply);
     let is_too_old = matches!(verdict, Verdict::Refuse(Refusal::Version { .. }));
-    if verdict == Verdict::Accept || is_too_old && reply.hello.from == peer.id {
+    let is_proven = match &verdict {
+        Verdict::Accept => true,
+        Verdict::Refuse(refusal) => refusal.is_about_copies(),
+    };
+    if is_proven || is_too_old && reply.hello.from == peer.id {
         ctx.book().note_release(&reply.hello);
     }
     if verdict == Verdict::Accept {
         // The reply came from the peer's registered address, so it really is from that member.
         // Record its data directory, even if the peer refuses this member.
         ctx.book().pin(peer.id, reply.hello.directory);
+    }
+    if is_proven && supported < tags::SINCE && tags::process(&reply.hello.server_version).is_some()
+    {
+        return Ok(None);
     }
     let (by, refusal) = match (verdict, reply.verdict) {
         // Each side has refused the other. This member saw that the two started from different
@@ -306,7 +322,7 @@ async fn run_handshake(
             } else if peer.is_rival(process) {
                 return Err(DialError::Refused);
             }
-            return Ok(framing_for(&reply.hello));
+            return Ok(Some(framing_for(&reply.hello)));
         }
     };
     let message = match refusal {

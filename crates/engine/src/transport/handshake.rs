@@ -106,10 +106,7 @@ impl LocalIdentity {
                 proof(incarnation, Known::Yours, side, &hello, peer_nonce)
             }),
         };
-        let mut hello = Hello { proofs, ..hello };
-        book.history.introduce(&mut hello.server_version);
-        book.history.report_runs(hello.to, &mut hello.server_version);
-        hello
+        Hello { proofs, ..hello }
     }
 }
 
