@@ -352,20 +352,22 @@ impl<M: StateMachine> Live<M> {
     }
     /// Returns the group's state machine, even if it is evicted or lent.
     pub fn machine(&self, group: GroupId) -> Option<&M> {
-        let loaded = self.applier().machine(group).or_else(|| Some(self.lent(group)?.machine()));
+        let loaded = self.applier().machine(group).or_else(|| self.lent(group)?.machine());
         loaded.or_else(|| Some(&self.evicted_state(group)?.1))
     }
 
     pub fn view(&self, group: GroupId) -> Option<M::View> {
         let view = self.applier().view(group).or_else(|| Some(self.evicted_state(group)?.1.view()));
-        let view = view.or_else(|| Some(self.lent(group)?.view()));
+        let view = view.or_else(|| self.lent(group)?.view());
         view.or_else(|| Some(self.quarantined_state(group)?.1.clone()))
     }
     pub fn state_hash(&self, group: GroupId) -> Option<(LogIndex, u64)> {
         let evicted = || self.evicted_state(group).map(|(applied, it)| (*applied, it.state_hash()));
         self.applier()
             .state_hash(group)
-            .or_else(|| self.lent(group).map(|job| (job.applied(), job.machine().state_hash())))
+            .or_else(|| {
+                self.lent(group).and_then(|job| Some((job.applied(), job.machine()?.state_hash())))
+            })
             .or_else(evicted)
             .or_else(|| Some(self.quarantined_state(group)?.0))
     }
@@ -381,8 +383,8 @@ impl<M: StateMachine> Live<M> {
         self.applier()
             .groups()
             .map(|group| (group, self.applier().compaction(group).records))
-            .chain(self.applying.iter().map(|Applying { job, .. }| {
-                (job.group(), M::Extension::compaction(job.machine()).records)
+            .chain(self.applying.iter().filter_map(|Applying { job, .. }| {
+                Some((job.group(), M::Extension::compaction(job.machine()?).records))
             }))
             .chain(evicted)
     }

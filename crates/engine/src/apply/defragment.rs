@@ -17,6 +17,7 @@
 //! afterwards, as it does between periodic compactions, the apply worker defers the next one.
 
 use super::Applier;
+use super::loan::Loan;
 pub use super::reports::Defragmented;
 use crate::StateMachine;
 use crate::extension::ApplyHooks;
@@ -62,8 +63,32 @@ enum Phase {
     Moving {
         offset: u64,
         group: GroupId,
-        from: (usize, Vec<u8>),
+        from: Position,
     },
+    /// A `Relocation` is running.
+    Lent,
+}
+
+/// The index of one of a group's trees, and a key in it.
+type Position = (usize, Vec<u8>);
+
+/// A step that moves some of a lent group's pages. It often waits for the disk.
+#[derive(Debug)]
+pub(crate) struct Relocation {
+    offset: u64,
+    pages: usize,
+    dirty_before: u64,
+    /// Where to continue, or `None` after the group's last tree.
+    next: Result<Option<Position>, StorageError>,
+}
+
+impl Relocation {
+    pub fn run<M: StateMachine>(&mut self, loan: &mut Loan<M>) {
+        if let Ok(Some(from)) = &mut self.next {
+            let from = std::mem::take(from);
+            self.next = relocate(&mut loan.state.machine, self.offset, from, self.pages);
+        }
+    }
 }
 
 impl<M: StateMachine> Applier<M> {
@@ -164,6 +189,7 @@ impl<M: StateMachine> Applier<M> {
                 self.checkpoints >= *until || (self.running.is_none() && !self.checkpoint_wanted)
             }
             Phase::Moving { .. } => self.running.is_none() && !self.checkpoint_wanted,
+            Phase::Lent => false,
         }
     }
 
@@ -173,6 +199,13 @@ impl<M: StateMachine> Applier<M> {
             return Ok(None);
         }
         self.assert_nothing_is_lent();
+        if let Some(group) = self.group_to_relocate() {
+            if let Some((mut loan, mut step)) = self.lend_to_relocate(group)? {
+                step.run(&mut loan);
+                self.end_relocation(loan, step)?;
+            }
+            return Ok(None);
+        }
         let Some(mut running) = self.defragmentation.take() else { return Ok(None) };
         if self.is_checkpoint_postponed() {
             self.store.pack(None);
@@ -206,14 +239,17 @@ impl<M: StateMachine> Applier<M> {
                 self.store.pack(Some(offset));
                 Phase::Moving { offset, group: GroupId::default(), from: (0, Vec::new()) }
             }
-            Phase::Moving { offset, group, from } => {
-                let pages_max = if running.asked {
-                    buggify::limit("defragment-step", STEP_PAGES_MAX, 4)
-                } else {
-                    AUTOMATIC_STEP_PAGES_MAX
-                };
-                self.move_tail(offset, group, from, pages_max)?
+            // All groups' trees have been moved, which leaves that of the cluster's state.
+            Phase::Moving { offset, .. } => {
+                let dirty = self.store.sizes().dirty_bytes;
+                if !self.is_quarantined(GroupId::ROOT) {
+                    let moved = self.root_tree.relocate(offset, b"", usize::MAX);
+                    self.unless_damaged(moved)?;
+                }
+                self.count_background_step(1, dirty, |by| &mut by.defragmentation);
+                self.settle()
             }
+            Phase::Lent => unreachable!("nothing is lent"),
         };
         self.defragmentation = Some(running);
         Ok(None)
@@ -227,46 +263,57 @@ impl<M: StateMachine> Applier<M> {
         Phase::Settling(self.checkpoints + 2 + u64::from(self.running.is_some()))
     }
 
-    fn move_tail(
+    /// Returns the group whose pages the next step moves, if it moves any.
+    pub(crate) fn group_to_relocate(&self) -> Option<GroupId> {
+        let Phase::Moving { group, .. } = self.defragmentation.as_ref()?.phase else { return None };
+        let loaded = self.groups.range(group..).next().map(|(loaded, _)| loaded);
+        let evicted = self.eviction.evicted.range(group..).next();
+        loaded.into_iter().chain(evicted).min().copied().filter(|_| !self.is_checkpoint_postponed())
+    }
+
+    /// Begins a step in the `group_to_relocate`. Returns `None` if that turns out to be damaged.
+    pub(crate) fn lend_to_relocate(
         &mut self,
-        offset: u64,
         group: GroupId,
-        from: (usize, Vec<u8>),
-        pages_max: u64,
-    ) -> Result<Phase, StorageError> {
-        let dirty = self.store.sizes().dirty_bytes;
-        let step_pages = (self.cache_bytes_max >> 16).clamp(1, pages_max) as usize;
-        if let Some(&evicted) = self.eviction.evicted.range(group..).next()
-            && self.groups.range(group..evicted).next().is_none()
-        {
-            self.load(evicted)?;
-        }
-        let next = match self.groups.range_mut(group..).next() {
-            Some((&found, state)) => {
-                // `found` is the group to work on. If it is still `group`, continue at the saved
-                // position `from`. Otherwise `group` is gone or finished, so start at the beginning
-                // of the first tree of `found`.
-                let from = if found == group { from } else { (0, Vec::new()) };
-                let from = relocate(&mut state.machine, offset, from, step_pages);
-                // A damaged page stops the relocation but leaves the tree usable, so the group can
-                // keep applying entries. In that case, skip the rest of the group's pages.
-                let from = self.unless_damaged(from)?.flatten();
-                from.map_or((GroupId(found.0 + 1), (0, Vec::new())), |from| (found, from))
-            }
-            // The pages of all groups' trees have been moved. Finish the pass by moving the tree
-            // that holds the cluster's membership and its list of groups.
+    ) -> Result<Option<(Loan<M>, Relocation)>, StorageError> {
+        let Some(loan) = self.take_out(group, None)? else { return Ok(None) };
+        let running = self.defragmentation.as_mut().expect("there is a group to relocate");
+        let Phase::Moving { offset, group: last, from } =
+            std::mem::replace(&mut running.phase, Phase::Lent)
+        else {
+            unreachable!("there is a group to relocate")
+        };
+        let pages_max = match running.asked {
+            true => buggify::limit("defragment-step", STEP_PAGES_MAX, 4),
+            false => AUTOMATIC_STEP_PAGES_MAX,
+        };
+        let step = Relocation {
+            offset,
+            pages: (self.cache_bytes_max >> 16).clamp(1, pages_max) as usize,
+            dirty_before: self.store.sizes().dirty_bytes,
+            next: Ok(Some(if group == last { from } else { Position::default() })),
+        };
+        Ok(Some((loan, step)))
+    }
+
+    pub(crate) fn end_relocation(
+        &mut self,
+        Loan { state, .. }: Loan<M>,
+        Relocation { offset, dirty_before, next, .. }: Relocation,
+    ) -> Result<(), StorageError> {
+        let group = state.group;
+        self.groups.insert(group, state);
+        self.loans -= 1;
+        // A damaged page leaves the tree usable, so only the rest of the group's pages are skipped.
+        let phase = match self.unless_damaged(next)?.flatten() {
+            Some(from) => Phase::Moving { offset, group, from },
             None => {
-                if !self.is_quarantined(GroupId::ROOT) {
-                    let moved = self.root_tree.relocate(offset, b"", usize::MAX);
-                    self.unless_damaged(moved)?;
-                }
-                self.count_background_step(1, dirty, |by| &mut by.defragmentation);
-                return Ok(self.settle());
+                Phase::Moving { offset, group: GroupId(group.0 + 1), from: Position::default() }
             }
         };
-        self.count_background_step(1, dirty, |by| &mut by.defragmentation);
-        let (group, from) = next;
-        Ok(Phase::Moving { offset, group, from })
+        self.defragmentation.as_mut().expect("it lasts while a group is lent").phase = phase;
+        self.count_background_step(1, dirty_before, |by| &mut by.defragmentation);
+        Ok(())
     }
 }
 

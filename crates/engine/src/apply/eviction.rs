@@ -9,12 +9,16 @@
 //! effects.
 
 use super::meta::GroupMeta;
-use super::{Applier, GroupState};
+use super::{Applier, GroupState, known_trees, stored_trees};
 use crate::StateMachine;
+use crate::cluster::state::ClusterState;
 use crate::extension::ApplyHooks;
+use crate::extension::opener::{Opener, Source};
 use crate::types::{GroupId, StorageError};
 use quorate_raft::buggify;
+use quorate_storage::btree::Store;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 /// Groups examined for eviction between two apply jobs. This takes a fraction of a millisecond.
 const GROUPS_PER_STEP: usize = 32;
@@ -36,6 +40,26 @@ pub(super) struct Eviction {
     due_ms: u64,
     /// Number of eviction rounds (passes over the loaded groups) since the last checkpoint began.
     pub rounds: u32,
+}
+
+/// The loading of an evicted group. It waits for the disk, and so runs without the applier.
+#[derive(Debug)]
+pub(crate) struct Load<M> {
+    pub group: GroupId,
+    pub meta: GroupMeta,
+    root: Arc<ClusterState>,
+    store: Store,
+    opener: Arc<dyn Opener<M>>,
+    result: Option<Result<M, StorageError>>,
+}
+
+impl<M: StateMachine> Load<M> {
+    pub fn run(&mut self) {
+        let Load { group, meta, root, store, opener, .. } = &*self;
+        let replica = super::replica(root, store, *group, meta, Source::Store);
+        let trees = stored_trees::<M>(*group, store);
+        self.result = Some(known_trees::open(&**opener, store.path(), replica, trees));
+    }
 }
 
 impl<M: StateMachine> Applier<M> {
@@ -107,25 +131,37 @@ impl<M: StateMachine> Applier<M> {
     /// Loads the group's state machine into memory if it is evicted. If loading meets a damaged
     /// page, the group is quarantined: it applies no entries until it is repaired.
     pub fn load(&mut self, group: GroupId) -> Result<(), StorageError> {
-        if !self.groups.contains_key(&group) && self.eviction.evicted.remove(&group) {
-            let meta = self.store.metas_of(group).0.expect("an evicted group is in the store");
-            let meta = GroupMeta::decode(&meta, &self.path)?;
-            let (applied, opened) = (meta.applied, self.open_group(group, meta));
-            self.guard(group, applied, opened)?;
+        if !self.is_evicted(group) {
+            return Ok(());
+        }
+        let mut load = self.begin_load(group)?;
+        load.run();
+        self.end_load(load)
+    }
+
+    /// The group counts as both evicted and lent until `end_load`.
+    pub(crate) fn begin_load(&mut self, group: GroupId) -> Result<Load<M>, StorageError> {
+        let meta = self.store.metas_of(group).0.expect("an evicted group is in the store");
+        let meta = GroupMeta::decode(&meta, &self.path)?;
+        self.loans += 1;
+        let (root, store, opener) = (self.root.clone(), self.store.clone(), self.opener.clone());
+        Ok(Load { group, meta, root, store, opener, result: None })
+    }
+
+    pub(crate) fn end_load(&mut self, load: Load<M>) -> Result<(), StorageError> {
+        let Load { group, meta, result, .. } = load;
+        assert!(self.eviction.evicted.remove(&group), "a group is loaded twice");
+        self.loans -= 1;
+        if let Some(machine) = self.guard(group, meta.applied, result.expect("the load has run"))? {
+            self.add_group(group, machine, meta);
         }
         Ok(())
     }
 
-    /// Opens a group's state machine from the store, and queues a read-only view of it. The apply
+    /// Adds a state machine that has just been opened, and queues a read-only view of it. The apply
     /// worker collects that view with `take_opened` and publishes it to readers.
-    pub(super) fn open_group(
-        &mut self,
-        group: GroupId,
-        meta: GroupMeta,
-    ) -> Result<(), StorageError> {
-        let machine = self.open_stored(group, &meta)?;
+    pub(super) fn add_group(&mut self, group: GroupId, machine: M, meta: GroupMeta) {
         self.opened.push((group, meta.applied, machine.view()));
         self.groups.insert(group, GroupState::new(group, machine, meta));
-        Ok(())
     }
 }

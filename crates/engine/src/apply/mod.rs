@@ -17,7 +17,7 @@ pub mod checkpoint;
 pub(crate) mod compaction;
 pub mod defragment;
 mod entries;
-mod eviction;
+pub(crate) mod eviction;
 pub(crate) mod installer;
 pub(crate) mod known_trees;
 mod large;
@@ -148,6 +148,19 @@ pub fn open_machine<M: StateMachine>(group: GroupId, store: &Store) -> Result<M,
         source: Source::Store,
     };
     known_trees::open(&FromTrees, store.path(), replica, stored_trees::<M>(group, store))
+}
+
+fn replica<'a>(
+    root: &'a ClusterState,
+    store: &Store,
+    group: GroupId,
+    meta: &GroupMeta,
+    source: Source,
+) -> Replica<'a> {
+    let listed = root.catalogue.groups.get(&group);
+    let name = listed.map_or(ROOT_GROUP_NAME, |entry| &entry.keyspace.name);
+    let member = store.identity().node;
+    Replica { group, name, member, applied: meta.applied, installed: meta.installed.0, source }
 }
 
 /// Returns a group's trees as of the store's latest checkpoint.
@@ -317,16 +330,7 @@ impl<M: StateMachine> Applier<M> {
         source: Source,
         trees: Vec<Tree>,
     ) -> Result<M, StorageError> {
-        let listed = self.root.catalogue.groups.get(&group);
-        let name = listed.map_or(ROOT_GROUP_NAME, |entry| &entry.keyspace.name);
-        let replica = Replica {
-            group,
-            name,
-            member: self.store.identity().node,
-            applied: meta.applied,
-            installed: meta.installed.0,
-            source,
-        };
+        let replica = replica(&self.root, &self.store, group, meta, source);
         known_trees::open(&*self.opener, &self.path, replica, trees)
     }
 
@@ -454,7 +458,8 @@ impl<M: StateMachine> Applier<M> {
                 continue;
             }
             self.quarantines.has_unsaved_groups = true;
-            self.open_group(group, GroupMeta::born(listed, node))?;
+            let meta = GroupMeta::born(listed, node);
+            self.add_group(group, self.open_stored(group, &meta)?, meta);
             self.unsaved_entries += 1;
         }
         self.checkpoint_if_replica_left();

@@ -13,11 +13,12 @@
 //! that is applied in steps. Several threads can apply groups at once (see the module `sharing`).
 
 mod compacting;
+mod lent_job;
 mod schedule;
 mod sharing;
 
 #[doc(hidden)]
-pub use sharing::LentJob;
+pub use lent_job::LentJob;
 
 use super::compaction::CompactionPacer;
 use super::file_age::{CopyWindow, FileAge};
@@ -35,6 +36,7 @@ use crate::multiraft::output::ApplyJob;
 use crate::repair::{ApplyRepairJob, RepairAction};
 use crate::types::version::ClusterVersion;
 use crate::types::{GroupId, LogIndex, StorageError};
+use lent_job::Work;
 use quorate_raft::probes::probe;
 use sharing::Held;
 use std::collections::VecDeque;
@@ -325,6 +327,10 @@ impl<M: StateMachine> ApplyWorker<M> {
         let mut effects = Vec::new();
         let mut lent = None;
         self.newest = None;
+        if let Some(group) = self.group_to_load(choice) {
+            let load = Work::Load(Box::new(self.applier.begin_load(group)?));
+            return Ok((effects, Some(self.hold(load, now_ms))));
+        }
         let is_exclusive = match choice {
             Choice::Other => self.held.is_exclusive(&self.others[0]),
             Choice::Change(at) => self.held.is_exclusive(&self.changes[at]),
@@ -342,10 +348,7 @@ impl<M: StateMachine> ApplyWorker<M> {
             }
             Choice::Save => self.start_checkpoint(now_ms, &mut effects)?,
             Choice::Compact(group) => lent = self.lend_to_compact(group, now_ms)?,
-            Choice::Defragment => {
-                self.changes_first = self.changes.len();
-                self.defragment(now_ms, &mut effects)?;
-            }
+            Choice::Defragment => lent = self.defragment(now_ms, &mut effects)?,
             Choice::Idle => self.do_housekeeping(now_ms, &mut effects)?,
         }
         match lent {
@@ -538,7 +541,8 @@ impl<M: StateMachine> ApplyWorker<M> {
                 }
                 None => effects.push(Effect::Core(Action::SnapshotFailed { group, to })),
             },
-            ApplyWorkerJob::Unfold(group) => self.applier.load(group)?,
+            // `begin` has loaded the group.
+            ApplyWorkerJob::Unfold(_) => {}
             ApplyWorkerJob::Saved(done) => {
                 self.review_shrinking(now_ms);
                 let outcome = self.applier.finish_checkpoint(&done)?;
@@ -646,8 +650,13 @@ impl<M: StateMachine> ApplyWorker<M> {
         &mut self,
         now_ms: u64,
         effects: &mut Vec<Effect<M>>,
-    ) -> Result<(), StorageError> {
-        let Some(done) = self.applier.defragment_step()? else { return Ok(()) };
+    ) -> Result<Option<LentJob<M>>, StorageError> {
+        self.changes_first = self.changes.len();
+        if let Some(group) = self.applier.group_to_relocate() {
+            let lent = self.applier.lend_to_relocate(group)?;
+            return Ok(lent.map(|(loan, step)| self.hold(Work::Relocation { loan, step }, now_ms)));
+        }
+        let Some(done) = self.applier.defragment_step()? else { return Ok(None) };
         let took_ms = self.defragment_began_ms.take().map_or(0, |began| now_ms - began);
         let path = self.applier.store().path().to_path_buf();
         effects.push(Effect::Report(Event::Defragmented { path, done, took_ms }));
@@ -655,6 +664,6 @@ impl<M: StateMachine> ApplyWorker<M> {
         if done.asked {
             effects.push(Effect::Core(Action::Defragmented));
         }
-        Ok(())
+        Ok(None)
     }
 }

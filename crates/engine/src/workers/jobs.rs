@@ -71,6 +71,14 @@ pub enum ApplyWorkerJob {
 }
 
 impl ApplyWorkerJob {
+    /// Returns the group whose state the job needs.
+    pub(super) fn group(&self) -> Option<GroupId> {
+        match self {
+            ApplyWorkerJob::Pin { group, .. } => Some(*group),
+            other => other.changes(),
+        }
+    }
+
     /// Returns the group whose state the job changes, or `None` if it changes no group's state.
     /// Loading an evicted group counts as a change, so that the load is queued in order with the
     /// group's other jobs.

@@ -17,7 +17,7 @@ struct Threads<'a> {
 }
 
 fn with_threads(test: impl FnOnce(&mut Threads)) {
-    let (mut cluster, id) = Cluster::led(1, 4, |config| config.checkpoint.fold_ms = u64::MAX);
+    let (mut cluster, id) = Cluster::led(1, 4, |config| config.checkpoint.fold_ms = 1 << 40);
     cluster.run(10_000);
     let now_ms = cluster.member(id).state.idle_at_ms() - 500;
     let worker = &mut cluster.member_mut(id).state;
@@ -134,5 +134,38 @@ fn a_cluster_command_waits_until_no_group_is_held() {
         assert!(it.worker.applier.meta(A).is_some());
         assert!(it.worker.begin_step(it.now_ms).unwrap().1.is_none());
         assert!(it.worker.applier.meta(A).is_none());
+    });
+}
+
+#[test]
+fn other_groups_are_applied_while_one_is_loaded() {
+    with_threads(|it| {
+        (2..5).for_each(|round| it.worker.evict(round << 41, |group| group == A));
+        it.queue(&[A, B]);
+        let (load, b) = (it.begin(A), it.begin(B));
+        it.end(b);
+        assert!(it.worker.applier.is_evicted(A) && it.next().is_none());
+        it.end(load);
+        (5..8).for_each(|round| it.worker.evict(round << 41, |group| group == A));
+        assert!(it.begin(A).applies_entries(), "a group with a job is not evicted again");
+    });
+}
+
+#[test]
+fn other_groups_are_applied_while_one_is_defragmented() {
+    with_threads(|it| {
+        it.worker.applier.defragment();
+        let relocation = loop {
+            assert!(it.worker.applier.is_defragmenting());
+            if it.worker.applier.is_checkpoint_due() {
+                quorate_dst::world::cluster::applier::checkpoint(&mut it.worker.applier);
+            } else if let Some(job) = it.worker.begin_step(it.now_ms).unwrap().1 {
+                break job;
+            }
+        };
+        it.queue(&[ROOT, B]);
+        let b = it.begin(B);
+        [b, relocation].into_iter().for_each(|job| it.end(job));
+        assert!(it.begin(ROOT).applies_entries());
     });
 }

@@ -193,6 +193,9 @@ impl<F: Frontend> ApplyThread<F> {
         let ApplyWorkerStep::Job(ApplyWorkerJob::Apply(job)) = worker.describe(choice) else {
             return None;
         };
+        if worker.group_to_load(choice).is_some() {
+            return None;
+        }
         let group = job.group;
         F::inspect(&self.router.shared, job);
         F::before_apply(&self.router.shared, &mut worker.applier, group);
@@ -234,7 +237,7 @@ impl<F: Frontend> ApplyThread<F> {
 
     fn run_lent(&self, lent: &mut LentJob<F::Machine>) {
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| lent.run())) {
-            if !lent.is_compaction() {
+            if lent.applies_entries() {
                 report_panic(&self.router.shared, lent.group(), lent.applied());
             }
             resume_unwind(panic)

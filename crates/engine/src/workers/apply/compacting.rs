@@ -1,6 +1,6 @@
 //! The apply worker's steps of background compaction. They run outside its lock (see `sharing`).
 
-use super::sharing::Work;
+use super::lent_job::Work;
 use super::{ApplyWorker, Compacted, LentJob};
 use crate::StateMachine;
 use crate::apply::compaction::CompactionStep;
@@ -46,7 +46,7 @@ impl<M: StateMachine> ApplyWorker<M> {
             budget = budget.min(SHORT_COMPACT_ENTRIES);
         }
         self.is_compacting = true;
-        Ok(Some(self.hold(loan, Work::Compaction { step, budget, part_max }, now_ms)))
+        Ok(Some(self.hold(Work::Compaction { loan, step, budget, part_max }, now_ms)))
     }
 
     pub(super) fn end_compaction_step(

@@ -50,6 +50,17 @@ impl<M: StateMachine> ApplyWorker<M> {
         change.or(is_idle.then_some(Choice::Idle))
     }
 
+    /// Returns the evicted group that the step needs. `begin` then only loads that group.
+    pub(crate) fn group_to_load(&self, choice: Choice) -> Option<GroupId> {
+        let group = match self.describe(choice) {
+            ApplyWorkerStep::Job(job) => job.group(),
+            ApplyWorkerStep::Compact(group) => Some(group),
+            ApplyWorkerStep::Defragment => self.applier.group_to_relocate(),
+            ApplyWorkerStep::Save | ApplyWorkerStep::Idle => None,
+        };
+        group.filter(|group| self.applier.is_evicted(*group))
+    }
+
     fn first_other(&self) -> Option<&ApplyWorkerJob> {
         self.others.front().filter(|job| !self.held.has_group_of(job))
     }

@@ -1,6 +1,6 @@
 //! How several threads share the apply worker.
 //!
-//! The threads take turns on the worker under one lock, but apply entries and compact outside it:
+//! The threads take turns on the worker under one lock, but work on a group's trees outside it:
 //!
 //! ```text
 //! locked:    begin_step               end_step                   release
@@ -14,13 +14,13 @@
 //! while no group is held. No job is lent while such a step waits, unless a held group is slow. The
 //! step is then postponed, and the groups that have been much faster continue while memory allows.
 
+use super::lent_job::{LentJob, Work};
 use super::{ApplyWorker, ApplyWorkerJob};
 use crate::StateMachine;
-use crate::apply::compaction::CompactionStep;
 use crate::apply::loan::Loan;
 use crate::core::effect::Effect;
 use crate::multiraft::output::ApplyJob;
-use crate::types::{GroupId, LogIndex, StorageError};
+use crate::types::{GroupId, StorageError};
 use quorate_raft::buggify;
 use quorate_raft::probes::probe;
 use std::collections::BTreeMap;
@@ -91,71 +91,12 @@ impl Held {
 
     /// Returns whether `job` concerns a group that is held.
     pub fn has_group_of(&self, job: &ApplyWorkerJob) -> bool {
-        match job {
-            ApplyWorkerJob::Pin { group, .. } => self.contains(*group),
-            other => other.changes().is_some_and(|group| self.contains(group)),
-        }
+        job.group().is_some_and(|group| self.contains(group))
     }
 }
 
 fn slow_ms() -> u64 {
     buggify::limit("slow-apply", SLOW_MS, 0)
-}
-
-/// An apply job or a compaction step, together with its group's state.
-#[doc(hidden)]
-#[derive(Debug)]
-pub struct LentJob<M: StateMachine> {
-    loan: Loan<M>,
-    work: Work,
-}
-
-#[derive(Debug)]
-pub(super) enum Work {
-    /// Apply at most `count` of the job's entries.
-    Entries {
-        job: ApplyJob,
-        count: usize,
-        ends_time_slice: bool,
-    },
-    Compaction {
-        step: CompactionStep,
-        budget: usize,
-        part_max: usize,
-    },
-}
-
-impl<M: StateMachine> LentJob<M> {
-    pub fn run(&mut self) {
-        match &mut self.work {
-            Work::Entries { job, count, .. } => self.loan.apply(&job.entries[..*count]),
-            Work::Compaction { step, budget, part_max } => {
-                step.run(&mut self.loan, *budget, *part_max)
-            }
-        }
-    }
-
-    pub fn group(&self) -> GroupId {
-        self.loan.group()
-    }
-
-    pub fn is_compaction(&self) -> bool {
-        matches!(self.work, Work::Compaction { .. })
-    }
-
-    pub fn applied(&self) -> LogIndex {
-        self.loan.meta().applied
-    }
-
-    #[cfg(feature = "inside")]
-    pub fn machine(&self) -> &M {
-        self.loan.machine()
-    }
-
-    #[cfg(feature = "inside")]
-    pub fn view(&self) -> M::View {
-        self.loan.view()
-    }
 }
 
 impl<M: StateMachine> ApplyWorker<M> {
@@ -188,15 +129,16 @@ impl<M: StateMachine> ApplyWorker<M> {
             self.applier.apply_alone(&mut loan, &job.entries[..count]);
             return self.take_back(loan, job, ends_time_slice, now_ms, effects).map(|()| None);
         }
-        Ok(Some(self.hold(loan, Work::Entries { job, count, ends_time_slice }, now_ms)))
+        Ok(Some(self.hold(Work::Entries { loan, job, count, ends_time_slice }, now_ms)))
     }
 
-    pub(super) fn hold(&mut self, loan: Loan<M>, work: Work, now_ms: u64) -> LentJob<M> {
+    pub(super) fn hold(&mut self, work: Work<M>, now_ms: u64) -> LentJob<M> {
         if !self.held.is_empty() {
             probe("apply/groups-applied-at-once");
         }
-        self.held.groups.push((loan.group(), now_ms));
-        LentJob { loan, work }
+        let lent = LentJob(work);
+        self.held.groups.push((lent.group(), now_ms));
+        lent
     }
 
     /// Completes a step whose job has run. If the effects include an `Effect::Publish`, that one may
@@ -209,13 +151,18 @@ impl<M: StateMachine> ApplyWorker<M> {
     ) -> Result<Vec<Effect<M>>, StorageError> {
         let mut effects = Vec::new();
         self.newest = None;
-        match lent.work {
-            Work::Entries { job, ends_time_slice, .. } => {
-                self.take_back(lent.loan, job, ends_time_slice, now_ms, &mut effects)?
+        match lent.0 {
+            Work::Entries { loan, job, ends_time_slice, .. } => {
+                self.take_back(loan, job, ends_time_slice, now_ms, &mut effects)?
             }
-            Work::Compaction { step, .. } => {
-                self.end_compaction_step(lent.loan, step, now_ms, &mut effects)?
+            Work::Compaction { loan, step, .. } => {
+                self.end_compaction_step(loan, step, now_ms, &mut effects)?
             }
+            Work::Relocation { loan, step } => {
+                self.changes_first = self.changes.len();
+                self.applier.end_relocation(loan, step)?
+            }
+            Work::Load(load) => self.applier.end_load(*load)?,
         }
         self.finish_step(now_ms, &mut effects)?;
         Ok(effects)
@@ -277,10 +224,15 @@ impl<M: StateMachine> ApplyWorker<M> {
         }
     }
 
-    /// Like `Applier::evict`, but spares the groups that are held.
+    /// Like `Applier::evict`, but spares the groups that are held, or that a step is about to need.
     #[doc(hidden)]
     pub fn evict(&mut self, now_ms: u64, mut try_release: impl FnMut(GroupId) -> bool) {
-        self.applier.evict(now_ms, |group| !self.held.contains(group) && try_release(group));
+        let relocated = self.applier.group_to_relocate();
+        self.applier.evict(now_ms, |group| {
+            let has_job =
+                self.changes.iter().chain(&self.others).any(|job| job.group() == Some(group));
+            !has_job && relocated != Some(group) && !self.held.contains(group) && try_release(group)
+        });
     }
 
     /// Returns the number of groups that are held.
