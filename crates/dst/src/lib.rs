@@ -29,6 +29,7 @@
 
 #![deny(missing_docs)]
 
+mod command;
 mod machine;
 #[doc(hidden)]
 pub mod nemesis;

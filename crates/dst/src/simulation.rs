@@ -8,21 +8,21 @@ use crate::machine::history;
 use crate::machine::plan::{Plan, Shape};
 use crate::machine::spec::Spec;
 use crate::plan::{GROUPS_MAX, MEMBERS_MAX, Seed};
-use crate::value::Value;
+use crate::value::{Value, typed};
 use crate::{Failure, Fault, Machine, Summary, Workload, runner};
+use quorate_engine::managed::MachineType;
 use std::fmt::Debug;
 use std::hash::Hash;
 use std::marker::PhantomData;
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::Duration;
 
 /// A test of the state machine `M` on simulated clusters. `S` is its observable state, and `Q` and
 /// `A` are the queries and answers of its [`Workload`].
 #[must_use = "call `run` to start the simulation"]
 pub struct Simulation<M: Machine, S, Q = (), A = ()> {
-    pub(crate) spec: Spec<M>,
-    types: PhantomData<fn(S, Q) -> A>,
+    pub(crate) spec: Spec,
+    types: PhantomData<fn(M, S, Q) -> A>,
 }
 
 impl<M: Machine, S, Q, A> Simulation<M, S, Q, A>
@@ -42,7 +42,10 @@ where
     ) -> Self {
         let spec = Spec {
             requests: workload.requests,
-            state: Box::new(move |view| Value::new(state(view))),
+            machine_type: MachineType::of::<M>(),
+            printer: crate::command::print::<M::Command>,
+            reply: |reply| Value::new(*reply.downcast::<M::Reply>().expect("the reply is of `M`")),
+            state: Box::new(move |view| Value::new(state(typed(&**view)))),
             invariants: Vec::new(),
             model: None,
             shape: Shape::default(),
@@ -75,7 +78,9 @@ where
         read: impl Fn(&T, &Q) -> A + Send + Sync + 'static,
     ) -> Self {
         self.spec.model = Some(Box::new(move |calls, explains| {
-            let apply = |state: &mut T, command: &M::Command| Value::new(apply(state, command));
+            let apply = |state: &mut T, command: &dyn std::any::Any| {
+                Value::new(apply(state, typed(command)))
+            };
             let read = |state: &T, query: &Value| Value::new(read(state, query.get()));
             history::linearize(calls, initial.clone(), &apply, &read, explains)
         }));
@@ -104,8 +109,7 @@ where
         assert!(versions.contains(&P::VERSION), "version {} is not in {versions:?}", P::VERSION);
         assert!(P::TREES.iter().all(|kind| M::TREES.contains(kind)), "a tree has been dropped");
         assert_eq!(P::RESTORE.is_some(), M::RESTORE.is_some(), "only one version has a store");
-        self.spec.previous =
-            Some(Arc::new(Previous::new::<P>(move |view| Value::new(state(view)))));
+        self.spec.previous = Some(Previous::new::<M, P>(move |view| Value::new(state(view))));
         self
     }
 

@@ -1,5 +1,4 @@
-//! States, replies and queries with their types erased, so that the event loop is generic only over
-//! the state machine.
+//! States, replies and queries with their types erased, so that the world is compiled once.
 
 use std::any::Any;
 use std::fmt::{self, Debug};
@@ -24,16 +23,13 @@ impl Value {
         Value(Rc::new(value))
     }
 
-    /// Returns the value, which must have no clone.
-    pub fn into_inner<T: Any>(self) -> T {
-        let value: Rc<dyn Any> = self.0;
-        value.downcast().ok().and_then(Rc::into_inner).expect("the value is a `T` and has no clone")
-    }
-
     pub fn get<T: Any>(&self) -> &T {
-        let value: &dyn Any = &*self.0;
-        value.downcast_ref().expect("the builders' type parameters keep the types consistent")
+        typed(&*self.0)
     }
+}
+
+pub fn typed<T: Any>(value: &dyn Any) -> &T {
+    value.downcast_ref().expect("the builders' type parameters keep the types consistent")
 }
 
 impl PartialEq for Value {

@@ -1,6 +1,8 @@
 //! What the simulated clients ask for, and how they react to failures.
 
-use crate::value::Value;
+use crate::command::Generated;
+use crate::value::{Value, typed};
+use quorate_engine::managed::AnyView;
 use quorate_engine::{GroupId, StateMachine};
 use quorate_raft::types::prng::Prng;
 use serde::Serialize;
@@ -107,23 +109,19 @@ pub enum Retry {
 }
 
 type Generator<T> = Box<dyn Fn(&mut Client) -> T + Send + Sync>;
-type Commands<M> = Box<
-    dyn Fn(&mut Client, &[&<M as StateMachine>::Reply]) -> <M as StateMachine>::Command
-        + Send
-        + Sync,
->;
-type Reader<M> = Box<dyn Fn(&<M as StateMachine>::View, &Value) -> Value + Send + Sync>;
+type Commands = Box<dyn Fn(&mut Client, &[Value]) -> Generated + Send + Sync>;
+type Reader = Box<dyn Fn(&AnyView, &Value) -> Value + Send + Sync>;
 
 /// The reads of a workload, with their types erased.
-pub(crate) struct Reads<M: Machine> {
+pub(crate) struct Reads {
     pub query: Generator<Value>,
-    pub answer: Reader<M>,
+    pub answer: Reader,
 }
 
-/// The contents of a `Workload`, with its query and answer types erased to `Value`.
-pub(crate) struct Requests<M: Machine> {
-    pub command: Commands<M>,
-    pub reads: Option<Reads<M>>,
+/// The contents of a `Workload`, with its types erased.
+pub(crate) struct Requests {
+    pub command: Commands,
+    pub reads: Option<Reads>,
     pub retry: Retry,
     pub has_barrier: bool,
 }
@@ -132,8 +130,8 @@ pub(crate) struct Requests<M: Machine> {
 /// answers of type `A`.
 #[must_use]
 pub struct Workload<M: Machine, Q = (), A = ()> {
-    pub(crate) requests: Requests<M>,
-    types: PhantomData<fn(Q) -> A>,
+    pub(crate) requests: Requests,
+    types: PhantomData<fn(M, Q) -> A>,
 }
 
 impl<M: Machine> Workload<M> {
@@ -148,7 +146,10 @@ impl<M: Machine> Workload<M> {
     pub fn with_replies(
         command: impl Fn(&mut Client, &[&M::Reply]) -> M::Command + Send + Sync + 'static,
     ) -> Workload<M> {
-        let command = Box::new(command);
+        let command: Commands = Box::new(move |client, replies| {
+            let command = command(client, &replies.iter().map(Value::get).collect::<Vec<_>>());
+            Generated::new(M::command_version(&command), command)
+        });
         let requests = Requests { command, reads: None, retry: Retry::Never, has_barrier: true };
         Workload { requests, types: PhantomData }
     }
@@ -167,7 +168,7 @@ impl<M: Machine> Workload<M> {
     {
         let reads = Reads {
             query: Box::new(move |client| Value::new(query(client))),
-            answer: Box::new(move |view, query| Value::new(answer(view, query.get()))),
+            answer: Box::new(move |view, query| Value::new(answer(typed(&**view), query.get()))),
         };
         Workload { requests: Requests { reads: Some(reads), ..self.requests }, types: PhantomData }
     }

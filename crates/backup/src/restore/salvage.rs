@@ -171,7 +171,7 @@ pub fn salvage_all(
                 missing.push((group, Missing::Data(name_of(&source, group), loss)));
             }
         }
-        missing.iter().for_each(|(group, it)| source.add_loss(*group, it.weight()));
+        missing.iter().for_each(|(group, loss)| source.add_loss(*group, loss.weight()));
         if !has_quorum_of_wals(&dirs, &source) {
             match &dirs[at].wal {
                 Ok(wal) if wal.has_invalid_tail => source.warn(
@@ -202,7 +202,7 @@ impl Directory {
         // The store rebuilds damaged inner nodes by itself. The overlay keeps them in memory.
         let overlay = Arc::new(OverlayDisk::new(disk.clone()));
         let mut store = Store::open_or_older(overlay, path, options, OpenMode::Read)?;
-        check_stored_trees::<Keyspace>(&store)?;
+        check_stored_trees(<Keyspace as quorate_engine::StateMachine>::TREES, &store)?;
         let mut is_intact = store.verify()?.is_clean();
         while !is_intact && !store.examine_damage()?.repaired.is_empty() {
             is_intact = store.verify()?.is_clean();

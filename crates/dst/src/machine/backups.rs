@@ -3,13 +3,14 @@
 //! The restored member is only opened and compared, so the main run is not disturbed.
 
 use super::User;
-use super::binaries::Simulated;
+use super::spec::Spec;
+use crate::ensure;
 use crate::kit::invariants::{Checked, Violation};
 use crate::world::World;
-use crate::{Machine, ensure};
 use quorate_engine::boot::{BootConfig, Bootstrap, boot};
 use quorate_engine::core::config::CoreConfig;
 use quorate_engine::io::{Disk, MemDisk};
+use quorate_engine::managed::Managed;
 use quorate_engine::managed::backup::{BackupWriter, Backups, Pinned, restore};
 use quorate_engine::types::Incarnation;
 use quorate_engine::{BackupError, ClusterId, GroupId, LogIndex, Member, NodeId, StorageError};
@@ -23,9 +24,10 @@ fn violation(what: &str, error: impl std::fmt::Display) -> Violation {
     Violation { rule: "backup-restore", detail: format!("{what}: {error}") }
 }
 
-fn config<M: Machine>(bootstrap: Bootstrap) -> BootConfig<Simulated<M>> {
+fn config(spec: &Spec, bootstrap: Bootstrap) -> BootConfig<Managed> {
     let core = CoreConfig::new(ClusterId(2), NodeId(2), Incarnation(2), 2);
-    let mut config = BootConfig::new("/data", core, bootstrap);
+    let mut config = BootConfig::<Managed>::new("/data", core, bootstrap);
+    config.extension = spec.settings(None);
     config.wal.segment_bytes = 16 << 10;
     config
 }
@@ -34,14 +36,15 @@ fn new_member() -> Bootstrap {
     Bootstrap::New { members: vec![Member { id: NodeId(2), ..Member::default() }], groups: vec![] }
 }
 
-fn restore_on<M: Machine>(disk: &MemDisk) -> Result<(), BackupError> {
+fn restore_on(spec: &Spec, disk: &MemDisk) -> Result<(), BackupError> {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let backups = Backups::open(&*disk, &[BACKUP], NAME)?;
-    restore(&disk, &config::<M>(new_member()), &backups, || Ok(()))
+    restore(&disk, &config(spec, new_member()), &backups, || Ok(()))
 }
 
-impl<M: Machine> World<User<'_, M>> {
+impl World<User<'_>> {
     pub(super) fn check_backup(&mut self) -> Checked {
+        let spec = self.app.spec;
         let mut rng = self.plan.stream("backup");
         let (groups, m) = (self.groups(), rng.below(self.slots.len() as u64) as usize);
         let slot = &self.slots[m];
@@ -57,7 +60,7 @@ impl<M: Machine> World<User<'_, M>> {
         let damaged = disk.fork();
         let bits = 8 * damaged.contents(BACKUP).map_or(1, |bytes| bytes.len() as u64);
         damaged.flip_bit(BACKUP, rng.below(bits));
-        let refused = restore_on::<M>(&damaged);
+        let refused = restore_on(spec, &damaged);
         ensure!(
             matches!(refused, Err(BackupError::Invalid { .. })) && damaged.files().len() == 1,
             "backup-restore",
@@ -66,17 +69,17 @@ impl<M: Machine> World<User<'_, M>> {
         );
 
         disk.set_crash_after(1 + rng.below(60));
-        let interrupted = restore_on::<M>(&disk);
+        let interrupted = restore_on(spec, &disk);
         disk.clear_crash_after();
         disk.crash();
-        let open = || boot(Arc::new(disk.clone()), config::<M>(Bootstrap::Never));
+        let open = || boot(Arc::new(disk.clone()), config(spec, Bootstrap::Never));
         let member = match (open(), interrupted) {
             (Ok(member), _) => member,
             (Err(error), Ok(())) => {
                 return Err(violation("a restored member does not start", error));
             }
             (Err(_), Err(_)) => {
-                restore_on::<M>(&disk)
+                restore_on(spec, &disk)
                     .map_err(|error| violation("a second restore fails", error))?;
                 disk.crash();
                 open().map_err(|error| violation("a restored member does not start", error))?

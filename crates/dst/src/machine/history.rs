@@ -5,31 +5,31 @@
 //! latest when it was last committed (retries can commit it several times). The search treats that
 //! moment as the end of the call.
 
-use crate::Machine;
+use crate::command::Generated;
 use crate::kit::counterexample::Counterexample;
 use crate::kit::difference::brief;
 use crate::kit::linearizability::{Operation, SearchResult, search};
 use crate::value::Value;
 use quorate_engine::types::LogIndex;
 use quorate_engine::{GroupId, SessionId};
+use std::any::Any;
 use std::hash::Hash;
-use std::rc::Rc;
 
 /// Maximum number of search steps for one group.
 const STEPS_MAX: u64 = 200_000;
 
 /// What a client asks for.
-pub enum Request<M: Machine> {
-    Command(Rc<M::Command>),
+pub enum Request {
+    Command(Generated),
     Read(Value),
 }
 
 /// One request of a client, including its retries. Its times are logical: they come from a counter
 /// that advances whenever a call begins, commits or ends.
-pub struct Call<M: Machine> {
+pub struct Call {
     pub client: usize,
     pub group: GroupId,
-    pub request: Request<M>,
+    pub request: Request,
     /// The command's session, and its sequence number in it.
     pub session: Option<(SessionId, u64)>,
     pub began: u64,
@@ -46,39 +46,39 @@ pub struct Call<M: Machine> {
     pub floor: Option<(LogIndex, usize)>,
 }
 
-impl<M: Machine> Call<M> {
+impl Call {
     pub fn describe(&self) -> String {
         match &self.request {
-            Request::Command(command) => brief(command),
+            Request::Command(command) => command.description.clone(),
             Request::Read(query) => format!("read {}", brief(query)),
         }
     }
 }
 
-type Apply<'a, T, C> = &'a dyn Fn(&mut T, &C) -> Value;
+type Apply<'a, T> = &'a dyn Fn(&mut T, &dyn Any) -> Value;
 type Read<'a, T> = &'a dyn Fn(&T, &Value) -> Value;
 
 /// A call together with the functions that run it on the user's sequential model, whose state is
 /// `T`.
-struct Modeled<'a, M: Machine, T> {
-    call: &'a Call<M>,
+struct Modeled<'a, T> {
+    call: &'a Call,
     ended: u64,
-    apply: Apply<'a, T, M::Command>,
+    apply: Apply<'a, T>,
     read: Read<'a, T>,
 }
 
-impl<M: Machine, T: Clone> Modeled<'_, M, T> {
+impl<T: Clone> Modeled<'_, T> {
     fn step(&self, state: &T) -> (T, Value) {
         let mut state = state.clone();
         let response = match &self.call.request {
-            Request::Command(command) => (self.apply)(&mut state, command),
+            Request::Command(command) => (self.apply)(&mut state, &*command.original),
             Request::Read(query) => (self.read)(&state, query),
         };
         (state, response)
     }
 }
 
-impl<M: Machine, T: Clone + Eq + Hash> Operation for Modeled<'_, M, T> {
+impl<T: Clone + Eq + Hash> Operation for Modeled<'_, T> {
     type State = T;
 
     fn interval(&self) -> (u64, Option<u64>) {
@@ -115,14 +115,14 @@ impl<M: Machine, T: Clone + Eq + Hash> Operation for Modeled<'_, M, T> {
 /// Searches for a linearization of one group's calls. That is an order of the calls in which the
 /// user's model gives the same responses that the clients got. If there is none and `explains` is
 /// set, the result also lists the calls that prove it, which takes many more searches.
-pub fn linearize<M: Machine, T: Clone + Eq + Hash>(
-    calls: &[&Call<M>],
+pub fn linearize<T: Clone + Eq + Hash>(
+    calls: &[&Call],
     initial: T,
-    apply: Apply<'_, T, M::Command>,
+    apply: Apply<'_, T>,
     read: Read<'_, T>,
     explains: bool,
 ) -> SearchResult {
-    let operations: Vec<Modeled<'_, M, T>> = calls
+    let operations: Vec<Modeled<'_, T>> = calls
         .iter()
         .filter_map(|call| {
             let ended = call.end.as_ref().map(|end| end.0).or(call.committed.map(|at| at.0))?;

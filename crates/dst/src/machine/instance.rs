@@ -1,15 +1,15 @@
 //! A state machine outside the cluster, with a disk of its own.
 
-use super::binaries::{Binary, Previous, Simulated, settings};
-use crate::Machine;
-use crate::kit::difference::brief;
+use super::binaries::Previous;
+use super::spec::Spec;
+use crate::command::describe;
 use crate::kit::invariants::{Violation, catch_panic};
 use crate::value::Value;
 use quorate_engine::apply::meta::GroupMeta;
 use quorate_engine::extension::opener::{Opener, RecordSource, Replica, Source};
 use quorate_engine::extension::{ApplyHooks, CoreHooks};
 use quorate_engine::io::{Disk, MemDisk};
-use quorate_engine::managed::{Command, Operation, Reply, Services};
+use quorate_engine::managed::{Command, Managed, Reply, Services};
 use quorate_engine::multiraft::output::BOOT_INDEX;
 use quorate_engine::{
     ApplyContext, GroupId, LogIndex, NodeId, StateMachine, StorageError, Term, Tree,
@@ -21,15 +21,16 @@ use std::sync::Arc;
 
 /// Where an instance's trees come from, and whose state it holds.
 #[derive(Clone)]
-pub struct Place {
+pub struct Place<'a> {
+    pub spec: &'a Spec,
     pub group: GroupId,
     /// This store is never checkpointed.
     pub store: Store,
 }
 
-pub struct Instance<M: Machine> {
-    pub machine: Simulated<M>,
-    place: Place,
+pub struct Instance<'a> {
+    pub machine: Managed,
+    place: Place<'a>,
     disk: MemDisk,
     applied: LogIndex,
 }
@@ -45,55 +46,36 @@ pub fn failed(method: &str, error: &StorageError) -> Violation {
     Violation { rule: "storage-error", detail: format!("`{method}` failed: {error}") }
 }
 
-/// Copies a value through its encoding, as the log does.
-pub fn copy_command<M: Machine>(command: &M::Command) -> Result<M::Command, Violation> {
-    quorate_engine::decode(&quorate_engine::encode(command)).map_err(|error| Violation {
-        rule: "command-encoding",
-        detail: format!("the command {} does not survive postcard: {error}", brief(command)),
-    })
-}
+type AnyOpener = Arc<dyn Opener<Managed>>;
 
-fn copy_operation<M: Machine>(
-    operation: &Operation<M::Command>,
-) -> Result<Operation<M::Command>, Violation> {
-    Ok(match *operation {
-        Operation::Apply(ref command) => Operation::Apply(copy_command::<M>(command)?),
-        Operation::ApplyOnce { id, sequence, digest, ref command } => {
-            Operation::ApplyOnce { id, sequence, digest, command: copy_command::<M>(command)? }
-        }
-        Operation::OpenSession { id, ttl_ms } => Operation::OpenSession { id, ttl_ms },
-        Operation::Advance | Operation::Unknown => Operation::Advance,
-    })
-}
-
-type OpenerOf<M> = Arc<dyn Opener<Simulated<M>>>;
-
-fn opener<M: Machine>(
+fn opener(
+    spec: &Spec,
     disk: &MemDisk,
-    previous: Option<&Previous<M>>,
-) -> Result<OpenerOf<M>, StorageError> {
+    previous: Option<&Previous>,
+) -> Result<AnyOpener, StorageError> {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
-    <Services as CoreHooks<Simulated<M>>>::opener(&settings(previous), &disk, Path::new("/data"))
+    Services::opener(&spec.settings(previous), &disk, Path::new("/data"))
 }
 
-impl<M: Machine> Instance<M> {
+impl<'a> Instance<'a> {
     /// Creates the group's initial state, in the `previous` binary or else the current one.
-    pub fn new(place: &Place, previous: Option<&Previous<M>>) -> Result<Instance<M>, Violation> {
-        let trees = Simulated::<M>::TREES.iter().map(|kind| place.store.tree(place.group, *kind));
+    pub fn new(place: &Place<'a>, previous: Option<&Previous>) -> Result<Instance<'a>, Violation> {
+        let trees =
+            place.spec.machine_type.trees.iter().map(|kind| place.store.tree(place.group, *kind));
         let disk = MemDisk::new(1);
-        let opened = opener(&disk, previous).and_then(|opener| {
+        let opened = opener(place.spec, &disk, previous).and_then(|opener| {
             Instance::open(place, disk, &opener, (BOOT_INDEX, Source::Store), trees.collect())
         });
         opened.map_err(|error| failed("open", &error))
     }
 
     fn open(
-        place: &Place,
+        place: &Place<'a>,
         disk: MemDisk,
-        opener: &OpenerOf<M>,
+        opener: &AnyOpener,
         (applied, source): (LogIndex, Source),
         trees: Vec<Tree>,
-    ) -> Result<Instance<M>, StorageError> {
+    ) -> Result<Instance<'a>, StorageError> {
         let meta = &GroupMeta { applied, installed: (applied, Term(1)), ..GroupMeta::default() };
         let Place { group, .. } = *place;
         let name =
@@ -113,56 +95,44 @@ impl<M: Machine> Instance<M> {
     fn call<T>(
         &mut self,
         method: &str,
-        command: &Command<M::Command>,
+        command: &Command,
         at: ApplyContext,
-        call: impl FnOnce(&mut Simulated<M>) -> Result<T, StorageError>,
+        call: impl FnOnce(&mut Managed) -> Result<T, StorageError>,
     ) -> Result<T, Violation> {
         self.applied = at.index;
         let run =
             || call(&mut self.machine).and_then(|it| self.machine.end_batch(at.index).map(|()| it));
         let result = catch_panic(run).map_err(|message| Violation {
             rule: "panic",
-            detail: format!("`{method}` panicked on the command {}: {message}", brief(command)),
+            detail: format!("`{method}` panicked on the command {}: {message}", describe(command)),
         })?;
         result.map_err(|error| Violation {
             rule: "storage-error",
-            detail: format!("`{method}` failed on the command {}: {error}", brief(command)),
+            detail: format!("`{method}` failed on the command {}: {error}", describe(command)),
         })
     }
 
-    pub fn migrate(
-        &mut self,
-        command: &Command<M::Command>,
-        at: ApplyContext,
-    ) -> Result<(), Violation> {
+    pub fn migrate(&mut self, command: &Command, at: ApplyContext) -> Result<(), Violation> {
         self.call("migrate", command, at, |it| it.migrate_to(command.stamp, at))
     }
 
-    pub fn advance(
-        &mut self,
-        command: &Command<M::Command>,
-        at: ApplyContext,
-    ) -> Result<(), Violation> {
+    pub fn advance(&mut self, command: &Command, at: ApplyContext) -> Result<(), Violation> {
         self.call("advance", command, at, |it| it.advance_to(command.stamp, at))
     }
 
     /// Runs the command's operation, and returns its `Reply`.
-    pub fn run(
-        &mut self,
-        command: &Command<M::Command>,
-        at: ApplyContext,
-    ) -> Result<Value, Violation> {
-        let operation = copy_operation::<M>(&command.operation)?;
-        let reply: Reply<M::Reply> = self.call("apply", command, at, |it| it.run(operation, at))?;
+    pub fn run(&mut self, command: &Command, at: ApplyContext) -> Result<Value, Violation> {
+        let operation = command.operation.clone();
+        let reply = match self.call("apply", command, at, |machine| machine.run(operation, at))? {
+            Reply::Applied(reply) => Reply::Applied((self.place.spec.reply)(reply)),
+            Reply::Done => Reply::Done,
+            Reply::Refused(error) => Reply::Refused(error),
+        };
         Ok(Value::new(reply))
     }
 
     /// Applies a whole command.
-    pub fn apply(
-        &mut self,
-        command: &Command<M::Command>,
-        at: ApplyContext,
-    ) -> Result<Value, Violation> {
+    pub fn apply(&mut self, command: &Command, at: ApplyContext) -> Result<Value, Violation> {
         self.migrate(command, at)?;
         self.advance(command, at)?;
         self.run(command, at)
@@ -170,32 +140,33 @@ impl<M: Machine> Instance<M> {
 
     /// Returns the machine's deadline, without those of the sessions.
     pub fn deadline(&self) -> Option<u64> {
-        Binary::deadline(self.machine.inner())
+        self.machine.own_deadline()
     }
 
     /// Saves the state, cuts the power, and opens the state again. This imitates what a restart does
     /// to a replica. The outer error is that of saving.
     pub fn reopen(
         mut self,
-        previous: Option<&Previous<M>>,
-    ) -> Result<Result<Instance<M>, StorageError>, Violation> {
+        previous: Option<&Previous>,
+    ) -> Result<Result<Instance<'a>, StorageError>, Violation> {
         self.machine.flush().map_err(|error| failed("flush", &error))?;
         let Instance { mut machine, place, disk, applied } = self;
         let take =
             |tree: &mut Tree| std::mem::replace(tree, place.store.tree(place.group, tree.kind()));
         let trees: Vec<Tree> = machine.trees().into_iter().map(take).collect();
         let kinds: Vec<_> = trees.iter().map(Tree::kind).collect();
+        let own_trees = place.spec.machine_type.own_trees;
         crate::ensure!(
-            kinds == Simulated::<M>::TREES,
+            kinds == place.spec.machine_type.trees,
             "incomplete-snapshot",
             "`trees` returns {:?}, but must return all of `TREES` in order: {:?}",
-            kinds.iter().filter(|kind| M::TREES.contains(kind)).collect::<Vec<_>>(),
-            M::TREES
+            kinds.iter().filter(|kind| own_trees.contains(kind)).collect::<Vec<_>>(),
+            own_trees
         );
         // Fork first, because dropping a store may write what it has buffered.
         let disk = disk.fork_crashed(CrashPlan { mode: CrashMode::None, torn: false });
         drop(machine);
-        Ok(opener(&disk, previous).and_then(|opener| {
+        Ok(opener(place.spec, &disk, previous).and_then(|opener| {
             Instance::open(&place, disk, &opener, (applied, Source::Store), trees)
         }))
     }
@@ -205,14 +176,14 @@ impl<M: Machine> Instance<M> {
         self.machine.flush()?;
         let trees = self.machine.trees().into_iter().map(|tree| self.place.store.copy(tree));
         let (trees, index) = (trees.collect::<Result<_, _>>()?, self.applied);
-        let records = <Services as ApplyHooks<Simulated<M>>>::snapshot_records(&mut self.machine)?;
+        let records = Services::snapshot_records(&mut self.machine)?;
         Ok(records.map(|records| Snapshot { index, trees, records }))
     }
 
     /// Builds an instance from a snapshot, and cuts the power before opening it.
-    pub fn restore(place: &Place, snapshot: Snapshot) -> Result<Instance<M>, StorageError> {
+    pub fn restore(place: &Place<'a>, snapshot: Snapshot) -> Result<Instance<'a>, StorageError> {
         let (Snapshot { index, trees, mut records }, disk) = (snapshot, MemDisk::new(1));
-        let opener = opener::<M>(&disk, None)?;
+        let opener = opener(place.spec, &disk, None)?;
         let mut sink = opener.receive(place.group, index)?.expect("the machine has a store");
         records.try_for_each(|record| sink.push(&record?))?;
         sink.finish()?;

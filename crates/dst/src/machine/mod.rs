@@ -14,6 +14,8 @@ mod responses;
 pub mod spec;
 mod working_copy;
 
+use crate::Retry;
+use crate::command;
 use crate::job::{Job, Outcome};
 use crate::kit::difference::brief;
 use crate::kit::raft::Checked;
@@ -24,16 +26,14 @@ use crate::value::Value;
 use crate::workload::Client;
 use crate::world::client::{CallId, ClientState, Open};
 use crate::world::{Application, CallKind, Ending, Probe, Stage, World};
-use crate::{Machine, Retry};
-use binaries::Simulated;
 use history::{Call, Request};
-use instance::{Place, copy_command};
+use instance::Place;
 use operator::Operator;
 use plan::Plan;
 use quorate_engine::apply::AppliedBatch;
 use quorate_engine::boot::BootConfig;
 use quorate_engine::core::action::{Action, RequestResult, Token};
-use quorate_engine::managed::Operation;
+use quorate_engine::managed::{Command, Managed, Operation, Settings};
 use quorate_engine::types::{Entry, GroupId, LogIndex};
 use quorate_engine::{Error, RequestError, SessionId, StorageError};
 use quorate_raft::types::prng::Prng;
@@ -42,7 +42,6 @@ use reference::Reference;
 use spec::Spec;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::rc::Rc;
 use std::sync::Arc;
 
 /// A call's value, if it has one, and the log index at which it was produced; or an error.
@@ -73,12 +72,12 @@ impl Debug for Attempt {
     }
 }
 
-pub struct User<'a, M: Machine> {
-    spec: &'a Spec<M>,
+pub struct User<'a> {
+    spec: &'a Spec,
     plan: Plan,
-    references: BTreeMap<GroupId, Reference<'a, M>>,
+    references: BTreeMap<GroupId, Reference<'a>>,
     reference_store: Store,
-    calls: Vec<Call<M>>,
+    calls: Vec<Call>,
     attempts: BTreeMap<CallId, (GroupId, Attempt)>,
     /// Each client's latest sequence number, and its command that is still to be retried.
     clients: Vec<(u64, Option<usize>)>,
@@ -93,9 +92,9 @@ pub struct User<'a, M: Machine> {
     time: u64,
 }
 
-pub fn run<M: Machine>(spec: &Spec<M>, plan: Plan, job: &Job) -> Outcome {
+pub fn run(spec: &Spec, plan: Plan, job: &Job) -> Outcome {
     let clients = (0..plan.clients).map(|c| Box::new(ClientState::new(&plan, c as u64))).collect();
-    binaries::install(spec.values.clone(), spec.previous.clone());
+    command::PRINTER.set(spec.printer);
     let user = User {
         spec,
         plan: plan.clone(),
@@ -113,7 +112,7 @@ pub fn run<M: Machine>(spec: &Spec<M>, plan: Plan, job: &Job) -> Outcome {
     World::new(user, clients, plan.cluster, job).play()
 }
 
-impl<M: Machine> User<'_, M> {
+impl User<'_> {
     fn next_time(&mut self) -> u64 {
         self.time += 1;
         self.time
@@ -121,9 +120,8 @@ impl<M: Machine> User<'_, M> {
 
     /// Returns whether clients use sessions now.
     fn uses_sessions(&self) -> bool {
-        let opening = Operation::OpenSession { id: SessionId(0), ttl_ms: 0 };
         self.spec.requests.retry == Retry::InSession
-            && Simulated::<M>::needed_version(&opening) <= self.active_version()
+            && self.spec.machine_type.sessions_version() <= self.active_version()
     }
 
     /// Draws a request of client `c`, and adds it to the history. A check's request is a command that
@@ -141,18 +139,17 @@ impl<M: Machine> User<'_, M> {
         let client = &mut Client { id: c as u64, sequence, group, rng, now_ms, version };
         let is_read = client.rng.chance(self.plan.read_percent, 100) && !is_check;
         let (requests, number) = (&self.spec.requests, self.calls.len());
-        let replies = self.replies.get(&(c, group)).into_iter().flatten();
-        let replies: Vec<&M::Reply> = replies.map(Value::get).collect();
+        let replies = self.replies.get(&(c, group)).map_or(&[][..], Vec::as_slice);
         let request = match &requests.reads {
             Some(reads) if is_read => Request::Read((reads.query)(client)),
             _ => {
-                let mut command = (requests.command)(client, &replies);
+                let mut command = (requests.command)(client, replies);
                 for _ in (0..PROBE_DRAWS_MAX).filter(|_| is_check) {
-                    if M::command_version(&command) > version {
-                        command = (requests.command)(client, &replies);
+                    if command.version > version {
+                        command = (requests.command)(client, replies);
                     }
                 }
-                Request::Command(Rc::new(command))
+                Request::Command(command)
             }
         };
         let session = self.sessions.get(&(c, group)).map(|id| (*id, sequence));
@@ -204,8 +201,8 @@ impl<M: Machine> User<'_, M> {
     }
 }
 
-impl<M: Machine> Application for User<'_, M> {
-    type Machine = Simulated<M>;
+impl Application for User<'_> {
+    type Machine = Managed;
     type Client = Box<ClientState<Attempt>>;
     type Call = Attempt;
     type Answer = Response;
@@ -311,15 +308,10 @@ impl<M: Machine> Application for User<'_, M> {
         let token = Token(id);
         let operation = match (attempt.call.map(|it| &world.app.calls[it].request), attempt.session)
         {
-            (Some(Request::Command(command)), None) => {
-                Operation::Apply(copy_command::<M>(command)?)
+            (Some(Request::Command(command)), None) => Operation::Apply(command.encoded.clone()?),
+            (Some(Request::Command(command)), Some((id, sequence))) => {
+                Operation::ApplyOnce { id, sequence, digest: 0, command: command.encoded.clone()? }
             }
-            (Some(Request::Command(command)), Some((id, sequence))) => Operation::ApplyOnce {
-                id,
-                sequence,
-                digest: 0,
-                command: copy_command::<M>(command)?,
-            },
             (None, Some((id, _))) => {
                 let ttl_ms = pick(&mut world.plan.stream("session-ttl"), &SESSION_TTLS_MS);
                 Operation::OpenSession { id, ttl_ms }
@@ -333,7 +325,7 @@ impl<M: Machine> Application for User<'_, M> {
         world: &mut World<Self>,
         m: usize,
         id: CallId,
-        result: RequestResult<Simulated<M>>,
+        result: RequestResult<Managed>,
     ) -> Checked {
         world.check_answer(m, id, result)
     }
@@ -373,7 +365,15 @@ impl<M: Machine> Application for User<'_, M> {
         Ok(())
     }
 
-    fn configure(&self, m: usize, config: &mut BootConfig<Simulated<M>>) {
+    fn describe_command(command: &Command) -> String {
+        command::describe(command)
+    }
+
+    fn extension(&self) -> Settings {
+        self.spec.settings(None)
+    }
+
+    fn configure(&self, m: usize, config: &mut BootConfig<Managed>) {
         config.extension = self.settings(m);
     }
 
@@ -390,7 +390,7 @@ impl<M: Machine> Application for User<'_, M> {
     }
 
     fn add_group(&mut self, group: GroupId) -> Checked {
-        let place = Place { group, store: self.reference_store.clone() };
+        let place = Place { spec: self.spec, group, store: self.reference_store.clone() };
         self.references.insert(group, Reference::new(self.spec, place)?);
         Ok(())
     }
@@ -402,7 +402,7 @@ impl<M: Machine> Application for User<'_, M> {
     fn on_applied(
         world: &mut World<Self>,
         m: usize,
-        batch: &AppliedBatch<Simulated<M>>,
+        batch: &AppliedBatch<Managed>,
         _: bool,
     ) -> Checked {
         match world.slots[m].damaged {

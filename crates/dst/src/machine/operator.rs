@@ -2,14 +2,13 @@
 //! rolling back binaries, activating a version, setting clocks, and following the applied commands.
 
 use super::User;
-use super::binaries::{Simulated, settings};
 use crate::faults::Fault;
 use crate::kit::invariants::Checked;
 use crate::plan::{MS, Plan, SECOND};
 use crate::world::{Event, World};
-use crate::{Machine, ensure, rule};
+use crate::{ensure, rule};
 use quorate_engine::core::action::{Action, AnswerOf, RequestResult, Token};
-use quorate_engine::managed::{Request, Settings};
+use quorate_engine::managed::{Managed, Request, Settings};
 use quorate_engine::types::version::ClusterVersion;
 use quorate_engine::{GroupId, LogIndex, RequestError, StorageError, VersionError};
 use quorate_raft::types::prng::Prng;
@@ -62,9 +61,10 @@ impl Operator {
     }
 }
 
-impl<M: Machine> User<'_, M> {
+impl User<'_> {
     pub(super) fn settings(&self, m: usize) -> Settings {
-        settings(self.spec.previous.as_deref().filter(|_| self.operator.previous.contains(&m)))
+        self.spec
+            .settings(self.spec.previous.as_ref().filter(|_| self.operator.previous.contains(&m)))
     }
 
     pub(super) fn active_version(&self) -> u32 {
@@ -72,7 +72,7 @@ impl<M: Machine> User<'_, M> {
     }
 }
 
-impl<M: Machine> World<User<'_, M>> {
+impl World<User<'_>> {
     /// Returns the true time, in milliseconds since the Unix epoch.
     pub(super) fn wall_ms(&self) -> u64 {
         EPOCH_MS + self.now_us / MS
@@ -129,7 +129,11 @@ impl<M: Machine> World<User<'_, M>> {
             })?;
             waited.or_fail(rule!("not-finalized"), "a new cluster to reach cluster version 3")?;
             let previous = self.app.spec.previous.as_ref();
-            self.activate_and_wait(previous.map_or(M::VERSION, |it| it.release.newest))?;
+            self.activate_and_wait(
+                previous.map_or(self.app.spec.machine_type.version, |previous| {
+                    previous.machine_type.version
+                }),
+            )?;
             self.net.set_fault_free(false);
         }
         self.schedule_operator_step();
@@ -166,7 +170,7 @@ impl<M: Machine> World<User<'_, M>> {
             (0..=5, Some(m)) => self.swap_application(m, false, down_us),
             (6 | 7, _) => self.swap_application(any, true, down_us),
             _ => {
-                self.ask_to_activate(any, M::VERSION)?;
+                self.ask_to_activate(any, self.app.spec.machine_type.version)?;
                 // A rollback that races with the activation must end in a clear refusal.
                 if what == 9 {
                     self.swap_application(up[(draw >> 32) as usize % up.len()], true, down_us);
@@ -242,7 +246,7 @@ impl<M: Machine> World<User<'_, M>> {
         // A member that is lost for good holds the version back, until the operator removes it.
         let mut members = self.chaos.roster.root.members.keys();
         if members.all(|id| self.index_of(self.cluster, *id).is_some_and(|m| self.is_member(m))) {
-            self.activate_and_wait(M::VERSION)?;
+            self.activate_and_wait(self.app.spec.machine_type.version)?;
         }
         self.settle()
     }
@@ -290,7 +294,7 @@ impl<M: Machine> World<User<'_, M>> {
         &mut self,
         m: usize,
         token: u64,
-        answer: RequestResult<Simulated<M>>,
+        answer: RequestResult<Managed>,
     ) -> Checked {
         let read = self.app.operator.reads.remove(&token);
         let (Some((group, from)), Ok(AnswerOf::Entries { entries, .. })) = (read, answer) else {
@@ -302,10 +306,9 @@ impl<M: Machine> World<User<'_, M>> {
         if view.index() < last.index {
             return Ok(());
         }
-        let found = match view.applied_commands::<super::binaries::Binary<M>>(&entries) {
+        let found = match view.applied_commands(&entries) {
             Err(RequestError::LogTrimmed { .. }) => return Ok(()),
-            found => found
-                .map(|all| all.iter().map(|it| (it.0, quorate_engine::encode(&it.1))).collect()),
+            found => found,
         };
         let expected = self.app.references[&group].applied_commands(from..=last.index);
         self.report.count("streamed commands", expected.len() as u64);

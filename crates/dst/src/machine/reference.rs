@@ -10,16 +10,17 @@
 //! reference, `apply` is not deterministic. If all replays agree with the reference, saving and
 //! reopening must have lost some state.
 
-use super::binaries::{BinaryView, Previous, Simulated};
+use super::binaries::Previous;
 use super::instance::{Instance, Place, Snapshot, failed};
+use crate::command::{describe, shown};
 use crate::kit::difference::{brief, contrast, differing_paths, path_text};
 use crate::kit::invariants::{Checked, Violation};
 use crate::machine::spec::Spec;
 use crate::value::Value;
-use crate::{Machine, broken, ensure};
-use quorate_engine::managed::{Command, Operation, Reply};
+use crate::{broken, ensure};
+use quorate_engine::managed::{AnyView, Command, Operation, Reply};
 use quorate_engine::types::LogIndex;
-use quorate_engine::{ApplyContext, GroupId, SessionId, StateMachine};
+use quorate_engine::{ApplyContext, Bytes, GroupId, SessionId, StateMachine};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
@@ -33,12 +34,10 @@ const SHOWN_COMMANDS_MAX: usize = 5;
 /// A store of the application's own is restored from a snapshot after every this many commands.
 const SNAPSHOT_INTERVAL: usize = 8;
 
-type ViewOf<M> = <Simulated<M> as StateMachine>::View;
-
 /// A committed command, with the reply and the resulting state that every replica must have.
-struct Step<M: Machine> {
+struct Step {
     at: ApplyContext,
-    command: Command<M::Command>,
+    command: Command,
     reply: Value,
     state: Value,
     /// Whether the state machine has applied the application's command.
@@ -47,26 +46,26 @@ struct Step<M: Machine> {
 
 /// The expected replies and states of one group. They come from applying the group's committed
 /// commands to state machines outside the cluster.
-pub struct Reference<'a, M: Machine> {
-    spec: &'a Spec<M>,
+pub struct Reference<'a> {
+    spec: &'a Spec,
     group: GroupId,
-    place: Place,
-    machine: Instance<M>,
+    place: Place<'a>,
+    machine: Instance<'a>,
     /// `None` only while it is being reopened.
-    twin: Option<Instance<M>>,
-    previous: Option<Instance<M>>,
+    twin: Option<Instance<'a>>,
+    previous: Option<Instance<'a>>,
     /// A snapshot of `machine`, which is read after the next command.
     snapshot: Option<Snapshot>,
     /// The highest sequence number that each session has applied.
     sequences: BTreeMap<SessionId, u64>,
     initial: Value,
-    steps: Vec<Step<M>>,
+    steps: Vec<Step>,
 }
 
-impl<'a, M: Machine> Reference<'a, M> {
-    pub fn new(spec: &'a Spec<M>, place: Place) -> Result<Self, Violation> {
+impl<'a> Reference<'a> {
+    pub fn new(spec: &'a Spec, place: Place<'a>) -> Result<Self, Violation> {
         let (machine, twin) = (Instance::new(&place, None)?, Some(Instance::new(&place, None)?));
-        let previous = spec.previous.as_deref().map(|it| Instance::new(&place, Some(it)));
+        let previous = spec.previous.as_ref().map(|it| Instance::new(&place, Some(it)));
         Ok(Reference {
             spec,
             group: place.group,
@@ -94,13 +93,14 @@ impl<'a, M: Machine> Reference<'a, M> {
     }
 
     /// Returns the encoded commands that the state machine has applied at these indexes.
-    pub fn applied_commands(&self, indexes: RangeInclusive<LogIndex>) -> Vec<(LogIndex, Vec<u8>)> {
+    pub fn applied_commands(&self, indexes: RangeInclusive<LogIndex>) -> Vec<(LogIndex, Bytes)> {
         let steps = self.steps.iter().filter(|it| it.is_applied && indexes.contains(&it.at.index));
-        let encoded = |it: &Step<M>| it.command.operation.command().map(quorate_engine::encode);
-        steps.filter_map(|step| Some((step.at.index, encoded(step)?))).collect()
+        steps
+            .filter_map(|step| Some((step.at.index, step.command.operation.command()?.clone())))
+            .collect()
     }
 
-    fn observe(&self, instance: &Instance<M>) -> Value {
+    fn observe(&self, instance: &Instance<'a>) -> Value {
         self.spec.observe(&instance.machine.view())
     }
 
@@ -115,7 +115,7 @@ impl<'a, M: Machine> Reference<'a, M> {
     fn contrast_states(&self, index: LogIndex, a: (&str, &Value), b: (&str, &Value)) -> String {
         let mut text = contrast((a.0, a.1), (b.0, b.1));
         let Some(part) = differing_paths(a.1, b.1).into_iter().next() else { return text };
-        let changes_part = |step: &&Step<M>| {
+        let changes_part = |step: &&Step| {
             let changed = differing_paths(self.state_at(step.at.index.prev()), &step.state);
             changed.iter().any(|it| it.starts_with(&part) || part.starts_with(it))
         };
@@ -126,7 +126,7 @@ impl<'a, M: Machine> Reference<'a, M> {
             text += &format!("\n  The last commands that changed {name}:");
         }
         for step in steps.iter().rev() {
-            text += &format!("\n    index {}: {}", step.at.index, brief(&step.command));
+            text += &format!("\n    index {}: {}", step.at.index, describe(&step.command));
         }
         text
     }
@@ -134,13 +134,13 @@ impl<'a, M: Machine> Reference<'a, M> {
     /// Applies the next committed command. Returns the states before and after its operation.
     pub fn commit(
         &mut self,
-        command: Command<M::Command>,
+        command: Command,
         at: ApplyContext,
     ) -> Result<(Value, Value), Violation> {
         let before = self.apply_stamp(&command, at)?;
         let reply = self.machine.run(&command, at)?;
         let state = self.observe(&self.machine);
-        let has_reply = matches!(reply.get::<Reply<M::Reply>>(), Reply::Applied(_));
+        let has_reply = matches!(reply.get::<Reply<Value>>(), Reply::Applied(_));
         let is_applied = match command.operation {
             Operation::ApplyOnce { id, sequence, .. } => {
                 has_reply && self.sequences.insert(id, sequence) < Some(sequence)
@@ -151,11 +151,11 @@ impl<'a, M: Machine> Reference<'a, M> {
         self.follow_with_twin()?;
         self.follow_with_previous()?;
         self.check_snapshot()?;
-        self.check_invariants(at.index, &self.last().command, &before, &state)?;
+        self.check_invariants(at.index, &shown(&self.last().command), &before, &state)?;
         Ok((before, state))
     }
 
-    fn last(&self) -> &Step<M> {
+    fn last(&self) -> &Step {
         self.steps.last().expect("a command has been committed")
     }
 
@@ -180,11 +180,7 @@ impl<'a, M: Machine> Reference<'a, M> {
     }
 
     /// Migrates the reference and advances its time. Returns the state after that.
-    fn apply_stamp(
-        &mut self,
-        command: &Command<M::Command>,
-        at: ApplyContext,
-    ) -> Result<Value, Violation> {
+    fn apply_stamp(&mut self, command: &Command, at: ApplyContext) -> Result<Value, Violation> {
         let (mut state, version) = (self.state_at(at.index).clone(), self.version());
         self.machine.migrate(command, at)?;
         if self.version() > version {
@@ -194,7 +190,7 @@ impl<'a, M: Machine> Reference<'a, M> {
         }
         let deadline = self.machine.deadline();
         self.machine.advance(command, at)?;
-        if !M::USES_TIME {
+        if !self.spec.machine_type.uses_time {
             return Ok(state);
         }
         let (advanced, now_ms, group) = (self.observe(&self.machine), self.time_ms(), self.group);
@@ -232,7 +228,7 @@ impl<'a, M: Machine> Reference<'a, M> {
         if reopened != *state {
             return Err(self.diagnose(format!(
                 "after the command {}, saving and reopening changes the state{}",
-                brief(command),
+                describe(command),
                 self.contrast_states(
                     at.index,
                     ("before saving", state),
@@ -252,7 +248,7 @@ impl<'a, M: Machine> Reference<'a, M> {
             return Ok(());
         };
         let Step { at, command, reply, .. } = self.last();
-        let is_migration = command.stamp.version > previous.release.newest;
+        let is_migration = command.stamp.version > previous.machine_type.version;
         if is_migration {
             instance = self.hand_over(instance, None, self.state_at(at.index.prev()))?;
         }
@@ -265,7 +261,7 @@ impl<'a, M: Machine> Reference<'a, M> {
                 return Err(self.incompatible(format!(
                     "the command {} at index {} gives different {what} in a replica that has run the \
                      previous binary{}",
-                    brief(command),
+                    describe(command),
                     at.index,
                     contrast(("current", current), ("previous", found))
                 )));
@@ -281,10 +277,10 @@ impl<'a, M: Machine> Reference<'a, M> {
     /// Reopens `instance` in the binary `to`, or else the current one, which must find `state`.
     fn hand_over(
         &self,
-        instance: Instance<M>,
-        to: Option<&Previous<M>>,
+        instance: Instance<'a>,
+        to: Option<&Previous>,
         state: &Value,
-    ) -> Result<Instance<M>, Violation> {
+    ) -> Result<Instance<'a>, Violation> {
         let change = if to.is_some() { "a rollback" } else { "an upgrade" };
         let opened = instance.reopen(to)?.map_err(|error| {
             self.incompatible(format!("after {change}, the saved state cannot be opened: {error}"))
@@ -332,7 +328,7 @@ impl<'a, M: Machine> Reference<'a, M> {
                 )
             );
         }
-        if M::RESTORE.is_some() && self.steps.len().is_multiple_of(SNAPSHOT_INTERVAL) {
+        if self.spec.has_own_store() && self.steps.len().is_multiple_of(SNAPSHOT_INTERVAL) {
             self.snapshot = self.machine.snapshot().map_err(|error| failed("snapshot", &error))?;
         }
         Ok(())
@@ -347,13 +343,13 @@ impl<'a, M: Machine> Reference<'a, M> {
         }
         Err(self.diagnose(format!(
             "{replica} replies differently to the command {} at index {index}{}",
-            brief(&step.command),
+            describe(&step.command),
             contrast(("expected", &step.reply), ("found", reply))
         )))
     }
 
     /// Checks the state of `replica`, which has applied the entry at `index`.
-    pub fn check_state(&self, replica: &str, index: LogIndex, view: &ViewOf<M>) -> Checked {
+    pub fn check_state(&self, replica: &str, index: LogIndex, view: &AnyView) -> Checked {
         let (expected, found) = (self.state_at(index), self.spec.observe(view));
         if *expected == found {
             return Ok(());
@@ -363,7 +359,7 @@ impl<'a, M: Machine> Reference<'a, M> {
             "{replica} has a different state at index {index}, after {}{}",
             last.map_or("no command".to_owned(), |it| format!(
                 "the command {}",
-                brief(&it.command)
+                describe(&it.command)
             )),
             self.contrast_states(index, ("expected", expected), ("found", &found))
         )))
@@ -385,12 +381,9 @@ impl<'a, M: Machine> Reference<'a, M> {
         )))
     }
 
-    fn answer(&self, instance: &Instance<M>, query: &Value) -> Value {
+    fn answer(&self, instance: &Instance<'a>, query: &Value) -> Value {
         let reads = self.spec.requests.reads.as_ref().expect("a query comes from the reads");
-        let BinaryView::Current(view) = instance.machine.view().into_inner() else {
-            unreachable!("queries go to the current binary")
-        };
-        (reads.answer)(&view, query)
+        (reads.answer)(&instance.machine.view(), query)
     }
 
     /// Returns the expected answer to `query` if the read's `answer` is stale, and `None` if it is
@@ -436,7 +429,7 @@ impl<'a, M: Machine> Reference<'a, M> {
             let method = match step.command.operation {
                 _ if step.command.stamp.version > machine.machine.view().version() => "`migrate`",
                 Operation::Advance => "`advance`",
-                _ if M::USES_TIME => "`apply` or `advance`",
+                _ if self.spec.machine_type.uses_time => "`apply` or `advance`",
                 _ => "`apply`",
             };
             let reply = machine.apply(&step.command, step.at)?;
@@ -451,7 +444,7 @@ impl<'a, M: Machine> Reference<'a, M> {
                      different {what} after the same earlier commands{}\n  Look for a clock, a \
                      random number, a global variable, or iteration over a HashMap or HashSet.",
                     self.group,
-                    brief(&step.command),
+                    describe(&step.command),
                     step.at.index,
                     contrast(("first time", first), ("second time", second))
                 );
@@ -472,7 +465,7 @@ impl<'a, M: Machine> Reference<'a, M> {
 
     fn not_saved(&self, symptom: String) -> Violation {
         let group = self.group;
-        if M::RESTORE.is_some() {
+        if self.spec.has_own_store() {
             let detail = format!(
                 "group {group}: the store claims more than is durable: {symptom}\n  `commit` must store \
                  the changes and their index atomically, `sync` must make them durable, and `open` \

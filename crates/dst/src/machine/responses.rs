@@ -2,7 +2,8 @@
 //! history of the clients' calls.
 
 use super::User;
-use super::binaries::{BinaryView, Simulated};
+use super::binaries::PreviousView;
+use crate::ensure;
 use crate::faults::Fault;
 use crate::kit::difference::contrast;
 use crate::kit::invariants::{Checked, Violation};
@@ -11,14 +12,11 @@ use crate::machine::history::Request;
 use crate::value::Value;
 use crate::world::client::CallId;
 use crate::world::{Slot, World, decode};
-use crate::{Machine, ensure};
 use quorate_engine::core::action::{AnswerOf, RequestResult};
 use quorate_engine::extension::ApplyHooks;
-use quorate_engine::managed::{Reply, Services};
+use quorate_engine::managed::{AnyView, Managed, Reply, Services};
 use quorate_engine::types::{Entry, EntryKind, LogIndex, Payload};
 use quorate_engine::{ApplyContext, Error, GroupId, Indexed, RequestError};
-
-type ViewOf<M> = Indexed<BinaryView<<M as quorate_engine::StateMachine>::View>>;
 
 /// Returns whether a command that failed with `error` may be in the log.
 fn is_outcome_unknown(error: &RequestError) -> bool {
@@ -27,12 +25,12 @@ fn is_outcome_unknown(error: &RequestError) -> bool {
     error.is_outcome_unknown() || matches!(error, ReplyLost | SequenceUsed { .. } | SessionExpired)
 }
 
-impl<M: Machine> World<User<'_, M>> {
+impl World<User<'_>> {
     /// Handles a newly committed entry. If it is a client's command, computes the expected reply
     /// and state. Also checks that the engine had not refused the command, and that a retried
     /// command does not take effect twice.
     pub(super) fn check_commit(&mut self, group: GroupId, entry: &Entry) -> Checked {
-        let proposal = (entry.kind == EntryKind::Command).then(|| decode::<User<M>>(&entry.data));
+        let proposal = (entry.kind == EntryKind::Command).then(|| decode::<User>(&entry.data));
         let Some(Some((token, Payload::Machine(command)))) = proposal else { return Ok(()) };
         let (time, index) = (self.app.next_time(), entry.index);
         self.check_time(group, command.stamp.time_ms)?;
@@ -76,7 +74,7 @@ impl<M: Machine> World<User<'_, M>> {
         &mut self,
         m: usize,
         id: CallId,
-        answer: RequestResult<Simulated<M>>,
+        answer: RequestResult<Managed>,
     ) -> Checked {
         let Some((group, attempt)) = self.app.attempts.get_mut(&id) else {
             return self.check_operator_answer(m, id, answer);
@@ -84,12 +82,12 @@ impl<M: Machine> World<User<'_, M>> {
         match answer {
             Ok(AnswerOf::Applied { response, index, .. }) => {
                 let (reference, member) = (&self.app.references[&*group], format!("member {m}"));
-                let reply = Value::new(response.map_or(Reply::Done, Reply::Applied));
-                reference.check_reply(&member, index, &reply)?;
-                let reply = match reply.into_inner::<Reply<M::Reply>>() {
-                    Reply::Applied(reply) => Some(Value::new(reply)),
-                    _ => None,
-                };
+                let reply = response.map(self.app.spec.reply);
+                reference.check_reply(
+                    &member,
+                    index,
+                    &Value::new(reply.clone().map_or(Reply::Done, Reply::Applied)),
+                )?;
                 self.answer(id, Ok((reply, index)));
                 Ok(())
             }
@@ -107,7 +105,7 @@ impl<M: Machine> World<User<'_, M>> {
                 attempt.refusal = Some(error.clone()).filter(|error| !is_outcome_unknown(error));
                 // Only a store of the application's own can have run a command without the engine.
                 ensure!(
-                    error != RequestError::ReplyLost || M::RESTORE.is_some(),
+                    error != RequestError::ReplyLost || self.app.spec.has_own_store(),
                     "command-encoding",
                     "group {group}: a session has lost the reply to {attempt:?}, so the reply does not \
                      survive postcard"
@@ -129,7 +127,7 @@ impl<M: Machine> World<User<'_, M>> {
         &mut self,
         m: usize,
         group: GroupId,
-    ) -> Result<(LogIndex, ViewOf<M>), Error> {
+    ) -> Result<(LogIndex, Indexed<AnyView>), Error> {
         let Slot { damaged, armed_disk_fault, .. } = self.slots[m];
         let live = self.live(m);
         if armed_disk_fault == Some(Fault::IoError)
@@ -139,7 +137,7 @@ impl<M: Machine> World<User<'_, M>> {
             return Err(Error::Damaged);
         }
         // After a crash, a store of the application's own is ahead until the log has been replayed.
-        let stored = <Services as ApplyHooks<Simulated<M>>>::stored_index;
+        let stored = Services::stored_index;
         if live.machine(group).is_some_and(|machine| stored(machine) > live.applied(group)) {
             return Err(Error::NoLeader);
         }
@@ -184,10 +182,10 @@ impl<M: Machine> World<User<'_, M>> {
             unreachable!("only reads are served from a view")
         };
         // The workload's queries are written for the current binary.
-        let BinaryView::Current(view) = view.into_inner() else {
+        if view.is::<PreviousView>() {
             self.answer(token, Ok((None, applied)));
             return Ok(());
-        };
+        }
         let answer = (reads.answer)(&view, query);
         let reference = &self.app.references[&group];
         reference.check_query(query)?;

@@ -1,49 +1,64 @@
 //! `Spec`: what a `Simulation` has been configured to run and to check.
 
+use crate::command::Printer;
 use crate::kit::linearizability::SearchResult;
-use crate::machine::binaries::{BinaryView, Previous};
+use crate::machine::binaries::Previous;
 use crate::machine::history::Call;
 use crate::machine::plan::Shape;
+use crate::machine::working_copy;
 use crate::runner::Seeds;
 use crate::value::Value;
 use crate::workload::Requests;
-use crate::{Fault, Machine, Retry};
-use quorate_engine::{Context, StateMachine};
-use std::sync::Arc;
+use crate::{Fault, Retry};
+use quorate_engine::Context;
+use quorate_engine::context::WorkingCopies;
+use quorate_engine::managed::{AnyReply, AnyView, MachineType, Settings};
 use std::time::Duration;
 
-type Observer<M> = Box<dyn Fn(&<M as StateMachine>::View) -> Value + Send + Sync>;
+type Observer = Box<dyn Fn(&AnyView) -> Value + Send + Sync>;
 type Predicate = Box<dyn Fn(&Value) -> bool + Send + Sync>;
-type Model<M> = Box<dyn Fn(&[&Call<M>], bool) -> SearchResult + Send + Sync>;
+type Model = Box<dyn Fn(&[&Call], bool) -> SearchResult + Send + Sync>;
 
-/// The settings of a `Simulation`, with its state, query and answer types erased.
-pub(crate) struct Spec<M: Machine> {
-    pub requests: Requests<M>,
-    pub state: Observer<M>,
+/// The settings of a `Simulation`, with its types erased.
+pub(crate) struct Spec {
+    pub machine_type: &'static MachineType,
+    pub printer: Printer,
+    pub reply: fn(AnyReply) -> Value,
+    pub requests: Requests,
+    pub state: Observer,
     pub invariants: Vec<(String, Predicate)>,
-    pub model: Option<Model<M>>,
+    pub model: Option<Model>,
     pub shape: Shape,
     pub seeds: Seeds,
     pub shrink_for: Duration,
     pub values: Context,
-    pub previous: Option<Arc<Previous<M>>>,
+    pub previous: Option<Previous>,
 }
 
-impl<M: Machine> Spec<M> {
+impl Spec {
     /// Copies the state out of a view of either binary.
-    pub fn observe(&self, view: &BinaryView<M::View>) -> Value {
-        match (view, &self.previous) {
-            (BinaryView::Current(view), _) => (self.state)(view),
-            (BinaryView::Previous(view), Some(previous)) => (previous.state)(view),
-            (BinaryView::Previous(_), None) => unreachable!("the simulation has one binary"),
+    pub fn observe(&self, view: &AnyView) -> Value {
+        match view.downcast_ref().zip(self.previous.as_ref()) {
+            Some((view, previous)) => (previous.state)(view),
+            None => (self.state)(view),
         }
+    }
+
+    /// Returns the settings of a member that runs `previous`, or else the current binary.
+    pub fn settings(&self, previous: Option<&Previous>) -> Settings {
+        let mut values = self.values.clone();
+        values.insert(WorkingCopies(working_copy::create));
+        Settings::new(previous.map_or(self.machine_type, |previous| previous.machine_type), values)
+    }
+
+    pub fn has_own_store(&self) -> bool {
+        self.machine_type.restore.is_some()
     }
 
     /// Returns whether the commands need cluster version 3.
     pub fn needs_services(&self) -> bool {
-        M::VERSION > 1
-            || M::USES_TIME
-            || M::RESTORE.is_some()
+        self.machine_type.version > 1
+            || self.machine_type.always_stamps()
             || self.requests.retry == Retry::InSession
     }
 
@@ -53,7 +68,7 @@ impl<M: Machine> Spec<M> {
         // The previous release of the engine cannot run such a machine.
         shape.excluded.extend(self.needs_services().then_some(Fault::Upgrade));
         // A store of the application's own stops its member when the disk is full.
-        if M::RESTORE.is_some() {
+        if self.has_own_store() {
             shape.excluded.extend([Fault::NoSpace, Fault::SharedBlocks, Fault::DiskQuota]);
         }
         shape

@@ -17,11 +17,11 @@ use crate::runner::source::Source;
 use crate::runner::totals::Totals;
 use crate::runner::{failure, shrink};
 use crate::search::Space;
-use crate::{Failure, Machine, Summary, machine};
+use crate::{Failure, Summary, machine};
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-fn with_tier<M: Machine, T>(spec: &Spec<M>, run: impl FnOnce(&[Tier]) -> T) -> T {
+fn with_tier<T>(spec: &Spec, run: impl FnOnce(&[Tier]) -> T) -> T {
     // The test harness names each thread after its test.
     let thread = std::thread::current();
     let test = thread.name().filter(|name| *name != "main");
@@ -39,11 +39,7 @@ fn with_tier<M: Machine, T>(spec: &Spec<M>, run: impl FnOnce(&[Tier]) -> T) -> T
     }])
 }
 
-fn run<M: Machine>(
-    spec: &Spec<M>,
-    args: &Args,
-    source: &Source,
-) -> Result<Summary, (Seed, Box<Failure>)> {
+fn run(spec: &Spec, args: &Args, source: &Source) -> Result<Summary, (Seed, Box<Failure>)> {
     let (tier, totals, failed) =
         (args.tiers[0], Mutex::new(Totals::default()), Mutex::new(BTreeMap::new()));
     let work = || {
@@ -100,7 +96,7 @@ fn run<M: Machine>(
 }
 
 /// Replays `tape`, or else runs the simulation's seeds.
-pub fn check<M: Machine>(spec: &Spec<M>, tape: Option<&str>) -> Result<Summary, Box<Failure>> {
+pub fn check(spec: &Spec, tape: Option<&str>) -> Result<Summary, Box<Failure>> {
     with_tier(spec, |tiers| {
         let mut args = Args::new(tiers);
         if let Some(tape) = tape
@@ -117,7 +113,7 @@ pub fn check<M: Machine>(spec: &Spec<M>, tape: Option<&str>) -> Result<Summary, 
 }
 
 /// Runs what the environment selects. The error is the report for the user.
-pub fn run_from_environment<M: Machine>(spec: &Spec<M>) -> Result<Summary, String> {
+pub fn run_from_environment(spec: &Spec) -> Result<Summary, String> {
     with_tier(spec, |tiers| {
         let args = Args::from_environment(tiers, Mode::Run)?;
         if args.trace.is_some() && !args.verbose {

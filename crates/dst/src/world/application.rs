@@ -17,7 +17,7 @@ use quorate_engine::apply::AppliedBatch;
 use quorate_engine::boot::BootConfig;
 use quorate_engine::core::action::RequestResult;
 use quorate_engine::core::effect::Effect;
-use quorate_engine::extension::{ApplyHooks as _, EffectOf};
+use quorate_engine::extension::{ApplyHooks as _, ConfigOf, EffectOf};
 use quorate_engine::io::MemDisk;
 use quorate_engine::types::{Entry, GroupId, Payload};
 use quorate_engine::{Error, StateMachine, StorageError};
@@ -87,7 +87,7 @@ pub trait Application: Sized {
 
     const DESCRIBER: Describer = Describer {
         proposal: |data| match decode::<Self>(data) {
-            Some((_, Payload::Machine(command))) => brief(&command),
+            Some((_, Payload::Machine(command))) => Self::describe_command(&command),
             Some((_, Payload::Cluster(command))) => brief(&command),
             None => format!("{} bytes", data.len()),
         },
@@ -159,6 +159,10 @@ pub trait Application: Sized {
 
     // Members.
 
+    /// Returns the settings with which a check opens a data directory outside the cluster.
+    fn extension(&self) -> ConfigOf<Self::Machine> {
+        Default::default()
+    }
     fn configure(&self, m: usize, config: &mut BootConfig<Self::Machine>) {}
     fn on_start(world: &mut World<Self>, m: usize) {}
     fn on_stop(world: &mut World<Self>, m: usize) {}
@@ -250,6 +254,9 @@ pub trait Application: Sized {
 
     // Reports.
 
+    fn describe_command(command: &CommandOf<Self>) -> String {
+        brief(command)
+    }
     /// Returns the lines of a tape that hold the plan.
     fn plan_fields(&self) -> Vec<Decision> {
         Vec::new()

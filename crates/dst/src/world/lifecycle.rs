@@ -1,7 +1,7 @@
 //! Starts and stops members, and runs their cores.
 
 use super::event::Event;
-use super::live_member::{Live, Work};
+use super::live_member::{DurableState, Live, MemberSetup, Work};
 use super::slot::{Condition, Gone};
 use super::{World, clock};
 use crate::checkers::invariants::is_corrupted;
@@ -12,12 +12,13 @@ use crate::kit::raft::{Checked, RaftState};
 use crate::plan::MS;
 use crate::world::Application;
 use crate::{broken, ensure};
-use quorate_engine::boot::BootError;
 use quorate_engine::boot::engine::Engine;
+use quorate_engine::boot::{BootConfig, BootError};
 use quorate_engine::core::action::{Action, StopReason};
 use quorate_engine::core::effect::Effect;
+use quorate_engine::io::MemDisk;
 use quorate_engine::multiraft::output::Stepped;
-use quorate_engine::types::{ClusterId, GroupId, NodeId, StorageError};
+use quorate_engine::types::{ClusterId, GroupId, Incarnation, NodeId, StorageError};
 use quorate_engine::workers::apply::ApplyWorkerStep;
 use quorate_engine::workers::store::StoreStep;
 use quorate_engine::workers::wal::WalJob;
@@ -35,6 +36,35 @@ const FULL_CHECK_US: u64 = 2_000 * MS;
 const FAULT_FREE_APPLY_US: u64 = 3_000;
 
 impl<A: Application> World<A> {
+    pub(crate) fn boot_config(
+        &self,
+        setup: &MemberSetup,
+        incarnation: Incarnation,
+        process: u64,
+    ) -> BootConfig<A::Machine> {
+        BootConfig {
+            extension: self.app.extension(),
+            ..Live::config(&self.plan, setup, incarnation, process)
+        }
+    }
+
+    /// Starts a member on `disk` without adding it to the cluster.
+    pub(crate) fn boot_apart(
+        &self,
+        setup: &MemberSetup,
+        incarnation: Incarnation,
+        disk: &MemDisk,
+        process: u64,
+    ) -> Result<(Live<A::Machine>, DurableState), BootError> {
+        Live::start(
+            &self.plan,
+            setup,
+            incarnation,
+            disk,
+            self.boot_config(setup, incarnation, process),
+        )
+    }
+
     pub fn live(&mut self, m: usize) -> &mut Live<A::Machine> {
         self.slots[m].live.as_mut().expect("the member is up")
     }
@@ -74,9 +104,8 @@ impl<A: Application> World<A> {
             self.report.faults.mattered(Fault::ClockOffset);
         }
         self.step(m, Moment::Boot);
-        let slot = &mut self.slots[m];
-        let mut config =
-            Live::<A::Machine>::config(&self.plan, &slot.setup, slot.incarnation, process);
+        let slot = &self.slots[m];
+        let mut config = self.boot_config(&slot.setup, slot.incarnation, process);
         self.app.configure(m, &mut config);
         let booted = Live::start(&self.plan, &slot.setup, slot.incarnation, &slot.disk, config);
         self.report.effects.drain(m, &slot.disk);
@@ -90,6 +119,7 @@ impl<A: Application> World<A> {
         // `damaged` is true if disk damage was injected, even if the member has not read the
         // damaged bytes yet.
         let damaged = slot.damaged.is_some();
+        let slot = &mut self.slots[m];
         slot.live = Some(live);
         slot.condition = Condition::Up;
         self.permit_first_version(m);

@@ -6,7 +6,7 @@
 //! the simulator code that gathers the input corrupts it when `invariants::is_corrupted` says so.
 //! The check itself is never altered.
 
-use super::live_member::{Live, STORE};
+use super::live_member::STORE;
 use super::{Slot, World};
 use crate::checkers::invariants;
 use crate::checkers::invariants::control::control;
@@ -150,11 +150,9 @@ fn releases<A: SelfTested>() {
         if corrupt {
             // Start the old release directly, bypassing the check that would refuse its data
             // directory.
-            let Slot { setup, incarnation, disk, .. } = &mut world.slots[0];
-            setup.binary.supported = ClusterVersion::V1;
-            let (live, _) =
-                Live::<A::Machine>::boot(&world.plan, setup, *incarnation, &disk.fork(), 99)
-                    .unwrap();
+            world.slots[0].setup.binary.supported = ClusterVersion::V1;
+            let Slot { setup, incarnation, disk, .. } = &world.slots[0];
+            let (live, _) = world.boot_apart(setup, *incarnation, &disk.fork(), 99).unwrap();
             world.slots[0].live = Some(live);
         }
         let root = world.live(0).root();

@@ -57,7 +57,7 @@ impl<M: StateMachine> Load<M> {
     pub fn run(&mut self) {
         let Load { group, meta, root, store, opener, .. } = &*self;
         let replica = super::replica(root, store, *group, meta, Source::Store);
-        let trees = stored_trees::<M>(*group, store);
+        let trees = stored_trees(opener.trees(), *group, store);
         self.result = Some(known_trees::open(&**opener, store.path(), replica, trees));
     }
 }

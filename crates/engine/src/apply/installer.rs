@@ -85,8 +85,8 @@ impl Installer {
     ) -> Installer {
         Installer {
             store,
+            trees: opener.trees(),
             receiver: Box::new(opener),
-            trees: M::TREES,
             local_trees: M::Extension::LOCAL_TREES,
             loading: BTreeMap::new(),
         }

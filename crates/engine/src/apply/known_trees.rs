@@ -18,21 +18,22 @@ use std::path::Path;
 /// The tree in which a `Node` keeps a group's application version, time and sessions.
 pub(crate) const SERVICES_TREE: TreeKind = TreeKind(254);
 
-/// Fails if the store has a tree that `M` does not know. Empty trees are not stored.
+/// Fails if the store has a tree that is not `known`. Empty trees are not stored.
 #[doc(hidden)]
-pub fn check_stored_trees<M: StateMachine>(store: &Store) -> Result<(), StorageError> {
-    let check = |(group, kind)| check_tree::<M>(store.path(), group, kind, "the stored state");
+pub fn check_stored_trees(known: &[TreeKind], store: &Store) -> Result<(), StorageError> {
+    let check = |(group, kind)| check_tree(known, store.path(), group, kind, "the stored state");
     store.trees().into_iter().try_for_each(check)
 }
 
-/// Fails if `M` does not know the tree `kind`. `place` says where the tree was found.
-pub(super) fn check_tree<M: StateMachine>(
+/// Fails if the tree `kind` is not `known`. `place` says where the tree was found.
+pub(super) fn check_tree(
+    known: &[TreeKind],
     path: &Path,
     group: GroupId,
     kind: TreeKind,
     place: &str,
 ) -> Result<(), StorageError> {
-    if M::TREES.contains(&kind) || (group, kind.0) == (GroupId::ROOT, ROOT_TREE) {
+    if known.contains(&kind) || (group, kind.0) == (GroupId::ROOT, ROOT_TREE) {
         return Ok(());
     }
     probe("startup/unknown-tree-refused");
@@ -41,7 +42,7 @@ pub(super) fn check_tree<M: StateMachine>(
          the member with a release that knows the tree",
         kind.0
     );
-    Err(mismatch::<M>(path, found))
+    Err(mismatch(known, path, found))
 }
 
 /// Opens a state machine, and fails if it would keep one of its trees out of checkpoints.
@@ -51,14 +52,13 @@ pub(crate) fn open<M: StateMachine>(
     replica: Replica<'_>,
     trees: Vec<Tree>,
 ) -> Result<M, StorageError> {
-    assert!(
-        !M::TREES.contains(&TreeKind(ROOT_TREE)),
-        "tree {ROOT_TREE} is reserved for the engine"
-    );
+    let known = opener.trees();
+    assert!(!known.contains(&TreeKind(ROOT_TREE)), "tree {ROOT_TREE} is reserved for the engine");
     let mut machine = opener.open(replica, trees)?;
     let returned: Vec<TreeKind> = machine.trees().iter().map(|tree| tree.kind()).collect();
-    match M::TREES.iter().find(|kind| !returned.contains(kind)) {
-        Some(TreeKind(kind)) => Err(mismatch::<M>(
+    match known.iter().find(|kind| !returned.contains(kind)) {
+        Some(TreeKind(kind)) => Err(mismatch(
+            known,
             path,
             format!("that `StateMachine::trees` omits tree {kind}, whose data would be lost"),
         )),
@@ -66,8 +66,8 @@ pub(crate) fn open<M: StateMachine>(
     }
 }
 
-fn mismatch<M: StateMachine>(path: &Path, found: String) -> StorageError {
-    let known = M::TREES.iter().map(|kind| kind.0);
+fn mismatch(known: &[TreeKind], path: &Path, found: String) -> StorageError {
+    let known = known.iter().map(|kind| kind.0);
     let known: Vec<u8> = known.filter(|kind| *kind != SERVICES_TREE.0).collect();
     let expected = format!("the trees {known:?} (`StateMachine::TREES`)");
     StorageError::Mismatch { path: path.into(), what: "set of trees", expected, found }

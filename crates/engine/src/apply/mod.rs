@@ -147,7 +147,7 @@ pub fn open_machine<M: StateMachine>(group: GroupId, store: &Store) -> Result<M,
         installed: meta.installed.0,
         source: Source::Store,
     };
-    known_trees::open(&FromTrees, store.path(), replica, stored_trees::<M>(group, store))
+    known_trees::open(&FromTrees, store.path(), replica, stored_trees(M::TREES, group, store))
 }
 
 fn replica<'a>(
@@ -164,8 +164,8 @@ fn replica<'a>(
 }
 
 /// Returns a group's trees as of the store's latest checkpoint.
-pub(crate) fn stored_trees<M: StateMachine>(group: GroupId, store: &Store) -> Vec<Tree> {
-    M::TREES.iter().map(|kind| store.tree(group, *kind)).collect()
+pub(crate) fn stored_trees(kinds: &[TreeKind], group: GroupId, store: &Store) -> Vec<Tree> {
+    kinds.iter().map(|kind| store.tree(group, *kind)).collect()
 }
 
 /// Flushes a state machine, and returns immutable views of its trees.
@@ -260,7 +260,7 @@ impl<M: StateMachine> Applier<M> {
         cache_bytes_max: u64,
         quarantines: bool,
     ) -> Result<Applier<M>, StorageError> {
-        check_stored_trees::<M>(&store)?;
+        check_stored_trees(opener.trees(), &store)?;
         let mut space = Space::default();
         space.reserve_file_bytes = store.reserve_file_bytes();
         let root_tree = store.tree(GroupId::ROOT, TreeKind(ROOT_TREE));
@@ -320,7 +320,7 @@ impl<M: StateMachine> Applier<M> {
     /// Opens a group's state machine from the store's latest checkpoint, whose metadata is `meta`.
     #[doc(hidden)]
     pub fn open_stored(&self, group: GroupId, meta: &GroupMeta) -> Result<M, StorageError> {
-        self.open_from(group, meta, Source::Store, stored_trees::<M>(group, &self.store))
+        self.open_from(group, meta, Source::Store, stored_trees(self.trees(), group, &self.store))
     }
 
     fn open_from(
@@ -334,6 +334,11 @@ impl<M: StateMachine> Applier<M> {
         known_trees::open(&*self.opener, &self.path, replica, trees)
     }
 
+    /// Returns the trees that each group has.
+    #[doc(hidden)]
+    pub fn trees(&self) -> &'static [TreeKind] {
+        self.opener.trees()
+    }
     /// Returns the store that holds the trees of all groups.
     pub fn store(&self) -> &Store {
         &self.store
@@ -512,7 +517,7 @@ impl<M: StateMachine> Applier<M> {
             probe("repair/snapshot-ends-quarantine");
         }
         for kind in trees.keys() {
-            known_trees::check_tree::<M>(&self.path, group, *kind, "a peer's snapshot")?;
+            known_trees::check_tree(self.trees(), &self.path, group, *kind, "a peer's snapshot")?;
         }
         if group == GroupId::ROOT {
             let version = self.root.version;
@@ -524,7 +529,7 @@ impl<M: StateMachine> Applier<M> {
                 StorageError::corrupt(&self.path, 0, format!("tree {}", kind.0), "no such tree")
             })
         };
-        let trees = M::TREES.iter().map(take).collect::<Result<_, _>>()?;
+        let trees = self.trees().iter().map(take).collect::<Result<_, _>>()?;
         let installed = (meta.index, meta.term);
         let conf = meta.conf.clone();
         let known = GroupMeta { applied: meta.index, term: meta.term, conf, installed };

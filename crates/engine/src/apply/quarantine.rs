@@ -179,7 +179,7 @@ impl<M: StateMachine> Applier<M> {
         meta: &GroupMeta,
     ) -> Result<(), StorageError> {
         probe("repair/quarantined-at-start");
-        let trees = M::TREES.iter().map(|kind| self.store.empty_tree(group, *kind)).collect();
+        let trees = self.trees().iter().map(|kind| self.store.empty_tree(group, *kind)).collect();
         let machine = self.open_from(group, &GroupMeta::default(), Source::Store, trees)?;
         let placeholder = GroupState::new(group, machine, GroupMeta::default());
         self.quarantine(group, meta.applied, Some(placeholder));

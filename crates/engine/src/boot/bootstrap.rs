@@ -114,7 +114,7 @@ pub(super) fn run<M: StateMachine>(
             installed: meta.installed.0,
             source: Source::Bootstrap,
         };
-        let trees = stored_trees::<M>(group, &store);
+        let trees = stored_trees(opener.trees(), group, &store);
         Ok((group, known_trees::open(&*opener, &path, replica, trees)?))
     });
     let mut machines = opened.collect::<Result<Vec<_>, StorageError>>()?;

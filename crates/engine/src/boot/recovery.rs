@@ -63,7 +63,8 @@ impl Recovery {
         let store = Store::open_or_older(disk.clone(), &path, config.store, OpenMode::Read)?;
         let ours = store.identity();
         check_owner(config, &path, ours.cluster, ours.node)?;
-        check_stored_trees::<M>(&store)?;
+        let opener = M::Extension::opener(&config.extension, disk, &config.data_dir)?;
+        check_stored_trees(opener.trees(), &store)?;
         if !Wal::exists(&**disk, &wal_path)? {
             probe("startup/missing-wal-refused");
             return Err(BootError::LogMissing { path: wal_path });

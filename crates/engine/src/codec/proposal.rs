@@ -25,7 +25,7 @@ use serde::de::DeserializeOwned;
 
 /// The format number: the first byte of every proposal that the engine encodes.
 pub const FORMAT: u8 = 1;
-const MACHINE_COMMAND: u8 = 0;
+pub(crate) const MACHINE_COMMAND: u8 = 0;
 const PUBLISH_MEMBER: u8 = 9;
 const SET_DOWNGRADE: u8 = 13;
 const CREATE_GROUP: u8 = 14;
@@ -73,12 +73,12 @@ pub fn encode_serde_proposal(id: RequestId, command: &impl Serialize) -> Bytes {
     let mut out = BytesMut::with_capacity(64);
     encode_header(FORMAT, id, &mut out);
     out.put_u8(MACHINE_COMMAND);
-    append_serde(out, command)
+    append_serde(out, command).unwrap_or_default()
 }
 
-/// Appends `command` to the start of a proposal. Returns no bytes if serde cannot encode it.
-pub(crate) fn append_serde(out: BytesMut, command: &impl Serialize) -> Bytes {
-    postcard::serialize_with_flavor(command, Append(out)).unwrap_or_default()
+/// Appends `command` to `out`. Returns `None` if serde cannot encode it.
+pub(crate) fn append_serde(out: BytesMut, command: &impl Serialize) -> Option<Bytes> {
+    postcard::serialize_with_flavor(command, Append(out)).ok()
 }
 
 /// Decodes a value in the postcard format that takes up all of `bytes`.
@@ -115,13 +115,20 @@ impl postcard::ser_flavors::Flavor for Append {
 pub fn decode_serde_proposal<C: DeserializeOwned>(
     bytes: &Bytes,
 ) -> Result<Proposal<C>, DecodeError> {
+    decode_plain_proposal(bytes, decode_serde)
+}
+
+pub(crate) fn decode_plain_proposal<C>(
+    bytes: &Bytes,
+    decode_command: impl FnOnce(&[u8]) -> Option<C>,
+) -> Result<Proposal<C>, DecodeError> {
     let r = &mut Reader::new(bytes);
     let unknown = r.error("known proposal format");
     let (FORMAT, id) = decode_header(r)? else { return Err(unknown) };
     let unknown = r.error("known command");
     let tag = r.u8("command tag")?;
     if tag == MACHINE_COMMAND {
-        let command = decode_serde(&bytes[r.offset()..]).ok_or(unknown)?;
+        let command = decode_command(&bytes[r.offset()..]).ok_or(unknown)?;
         return Ok(Proposal { id, payload: Payload::Machine(command) });
     }
     let command = decode_cluster_command(tag, r)?.ok_or(unknown)?;

@@ -29,7 +29,7 @@ use super::events::Event;
 use super::tick::SCAN_MS;
 use crate::StateMachine;
 use crate::apply::space::{SpacePolicy, StoreSpace};
-use crate::extension::ApplyHooks;
+use crate::extension::{ApplyHooks, CoreHooks};
 use crate::multiraft::wire::NodeMessage;
 use crate::types::{
     AlarmKind, Entry, EntryKind, GroupId, LogIndex, Message, MessageBody, NodeId, Payload,
@@ -235,7 +235,10 @@ impl<M: StateMachine> Core<M> {
             };
             let (commit, mut since_ms) = (replica.commit(), now);
             if commit < replica.last() {
-                since_ms = stalled.get(&group).filter(|it| it.0 == commit).map_or(now, |it| it.1);
+                since_ms = stalled
+                    .get(&group)
+                    .filter(|stall| stall.0 == commit)
+                    .map_or(now, |stall| stall.1);
                 self.disk.stalled.insert(group, (commit, since_ms));
             }
             let is_stalled = now >= since_ms + timeout_ms;
@@ -375,7 +378,7 @@ impl<M: StateMachine> Core<M> {
                     && self.is_disk_exhausted()
                     && !self.has_alarm(group, AlarmKind::NoSpace)
                 {
-                    data.retain(|data| !adds_data::<M>(data));
+                    data.retain(|data| !self.adds_data(data));
                 }
                 !data.is_empty()
                     && self.reserve_wal_space(data.iter().map(|it| it.len() as u64).sum())
@@ -403,7 +406,7 @@ impl<M: StateMachine> Core<M> {
         // Entries are harmless if they add no data. While NOSPACE is active that is true of all
         // entries, because the state machine then refuses commands that would add data.
         let adds = |entry: &Entry| {
-            entry.index > last && entry.kind == EntryKind::Command && adds_data::<M>(&entry.data)
+            entry.index > last && entry.kind == EntryKind::Command && self.adds_data(&entry.data)
         };
         let is_harmless = self.has_alarm(group, AlarmKind::NoSpace) || !entries.iter().any(adds);
         let is_admitted =
@@ -450,11 +453,11 @@ impl<M: StateMachine> Core<M> {
         let pause_ms = (2 * self.disk.fetch_pause_ms).clamp(FETCH_PAUSE_MS.0, FETCH_PAUSE_MS.1);
         (self.disk.fetch_pause_ms, self.disk.fetch_at_ms) = (pause_ms, self.now_ms + pause_ms);
     }
-}
 
-fn adds_data<M: StateMachine>(proposal: &Bytes) -> bool {
-    M::Extension::decode(proposal).is_ok_and(|proposal| match &proposal.payload {
-        Payload::Machine(command) => M::Extension::growth(command) > 0,
-        Payload::Cluster(_) => false,
-    })
+    fn adds_data(&self, proposal: &Bytes) -> bool {
+        M::Extension::decode(proposal).is_ok_and(|proposal| match &proposal.payload {
+            Payload::Machine(command) => self.extension.checked_growth(command) > Some(0),
+            Payload::Cluster(_) => false,
+        })
+    }
 }

@@ -246,30 +246,32 @@ impl<M: StateMachine> Core<M> {
     /// proposal is left.
     pub(super) fn admits_forwarded(&mut self, message: &mut Message) -> bool {
         let MessageBody::Propose { data } = &mut message.body else { return true };
-        let (count, version_max) = (data.len(), self.forwarded_version_max());
-        data.retain(|data| {
-            let decoded = M::Extension::decode(data);
-            if decoded.is_err()
-                && let Ok((_, id)) = decode_header(&mut ByteReader::new(data))
-            {
-                M::Extension::on_undecodable(self, message.from, id);
-            }
-            decoded.is_ok_and(|proposal| {
-                version_max
-                    >= match &proposal.payload {
-                        Payload::Cluster(command) => {
-                            self.membership.note_proposal(command);
-                            command.min_version()
-                        }
-                        Payload::Machine(command) => M::Extension::min_version(command),
-                    }
-            })
-        });
+        let count = data.len();
+        data.retain(|data| self.admits_proposal(message.from, data));
         if data.len() < count {
             self.counters.frames_refused += 1;
             self.log_dropped_proposal(message.from);
         }
         !data.is_empty()
+    }
+
+    fn admits_proposal(&mut self, from: NodeId, data: &Bytes) -> bool {
+        let version = match M::Extension::decode(data).map(|proposal| proposal.payload) {
+            Ok(Payload::Cluster(command)) => {
+                self.membership.note_proposal(&command);
+                command.min_version()
+            }
+            Ok(Payload::Machine(command)) if self.extension.checked_growth(&command).is_some() => {
+                M::Extension::min_version(&command)
+            }
+            _ => {
+                if let Ok((_, id)) = decode_header(&mut ByteReader::new(data)) {
+                    M::Extension::on_undecodable(self, from, id);
+                }
+                return false;
+            }
+        };
+        version <= self.forwarded_version_max()
     }
 
     /// Logs a dropped proposal, at most once per election timeout.

@@ -8,7 +8,7 @@ use crate::core::effect::Effect;
 use crate::types::version::ClusterVersion;
 use crate::types::{Error, LogIndex, Proposal, RequestId, StorageError};
 use crate::{ApplyContext, StateMachine};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use quorate_storage::btree::{TreeKind, View};
 use std::fmt::Debug;
 use std::path::Path;
@@ -66,18 +66,6 @@ pub trait ApplyHooks<M: StateMachine>: Debug + Sized + Send + 'static {
     /// Decodes a proposal. It holds either one of the engine's cluster commands or a command of the
     /// state machine, and the implementation must handle both.
     fn decode(bytes: &Bytes) -> Result<Proposal<M::Command>, DecodeError>;
-
-    /// Appends `command` alone to the start of a proposal. Only the empty extension can.
-    #[doc(hidden)]
-    fn append_command(out: BytesMut, command: &M::Command) -> Bytes {
-        Bytes::new()
-    }
-
-    /// Decodes what `append_command` has appended.
-    #[doc(hidden)]
-    fn decode_command(bytes: &[u8]) -> Option<M::Command> {
-        None
-    }
 
     /// Turns the state machine's reply into the outcome for the client, and records the command's
     /// changes in `batch`.

@@ -47,6 +47,13 @@ pub trait CoreHooks<M: StateMachine>: ApplyHooks<M> {
         Ok(Arc::new(FromTrees))
     }
 
+    /// Returns the `growth` of another member's command, or `None` if `decode` has left a part of it
+    /// encoded that turns out to be invalid.
+    #[doc(hidden)]
+    fn checked_growth(&self, command: &M::Command) -> Option<u64> {
+        Some(Self::growth(command))
+    }
+
     /// Runs when this member drops a proposal that `from` has forwarded, because it cannot decode it.
     #[doc(hidden)]
     fn on_undecodable(core: &mut Core<M>, from: NodeId, id: RequestId) {}

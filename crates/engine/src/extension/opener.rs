@@ -2,7 +2,7 @@
 
 use crate::StateMachine;
 use crate::types::{GroupId, LogIndex, NodeId, StorageError};
-use quorate_storage::btree::Tree;
+use quorate_storage::btree::{Tree, TreeKind};
 use std::fmt::Debug;
 
 /// The state that a state machine keeps outside its trees, as a sequence of opaque records.
@@ -51,6 +51,9 @@ pub type InUse<'a> = &'a dyn Fn(GroupId) -> Option<Vec<LogIndex>>;
 /// Opens the state machines of one member. The apply worker and the store worker share it.
 #[expect(unused_variables, reason = "the default hooks ignore their arguments")]
 pub trait Opener<M>: Debug + Send + Sync {
+    /// Returns the trees that each group has.
+    fn trees(&self) -> &'static [TreeKind];
+
     /// Opens a state machine from its trees.
     fn open(&self, replica: Replica<'_>, trees: Vec<Tree>) -> Result<M, StorageError>;
 
@@ -81,6 +84,10 @@ pub trait Opener<M>: Debug + Send + Sync {
 pub(crate) struct FromTrees;
 
 impl<M: StateMachine> Opener<M> for FromTrees {
+    fn trees(&self) -> &'static [TreeKind] {
+        M::TREES
+    }
+
     fn open(&self, replica: Replica<'_>, trees: Vec<Tree>) -> Result<M, StorageError> {
         M::open(replica.group, trees)
     }

@@ -4,13 +4,11 @@ use super::{ApplyHooks, CoreHooks};
 use crate::StateMachine;
 use crate::apply::{Applier, BatchBuilder, Outcome};
 use crate::codec::DecodeError;
-use crate::codec::proposal::{
-    append_serde, decode_serde, decode_serde_proposal, encode_serde_proposal,
-};
+use crate::codec::proposal::{decode_serde_proposal, encode_serde_proposal};
 use crate::core::config::CoreConfig;
 use crate::core::effect::Effect;
 use crate::types::{Error, Proposal, RequestId, StorageError};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::convert::Infallible;
@@ -32,14 +30,6 @@ where
     #[inline]
     fn decode(bytes: &Bytes) -> Result<Proposal<M::Command>, DecodeError> {
         decode_serde_proposal(bytes)
-    }
-
-    fn append_command(out: BytesMut, command: &M::Command) -> Bytes {
-        append_serde(out, command)
-    }
-
-    fn decode_command(bytes: &[u8]) -> Option<M::Command> {
-        decode_serde(bytes)
     }
 
     fn collect(reply: M::Reply, _: &mut BatchBuilder<M>) -> Result<Outcome<M::Reply>, Error> {

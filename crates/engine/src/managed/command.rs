@@ -14,15 +14,18 @@
 //! groups. The leader of an idle group proposes an empty entry when one is due. A machine that uses
 //! neither keeps the encoding of earlier releases.
 
+use crate::SessionId;
 use crate::codec::checksum::crc32;
-use crate::codec::proposal::{FORMAT, decode_header, encode_header};
+use crate::codec::proposal::{
+    FORMAT, MACHINE_COMMAND, decode_header, decode_plain_proposal, encode_header,
+};
 use crate::codec::varint::{put_bool, put_varint};
 use crate::codec::{DecodeError, Reader};
-use crate::extension::ApplyHooks;
 use crate::types::{Payload, Proposal, RequestId};
-use crate::{SessionId, StateMachine};
 use bytes::{BufMut, Bytes, BytesMut};
 
+/// Enough for what usually precedes the command.
+const PREFIX_BYTES: usize = 40;
 const STAMPED: u8 = 128;
 const APPLY: u8 = 0;
 const ADVANCE: u8 = 1;
@@ -45,8 +48,8 @@ impl Stamp {
 }
 
 /// What a log entry does, after its stamp has taken effect.
-#[derive(Debug, PartialEq, Eq)]
-pub enum Operation<C> {
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Operation<C = Bytes> {
     /// Applies a command of the application.
     Apply(C),
     /// Nothing more.
@@ -56,8 +59,6 @@ pub enum Operation<C> {
     /// Applies a command, unless the session has done so. `digest` is the checksum of the encoded
     /// command, which decoding fills in.
     ApplyOnce { id: SessionId, sequence: u64, digest: u32, command: C },
-    /// A command of a newer application version, which this binary cannot decode.
-    Unknown,
 }
 
 impl<C> Operation<C> {
@@ -69,18 +70,14 @@ impl<C> Operation<C> {
         }
     }
 
-    /// Like `command`, but takes the command out.
-    pub fn into_command(self) -> Option<C> {
-        match self {
-            Operation::Apply(command) | Operation::ApplyOnce { command, .. } => Some(command),
-            _ => None,
-        }
+    pub fn uses_session(&self) -> bool {
+        matches!(self, Operation::OpenSession { .. } | Operation::ApplyOnce { .. })
     }
 }
 
 /// The content of one log entry.
-#[derive(PartialEq, Eq)]
-pub struct Command<C> {
+#[derive(Clone, PartialEq, Eq)]
+pub struct Command<C = Bytes> {
     pub stamp: Stamp,
     pub operation: Operation<C>,
 }
@@ -110,69 +107,65 @@ impl<C: std::fmt::Debug> std::fmt::Debug for Command<C> {
     }
 }
 
-impl<C> Command<C> {
+impl Command {
     /// Returns whether every release of the engine can decode this command.
     pub(super) fn is_plain(&self) -> bool {
         self.stamp == Stamp::NONE && matches!(self.operation, Operation::Apply(_))
     }
 
-    pub(super) fn encode<M: StateMachine<Command = C>>(&self, id: RequestId) -> Bytes {
-        if let (Stamp::NONE, Operation::Apply(command)) = (self.stamp, &self.operation) {
-            return M::Extension::encode(id, command);
-        }
-        let mut out = BytesMut::with_capacity(96);
+    pub(super) fn encode(&self, id: RequestId) -> Bytes {
+        let command = self.operation.command().map_or(&[][..], |command| command);
+        let mut out = BytesMut::with_capacity(PREFIX_BYTES + command.len());
         encode_header(FORMAT, id, &mut out);
+        match self.is_plain() {
+            true => out.put_u8(MACHINE_COMMAND),
+            false => self.encode_stamped(&mut out),
+        }
+        out.put_slice(command);
+        out.freeze()
+    }
+
+    fn encode_stamped(&self, out: &mut BytesMut) {
         out.put_u8(STAMPED);
-        put_varint(&mut out, self.stamp.version.into());
-        put_varint(&mut out, self.stamp.time_ms);
-        put_bool(&mut out, self.stamp.reclaims);
+        put_varint(out, self.stamp.version.into());
+        put_varint(out, self.stamp.time_ms);
+        put_bool(out, self.stamp.reclaims);
         match &self.operation {
             Operation::Apply(_) => out.put_u8(APPLY),
             Operation::Advance => out.put_u8(ADVANCE),
             Operation::OpenSession { id, ttl_ms } => {
                 out.put_u8(OPEN_SESSION);
                 out.put_u64_le(id.0);
-                put_varint(&mut out, *ttl_ms);
+                put_varint(out, *ttl_ms);
             }
             Operation::ApplyOnce { id, sequence, .. } => {
                 out.put_u8(APPLY_ONCE);
                 out.put_u64_le(id.0);
-                put_varint(&mut out, *sequence);
+                put_varint(out, *sequence);
             }
-            Operation::Unknown => unreachable!("only decoding yields an unknown command"),
-        }
-        match self.operation.command() {
-            Some(command) => M::Extension::append_command(out, command),
-            None => out.freeze(),
         }
     }
 
-    /// Decodes a proposal in a binary that supports application versions up to `newest`.
-    #[inline]
-    pub(super) fn decode<M: StateMachine<Command = C>>(
-        bytes: &Bytes,
-        newest: u32,
-    ) -> Result<Proposal<Self>, DecodeError> {
+    /// Decodes a proposal, but not the application's command in it.
+    pub(super) fn decode(bytes: &Bytes) -> Result<Proposal<Command>, DecodeError> {
         let r = &mut Reader::new(bytes);
         let (format, id) = decode_header(r)?;
         let unknown = r.error("known command");
         if (format, r.u8("command tag")?) != (FORMAT, STAMPED) {
-            let payload = match M::Extension::decode(bytes)?.payload {
-                Payload::Machine(command) => Payload::Machine(Operation::Apply(command).into()),
-                Payload::Cluster(command) => Payload::Cluster(command),
-            };
-            return Ok(Proposal { id, payload });
+            return decode_plain_proposal(bytes, |command| {
+                Some(Operation::Apply(bytes.slice_ref(command)).into())
+            });
         }
-        let version = u32::try_from(r.varint("application version")?).ok().filter(|it| *it > 0);
+        let version =
+            u32::try_from(r.varint("application version")?).ok().filter(|version| *version > 0);
         let stamp = Stamp {
             version: version.ok_or(r.error("an application version"))?,
             time_ms: r.varint("time")?,
             reclaims: r.bool("reclaim flag")?,
         };
-        let rest = |r: &Reader<'_>| &bytes[r.offset()..];
-        let command = |r: &Reader<'_>| M::Extension::decode_command(rest(r));
+        let rest = |r: &Reader<'_>| bytes.slice(r.offset()..);
         let operation = match r.u8("kind of operation")? {
-            APPLY => command(r).map(Operation::Apply),
+            APPLY => Some(Operation::Apply(rest(r))),
             ADVANCE => r.finish().ok().map(|()| Operation::Advance),
             OPEN_SESSION => {
                 let (id, ttl_ms) = (SessionId(r.u64_le("session")?), r.varint("session's TTL")?);
@@ -180,13 +173,11 @@ impl<C> Command<C> {
             }
             APPLY_ONCE => {
                 let (id, sequence) = (SessionId(r.u64_le("session")?), r.varint("sequence")?);
-                let digest = crc32(rest(r));
-                command(r).map(|command| Operation::ApplyOnce { id, sequence, digest, command })
+                let command = rest(r);
+                Some(Operation::ApplyOnce { id, sequence, digest: crc32(&command), command })
             }
             _ => None,
         };
-        // Applying an unknown command stops the member, with an error that names the versions.
-        let operation = operation.or((stamp.version > newest).then_some(Operation::Unknown));
         let command = Command { stamp, operation: operation.ok_or(unknown)? };
         Ok(Proposal { id, payload: Payload::Machine(command) })
     }
@@ -198,11 +189,11 @@ mod tests {
     use crate::codec::proposal::encode_serde_proposal;
     use proptest::prelude::*;
 
-    type Machine = crate::InMemory<crate::memory::tests::Blob>;
+    const EMPTY_LIST: Bytes = Bytes::from_static(&[0]);
     const ID: RequestId = RequestId { origin: 1, seq: 2 };
 
-    fn decoded(bytes: &Bytes, newest: u32) -> Option<Command<Vec<u8>>> {
-        match Command::decode::<Machine>(bytes, newest).ok()?.payload {
+    fn decoded(bytes: &Bytes) -> Option<Command> {
+        match Command::decode(bytes).ok()?.payload {
             Payload::Machine(command) => Some(command),
             Payload::Cluster(_) => None,
         }
@@ -210,36 +201,28 @@ mod tests {
 
     #[test]
     fn a_command_without_a_stamp_has_the_released_encoding() {
-        let command = Command::from(Operation::Apply(vec![]));
-        assert_eq!(command.encode::<Machine>(ID), encode_serde_proposal(ID, &Vec::<u8>::new()));
-        assert_eq!(decoded(&command.encode::<Machine>(ID), 1), Some(command));
+        let command = Command::from(Operation::Apply(EMPTY_LIST));
+        assert_eq!(command.encode(ID), encode_serde_proposal(ID, &Vec::<u8>::new()));
+        assert_eq!(decoded(&command.encode(ID)), Some(command));
     }
 
     #[test]
     fn stamped_commands_keep_their_bytes() {
         let (stamp, id) = (Stamp { version: 2, time_ms: 300, reclaims: true }, SessionId(7));
-        let once = Operation::ApplyOnce { id, sequence: 9, digest: crc32(&[0]), command: vec![] };
+        let once =
+            Operation::ApplyOnce { id, sequence: 9, digest: crc32(&[0]), command: EMPTY_LIST };
         let cases: [(_, &[u8]); 4] = [
-            (Operation::Apply(vec![]), &[0, 0]),
+            (Operation::Apply(EMPTY_LIST), &[0, 0]),
             (Operation::Advance, &[1]),
             (Operation::OpenSession { id, ttl_ms: 5 }, &[2, 7, 0, 0, 0, 0, 0, 0, 0, 5]),
             (once, &[3, 7, 0, 0, 0, 0, 0, 0, 0, 9, 0]),
         ];
         for (operation, tail) in cases {
             let command = Command { stamp, operation };
-            let bytes = command.encode::<Machine>(ID);
+            let bytes = command.encode(ID);
             assert_eq!(bytes[10..], [&[128, 2, 0xac, 2, 1], tail].concat());
-            assert_eq!(decoded(&bytes, 2), Some(command));
+            assert_eq!(decoded(&bytes), Some(command));
         }
-    }
-
-    #[test]
-    fn only_a_newer_version_excuses_an_undecodable_command() {
-        let stamp = Stamp { version: 2, ..Stamp::NONE };
-        let bytes = Command { stamp, operation: Operation::Apply(vec![7]) }.encode::<Machine>(ID);
-        let bytes = bytes.slice(..bytes.len() - 1);
-        assert_eq!(decoded(&bytes, 2), None);
-        assert_eq!(decoded(&bytes, 1), Some(Command { stamp, operation: Operation::Unknown }));
     }
 
     #[test]
@@ -248,8 +231,8 @@ mod tests {
         let tails = proptest::collection::vec(0..5_u8, 0..16);
         let check = |tail: Vec<u8>| {
             let bytes = Bytes::from([&[1, 1, 0, 0, 0, 0, 0, 0, 0, 2, STAMPED], &tail[..]].concat());
-            let command = decoded(&bytes, u32::MAX).filter(|it| !it.is_plain());
-            prop_assert!(command.is_none_or(|it| it.encode::<Machine>(ID) == bytes));
+            let command = decoded(&bytes).filter(|it| !it.is_plain());
+            prop_assert!(command.is_none_or(|it| it.encode(ID) == bytes));
             Ok(())
         };
         runner.run(&tails, check).unwrap();

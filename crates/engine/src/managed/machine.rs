@@ -1,27 +1,27 @@
 //! The state machine that wraps an application's.
 
 use super::header::Header;
-use super::opener::Release;
+use super::machine_type::{AnyMachine, AnyReply, AnyView, MachineType};
 use super::sessions::{Session, SessionTable};
 use super::timers::Summary;
 use super::{Command, Indexed, Operation, Reply, RequestError, Services, Stamp};
-use crate::apply::known_trees::SERVICES_TREE;
 use crate::backing::Backing;
 use crate::context::OpenContext;
 use crate::extension::opener::Source;
 use crate::types::version::ClusterVersion;
 use crate::types::{GroupId, LogIndex, StorageError};
 use crate::{ApplyContext, SessionId, StateMachine};
+use bytes::Bytes;
 use quorate_raft::probes::probe;
 use quorate_storage::btree::{Tree, TreeKind};
 
 /// An application's state machine, with its version, its time and its sessions.
 #[derive(Debug)]
-pub struct Managed<M> {
-    machine: M,
+pub struct Managed {
+    machine: Box<dyn AnyMachine>,
     group: GroupId,
-    release: Release,
-    /// `None` if `M` uses the ID of the services tree itself, as programs written before that ID was
+    pub(super) machine_type: &'static MachineType,
+    /// `None` if the machine uses the ID of the services tree itself, as programs written before that ID was
     /// reserved may. They use no service.
     tree: Option<Tree>,
     header: Header,
@@ -34,46 +34,27 @@ pub struct Managed<M> {
     has_journal: bool,
 }
 
-impl<M: StateMachine> Managed<M> {
-    /// `M::TREES` and the services tree, and their number.
-    const KINDS: &'static ([TreeKind; 256], usize) = &{
-        assert!(
-            1 <= M::OLDEST_VERSION && M::OLDEST_VERSION <= M::VERSION,
-            "`OLDEST_VERSION` must be between 1 and `VERSION`"
-        );
-        let (mut kinds, mut at, mut is_taken) = ([SERVICES_TREE; 256], 0, false);
-        while at < M::TREES.len() {
-            kinds[at] = M::TREES[at];
-            is_taken |= kinds[at].0 == SERVICES_TREE.0;
-            at += 1;
-        }
-        assert!(
-            !is_taken || M::VERSION == 1 && !M::USES_TIME && M::SESSIONS.0.is_none(),
-            "versions, time and sessions need tree 254, so `TREES` must not list it"
-        );
-        (kinds, if is_taken { at } else { at + 1 })
-    };
-
+impl Managed {
     /// Opens the machine. The version in `context` is replaced with the stored one.
     pub(super) fn open_replica(
         mut context: OpenContext,
-        release: Release,
+        machine_type: &'static MachineType,
         source: Source,
         mut trees: Vec<Tree>,
-    ) -> Result<Managed<M>, StorageError> {
+    ) -> Result<Managed, StorageError> {
         let (group, is_empty) = (context.group, trees.iter().all(Tree::is_empty));
-        let tree = if trees.len() > M::TREES.len() { trees.pop() } else { None };
+        let tree = if trees.len() > machine_type.own_trees.len() { trees.pop() } else { None };
         let stored = tree.as_ref().map(Header::load).transpose()?.flatten();
         let mut header = stored.clone().unwrap_or_default();
         if is_empty {
-            header.initial_version = release.oldest;
+            header.initial_version = machine_type.oldest_version;
             let is_new_root = source == Source::Bootstrap && context.applied > LogIndex::ZERO;
-            header.is_unused = is_new_root && group == GroupId::ROOT && release.newest > 1;
+            header.is_unused = is_new_root && group == GroupId::ROOT && machine_type.version > 1;
         }
         context.version = header.state_version();
-        release.check(group, context.version).map_err(StorageError::application)?;
+        machine_type.check(group, context.version).map_err(StorageError::application)?;
         let sessions = tree.as_ref().map(SessionTable::load).transpose()?.unwrap_or_default();
-        let mut machine = M::open_with(&context, trees)?;
+        let mut machine = (machine_type.open)(&context, trees)?;
         let backing =
             machine.backing().map(|backing| (backing.stored_index(), backing.has_journal()));
         let (opened_at, has_journal) = backing.unwrap_or_default();
@@ -81,7 +62,7 @@ impl<M: StateMachine> Managed<M> {
         Ok(Managed {
             machine,
             group,
-            release,
+            machine_type,
             tree,
             is_header_dirty: header != stored.unwrap_or_default(),
             header,
@@ -92,9 +73,9 @@ impl<M: StateMachine> Managed<M> {
         })
     }
 
-    /// Returns the application's state machine.
-    pub fn inner(&self) -> &M {
-        &self.machine
+    /// Returns the application's deadline, without those of the sessions.
+    pub fn own_deadline(&self) -> Option<u64> {
+        self.machine.deadline()
     }
 
     pub(super) fn state_version(&self) -> u32 {
@@ -107,8 +88,7 @@ impl<M: StateMachine> Managed<M> {
     }
 
     /// Returns the application's machine, unless its store already has the effects of the entry.
-    #[inline]
-    fn machine_at(&mut self, at: ApplyContext) -> Option<&mut M> {
+    fn machine_at(&mut self, at: ApplyContext) -> Option<&mut Box<dyn AnyMachine>> {
         (at.index > self.opened_at).then_some(&mut self.machine)
     }
 
@@ -121,7 +101,6 @@ impl<M: StateMachine> Managed<M> {
     }
 
     /// The first part of `apply`: migrates the state.
-    #[inline]
     pub fn migrate_to(&mut self, stamp: Stamp, at: ApplyContext) -> Result<(), StorageError> {
         if stamp.version <= self.header.version
             && self.header.initial_version <= self.header.version
@@ -129,8 +108,8 @@ impl<M: StateMachine> Managed<M> {
             return Ok(());
         }
         // A replica that began at a later version cannot follow a log that begins at an earlier one.
-        let oldest = self.header.initial_version.max(self.release.oldest);
-        let allowed = Release { oldest, ..self.release };
+        let oldest_version = self.header.initial_version.max(self.machine_type.oldest_version);
+        let allowed = MachineType { oldest_version, ..*self.machine_type };
         allowed.check(self.group, stamp.version).map_err(StorageError::application)?;
         for version in self.header.state_version() + 1..=stamp.version {
             probe("managed/state-migrated");
@@ -141,7 +120,6 @@ impl<M: StateMachine> Managed<M> {
     }
 
     /// The second part of `apply`: advances the time.
-    #[inline]
     pub fn advance_to(&mut self, stamp: Stamp, at: ApplyContext) -> Result<(), StorageError> {
         if stamp != Stamp::NONE {
             let now_ms = self.header.time_ms.max(stamp.time_ms);
@@ -152,25 +130,21 @@ impl<M: StateMachine> Managed<M> {
                 backing.reclaim();
             }
         }
-        let (uses_time, now_ms) = (self.release.uses_time, self.header.time_ms);
+        let (uses_time, now_ms) = (self.machine_type.uses_time, self.header.time_ms);
         self.machine_at(at).filter(|_| uses_time).map_or(Ok(()), |machine| machine.advance(now_ms))
     }
 
     /// The last part of `apply`: runs the operation.
-    #[inline]
     pub fn run(
         &mut self,
-        operation: Operation<M::Command>,
+        operation: Operation,
         at: ApplyContext,
-    ) -> Result<Reply<M::Reply>, StorageError> {
+    ) -> Result<Reply<AnyReply>, StorageError> {
         if self.header.is_unused && !matches!(operation, Operation::Advance) {
             self.header_mut().is_unused = false;
         }
         match operation {
-            Operation::Apply(command) => match self.machine_at(at) {
-                Some(machine) => machine.apply(command, at).map(Reply::Applied),
-                None => Ok(Reply::Refused(RequestError::ReplyLost)),
-            },
+            Operation::Apply(command) => self.apply_command(&command, at).map(applied_or_lost),
             Operation::Advance => Ok(Reply::Done),
             Operation::OpenSession { id, ttl_ms } => {
                 let Some(tree) = &mut self.tree else { return Err(self.unsupported()) };
@@ -179,19 +153,30 @@ impl<M: StateMachine> Managed<M> {
             Operation::ApplyOnce { id, sequence, digest, command } => {
                 self.apply_once((id, sequence, digest), command, at)
             }
-            Operation::Unknown => {
-                unreachable!("`migrate_to` refuses the version of such a command")
-            }
         }
+    }
+
+    /// Returns `None` if the application's store already has the command's effects.
+    fn apply_command(
+        &mut self,
+        command: &[u8],
+        at: ApplyContext,
+    ) -> Result<Option<AnyReply>, StorageError> {
+        let Some(machine) = self.machine_at(at) else { return Ok(None) };
+        let Some(applied) = machine.apply(command, at) else {
+            let cause = "the state machine cannot decode the command".to_owned();
+            return Err(StorageError::UnknownEntry { group: self.group, index: at.index, cause });
+        };
+        applied.map(Some)
     }
 
     fn apply_once(
         &mut self,
         (id, sequence, digest): (SessionId, u64, u32),
-        command: M::Command,
+        command: Bytes,
         at: ApplyContext,
-    ) -> Result<Reply<M::Reply>, StorageError> {
-        let (Some(tree), Some(codec)) = (&mut self.tree, M::SESSIONS.0) else {
+    ) -> Result<Reply<AnyReply>, StorageError> {
+        let (Some(tree), Some(codec)) = (&mut self.tree, self.machine_type.sessions) else {
             return Err(self.unsupported());
         };
         let now_ms = self.header.time_ms;
@@ -201,13 +186,12 @@ impl<M: StateMachine> Managed<M> {
             return Ok(Reply::Refused(RequestError::SessionExpired));
         };
         if sequence > session.sequence {
-            let is_new = at.index > self.opened_at;
-            let reply = is_new.then(|| self.machine.apply(command, at)).transpose()?;
+            let reply = self.apply_command(&command, at)?;
             session.sequence = sequence;
             session.digest = digest;
             session.reply = reply.as_ref().and_then(codec.encode).map(Into::into);
-            session.renew(tree, id, now_ms)?;
-            return Ok(reply.map_or(Reply::Refused(RequestError::ReplyLost), Reply::Applied));
+            session.renew(self.tree.as_mut().expect("it has the session"), id, now_ms)?;
+            return Ok(applied_or_lost(reply));
         }
         session.renew(tree, id, now_ms)?;
         self.header_mut().skip(at.index);
@@ -216,13 +200,13 @@ impl<M: StateMachine> Managed<M> {
         }
         probe("managed/retry-recognized");
         let reply = session.reply.as_deref().and_then(codec.decode);
-        Ok(reply.map_or(Reply::Refused(RequestError::ReplyLost), Reply::Applied))
+        Ok(applied_or_lost(reply))
     }
 
     /// Ends a batch of entries at `index`.
     pub fn end_batch(&mut self, index: LogIndex) -> Result<(), StorageError> {
         self.applied = index;
-        if !self.release.uses_time && self.machine.deadline().is_some() {
+        if !self.machine_type.uses_time && self.machine.deadline().is_some() {
             let cause = "the state machine has a deadline, but does not set `USES_TIME`";
             return Err(StorageError::application(cause));
         }
@@ -268,6 +252,10 @@ impl<M: StateMachine> Managed<M> {
     }
 }
 
+fn applied_or_lost(reply: Option<AnyReply>) -> Reply<AnyReply> {
+    reply.map_or(Reply::Refused(RequestError::ReplyLost), Reply::Applied)
+}
+
 /// Checks the index `found` in the application's own store against the index that it had synced.
 fn check_store(
     context: &OpenContext,
@@ -294,13 +282,14 @@ fn check_store(
     Err(StorageError::application(format!("the store of group {name:?} in {dir} {problem}")))
 }
 
-impl<M: StateMachine> StateMachine for Managed<M> {
-    type Command = Command<M::Command>;
-    type Reply = Reply<M::Reply>;
-    type View = Indexed<M::View>;
+impl StateMachine for Managed {
+    type Command = Command;
+    type Reply = Reply<AnyReply>;
+    type View = Indexed<AnyView>;
     type Extension = Services;
 
-    const TREES: &'static [TreeKind] = Self::KINDS.0.split_at(Self::KINDS.1).0;
+    /// They depend on the application, so the engine asks `Opener::trees`.
+    const TREES: &'static [TreeKind] = &[];
 
     fn apply(
         &mut self,

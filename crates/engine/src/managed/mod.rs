@@ -1,7 +1,7 @@
 //! The services that a `Node` adds to an application's state machine: versions, time, sessions and
 //! a directory for a store of its own.
 //!
-//! `Managed<M>` is a state machine that wraps `M`, and `Services` is its extension. They keep their
+//! `Managed` is a state machine that wraps the application's, and `Services` is its extension. They keep their
 //! replicated state in one more tree, so checkpoints, snapshots and repairs need not know of them.
 //! A machine that uses no service leaves that tree empty, and its commands are encoded as the empty
 //! extension encodes them. Everything else needs cluster version 3.
@@ -14,6 +14,7 @@ mod directories;
 mod error;
 mod header;
 mod machine;
+mod machine_type;
 mod opener;
 mod services;
 mod sessions;
@@ -24,10 +25,12 @@ mod view;
 pub use command::{Command, Operation, Stamp};
 pub use error::{RequestError, VersionError};
 pub use machine::Managed;
-pub use opener::{Release, Settings};
+pub use machine_type::{AnyReply, AnyView, MachineType};
+pub use opener::Settings;
 pub use services::{Answer, Request, Services, Versions};
 pub use sessions::Reply;
 pub use status::{GroupStatus, PeerProgress};
 pub use view::Indexed;
 
 pub(crate) use error::urls;
+pub(crate) use services::Needs;

@@ -1,7 +1,6 @@
 //! The state of a member's replicas, for operators.
 
 use super::Managed;
-use crate::StateMachine;
 use crate::core::Core;
 use crate::types::{GroupId, LogIndex, NodeId, Term};
 
@@ -45,7 +44,7 @@ pub struct PeerProgress {
     pub needs_snapshot: bool,
 }
 
-pub(super) fn of_groups<M: StateMachine>(core: &Core<Managed<M>>) -> Vec<GroupStatus> {
+pub(super) fn of_groups(core: &Core<Managed>) -> Vec<GroupStatus> {
     let status = |id| {
         let (raft, group) = (core.status(id)?, core.group(id)?);
         let progress = |peer: &quorate_raft::PeerStatus| PeerProgress {

@@ -1,9 +1,9 @@
 //! A view together with its position in the log.
 
 use super::header::Skipped;
-use super::{Command, RequestError};
-use crate::StateMachine;
+use super::{AnyView, Command, RequestError};
 use crate::types::{Entry, EntryKind, Error, LogIndex, Payload};
+use bytes::Bytes;
 use std::ops::Deref;
 use std::sync::Arc;
 
@@ -46,10 +46,10 @@ impl<V> Indexed<V> {
     /// Returns the commands that the state machine has applied in `entries`, which this view must
     /// include.
     #[doc(hidden)]
-    pub fn applied_commands<M: StateMachine>(
+    pub fn applied_commands(
         &self,
         entries: &[Entry],
-    ) -> Result<Vec<(LogIndex, M::Command)>, RequestError> {
+    ) -> Result<Vec<(LogIndex, Bytes)>, RequestError> {
         let (mut commands, none) = (Vec::new(), Skipped::default());
         let skipped = self.skipped.as_deref().unwrap_or(&none);
         for entry in entries.iter().filter(|entry| entry.kind == EntryKind::Command) {
@@ -60,14 +60,25 @@ impl<V> Indexed<V> {
             if entry.index <= skipped.forgotten {
                 return Err(RequestError::LogTrimmed { up_to: skipped.forgotten });
             }
-            let proposal = Command::decode::<M>(&entry.data, u32::MAX);
-            if let Payload::Machine(it) = proposal.map_err(|_| Error::UndecodableCommand)?.payload
+            let proposal = Command::decode(&entry.data);
+            if let Payload::Machine(logged) =
+                proposal.map_err(|_| Error::UndecodableCommand)?.payload
                 && skipped.indexes.binary_search(&entry.index).is_err()
             {
-                commands.extend(it.operation.into_command().map(|command| (entry.index, command)));
+                commands.extend(
+                    logged.operation.command().map(|command| (entry.index, command.clone())),
+                );
             }
         }
         Ok(commands)
+    }
+}
+
+impl Indexed<AnyView> {
+    pub(crate) fn typed<V: Clone + 'static>(self) -> Indexed<V> {
+        let Indexed { view, index, time_ms, version, is_unused, skipped } = self;
+        let view = view.downcast_ref::<V>().expect("a member has one state machine").clone();
+        Indexed { view, index, time_ms, version, is_unused, skipped }
     }
 }
 

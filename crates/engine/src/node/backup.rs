@@ -7,8 +7,8 @@ use crate::boot::{BootError, Bootstrap};
 use crate::cluster::membership::cluster_id;
 use crate::core::config::CoreConfig;
 use crate::io::{Disk, Entropy, OsDisk, TaskKind, biased_select, tokio_backend::OsEntropy};
-use crate::managed::RequestError;
 use crate::managed::backup::{BackupError, BackupWriter, Backups, PinJob, Pinned, restore};
+use crate::managed::{MachineType, RequestError};
 use crate::types::{ClusterId, Incarnation, NodeId};
 use crate::workers::jobs::ApplyWorkerJob;
 use crate::{Error, StateMachine};
@@ -58,19 +58,8 @@ where
     /// The call blocks, and verifies the files first. If it fails or is killed, the directory holds
     /// no member.
     pub fn restore(config: &Config, files: &[impl AsRef<Path>]) -> Result<(), BackupError> {
-        let urls = config.check().map_err(BackupError::Config)?;
-        let disk: Arc<dyn Disk> = Arc::new(OsDisk);
-        let backups = Backups::open(&*disk, files, &config.cluster_name)?;
-        let token = format!("{}/{}", identity::token(config), backups.identity());
-        let members: Vec<_> =
-            urls.peers.iter().map(|url| identity::member_at(url, &token)).collect();
-        let Some(own) = urls.peers.iter().position(|url| *url == urls.own) else {
-            return Err(BackupError::Config(format!("peers must list this member, {}", urls.own)));
-        };
-        let cluster = cluster_id(members.iter().map(|member| member.id));
-        let core = offline_core(cluster, members[own].id);
-        let boot = config.boot_config::<M>(core, Bootstrap::New { members, groups: Vec::new() });
-        restore(&disk, &boot, &backups, || identity::write_name(&*disk, config, cluster))
+        let files: Vec<&Path> = files.iter().map(AsRef::as_ref).collect();
+        restore_member(MachineType::of::<M>(), config, &files)
     }
 
     /// Makes a stopped member the only member of its cluster, after the others are lost for good.
@@ -81,17 +70,42 @@ where
     /// replica. Returns the names of those groups. **Never start a former member again:** with a
     /// quorum, they would continue as a second cluster.
     pub fn force_new_cluster(config: &Config) -> Result<Vec<String>, StartError> {
-        config.validate()?;
-        let disk: Arc<dyn Disk> = Arc::new(OsDisk);
-        let path = config.data_dir.join("member/snap/db");
-        let stored = identity::stored(&disk, config)?.ok_or(BootError::NoData { path })?;
-        let core = offline_core(stored.cluster, stored.node);
-        let (boot, mut lost) = (config.boot_config::<M>(core, Bootstrap::Never), Vec::new());
-        stand_alone_reporting(disk, boot, Tail::Kept, &mut |group, _| {
-            lost.push(group.to_string())
-        })?;
-        Ok(lost)
+        force_new_cluster(MachineType::of::<M>(), config)
     }
+}
+
+fn restore_member(
+    machine_type: &'static MachineType,
+    config: &Config,
+    files: &[&Path],
+) -> Result<(), BackupError> {
+    let urls = config.check().map_err(BackupError::Config)?;
+    let disk: Arc<dyn Disk> = Arc::new(OsDisk);
+    let backups = Backups::open(&*disk, files, &config.cluster_name)?;
+    let token = format!("{}/{}", identity::token(config), backups.identity());
+    let members: Vec<_> = urls.peers.iter().map(|url| identity::member_at(url, &token)).collect();
+    let Some(own) = urls.peers.iter().position(|url| *url == urls.own) else {
+        return Err(BackupError::Config(format!("peers must list this member, {}", urls.own)));
+    };
+    let cluster = cluster_id(members.iter().map(|member| member.id));
+    let core = offline_core(cluster, members[own].id);
+    let boot =
+        config.boot_config(machine_type, core, Bootstrap::New { members, groups: Vec::new() });
+    restore(&disk, &boot, &backups, || identity::write_name(&*disk, config, cluster))
+}
+
+fn force_new_cluster(
+    machine_type: &'static MachineType,
+    config: &Config,
+) -> Result<Vec<String>, StartError> {
+    config.validate()?;
+    let disk: Arc<dyn Disk> = Arc::new(OsDisk);
+    let path = config.data_dir.join("member/snap/db");
+    let stored = identity::stored(&disk, config)?.ok_or(BootError::NoData { path })?;
+    let core = offline_core(stored.cluster, stored.node);
+    let (boot, mut lost) = (config.boot_config(machine_type, core, Bootstrap::Never), Vec::new());
+    stand_alone_reporting(disk, boot, Tail::Kept, &mut |group, _| lost.push(group.to_string()))?;
+    Ok(lost)
 }
 
 fn offline_core(cluster: ClusterId, node: NodeId) -> CoreConfig {
@@ -111,7 +125,7 @@ impl<M: StateMachine> Group<M> {
         let (mut hosted, mut missing) = (Vec::new(), Vec::new());
         for (id, entry) in &root.catalogue.groups {
             match is_home(entry, shared.node) {
-                true => hosted.push(Group::new(self.member.clone(), *id, &entry.keyspace.name)),
+                true => hosted.push(self.sibling(*id, &entry.keyspace.name)),
                 false => missing.push(entry.keyspace.name.clone()),
             }
         }

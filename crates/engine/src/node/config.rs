@@ -2,10 +2,9 @@
 
 use super::StartError;
 use crate::Context;
-use crate::StateMachine;
 use crate::boot::{BootConfig, Bootstrap};
 use crate::core::config::CoreConfig;
-use crate::managed::Managed;
+use crate::managed::{MachineType, Managed, Settings};
 use crate::tls::TlsContext;
 use crate::types::{Url, limits};
 use std::path::PathBuf;
@@ -263,11 +262,12 @@ impl Config {
 
     /// Builds the configuration for `boot` from these settings and `core`, which already holds the
     /// member's identity.
-    pub(super) fn boot_config<M: StateMachine>(
+    pub(super) fn boot_config(
         &self,
+        machine_type: &'static MachineType,
         mut core: CoreConfig,
         bootstrap: Bootstrap,
-    ) -> BootConfig<Managed<M>> {
+    ) -> BootConfig<Managed> {
         // Cap the durations, because the core adds them to timestamps and `Duration::MAX` would
         // overflow.
         let ms = |duration: Duration| duration.as_millis().min(1 << 42) as u64;
@@ -281,8 +281,8 @@ impl Config {
         core.lost_ms = ms(self.replace_after);
         core.upgrade.hold = !self.auto_finalize_upgrade;
         core.learners_max = self.learners_max;
-        let mut boot = BootConfig::<Managed<M>>::new(&self.data_dir, core, bootstrap);
-        boot.extension.values = self.context.clone();
+        let mut boot = BootConfig::<Managed>::new(&self.data_dir, core, bootstrap);
+        boot.extension = Settings::new(machine_type, self.context.clone());
         boot.store.cache_bytes = self.cache_bytes;
         boot.checkpoint.buffer_bytes = limits::buffer_bytes(self.cache_bytes);
         boot.checkpoint.fold_ms = ms(self.evict_after);

@@ -4,16 +4,14 @@
 use super::log::Log;
 use super::metrics::Counters;
 use crate::GroupId;
-use crate::StateMachine;
 use crate::core::action::Action;
 use crate::io::Clock;
-use crate::managed::{Indexed, Managed, Request};
+use crate::managed::{AnyView, Indexed, Managed, Request};
 use crate::multiraft::output::ApplyJob;
 use crate::runtime::shared::{Shared, lock};
 use crate::runtime::slots::GroupSlot;
 use crate::runtime::{Frontend, Observation};
 use quorate_storage::types::map::Map;
-use std::marker::PhantomData;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use tokio::sync::Notify;
@@ -21,7 +19,7 @@ use tokio::sync::Notify;
 /// The wall clock must move this far against the monotonic clock before the core is told.
 const CLOCK_STEP_MS: u64 = 5;
 
-pub(super) struct NodeFrontend<M> {
+pub(super) struct NodeFrontend {
     pub counters: Counters,
     log: Log,
     clock_offset_ms: AtomicI64,
@@ -30,7 +28,6 @@ pub(super) struct NodeFrontend<M> {
     /// What wakes the watches of each group. They outlive its eviction, so they are not in its slot.
     watched: Mutex<Map<GroupId, Weak<Notify>>>,
     is_watched: AtomicBool,
-    machine: PhantomData<fn() -> M>,
 }
 
 /// Returns the wall clock minus the core's clock.
@@ -38,9 +35,9 @@ pub(super) fn clock_offset_ms(clock: &dyn Clock) -> i64 {
     clock.wall_ms().wrapping_sub(clock.now().0 / 1_000_000) as i64
 }
 
-impl<M> NodeFrontend<M> {
+impl NodeFrontend {
     /// Creates the frontend of a core that starts with this `clock_offset_ms`.
-    pub fn new(clock_offset_ms: i64) -> NodeFrontend<M> {
+    pub fn new(clock_offset_ms: i64) -> NodeFrontend {
         NodeFrontend {
             counters: Counters::new(),
             log: Log::default(),
@@ -48,7 +45,6 @@ impl<M> NodeFrontend<M> {
             version: 1.into(),
             watched: Mutex::default(),
             is_watched: false.into(),
-            machine: PhantomData,
         }
     }
 
@@ -80,12 +76,12 @@ impl<M> NodeFrontend<M> {
     }
 }
 
-impl<M: StateMachine> Frontend for NodeFrontend<M> {
-    type Machine = Managed<M>;
+impl Frontend for NodeFrontend {
+    type Machine = Managed;
     type Slot = ();
     type Summary = ();
 
-    fn open_slot(shared: &Shared<Self>, group: GroupId, view: &Indexed<M::View>, _: Option<&()>) {
+    fn open_slot(shared: &Shared<Self>, group: GroupId, view: &Indexed<AnyView>, _: Option<&()>) {
         if group == GroupId::ROOT {
             shared.frontend.version.store(view.version(), Ordering::Relaxed);
         }
@@ -97,11 +93,7 @@ impl<M: StateMachine> Frontend for NodeFrontend<M> {
         shared.frontend.log.begin_apply(job, shared.io.clock.now());
     }
 
-    fn after_apply(shared: &Shared<Self>, group: GroupId) {
-        shared.frontend.log.end_apply(group);
-    }
-
-    fn observe(shared: &Shared<Self>, observation: Observation<'_, Managed<M>>) {
+    fn observe(shared: &Shared<Self>, observation: Observation<'_, Managed>) {
         let (frontend, clock) = (&shared.frontend, &*shared.io.clock);
         let name = |group| lock(&shared.root).catalogue.name_of(group);
         frontend.counters.observe(&observation);
@@ -115,21 +107,19 @@ impl<M: StateMachine> Frontend for NodeFrontend<M> {
                     shared.core.send(Action::Extension(Request::SetClock(offset_ms)));
                 }
             }
-            Observation::Applied(batch, _) if M::VERSION > 1 && batch.group == GroupId::ROOT => {
+            Observation::Applied(batch, _) if batch.group == GroupId::ROOT => {
                 let (version, index) = (batch.view.version(), batch.index.0);
                 if frontend.version.swap(version, Ordering::Relaxed) < version {
                     tracing::info!(version, index, "activated an application version");
                 }
             }
+            Observation::ApplyEnded(group) => frontend.log.end_apply(group),
+            Observation::GroupChanged(group) => frontend.wake(group),
             other => frontend.log.observe(other, &name),
         }
     }
 
     fn after_publish(shared: &Shared<Self>, group: GroupId) {
         shared.frontend.wake(Some(group));
-    }
-
-    fn after_change(shared: &Shared<Self>, group: Option<GroupId>) {
-        shared.frontend.wake(group);
     }
 }

@@ -7,16 +7,18 @@ use super::frontend::NodeFrontend;
 use super::lifecycle::Handle;
 use crate::cluster::catalogue::CatalogueEntry;
 use crate::cluster::state::ClusterState;
+use crate::codec::proposal::{append_serde, decode_serde};
 use crate::core::action::{Action, Answer, AnswerOf, Token};
 use crate::io::Mono;
-use crate::managed::{Indexed, Managed, Operation, RequestError};
-use crate::node::group::versions::Needs;
+use crate::managed::{AnyReply, Indexed, MachineType, Managed, Needs, Operation, RequestError};
 use crate::node::group::watch::{Commands, Watch};
 use crate::runtime::shared::{Shared, lock};
 use crate::runtime::slots::GroupSlot;
 use crate::types::Member;
 use crate::types::group::ROOT_GROUP_NAME;
 use crate::{Error, GroupId, LogIndex, NodeId, SessionId, StateMachine};
+use bytes::{Bytes, BytesMut};
+use serde::{Serialize, de::DeserializeOwned};
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -30,14 +32,33 @@ const READ_RETRIES: usize = 3;
 /// It is cheap to clone and to keep. It does not keep an idle group in memory: the next request
 /// loads an evicted group again.
 pub struct Group<M: StateMachine> {
-    pub(super) member: Arc<Handle<M>>,
+    pub(super) member: Arc<Handle>,
     id: GroupId,
     name: Arc<str>,
+    // These need bounds on `M` that only `Node` has.
+    machine_type: &'static MachineType,
+    encode: fn(&M::Command) -> Option<Bytes>,
+    decode: fn(&[u8]) -> Option<M::Command>,
 }
 
 impl<M: StateMachine> Group<M> {
-    pub(super) fn new(member: Arc<Handle<M>>, id: GroupId, name: &str) -> Group<M> {
-        Group { member, id, name: name.into() }
+    pub(super) fn root_of(member: Arc<Handle>) -> Group<M>
+    where
+        M::Command: Serialize + DeserializeOwned,
+    {
+        Group {
+            member,
+            id: GroupId::ROOT,
+            name: ROOT_GROUP_NAME.into(),
+            machine_type: MachineType::of::<M>(),
+            encode: |command| append_serde(BytesMut::with_capacity(64), command),
+            decode: decode_serde,
+        }
+    }
+
+    /// Returns the handle of another group on this member.
+    pub(super) fn sibling(&self, id: GroupId, name: &str) -> Group<M> {
+        Group { member: self.member.clone(), id, name: name.into(), ..*self }
     }
 
     /// Returns the group's ID, which is never reused in its cluster.
@@ -56,7 +77,7 @@ impl<M: StateMachine> Group<M> {
     /// One call applies the command at most once. If [`RequestError::is_outcome_unknown`] is true,
     /// or the future is dropped, the command may still be applied later.
     pub async fn propose(&self, command: M::Command) -> Result<M::Reply, RequestError> {
-        self.submit(Operation::Apply(command)).await.map(|reply| reply.expect("a command's reply"))
+        self.submit_command(command, Operation::Apply).await
     }
 
     /// Opens a client session in this group, which expires after `ttl` without a command. Any member
@@ -66,7 +87,7 @@ impl<M: StateMachine> Group<M> {
     pub async fn open_session(&self, ttl: Duration) -> Result<SessionId, RequestError> {
         let id = SessionId(self.shared().io.entropy.u64());
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-        self.submit(Operation::OpenSession { id, ttl_ms }).await.map(|_| id)
+        self.submit(Operation::OpenSession { id, ttl_ms }, 1).await.map(|_| id)
     }
 
     /// Like [`propose`](Self::propose), but any number of calls with the same `session`, `sequence`
@@ -79,16 +100,30 @@ impl<M: StateMachine> Group<M> {
         sequence: u64,
         command: M::Command,
     ) -> Result<M::Reply, RequestError> {
-        let once = Operation::ApplyOnce { id: session, sequence, digest: 0, command };
-        self.submit(once).await.map(|reply| reply.expect("a command's reply"))
+        let once = |command| Operation::ApplyOnce { id: session, sequence, digest: 0, command };
+        self.submit_command(command, once).await
+    }
+
+    async fn submit_command(
+        &self,
+        command: M::Command,
+        operation: impl FnOnce(Bytes) -> Operation,
+    ) -> Result<M::Reply, RequestError> {
+        let encoded = (self.encode)(&command).ok_or(Error::UndecodableCommand)?;
+        let version = M::command_version(&command);
+        drop(command);
+        let reply = self.submit(operation(encoded), version).await?.expect("a command's reply");
+        Ok(*reply.downcast().expect("a member has one state machine"))
     }
 
     pub(super) async fn submit(
         &self,
-        operation: Operation<M::Command>,
-    ) -> Result<Option<M::Reply>, RequestError> {
+        operation: Operation,
+        command_version: u32,
+    ) -> Result<Option<AnyReply>, RequestError> {
         self.check_hosted()?;
-        if let Some(needs) = Needs::of::<M>(&operation) {
+        let needs = Needs::of(self.machine_type, &operation, command_version);
+        if needs.has_time || M::VERSION > 1 {
             // Boxed, so that this rare path does not enlarge the future of every proposal.
             Box::pin(self.prepare(needs)).await?;
         }
@@ -115,12 +150,12 @@ impl<M: StateMachine> Group<M> {
             Box::pin(self.settle_new_cluster()).await?;
         }
         self.barrier().await?;
-        let view = self.load().await?.view();
+        let view = self.load().await?.view().typed::<M::View>();
         if view.version() >= M::VERSION {
             return Ok(view);
         }
         Box::pin(self.migrate_from(view.version())).await?;
-        Ok(self.load().await?.view())
+        Ok(self.load().await?.view().typed())
     }
 
     /// Returns a view of this member's applied state, which may lack any number of recent commands.
@@ -135,7 +170,7 @@ impl<M: StateMachine> Group<M> {
     /// Like [`stale_read`](Self::stale_read), but the view also tells its log index, time and version.
     pub async fn stale_read_indexed(&self) -> Result<Indexed<M::View>, RequestError> {
         self.wait_current().await?;
-        Ok(self.load().await?.view())
+        Ok(self.load().await?.view().typed())
     }
 
     /// Starts watching for changes of this replica's state or leader. Create the watch before the read
@@ -204,12 +239,12 @@ impl<M: StateMachine> Group<M> {
         })
     }
 
-    pub(super) fn shared(&self) -> &Shared<NodeFrontend<M>> {
+    pub(super) fn shared(&self) -> &Shared<NodeFrontend> {
         &self.member.shared
     }
 
     pub(super) fn root(&self) -> Group<M> {
-        Group::new(self.member.clone(), GroupId::ROOT, ROOT_GROUP_NAME)
+        self.sibling(GroupId::ROOT, ROOT_GROUP_NAME)
     }
 
     /// Returns the index up to which readers see the log.
@@ -218,7 +253,7 @@ impl<M: StateMachine> Group<M> {
     }
 
     /// Starts a wait that lasts as long as a request may.
-    pub(super) fn backoff(&self) -> Backoff<'_, M> {
+    pub(super) fn backoff(&self) -> Backoff<'_> {
         let election_ms = self.shared().election_ms.load(Ordering::Relaxed);
         let until = self.shared().io.clock.now()
             + Duration::from_millis(crate::types::limits::request_timeout_ms(election_ms));
@@ -227,7 +262,7 @@ impl<M: StateMachine> Group<M> {
 
     /// Returns the group's state as the runtime shares it with readers. Loads the group first if it
     /// was evicted from memory.
-    pub(super) async fn load(&self) -> Result<Arc<GroupSlot<NodeFrontend<M>>>, RequestError> {
+    pub(super) async fn load(&self) -> Result<Arc<GroupSlot<NodeFrontend>>, RequestError> {
         let slot = self.member.shared.load(self.id).await;
         // Check after loading, because the group may have left this member while it was being
         // loaded.
@@ -237,8 +272,8 @@ impl<M: StateMachine> Group<M> {
 
     pub(super) async fn request(
         &self,
-        action: impl FnOnce(Token) -> Action<Managed<M>>,
-    ) -> Result<Answer<Managed<M>>, RequestError> {
+        action: impl FnOnce(Token) -> Action<Managed>,
+    ) -> Result<Answer<Managed>, RequestError> {
         self.member.shared.request(None, action).await.map_err(|error| match error {
             RequestError::Engine(Error::GroupElsewhere) => {
                 self.not_hosted(&self.member.cluster_state())
@@ -270,13 +305,13 @@ impl<M: StateMachine> Group<M> {
 }
 
 /// Polls for a condition that is normally true at once, with growing pauses.
-pub(super) struct Backoff<'a, M: StateMachine> {
-    member: &'a Handle<M>,
+pub(super) struct Backoff<'a> {
+    member: &'a Handle,
     until: Mono,
     pause: Duration,
 }
 
-impl<M: StateMachine> Backoff<'_, M> {
+impl Backoff<'_> {
     /// Pauses, or returns false if the time is up.
     pub async fn wait(&mut self) -> Result<bool, Error> {
         if self.member.shared.io.clock.now() >= self.until {
@@ -305,7 +340,7 @@ pub(super) fn hosts(state: &ClusterState, group: GroupId) -> Vec<Member> {
 
 impl<M: StateMachine> Clone for Group<M> {
     fn clone(&self) -> Group<M> {
-        Group { member: self.member.clone(), id: self.id, name: self.name.clone() }
+        Group { member: self.member.clone(), name: self.name.clone(), ..*self }
     }
 }
 

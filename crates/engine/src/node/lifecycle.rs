@@ -8,14 +8,13 @@ use super::config::Urls;
 use super::frontend::{NodeFrontend, clock_offset_ms};
 use super::identity;
 use super::{Config, ExitError, StartError};
-use crate::StateMachine;
 use crate::boot::{self, BootConfig, Bootstrap};
 use crate::cluster::state::ClusterState;
 use crate::core::config::CoreConfig;
 use crate::io::tasks::Threads;
 use crate::io::threads::abort_on_panic;
 use crate::io::{Io, TaskKind, biased_select, tokio_backend};
-use crate::managed::VersionError;
+use crate::managed::{MachineType, VersionError};
 use crate::runtime::shared::{ExitReason, Shared, lock};
 use crate::runtime::startup::Decision;
 use crate::runtime::tasks::Running;
@@ -31,8 +30,8 @@ use tokio::sync::{Mutex, Notify, oneshot};
 
 /// The connection to a running member, shared by its `Node` and `Group` values. Dropping it stops
 /// the member.
-pub(super) struct Handle<M: StateMachine> {
-    pub shared: Arc<Shared<NodeFrontend<M>>>,
+pub(super) struct Handle {
+    pub shared: Arc<Shared<NodeFrontend>>,
     pub uses_tls: bool,
     pub cluster_name: String,
     pub heartbeat: Duration,
@@ -64,10 +63,10 @@ impl Signals {
     }
 }
 
-type Started<M> = oneshot::Sender<Result<Handle<M>, StartError>>;
+type Started = oneshot::Sender<Result<Handle, StartError>>;
 
-impl<M: StateMachine> Handle<M> {
-    fn new(shared: Arc<Shared<NodeFrontend<M>>>, config: &Config, signals: Arc<Signals>) -> Self {
+impl Handle {
+    fn new(shared: Arc<Shared<NodeFrontend>>, config: &Config, signals: Arc<Signals>) -> Self {
         Handle {
             shared,
             uses_tls: config.tls.is_some(),
@@ -83,24 +82,35 @@ impl<M: StateMachine> Handle<M> {
 
     /// Starts the member's thread, and waits until the member listens for peers.
     #[allow(clippy::disallowed_methods, reason = "this thread provides the member's `Io`")]
-    pub async fn start(config: Config) -> Result<Handle<M>, StartError> {
+    pub async fn start(
+        machine_type: &'static MachineType,
+        config: Config,
+    ) -> Result<Handle, StartError> {
         let (started, handle) = oneshot::channel();
         let thread = std::thread::Builder::new().name("peers".into());
-        thread.spawn(move || run(&config, started)).map_err(StartError::Thread)?;
+        thread.spawn(move || run(machine_type, &config, started)).map_err(StartError::Thread)?;
         handle.await.expect("the member's thread panicked during the start")
     }
 
-    /// Starts the member as tasks of `io`, without a thread of its own.
+    /// Starts the member as tasks of `io`, without a thread of its own. The future is boxed so
+    /// that this crate compiles it, and not the caller's.
     #[cfg(feature = "inside")]
-    pub async fn start_on(io: Io, config: Config, segment_bytes: u64) -> Result<Self, StartError> {
-        let wal = WalOptions { segment_bytes, ..WalOptions::default() };
-        let urls = config.validate()?;
-        let running = open::<M>(io.clone(), &config, &urls, wal).await?;
-        let (shared, signals) = (running.shared.clone(), Arc::new(Signals::default()));
-        let handle = Handle::new(shared, &config, signals.clone());
-        let task = async move { signals.report(supervise(&running, &signals).await) };
-        io.tasks.spawn("supervise", TaskKind::Shared, Box::pin(task));
-        Ok(handle)
+    pub fn start_on(
+        machine_type: &'static MachineType,
+        io: Io,
+        config: Config,
+        segment_bytes: u64,
+    ) -> crate::io::BoxFuture<Result<Self, StartError>> {
+        Box::pin(async move {
+            let wal = WalOptions { segment_bytes, ..WalOptions::default() };
+            let urls = config.validate()?;
+            let running = open(machine_type, io.clone(), &config, &urls, wal).await?;
+            let (shared, signals) = (running.shared.clone(), Arc::new(Signals::default()));
+            let handle = Handle::new(shared, &config, signals.clone());
+            let task = async move { signals.report(supervise(&running, &signals).await) };
+            io.tasks.spawn("supervise", TaskKind::Shared, Box::pin(task));
+            Ok(handle)
+        })
     }
 
     /// Returns the cluster's membership and its list of groups, as this member has applied them.
@@ -143,14 +153,14 @@ impl<M: StateMachine> Handle<M> {
     }
 }
 
-impl<M: StateMachine> Drop for Handle<M> {
+impl Drop for Handle {
     fn drop(&mut self) {
         self.stop();
     }
 }
 
 /// Runs the member on the current thread until it has stopped.
-fn run<M: StateMachine>(config: &Config, started: Started<M>) {
+fn run(machine_type: &'static MachineType, config: &Config, started: Started) {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return drop(started.send(Err(StartError::Thread(error)))),
@@ -165,7 +175,7 @@ fn run<M: StateMachine>(config: &Config, started: Started<M>) {
                 Threads { apply: config.apply_threads },
             )
         };
-        open(io, config, &urls, WalOptions::default()).await
+        open(machine_type, io, config, &urls, WalOptions::default()).await
     };
     let running = match runtime.block_on(opening) {
         Ok(running) => running,
@@ -184,12 +194,13 @@ fn run<M: StateMachine>(config: &Config, started: Started<M>) {
 }
 
 /// Identifies the member, opens its data directory and starts it.
-async fn open<M: StateMachine>(
+async fn open(
+    machine_type: &'static MachineType,
     mut io: Io,
     config: &Config,
     urls: &Urls,
     wal: WalOptions,
-) -> Result<Running<NodeFrontend<M>>, StartError> {
+) -> Result<Running<NodeFrontend>, StartError> {
     let Decision { cluster, node, bootstrap, ask, .. } =
         identity::identify(&mut io, config, urls).await?;
     // Bind the port before the member is created, so that a wrong address leaves no data behind.
@@ -200,7 +211,7 @@ async fn open<M: StateMachine>(
     }
     let nonzero = || io.entropy.u64().max(1);
     let core = CoreConfig::new(cluster, node, Incarnation(nonzero()), nonzero());
-    let mut boot = BootConfig { wal, ..config.boot_config::<M>(core, bootstrap) };
+    let mut boot = BootConfig { wal, ..config.boot_config(machine_type, core, bootstrap) };
     boot.extension.clock_offset_ms = clock_offset_ms(&*io.clock);
     let frontend = NodeFrontend::new(boot.extension.clock_offset_ms);
     let engine = boot::boot(io.disk.clone(), boot)?;
@@ -221,10 +232,7 @@ async fn open<M: StateMachine>(
 }
 
 /// Waits until the member is asked to stop or stops by itself, and then for all of its tasks.
-async fn supervise<M: StateMachine>(
-    running: &Running<NodeFrontend<M>>,
-    signals: &Signals,
-) -> Result<(), ExitError> {
+async fn supervise(running: &Running<NodeFrontend>, signals: &Signals) -> Result<(), ExitError> {
     let shared = &running.shared;
     biased_select! {
         () = signals.stop.notified() => {},
@@ -248,9 +256,9 @@ async fn supervise<M: StateMachine>(
 }
 
 #[cfg(test)]
-impl<M: StateMachine> Handle<M> {
+impl Handle {
     /// Returns a handle to a member that has no thread, so that a test can act as its core.
-    pub fn without_thread(shared: Arc<Shared<NodeFrontend<M>>>) -> Handle<M> {
+    pub fn without_thread(shared: Arc<Shared<NodeFrontend>>) -> Handle {
         Handle::new(shared, &Config::new("test", "", "", [""]), Arc::default())
     }
 }

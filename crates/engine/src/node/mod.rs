@@ -23,6 +23,7 @@ pub use group::Group;
 pub use status::{Damage, Status};
 
 use crate::core::action::{Action, AnswerOf};
+use crate::managed::MachineType;
 use crate::types::group::ROOT_GROUP_NAME;
 use crate::types::placement::PlaceCommand;
 use crate::types::{ClusterCommand, ClusterId, Member};
@@ -58,8 +59,8 @@ where
     /// Panics if [`StateMachine::open`] panics during the start. A later panic in the state machine
     /// aborts the process.
     pub async fn start(config: Config) -> Result<Node<M>, StartError> {
-        let member = Arc::new(Handle::start(config).await?);
-        Ok(Node { root: Group::new(member, GroupId::ROOT, ROOT_GROUP_NAME) })
+        let member = Arc::new(Handle::start(MachineType::of::<M>(), config).await?);
+        Ok(Node { root: Group::root_of(member) })
     }
 
     /// Like `start`, but on a simulator's `io`, and with WAL segments of the given size.
@@ -70,8 +71,9 @@ where
         config: Config,
         segment_bytes: u64,
     ) -> Result<Node<M>, StartError> {
-        let member = Arc::new(Handle::start_on(io, config, segment_bytes).await?);
-        Ok(Node { root: Group::new(member, GroupId::ROOT, ROOT_GROUP_NAME) })
+        let member =
+            Arc::new(Handle::start_on(MachineType::of::<M>(), io, config, segment_bytes).await?);
+        Ok(Node { root: Group::root_of(member) })
     }
 
     /// Returns this member's ID.
@@ -151,7 +153,7 @@ where
             // with a linearizable read.
             None => self.find_group(name).await?,
         };
-        let group = Group::new(member.clone(), id, name);
+        let group = self.root.sibling(id, name);
         group.load().await?;
         Ok(group)
     }

@@ -25,7 +25,7 @@ use tracing::{Level, Metadata, span};
 type Machine = InMemory<Blob>;
 
 /// Returns the shared state of a member whose tasks do not run.
-fn shared() -> Arc<Shared<NodeFrontend<Machine>>> {
+fn shared() -> Arc<Shared<NodeFrontend>> {
     let (io, pressure) =
         (tokio_backend::io(tokio::runtime::Handle::current()), Pressure::default());
     Arc::new(Shared::new(
@@ -39,7 +39,7 @@ fn shared() -> Arc<Shared<NodeFrontend<Machine>>> {
 }
 
 /// Takes the actions that are queued for the core.
-fn actions(shared: &Shared<NodeFrontend<Machine>>) -> Vec<Action<Managed<Machine>>> {
+fn actions(shared: &Shared<NodeFrontend>) -> Vec<Action<Managed>> {
     let mut actions = Vec::new();
     shared.core.take(&mut actions);
     actions
@@ -59,7 +59,7 @@ fn the_settings_reach_the_core_and_the_member_is_named_after_its_url() {
     config.replace_after = Duration::from_secs(9);
     config.auto_finalize_upgrade = false;
     let core = CoreConfig::new(ClusterId(1), NodeId(1), Incarnation(1), 1);
-    let boot = config.boot_config::<Machine>(core, Bootstrap::Never);
+    let boot = config.boot_config(MachineType::of::<Machine>(), core, Bootstrap::Never);
     let core = &boot.core;
     assert_eq!((core.name.as_str(), &core.client_urls), (url, &config.client_urls));
     assert_eq!((core.tick_ms, core.election_ms(), core.healthy_ms), (20, 300, 1_500));
@@ -110,7 +110,9 @@ async fn a_member_that_lacks_a_task_exits_with_the_cause() {
         let dir = std::env::temp_dir().join(format!("quorate-node-{}-{name}", std::process::id()));
         let io = Io { tasks: Arc::new(Without(name, io.tasks.clone())), ..io };
         let config = Config::new("test", &dir, &url, [&url]);
-        let member = Handle::<Machine>::start_on(io, config, 64 << 10).await.expect("a start");
+        let member = Handle::start_on(MachineType::of::<Machine>(), io, config, 64 << 10)
+            .await
+            .expect("a start");
         let error = member.exited().await.expect_err(name).to_string();
         let cause = match name {
             "readiness" => "the task readiness has ended",
@@ -125,7 +127,7 @@ async fn a_member_that_lacks_a_task_exits_with_the_cause() {
 async fn a_read_is_retried_three_times_and_only_after_leader_changes() {
     let shared = shared();
     let member = Arc::new(Handle::without_thread(shared.clone()));
-    let group = Group::new(member, GroupId::ROOT, ROOT_GROUP_NAME);
+    let group = Group::<Machine>::root_of(member);
     for (error, attempts) in [(Error::LeaderChanged, 4), (Error::TooManyRequests, 1)] {
         let mut read = pin!(group.read());
         for attempt in 0..attempts {

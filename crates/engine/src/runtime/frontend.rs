@@ -64,6 +64,10 @@ pub enum Observation<'a, M: StateMachine> {
     /// registered for its ID. The member is about to stop. The value is the peer whose rejection
     /// completed the majority.
     DirectoryRefused(NodeId),
+    /// The step that `Frontend::inspect` has announced has ended, with or without a batch.
+    ApplyEnded(GroupId),
+    /// The leader or the placement of this group, or else of any group, may have changed.
+    GroupChanged(Option<GroupId>),
     /// An idle group was evicted from memory.
     Evicted,
     /// The connection to this peer was lost.
@@ -143,10 +147,6 @@ pub trait Frontend: Sized + Send + Sync + 'static {
     /// Runs on the apply worker before it applies a job of the group.
     fn before_apply(shared: &Shared<Self>, applier: &mut Applier<Self::Machine>, group: GroupId) {}
 
-    /// Runs on the same thread once that job has ended, whatever its result.
-    #[doc(hidden)]
-    fn after_apply(shared: &Shared<Self>, group: GroupId) {}
-
     /// Inspects committed entries just before they are applied.
     fn inspect(shared: &Shared<Self>, job: &ApplyJob) {}
 
@@ -156,11 +156,6 @@ pub trait Frontend: Sized + Send + Sync + 'static {
     /// Runs after a batch of the group's applied entries became visible to readers, and the clients
     /// that proposed them were answered.
     fn after_publish(shared: &Shared<Self>, group: GroupId) {}
-
-    /// Runs after a change of the group's leader or role became visible to clients. With `None`, the
-    /// membership or the list of groups has changed instead.
-    #[doc(hidden)]
-    fn after_change(shared: &Shared<Self>, group: Option<GroupId>) {}
 
     /// Spawns the frontend's own tasks. The member's shutdown waits for them to exit.
     fn spawn_tasks(shared: &Arc<Shared<Self>>) -> Vec<TaskHandle> {

@@ -216,7 +216,7 @@ impl<F: Frontend> Router<F> {
             Effect::Root(root) => {
                 self.streams.membership(&root);
                 shared.follow(root);
-                F::after_change(shared, None);
+                F::observe(shared, Observation::GroupChanged(None));
             }
             Effect::Refuse(peer, refusal) => self.streams.refuse(peer, refusal),
             Effect::Publish(batch) => self.execute_all(publish(batch)),

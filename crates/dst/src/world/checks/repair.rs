@@ -6,7 +6,7 @@ use crate::faults::Fault;
 use crate::kit::progress::{REPEATS_MAX, Work};
 use crate::kit::raft::Checked;
 use crate::world::client::CallId;
-use crate::world::live_member::{Live, STORE, WAL_DIR};
+use crate::world::live_member::{STORE, WAL_DIR};
 use crate::world::{Application, World};
 use crate::{broken, ensure, rule};
 use quorate_engine::Error;
@@ -92,7 +92,7 @@ impl<A: Application> World<A> {
         self.stop_process(m);
         self.schedule_restart(m, self.now_us + self.plan.tick_us);
         let slot = &self.slots[m];
-        let config = Live::<A::Machine>::config(&self.plan, &slot.setup, slot.incarnation, 0);
+        let config = self.boot_config(&slot.setup, slot.incarnation, 0);
         let (node, disk): (_, Arc<dyn Disk>) = (slot.node, Arc::new(slot.disk.clone()));
         for it in discard_damaged_entries(&disk, &config, true).into_iter().flatten() {
             self.checkers.safety.on_discard(node, it.first.group, it.first.index)?;

@@ -122,6 +122,7 @@ impl<A: Application> World<A> {
         let mut core = CoreConfig::new(slot.setup.cluster, slot.node, slot.incarnation, 1);
         core.upgrade = slot.setup.binary;
         let mut config = BootConfig::<A::Machine>::new("/data", core, Bootstrap::Never);
+        config.extension = self.app.extension();
         config.wal = WalOptions { segment_bytes: self.plan.segment_bytes, spare_segments: 2 };
         let disk: Arc<dyn Disk> = Arc::new(slot.disk.clone());
         if let Some(after_ops) = cut {

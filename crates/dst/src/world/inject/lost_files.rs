@@ -11,7 +11,7 @@ use crate::coverage::unrecorded;
 use crate::ensure;
 use crate::faults::Fault;
 use crate::kit::raft::{Checked, LogShape};
-use crate::world::live_member::{Live, STORE, WAL_DIR};
+use crate::world::live_member::{STORE, WAL_DIR};
 use crate::world::{Application, World};
 use quorate_engine::apply::meta::GroupMeta;
 use quorate_engine::boot::{boot, init_wal};
@@ -187,7 +187,7 @@ impl<A: Application> World<A> {
         let start = |capacity| {
             disk.kill_process();
             disk.set_capacity(Some(capacity));
-            let config = Live::<A::Machine>::config(&self.plan, &slot.setup, slot.incarnation, 0);
+            let config = self.boot_config(&slot.setup, slot.incarnation, 0);
             boot(Arc::new(disk.clone()), config).err().map(|error| error.to_string())
         };
         disk.sync_dir(Path::new(WAL_DIR)).expect("the copy has no faults");
@@ -220,7 +220,7 @@ impl<A: Application> World<A> {
         let had = logs(&disk).expect("an intact WAL");
         loss.inflict(&disk, rng).expect("the copy has no faults");
         let (before, process) = (contents(&disk), self.processes + 1);
-        let config = Live::<A::Machine>::config(&self.plan, &slot.setup, slot.incarnation, process);
+        let config = self.boot_config(&slot.setup, slot.incarnation, process);
         let refusal = boot(Arc::new(disk.clone()), config).err();
         self.note(|| format!("a copy of {m} has lost its {loss:?}, and is refused: {refusal:?}"));
         ensure!(

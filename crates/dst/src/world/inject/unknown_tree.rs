@@ -7,7 +7,7 @@ use crate::checkers::invariants::is_corrupted;
 use crate::ensure;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
-use crate::world::live_member::{Live, STORE};
+use crate::world::live_member::STORE;
 use crate::world::{Application, World};
 use quorate_engine::StateMachine;
 use quorate_engine::apply::Applier;
@@ -54,7 +54,10 @@ impl<A: Application> World<A> {
         let mut rng = self.plan.stream("unknown-tree-place");
         let m = rng.below(self.slots.len() as u64) as usize;
         let is_intact = self.slots[m].live.is_some() && self.slots[m].damaged.is_none();
-        if !self.plan.on(Fault::UnknownTree) || !is_intact || A::Machine::TREES.contains(&UNKNOWN) {
+        if !self.plan.on(Fault::UnknownTree)
+            || !is_intact
+            || self.live(m).applier().trees().contains(&UNKNOWN)
+        {
             return Ok(());
         }
         // Right after a start, a store of the application's own may be too new for a snapshot.
@@ -97,8 +100,7 @@ impl<A: Application> World<A> {
         }
         drop(store);
         let (slot, process) = (&self.slots[m], self.processes + 1);
-        let (mut live, _) =
-            Live::<A::Machine>::boot(&self.plan, &slot.setup, slot.incarnation, disk, process)?;
+        let (mut live, _) = self.boot_apart(&slot.setup, slot.incarnation, disk, process)?;
         let applier = &mut live.member.state.applier;
         if !is_stored {
             add_by_snapshot(applier, group)?;

@@ -7,7 +7,7 @@
 use crate::checkers::invariants::is_corrupted;
 use crate::faults::Fault;
 use crate::kit::raft::{Checked, LogShape};
-use crate::world::live_member::{Live, STORE};
+use crate::world::live_member::STORE;
 use crate::world::{Application, World};
 use crate::{broken, ensure};
 use quorate_engine::boot::BootError;
@@ -39,8 +39,7 @@ impl<A: Application> World<A> {
         let before = contents(&disk);
         let slot = &self.slots[m];
         let process = self.processes + 1;
-        let booted =
-            Live::<A::Machine>::boot(&self.plan, &slot.setup, slot.incarnation, &disk, process);
+        let booted = self.boot_apart(&slot.setup, slot.incarnation, &disk, process);
         let (ours, theirs) = (slot.setup.cluster, foreign.setup.cluster);
         match booted {
             Err(error @ BootError::OtherCluster { expected, found, .. })
@@ -84,13 +83,7 @@ impl<A: Application> World<A> {
             return Ok(());
         }
         let before = contents(&own);
-        let booted = Live::<A::Machine>::boot(
-            &self.plan,
-            &foreign.setup,
-            foreign.incarnation,
-            &own,
-            process,
-        );
+        let booted = self.boot_apart(&foreign.setup, foreign.incarnation, &own, process);
         let verdict = booted.map(|_| "starts".to_owned());
         ensure!(
             matches!(verdict, Err(BootError::OtherCluster { .. })),
@@ -125,8 +118,7 @@ impl<A: Application> World<A> {
         let before = contents(&disk);
         let slot = &self.slots[m];
         let process = self.processes + 1;
-        let booted =
-            Live::<A::Machine>::boot(&self.plan, &slot.setup, slot.incarnation, &disk, process);
+        let booted = self.boot_apart(&slot.setup, slot.incarnation, &disk, process);
         let (ours, theirs) = (slot.node, self.slots[other].node);
         ensure!(
             matches!(
@@ -165,18 +157,11 @@ impl<A: Application> World<A> {
         now.set_capacity(None);
         let process = self.processes + 1;
         let slot = &self.slots[m];
-        let whole = Live::<A::Machine>::boot(
-            &self.plan,
-            &slot.setup,
-            slot.incarnation,
-            &now.fork(),
-            process,
-        );
+        let whole = self.boot_apart(&slot.setup, slot.incarnation, &now.fork(), process);
         if put_back(&now, &bytes).is_err() {
             return Ok(());
         }
-        let mixed =
-            Live::<A::Machine>::boot(&self.plan, &slot.setup, slot.incarnation, &now, process);
+        let mixed = self.boot_apart(&slot.setup, slot.incarnation, &now, process);
         match (whole, mixed) {
             (Ok((live, whole)), Ok((_, mixed))) => {
                 let catalogue = &live.root().catalogue;

@@ -2,7 +2,6 @@
 
 use super::BackupError;
 use super::format::{Frame, Frames, Manifest, Position};
-use crate::StateMachine;
 use crate::apply::installer::Loading;
 use crate::apply::known_trees;
 use crate::boot::restore::{Destination, Refusal};
@@ -10,7 +9,7 @@ use crate::boot::{BootConfig, Bootstrap, init_store_at, init_wal};
 use crate::extension::CoreHooks;
 use crate::extension::opener::{Opener, Replica, Source};
 use crate::io::Disk;
-use crate::managed::{Managed, Release, Services};
+use crate::managed::{Managed, Services};
 use crate::types::group::ROOT_GROUP_NAME;
 use crate::types::version::ClusterVersion;
 use crate::types::{GroupId, GroupInfo, LogIndex, StorageError, Term};
@@ -120,22 +119,22 @@ impl Backups {
     /// so the indexes and terms that a state machine has stored stay in the past.
     fn start(&self) -> (LogIndex, Term) {
         let positions = || self.parts.values().map(|part| part.position);
-        let index = positions().map(|it| it.index).max().unwrap_or_default();
+        let index = positions().map(|position| position.index).max().unwrap_or_default();
         (index.next(), positions().map(|position| position.term).max().unwrap_or_default().next())
     }
 }
 
 /// Creates the member that `config` describes, with the state in `backups`. `prepare` runs before the
 /// member appears. After an error or a crash the directory holds no member.
-pub fn restore<M: StateMachine>(
+pub fn restore(
     disk: &Arc<dyn Disk>,
-    config: &BootConfig<Managed<M>>,
+    config: &BootConfig<Managed>,
     backups: &Backups,
     prepare: impl FnOnce() -> Result<(), StorageError>,
 ) -> Result<(), BackupError> {
-    let release = config.extension.release.unwrap_or(Release::of::<M>());
+    let machine_type = config.extension.machine_type();
     for Part { position, .. } in backups.parts.values() {
-        release.check(position.group, position.version)?;
+        machine_type.check(position.group, position.version)?;
     }
     let destination = Destination::claim(disk.clone(), &config.data_dir, config.wal_path())
         .map_err(|refusal| match refusal {
@@ -146,9 +145,9 @@ pub fn restore<M: StateMachine>(
     destination.finish(built.and_then(|()| Ok(prepare()?)))
 }
 
-fn build<M: StateMachine>(
+fn build(
     disk: &Arc<dyn Disk>,
-    config: &BootConfig<Managed<M>>,
+    config: &BootConfig<Managed>,
     backups: &Backups,
     path: &Path,
 ) -> Result<(), BackupError> {
@@ -163,8 +162,7 @@ fn build<M: StateMachine>(
     while store.is_raising_format() {
         store.begin_empty_checkpoint().run()?;
     }
-    let opener =
-        <Services as CoreHooks<Managed<M>>>::opener(&config.extension, disk, &config.data_dir)?;
+    let opener = Services::opener(&config.extension, disk, &config.data_dir)?;
     let (mut listed, mut replicas) = (BTreeMap::new(), BTreeMap::new());
     for (group, name, count) in &backups.manifest.groups {
         listed.insert(*group, GroupInfo { name: name.clone(), ..GroupInfo::default() });
@@ -188,19 +186,19 @@ fn build<M: StateMachine>(
 }
 
 /// Loads one group's items, and opens its state machine.
-fn load<M: StateMachine>(
+fn load(
     store: &Store,
-    opener: &dyn Opener<M>,
+    opener: &dyn Opener<Managed>,
     replica: Replica<'_>,
     mut frames: Frames,
-) -> Result<M, BackupError> {
+) -> Result<Managed, BackupError> {
     let (group, index) = (replica.group, replica.applied);
     let mut loading = Loading::new(opener, group, SnapshotMeta { index, ..Default::default() })?;
     while let Frame::Items(items) = frames.read()? {
         items.into_iter().try_for_each(|item| loading.push(store, group, item))?;
     }
-    let mut trees = loading.finish(store, group, M::TREES.iter().copied())?.trees;
-    let known = M::TREES.iter().filter_map(|kind| trees.remove(kind)).collect();
+    let mut trees = loading.finish(store, group, opener.trees().iter().copied())?.trees;
+    let known = opener.trees().iter().filter_map(|kind| trees.remove(kind)).collect();
     if let Some(kind) = trees.keys().next() {
         let reason = format!("this state machine has no place for its data of kind {}", kind.0);
         return Err(frames.invalid(reason));

@@ -1,7 +1,6 @@
 //! Writes a backup, one pinned group at a time.
 
 use super::format::{Frame, Frames, Manifest, Position};
-use crate::StateMachine;
 use crate::apply::Applier;
 use crate::apply::records::RecordStream;
 use crate::apply::snapshots::{Pin, read_chunk};
@@ -23,8 +22,8 @@ pub struct Pinned {
 impl Pinned {
     /// Pins the group's current state. Returns `None` if the replica is missing, damaged or still
     /// replaying its log.
-    pub fn of<M: StateMachine>(
-        applier: &mut Applier<Managed<M>>,
+    pub fn of(
+        applier: &mut Applier<Managed>,
         group: GroupId,
     ) -> Result<Option<Pinned>, StorageError> {
         let Some(mut pin) = applier.pin(group)? else { return Ok(None) };
@@ -45,9 +44,9 @@ impl std::fmt::Debug for PinJob {
 }
 
 impl PinJob {
-    pub(in crate::managed) fn run<M: StateMachine>(
+    pub(in crate::managed) fn run(
         self,
-        applier: &mut Applier<Managed<M>>,
+        applier: &mut Applier<Managed>,
     ) -> Result<GroupId, StorageError> {
         self.1(Pinned::of(applier, self.0)?);
         Ok(self.0)

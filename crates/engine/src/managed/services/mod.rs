@@ -6,10 +6,12 @@ mod versions;
 pub use versions::Versions;
 
 use super::backup::PinJob;
-use super::opener::{ManagedOpener, Release, Settings};
+use super::opener::{ManagedOpener, Settings};
 use super::timers::{Clock, Summary, Timers};
-use super::{Command, GroupStatus, Managed, Operation, Reply, RequestError, Stamp, status};
-use crate::StateMachine;
+use super::{
+    AnyReply, Command, GroupStatus, MachineType, Managed, Operation, Reply, RequestError, Stamp,
+    status,
+};
 use crate::apply::{AppliedBatch, Applier, BatchBuilder, Outcome};
 use crate::codec::{DecodeError, Reader};
 use crate::core::action::{AnswerOf, Token};
@@ -89,7 +91,7 @@ impl Message {
 /// The state of the services in the core.
 #[derive(Debug)]
 pub struct Services {
-    pub(super) release: Release,
+    pub(super) machine_type: &'static MachineType,
     /// The root group's application version.
     active: u32,
     rounds: Vec<Round>,
@@ -116,50 +118,64 @@ impl Services {
 
     /// Returns the version of a group that has applied the entry `applied`.
     pub(super) fn version(&self, group: GroupId, applied: LogIndex) -> u32 {
-        let unlisted = if applied > BOOT_INDEX { self.release.newest } else { 1 };
+        let unlisted = if applied > BOOT_INDEX { self.machine_type.version } else { 1 };
         self.timers.version(group).unwrap_or(unlisted)
+    }
+
+    /// Returns the application version that `operation` needs and the bytes that it adds to the store,
+    /// or `None` if this binary cannot decode it.
+    fn inspect(&self, operation: &Operation) -> Option<(u32, u64)> {
+        let Some(command) = operation.command() else {
+            return Some((1, if operation.uses_session() { SESSION_BYTES } else { 0 }));
+        };
+        let info = (self.machine_type.inspect)(command)?;
+        Some((info.version, if info.frees_space { 0 } else { command.len().max(1) as u64 }))
     }
 }
 
-impl<M: StateMachine> Managed<M> {
-    /// Returns whether every command needs the time. A store of the application's own does not, but
-    /// the stamp keeps such a machine from running before cluster version 3.
-    pub(crate) const ALWAYS_STAMPS: bool = M::USES_TIME || M::RESTORE.is_some();
+/// What an operation needs of the cluster.
+#[derive(Clone, Copy)]
+pub(crate) struct Needs {
+    /// The application version that must be active.
+    pub version: u32,
+    /// Whether it carries the time, which needs cluster version 3.
+    pub has_time: bool,
+}
 
-    /// Returns the application version that must be active for `operation`.
-    pub fn needed_version(operation: &Operation<M::Command>) -> u32 {
-        let uses_session = !matches!(operation, Operation::Apply(_) | Operation::Advance);
-        let sessions = M::SESSIONS.0.filter(|_| uses_session).map_or(1, |codec| codec.since);
-        operation.command().map_or(1, M::command_version).max(sessions)
+impl Needs {
+    pub fn of(machine_type: &MachineType, operation: &Operation, command_version: u32) -> Needs {
+        let sessions = if operation.uses_session() { machine_type.sessions_version() } else { 1 };
+        Needs {
+            version: command_version.max(sessions).max(machine_type.oldest_version),
+            has_time: machine_type.always_stamps() || !matches!(operation, Operation::Apply(_)),
+        }
     }
 }
 
 /// Returns the stamp for a command that is proposed now.
-fn stamp<M: StateMachine>(core: &mut Core<Managed<M>>, has_time: bool) -> Stamp {
+fn stamp(core: &mut Core<Managed>, has_time: bool) -> Stamp {
     let core_ms = core.now_ms();
     let time_ms = if has_time { core.extension.now_ms(core_ms) } else { 0 };
     Stamp { version: core.extension.active, time_ms, reclaims: false }
 }
 
 /// Checks and stamps a client's command. Returns the bytes that it adds to the store.
-fn admit<M: StateMachine>(
-    core: &mut Core<Managed<M>>,
+fn admit(
+    core: &mut Core<Managed>,
     group: GroupId,
-    command: &mut Command<M::Command>,
+    command: &mut Command,
 ) -> Result<u64, RequestError> {
     core.check_open(group)?;
-    let (operation, Services { release, active, .. }) = (&command.operation, &core.extension);
-    let is_plain = matches!(operation, Operation::Apply(_));
-    if !is_plain && !matches!(operation, Operation::Advance) && M::SESSIONS.0.is_none() {
+    let (operation, Services { machine_type, active, .. }) = (&command.operation, &core.extension);
+    if operation.uses_session() && machine_type.sessions.is_none() {
         return Err(RequestError::SessionsOff);
     }
-    let needed = Managed::<M>::needed_version(operation).max(release.oldest);
+    let (version, growth) = core.extension.inspect(operation).ok_or(Error::UndecodableCommand)?;
+    let Needs { version: needed, has_time } = Needs::of(machine_type, operation, version);
     if needed > *active {
         probe("managed/newer-command-refused");
         return Err(RequestError::VersionNotActive { needed, active: *active });
     }
-    let has_time = !is_plain || release.uses_time || M::RESTORE.is_some();
-    let growth = <Services as ApplyHooks<Managed<M>>>::growth(command);
     core.check_space(group, growth)?;
     command.stamp = stamp(core, has_time);
     command.stamp.reclaims =
@@ -167,13 +183,13 @@ fn admit<M: StateMachine>(
     Ok(growth)
 }
 
-fn leader_of<M: StateMachine>(core: &Core<Managed<M>>, group: GroupId) -> NodeId {
+fn leader_of(core: &Core<Managed>, group: GroupId) -> NodeId {
     core.soft(group).map_or(NodeId::NONE, |soft| soft.leader)
 }
 
 /// Fails the commands in sessions whose leader has been replaced. They are probably lost, and their
 /// clients can retry safely, so they need not wait for the timeout.
-fn fail_orphaned_commands<M: StateMachine>(core: &mut Core<Managed<M>>) {
+fn fail_orphaned_commands(core: &mut Core<Managed>) {
     let mut commands = std::mem::take(&mut core.extension.in_sessions);
     commands.retain_mut(|(token, group, sent_to)| {
         let leader = leader_of(core, *group);
@@ -191,7 +207,7 @@ fn fail_orphaned_commands<M: StateMachine>(core: &mut Core<Managed<M>>) {
 }
 
 /// Proposes an entry in each group that this member leads and that needs one.
-fn advance_due_groups<M: StateMachine>(core: &mut Core<Managed<M>>) {
+fn advance_due_groups(core: &mut Core<Managed>) {
     if core.root().version < ClusterVersion::V3 || core.is_leaving() {
         return;
     }
@@ -211,7 +227,7 @@ fn advance_due_groups<M: StateMachine>(core: &mut Core<Managed<M>>) {
     }
 }
 
-impl<M: StateMachine> CoreHooks<Managed<M>> for Services {
+impl CoreHooks<Managed> for Services {
     type Config = Settings;
     type Action = Request;
     type Query = Infallible;
@@ -222,7 +238,7 @@ impl<M: StateMachine> CoreHooks<Managed<M>> for Services {
 
     fn new(settings: Settings, _: &CoreConfig) -> Services {
         Services {
-            release: settings.release.unwrap_or(Release::of::<M>()),
+            machine_type: settings.machine_type(),
             active: 1,
             rounds: Vec::new(),
             in_sessions: Vec::new(),
@@ -236,8 +252,8 @@ impl<M: StateMachine> CoreHooks<Managed<M>> for Services {
         settings: &Settings,
         disk: &Arc<dyn Disk>,
         data_dir: &Path,
-    ) -> Result<Arc<dyn Opener<Managed<M>>>, StorageError> {
-        Ok(Arc::new(ManagedOpener::new::<M>(settings, disk, data_dir)?))
+    ) -> Result<Arc<dyn Opener<Managed>>, StorageError> {
+        Ok(Arc::new(ManagedOpener::new(settings, disk, data_dir)?))
     }
 
     fn evict_group((): &()) -> Option<()> {
@@ -246,25 +262,25 @@ impl<M: StateMachine> CoreHooks<Managed<M>> for Services {
 
     fn load_group((): &(), _: bool) {}
 
-    fn submit(
-        core: &mut Core<Managed<M>>,
-        group: GroupId,
-        token: Token,
-        mut command: Command<M::Command>,
-    ) {
+    fn submit(core: &mut Core<Managed>, group: GroupId, token: Token, mut command: Command) {
         match admit(core, group, &mut command) {
             Ok(growth) => {
-                if !matches!(command.operation, Operation::Apply(_) | Operation::Advance) {
+                if command.operation.uses_session() {
                     let leader = leader_of(core, group);
                     core.extension.in_sessions.push((token, group, leader));
                 }
-                core.propose(group, token, &command, Admission { growth, ..Admission::default() })
+                core.propose(
+                    group,
+                    token,
+                    &command,
+                    Admission { growth, is_decodable: true, ..Admission::default() },
+                )
             }
             Err(error) => core.respond(token, Err(error)),
         }
     }
 
-    fn on_action(core: &mut Core<Managed<M>>, request: Request) {
+    fn on_action(core: &mut Core<Managed>, request: Request) {
         match request {
             Request::SetClock(offset_ms) => core.extension.clock.wall_offset_ms = offset_ms,
             Request::Versions { token, activate } => versions::begin(core, token, activate),
@@ -275,14 +291,20 @@ impl<M: StateMachine> CoreHooks<Managed<M>> for Services {
         }
     }
 
-    fn on_undecodable(core: &mut Core<Managed<M>>, from: NodeId, id: RequestId) {
+    fn checked_growth(&self, command: &Command) -> Option<u64> {
+        let growth = self.inspect(&command.operation).map(|(_, growth)| growth);
+        // Applying a newer command stops this member, with an error that names the versions.
+        growth.or((command.stamp.version > self.machine_type.version).then_some(0))
+    }
+
+    fn on_undecodable(core: &mut Core<Managed>, from: NodeId, id: RequestId) {
         core.send_extension(from, Message::Undecodable(id).encode());
     }
 
-    fn on_message(core: &mut Core<Managed<M>>, from: NodeId, message: &Bytes) {
+    fn on_message(core: &mut Core<Managed>, from: NodeId, message: &Bytes) {
         match Message::decode(message) {
             Some(Message::AskVersion(id)) => {
-                let version = Message::Version(id, core.extension.release.newest);
+                let version = Message::Version(id, core.extension.machine_type.version);
                 core.send_extension(from, version.encode());
             }
             Some(Message::Version(id, version)) if id == core.request_id(id.seq) => {
@@ -297,16 +319,16 @@ impl<M: StateMachine> CoreHooks<Managed<M>> for Services {
         }
     }
 
-    fn on_tick(core: &mut Core<Managed<M>>) {
+    fn on_tick(core: &mut Core<Managed>) {
         versions::review(core, true);
         fail_orphaned_commands(core);
         advance_due_groups(core);
     }
 
-    fn on_changes(core: &mut Core<Managed<M>>, group: GroupId, summary: Summary, _: bool) {
-        let Services { release, active, clock, timers, .. } = &mut core.extension;
+    fn on_changes(core: &mut Core<Managed>, group: GroupId, summary: Summary, _: bool) {
+        let Services { machine_type, active, clock, timers, .. } = &mut core.extension;
         clock.observe(summary.time_ms);
-        timers.update(group, summary, release.newest);
+        timers.update(group, summary, machine_type.version);
         if group == GroupId::ROOT && summary.version > *active {
             *active = summary.version;
             timers.review();
@@ -314,25 +336,25 @@ impl<M: StateMachine> CoreHooks<Managed<M>> for Services {
     }
 }
 
-impl<M: StateMachine> ApplyHooks<Managed<M>> for Services {
+impl ApplyHooks<Managed> for Services {
     /// `None` for an operation without a command of the application.
-    type Response = Option<M::Reply>;
+    type Response = Option<AnyReply>;
     type Error = RequestError;
     type Changes = Summary;
     type Job = PinJob;
     type Effect = Infallible;
 
-    fn encode(id: RequestId, command: &Command<M::Command>) -> Bytes {
-        command.encode::<M>(id)
+    fn encode(id: RequestId, command: &Command) -> Bytes {
+        command.encode(id)
     }
 
-    fn decode(bytes: &Bytes) -> Result<Proposal<Command<M::Command>>, DecodeError> {
-        Command::decode::<M>(bytes, M::VERSION)
+    fn decode(bytes: &Bytes) -> Result<Proposal<Command>, DecodeError> {
+        Command::decode(bytes)
     }
 
     fn collect(
-        reply: Reply<M::Reply>,
-        _: &mut BatchBuilder<Managed<M>>,
+        reply: Reply<AnyReply>,
+        _: &mut BatchBuilder<Managed>,
     ) -> Result<Outcome<Self::Response>, RequestError> {
         match reply {
             Reply::Applied(reply) => Ok(Outcome::Reply(Some(reply))),
@@ -343,55 +365,48 @@ impl<M: StateMachine> ApplyHooks<Managed<M>> for Services {
     }
 
     fn run_job(
-        applier: &mut Applier<Managed<M>>,
+        applier: &mut Applier<Managed>,
         job: PinJob,
-    ) -> Result<Effect<Managed<M>>, StorageError> {
+    ) -> Result<Effect<Managed>, StorageError> {
         job.run(applier).map(Effect::Wake)
     }
 
-    fn min_version(command: &Command<M::Command>) -> ClusterVersion {
+    fn min_version(command: &Command) -> ClusterVersion {
         if command.is_plain() { ClusterVersion::V1 } else { ClusterVersion::V3 }
     }
 
-    fn growth(command: &Command<M::Command>) -> u64 {
-        match &command.operation {
-            Operation::OpenSession { .. } => SESSION_BYTES,
-            other => other.command().map_or(0, M::Extension::growth),
-        }
-    }
-
-    fn on_cluster_version(machine: &mut Managed<M>, version: ClusterVersion) {
+    fn on_cluster_version(machine: &mut Managed, version: ClusterVersion) {
         if let Some(backing) = machine.backing_mut().filter(|_| version >= ClusterVersion::V3) {
             backing.allow_journal();
         }
     }
 
-    fn data_version(machine: &Managed<M>) -> ClusterVersion {
+    fn data_version(machine: &Managed) -> ClusterVersion {
         machine.data_version()
     }
 
-    fn on_applied(machine: &mut Managed<M>, index: LogIndex) -> Result<(), StorageError> {
+    fn on_applied(machine: &mut Managed, index: LogIndex) -> Result<(), StorageError> {
         machine.end_batch(index)
     }
 
-    fn stored_index(machine: &Managed<M>) -> LogIndex {
+    fn stored_index(machine: &Managed) -> LogIndex {
         machine.opened_at()
     }
 
-    fn snapshot_records(machine: &mut Managed<M>) -> Result<Option<RecordSource>, StorageError> {
+    fn snapshot_records(machine: &mut Managed) -> Result<Option<RecordSource>, StorageError> {
         machine.backing_mut().map_or(Ok(None), |backing| backing.records())
     }
 
-    fn end_batch(machine: &Managed<M>, _: LogIndex, batch: &mut AppliedBatch<Managed<M>>) {
+    fn end_batch(machine: &Managed, _: LogIndex, batch: &mut AppliedBatch<Managed>) {
         batch.changes = machine.summary();
     }
 
-    fn is_flushed(machine: &Managed<M>) -> bool {
+    fn is_flushed(machine: &Managed) -> bool {
         machine.is_flushed()
     }
 
     /// A store stays open, because views that the application still holds may keep it locked.
-    fn may_evict(_: &Managed<M>) -> bool {
-        M::RESTORE.is_none()
+    fn may_evict(machine: &Managed) -> bool {
+        machine.machine_type.restore.is_none()
     }
 }

@@ -5,7 +5,6 @@
 //! and the activation stops at the log entry, with `VersionError::BinaryTooOld`.
 
 use super::{Answer, Message};
-use crate::StateMachine;
 use crate::core::action::{AnswerOf, Token};
 use crate::core::{Admission, Core};
 use crate::managed::{Command, Managed, Operation, RequestError, Stamp};
@@ -40,30 +39,21 @@ pub(super) struct Round {
     answers: BTreeMap<NodeId, u32>,
 }
 
-pub(super) fn begin<M: StateMachine>(
-    core: &mut Core<Managed<M>>,
-    token: Token,
-    activate: Option<u32>,
-) {
+pub(super) fn begin(core: &mut Core<Managed>, token: Token, activate: Option<u32>) {
     let is_full = core.extension.rounds.len() >= ROUNDS_MAX;
     let checked =
         if is_full { Err(Error::TooManyRequests) } else { core.check_open(GroupId::ROOT) };
     if let Err(error) = checked {
         return core.respond(token, Err(error.into()));
     }
-    let answers = [(core.config().node, core.extension.release.newest)].into();
+    let answers = [(core.config().node, core.extension.machine_type.version)].into();
     let deadline_ms = core.now_ms() + 2 * core.config().election_ms();
     core.extension.rounds.push(Round { token, activate, deadline_ms, answers });
     review(core, true);
 }
 
 /// Records a member's answer to this process's request `token`.
-pub(super) fn answered<M: StateMachine>(
-    core: &mut Core<Managed<M>>,
-    from: NodeId,
-    token: u64,
-    version: u32,
-) {
+pub(super) fn answered(core: &mut Core<Managed>, from: NodeId, token: u64, version: u32) {
     for round in core.extension.rounds.iter_mut().filter(|round| round.token.0 == token) {
         round.answers.insert(from, version);
     }
@@ -71,7 +61,7 @@ pub(super) fn answered<M: StateMachine>(
 }
 
 /// Ends the rounds that are complete or late. With `asks`, the others ask the silent members again.
-pub(super) fn review<M: StateMachine>(core: &mut Core<Managed<M>>, asks: bool) {
+pub(super) fn review(core: &mut Core<Managed>, asks: bool) {
     for round in std::mem::take(&mut core.extension.rounds) {
         let versions = tally(core, &round);
         let silent = versions.members.iter().filter(|(_, version)| version.is_none());
@@ -91,7 +81,7 @@ pub(super) fn review<M: StateMachine>(core: &mut Core<Managed<M>>, asks: bool) {
     }
 }
 
-fn tally<M: StateMachine>(core: &Core<Managed<M>>, round: &Round) -> Versions {
+fn tally(core: &Core<Managed>, round: &Round) -> Versions {
     let peers = core.upgrade_status().members;
     let started = core.root().members.values().filter(|member| {
         member.incarnation.is_some()
@@ -104,20 +94,16 @@ fn tally<M: StateMachine>(core: &Core<Managed<M>>, round: &Round) -> Versions {
     Versions { active, supported, members }
 }
 
-fn activate<M: StateMachine>(
-    core: &mut Core<Managed<M>>,
-    token: Token,
-    version: u32,
-    found: &Versions,
-) {
+fn activate(core: &mut Core<Managed>, token: Token, version: u32, found: &Versions) {
     let refuse = |reason: String| Err(RequestError::VersionRefused { version, reason });
-    let behind = found.members.iter().filter(|(_, it)| **it < Some(version)).map(|(id, it)| {
-        let name = core.root().names_of(&[*id].into());
-        match it {
-            Some(newest) => format!("{name} supports only version {newest}"),
-            None => format!("{name} does not answer"),
-        }
-    });
+    let behind =
+        found.members.iter().filter(|(_, newest)| **newest < Some(version)).map(|(id, newest)| {
+            let name = core.root().names_of(&[*id].into());
+            match newest {
+                Some(newest) => format!("{name} supports only version {newest}"),
+                None => format!("{name} does not answer"),
+            }
+        });
     let behind: Vec<String> = behind.collect();
     let answer = if version == found.active {
         Ok(AnswerOf::Extension(Answer::Done))
@@ -126,7 +112,7 @@ fn activate<M: StateMachine>(
     } else if !behind.is_empty() {
         probe("managed/activation-refused");
         refuse(behind.join(", "))
-    } else if !(core.extension.release.oldest..=core.extension.release.newest).contains(&version) {
+    } else if core.extension.machine_type.check(GroupId::ROOT, version).is_err() {
         refuse("this member's binary does not support it".to_string())
     } else if let Err(error) = core.check_open(GroupId::ROOT) {
         Err(error.into())

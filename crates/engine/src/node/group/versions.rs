@@ -1,7 +1,7 @@
 //! The application's versions.
 
 use crate::core::action::{Action, AnswerOf};
-use crate::managed::{Answer, Managed, Operation, Request, RequestError, Versions};
+use crate::managed::{Answer, Needs, Operation, Request, RequestError, Versions};
 use crate::node::{Group, Node};
 use crate::types::version::ClusterVersion;
 use crate::{GroupId, StateMachine};
@@ -101,7 +101,7 @@ impl<M: StateMachine> Group<M> {
             // Another member may have activated the version a moment ago.
             self.root().barrier().await?;
         }
-        if needs.stamp || active > 1 {
+        if needs.has_time || active > 1 {
             self.wait_for_cluster_version().await?;
         }
         Ok(())
@@ -112,25 +112,9 @@ impl<M: StateMachine> Group<M> {
         if version < M::VERSION && self.id() != GroupId::ROOT {
             self.root().barrier().await?;
             if self.root_version().0 > version {
-                self.submit(Operation::Advance).await?;
+                self.submit(Operation::Advance, 1).await?;
             }
         }
         Ok(())
-    }
-}
-
-/// What an operation needs of the cluster.
-#[derive(Clone, Copy)]
-pub(crate) struct Needs {
-    version: u32,
-    stamp: bool,
-}
-
-impl Needs {
-    /// Returns `None` if any cluster accepts `operation`.
-    pub fn of<M: StateMachine>(operation: &Operation<M::Command>) -> Option<Needs> {
-        let stamp = Managed::<M>::ALWAYS_STAMPS || !matches!(operation, Operation::Apply(_));
-        let version = Managed::<M>::needed_version(operation).max(M::OLDEST_VERSION);
-        (stamp || M::VERSION > 1).then_some(Needs { version, stamp })
     }
 }

@@ -105,7 +105,9 @@ impl<M: StateMachine> Commands<M> {
         // A group that is being repaired has an empty view.
         let known = &entries[..entries.partition_point(|entry| entry.index <= view.index())];
         let last = known.last().ok_or(Error::Damaged)?.index;
-        self.ready.extend(view.applied_commands::<M>(known)?);
+        let decode = |(index, command): (_, bytes::Bytes)| Some((index, (group.decode)(&command)?));
+        let commands: Option<_> = view.applied_commands(known)?.into_iter().map(decode).collect();
+        self.ready = commands.ok_or(Error::UndecodableCommand)?;
         self.read = last;
         Ok(())
     }

@@ -139,7 +139,7 @@ impl<F: Frontend> ApplyThread<F> {
             effects = self.stop_on_error(&mut common.worker, ended)?;
         }
         if let Some(group) = applying {
-            F::after_apply(&self.router.shared, group);
+            F::observe(&self.router.shared, Observation::ApplyEnded(group));
         }
         self.publish(common, effects, began);
         Some(())

@@ -198,7 +198,9 @@ impl<F: Frontend> CoreTask<F> {
             }
             shown.term.store(soft.term.0, Ordering::Release);
         });
-        roles.iter().for_each(|soft| F::after_change(shared, Some(soft.group)));
+        roles
+            .iter()
+            .for_each(|soft| F::observe(shared, Observation::GroupChanged(Some(soft.group))));
         shared.update_statuses(stepped.iter().map(|it| (*it.0, it)), |shown, (group, stepped)| {
             shown.commit.store(stepped.commit.0, Ordering::Relaxed);
             // The `alone` flag says that this member is the group's only replica, and lets reads

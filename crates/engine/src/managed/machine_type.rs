@@ -1,0 +1,183 @@
+//! An application's state machine behind function pointers and trait objects.
+//!
+//! The engine and the simulator are therefore compiled once, not for each application. Commands
+//! travel encoded, and `Group` restores the types of replies and views.
+
+use super::VersionError;
+use crate::apply::known_trees::SERVICES_TREE;
+use crate::backing::{Backing, Restore};
+use crate::codec::proposal::decode_serde;
+use crate::context::OpenContext;
+use crate::types::{GroupId, StorageError};
+use crate::{ApplyContext, StateMachine};
+use quorate_storage::btree::{Tree, TreeKind};
+use serde::de::DeserializeOwned;
+use std::any::Any;
+use std::fmt::Debug;
+use std::marker::PhantomData;
+use std::sync::Arc;
+
+pub type AnyReply = Box<dyn Any + Send>;
+pub type AnyView = Arc<dyn Any + Send + Sync>;
+type Open = fn(&OpenContext, Vec<Tree>) -> Result<Box<dyn AnyMachine>, StorageError>;
+
+/// The constants and static methods of a `StateMachine`.
+#[derive(Clone, Copy, Debug)]
+pub struct MachineType {
+    pub oldest_version: u32,
+    pub version: u32,
+    pub uses_time: bool,
+    pub own_trees: &'static [TreeKind],
+    /// `own_trees` and the services tree.
+    pub trees: &'static [TreeKind],
+    pub restore: Option<Restore>,
+    pub(super) sessions: Option<AnyReplyCodec>,
+    pub(super) open: Open,
+    /// Returns `None` if the command cannot be decoded.
+    pub(super) inspect: fn(&[u8]) -> Option<CommandInfo>,
+}
+
+/// See `sessions::ReplyCodec`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct AnyReplyCodec {
+    pub since: u32,
+    pub encode: fn(&AnyReply) -> Option<Vec<u8>>,
+    pub decode: fn(&[u8]) -> Option<AnyReply>,
+}
+
+/// What the core needs to know about a command.
+pub(super) struct CommandInfo {
+    pub version: u32,
+    pub frees_space: bool,
+}
+
+impl MachineType {
+    pub fn of<M: StateMachine<Command: DeserializeOwned>>() -> &'static MachineType {
+        &const { MachineType::new::<M>() }
+    }
+
+    const fn new<M: StateMachine<Command: DeserializeOwned>>() -> MachineType {
+        let (kinds, count) = Trees::<M>::KINDS;
+        MachineType {
+            oldest_version: M::OLDEST_VERSION,
+            version: M::VERSION,
+            uses_time: M::USES_TIME,
+            own_trees: M::TREES,
+            trees: kinds.split_at(*count).0,
+            restore: M::RESTORE,
+            sessions: match M::SESSIONS.0 {
+                None => None,
+                Some(codec) => Some(AnyReplyCodec {
+                    since: codec.since,
+                    encode: |reply| (M::SESSIONS.0?.encode)(reply.downcast_ref()?),
+                    decode: |bytes| Some(Box::new((M::SESSIONS.0?.decode)(bytes)?)),
+                }),
+            },
+            open: |context, trees| Ok(Box::new(Erased(M::open_with(context, trees)?))),
+            inspect: |bytes| {
+                let command = decode_serde(bytes)?;
+                Some(CommandInfo {
+                    version: M::command_version(&command),
+                    frees_space: M::frees_space(&command),
+                })
+            },
+        }
+    }
+
+    /// Returns whether every command needs the time. A store of the application's own does not, but
+    /// the stamp keeps such a machine from running before cluster version 3.
+    pub fn always_stamps(&self) -> bool {
+        self.uses_time || self.restore.is_some()
+    }
+
+    /// Returns the application version from which sessions may be used.
+    pub fn sessions_version(&self) -> u32 {
+        self.sessions.map_or(1, |codec| codec.since)
+    }
+
+    /// Checks that this binary can run `group` at `version`.
+    pub(super) fn check(&self, group: GroupId, version: u32) -> Result<(), VersionError> {
+        if version > self.version {
+            return Err(VersionError::BinaryTooOld { group, version, newest: self.version });
+        }
+        if version < self.oldest_version {
+            return Err(VersionError::BinaryTooNew { group, version, oldest: self.oldest_version });
+        }
+        Ok(())
+    }
+}
+
+struct Trees<M>(PhantomData<M>);
+
+impl<M: StateMachine> Trees<M> {
+    /// `M::TREES` and the services tree, and their number.
+    const KINDS: &'static ([TreeKind; 256], usize) = &{
+        assert!(
+            1 <= M::OLDEST_VERSION && M::OLDEST_VERSION <= M::VERSION,
+            "`OLDEST_VERSION` must be between 1 and `VERSION`"
+        );
+        let (mut kinds, mut at, mut is_taken) = ([SERVICES_TREE; 256], 0, false);
+        while at < M::TREES.len() {
+            kinds[at] = M::TREES[at];
+            is_taken |= kinds[at].0 == SERVICES_TREE.0;
+            at += 1;
+        }
+        assert!(
+            !is_taken || M::VERSION == 1 && !M::USES_TIME && M::SESSIONS.0.is_none(),
+            "versions, time and sessions need tree 254, so `TREES` must not list it"
+        );
+        (kinds, if is_taken { at } else { at + 1 })
+    };
+}
+
+/// The methods of a `StateMachine`.
+pub(super) trait AnyMachine: Debug + Send {
+    /// Returns `None` if the command cannot be decoded.
+    fn apply(&mut self, command: &[u8], at: ApplyContext)
+    -> Option<Result<AnyReply, StorageError>>;
+    fn view(&self) -> AnyView;
+    fn trees(&mut self) -> Vec<&mut Tree>;
+    fn flush(&mut self) -> Result<(), StorageError>;
+    fn state_hash(&self) -> u64;
+    fn migrate(&mut self, version: u32) -> Result<(), StorageError>;
+    fn advance(&mut self, now_ms: u64) -> Result<(), StorageError>;
+    fn deadline(&self) -> Option<u64>;
+    fn backing(&mut self) -> Option<&mut dyn Backing>;
+}
+
+#[derive(Debug)]
+struct Erased<M>(M);
+
+impl<M: StateMachine<Command: DeserializeOwned>> AnyMachine for Erased<M> {
+    fn apply(
+        &mut self,
+        command: &[u8],
+        at: ApplyContext,
+    ) -> Option<Result<AnyReply, StorageError>> {
+        Some(self.0.apply(decode_serde(command)?, at).map(|reply| Box::new(reply) as AnyReply))
+    }
+    fn view(&self) -> AnyView {
+        Arc::new(self.0.view())
+    }
+    fn trees(&mut self) -> Vec<&mut Tree> {
+        self.0.trees()
+    }
+    fn flush(&mut self) -> Result<(), StorageError> {
+        self.0.flush()
+    }
+    fn state_hash(&self) -> u64 {
+        self.0.state_hash()
+    }
+    fn migrate(&mut self, version: u32) -> Result<(), StorageError> {
+        self.0.migrate(version)
+    }
+    fn advance(&mut self, now_ms: u64) -> Result<(), StorageError> {
+        self.0.advance(now_ms)
+    }
+    fn deadline(&self) -> Option<u64> {
+        self.0.deadline()
+    }
+    fn backing(&mut self) -> Option<&mut dyn Backing> {
+        self.0.backing()
+    }
+}
