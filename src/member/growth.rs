@@ -168,7 +168,7 @@ impl NodeHandle {
         let (view, mut sum) = (self.view(), (0_u64, 0_u64));
         let measured = self.run_in_slices(move || {
             let Some(key) = keys.pop() else {
-                return Some(view.would_share_long_prefix(&long).map(|it| (sum, it)));
+                return Some(view.would_share_long_prefix(&long).map(|shares| (sum, shares)));
             };
             let add = |(stored, whole)| sum = (sum.0 + stored, sum.1.saturating_add(whole));
             view.version_bytes(key).map(add).err().map(Err)
@@ -212,6 +212,6 @@ pub fn admits_rewrites(
     quota_bytes: u64,
 ) -> Result<bool, quorate_kv::types::StorageError> {
     let sizes =
-        rewritten_keys(command).into_iter().map(|key| view.version_bytes(key).map(|it| it.0));
+        rewritten_keys(command).into_iter().map(|key| view.version_bytes(key).map(|sizes| sizes.0));
     Ok(can_rewrite(sizes.sum::<Result<u64, _>>()?, view, pressure, [quota_bytes, 0]))
 }

@@ -183,7 +183,7 @@ impl NodeHandle {
     /// Runs forever, and delivers queued wake-ups to the requests and watch streams on this
     /// handle's thread. Panics unless the handle comes from `with_wake_queue`.
     pub async fn run_wake_queue(&self) {
-        wake_queue::attend(
+        wake_queue::deliver_wakeups(
             self.wake_queue.as_ref().expect("the handle comes from `with_wake_queue`"),
         )
         .await;

@@ -39,7 +39,7 @@ fn access_of(request: pb::MigrationStartRequest) -> Result<Access, Status> {
     let pb::MigrationStartRequest { mut endpoints, user, password, ca, certificate, key, .. } =
         request;
     let keyspace =
-        Some(request.source_keyspace).filter(|it| it != DEFAULT_KEYSPACE).unwrap_or_default();
+        Some(request.source_keyspace).filter(|name| name != DEFAULT_KEYSPACE).unwrap_or_default();
     let mut seen = std::collections::BTreeSet::new();
     endpoints.retain(|endpoint| seen.insert(endpoint.clone()));
     let is_default = ["", DEFAULT_KEYSPACE].contains(&request.keyspace.as_str());
@@ -107,7 +107,8 @@ pub(crate) async fn check(
         check_limits(root, link).await.map_err(at)?;
         answering.push(status.header.unwrap_or_default().member_id);
         found.bytes = found.bytes.max(status.db_size_in_use.max(0) as u64);
-        (found.version, quota_bytes) = (status.version, status.db_size_quota.max(0) as u64);
+        found.version = status.version;
+        quota_bytes = status.db_size_quota.max(0) as u64;
     }
     let failed = |status: Status| refuse(format!("{}: {}", link.endpoint, describe(&status)));
     if link.source.protocol == Protocol::Native && !has_all_keyspaces {

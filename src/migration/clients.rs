@@ -133,9 +133,9 @@ fn activity(pages: Vec<String>) -> Option<Activity> {
         };
         let requests = "etcd_server_client_requests_total";
         Series::named(&page, requests).next()?;
-        let keep_alives = |name| sum(name, "grpc_method", |it| it == "LeaseKeepAlive");
+        let keep_alives = |name| sum(name, "grpc_method", |method| method == "LeaseKeepAlive");
         samples.push([
-            sum(requests, "client_api_version", |it| it != FOLLOWER) as u64,
+            sum(requests, "client_api_version", |version| version != FOLLOWER) as u64,
             sum("etcd_debugging_mvcc_watch_stream_total", "", |_| true) as u64,
             (keep_alives("grpc_server_started_total") - keep_alives("grpc_server_handled_total"))
                 as u64,

@@ -180,8 +180,8 @@ pub(super) async fn merge(
     let read = |rest: Peekable<Versions>| {
         let mut rest = Some(rest);
         node.run_in_slices(move || {
-            let is_stored = |it: &Result<Version, _>| {
-                it.as_ref().is_ok_and(|version| version.revision <= copy.position)
+            let is_stored = |read: &Result<Version, _>| {
+                read.as_ref().is_ok_and(|version| version.revision <= copy.position)
             };
             let versions = rest.as_mut()?;
             if (0..slice_steps()).all(|_| versions.next_if(is_stored).is_some()) {
@@ -283,7 +283,7 @@ impl Comparison {
             let until = self.live.as_ref().map_or(self.position, |version| version.revision);
             let theirs = self
                 .theirs
-                .next_if(|it| it.as_ref().map_or(true, |version| version.revision <= until));
+                .next_if(|read| read.as_ref().map_or(true, |version| version.revision <= until));
             let theirs = theirs.transpose().map_err(failed)?;
             let own = self.live.take_if(|own| {
                 theirs.as_ref().is_none_or(|version| version.revision == own.revision)

@@ -259,12 +259,12 @@ impl Driver<'_> {
         let has_it =
             |view: &KeyspaceView| (!view.is_copying() && view.revision() >= revision).then_some(());
         node.wait_for_view(has_it).await;
-        self.following.update(|it| {
-            if it.problem.take().is_some() {
+        self.following.update(|report| {
+            if report.problem.take().is_some() {
                 tracing::info!(keyspace = super::report::name(node), "following the source again");
             }
-            it.behind_since = None;
-            it.is_connected = true;
+            report.behind_since = None;
+            report.is_connected = true;
         });
 
         let (lease_steps, user_steps) = (before.lease_steps, before.user_steps);
@@ -364,7 +364,8 @@ impl Driver<'_> {
                 Some(true) => {
                     has_differed = false;
                     following.update(|report| {
-                        (report.verified_revision, report.preparations.1) = (revision, request)
+                        report.verified_revision = revision;
+                        report.preparations.1 = request;
                     });
                     let interval =
                         buggify::limit("migration-verify", VERIFY_INTERVAL, DETAILS_INTERVAL);

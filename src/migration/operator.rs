@@ -206,7 +206,7 @@ async fn outcome(node: &NodeHandle, switch: u64) -> Result<i64, Status> {
     }
     let status = report::status(node);
     let why = [&status.problem, &status.progress, "it took too long, or was cancelled"];
-    let why = why.into_iter().find(|it: &&str| !it.is_empty()).unwrap_or_default();
+    let why = why.into_iter().find(|reason: &&str| !reason.is_empty()).unwrap_or_default();
     Err(refuse(format!("the switch was aborted, and the source remains in charge: {why}")))
 }
 

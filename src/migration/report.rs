@@ -102,9 +102,9 @@ pub(crate) fn metrics(page: &mut Page, root: &NodeHandle) {
     let groups = root.sources().groups().into_iter().filter_map(|group| root.of_group(group));
     let mut all: Vec<_> =
         groups.filter(NodeHandle::has_source).map(|node| (node.leads(), status(&node))).collect();
-    all.sort_by_key(|(leads, it)| {
-        let has_diverged = it.phase() == MigrationPhase::Diverged;
-        std::cmp::Reverse((has_diverged, *leads, it.lag_ms / 1000))
+    all.sort_by_key(|(leads, status)| {
+        let has_diverged = status.phase() == MigrationPhase::Diverged;
+        std::cmp::Reverse((has_diverged, *leads, status.lag_ms / 1000))
     });
     all.truncate(SERIES_MAX);
 
@@ -122,7 +122,7 @@ pub(crate) fn metrics(page: &mut Page, root: &NodeHandle) {
     let is_active = |status: &MigrationStatus| {
         !matches!(status.phase(), MigrationPhase::Stopped | MigrationPhase::Diverged)
     };
-    all.retain(|(leads, it)| *leads && is_active(it));
+    all.retain(|(leads, status)| *leads && is_active(status));
     type Value = fn(&MigrationStatus) -> f64;
     let gauges: [(&str, &str, Value); 3] = [
         (
@@ -146,7 +146,9 @@ pub(crate) fn metrics(page: &mut Page, root: &NodeHandle) {
     ];
     for (name, help, value) in gauges {
         page.family(name, Type::Gauge, help);
-        all.iter().for_each(|(_, it)| page.value(name, &[("keyspace", &it.keyspace)], value(it)));
+        all.iter().for_each(|(_, status)| {
+            page.value(name, &[("keyspace", &status.keyspace)], value(status))
+        });
     }
     let help = "Number of the source's named keyspaces that a standby should follow and cannot. Only \
                 the default keyspace's leader reports more than 0.";

@@ -57,7 +57,9 @@ pub(super) async fn copy_catalogue(
         notes.truncate(NOTES_MAX);
         let is_whole = own.all(|entry| entry.keyspace.phase != Phase::Loading);
         following.update(|report| {
-            (report.notes, report.unfollowed, report.has_catalogue) = (notes, count, is_whole)
+            report.notes = notes;
+            report.unfollowed = count;
+            report.has_catalogue = is_whole;
         });
         root.sleep_until(root.now() + INTERVAL).await;
     }

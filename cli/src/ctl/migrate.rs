@@ -237,8 +237,8 @@ impl Cluster {
             } else if due.is_empty() {
                 break;
             }
-            let take = async |it: &MigrationStatus| {
-                (it.keyspace.clone(), self.step(&it.keyspace, step(it)).await)
+            let take = async |status: &MigrationStatus| {
+                (status.keyspace.clone(), self.step(&status.keyspace, step(status)).await)
             };
             for (keyspace, outcome) in
                 stream::iter(&due).map(take).buffered(KEYSPACES_AT_ONCE).collect::<Vec<_>>().await

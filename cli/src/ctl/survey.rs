@@ -110,7 +110,7 @@ impl Ctl {
     /// member's list is trusted, because that member may be the faulty one.
     pub async fn survey(&self, detail: Detail) -> Result<Survey, Failure> {
         let given = self.connection.resolve_endpoints().await?;
-        let given: Vec<String> = given.iter().map(|it| without_user(it)).collect();
+        let given: Vec<String> = given.iter().map(|url| without_user(url)).collect();
         if given.is_empty() {
             return Err("no endpoint is given".to_string().into());
         }
@@ -135,13 +135,16 @@ impl Ctl {
         connection.command_timeout =
             connection.command_timeout.min(connection.dial_timeout.max(PROBE_TIMEOUT));
         let start = |urls| probe_urls(connection.clone(), urls, detail);
-        let mut probing: JoinSet<_> = known.iter().map(|it| start(vec![it.clone()])).collect();
+        let mut probing: JoinSet<_> = known.iter().map(|url| start(vec![url.clone()])).collect();
         let mut reports = Vec::new();
         while let Some(done) = probing.join_next().await {
             let done = done.expect("a probe neither panics nor is cancelled");
             for member in done.iter().flat_map(EndpointReport::members) {
                 let urls = member.client_ur_ls;
-                if !urls.iter().any(|url| known.iter().any(|it| is_same_endpoint(url, it))) {
+                if !urls
+                    .iter()
+                    .any(|url| known.iter().any(|endpoint| is_same_endpoint(url, endpoint)))
+                {
                     known.extend(urls.clone());
                     probing.spawn(start(urls));
                 }

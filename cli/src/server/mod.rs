@@ -340,7 +340,10 @@ async fn check_for_corruption(config: &Config, node: &NodeHandle, io: &Io) -> Re
     tracing::info!("local-member-id" = %id, "starting initial corruption check");
     let election = Duration::from_millis(config.election_ms);
     let clock = &io.clock;
-    let deadline = clock.now() + Duration::from_secs(5) + 2 * election;
+    let deadline = clock.now()
+        + Duration::from_millis(quorate_engine::types::limits::request_timeout_ms(
+            config.election_ms,
+        ));
     while !is_ready(node) && clock.now() < deadline {
         clock.sleep_until(clock.now() + READY_POLL_INTERVAL).await;
     }

@@ -207,7 +207,7 @@ fn extent(bases: &[BaseListing]) -> String {
     let (Some(first), Some(last)) = (bases.first(), bases.last()) else {
         return "no restorable revisions were found".to_string();
     };
-    let has_gaps = bases.windows(2).any(|it| it[1].first_revision - 1 > it[0].last_revision);
+    let has_gaps = bases.windows(2).any(|pair| pair[1].first_revision - 1 > pair[0].last_revision);
     format!(
         "revisions {} to {}, {} to {}, {}{}",
         bases.iter().map(|listing| listing.first_revision).fold(first.first_revision, i64::min),

@@ -214,8 +214,9 @@ fn service(cluster: &Cluster<'_>, member: &Member<'_>, found: &mut Diagnosis) {
         }
         None => {
             // A peer without a leader, or with another member list, has a finding of its own.
-            let is_sound =
-                |id: &u64| cluster.find(*id).is_none_or(|it| it.is_led() && !it.omits(member));
+            let is_sound = |id: &u64| {
+                cluster.find(*id).is_none_or(|peer| peer.is_led() && !peer.omits(member))
+            };
             let peers = cluster.names(missing.into_iter().filter(is_sound));
             if !peers.is_empty() && member.is_led() {
                 found.add(

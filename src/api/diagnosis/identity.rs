@@ -153,8 +153,9 @@ fn refusal(
 ) {
     // A process that has started a cluster of its own does not know its former peers. That is a
     // consequence of its own refusal, and no problem of those peers.
-    let has_other_directory =
-        |peer| cluster.refused.get(peer).is_some_and(|it| it.contains_key("data_directory"));
+    let has_other_directory = |peer| {
+        cluster.refused.get(peer).is_some_and(|reasons| reasons.contains_key("data_directory"))
+    };
     if by.iter().all(has_other_directory) && reason == "unknown_member" {
         return;
     }

@@ -67,7 +67,8 @@ impl Diagnosis {
 /// Joins `items` with commas. Items after the tenth are only counted.
 fn list(items: impl IntoIterator<Item = impl AsRef<str>>) -> String {
     let mut items = items.into_iter();
-    let named: Vec<String> = items.by_ref().take(10).map(|it| it.as_ref().to_string()).collect();
+    let named: Vec<String> =
+        items.by_ref().take(10).map(|item| item.as_ref().to_string()).collect();
     match items.count() {
         0 => named.join(", "),
         more => format!("{} and {more} more", named.join(", ")),

@@ -21,7 +21,8 @@ pub fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
     for (member, (_, applied)) in &indexes {
         // The indexes of separate clusters cannot be compared.
         let peers = indexes.iter().filter(|(other, _)| !member.omits(other));
-        let behind = peers.map(|(_, it)| it.0).max().unwrap_or(0).saturating_sub(*applied);
+        let behind =
+            peers.map(|(_, position)| position.0).max().unwrap_or(0).saturating_sub(*applied);
         if behind > LAG_MAX && member.is_led() && member.full_disk.is_none() && !member.is_damaged {
             found.add(
                 "lagging",
@@ -42,7 +43,7 @@ pub fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
 
 /// Returns the member's commit index and applied index.
 fn indexes(member: &Member<'_>) -> Option<(u64, u64)> {
-    let gauge = |name| member.report.gauge(name).map(|it| it as u64);
+    let gauge = |name| member.report.gauge(name).map(|value| value as u64);
     let exported = gauge("etcd_server_proposals_committed_total")
         .zip(gauge("etcd_server_proposals_applied_total"));
     exported.or(member
@@ -221,7 +222,8 @@ fn uncompressed_size(member: &Member<'_>, found: &mut Diagnosis) {
             .collect();
         for size in member.report.series(size) {
             let name = size.label("keyspace");
-            let Some(limit) = limits.get(name).filter(|it| **it > 0.0 && size.value > 0.8 * **it)
+            let Some(limit) =
+                limits.get(name).filter(|limit| **limit > 0.0 && size.value > 0.8 * **limit)
             else {
                 continue;
             };

@@ -69,8 +69,9 @@ pub fn long_commands(page: &mut Page, node: &NodeHandle) {
 fn pending(root: &ClusterState) -> [(&'static str, Vec<String>); 6] {
     let catalogue = &root.catalogue;
     let unstarted = root.members.values().filter(|member| member.name.is_empty());
-    let has_replicas = |id: &NodeId| catalogue.placements().any(|(_, it)| it.holders.contains(id));
-    let draining = catalogue.sites.iter().filter(|(id, it)| it.is_drained && has_replicas(id));
+    let has_replicas =
+        |id: &NodeId| catalogue.placements().any(|(_, placement)| placement.holders.contains(id));
+    let draining = catalogue.sites.iter().filter(|(id, site)| site.is_drained && has_replicas(id));
     let groups =
         || catalogue.groups.values().filter(|entry| entry.keyspace.phase != Phase::Deleted);
     let misplaced = groups().filter(|entry| {

@@ -61,7 +61,7 @@ fn pause(status: &MigrationStatus) -> String {
 fn row(status: &MigrationStatus) -> Vec<String> {
     let pause = pause(status);
     let notes = [&status.problem, &status.progress, &pause].into_iter().chain(&status.notes);
-    let notes: Vec<_> = notes.filter(|it| !it.is_empty()).map(|it| it.as_str()).collect();
+    let notes: Vec<_> = notes.filter(|note| !note.is_empty()).map(|note| note.as_str()).collect();
     let (revision, theirs) = (status.revision.to_string(), status.source_revision.to_string());
     vec![status.keyspace.clone(), phase(status), revision, theirs, lag(status), notes.join("; ")]
 }

@@ -163,7 +163,7 @@ impl History {
     /// number then no longer identifies one segment.
     pub fn has_concurrent_runs(&self, from: u64) -> bool {
         let span = |run: &Run| (run.segment(0).sequence, run.segment(run.last()).sequence);
-        let mut spans = Vec::from_iter(self.runs.iter().map(span).filter(|it| it.1 >= from));
+        let mut spans = Vec::from_iter(self.runs.iter().map(span).filter(|span| span.1 >= from));
         spans.sort_unstable();
         spans.windows(2).any(|pair| pair[1].0 <= pair[0].1)
     }

@@ -181,7 +181,8 @@ impl Journal {
     pub fn restart(&mut self, run: u64, now: Now) {
         probe("backup/clock-set-back");
         assert!(self.pending.is_empty(), "records of one run went into another");
-        (self.run, self.checkpoint) = (run, Some(self.state.clone()));
+        self.run = run;
+        self.checkpoint = Some(self.state.clone());
         (self.from_ms, self.newest_ms) = (now.wall_ms, now.wall_ms);
         self.liveness
             .values_mut()
@@ -451,7 +452,9 @@ impl Journal {
         if has_base || self.since_checkpoint >= CHECKPOINT_SEGMENTS {
             self.checkpoint = Some(self.state.clone());
         }
-        (self.sequence, self.from_ms, self.is_urgent) = (self.sequence + 1, until_ms + 1, false);
+        self.sequence += 1;
+        self.from_ms = until_ms + 1;
+        self.is_urgent = false;
         let with_base = self.state.keyspaces.iter().filter(|(_, it)| it.base.is_some());
         SealedSegment {
             object: name.object_name(&self.history),

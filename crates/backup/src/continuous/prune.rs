@@ -116,8 +116,9 @@ async fn named_keyspaces(location: &Location, history: &History) -> Result<Vec<S
     let mut names = Vec::new();
     if history.bases.keys().any(|(keyspace, _)| *keyspace != DEFAULT) {
         let keyspaces = history.latest(location).await?.unwrap_or_default().keyspaces;
-        let stored = keyspaces.into_iter().filter(|(id, it)| *id != DEFAULT && it.base.is_some());
-        names.extend(stored.map(|(_, it)| it.settings.name));
+        let stored =
+            keyspaces.into_iter().filter(|(id, state)| *id != DEFAULT && state.base.is_some());
+        names.extend(stored.map(|(_, state)| state.settings.name));
     }
     if let Some(newest) = history.format1.iter().rfind(|object| object.is_base) {
         let file = location.download_base(&newest.object_name(&history.name), newest.last).await?;
@@ -137,10 +138,11 @@ fn needed_objects(history: &History, state: &State, pinned: u64) -> Vec<String> 
     let ranges: Vec<_> =
         state.keyspaces.values().filter_map(|state| state.needed_segments()).collect();
     let mut segments = history.segments();
-    segments.retain(|(it, _)| {
-        it.sequence >= pinned || ranges.iter().any(|range| *range.end() == it.sequence)
+    segments.retain(|(segment, _)| {
+        segment.sequence >= pinned || ranges.iter().any(|range| *range.end() == segment.sequence)
     });
-    let bases = state.keyspaces.iter().filter_map(|(id, it)| history.base_object(*id, it.base?));
+    let bases =
+        state.keyspaces.iter().filter_map(|(id, state)| history.base_object(*id, state.base?));
     bases.chain(history.segment_objects(&segments)).map(|object| object.name).collect()
 }
 

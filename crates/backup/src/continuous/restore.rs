@@ -202,9 +202,9 @@ async fn nearest(
 ) -> Result<String, Error> {
     let covered = history.timeline(location, only, |_| true).await?.covered;
     let before =
-        covered.iter().map(|span| (span.until_ms, span.run)).filter(|it| it.0 <= time_ms).max();
+        covered.iter().map(|span| (span.until_ms, span.run)).filter(|end| end.0 <= time_ms).max();
     let after =
-        covered.iter().map(|span| (span.from_ms, span.run)).filter(|it| it.0 > time_ms).min();
+        covered.iter().map(|span| (span.from_ms, span.run)).filter(|start| start.0 > time_ms).min();
     let mut states = Vec::new();
     for (time_ms, run) in before.into_iter().chain(after) {
         let state = history.at_time(location, &history.runs[run], time_ms).await?.state;
@@ -367,7 +367,7 @@ async fn download(
     let needed: Vec<_> = chosen.iter().filter_map(|(_, it)| it.needed_segments()).collect();
     let mut segments = history.segments();
     segments.retain(|(name, _)| needed.iter().any(|range| range.contains(&name.sequence)));
-    let bases = chosen.iter().filter_map(|(id, it)| history.base_object(*id, it.base?));
+    let bases = chosen.iter().filter_map(|(id, state)| history.base_object(*id, state.base?));
     let location = &location.read_ahead(bases.chain(history.segment_objects(&segments)));
     for &(id, keyspace) in &chosen {
         let (name, base) = (&keyspace.settings.name, keyspace.base.expect("filtered above"));

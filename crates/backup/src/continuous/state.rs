@@ -71,7 +71,8 @@ impl KeyspaceState {
             Entry::Base(new) => {
                 if self.chain() != Some(new.base.chain) {
                     (self.revision, self.digest) = (new.revision, new.digest);
-                    (self.anchor, self.witness) = (None, new.witness.clone());
+                    self.anchor = None;
+                    self.witness = new.witness.clone();
                     self.last_sequence = sequence;
                 }
                 self.base = Some(new.base);

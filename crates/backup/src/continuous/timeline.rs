@@ -160,7 +160,8 @@ impl History {
         let mut best: Option<Found> = None;
         let (mut keyspace_id, has_concurrent_runs) = (None, self.has_concurrent_runs(0));
         let retained = self.runs.iter().flat_map(|run| &run.segments[run.retained()]);
-        let checkpoints = self.segment_objects(retained.rev().filter(|it| it.0.has_checkpoint));
+        let checkpoints =
+            self.segment_objects(retained.rev().filter(|segment| segment.0.has_checkpoint));
         let location = &location.read_ahead(checkpoints);
         'runs: for (run_index, run) in self.runs.iter().enumerate().rev() {
             let mut end = run.segments.len();

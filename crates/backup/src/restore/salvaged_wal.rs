@@ -105,7 +105,7 @@ pub(super) fn replay_logs(
             wal.damaged.iter().filter(|entry| entry.group == group && entry.index > applied);
         loop {
             let damage = damaged.next();
-            let end = damage.map_or(log.last, |it| it.index.prev());
+            let end = damage.map_or(log.last, |damaged| damaged.index.prev());
             while source.meta(group).applied < end {
                 let from = source.meta(group).applied.next();
                 source.apply(group, &wal.wal.read(group, from, end, REPLAY_BYTES)?)?;

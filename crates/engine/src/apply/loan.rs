@@ -121,7 +121,8 @@ impl<M: StateMachine> Loan<M> {
         }
         M::Extension::on_applied(&mut state.machine, state.meta.applied)?;
         state.used_bytes = used_bytes(&mut state.machine);
-        (self.starts_compaction, self.root_changed) = (batch.starts_compaction, batch.root_changed);
+        self.starts_compaction = batch.starts_compaction;
+        self.root_changed = batch.root_changed;
         Ok(last.map(|last| {
             let applied = state.batch(batch, self.before.0);
             AppliedBatch { index: last.index, term: last.term, ..applied }

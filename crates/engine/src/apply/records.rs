@@ -59,7 +59,8 @@ impl RecordStream {
             }
             let key = Bytes::copy_from_slice(&self.read.to_be_bytes());
             let item = SnapshotItem { kind: RECORDS, key, value: record.into(), live: true };
-            (self.read, bytes) = (self.read + 1, bytes + item.cost());
+            self.read += 1;
+            bytes += item.cost();
             items.push(item);
             if bytes >= bytes_max {
                 return Ok(false);

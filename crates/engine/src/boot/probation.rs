@@ -56,8 +56,9 @@ impl Probation {
         match self {
             Probation::Since(wall_ms) => words.push(format!("since {wall_ms}")),
             Probation::Superseded(peers) => {
-                let fits = |it: &&String| {
-                    it.len() <= ADDRESS_BYTES_MAX && it.bytes().all(|byte| byte.is_ascii_graphic())
+                let fits = |candidate: &&String| {
+                    candidate.len() <= ADDRESS_BYTES_MAX
+                        && candidate.bytes().all(|byte| byte.is_ascii_graphic())
                 };
                 words.push(SUPERSEDED.into());
                 words.extend(peers.iter().filter(fits).take(PEERS_MAX).cloned());

@@ -31,7 +31,8 @@ impl ClusterState {
             // Otherwise the group would receive chunks of two backups.
             let CatalogueEntry { keyspace: existing, load: loaded, .. } =
                 &*self.catalogue.groups[&group];
-            let copies = |it: Option<&Placement>| it.map(|placement| placement.copies);
+            let copies =
+                |placement: Option<&Placement>| placement.map(|placement| placement.copies);
             let is_same = copies(self.catalogue.placement(group)) == copies(placement.as_ref())
                 && existing.quota_bytes == quota_bytes
                 && (existing.phase == phase || existing.phase == Phase::Serving)

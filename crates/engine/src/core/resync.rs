@@ -223,7 +223,9 @@ impl<M: StateMachine> Core<M> {
         let ask_at_ms = self.now_ms + 2 * self.config.election_ms();
         if let Some(resync) = self.repair.resyncs.own.get_mut(&group) {
             self.repair.totals.snapshots_installed += u64::from(is_installed && resync.is_fetching);
-            (resync.is_fetching, resync.source, resync.ask_at_ms) = (false, None, ask_at_ms);
+            resync.is_fetching = false;
+            resync.source = None;
+            resync.ask_at_ms = ask_at_ms;
         }
         self.range_fetch_ended(group);
         if is_installed && self.repair.store.is_damaged(group) {

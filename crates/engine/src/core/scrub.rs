@@ -153,7 +153,8 @@ impl<M: StateMachine> Core<M> {
             probe("scrub/wal-begun");
             (running.is_in_wal, running.is_first_step) = (true, true);
         } else if is_done {
-            (status.request_done, status.completed_ms) = (running.request, Some(self.now_ms));
+            status.request_done = running.request;
+            status.completed_ms = Some(self.now_ms);
             status.passes += 1;
             *pass = None;
             let bytes = status.pass_bytes;

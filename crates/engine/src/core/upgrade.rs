@@ -345,7 +345,8 @@ impl<M: StateMachine> Core<M> {
 
     fn ask_all_to_prepare(&mut self, version: ClusterVersion, is_automatic: bool) {
         debug_assert!(
-            self.member_versions().all(|(_, it)| it.is_connected && it.supported >= Some(version)),
+            self.member_versions()
+                .all(|(_, member)| member.is_connected && member.supported >= Some(version)),
             "rollback is ruled out while a member may run an older release"
         );
         self.prepare_version(version, is_automatic);
@@ -381,7 +382,7 @@ impl<M: StateMachine> Core<M> {
         let Some(target) = self.upgrade_target() else { return };
         let newer = (self.root.version.0 + 1..=target.0).map(ClusterVersion);
         let is_prepared = |version: &ClusterVersion| {
-            self.member_versions().all(|(_, it)| it.has_prepared(*version))
+            self.member_versions().all(|(_, member)| member.has_prepared(*version))
         };
         let Some(version) = newer.take_while(is_prepared).last() else { return };
         let is_pending = self.upgrade.proposal.is_some_and(|seq| self.is_pending(seq));

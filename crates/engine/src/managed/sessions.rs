@@ -106,7 +106,8 @@ impl SessionTable {
             return Ok(());
         }
         for _ in 0..buggify::limit("session-expiries", EXPIRIES_PER_ENTRY, 1) {
-            let Some((time_ms, id)) = first_expiry(tree)?.filter(|it| it.0 <= now_ms) else {
+            let Some((time_ms, id)) = first_expiry(tree)?.filter(|expiry| expiry.0 <= now_ms)
+            else {
                 break;
             };
             tree.remove(&expiry_key(time_ms, id))?;

@@ -94,7 +94,7 @@ impl Timers {
         self.next_ms = self.groups.values().filter_map(due_ms).min().unwrap_or(u64::MAX);
         let is_due =
             |timer: &Timer| due_ms(timer).is_some_and(|at| at.max(timer.retry_ms) <= now_ms);
-        self.groups.iter().filter(|(_, it)| is_due(it)).map(|(group, _)| *group).collect()
+        self.groups.iter().filter(|(_, summary)| is_due(summary)).map(|(group, _)| *group).collect()
     }
 
     /// Leaves the group out of `due` until `retry_ms`, or until it has applied an entry.

@@ -369,13 +369,13 @@ pub(crate) mod tests {
             }
             machine.flush().expect("no disk");
             assert_eq!(
-                machine.view().read(|it| it.1.load(Ordering::Relaxed)),
+                machine.view().read(|list| list.1.load(Ordering::Relaxed)),
                 saves,
                 "step {step}"
             );
             machine = open(machine.image.tree);
             assert_eq!(machine.has_journal(), saves == 0, "step {step}");
-            assert!(machine.view().read(|it| it.0 == expected), "step {step}");
+            assert!(machine.view().read(|list| list.0 == expected), "step {step}");
         }
     }
 }

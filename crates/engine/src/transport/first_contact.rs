@@ -46,7 +46,8 @@ impl FirstContact {
         let clock = &*self.io.clock;
         let mut greetings = FuturesUnordered::new();
         while !self.listeners.is_empty() {
-            let accepts = select_all(self.listeners.iter_mut().map(|(_, it)| it.accept()));
+            let accepts =
+                select_all(self.listeners.iter_mut().map(|(_, listener)| listener.accept()));
             let accepted = biased_select! {
                 greeting = greetings.next(), if !greetings.is_empty() => match greeting {
                     Some(Ok(Greeting::Hello(hello))) => return hello,

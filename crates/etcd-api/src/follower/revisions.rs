@@ -31,7 +31,7 @@ pub struct Position {
 
 impl Position {
     pub fn ttl(&self, lease: i64) -> Option<i64> {
-        self.leases.get(&lease).or(self.new_leases.get(&lease).map(|it| &it.0)).copied()
+        self.leases.get(&lease).or(self.new_leases.get(&lease).map(|granted| &granted.0)).copied()
     }
 
     /// Returns the live leases with their TTLs. `listed` is the revision at which the server last

@@ -200,7 +200,7 @@ impl Write<'_> {
             self.state.tokens.push(TokenChange::AllGone);
         }
         for (name, user) in old.users() {
-            if new.user(name).is_none_or(|it| it.password_hash != user.password_hash) {
+            if new.user(name).is_none_or(|updated| updated.password_hash != user.password_hash) {
                 self.state.tokens.push(TokenChange::UserGone { user: name.clone() });
             }
         }

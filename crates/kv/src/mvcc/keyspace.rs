@@ -107,14 +107,17 @@ impl State {
                 [1, main, sub].into_iter().for_each(|number| put_varint(&mut out, number as u64));
             }
         }
-        self.saved_bytes.into_iter().for_each(|saved| put_varint(&mut out, saved));
+        if let Some(saved) = self.saved_bytes {
+            put_varint(&mut out, saved);
+        }
         Bytes::from(out)
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Option<State> {
         let mut scan = VarintReader { bytes, at: 0 };
-        let format =
-            scan.varint().filter(|it| (STATE_FORMAT..=COUNTED_STATE_FORMAT).contains(it))?;
+        let format = scan
+            .varint()
+            .filter(|format| (STATE_FORMAT..=COUNTED_STATE_FORMAT).contains(format))?;
         let state = State {
             revision: scan.signed()?,
             compact_revision: scan.signed()?,

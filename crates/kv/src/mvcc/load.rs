@@ -132,23 +132,33 @@ impl Keyspace {
         let is_unused = self.state.compact_revision < 0 && (chunk.number > 0 || last.is_none());
         // With no stored history, the chunk must start after revision 1, because a keyspace's first
         // write creates revision 2.
-        let mut newest = last.map_or(Revision::new(1, i64::MAX), |last| last.revision);
-        let mut follows =
-            |version: &Version| std::mem::replace(&mut newest, version.revision) < version.revision;
-        let is_lease = |(id, ttl): &(LeaseId, i64)| !id.is_none() && *ttl <= LEASE_TTL_SECONDS_MAX;
-        Ok(is_unused
-            && chunk.versions.iter().all(|version| follows(version) && is_valid(version))
-            && chunk.leases.iter().all(is_lease)
-            && chunk.end.as_ref().is_none_or(|end| {
-                let users = AuthState::load(end.users.clone());
-                end.compact_revision <= newest.main
-                    && (0..NUMBER_MAX).contains(&end.skip_revisions)
-                    && users.is_ok_and(|users| users.revision() < NUMBER_MAX as u64)
-            }))
+        let stored = last.map_or(Revision::new(1, i64::MAX), |last| last.revision);
+        let Some(newest) = ascend_from(stored, &chunk.versions) else { return Ok(false) };
+        let is_valid_end = |end: &End| {
+            end.compact_revision <= newest.main
+                && (0..NUMBER_MAX).contains(&end.skip_revisions)
+                && valid_users(&end.users).is_some()
+        };
+        Ok(is_unused && are_valid(&chunk.leases) && chunk.end.as_ref().is_none_or(is_valid_end))
     }
 }
 
-pub(super) fn is_valid(it: &Version) -> bool {
-    let numbers = [it.revision.main, it.revision.sub, it.create, it.version];
-    numbers.iter().all(|number| (0..NUMBER_MAX).contains(number)) && it.is_consistent()
+/// Returns the last revision, if `versions` are valid and ascend from `after`.
+pub(super) fn ascend_from(after: Revision, versions: &[Version]) -> Option<Revision> {
+    versions.iter().try_fold(after, |last, next| {
+        (last < next.revision && is_valid(next)).then_some(next.revision)
+    })
+}
+
+pub(super) fn is_valid(version: &Version) -> bool {
+    let numbers = [version.revision.main, version.revision.sub, version.create, version.version];
+    numbers.iter().all(|number| (0..NUMBER_MAX).contains(number)) && version.is_consistent()
+}
+
+pub(super) fn are_valid(leases: &[(LeaseId, i64)]) -> bool {
+    leases.iter().all(|(id, ttl)| !id.is_none() && *ttl <= LEASE_TTL_SECONDS_MAX)
+}
+
+pub(super) fn valid_users(rows: &[(Bytes, Bytes)]) -> Option<AuthState> {
+    AuthState::load(rows.to_vec()).ok().filter(|users| users.revision() < NUMBER_MAX as u64)
 }

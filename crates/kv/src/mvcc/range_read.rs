@@ -283,7 +283,9 @@ impl RangeRead {
             (_, Some(_)) => {}
             (_, None) => {
                 self.walk.restart();
-                (self.passed, self.live, self.stage) = (0, 0, Stage::Walking);
+                self.passed = 0;
+                self.live = 0;
+                self.stage = Stage::Walking;
                 self.last = None;
                 self.prefetched = 0;
             }

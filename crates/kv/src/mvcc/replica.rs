@@ -15,14 +15,12 @@
 use super::error::ReadError;
 use super::key::lease_key;
 use super::lease::{LeaseInfo, LeaseKeysRead};
-use super::load::is_valid;
+use super::load::{are_valid, ascend_from, is_valid, valid_users};
 use super::migration::require;
 use super::record::Record;
 use super::view::KeyspaceView;
 use super::write::Write;
 use super::{ApplyContext, Keyspace};
-use crate::auth::AuthState;
-use crate::types::limits::LEASE_TTL_SECONDS_MAX;
 use crate::types::load::{NUMBER_MAX, Version};
 use crate::types::migration::{Copying, Migration, Step};
 use crate::types::reply::LeaseChange;
@@ -33,10 +31,6 @@ use quorate_storage::btree::Cursor;
 
 /// Added to a version's sub revision to get that of the tombstone which `Step::Forget` writes.
 const FORGOTTEN: i64 = NUMBER_MAX;
-
-fn are_valid(leases: &[(LeaseId, i64)]) -> bool {
-    leases.iter().all(|(id, ttl)| !id.is_none() && *ttl <= LEASE_TTL_SECONDS_MAX)
-}
 
 /// Returns the migration's copy, if it has this ID.
 fn copy_of(migration: &mut Migration, id: u64) -> Result<&mut Copying, ApiError> {
@@ -86,16 +80,14 @@ impl Write<'_> {
             }
             Step::Versions { copy, versions, leases } => {
                 let copy = copy_of(migration, *copy)?;
-                let mut last = copy.position;
-                let mut fits = |version: &Version| {
-                    let ascends = std::mem::replace(&mut last, version.revision) < version.revision;
-                    ascends && version.revision.main <= copy.revision && is_valid(version)
-                };
-                require(versions.iter().all(&mut fits) && are_valid(leases))?;
+                let last = ascend_from(copy.position, versions);
+                let fits =
+                    last.is_some_and(|last| versions.is_empty() || last.main <= copy.revision);
+                require(fits && are_valid(leases))?;
                 if self.store_versions(versions)?.is_none() {
                     return Ok(None);
                 }
-                copy.position = last;
+                copy.position = last.expect("the versions fit");
                 self.grant_all(leases, false, at)?;
             }
             Step::EndCopy { copy, is_snapshot } => {
@@ -112,9 +104,10 @@ impl Write<'_> {
                 ended.iter().try_for_each(|id| self.end_lease(*id))?;
             }
             Step::Users { number, version, rows } => {
-                let users = AuthState::load(rows.clone()).map_err(|_| ApiError::Superseded)?;
-                require(*number == migration.user_steps && users.revision() < NUMBER_MAX as u64)?;
-                (migration.user_steps, migration.users_version) = (number + 1, Some(*version));
+                let users = valid_users(rows).ok_or(ApiError::Superseded)?;
+                require(*number == migration.user_steps)?;
+                migration.user_steps = number + 1;
+                migration.users_version = Some(*version);
                 self.replace_users(users)?;
             }
             Step::UsersChanged => {

@@ -113,8 +113,9 @@ impl<'a> Replicas<'a> {
         for &store in stores {
             let theirs = read_counters(store)?;
             if let (Some(ours), Some(theirs)) = (&counters, &theirs)
-                && let Some((index, _)) = (ours.hashes.pairs().into_iter())
-                    .find(|(index, hash)| theirs.hashes.at(*index).is_some_and(|it| it != *hash))
+                && let Some((index, _)) = (ours.hashes.pairs().into_iter()).find(|(index, hash)| {
+                    theirs.hashes.at(*index).is_some_and(|other| other != *hash)
+                })
             {
                 probe("restore/salvage-refuses-other-history");
                 return Err(StorageError::Mismatch {
@@ -224,7 +225,7 @@ impl Keyspace {
         replicas.scan(BY_REV, &mut |_, value| {
             let record = Record::decode(value)?;
             newest = newest.max(record.revision.main);
-            if latest.get(record.key()).is_some_and(|it| it.revision <= record.revision) {
+            if latest.get(record.key()).is_some_and(|newer| newer.revision <= record.revision) {
                 latest.remove(record.key());
             }
             Ok(())

@@ -76,7 +76,7 @@ impl Orphans {
     /// Returns the original pages of the inner node `lost`, if they can be reproduced.
     pub fn rebuild(&self, pager: &Pager, lost: &Subtree) -> Result<Option<Vec<u8>>, StorageError> {
         let may_be_child =
-            |it: &&Orphan| it.level + 1 == lost.level && it.first[..] >= lost.from[..];
+            |orphan: &&Orphan| orphan.level + 1 == lost.level && orphan.first[..] >= lost.from[..];
         let candidates: Vec<&Orphan> = self.0.iter().filter(may_be_child).collect();
         let bytes = lost.at.pages as usize * PAGE_BYTES;
         let remains = read_unchecked(pager, lost.at.page, bytes)?;
@@ -154,7 +154,7 @@ fn node_at(
 ) -> Result<Option<(PageRef, u8)>, StorageError> {
     let header = page::unchecked_header(&read_unchecked(pager, page, HEADER_BYTES)?);
     let fits = |(at, _): &(PageRef, u8)| {
-        at.page == page && (page..page + u64::from(at.pages)).all(|it| unclaimed.get(it))
+        at.page == page && (page..page + u64::from(at.pages)).all(|covered| unclaimed.get(covered))
     };
     let Some((at, level)) = header.filter(fits) else { return Ok(None) };
     let crc = crc32fast::hash(&read_unchecked(pager, page, at.pages as usize * PAGE_BYTES)?);

@@ -156,7 +156,8 @@ impl Store {
         found: &mut Examination,
     ) -> Result<(), StorageError> {
         let pager = self.pager();
-        if !pager.damage.note_inner_nodes(lost.iter().map(|it| it.at).collect()) || lost.is_empty()
+        if !pager.damage.note_inner_nodes(lost.iter().map(|node| node.at).collect())
+            || lost.is_empty()
         {
             return Ok(());
         }
@@ -166,7 +167,7 @@ impl Store {
             let Some(image) = orphans.rebuild(pager, node)? else { continue };
             if self.rewrite(&node.at, &image)? {
                 probe("repair/inner-node-rebuilt");
-                let is_node = |it: &mut DamagedPage| it.offset == node.at.offset();
+                let is_node = |damaged: &mut DamagedPage| damaged.offset == node.at.offset();
                 found.repaired.extend(found.damaged.extract_if(.., is_node));
             } else {
                 probe("repair/inner-node-lacks-space");

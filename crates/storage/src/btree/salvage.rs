@@ -29,7 +29,8 @@ impl LostRange {
     fn within(&self, other: &LostRange) -> Option<LostRange> {
         let from = (&self.from).max(&other.from).clone();
         let to = self.to.iter().chain(&other.to).min().cloned();
-        Some(LostRange { from, to, entries: self.entries }).filter(|it| it.contains(&it.from))
+        Some(LostRange { from, to, entries: self.entries })
+            .filter(|range| range.contains(&range.from))
     }
 }
 

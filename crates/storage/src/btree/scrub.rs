@@ -150,7 +150,7 @@ impl Store {
     #[doc(hidden)]
     pub fn check_file(&self) -> Result<Option<DeletedFile>, StorageError> {
         let deleted = self.0.file.restore_if_deleted(&*self.0.disk)?;
-        self.0.reserved().is_file_deleted = deleted.as_ref().is_some_and(|it| !it.is_restored);
+        self.0.reserved().is_file_deleted = deleted.as_ref().is_some_and(|file| !file.is_restored);
         Ok(deleted)
     }
 

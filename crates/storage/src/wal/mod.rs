@@ -189,7 +189,7 @@ use crate::types::{
 };
 use copy_forward::CopyJob;
 use index::{GroupIndex, LiveCounts};
-use recycle::Spares;
+use recycle::SpareSegments;
 use segment::Segment;
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
@@ -314,7 +314,7 @@ pub struct Wal {
     /// the oldest segment that the WAL needs as of that batch. The segments before it can be
     /// recycled once the batch is synced.
     unsynced: Option<u64>,
-    spares: Spares,
+    spares: SpareSegments,
     copying: Option<CopyJob>,
     /// The file format of future segments.
     format: u32,

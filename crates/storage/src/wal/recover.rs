@@ -15,7 +15,7 @@ use super::image::{Found, Image};
 use super::index::{GroupIndex, LiveCounts};
 use super::mirror::SEAL_MIRROR_BYTES;
 use super::record::DecodedRecord;
-use super::recycle::Spares;
+use super::recycle::SpareSegments;
 use super::repair::{Damaged, DamagedEntry};
 use super::segment::{
     GroupBounds, Header, Segment, damage, mismatch, segment_name, sequence_of_name,
@@ -181,7 +181,7 @@ fn read(
     disk: &dyn Disk,
     dir: &Path,
     options: WalOptions,
-) -> Result<(Replay, Loaded, Spares), StorageError> {
+) -> Result<(Replay, Loaded, SpareSegments), StorageError> {
     let names = disk.list(dir)?;
     let mut sequences: Vec<u64> = names.iter().filter_map(|n| sequence_of_name(n)).collect();
     sequences.sort_unstable();
@@ -193,7 +193,7 @@ fn read(
     let oldest = tail.oldest_needed()?;
     let (unneeded, needed) = sequences.split_at(sequences.partition_point(|s| *s < oldest));
     check_none_missing(dir, oldest, needed)?;
-    let mut spares = Spares::discover(disk, dir, &names, options)?;
+    let mut spares = SpareSegments::discover(disk, dir, &names, options)?;
     for sequence in unneeded {
         probe("recovery/wal-obsolete-segment-released");
         let length = check_unneeded(disk, dir, *sequence, &tail.header.identity)?;
@@ -401,7 +401,7 @@ impl Loaded {
 /// look as if it had never been written. All valid batches of `image` must have been walked.
 fn may_hide_batch(unreadable: &[Range<u64>], image: &Image, seed: u32, is_sealed: bool) -> bool {
     let within = |start: usize, end: usize| {
-        unreadable.iter().filter(move |it| it.start < end as u64 && it.end > start as u64)
+        unreadable.iter().filter(move |range| range.start < end as u64 && range.end > start as u64)
     };
     let hits = |start, end| within(start, end).next().is_some();
     let &Image { end, back, .. } = image;
@@ -413,7 +413,7 @@ fn may_hide_batch(unreadable: &[Range<u64>], image: &Image, seed: u32, is_sealed
         return is_begun || hits(0, end + HEAD_BYTES);
     }
     // One block never holds both copies of a batch's metadata, but a larger error can reach both.
-    let mut blocks = within(end, back).map(|it| it.start / BLOCK_BYTES as u64);
+    let mut blocks = within(end, back).map(|range| range.start / BLOCK_BYTES as u64);
     let is_wide = blocks.next().is_some_and(|first| blocks.any(|block| block != first));
     hits(end, end + HEAD_BYTES) && hits(back - HEAD_BYTES, back) || is_begun && is_wide
 }
@@ -425,7 +425,7 @@ fn replace_with_copy(
     dir: &Path,
     header: &Header,
     bytes: &[u8],
-    spares: &mut Spares,
+    spares: &mut SpareSegments,
 ) -> Result<Segment, StorageError> {
     let (temporary, file) = spares.spare_or_new(disk, header.length).map_err(|error| {
         if !error.is_no_space() {

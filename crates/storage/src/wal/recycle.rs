@@ -42,7 +42,7 @@ pub(super) fn is_spare(name: &str) -> bool {
 /// The files in the WAL directory other than the segments in use: spare files for future segments,
 /// and old files that are waiting to be recycled or deleted.
 #[derive(Debug)]
-pub(super) struct Spares {
+pub(super) struct SpareSegments {
     dir: PathBuf,
     options: WalOptions,
     /// Spare files that are ready to become segments. Their names are durable.
@@ -55,15 +55,15 @@ pub(super) struct Spares {
     next_number: u64,
     /// The spare file that is being filled with zeros, and the bytes filled so far.
     preparing: Option<(Arc<dyn File>, u64)>,
-    /// A file that `Spares::reserve` has allocated for the next segment. The next call of
-    /// `Spares::take` returns it.
+    /// A file that `SpareSegments::reserve` has allocated for the next segment. The next call of
+    /// `SpareSegments::take` returns it.
     reserved: Option<(PathBuf, Arc<dyn File>)>,
     /// Whether an allocation has failed although the file system reported enough free space. It does
     /// not report user and group quotas.
     pub is_over_quota: bool,
 }
 
-impl Spares {
+impl SpareSegments {
     /// Finds the spare segment files among `names`, the files in `dir`, and sorts them into usable
     /// ones and leftovers to delete. Does not change the disk. The caller must sync `dir` before
     /// any spare is used.
@@ -72,8 +72,8 @@ impl Spares {
         dir: &Path,
         names: &[String],
         options: WalOptions,
-    ) -> Result<Spares, StorageError> {
-        let mut spares = Spares {
+    ) -> Result<SpareSegments, StorageError> {
+        let mut spares = SpareSegments {
             dir: dir.to_owned(),
             options,
             ready: Vec::new(),

@@ -65,7 +65,7 @@ impl Wal {
         }
         let mut step = WalScrubStep::default();
         if scrub.sequence > *scrub.last.get_or_insert(self.live.newest()) {
-            step.is_done = self.segments.iter().all(|it| it.file.link() == Link::Intact);
+            step.is_done = self.segments.iter().all(|segment| segment.file.link() == Link::Intact);
             if !step.is_done {
                 probe("scrub/waits-for-deleted-segment");
             }

@@ -143,7 +143,7 @@ impl Wal {
             wal.spares.probe_quota(disk)?;
 
             wal.hazards = Hazards {
-                has_deleted_segment: deleted.iter().any(|it| !it.is_restored),
+                has_deleted_segment: deleted.iter().any(|deleted| !deleted.is_restored),
                 has_shared_blocks: !wal.is_tight() && !wal.unshare_ends(u64::MAX),
                 may_fill: wal.has_less_free_than(AMPLE_BYTES),
             };

@@ -8,7 +8,7 @@ use super::mirror::{self, SEAL_MIRROR_BYTES};
 use super::record::{
     ENTRY_DATA_BYTES_MAX, INDEX_MAX, Kind, RECORD_HEAD_BYTES, RUN_HEAD_BYTES, RUN_ROW_BYTES,
 };
-use super::recycle::Spares;
+use super::recycle::SpareSegments;
 use super::segment::{
     BASE_FORMAT, Header, MIRRORED_FORMAT, PADDED_FORMAT, SEGMENT_BYTES_MAX, Segment, segment_name,
     sequence_of_name,
@@ -105,7 +105,7 @@ pub(super) fn create(
         let found = "a WAL segment";
         return Err(StorageError::corrupt(dir.join(name), 0, "a directory without a WAL", found));
     }
-    let mut spares = Spares::discover(&*disk, dir, &names, options)?;
+    let mut spares = SpareSegments::discover(&*disk, dir, &names, options)?;
     spares.prepare_first(&*disk)?;
     let header = Header {
         format: BASE_FORMAT,
@@ -154,7 +154,7 @@ fn start_segment(
     disk: &dyn Disk,
     dir: &Path,
     header: &Header,
-    spares: &mut Spares,
+    spares: &mut SpareSegments,
 ) -> Result<Segment, StorageError> {
     assert!(header.length <= SEGMENT_BYTES_MAX, "a segment of {} bytes", header.length);
     let (temporary, file) = spares.take(disk, header.length)?;
@@ -307,7 +307,7 @@ impl Wal {
         self.unsynced = Some(oldest);
         self.needs_confirmation = write.records.iter().any(|record| match record {
             Record::Append { entries, .. } => {
-                entries.iter().any(|it| torn::is_large(it.data.len()))
+                entries.iter().any(|entry| torn::is_large(entry.data.len()))
             }
             _ => false,
         });

@@ -306,7 +306,8 @@ impl Feed {
                 }
             }
             Err(ReadError::Api(ApiError::Compacted)) => {
-                (message.canceled, message.compact_revision) = (true, view.compact_revision());
+                message.canceled = true;
+                message.compact_revision = view.compact_revision();
             }
             Err(error) => return Err(self.node.read_failed(error).into()),
         }

@@ -138,7 +138,9 @@ impl LargeEvents {
         let bytes_max = self.fragment_bytes_max.saturating_sub(self.head.encoded_len());
         let size = Size { bytes: 0, events: 0, bytes_max, prev_kv: self.prev_kv };
         let (size, is_last) = self.source.scan(size, false).await?;
-        (self.left, self.is_last_message, self.head.fragment) = (size.bytes, is_last, !is_last);
+        self.left = size.bytes;
+        self.is_last_message = is_last;
+        self.head.fragment = !is_last;
         let len = self.head.encoded_len() + size.bytes;
         let too_large =
             |_| Status::resource_exhausted(format!("grpc: message too large ({len} bytes)"));
@@ -179,7 +181,8 @@ impl EventSink for Size {
         let bytes = self.bytes + event_len(event, self.prev_kv).1;
         let fits = self.events == 0 || bytes < self.bytes_max;
         if fits {
-            (self.bytes, self.events) = (bytes, self.events + 1);
+            self.bytes = bytes;
+            self.events += 1;
         }
         fits
     }
@@ -202,7 +205,8 @@ impl Chunk {
         let (skipped, rest) = bytes.split_at(self.skip.min(bytes.len()));
         let taken = rest.len().min(self.bytes_max - self.out.len());
         self.out.extend_from_slice(&rest[..taken]);
-        (self.skip, self.sent) = (self.skip - skipped.len(), self.sent + taken);
+        self.skip -= skipped.len();
+        self.sent += taken;
     }
 
     /// Puts a field's number, and its value or length. proto3 omits both if that is zero.

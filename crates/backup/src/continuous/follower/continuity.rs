@@ -107,8 +107,9 @@ impl Follower<'_> {
         probes::probe("backup/chain-resumed");
         self.liveness(|liveness| liveness.is_unmatched = false);
         self.update(|progress| {
-            (progress.chain, progress.position.revision, progress.digest) =
-                (base.chain, revision, digest);
+            progress.chain = base.chain;
+            progress.position.revision = revision;
+            progress.digest = digest;
             progress.base = Some(base);
             progress.anchor = Some(anchor);
             progress.compact_revision = anchor.compact_revision;
@@ -152,8 +153,8 @@ impl Follower<'_> {
             }
         });
         self.update(|progress| {
-            (progress.chain, progress.position.revision) =
-                (self.shared.entropy.u64(), server_revision);
+            progress.chain = self.shared.entropy.u64();
+            progress.position.revision = server_revision;
             progress.is_anchor_due = true;
         });
         Ok(watch)

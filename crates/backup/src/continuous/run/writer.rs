@@ -146,7 +146,8 @@ impl Shared {
             ));
         }
         let logged = std::mem::replace(&mut lock(&self.inner).kept_histories, kept.clone());
-        for (history, keyspace) in kept.iter().filter(|it| logged.get(it.0) != Some(it.1)) {
+        for (history, keyspace) in kept.iter().filter(|entry| logged.get(entry.0) != Some(entry.1))
+        {
             self.log(&format!(
                 "keeping the expired history {history}, because the current history lacks its \
                  keyspace {keyspace}"

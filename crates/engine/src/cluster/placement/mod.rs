@@ -152,8 +152,9 @@ impl ClusterState {
                         target.iter().all(|id| is_known(id) && !placement.is_left_by(*id));
                     if placement.moves == moves && !target.is_empty() && all_may {
                         placement.holders.extend(&target);
-                        (placement.target, placement.reason, placement.moves) =
-                            (target, reason, moves + 1);
+                        placement.target = target;
+                        placement.reason = reason;
+                        placement.moves = moves + 1;
                     }
                 })
             }

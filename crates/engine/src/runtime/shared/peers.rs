@@ -273,7 +273,7 @@ impl<F: Frontend> Streams<F> {
     pub fn mismatched_peers(&self) -> Vec<NodeId> {
         let refusals = self.refusals().into_iter();
         let mismatched =
-            refusals.filter(|(_, it)| matches!(it, Refusal::InitialStateMismatch { .. }));
+            refusals.filter(|(_, refusal)| matches!(refusal, Refusal::InitialStateMismatch { .. }));
         mismatched.map(|((peer, _), _)| peer).collect()
     }
     /// Returns the latest refusal by either side, for each peer that has not connected since.

@@ -41,14 +41,16 @@ const ADDRESSES_MAX: usize = 16;
 pub(super) async fn run(io: &mut Io, settings: &Settings) -> Result<Option<Decision>, Refusal> {
     let (data_dir, disk) = (&settings.data_dir, io.disk.clone());
     let found = boot::whose(&disk, data_dir, Some(&settings.wal_dir)).map_err(Refusal::Boot)?;
-    let incarnation = found.as_ref().map_or(Incarnation::default(), |(it, _)| it.incarnation);
+    let incarnation =
+        found.as_ref().map_or(Incarnation::default(), |(stored, _)| stored.incarnation);
     let superseded_by = match Probation::read(&*disk, data_dir, incarnation)? {
         Some(Probation::Superseded(peers)) => Some(peers),
         _ => None,
     };
     let initial = settings.own.as_ref().map_or(NodeId::NONE, |member| member.id);
-    let (cluster, node) =
-        found.as_ref().map_or((settings.cluster_id(), initial), |(it, _)| (it.cluster, it.node));
+    let (cluster, node) = found
+        .as_ref()
+        .map_or((settings.cluster_id(), initial), |(stored, _)| (stored.cluster, stored.node));
     let is_alone = settings.peers.is_empty();
     let must_look = match &found {
         None => !settings.must_join && !initial.is_none(),
@@ -158,7 +160,7 @@ async fn member_lists(
         let hello = biased_select! {
             answer = until(&*io.clock, deadline, answers.next()) => {
                 let Some(answer) = answer.flatten() else { return rosters };
-                rosters.extend(answer.ok().filter(|(_, it)| !it.members.is_empty()));
+                rosters.extend(answer.ok().filter(|(_, roster)| !roster.members.is_empty()));
                 continue;
             },
             hello = contact.next_hello() => hello,
@@ -207,9 +209,12 @@ fn replacement<'a>(
     let rows = || {
         rosters.iter().flat_map(|roster| roster.members.iter().map(move |member| (roster, member)))
     };
-    let is_unstarted = |id| rows().all(|(_, it)| it.id != id || it.name.is_empty());
-    let found = rows().find(|(roster, it)| {
-        it.id != node && has_changed(roster) && is_at_own_urls(settings, it) && is_unstarted(it.id)
+    let is_unstarted = |id| rows().all(|(_, row)| row.id != id || row.name.is_empty());
+    let found = rows().find(|(roster, row)| {
+        row.id != node
+            && has_changed(roster)
+            && is_at_own_urls(settings, row)
+            && is_unstarted(row.id)
     });
     found.map(|(roster, member)| (roster, member.id))
 }

@@ -47,7 +47,7 @@ pub(super) fn finish(disk: &dyn Disk, data_dir: &Path, wal_dir: &Path) -> Result
         probe("startup/separate-wal-set-aside");
         kept_wal = wal_dir.join(&name);
         disk.create_dir_all(&kept_wal)?;
-        for segment in disk.list(wal_dir)?.iter().filter(|it| it.ends_with(".wal")) {
+        for segment in disk.list(wal_dir)?.iter().filter(|name| name.ends_with(".wal")) {
             disk.rename(&wal_dir.join(segment), &kept_wal.join(segment))?;
         }
         disk.sync_dir(&kept_wal)?;

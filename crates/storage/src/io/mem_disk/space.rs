@@ -30,7 +30,9 @@ impl State {
                 return false;
             }
             self.copy_bytes += bytes;
-            self.inodes.entry(id).and_modify(|it| it.shared.retain(|at| !blocks.contains(at)));
+            self.inodes
+                .entry(id)
+                .and_modify(|inode| inode.shared.retain(|at| !blocks.contains(at)));
         }
         true
     }
@@ -54,7 +56,9 @@ impl MemDisk {
     pub fn share_blocks(&self, path: impl AsRef<Path>) {
         let State { names, inodes, .. } = &mut *self.state();
         for (_, id) in names.iter().filter(|(name, _)| name.starts_with(&path)) {
-            inodes.entry(*id).and_modify(|it| it.shared.extend(blocks(&(0..it.live.len()))));
+            inodes
+                .entry(*id)
+                .and_modify(|inode| inode.shared.extend(blocks(&(0..inode.live.len()))));
         }
     }
 

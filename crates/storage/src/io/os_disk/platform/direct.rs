@@ -47,8 +47,8 @@ fn reopen(file: &File, path: &Path) -> Option<(File, usize)> {
     let direct = File::from(rustix::fs::open(path, flags, Mode::empty()).ok()?);
     let unit = rustix::fs::statx(&direct, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN)
         .ok()
-        .filter(|it| it.stx_mask & StatxFlags::DIOALIGN.bits() != 0)
-        .map_or(BLOCK_BYTES, |it| it.stx_dio_offset_align as usize);
+        .filter(|status| status.stx_mask & StatxFlags::DIOALIGN.bits() != 0)
+        .map_or(BLOCK_BYTES, |status| status.stx_dio_offset_align as usize);
     let is_same = identity(&direct.metadata().ok()?) == identity(&file.metadata().ok()?);
     // An alignment of 0 means that the flag is ignored, as on ext4 with `data=journal`.
     (is_same && unit > 0).then_some((direct, unit))

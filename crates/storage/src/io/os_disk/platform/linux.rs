@@ -93,8 +93,8 @@ impl Platform for Linux {
 
     fn unshare(&self, file: &File, range: Range<u64>) -> bool {
         let flags = FallocateFlags::UNSHARE_RANGE | FallocateFlags::KEEP_SIZE;
-        self.shared_ranges(file, range).into_iter().all(|it| {
-            let call = || fallocate(file, flags, it.start, it.end - it.start);
+        self.shared_ranges(file, range).into_iter().all(|shared| {
+            let call = || fallocate(file, flags, shared.start, shared.end - shared.start);
             // Other errors are left to the write, which may even cure them: it replaces a bad sector.
             !matches!(retry_on_intr(call), Err(Errno::NOSPC | Errno::DQUOT))
         })

@@ -87,5 +87,6 @@ pub(super) fn select() -> Box<dyn Platform> {
 #[cfg(any(test, feature = "inside"))]
 pub fn is_fallback_forced() -> bool {
     static IS_FORCED: std::sync::OnceLock<bool> = std::sync::OnceLock::new();
-    *IS_FORCED.get_or_init(|| std::env::var_os("QUORATE_PORTABLE").is_some_and(|it| it == "1"))
+    *IS_FORCED
+        .get_or_init(|| std::env::var_os("QUORATE_PORTABLE").is_some_and(|value| value == "1"))
 }

@@ -41,7 +41,7 @@ struct Extent {
 /// Returns whether `file` is on XFS. Btrfs and ZFS share blocks too, but they never overwrite in
 /// place, so unsharing would not help.
 pub(super) fn can_unshare(file: &File) -> bool {
-    rustix::fs::fstatfs(file).is_ok_and(|it| it.f_type == XFS_MAGIC)
+    rustix::fs::fstatfs(file).is_ok_and(|status| status.f_type == XFS_MAGIC)
 }
 
 /// Returns the shared parts of `range`, in ascending order.
