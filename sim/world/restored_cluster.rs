@@ -10,9 +10,9 @@
 use super::separate_cluster::{put, write};
 use crate::checkers::invariants::is_corrupted;
 use crate::plan::{Plan, everything};
+use crate::world::World;
 use crate::world::methods::*;
 use crate::world::separate_cluster::SideCluster;
-use crate::world::{Live, World};
 use quorate::backup;
 use quorate::backup::{Contents, SnapshotWriter};
 use quorate::kv::types::command::AlarmKind;
@@ -109,7 +109,8 @@ pub(crate) impl World {
             }
             setups.push((setup, incarnation, disk));
         }
-        let mut side_cluster = SideCluster::beside(&self.app.plan, setups.clone(), |_| {})?;
+        let mut side_cluster =
+            SideCluster::beside(&self.app.plan, Default::default(), setups.clone(), |_| {})?;
         let groups: Vec<GroupId> = (1..=self.plan.groups).map(GroupId).collect();
         self.check_restored_content(&side_cluster, &groups, &ends, from)?;
         side_cluster.elect_leaders()?;
@@ -134,7 +135,7 @@ pub(crate) impl World {
         super::diverged_replicas::check(&mut side_cluster)?;
         for (setup, incarnation, _) in &setups {
             let process = self.processes + 1;
-            let booted = Live::boot(&self.app.plan, setup, *incarnation, &lost.fork(), process);
+            let booted = self.boot_apart(setup, *incarnation, &lost.fork(), process);
             ensure!(
                 matches!(booted, Err(BootError::OtherCluster { .. })),
                 "other-cluster-dir",

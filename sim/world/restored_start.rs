@@ -147,9 +147,12 @@ fn run_old_cluster(plan: &Plan, from: From, draws: &mut Prng) -> Result<OldClust
     let disk = MemDisk::new(draws.next_u64());
     let incarnation = Incarnation(draws.next_u64() | 1);
     let retention = auto_compaction::retention(&plan, 0);
-    let started = SideCluster::beside(&plan, [(setup.clone(), incarnation, disk)], move |it| {
-        it.extension.auto_compaction = retention
-    });
+    let started = SideCluster::beside(
+        &plan,
+        Default::default(),
+        [(setup.clone(), incarnation, disk)],
+        move |it| it.extension.auto_compaction = retention,
+    );
     let mut side_cluster = started.map_err(|it| it.detail)?;
     side_cluster.elect_leaders().map_err(|it| it.detail)?;
     let mut past = OldClusterBackup {

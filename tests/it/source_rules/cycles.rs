@@ -14,7 +14,6 @@ const KNOWN: &[(&str, &str, &str)] = &[
     ("crates/engine/src", "extension", "apply"),
     ("crates/engine/src", "extension", "core"),
     ("crates/engine/src", "workers", "core"),
-    ("crates/engine/src/managed", "machine", "opener"),
     ("crates/engine/src/managed", "machine", "services"),
     ("crates/engine/src/managed", "services", "backup"),
     ("crates/engine/src/runtime", "frontend", "shared"),

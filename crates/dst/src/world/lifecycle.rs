@@ -49,7 +49,7 @@ impl<A: Application> World<A> {
     }
 
     /// Starts a member on `disk` without adding it to the cluster.
-    pub(crate) fn boot_apart(
+    pub fn boot_apart(
         &self,
         setup: &MemberSetup,
         incarnation: Incarnation,

@@ -169,19 +169,8 @@ pub struct DurableState {
 }
 
 impl<M: StateMachine> Live<M> {
-    pub fn boot(
-        plan: &Plan,
-        setup: &MemberSetup,
-        incarnation: Incarnation,
-        disk: &MemDisk,
-        process: u64,
-    ) -> Result<(Live<M>, DurableState), BootError> {
-        let config = Live::config(plan, setup, incarnation, process);
-        Live::start(plan, setup, incarnation, disk, config)
-    }
-
     /// Returns the settings with which `process` opens the member's data directory.
-    pub fn config(
+    pub(super) fn config(
         plan: &Plan,
         setup: &MemberSetup,
         incarnation: Incarnation,

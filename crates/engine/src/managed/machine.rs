@@ -326,3 +326,28 @@ impl StateMachine for Managed {
         self.machine.state_hash()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::memory::tests::Blob;
+    use crate::{InMemory, Term};
+    use quorate_storage::btree::Store;
+
+    #[test]
+    fn a_logged_command_that_cannot_be_decoded_is_never_skipped() {
+        let (machine_type, store) = (MachineType::of::<InMemory<Blob>>(), Store::in_memory());
+        let trees = crate::apply::stored_trees(machine_type.trees, GroupId::ROOT, &store);
+        let context = OpenContext::detached(GroupId::ROOT, 1);
+        let mut machine =
+            Managed::open_replica(context, machine_type, Source::Store, trees).unwrap();
+        let mut apply = |version| {
+            let operation = Operation::Apply(Bytes::from_static(&[9]));
+            let command = Command { stamp: Stamp { version, ..Stamp::NONE }, operation };
+            machine.apply(command, ApplyContext { index: LogIndex(7), term: Term(1) }).unwrap_err()
+        };
+        assert!(matches!(apply(1), StorageError::UnknownEntry { index: LogIndex(7), .. }));
+        let newer = crate::VersionError::behind(&apply(2));
+        assert!(matches!(newer, Some(crate::VersionError::BinaryTooOld { version: 2, .. })));
+    }
+}

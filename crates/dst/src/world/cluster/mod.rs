@@ -21,6 +21,7 @@ use crate::{ensure, rule};
 use quorate_engine::StateMachine;
 use quorate_engine::boot::BootConfig;
 use quorate_engine::core::action::{Action, RequestResult, Token};
+use quorate_engine::extension::ConfigOf;
 use quorate_engine::io::MemDisk;
 use quorate_engine::types::{Incarnation, NodeId};
 
@@ -35,10 +36,11 @@ impl<M: StateMachine> Cluster<M> {
     /// Starts a separate cluster with the limits of a run's `plan`, on fast disks and a fast network.
     pub fn beside(
         plan: &Plan,
+        extension: ConfigOf<M>,
         members: impl IntoIterator<Item = (MemberSetup, Incarnation, MemDisk)>,
         tune: impl Fn(&mut BootConfig<M>) + 'static,
     ) -> Result<Self, Violation> {
-        Cluster::start(quiet(plan), members, Script::new(tune))
+        Cluster::start(quiet(plan), members, Script { extension, ..Script::new(tune) })
     }
 
     fn start(

@@ -10,6 +10,7 @@ use quorate_engine::boot::BootConfig;
 use quorate_engine::core::action::{RequestResult, StopReason, Token};
 use quorate_engine::core::effect::Effect;
 use quorate_engine::core::events::Event;
+use quorate_engine::extension::ConfigOf;
 use quorate_engine::multiraft::{ApplyJob, NodeMessage};
 use quorate_engine::types::{Entry, GroupId, Message, NodeId};
 use quorate_engine::workers::apply::{ApplyWorkerJob, ApplyWorkerLimits};
@@ -19,6 +20,7 @@ use std::convert::Infallible;
 /// The application of a `Cluster`, which records what the members do.
 pub struct Script<M: StateMachine> {
     pub(super) tune: Tune<M>,
+    pub(super) extension: ConfigOf<M>,
     pub answers: BTreeMap<Token, RequestResult<M>>,
     pub committed: Vec<(GroupId, Entry)>,
     /// The members that have stopped by themselves.
@@ -66,6 +68,7 @@ impl<M: StateMachine> Script<M> {
     pub(super) fn new(tune: impl Fn(&mut BootConfig<M>) + 'static) -> Self {
         Script {
             tune: Box::new(tune),
+            extension: Default::default(),
             answers: BTreeMap::new(),
             committed: Vec::new(),
             stopped: BTreeMap::new(),
@@ -105,6 +108,9 @@ impl<M: StateMachine> Application for Script<M> {
         match *answer {}
     }
 
+    fn extension(&self) -> ConfigOf<M> {
+        self.extension.clone()
+    }
     fn configure(&self, _: usize, config: &mut BootConfig<M>) {
         match self.nodes.get(&config.core.node) {
             Some(node) => *config = node.config.clone(),

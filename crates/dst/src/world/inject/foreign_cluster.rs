@@ -62,8 +62,12 @@ impl<A: Application> World<A> {
         if is_corrupted("foreign-start") {
             disk.set_crash_after(1);
         }
-        let started =
-            Cluster::beside(&self.plan, [(setup.clone(), incarnation, disk.clone())], |_| {});
+        let started = Cluster::beside(
+            &self.plan,
+            self.app.extension(),
+            [(setup.clone(), incarnation, disk.clone())],
+            |_| {},
+        );
         let live = match started
             .and_then(|mut it| it.elect_leaders().map(|()| it.world.slots[0].live.take()))
         {

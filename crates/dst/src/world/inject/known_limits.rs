@@ -12,7 +12,7 @@ use crate::faults::Fault;
 use crate::kit::raft::{Checked, Violation};
 use crate::plan::{MS, Plan, pick};
 use crate::world::cluster::Cluster;
-use crate::world::live_member::{Live, WAL_DIR};
+use crate::world::live_member::WAL_DIR;
 use crate::world::slot::initial_member_id;
 use crate::world::{Application, Slot, World};
 use quorate_engine::StateMachine;
@@ -110,14 +110,14 @@ impl<A: Application> World<A> {
         self.report.faults.fired(Fault::KnownLimit);
         let mut rng = self.plan.stream("known-limit-case");
         for _ in 0..2 {
-            Trial::<A::Machine>::run::<A>(&self.plan, pick(&mut rng, &CASES))?;
+            Trial::run(self, pick(&mut rng, &CASES))?;
         }
         self.report.faults.mattered(Fault::KnownLimit);
         Ok(())
     }
 
     pub fn reach_all_known_limits(&mut self) -> Checked {
-        CASES.into_iter().try_for_each(|case| Trial::<A::Machine>::run::<A>(&self.plan, case))
+        CASES.into_iter().try_for_each(|case| Trial::run(self, case))
     }
 }
 
@@ -150,21 +150,34 @@ struct Trial<M: StateMachine> {
 }
 
 impl<M: StateMachine> Trial<M> {
-    fn run<A: Application>(plan: &Plan, (case, members): (Case, usize)) -> Checked {
-        let plan =
-            Plan { members, groups: 1, quota_bytes: 0, faults: BTreeMap::new(), ..plan.clone() };
+    fn run<A: Application<Machine = M>>(
+        world: &World<A>,
+        (case, members): (Case, usize),
+    ) -> Checked {
+        let plan = Plan {
+            members,
+            groups: 1,
+            quota_bytes: 0,
+            faults: BTreeMap::new(),
+            ..Plan::clone(&world.plan)
+        };
         let slots = (0..members).map(|m| {
             let Slot::<A> { mut setup, incarnation, disk, .. } = Slot::of_initial_member(&plan, m);
             setup.binary.hold = case == Case::FlippedAtVersion1;
             (setup, incarnation, disk)
         });
-        let cluster = Cluster::beside(&plan, slots, move |config: &mut BootConfig<M>| {
-            let core = &mut config.core;
-            (core.waiting_bytes_max, core.bounds.uncommitted_bytes_max) = (1 << 20, 1 << 20);
-            if case == Case::UnreplicatedOnLeader {
-                core.bounds.log_cache_bytes_max = 1;
-            }
-        })?;
+        let cluster = Cluster::beside(
+            &plan,
+            world.app.extension(),
+            slots,
+            move |config: &mut BootConfig<M>| {
+                let core = &mut config.core;
+                (core.waiting_bytes_max, core.bounds.uncommitted_bytes_max) = (1 << 20, 1 << 20);
+                if case == Case::UnreplicatedOnLeader {
+                    core.bounds.log_cache_bytes_max = 1;
+                }
+            },
+        )?;
         let mut trial = Trial::<M> { case, cluster, events: Rc::default() };
         let events = trial.events.clone();
         trial.cluster.world.app.filter = Box::new(move |_, effect| {
@@ -332,8 +345,9 @@ impl<M: StateMachine> Trial<M> {
         let damaged = members - usize::from(has_good_copy);
         self.stop_after_last_write(damaged)?;
         if (self.case, members) == (Case::FlippedEverywhere, 1) {
-            let (plan, slot) = (&self.cluster.world.plan, &self.cluster.world.slots[0]);
-            let booted = Live::<M>::boot(plan, &slot.setup, slot.incarnation, &slot.disk.fork(), 0);
+            let slot = &self.cluster.world.slots[0];
+            let booted =
+                self.cluster.world.boot_apart(&slot.setup, slot.incarnation, &slot.disk.fork(), 0);
             let error = booted.err().map(|error| error.to_string()).unwrap_or_default();
             let what = format!("the member must refuse to start and name the file, not {error:?}");
             self.expect(error.contains(WAL_DIR), &what)?;
@@ -398,8 +412,7 @@ impl<M: StateMachine> Trial<M> {
     fn accept_loss(&mut self, damaged: usize) -> Checked {
         self.stop_all();
         for slot in &self.cluster.world.slots[..damaged] {
-            let config =
-                Live::<M>::config(&self.cluster.world.plan, &slot.setup, slot.incarnation, 0);
+            let config = self.cluster.world.boot_config(&slot.setup, slot.incarnation, 0);
             let disk: Arc<dyn Disk> = Arc::new(slot.disk.clone());
             for (is_dry_run, groups) in [(true, 1), (false, 1), (true, 0)] {
                 let listed = discard_damaged_entries(&disk, &config, is_dry_run);

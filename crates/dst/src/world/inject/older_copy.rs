@@ -33,7 +33,8 @@ impl<A: Application> World<A> {
             }
             (setup, incarnation, disk)
         });
-        let mut cluster = Cluster::<A::Machine>::beside(&plan, members, |_| {})?;
+        let mut cluster =
+            Cluster::<A::Machine>::beside(&plan, self.app.extension(), members, |_| {})?;
         cluster.elect_leaders()?;
         cluster.pass(3 * election_us + 3 * SCAN_MS * MS)?;
         let Some(leader) = cluster.world.leader_of(GroupId::ROOT) else { return Ok(()) };
