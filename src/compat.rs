@@ -43,7 +43,8 @@ pub mod paths {
         }
         #[deprecated]
         pub mod header {
-            pub use crate::api::services::common::{any_view, fresh_view, header, unexpected};
+            pub use crate::api::services::common::{header, unexpected};
+            pub use crate::compat::views::{any_view, fresh_view};
         }
         #[deprecated]
         pub mod health {
@@ -2765,5 +2766,24 @@ mod wrappers {
                 pressure,
             })
         }
+    }
+}
+
+pub(crate) mod views {
+    use crate::api::services::access::{KeyspaceAccess, Read};
+    use crate::member::NodeHandle;
+    use quorate_kv::{mvcc::KeyspaceView, types::ApiError};
+
+    #[deprecated(note = "read through a client")]
+    pub async fn any_view(node: &NodeHandle, serializable: bool) -> Result<KeyspaceView, ApiError> {
+        KeyspaceAccess::new(node).view(Read::Alarms { serializable }).await
+    }
+
+    #[deprecated(note = "read through a client")]
+    pub async fn fresh_view(
+        node: &NodeHandle,
+        serializable: bool,
+    ) -> Result<KeyspaceView, ApiError> {
+        KeyspaceAccess::new(node).view(Read::Keys { serializable }).await
     }
 }

@@ -219,9 +219,7 @@ impl NodeHandle {
         has_caller: bool,
         command: &Command,
     ) -> Result<Option<[OwnedSemaphorePermit; 2]>, ApiError> {
-        let is_write =
-            matches!(command, Command::Put(_) | Command::Txn(_) | Command::DeleteRange(_));
-        if is_write && !has_caller && self.auth_enabled() {
+        if command.is_key_write() && !has_caller && self.auth_enabled() {
             Box::pin(self.refuse_anonymous(command)).await?;
         }
         if let Some(limiter) = self.limiter() {

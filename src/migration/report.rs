@@ -120,7 +120,11 @@ pub(crate) fn metrics(page: &mut Page, root: &NodeHandle) {
     }
 
     let is_active = |status: &MigrationStatus| {
-        !matches!(status.phase(), MigrationPhase::Stopped | MigrationPhase::Diverged)
+        use MigrationPhase::*;
+        match status.phase() {
+            Copying | Following | Forwarding | Switching => true,
+            NoSource | Stopped | Diverged | Primary => false,
+        }
     };
     all.retain(|(leads, status)| *leads && is_active(status));
     type Value = fn(&MigrationStatus) -> f64;

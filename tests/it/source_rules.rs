@@ -370,22 +370,14 @@ fn nothing_uses_the_paths_of_earlier_releases() {
 #[test]
 fn services_decide_about_a_source_in_one_place() {
     // Backups and their feed copy this cluster's own state.
-    let exempt = ["/access.rs", "/common.rs", "/snapshot/", "/backup_feed.rs"];
+    let exempt = ["/access.rs", "/snapshot/", "/backup_feed.rs"];
     let mut found = Vec::new();
     for source in sources(&["src/api/services"]) {
         if exempt.iter().any(|part| source.path.contains(part)) {
             continue;
         }
         for (line, code) in source.non_test_lines() {
-            let bypasses = [
-                ".view()",
-                ".hosted_view()",
-                "fresh_view",
-                "any_view",
-                "forward::",
-                "has_source",
-                ".keep_alive(",
-            ];
+            let bypasses = [".view()", ".hosted_view()", "forward::", "has_source", ".keep_alive("];
             if bypasses.iter().any(|word| has_word(code, word)) {
                 found.push(format!("{}:{line}", source.path));
             }

@@ -270,7 +270,7 @@ impl Cluster {
     async fn check_all_can_switch(&self) -> CommandResult {
         let mut obstacles = Vec::new();
         for it in self.statuses(true).await? {
-            if matches!(it.phase(), MigrationPhase::Stopped | MigrationPhase::Diverged) {
+            if status::is_halted(&it) {
                 let why = status::why_behind(&it);
                 obstacles.push(format!("keyspace {}: {why}. Next: {}", it.keyspace, it.next_step));
             }

@@ -22,7 +22,7 @@ pub(super) fn propose(core: &mut Core, Unproposed { group, token, request }: Unp
         adds_metadata: adds_users_or_roles(command),
         // A backup chunk may exceed the request size limit, because it can hold the largest
         // possible put plus some overhead. gRPC has already limited the chunk's size. The same
-        // holds for a source's revisions, which The server's `migration` divides.
+        // holds for a source's revisions, which the server's `migration` divides.
         may_be_oversized: is_administrative(command),
         // The core normally test-decodes a command before proposing it, because the decoder
         // enforces limits. No such limit applies to a put, so a put skips the test.

@@ -1,12 +1,12 @@
 //! The services' one way to a keyspace. It decides between this member and a migration's source.
 
-use super::common::{any_view, fresh_view};
 use crate::member::NodeHandle;
 use crate::member::handle::LeaseTtl;
 use crate::migration::forward::{self, Call, Forwarded};
 use quorate_kv::Response;
 use quorate_kv::mvcc::KeyspaceView;
 use quorate_kv::types::auth::Caller;
+use quorate_kv::types::command::AlarmKind;
 use quorate_kv::types::{ApiError, Command, LeaseId};
 use tonic::Status;
 
@@ -154,4 +154,28 @@ impl KeyspaceAccess {
     pub async fn source_leases(&self) -> Result<Option<Vec<LeaseId>>, ApiError> {
         forward::leases(self).await
     }
+}
+
+/// Returns a view with every write acknowledged before the call, or the latest local state if
+/// `serializable`. Fails if this member has an active CORRUPT alarm.
+async fn fresh_view(node: &NodeHandle, serializable: bool) -> Result<KeyspaceView, ApiError> {
+    let view = any_view(node, serializable).await?;
+    let own_alarm = (node.member_id(), AlarmKind::Corrupt);
+    if view.alarms(Some(AlarmKind::Corrupt)).contains(&own_alarm) {
+        return Err(ApiError::Corrupt);
+    }
+    Ok(view)
+}
+
+/// Like `fresh_view`, but ignores the CORRUPT alarm, so that clients can still list and disarm
+/// alarms.
+async fn any_view(node: &NodeHandle, serializable: bool) -> Result<KeyspaceView, ApiError> {
+    if !serializable {
+        node.read_barrier().await?;
+    }
+    let view = node.view();
+    // Check that this member still has the keyspace. If its replica was removed after the read
+    // barrier, `view` is empty and must not be returned.
+    node.check_served()?;
+    Ok(view)
 }

@@ -11,8 +11,17 @@ const COLUMNS: [&str; 6] = ["KEYSPACE", "PHASE", "REVISION", "SOURCE REVISION", 
 const CAUGHT_UP_MS: u64 = 500;
 
 pub fn is_following(status: &MigrationStatus) -> bool {
-    use MigrationPhase::{Copying, Following, Forwarding, Switching};
-    matches!(status.phase(), Copying | Following | Forwarding | Switching)
+    use MigrationPhase::*;
+    match status.phase() {
+        Copying | Following | Forwarding | Switching => true,
+        NoSource | Stopped | Diverged | Primary => false,
+    }
+}
+
+/// Returns whether the keyspace has a source, but waits for the operator.
+pub fn is_halted(status: &MigrationStatus) -> bool {
+    !is_following(status)
+        && !matches!(status.phase(), MigrationPhase::NoSource | MigrationPhase::Primary)
 }
 
 pub fn has_caught_up(status: &MigrationStatus) -> bool {

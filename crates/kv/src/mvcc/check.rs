@@ -64,7 +64,12 @@ pub fn quota_cost(command: &Command) -> u64 {
             it.step.versions().iter().map(|version| version.cost_bytes() as u64).sum()
         }
         Command::Txn(txn) => txn_cost(txn),
-        _ => 0,
+        Command::DeleteRange(_)
+        | Command::Compact(_)
+        | Command::LeaseRevoke { .. }
+        | Command::LeaseCheckpoint { .. }
+        | Command::Alarm(_)
+        | Command::Auth(_) => 0,
     }
 }
 

@@ -6,7 +6,7 @@
 
 use super::Keyspace;
 use super::key::lease_key;
-use crate::types::command::{Command, RequestOp};
+use crate::types::command::{Command, KeyWrite, RequestOp};
 use crate::types::{KeyRange, LeaseId, StorageError};
 use quorate_storage::btree::{Cursor, View};
 
@@ -45,11 +45,13 @@ impl Deletion {
     /// Returns the keys that `command` may delete, or `None` if it deletes none.
     pub fn of(command: &Command) -> Option<Deletion> {
         let mut deletion = Deletion::default();
-        match command {
-            Command::DeleteRange(request) => deletion.ranges.push(request.range.clone()),
-            Command::Txn(txn) => deletion.add(txn.success.iter().chain(&txn.failure)),
-            Command::LeaseRevoke { ids, .. } => deletion.leases.clone_from(ids),
-            _ => {}
+        match command.key_write() {
+            Some(KeyWrite::DeleteRange(request)) => deletion.ranges.push(request.range.clone()),
+            Some(KeyWrite::Txn(txn)) => deletion.add(txn.success.iter().chain(&txn.failure)),
+            Some(KeyWrite::Put(_)) | None => {}
+        }
+        if let Command::LeaseRevoke { ids, .. } = command {
+            deletion.leases.clone_from(ids);
         }
         (!deletion.ranges.is_empty() || !deletion.leases.is_empty()).then_some(deletion)
     }

@@ -7,7 +7,7 @@
 use super::KeyspaceView;
 use super::range::{Walk, WalkStep};
 use super::units::{read_units, reads_values, units};
-use crate::types::command::{Command, RequestOp, TxnRequest};
+use crate::types::command::{Command, KeyWrite, RequestOp, TxnRequest};
 use crate::types::{KeyRange, StorageError};
 
 /// A txn may scan its keyspace this many times.
@@ -26,10 +26,10 @@ impl Scans {
     /// Returns `None` if the command is cheap whatever the keyspace holds.
     pub fn of(command: &Command) -> Option<Scans> {
         let mut scans = Scans::default();
-        match command {
-            Command::DeleteRange(delete) => scans.add(&delete.range, false),
-            Command::Txn(txn) => scans.add_txn(txn),
-            _ => {}
+        match command.key_write()? {
+            KeyWrite::DeleteRange(delete) => scans.add(&delete.range, false),
+            KeyWrite::Txn(txn) => scans.add_txn(txn),
+            KeyWrite::Put(_) => {}
         }
         let has_range = scans.0.iter().any(|(range, _)| !range.is_single());
         (has_range || scans.0.len() > UNMEASURED_VALUES).then_some(scans)

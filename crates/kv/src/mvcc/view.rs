@@ -5,7 +5,7 @@ use super::range::TreeReader;
 use super::{Alarms, Keyspace};
 use crate::auth::AuthState;
 use crate::types::StorageError;
-use crate::types::command::{Command, PutRequest, RequestOp, TxnRequest};
+use crate::types::command::{Command, KeyWrite, PutRequest, RequestOp, TxnRequest};
 use crate::types::migration::Migration;
 use quorate_raft::buggify;
 use quorate_storage::btree::View;
@@ -185,10 +185,10 @@ impl KeyspaceView {
 
     /// Returns an upper bound on the number of keys that `command` creates.
     pub fn new_keys(&self, command: &Command) -> Result<u64, StorageError> {
-        match command {
-            Command::Put(put) => self.is_new(put).map(u64::from),
-            Command::Txn(txn) => self.new_keys_of(txn),
-            _ => Ok(0),
+        match command.key_write() {
+            Some(KeyWrite::Put(put)) => self.is_new(put).map(u64::from),
+            Some(KeyWrite::Txn(txn)) => self.new_keys_of(txn),
+            Some(KeyWrite::DeleteRange(_)) | None => Ok(0),
         }
     }
 

@@ -9,7 +9,7 @@ use super::range::{Versions, Walk, WalkStep};
 use super::record::Record;
 use super::units::{read_units, reads_values, units};
 use super::{Keyspace, KeyspaceView};
-use crate::types::command::{Command, PutRequest, RequestOp, TxnRequest};
+use crate::types::command::{Command, KeyWrite, PutRequest, RequestOp, TxnRequest};
 use crate::types::limits::{SHARED_PREFIX_BYTES_MAX, SMALL_INDEX_BYTES};
 use crate::types::migration::Step;
 use crate::types::{KeyRange, StorageError};
@@ -161,10 +161,10 @@ fn keys_of_puts(command: &Command, is_wanted: fn(&PutRequest) -> bool) -> Vec<By
         }
     }
     let mut keys = Vec::new();
-    match command {
-        Command::Put(put) if is_wanted(put) => keys.push(put.key.clone()),
-        Command::Txn(txn) => add(txn, is_wanted, &mut keys),
-        _ => {}
+    match command.key_write() {
+        Some(KeyWrite::Put(put)) if is_wanted(put) => keys.push(put.key.clone()),
+        Some(KeyWrite::Txn(txn)) => add(txn, is_wanted, &mut keys),
+        Some(KeyWrite::Put(_) | KeyWrite::DeleteRange(_)) | None => {}
     }
     // A key can occur in several branches, of which only one runs.
     keys.sort_unstable();

@@ -99,7 +99,35 @@ pub enum Command {
     Migration(Box<MigrationCommand>),
 }
 
+/// A client's request to change keys. The limits on keys, scans and disk space measure these.
+pub(crate) enum KeyWrite<'a> {
+    Put(&'a PutRequest),
+    DeleteRange(&'a DeleteRangeRequest),
+    Txn(&'a TxnRequest),
+}
+
 impl Command {
+    pub(crate) fn key_write(&self) -> Option<KeyWrite<'_>> {
+        match self {
+            Command::Put(put) => Some(KeyWrite::Put(put)),
+            Command::DeleteRange(delete) => Some(KeyWrite::DeleteRange(delete)),
+            Command::Txn(txn) => Some(KeyWrite::Txn(txn)),
+            Command::Compact(_)
+            | Command::LeaseGrant { .. }
+            | Command::LeaseRevoke { .. }
+            | Command::LeaseCheckpoint { .. }
+            | Command::Alarm(_)
+            | Command::Auth(_)
+            | Command::Load(_)
+            | Command::Migration(_) => None,
+        }
+    }
+
+    #[doc(hidden)]
+    pub fn is_key_write(&self) -> bool {
+        self.key_write().is_some()
+    }
+
     /// Returns the oldest cluster version at which every member can apply this command.
     pub fn min_version(&self) -> ClusterVersion {
         match self {
@@ -113,7 +141,7 @@ impl Command {
             | Command::Alarm(_)
             | Command::Load(_)
             | Command::Auth(_) => ClusterVersion::V1,
-            Command::Migration(_) => ClusterVersion::V3,
+            Command::Migration(command) => command.step.min_version(),
         }
     }
 
