@@ -44,7 +44,9 @@ where
             requests: workload.requests,
             machine_type: MachineType::of::<M>(),
             printer: crate::command::print::<M::Command>,
-            reply: |reply| Value::new(*reply.downcast::<M::Reply>().expect("the reply is of `M`")),
+            reply: |reply| {
+                Value::new(reply.downcast::<M::Reply>().expect("the reply is of `M`").into_inner())
+            },
             state: Box::new(move |view| Value::new(state(typed(&**view)))),
             invariants: Vec::new(),
             model: None,

@@ -76,8 +76,14 @@ pub fn encode_serde_proposal(id: RequestId, command: &impl Serialize) -> Bytes {
     append_serde(out, command).unwrap_or_default()
 }
 
+/// Encodes `command` alone. `Bytes` with spare capacity would take a second allocation.
+pub(crate) fn encode_serde<C: Serialize>(command: &C) -> Option<Bytes> {
+    let size = postcard::serialize_with_flavor(command, postcard::ser_flavors::Size::default());
+    append_serde(BytesMut::with_capacity(size.ok()?), command)
+}
+
 /// Appends `command` to `out`. Returns `None` if serde cannot encode it.
-pub(crate) fn append_serde(out: BytesMut, command: &impl Serialize) -> Option<Bytes> {
+fn append_serde(out: BytesMut, command: &impl Serialize) -> Option<Bytes> {
     postcard::serialize_with_flavor(command, Append(out)).ok()
 }
 

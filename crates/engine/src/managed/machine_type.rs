@@ -12,12 +12,14 @@ use crate::types::{GroupId, StorageError};
 use crate::{ApplyContext, StateMachine};
 use quorate_storage::btree::{Tree, TreeKind};
 use serde::de::DeserializeOwned;
+use smallbox::{SmallBox, smallbox, space::S4};
 use std::any::Any;
 use std::fmt::Debug;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-pub type AnyReply = Box<dyn Any + Send>;
+/// A small reply is stored inline, because freeing it on the client's thread is slow.
+pub type AnyReply = SmallBox<dyn Any + Send, S4>;
 pub type AnyView = Arc<dyn Any + Send + Sync>;
 type Open = fn(&OpenContext, Vec<Tree>) -> Result<Box<dyn AnyMachine>, StorageError>;
 
@@ -70,7 +72,7 @@ impl MachineType {
                 Some(codec) => Some(AnyReplyCodec {
                     since: codec.since,
                     encode: |reply| (M::SESSIONS.0?.encode)(reply.downcast_ref()?),
-                    decode: |bytes| Some(Box::new((M::SESSIONS.0?.decode)(bytes)?)),
+                    decode: |bytes| (M::SESSIONS.0?.decode)(bytes).map(erase),
                 }),
             },
             open: |context, trees| Ok(Box::new(Erased(M::open_with(context, trees)?))),
@@ -105,6 +107,10 @@ impl MachineType {
         }
         Ok(())
     }
+}
+
+fn erase(reply: impl Any + Send) -> AnyReply {
+    smallbox!(reply)
 }
 
 struct Trees<M>(PhantomData<M>);
@@ -154,7 +160,7 @@ impl<M: StateMachine<Command: DeserializeOwned>> AnyMachine for Erased<M> {
         command: &[u8],
         at: ApplyContext,
     ) -> Option<Result<AnyReply, StorageError>> {
-        Some(self.0.apply(decode_serde(command)?, at).map(|reply| Box::new(reply) as AnyReply))
+        Some(self.0.apply(decode_serde(command)?, at).map(erase))
     }
     fn view(&self) -> AnyView {
         Arc::new(self.0.view())

@@ -7,7 +7,7 @@ use super::frontend::NodeFrontend;
 use super::lifecycle::Handle;
 use crate::cluster::catalogue::CatalogueEntry;
 use crate::cluster::state::ClusterState;
-use crate::codec::proposal::{append_serde, decode_serde};
+use crate::codec::proposal::{decode_serde, encode_serde};
 use crate::core::action::{Action, Answer, AnswerOf, Token};
 use crate::io::Mono;
 use crate::managed::{AnyReply, Indexed, MachineType, Managed, Needs, Operation, RequestError};
@@ -17,7 +17,7 @@ use crate::runtime::slots::GroupSlot;
 use crate::types::Member;
 use crate::types::group::ROOT_GROUP_NAME;
 use crate::{Error, GroupId, LogIndex, NodeId, SessionId, StateMachine};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 use std::fmt;
 use std::sync::Arc;
@@ -51,7 +51,7 @@ impl<M: StateMachine> Group<M> {
             id: GroupId::ROOT,
             name: ROOT_GROUP_NAME.into(),
             machine_type: MachineType::of::<M>(),
-            encode: |command| append_serde(BytesMut::with_capacity(64), command),
+            encode: encode_serde,
             decode: decode_serde,
         }
     }
@@ -113,7 +113,7 @@ impl<M: StateMachine> Group<M> {
         let version = M::command_version(&command);
         drop(command);
         let reply = self.submit(operation(encoded), version).await?.expect("a command's reply");
-        Ok(*reply.downcast().expect("a member has one state machine"))
+        Ok(reply.downcast::<M::Reply>().expect("a member has one state machine").into_inner())
     }
 
     pub(super) async fn submit(
