@@ -3,7 +3,7 @@
 //! replicas and watchers must agree with the Raft log. Then every machine loses power and the
 //! checks are repeated. Finally, every member must stop gracefully.
 
-use super::nemesis::run_foreign_member;
+use super::machine_faults::run_foreign_member;
 use super::retry::Client;
 use super::select::{First, race};
 use super::session::Session;

@@ -31,6 +31,7 @@ mod launch;
 mod locks;
 mod log_capture;
 mod lost_disk;
+mod machine_faults;
 mod membership;
 mod migration;
 mod nemesis;
@@ -76,7 +77,7 @@ const RUN_US_MAX: u64 = 600 * SECOND;
 /// Runs the checker self-tests for the invariants that are specific to this tier.
 pub fn self_check() {
     watch::self_check();
-    nemesis::self_check();
+    machine_faults::self_check();
     early_clients::self_check();
     operator::self_check();
     unknown_peer::self_check();

@@ -1,14 +1,16 @@
 //! The plan of a `servers` seed: the `members` tier's limits and workload, with different faults.
 
-use crate::plan::{MS, OpKind, Plan, SECOND, Seed};
+use crate::plan::{MS, OpKind, Plan, Seed};
 use quorate_dst::faults::Fault;
+use quorate_dst::plan::swarm::Swarm;
 use quorate_dst::search::Space;
-use std::collections::BTreeMap;
 
 /// The faults that this tier supports.
 pub const FAULTS: &[Fault] = &[
     Fault::Partition,
     Fault::OneWay,
+    Fault::Bridge,
+    Fault::Ring,
     Fault::Undialable,
     Fault::IsolateLeader,
     Fault::SlowLink,
@@ -16,6 +18,7 @@ pub const FAULTS: &[Fault] = &[
     Fault::HalfOpen,
     Fault::DeafPeer,
     Fault::Crash,
+    Fault::PowerLoss,
     Fault::CrashInWrite,
     Fault::Pause,
     Fault::Stop,
@@ -57,6 +60,8 @@ pub const FAULTS: &[Fault] = &[
 const NEEDS_PEER: &[Fault] = &[
     Fault::Partition,
     Fault::OneWay,
+    Fault::Bridge,
+    Fault::Ring,
     Fault::Undialable,
     Fault::IsolateLeader,
     Fault::SlowLink,
@@ -72,33 +77,17 @@ const NEEDS_PEER: &[Fault] = &[
 /// The faults that damage a disk. They need a quorum without the damaged member.
 pub const DAMAGES: &[Fault] = &[Fault::BitRot, Fault::LatentSector, Fault::ZeroedPage];
 
-/// The faults that are active throughout a run, once enabled. The nemesis injects all other faults
-/// at particular times.
-pub const PERMANENT: &[Fault] = &[
-    Fault::LostReply,
-    Fault::ClockOffset,
-    Fault::ClockDrift,
-    Fault::WallJump,
-    Fault::CreateGroup,
-    Fault::Operator,
-    Fault::Migration,
-    Fault::AddMember,
-    Fault::AddLearner,
-    Fault::MoveGroup,
-    Fault::GroupClone,
-    Fault::ManyGroups,
-    Fault::Auth,
-    Fault::Locks,
-    Fault::Buggify,
-    Fault::Settings,
-    Fault::Copies,
-];
+/// Returns whether the nemesis injects `fault`. In this tier, administrators of their own create and
+/// move keyspaces, and members are added only in place of others.
+pub fn is_act(fault: Fault) -> bool {
+    use Fault::{AddLearner, AddMember, CreateGroup, MoveGroup};
+    fault.is_act() && !matches!(fault, CreateGroup | MoveGroup | AddMember | AddLearner)
+}
 
 /// Returns the plan for `seed`. It has only the root group; `keyspaces` and `tenants` create the
 /// named keyspaces.
 pub fn plan(seed: &Seed) -> Plan {
     let mut plan = Plan::of(seed);
-    let mut rng = seed.stream("plan-servers");
     plan.groups = 1;
     // Only the `members` tier sends these. `Leases` is not a real RPC, and a raised alarm would
     // keep the administrative clients from finishing. `auth` changes the users.
@@ -108,23 +97,9 @@ pub fn plan(seed: &Seed) -> Plan {
     // The clients' channels authenticate for them.
     plan.auth.on = false;
     plan.quota_bytes = 0;
-    plan.chaos_us = rng.between(6, 16) * SECOND;
     plan.think_us = plan.think_us.max(5 * MS);
-    plan.fault_gap_us = plan.tick_us * rng.between(4, 30);
-    // Enable no faults, a sixth of them or half of them. Varying the number keeps the runs from all
-    // looking alike (see `swarm`).
-    let few = rng.chance(1, 3);
-    let is_fault_free = rng.chance(1, 24);
-    plan.faults = BTreeMap::new();
-    for fault in FAULTS {
-        let draw = seed.stream(&format!("servers-{}", fault.stream())).next_u64();
-        let is_damage = DAMAGES.contains(fault);
-        // Damage ends the other faults that replace a member's data, and many groups are slow.
-        let is_rare = is_damage || *fault == Fault::ManyGroups;
-        let on = draw.is_multiple_of(if few || is_rare { 6 } else { 2 });
-        let on = on && !is_fault_free && allows(&plan, *fault);
-        plan.cluster.faults.insert(*fault, on);
-    }
+    let allowed = Vec::from_iter(FAULTS.iter().copied().filter(|fault| allows(&plan, *fault)));
+    plan.faults = Swarm::among(seed, &allowed, is_act).faults;
     plan.vary(&allows);
     plan
 }
@@ -168,8 +143,7 @@ pub fn space() -> Space {
         Migration, Copies,
     ];
     // The others would change the run before the branch.
-    let can_aim =
-        |it: &Fault| !PERMANENT.contains(it) && !DAMAGES.contains(it) && *it != Fault::RemoveMember;
+    let can_aim = |it: &Fault| is_act(*it) && !DAMAGES.contains(it) && *it != Fault::RemoveMember;
     Space {
         faults: FAULTS.to_vec(),
         aims: FAULTS.iter().copied().filter(can_aim).collect(),

@@ -27,27 +27,51 @@ pub struct Nemesis {
     is_resting: bool,
 }
 
+/// What the nemesis does at one moment.
+pub struct Turn {
+    pub act: Option<Act>,
+    /// Seeds the action's details.
+    pub word: u64,
+    pub next_us: u64,
+}
+
 impl Nemesis {
-    pub fn new(plan: &Plan) -> Nemesis {
-        let choices =
-            Fault::LISTED.iter().copied().filter(|it| it.is_act() && plan.draws(*it)).collect();
-        let (mut rng, branches) = (plan.stream("nemesis"), plan.branches().collect());
+    /// Creates a nemesis for those of the plan's faults that the tier `injects`.
+    pub fn new(plan: &Plan, injects: fn(Fault) -> bool) -> Nemesis {
+        let is_drawn = |fault: &Fault| injects(*fault) && plan.draws(*fault);
+        let choices = Fault::LISTED.iter().copied().filter(is_drawn).collect();
+        let branches = plan.branches().filter(|branch| injects(branch.fault)).collect();
+        let mut rng = plan.stream("nemesis");
         Nemesis { key: rng.next_u64(), turns: 0, rng, choices, branches, is_resting: false }
     }
 
-    pub fn next_branch_us(&self) -> u64 {
-        self.branches.front().map_or(u64::MAX, |it| it.at_us)
+    /// Returns the time of the first turn, which is not before `from_us` unless it is a branch.
+    pub fn begin(&mut self, plan: &Plan, from_us: u64) -> u64 {
+        self.reseed_for_next();
+        self.next_turn_us(plan, from_us)
+    }
+
+    /// Takes the turn that is due, in a cluster of `members` members.
+    pub fn turn(&mut self, plan: &Plan, members: usize, now_us: u64) -> Turn {
+        let branch = self.take_branch(now_us);
+        let word = self.reseed_for_next();
+        let next_us = self.next_turn_us(plan, now_us);
+        let act = match branch {
+            Some(branch) => self.aim(plan, members, branch),
+            None => self.next(plan, members),
+        };
+        Turn { act, word, next_us }
     }
 
     /// Takes the next branch if it is due. All later draws then depend on it.
-    pub fn take_branch(&mut self, now_us: u64) -> Option<Branch> {
+    fn take_branch(&mut self, now_us: u64) -> Option<Branch> {
         let branch = self.branches.pop_front_if(|it| it.at_us <= now_us)?;
         (self.key, self.is_resting) = (seed::at(self.key, branch.word), branch.is_alone());
         Some(branch)
     }
 
     /// Draws the action of a branch. Unlike a random action, it takes effect almost at once.
-    pub fn aim(&mut self, plan: &Plan, members: usize, branch: Branch) -> Option<Act> {
+    fn aim(&mut self, plan: &Plan, members: usize, branch: Branch) -> Option<Act> {
         let (rng, times) = (&mut self.rng, (plan.tick_us, plan.election_us()));
         let time = log_uniform(rng.next_u64(), plan.tick_us, plan.election_us() * 3);
         let draws = [branch.member as u64, rng.next_u64(), rng.next_u64()];
@@ -63,20 +87,20 @@ impl Nemesis {
 
     /// Reseeds the nemesis for its next fault action. Returns the seed, which also determines that
     /// action's random details.
-    pub fn reseed_for_next(&mut self) -> u64 {
+    fn reseed_for_next(&mut self) -> u64 {
         self.turns += 1;
         let word = seed::at(self.key, self.turns);
         self.rng = Prng::new(word);
         word
     }
 
-    /// Draws the time until the next fault action.
-    pub fn gap_us(&mut self, plan: &Plan) -> u64 {
-        self.rng.between(plan.fault_gap_us / 4, plan.fault_gap_us * 2)
+    fn next_turn_us(&mut self, plan: &Plan, now_us: u64) -> u64 {
+        let drawn_us = now_us + self.rng.between(plan.fault_gap_us / 4, plan.fault_gap_us * 2);
+        self.branches.front().map_or(drawn_us, |branch| branch.at_us.min(drawn_us))
     }
 
     /// Draws the next fault action for a cluster of `members` members.
-    pub fn next(&mut self, plan: &Plan, members: usize) -> Option<Act> {
+    fn next(&mut self, plan: &Plan, members: usize) -> Option<Act> {
         // Draw all random numbers first, so that they do not depend on which fault action is
         // chosen.
         let rng = &mut self.rng;
@@ -111,7 +135,7 @@ impl Nemesis {
         let other = ((a % n + 1 + b % (n - 1).max(1)) % n) as usize;
         Some(match fault {
             Fault::PowerLoss => Act::PowerLoss { down_us: time },
-            Fault::Partition => Act::Partition { side: 1 + b % ((1u64 << n) - 2).max(1).max(1) },
+            Fault::Partition => Act::Partition { side: 1 + b % ((1u64 << n) - 2).max(1) },
             Fault::OneWay => Act::OneWay { from: member, to: other },
             Fault::IsolateLeader => Act::IsolateLeader,
             Fault::SlowLink => Act::SlowLink { from: member, to: other },
@@ -194,6 +218,9 @@ impl Nemesis {
             | Fault::MoveGroup
             | Fault::GroupHistory
             | Fault::GroupSuspend) => Act::Members { fault: about, draw: c },
+            Fault::Stop | Fault::Garbled | Fault::Undialable | Fault::Stranger | Fault::Resize => {
+                Act::Server { fault, member, for_us: time }
+            }
             _ => return None,
         })
     }

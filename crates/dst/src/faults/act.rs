@@ -25,9 +25,9 @@ macro_rules! acts {
             /// Returns the name of the variant, or of its fault if it can inject several.
             pub fn kind(&self) -> &'static str {
                 match self {
-                    Act::Members { fault, .. } | Act::PrepareDamage { fault, .. } if fault.is_act() => {
-                        fault.name()
-                    }
+                    Act::Members { fault, .. }
+                    | Act::PrepareDamage { fault, .. }
+                    | Act::Server { fault, .. } if fault.is_act() => fault.name(),
                     $(Act::$variant { .. } => stringify!($variant),)*
                 }
             }
@@ -92,9 +92,9 @@ pub enum Act {
     PrepareDamage { member: usize, fault: Fault, draw: u64, wait_us: u64 },
     Damage { member: usize, fault: Fault, draw: u64 },
     Heal,
-        PowerLoss { down_us: u64 },
-        /// The one action in the tapes of release 0.2.
-        Act { fault: Fault, member: usize, for_us: u64 },
+    PowerLoss { down_us: u64 },
+    /// The one action in the tapes of release 0.2.
+    Act { fault: Fault, member: usize, for_us: u64 },
     Crash { member: usize, down_us: u64 },
     CrashInWrite { member: usize, after_ops: u64, down_us: u64 },
     /// Crashes `member` just before its `after`-th effect from now, such as a send or a response.
@@ -129,5 +129,7 @@ pub enum Act {
     /// Changes the cluster's members or its groups, for example by adding one
     /// (`World::change_members`).
     Members { fault: Fault, draw: u64 },
+    /// A fault that needs a whole server, with its connections and signals.
+    Server { fault: Fault, member: usize, for_us: u64 },
 }
 }

@@ -136,8 +136,7 @@ crate::faults! {
 
 #[doc(hidden)]
 impl Fault {
-    /// Returns whether the fault exists only in the `servers` tier. `servers::plan` draws these
-    /// faults separately.
+    /// Returns whether the fault exists only in the `servers` tier.
     pub fn is_servers_only(self) -> bool {
         (Fault::GroupClone..=Fault::Resize).contains(&self) || self == Fault::Copies
     }
@@ -189,6 +188,7 @@ impl Fault {
                 | DeletedFiles
                 | SharedBlocks
                 | RangeDamage
+                | ManyGroups
         )
     }
 

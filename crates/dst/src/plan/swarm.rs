@@ -24,11 +24,26 @@ pub struct Swarm {
     /// Whether the run has few, slow clients and no faults. This shows how fast virtual time passes
     /// when little happens, and whether an idle cluster stays quiescent.
     pub idle: bool,
+    is_fault_free: bool,
     pub scenario: Scenario,
 }
 
 impl Swarm {
     pub fn new(seed: &Seed) -> Swarm {
+        // Only `Scenario::Moves` enables `MoveGroup`.
+        let is_drawn = |fault: &Fault| !fault.is_servers_only() && *fault != Fault::MoveGroup;
+        let drawn = Vec::from_iter(Fault::LISTED.iter().copied().filter(is_drawn));
+        let mut swarm = Swarm::among(seed, &drawn, Fault::is_act);
+        swarm.faults.insert(Fault::MoveGroup, false);
+        if !swarm.is_fault_free {
+            swarm.scenario = Scenario::new(seed);
+            swarm.scenario.choose(seed, &mut swarm.faults, &mut swarm.gap_ticks);
+        }
+        swarm
+    }
+
+    /// Chooses among a tier's faults, of which its nemesis injects those that `is_act` names.
+    pub fn among(seed: &Seed, listed: &[Fault], is_act: fn(Fault) -> bool) -> Swarm {
         let mut rng = seed.stream("swarm");
         // Some runs have no faults, so that a bug that needs no fault shows up in a simple run.
         let is_fault_free = rng.chance(1, 24);
@@ -43,7 +58,7 @@ impl Swarm {
             })
             .map_or(0, |d| d.0);
         // The gaps range from one isolated fault at a time to faults in quick succession.
-        let mut gap_ticks = match rng.below(4) {
+        let gap_ticks = match rng.below(4) {
             0 => rng.between(30, 120),
             1 => rng.between(1, 6),
             _ => rng.between(4, 30),
@@ -51,12 +66,9 @@ impl Swarm {
         let many = acts == usize::MAX;
         let mut ranked: Vec<(u64, Fault)> = Vec::new();
         let mut faults = BTreeMap::new();
-        for fault in Fault::LISTED.iter().copied().filter(|fault| !fault.is_servers_only()) {
+        for fault in listed.iter().copied() {
             let draw = seed.stream(fault.stream()).next_u64();
-            if fault == Fault::MoveGroup {
-                // Never choose `MoveGroup` at random. Only `Scenario::Moves` enables it.
-                faults.insert(fault, false);
-            } else if fault.is_act() {
+            if is_act(fault) {
                 ranked.push((draw, fault));
             } else {
                 let one_in = if fault.is_rare() { 8 } else { 3 };
@@ -71,8 +83,6 @@ impl Swarm {
         if is_short_of_space(seed) && !is_fault_free {
             faults.insert(Fault::NoSpace, true);
         }
-        let scenario = if is_fault_free { Scenario::None } else { Scenario::new(seed) };
-        scenario.choose(seed, &mut faults, &mut gap_ticks);
-        Swarm { faults, gap_ticks, idle, scenario }
+        Swarm { faults, gap_ticks, idle, is_fault_free, scenario: Scenario::None }
     }
 }

@@ -31,13 +31,10 @@ pub struct Decisions {
 }
 
 impl<A: Application> World<A> {
-    /// Schedules the next fault action after `after_us`, or at its recorded time in a replay.
-    pub(super) fn schedule_act(&mut self, after_us: u64) {
+    /// Schedules the next fault action for `at_us`, or at its recorded time in a replay.
+    pub(super) fn schedule_act(&mut self, at_us: u64) {
         match &self.decisions.script {
-            None => {
-                let at_us = self.chaos.nemesis.next_branch_us().min(self.now_us + after_us);
-                self.at(at_us, Event::Nemesis);
-            }
+            None => self.at(at_us, Event::Nemesis),
             Some(script) => {
                 if let Some((at, ..)) = script.acts.front() {
                     let at = *at;
@@ -56,16 +53,9 @@ impl<A: Application> World<A> {
             self.schedule_act(0);
             return act;
         }
-        let plan = self.plan.clone();
-        let branch = self.chaos.nemesis.take_branch(self.now_us);
-        let word = self.chaos.nemesis.reseed_for_next();
-        let gap = self.chaos.nemesis.gap_us(&plan);
-        self.schedule_act(gap);
-        let act = match branch {
-            Some(branch) => self.chaos.nemesis.aim(&plan, self.slots.len(), branch),
-            None => self.chaos.nemesis.next(&plan, self.slots.len()),
-        };
-        act.map(|act| (word, act))
+        let turn = self.chaos.nemesis.turn(&self.plan, self.slots.len(), self.now_us);
+        self.schedule_act(turn.next_us);
+        turn.act.map(|act| (turn.word, act))
     }
 
     /// Records a fault action that is being carried out. `word` seeds `Chaos::details`, the

@@ -255,9 +255,9 @@ impl<A: Application> World<A> {
         assert!(!is_corrupted("panic"), "deliberate panic for the self-test");
         // Delay the first fault by three election timeouts. That usually, but not always, gives the
         // members time to learn each other's incarnations (data directory IDs).
-        self.chaos.nemesis.reseed_for_next();
-        let gap = self.chaos.nemesis.gap_us(&self.plan);
-        self.schedule_act(self.plan.election_us() * 3 + gap);
+        let from_us = self.now_us + self.plan.election_us() * 3;
+        let first_us = self.chaos.nemesis.begin(&self.plan, from_us);
+        self.schedule_act(first_us);
         self.chaos.is_on = true;
         self.start_upgrades();
         let mut end_us = self.plan.faults_end_us();

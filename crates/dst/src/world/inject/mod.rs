@@ -98,7 +98,7 @@ impl<A: Application> Chaos<A> {
     pub fn new(plan: &Plan) -> Self {
         Chaos {
             has_filled_disk: false,
-            nemesis: Nemesis::new(plan),
+            nemesis: Nemesis::new(plan, Fault::is_act),
             roster: Roster::new(plan),
             upgrades: upgrade::Upgrades::new(plan),
             details: plan.stream("crashes"),
@@ -199,6 +199,7 @@ impl<A: Application> World<A> {
             // Skip the restore test if members or groups have changed, because its checks assume
             // the initial ones.
             Act::Restored { .. } if !self.has_initial_membership() => {}
+            Act::Server { .. } => {}
             Act::Heal => self.net.heal(),
             Act::Partition { side } => self.partition(side),
             Act::OneWay { from, to } => self.cut_one_way(from, to),
