@@ -376,9 +376,14 @@ fn services_decide_about_a_source_in_one_place() {
         if exempt.iter().any(|part| source.path.contains(part)) {
             continue;
         }
+        let has_access = source.non_test_lines().any(|(_, code)| code.contains("KeyspaceAccess"));
         for (line, code) in source.non_test_lines() {
+            // A keyspace that is being restored has no source.
+            let writes = [".propose(", ".propose_as(", ".propose_and_forget(", ".renew("];
+            let is_write =
+                writes.iter().any(|word| code.contains(word)) && !code.contains("Command::Load");
             let bypasses = [".view()", ".hosted_view()", "forward::", "has_source", ".keep_alive("];
-            if bypasses.iter().any(|word| has_word(code, word)) {
+            if is_write && !has_access || bypasses.iter().any(|word| has_word(code, word)) {
                 found.push(format!("{}:{line}", source.path));
             }
         }
