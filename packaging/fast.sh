@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # The server as a release ships it: optimised across crates, and by a profile of what it does under load.
-# Takes about 25 minutes on two cores; `cargo build --release` does without and is meant for everybody else.
+# Takes about 45 minutes on two cores; `cargo build --release` does without and is meant for everybody else.
 #
 #   packaging/fast.sh [TARGET]       # prints the path of the binary last
 #
