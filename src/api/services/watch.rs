@@ -17,6 +17,7 @@ use crate::member::time_slice::TimeSlice;
 use crate::member::watches::WatchOutput;
 use crate::member::{NodeHandle, WatchStream};
 use bytes::Bytes;
+use futures_util::stream::{SelectAll, StreamExt as _, select_all};
 use large_events::{LargeEvents, Source};
 use quorate_engine::io::biased_select;
 use quorate_etcd_api::encoding::{Encodings, WatchFrame, split};
@@ -74,7 +75,7 @@ impl Watch for WatchService {
             leader_lost: updates_lost(&self.node, request.metadata().as_ref()),
             chunks: request.extensions().get().cloned(),
             waiting: VecDeque::new(),
-            requests: Some(request.into_inner()),
+            requests: select_all([request.into_inner()]),
             responses: VecDeque::new(),
             fragment_bytes_max: self.fragment_bytes_max,
             counters: self.counters.clone(),
@@ -95,8 +96,9 @@ struct Session {
     /// Resolves when the stream must fail with "no leader". It never resolves unless the client
     /// requires a leader.
     leader_lost: LeaderLost,
-    /// The client's requests, or `None` once the client has closed its side of the stream.
-    requests: Option<Streaming<pb::WatchRequest>>,
+    /// The client's requests. Empty once the client has closed its side of the stream. `SelectAll` polls
+    /// them only when one has arrived, instead of for every event that is sent.
+    requests: SelectAll<Streaming<pb::WatchRequest>>,
     /// Responses that are ready to be sent.
     responses: VecDeque<WatchFrame>,
     /// What follows `responses`, and is not encoded yet.
@@ -149,14 +151,11 @@ impl Session {
             let step = {
                 let (hub, requests) = (&self.hub, &mut self.requests);
                 // Requests have priority, unless the client has left too many responses unread.
-                let takes_requests = !hub.is_full();
+                let takes_requests = !hub.is_full() && !requests.is_empty();
                 biased_select! {
-                    request = async {
-                        match requests {
-                            Some(requests) if takes_requests => requests.message().await,
-                            _ => std::future::pending().await,
-                        }
-                    } => Step::ClientRequest(request),
+                    request = requests.next(), if takes_requests => {
+                        Step::ClientRequest(request.transpose())
+                    },
                     out = hub.next_output() => Step::HubOutput(out),
                     () = &mut self.leader_lost => Step::LeaderLost,
                 }
@@ -171,7 +170,7 @@ impl Session {
                     }
                 }
                 // The client has closed its side of the stream. As in etcd, its watchers continue.
-                Step::ClientRequest(Ok(None)) => self.requests = None,
+                Step::ClientRequest(Ok(None)) => {}
                 Step::ClientRequest(Err(status)) => {
                     self.is_finished = true;
                     return Some((Err(status), self));

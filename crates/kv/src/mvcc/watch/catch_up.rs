@@ -83,8 +83,9 @@ impl Hub {
     /// Returns the unsynced watcher whose turn it is, after the revision that it needs.
     fn next_in_line(&self, latest: i64) -> Option<(i64, WatcherKey)> {
         self.lagging.first()?;
-        let later = self.streams.range(self.served..).filter(|(id, _)| **id != self.served);
-        let streams = later.chain(self.streams.range(..=self.served)).map(|(_, stream)| stream);
+        let later = self.stream_ids.range(self.served..).filter(|id| **id != self.served);
+        let streams =
+            later.chain(self.stream_ids.range(..=self.served)).map(|id| &self.streams[id]);
         streams.filter(|stream| self.has_capacity(stream)).find_map(|stream| {
             let mut lagging = stream.lagging.range(..=(latest, WatcherKey::MAX)).copied();
             if stream.serves_closest { lagging.next_back() } else { lagging.next() }

@@ -151,7 +151,9 @@ pub struct Hub {
     pub(super) buffer_bytes_max: usize,
     /// Maximum bytes in the buffers of all streams together.
     pub(super) total_bytes_max: usize,
-    pub(super) streams: BTreeMap<StreamId, Stream>,
+    pub(super) streams: Map<StreamId, Stream>,
+    /// The keys of `streams`, in the order in which they take turns at catching up.
+    pub(super) stream_ids: BTreeSet<StreamId>,
     pub(super) watchers: Map<WatcherKey, Watcher>,
     pub(super) next_watcher: WatcherKey,
     pub(super) synced: Index,
@@ -196,7 +198,8 @@ impl Hub {
             progress_interval_ms: progress_interval_ms.max(1),
             buffer_bytes_max: WATCHER_BUFFER_BYTES_MAX,
             total_bytes_max: WATCH_BUFFERS_BYTES_MAX,
-            streams: BTreeMap::new(),
+            streams: Map::default(),
+            stream_ids: BTreeSet::new(),
             watchers: Map::default(),
             next_watcher: 0,
             synced: Index::new(),
@@ -294,6 +297,7 @@ impl Hub {
     pub fn open_stream(&mut self, id: StreamId) {
         let old = self.streams.insert(id, Stream::default());
         assert!(old.is_none(), "stream {id:?} opened twice");
+        self.stream_ids.insert(id);
     }
 
     /// Whether the stream's buffer is full. Its owner should then stop accepting requests until it
@@ -323,6 +327,7 @@ impl Hub {
         }
         if is_closed {
             self.streams.remove(&id);
+            self.stream_ids.remove(&id);
         }
         self.check();
         !is_closed
