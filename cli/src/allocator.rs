@@ -10,6 +10,7 @@ use std::alloc::{GlobalAlloc, Layout};
 // SAFETY: these are the signatures in mimalloc.h. Any thread may call `mi_collect` at any time; it
 // touches only blocks that are free.
 unsafe extern "C" {
+    fn mi_malloc(size: usize) -> *mut u8;
     fn mi_malloc_aligned(size: usize, alignment: usize) -> *mut u8;
     fn mi_zalloc_aligned(size: usize, alignment: usize) -> *mut u8;
     fn mi_realloc_aligned(block: *mut u8, size: usize, alignment: usize) -> *mut u8;
@@ -31,7 +32,13 @@ pub fn release_freed() {
 unsafe impl GlobalAlloc for Mimalloc {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        unsafe { mi_malloc_aligned(layout.size(), layout.align()) }
+        // Every block is aligned to a word.
+        unsafe {
+            match layout.align() <= size_of::<usize>() {
+                true => mi_malloc(layout.size()),
+                false => mi_malloc_aligned(layout.size(), layout.align()),
+            }
+        }
     }
 
     #[inline]

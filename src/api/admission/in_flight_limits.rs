@@ -8,7 +8,6 @@
 use crate::api::rpc_table::Counters;
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
-use quorate_etcd_api::grpc::server::MessageMeter;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -146,17 +145,23 @@ impl InFlight {
 
     /// Counts `bytes` for as long as the request is in flight.
     pub(crate) fn hold(&self, bytes: usize) {
-        self.0.add(bytes);
+        if bytes > UNCOUNTED_BYTES {
+            self.charge().set(self.charge().get() + bytes as u64);
+        }
     }
 
-    /// Lets the code that decodes and serves the request find this guard.
-    pub(crate) fn attach(&self, extensions: &mut http::Extensions) {
-        extensions.insert(self.clone());
-        extensions.insert::<Arc<dyn MessageMeter>>(self.0.clone());
+    /// Counts the request's message, and refuses it if that exceeds a limit.
+    pub(crate) fn admit_message(&self, bytes: usize) -> Result<(), Status> {
+        self.hold(bytes);
+        if self.is_over_limit() { Err(too_many_requests()) } else { Ok(()) }
     }
 
     pub fn is_over_limit(&self) -> bool {
-        self.0.is_over_limit()
+        let charge = self.charge();
+        let thread = charge.counters.requests_open.load(Relaxed);
+        let connection = charge.load.requests.load(Relaxed);
+        is_over(thread, REQUESTS_MAX, connection, REQUEST_ALLOWANCES)
+            || charge.get() > 0 && charge.is_over_limit(Buffer::Received)
     }
 
     /// Returns a part of the response that counts as unsent until it is dropped.
@@ -182,29 +187,6 @@ impl InFlight {
     /// Waits until the connection may queue another password for hashing.
     pub(crate) async fn hashing_turn(&self) -> Option<SemaphorePermit<'_>> {
         self.charge().load.hashing.acquire().await.ok()
-    }
-}
-
-impl Request {
-    fn add(&self, bytes: usize) {
-        if bytes > UNCOUNTED_BYTES {
-            self.0.set(self.0.bytes.load(Relaxed) + bytes as u64);
-        }
-    }
-
-    fn is_over_limit(&self) -> bool {
-        let Charge { load, counters, bytes, .. } = &self.0;
-        let (thread, connection) =
-            (counters.requests_open.load(Relaxed), load.requests.load(Relaxed));
-        is_over(thread, REQUESTS_MAX, connection, REQUEST_ALLOWANCES)
-            || bytes.load(Relaxed) > 0 && self.0.is_over_limit(Buffer::Received)
-    }
-}
-
-impl MessageMeter for Request {
-    fn hold(&self, bytes: usize) -> Result<(), Status> {
-        self.add(bytes);
-        if self.is_over_limit() { Err(too_many_requests()) } else { Ok(()) }
     }
 }
 

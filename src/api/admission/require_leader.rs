@@ -2,6 +2,7 @@
 
 use crate::member::NodeHandle;
 use quorate_engine::io::biased_select;
+use quorate_etcd_api::grpc::headers;
 use std::future::Future;
 use std::pin::Pin;
 use std::time::Duration;
@@ -12,7 +13,7 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns whether the client asked to fail with "no leader" instead of waiting for a leader.
 pub(crate) fn needs_leader(headers: &http::HeaderMap) -> bool {
-    headers.get("hasleader").is_some_and(|value| value == "true")
+    headers::first(headers, "hasleader").is_some_and(|value| value == "true")
 }
 
 /// Returns whether the request requires a leader, and the keyspace has had none since this member

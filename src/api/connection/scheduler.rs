@@ -12,7 +12,7 @@
 )]
 
 use crate::member::time_slice::TIME_SLICE;
-use futures_util::task::AtomicWaker;
+use futures_util::task::{ArcWake, AtomicWaker, waker_ref};
 use quorate_engine::io::BoxFuture;
 use quorate_engine::runtime::shared::lock;
 use rustix::time::{ClockId, clock_gettime};
@@ -21,7 +21,7 @@ use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll, Wake, Waker};
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
@@ -68,8 +68,14 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for RunQueu
 impl RunQueue {
     fn push(&self, runnable: Runnable) {
         let (queue, task) = &*self.0;
-        lock(queue).push_back(runnable);
-        task.wake();
+        let mut queue = lock(queue);
+        queue.push_back(runnable);
+        // The task sleeps only while the queue is empty.
+        let is_first = queue.len() == 1;
+        drop(queue);
+        if is_first {
+            task.wake();
+        }
     }
 
     /// Runs `connection` and its streams until it ends. `line` has one permit, and belongs to the thread.
@@ -112,10 +118,10 @@ struct SlotWaker {
     is_queued: AtomicBool,
 }
 
-impl Wake for SlotWaker {
-    fn wake(self: Arc<Self>) {
-        if !self.is_queued.swap(true, Ordering::AcqRel) {
-            self.queue.push(Runnable::Woken(self.position));
+impl ArcWake for SlotWaker {
+    fn wake_by_ref(slot: &Arc<Self>) {
+        if !slot.is_queued.swap(true, Ordering::AcqRel) {
+            slot.queue.push(Runnable::Woken(slot.position));
         }
     }
 }
@@ -151,7 +157,7 @@ impl Futures {
             };
             let (future, waker) = &mut self.slots[position];
             waker.is_queued.swap(false, Ordering::AcqRel);
-            let waker = Waker::from(waker.clone());
+            let waker = waker_ref(waker);
             let mut cx = Context::from_waker(&waker);
             if future.take_if(|future| future.as_mut().poll(&mut cx).is_ready()).is_some() {
                 self.free.push(position);

@@ -5,6 +5,7 @@
 
 use crate::api::dispatch::Front;
 use quorate_engine::io::{BoxFuture, Mono};
+use quorate_etcd_api::grpc::headers;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -25,7 +26,7 @@ pub struct Deadline {
 impl Deadline {
     /// Returns the request's deadline, or `None` if the header is missing or invalid.
     pub fn of(headers: &HeaderMap, front: &Front) -> Option<Deadline> {
-        let timeout = parse(headers.get("grpc-timeout")?.to_str().ok()?)?;
+        let timeout = parse(headers::first(headers, "grpc-timeout")?.to_str().ok()?)?;
         let at = front.node().now() + timeout;
         Some(Deadline { front: front.clone(), at, timer: None })
     }

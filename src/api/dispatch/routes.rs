@@ -264,7 +264,7 @@ impl Front {
             let refused = refusal(false, &in_flight_limits::too_many_requests());
             return ResponseFuture::of(std::future::ready(refused));
         }
-        in_flight.attach(request.extensions_mut());
+        request.extensions_mut().insert(in_flight.clone());
         let request =
             request.map(|body| TonicBody::new(MeteredBody::new(body, false, &via.load, counters)));
         let page = pages::answer(self.clone(), request, via.serves, via.is_secure);

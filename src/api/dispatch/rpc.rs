@@ -13,6 +13,7 @@ use crate::api::rpc_table::{RPCS, Rpc};
 use crate::api::services::grpc_health::HealthService;
 use crate::migration;
 use quorate_engine::io::BoxFuture;
+use quorate_etcd_api::grpc::headers;
 use quorate_etcd_api::grpc::server::Incoming;
 use quorate_etcd_api::grpc::txn_size::TxnOpsMax;
 use quorate_etcd_api::proto::{etcdserverpb as pb, healthpb, quorate, v3electionpb, v3lockpb};
@@ -27,20 +28,18 @@ impl Front {
     /// counts the request against its connection, if it has one.
     pub fn rpc(
         &self,
-        mut request: http::Request<TonicBody>,
+        request: http::Request<TonicBody>,
         in_flight: Option<InFlight>,
     ) -> ResponseFuture {
         let services = &self.0;
-        if let Some(in_flight) = &in_flight {
-            in_flight.attach(request.extensions_mut());
-        }
         let path = request.uri().path();
         let found = rpc_table::find(path);
         let is_over_limit = in_flight.as_ref().is_some_and(InFlight::is_over_limit);
         let call = found.map(|rpc| {
             let counters = &services.setup.counters;
             counters.start(rpc);
-            counters.count_client_version(rpc, request.headers().get("client-api-version"));
+            counters
+                .count_client_version(rpc, headers::first(request.headers(), "client-api-version"));
             let tracer = services.setup.traces.as_ref();
             let span = tracer.and_then(|tracer| tracer.begin(&RPCS[rpc], request.headers()));
             let (front, began) = (self.clone(), services.node.now());
@@ -56,10 +55,14 @@ impl Front {
         let inner: BoxFuture<_> = match found {
             _ if is_over_limit => refuse(in_flight_limits::too_many_requests()),
             Some(rpc) if is_starting && RPCS[rpc].needs_state() => {
-                Box::pin(services.clone().call_when_current(rpc, request))
+                Box::pin(services.clone().call_when_current(rpc, request, in_flight.clone()))
             }
             _ => match services.admit(found, path, request.headers()) {
-                Ok(rpc) => Box::pin(services.clone().authenticate_and_call(&RPCS[rpc], request)),
+                Ok(rpc) => Box::pin(services.clone().authenticate_and_call(
+                    &RPCS[rpc],
+                    request,
+                    in_flight.clone(),
+                )),
                 Err(status) => refuse(status),
             },
         };
@@ -74,6 +77,7 @@ impl Services {
         self: Arc<Services>,
         rpc: usize,
         request: http::Request<TonicBody>,
+        in_flight: Option<InFlight>,
     ) -> http::Response<TonicBody> {
         let is_watch = RPCS[rpc].method() == "Watch";
         if let Err(status) = first_leader(&self.node, request.headers(), is_watch).await {
@@ -83,7 +87,7 @@ impl Services {
         match caught_up
             .and_then(|()| self.admit(Some(rpc), request.uri().path(), request.headers()))
         {
-            Ok(rpc) => self.authenticate_and_call(&RPCS[rpc], request).await,
+            Ok(rpc) => self.authenticate_and_call(&RPCS[rpc], request, in_flight).await,
             Err(status) => status.into_http(),
         }
     }
@@ -103,10 +107,11 @@ impl Services {
             return Err(ApiError::OnlyInDefaultKeyspace.into());
         }
         if !RPCS[rpc].on_learner && self.node.is_learner() {
-            let version = headers.get("client-api-version").map(|version| version.as_bytes());
+            let version =
+                headers::first(headers, "client-api-version").map(|version| version.as_bytes());
             return Err(errors::not_for_learners(version));
         }
-        if let Some(version) = headers.get("client-api-version")
+        if let Some(version) = headers::first(headers, "client-api-version")
             && std::str::from_utf8(version.as_bytes()).is_err()
         {
             return Err(Status::invalid_argument("etcdserver: invalid client api version"));
@@ -123,6 +128,7 @@ impl Services {
         self: Arc<Services>,
         rpc: &Rpc,
         mut request: http::Request<TonicBody>,
+        in_flight: Option<InFlight>,
     ) -> http::Response<TonicBody> {
         let mut is_paced = rpc.is_rate_limited();
         // Skip authentication here for a bidirectional stream, because its service authenticates
@@ -148,8 +154,7 @@ impl Services {
             request.extensions_mut().insert(TxnOpsMax(self.node.limits().txn_ops_max));
         }
         let hashes = matches!(method, "Authenticate" | "UserAdd" | "UserChangePassword");
-        let hashing = hashes.then(|| request.extensions().get::<InFlight>().cloned()).flatten();
-        let _turn = match &hashing {
+        let _turn = match in_flight.as_ref().filter(|_| hashes) {
             Some(in_flight) => Box::pin(in_flight.hashing_turn()).await,
             None => None,
         };
@@ -159,31 +164,51 @@ impl Services {
             request.extensions_mut().insert(self.setup.relay.clone());
         }
         let call = Incoming { request, message_bytes_max };
+        let meter = |bytes| in_flight.as_ref().map_or(Ok(()), |held| held.admit_message(bytes));
         match rpc.service() {
-            "etcdserverpb.KV" => pb::kv_server::serve(&self.kv, method, call).await,
-            "etcdserverpb.Watch" => pb::watch_server::serve(&self.watch, method, call).await,
-            "etcdserverpb.Lease" => pb::lease_server::serve(&self.lease, method, call).await,
-            "etcdserverpb.Cluster" => pb::cluster_server::serve(&self.cluster, method, call).await,
-            "etcdserverpb.Maintenance" => {
-                pb::maintenance_server::serve(&self.maintenance, method, call).await
+            "etcdserverpb.KV" => pb::kv_server::serve_metered(&self.kv, method, call, &meter).await,
+            "etcdserverpb.Watch" => {
+                pb::watch_server::serve_metered(&self.watch, method, call, &meter).await
             }
-            "etcdserverpb.Auth" => pb::auth_server::serve(&self.auth, method, call).await,
-            "v3lockpb.Lock" => v3lockpb::lock_server::serve(&self.lock, method, call).await,
+            "etcdserverpb.Lease" => {
+                pb::lease_server::serve_metered(&self.lease, method, call, &meter).await
+            }
+            "etcdserverpb.Cluster" => {
+                pb::cluster_server::serve_metered(&self.cluster, method, call, &meter).await
+            }
+            "etcdserverpb.Maintenance" => {
+                pb::maintenance_server::serve_metered(&self.maintenance, method, call, &meter).await
+            }
+            "etcdserverpb.Auth" => {
+                pb::auth_server::serve_metered(&self.auth, method, call, &meter).await
+            }
+            "v3lockpb.Lock" => {
+                v3lockpb::lock_server::serve_metered(&self.lock, method, call, &meter).await
+            }
             "v3electionpb.Election" => {
-                v3electionpb::election_server::serve(&self.election, method, call).await
+                v3electionpb::election_server::serve_metered(&self.election, method, call, &meter)
+                    .await
             }
             "grpc.health.v1.Health" => {
-                healthpb::health_server::serve(&HealthService, method, call).await
+                healthpb::health_server::serve_metered(&HealthService, method, call, &meter).await
             }
             "quorate.Keyspaces" => {
-                quorate::keyspaces_server::serve(&self.keyspaces, method, call).await
+                quorate::keyspaces_server::serve_metered(&self.keyspaces, method, call, &meter)
+                    .await
             }
             "quorate.Migration" => {
-                quorate::migration_server::serve(&self.keyspaces, method, call).await
+                quorate::migration_server::serve_metered(&self.keyspaces, method, call, &meter)
+                    .await
             }
-            "quorate.Storage" => quorate::storage_server::serve(&self.storage, method, call).await,
-            "quorate.Members" => quorate::members_server::serve(&self.cluster, method, call).await,
-            "quorate.Upgrade" => quorate::upgrade_server::serve(&self.upgrade, method, call).await,
+            "quorate.Storage" => {
+                quorate::storage_server::serve_metered(&self.storage, method, call, &meter).await
+            }
+            "quorate.Members" => {
+                quorate::members_server::serve_metered(&self.cluster, method, call, &meter).await
+            }
+            "quorate.Upgrade" => {
+                quorate::upgrade_server::serve_metered(&self.upgrade, method, call, &meter).await
+            }
             other => unreachable!("{other} is listed in RPCS and has no service"),
         }
     }

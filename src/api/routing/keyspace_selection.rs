@@ -12,6 +12,7 @@
 
 use crate::api::connection::server::ConnectionInfo;
 use quorate_engine::types::url::Url;
+use quorate_etcd_api::grpc::headers;
 use quorate_kv::types::keyspace::is_keyspace_name;
 use tonic::Status;
 use tonic::codegen::http::uri::Authority;
@@ -40,8 +41,8 @@ impl Naming {
     ) -> Result<Option<String>, Status> {
         let headers = request.headers();
         let text = |value: &HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();
-        let sent =
-            headers.get_all(KEYSPACE_HEADER).iter().chain(headers.get_all(GATEWAY_KEYSPACE_HEADER));
+        let sent = headers::values(headers, KEYSPACE_HEADER)
+            .chain(headers::values(headers, GATEWAY_KEYSPACE_HEADER));
         let mut names: Vec<String> = via.keyspace.iter().cloned().chain(sent.map(text)).collect();
         if self.domain.is_some() {
             names.extend(via.server_name.iter().filter_map(|host| self.label(host, &is_member)));

@@ -4,6 +4,7 @@ use crate::KEYSPACE_HEADER;
 use crate::follower::connection::{Client, Connection, Connector};
 use crate::follower::source::{Probe, Protocol, Source, rpc};
 use crate::follower::{DEFAULT, Stop, describe};
+use crate::grpc::headers;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::auth_client::AuthClient;
 use crate::proto::etcdserverpb::lease_client::LeaseClient;
@@ -57,7 +58,7 @@ pub trait Dialer: Send + Sync {
 
 /// Returns whether a request comes from a keyspace that follows this cluster.
 pub fn is_follower(headers: &HeaderMap) -> bool {
-    headers.get(VERSION_HEADER).is_some_and(|version| version == FOLLOWER)
+    headers::first(headers, VERSION_HEADER).is_some_and(|version| version == FOLLOWER)
 }
 
 /// Returns whether the source has answered with `error`.

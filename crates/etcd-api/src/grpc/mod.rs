@@ -10,6 +10,8 @@
 pub mod client;
 mod codec;
 #[doc(hidden)]
+pub mod headers;
+#[doc(hidden)]
 pub mod raw_chunks;
 pub mod server;
 #[doc(hidden)]
@@ -27,7 +29,7 @@ macro_rules! service {
     ) => {
         pub mod $server {
             use super::*;
-            use crate::grpc::server::{Incoming, Outcome, received, sent, unknown};
+            use crate::grpc::server::{Incoming, MessageMeter, Outcome, received, sent, unknown};
             use tonic::codegen::{BoxStream, async_trait, http};
             use tonic::{Request, Streaming};
 
@@ -64,10 +66,24 @@ macro_rules! service {
                 method: &str,
                 call: Incoming,
             ) -> http::Response<tonic::body::Body> {
+                serve_metered(service, method, call, &|_| Ok(())).await
+            }
+
+            #[doc(hidden)]
+            pub async fn serve_metered(
+                service: &dyn $Service,
+                method: &str,
+                call: Incoming,
+                meter: MessageMeter<'_>,
+            ) -> http::Response<tonic::body::Body> {
                 match method {
-                    $($stream => call.server_stream(&|request| service.$many(request)).await,)*
+                    $($stream => call.server_stream(&|request: Request<$Many>| Box::pin(async move {
+                        meter(prost::Message::encoded_len(request.get_ref()))?;
+                        service.$many(request).await
+                    })).await,)*
                     $($bidi => call.bidi_stream(&|request| service.$both(request)).await,)*
                     _ => call.unary(&|request| Box::pin(async move {
+                        meter(request.get_ref().len())?;
                         match method {
                             $($unary => sent(service.$one(received(request)?).await),)*
                             _ => Err(unknown(method)),

@@ -3,12 +3,11 @@
 
 use super::codec::{self, AnyCodec, Outgoing};
 use super::raw_chunks::RawChunks;
-use super::unary_fast_path;
+use super::{headers, unary_fast_path};
 use crate::grpc::txn_size::TxnOpsMax;
 use bytes::Bytes;
 use prost::Message;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 use tonic::body::Body;
 use tonic::codec::{Codec, CompressionEncoding};
@@ -31,7 +30,7 @@ pub struct Incoming {
 
 impl Incoming {
     pub fn unary<'a>(mut self, method: Method<'a, Bytes, Outgoing>) -> ResponseFuture<'a> {
-        if self.request.headers().contains_key("grpc-encoding") {
+        if headers::first(self.request.headers(), "grpc-encoding").is_some() {
             return self.any_unary(method);
         }
         Box::pin(async move {
@@ -55,15 +54,7 @@ impl Incoming {
         method: Method<'a, In, BoxStream<Out>>,
     ) -> ResponseFuture<'a> {
         let mut grpc = self.grpc(ProstCodec::<Out, In>::new());
-        Box::pin(async move {
-            let method = |request: Request<In>| -> Pending<'_, _> {
-                match hold(&request, request.get_ref().encoded_len()) {
-                    Ok(()) => method(request),
-                    Err(status) => Box::pin(std::future::ready(Err(status))),
-                }
-            };
-            grpc.server_streaming(MethodService(&method), self.request).await
-        })
+        Box::pin(async move { grpc.server_streaming(MethodService(method), self.request).await })
     }
 
     pub fn bidi_stream<'a, In: Message + Default + 'static, Out: Message + 'static>(
@@ -91,18 +82,11 @@ impl Incoming {
     }
 }
 
-/// A request extension that counts the request's message for as long as the request is in flight.
+/// Is told the size of a request's message, and may refuse it.
 #[doc(hidden)]
-pub trait MessageMeter: Send + Sync {
-    fn hold(&self, bytes: usize) -> Result<(), Status>;
-}
-
-fn hold<M>(request: &Request<M>, bytes: usize) -> Result<(), Status> {
-    request.extensions().get::<Arc<dyn MessageMeter>>().map_or(Ok(()), |meter| meter.hold(bytes))
-}
+pub type MessageMeter<'a> = &'a (dyn Fn(usize) -> Result<(), Status> + Sync);
 
 pub fn received<M: Message + Default>(mut request: Request<Bytes>) -> Result<Request<M>, Status> {
-    hold(&request, request.get_ref().len())?;
     if let Some(limit) = request.extensions().get::<TxnOpsMax>() {
         limit.check(request.get_ref())?;
     }
