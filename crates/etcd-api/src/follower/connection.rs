@@ -119,7 +119,7 @@ impl Client {
     pub async fn call<T, F>(
         &self,
         timeout: Duration,
-        call: impl Fn(Connection) -> F,
+        mut call: impl Fn(Connection) -> F,
     ) -> Result<T, Status>
     where
         F: Future<Output = Result<T, Status>>,
@@ -128,7 +128,10 @@ impl Client {
         loop {
             let (connection, number) = self.connection(rejected).await?;
             attempts += 1;
-            match self.with_timeout(timeout, call(connection)).await {
+            // A unique borrow needs no `Sync` to cross an await.
+            let call = &mut call;
+            let admitted = until_admitted(&*self.clock, move || call(connection.clone()));
+            match self.with_timeout(timeout, admitted).await {
                 Err(status) if attempts < 3 && needs_new_token(&status) => rejected = number,
                 outcome => return outcome,
             }
@@ -146,8 +149,49 @@ impl Client {
     }
 }
 
+/// Repeats a call that the server refuses as one of too many. A follower's own concurrent calls can
+/// cause that, so starting over would meet the same refusal again.
+async fn until_admitted<T, F>(clock: &dyn Clock, call: impl Fn() -> F) -> Result<T, Status>
+where
+    F: Future<Output = Result<T, Status>>,
+{
+    for pause_ms in [10, 40, 160] {
+        match call().await {
+            Err(status) if status.message() == "etcdserver: too many requests" => {}
+            outcome => return outcome,
+        }
+        clock.sleep_until(clock.now() + Duration::from_millis(pause_ms)).await;
+    }
+    call().await
+}
+
 pub fn needs_new_token(status: &Status) -> bool {
     let texts = ["invalid auth token", "user name is empty", "revision of auth store is old"];
     status.code() == Code::Unauthenticated
         || texts.iter().any(|text| status.message().contains(text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate_engine::io::tokio_backend;
+    use quorate_kv::types::ApiError;
+
+    #[tokio::test]
+    async fn a_source_that_admits_two_calls_at_once_answers_five() {
+        let clock = tokio_backend::io(tokio::runtime::Handle::current()).clock;
+        let places = tokio::sync::Semaphore::new(2);
+        let call = async || {
+            let _place = places.try_acquire().map_err(|_| ApiError::TooManyRequests)?;
+            tokio::task::yield_now().await;
+            Ok(())
+        };
+        let calls = (0..5).map(|_| until_admitted(&*clock, call));
+        assert!(futures_util::future::try_join_all(calls).await.is_ok());
+        places.close();
+        assert_eq!(
+            until_admitted(&*clock, call).await.unwrap_err().code(),
+            Code::ResourceExhausted
+        );
+    }
 }
