@@ -5,6 +5,8 @@ use quorate_cli::{self as cli, Exit, Tool};
 use std::ffi::OsString;
 use std::process::ExitCode;
 
+// ThreadSanitizer must see each allocation, or it takes reused memory for a race.
+#[cfg(not(sanitized))]
 #[global_allocator]
 static ALLOCATOR: quorate_cli::allocator::Mimalloc = quorate_cli::allocator::Mimalloc;
 

@@ -1,11 +1,12 @@
 //! Clients that put, get, delete and compare-and-swap a few keys, and record every call.
 
-use crate::cluster::{open, within_timeout};
+use crate::cluster::{RECOVERY_TIMEOUT, open, within_timeout};
 use crate::grpc::{Connection, Outcome};
 use quorate::api::convert::{
     delete_to_proto, key_value_from_proto, put_to_proto, range_to_proto, txn_to_proto,
 };
 use quorate::api::proto::etcdserverpb as pb;
+use quorate::api::proto::quorate::KeyspaceCreateRequest;
 use quorate::kv::types::command::{
     Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp,
     TxnRequest,
@@ -26,10 +27,13 @@ use tokio::time::sleep;
 const KEY_LIFETIME: Duration = Duration::from_secs(3);
 const KEYS_AT_ONCE: u64 = 3;
 const PAUSE: Duration = Duration::from_millis(15);
+const PAUSE_IN_KEYSPACE: Duration = Duration::from_millis(60);
 pub const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(200);
 
 /// The recorded calls, and the signals that move and end the clients and the watchers.
 pub struct History {
+    /// `None` stands for the default keyspace.
+    keyspace: Option<String>,
     /// The URLs of the members that receive writes, and of those that receive reads and watches.
     urls: RefCell<[Vec<String>; 2]>,
     record: RefCell<Record>,
@@ -42,6 +46,7 @@ pub struct History {
 impl History {
     pub fn new(urls: &[String]) -> History {
         History {
+            keyspace: None,
             urls: RefCell::new([urls.to_vec(), urls.to_vec()]),
             record: RefCell::default(),
             calls: Cell::new(0),
@@ -49,6 +54,19 @@ impl History {
             is_stopping: Cell::new(false),
             final_revision: Cell::new(None),
         }
+    }
+
+    /// Creates the keyspace `name`, and returns its history.
+    pub async fn in_new_keyspace(urls: &[String], name: String) -> History {
+        let create = KeyspaceCreateRequest { name: name.clone(), ..Default::default() };
+        let connection = Connection::open(&urls[0]).await.expect("a healthy member");
+        connection.measure("/quorate.Keyspaces/Create", &create).await.expect("a new keyspace");
+        History { keyspace: Some(name), ..History::new(urls) }
+    }
+
+    pub async fn connect(&self, url: &str) -> Outcome<Connection> {
+        let connection = open(url).await?;
+        Ok(self.keyspace.as_ref().map_or(connection.clone(), |name| connection.for_keyspace(name)))
     }
 
     pub fn move_clients(&self, writers: &[String], readers: &[String]) {
@@ -103,13 +121,13 @@ pub async fn run(history: Rc<History>, client: usize, is_reader: bool, is_stale:
     let mut prng = Prng::new(2 * client as u64 + u64::from(is_reader));
     while !history.is_stopping.get() {
         let url = history.url(client, is_reader);
-        if let Ok(connection) = open(&url).await {
+        if let Ok(connection) = history.connect(&url).await {
             while !history.is_stopping.get() && url == history.url(client, is_reader) {
                 let call = draw(&history, &mut prng, is_reader);
                 if history.call(&connection, call, is_stale).await.is_err() {
                     break;
                 }
-                sleep(PAUSE).await;
+                sleep(if history.keyspace.is_some() { PAUSE_IN_KEYSPACE } else { PAUSE }).await;
             }
         }
         sleep(PAUSE_AFTER_ERROR).await;
@@ -141,12 +159,19 @@ pub async fn read_everything(history: &History) -> i64 {
     let mut newest = 0;
     let [_, urls] = history.urls.borrow().clone();
     for member in urls {
-        let connection = open(&member).await.expect("a healthy member");
+        let connection = history.connect(&member).await.expect("a healthy member");
         let call = Call::Range(RangeRequest { range: all_keys(), ..RangeRequest::default() });
-        match history.call(&connection, call, false).await {
-            Ok(Answer::Range { revision, .. }) => newest = revision,
-            other => panic!("the healthy member {member} answered {other:?}"),
-        }
+        // A named keyspace may elect its leader later than the default one.
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
+        newest = loop {
+            match history.call(&connection, call.clone(), false).await {
+                Ok(Answer::Range { revision, .. }) => break revision,
+                Err(_) if history.keyspace.is_some() && Instant::now() < deadline => {
+                    sleep(PAUSE_AFTER_ERROR).await
+                }
+                other => panic!("the healthy member {member} answered {other:?}"),
+            }
+        };
     }
     newest
 }

@@ -106,7 +106,12 @@ impl Cluster {
         ];
         // With so short a log, a member that falls behind needs a Raft snapshot.
         let short_log = ["--snapshot-count=100", "--snapshot-catchup-entries=50"];
-        let others = ["--peer-auto-tls", "--heartbeat-interval=50", "--election-timeout=500"];
+        let others = [
+            "--apply-threads=4",
+            "--peer-auto-tls",
+            "--heartbeat-interval=50",
+            "--election-timeout=500",
+        ];
         flags.extend(short_log.into_iter().chain(others).map(String::from));
         flags.extend((bug == Some(Bug::SkippedFsync)).then(|| "--unsafe-no-fsync".to_string()));
         let mut cluster = Cluster { dir: dir.into(), flags, processes: Default::default() };
@@ -133,8 +138,9 @@ impl Cluster {
     fn spawn(&self, member: usize) -> Child {
         let (host, disk) = (host(member), self.disk(member));
         let log = std::fs::File::options().create(true).append(true).open(format!("{disk}.log"));
+        let server = std::env::var_os("QUORATE").unwrap_or(env!("CARGO_BIN_EXE_quorate").into());
         let mut command = Command::new("nsenter");
-        command.arg(format!("--net=/run/netns/m{member}")).arg(env!("CARGO_BIN_EXE_quorate"));
+        command.arg(format!("--net=/run/netns/m{member}")).arg(server);
         command.args([format!("--name=m{member}"), format!("--data-dir={disk}/data")]);
         for (flag, port) in [
             ("listen-client-urls", 2379),

@@ -45,6 +45,8 @@ use tokio::time::sleep;
 const DIRECTORY_VARIABLE: &str = "QUORATE_FAULT_DIRECTORY";
 /// Several election timeouts, so that the other members move on during a fault.
 const FAULT_DURATION: Duration = Duration::from_millis(2_000);
+/// Busy keyspaces, including the default one. They share four apply threads.
+const KEYSPACES: usize = 16;
 const HEALTHY_DURATION: Duration = Duration::from_millis(700);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -124,7 +126,13 @@ async fn run(mut cluster: Cluster, bug: Option<Bug>) -> Checked {
     cluster.wait_until_healthy().await?;
     cluster.sync_disks();
     let history = Rc::new(History::new(&cluster::urls()));
-    let (clients, watchers) = start_clients(&history, MEMBERS, bug == Some(Bug::StaleRead));
+    let mut keyspaces =
+        vec![(start_clients(&history, 0..MEMBERS, bug == Some(Bug::StaleRead)), history)];
+    for number in (1..KEYSPACES).filter(|_| bug.is_none()) {
+        let history =
+            Rc::new(History::in_new_keyspace(&cluster::urls(), format!("k{number}")).await);
+        keyspaces.push((start_clients(&history, number..number + 1, false), history));
+    }
     let mut prng = Prng::new(setting("QUORATE_SEED", 1));
     let rounds = if bug.is_some() { 1 } else { setting("QUORATE_FAULT_ROUNDS", 2) };
     for _ in 0..rounds {
@@ -140,25 +148,33 @@ async fn run(mut cluster: Cluster, bug: Option<Bug>) -> Checked {
             cluster.heal();
         }
     }
-    history.stop_clients();
-    clients.join_all().await;
-    cluster.wait_until_healthy().await?;
-    print!("{} faults, ", rounds * Fault::ALL.len() as u64);
-    check(&history, watchers).await
+    keyspaces.iter().for_each(|(_, history)| history.stop_clients());
+    println!("{} faults", rounds * Fault::ALL.len() as u64);
+    for ((clients, watchers), history) in keyspaces {
+        clients.join_all().await;
+        cluster.wait_until_healthy().await?;
+        check(&history, watchers).await?;
+    }
+    Ok(())
 }
 
-/// Starts `count` writers, readers and watchers.
+/// Starts a writer for each of `numbers`, and a reader and a watcher at the next member.
 fn start_clients(
     history: &Rc<History>,
-    count: usize,
+    numbers: std::ops::Range<usize>,
     is_stale: bool,
 ) -> (JoinSet<()>, JoinSet<Vec<Event>>) {
     let (mut clients, mut watchers) = (JoinSet::new(), JoinSet::new());
-    for number in 0..count {
+    for number in numbers {
         for is_reader in [false, true] {
-            clients.spawn_local(clients::run(history.clone(), number, is_reader, is_stale));
+            clients.spawn_local(clients::run(
+                history.clone(),
+                number + usize::from(is_reader),
+                is_reader,
+                is_stale,
+            ));
         }
-        watchers.spawn_local(watchers::run(history.clone(), number));
+        watchers.spawn_local(watchers::run(history.clone(), number + 1));
     }
     (clients, watchers)
 }
@@ -168,7 +184,7 @@ async fn check(history: &History, watchers: JoinSet<Vec<Event>>) -> Checked {
     let newest = clients::read_everything(history).await;
     let verdict = history.check_linearizable()?;
     history.end_at(newest);
-    let model = watchers::rebuild_model(&history.url(0, true), newest).await;
+    let model = watchers::rebuild_model(history, newest).await;
     let mut events = 0;
     for received in watchers.join_all().await {
         events += received.len();

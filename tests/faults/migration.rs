@@ -106,7 +106,7 @@ async fn migrate(sides: &mut Sides) -> Checked {
     let both = [old.clone(), new.clone()].concat();
     add_ballast(&old[0]).await.map_err(|error| violation("recovery", error))?;
     let history = Rc::new(History::new(&old));
-    let (clients, watchers) = start_clients(&history, both.len(), false);
+    let (clients, watchers) = start_clients(&history, 0..both.len(), false);
 
     let start = pb::MigrationStartRequest { endpoints: old.clone(), ..Default::default() };
     retry("start", async || step(&new[0], "Start", &start).await).await?;

@@ -2,7 +2,7 @@
 //! check of their events.
 
 use crate::clients::{History, PAUSE_AFTER_ERROR, all_keys, range};
-use crate::cluster::{RECOVERY_TIMEOUT, open, within_timeout};
+use crate::cluster::{RECOVERY_TIMEOUT, within_timeout};
 use crate::grpc::Outcome;
 use crate::violation;
 use prost::Message as _;
@@ -25,7 +25,7 @@ const FIRST_REVISION: i64 = 2;
 pub async fn run(history: Rc<History>, first_member: usize) -> Vec<Event> {
     let (mut events, mut deadline) = (Vec::new(), None);
     for member in first_member.. {
-        let _ = follow(&history.url(member, true), &mut events).await;
+        let _ = follow(&history, &history.url(member, true), &mut events).await;
         if let Some(last) = history.final_revision() {
             let deadline = *deadline.get_or_insert(Instant::now() + RECOVERY_TIMEOUT);
             if next_revision(&events) > last || Instant::now() > deadline {
@@ -41,7 +41,7 @@ fn next_revision(events: &[Event]) -> i64 {
     events.last().map_or(FIRST_REVISION, |event| event.kv.mod_revision + 1)
 }
 
-async fn follow(url: &str, events: &mut Vec<Event>) -> Outcome<()> {
+async fn follow(history: &History, url: &str, events: &mut Vec<Event>) -> Outcome<()> {
     let create = pb::WatchCreateRequest {
         key: all_keys().key,
         range_end: all_keys().end,
@@ -50,7 +50,8 @@ async fn follow(url: &str, events: &mut Vec<Event>) -> Outcome<()> {
         ..Default::default()
     };
     let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
-    let (connection, requests) = (open(url).await?, [pb::WatchRequest { request_union }]);
+    let (connection, requests) =
+        (history.connect(url).await?, [pb::WatchRequest { request_union }]);
     let mut stream =
         within_timeout(connection.stream("/etcdserverpb.Watch/Watch", &requests)).await?;
     while let Some(message) = within_timeout(stream.next()).await? {
@@ -71,8 +72,8 @@ fn event_from_proto(event: mvccpb::Event) -> Event {
 
 /// Builds the model from reads of every revision, so that it owes nothing to a watch. Each revision
 /// of this workload changes one key.
-pub async fn rebuild_model(url: &str, newest: i64) -> Model {
-    let connection = open(url).await.expect("a healthy member");
+pub async fn rebuild_model(history: &History, newest: i64) -> Model {
+    let connection = history.connect(&history.url(0, true)).await.expect("a healthy member");
     let read = async |request| range(&connection, request).await.expect("a healthy member").0.kvs;
     let (mut model, mut before) = (Model::default(), Vec::<KeyValue>::new());
     for revision in FIRST_REVISION..=newest {
