@@ -1,21 +1,24 @@
 //! The etcd server's simulator; see SIMULATION.md. Its `members` tier (`world`) runs etcd's workload and
 //! checkers in the world of `quorate_dst`. Its `servers` tier adds the async runtime, the peer
-//! connections and gRPC.
+//! connections and gRPC. `applications` runs other state machines, and `threads` one member's threads.
 
 #![allow(clippy::disallowed_macros, reason = "Clippy ignores a narrower exception for bank.rs")]
 
 #[cfg(not(madsim))]
 compile_error!("the simulator needs `--cfg madsim`: unset RUSTFLAGS, run from the repository root");
 
+mod applications;
 mod checkers;
 mod commit;
 
+mod findings;
 mod isolation;
 
 mod plan;
 mod probes;
 mod self_tests;
 mod servers;
+mod threads;
 mod workload;
 mod world;
 
@@ -54,8 +57,11 @@ fn main() -> ExitCode {
         plan: &|job| Plan::of_job(job).map(|it| it.summary()),
         command: command.clone(),
         commit,
-        seeds: Seeds::Search { seed: SEARCH_SEED, runs: 150 },
+        seeds: Seeds::Search { seed: SEARCH_SEED, runs: 110 },
         space: Space::of(Fault::LISTED),
+        share: 4,
+        has_tapes: true,
+        findings: &[],
     };
     let servers = Tier {
         name: "servers",
@@ -63,11 +69,38 @@ fn main() -> ExitCode {
         plan: &|job| Ok(servers::plan(&job.seed).summary()),
         command: format!("QUORATE_TIER=servers {command}"),
         commit,
-        seeds: Seeds::Search { seed: SEARCH_SEED, runs: 30 },
+        seeds: Seeds::Search { seed: SEARCH_SEED, runs: 22 },
         space: servers::space(),
+        share: 4,
+        has_tapes: false,
+        findings: findings::OF_SERVERS,
+    };
+    let applications = Tier {
+        name: "applications",
+        run: &|job| isolated(job, |job| async move { applications::run(&job) }),
+        plan: &applications::describe_plan,
+        command: format!("QUORATE_TIER=applications {command}"),
+        commit,
+        seeds: Seeds::Search { seed: SEARCH_SEED, runs: 12 },
+        space: Space::of(Fault::ALL),
+        share: 2,
+        has_tapes: true,
+        findings: findings::OF_APPLICATIONS,
+    };
+    let threads = Tier {
+        name: "threads",
+        run: &threads::run,
+        plan: &|job| Ok(threads::describe_plan(job)),
+        command: format!("QUORATE_TIER=threads {command}"),
+        commit,
+        seeds: Seeds::Search { seed: SEARCH_SEED, runs: 40 },
+        space: Space::default(),
+        share: 1,
+        has_tapes: false,
+        findings: &[],
     };
     quorate_dst::runner::main(
-        &[members, servers],
+        &[members, servers, applications, threads],
         checkers::invariants::ALL,
         probes::reachable,
         self_tests::run,

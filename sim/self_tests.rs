@@ -40,6 +40,7 @@ const SELF_TESTS: &[(&str, fn())] = &[
     ("picture", html::self_check),
     ("determinism", quorate_dst::runner::scheduler::self_check),
     ("servers tier", servers::self_check),
+    ("threads tier", crate::threads::self_check),
     ("manual", manual),
     ("probes", crate::probes::self_check),
     ("promises", promises::self_check),

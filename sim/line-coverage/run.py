@@ -29,7 +29,9 @@ OTHERS = {
     "program": "cli/src/",
 }
 HARNESSES = ("/harness.rs", "/fuzz.rs")
-DEFAULT_SEEDS = {"members": range(1, 1001), "servers": range(1, 101)}
+DEFAULT_SEEDS = {"members": range(1, 1001), "servers": range(1, 101), "applications": range(1, 101), "threads": range(1, 101)}
+# Every tenth seed also runs as a small world.
+SMALL = "/brief:1/small:2/with.burst:1/with.held-worker:1"
 
 FUNCTION = re.compile(r"( *)(?:pub(?:\([^)]*\))? )?(?:const |async |unsafe )*fn (\w+)")
 FAILURE = re.compile(r"\b(?:(?:debug_)?assert(?:_eq|_ne)?|panic|unreachable)!")
@@ -68,7 +70,7 @@ def run_simulator(executable: str) -> bool:
     cpus = sorted(os.sched_getaffinity(0))
     passed = True
     for tier, numbers in DEFAULT_SEEDS.items():
-        seeds = [str(number) for number in numbers]
+        seeds = [str(number) for number in numbers] + [f"{number}{SMALL}" for number in numbers[::10]]
         children = []
         for at, cpu in enumerate(cpus[: len(seeds)]):
             share = {"QUORATE_TIER": tier, "QUORATE_SEEDS": ",".join(seeds[at :: len(cpus)]), "QUORATE_CHILD": "1"}

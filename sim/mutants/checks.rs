@@ -26,7 +26,7 @@ pub enum Verdict {
 }
 
 /// Lists the unit tests of `programs` and the first `seeds` runs of a search, and runs each without
-/// a mutant. The slower `servers` tier gets a tenth as many runs.
+/// a mutant. Each tier but `members` gets a tenth as many runs.
 pub fn measure<'a>(
     programs: &'a [Program],
     seeds: u64,
@@ -35,7 +35,8 @@ pub fn measure<'a>(
     let mut all = Vec::new();
     for program in programs {
         if program.is_simulator {
-            for (tier, runs) in TIERS.into_iter().zip([seeds, seeds / 10]) {
+            for (tier, _) in TIERS {
+                let runs = if tier == "members" { seeds } else { seeds / 10 };
                 for seed in search(program, tier, runs)? {
                     all.push((program, format!("{tier} seed {seed}"), Some((tier, seed))));
                 }

@@ -1,5 +1,5 @@
 //! Measures how much CPU time independent seeds and the search need to detect each bug of
-//! `blind.txt`. Both give half of their time to each tier.
+//! `blind.txt`. Both divide their time among the tiers as a long search does.
 //!
 //! A run that never reaches a mutant is the same with and without it. Such runs are made only once,
 //! with no mutant active, and their time counts for every mutant. A run that fails with no mutant
@@ -55,6 +55,12 @@ fn args(given: &[String]) -> Result<Args, String> {
     Ok(args)
 }
 
+/// Returns the tier's part of the time.
+fn share(tier: &str) -> f64 {
+    let (_, own) = TIERS.into_iter().find(|(name, _)| *name == tier).expect("the tier is listed");
+    f64::from(own) / f64::from(TIERS.iter().map(|(_, share)| share).sum::<u32>())
+}
+
 /// Runs of one tier with no mutant active.
 struct Control {
     tier: &'static str,
@@ -68,14 +74,14 @@ struct Control {
 struct Detection {
     tier: &'static str,
     violation: Violation,
-    /// The CPU time of both tiers until then.
+    /// The CPU time of all tiers until then.
     cpu: Duration,
 }
 
 struct Bench<'a> {
     simulator: &'a Program,
     work: &'a Path,
-    tier_budget: Duration,
+    budget: Duration,
     /// The runs that have failed with no mutant active.
     failures: Mutex<BTreeSet<String>>,
 }
@@ -91,8 +97,12 @@ pub fn run(root: &Path, given: &[String]) -> Result<(), String> {
         None => tree::build_simulator(root, &work, &mutants)?,
     };
     mutants.retain(|it| args.names.is_empty() || args.names.contains(&it.name));
-    let (tier_budget, failures) = (args.budget / 2, Mutex::default());
-    let bench = Bench { simulator: &simulator, work: &work, tier_budget, failures };
+    let bench = Bench {
+        simulator: &simulator,
+        work: &work,
+        budget: args.budget,
+        failures: Mutex::default(),
+    };
     let mut times = Vec::new();
     if args.seeds {
         let controls = bench.controls(Bench::control_seeds)?;
@@ -164,7 +174,7 @@ impl Bench<'_> {
         command: Command,
         stop: &AtomicBool,
     ) -> Result<Simulated, String> {
-        process::simulate_within(command, self.tier_budget, stop, |violation| {
+        process::simulate_within(command, self.budget.mul_f64(share(tier)), stop, |violation| {
             let control = self.command("", tier, Some(&violation.seed));
             let Some(it) = process::simulate(control)?.violation else { return Ok(true) };
             self.failures.lock().expect("no holder panics").insert(it.without_mutant(tier));
@@ -172,16 +182,18 @@ impl Bench<'_> {
         })
     }
 
-    /// Returns the control runs of both tiers, in the order in which they would end.
+    /// Returns the control runs of all tiers, in the order in which they would end.
     fn controls(
         &self,
         of_tier: impl Fn(&Self, &'static str) -> Result<Vec<Control>, String> + Sync,
     ) -> Result<Vec<Control>, String> {
         let mut all = Vec::new();
-        for controls in crate::checks::in_parallel(TIERS.into_iter(), |tier| of_tier(self, tier)) {
+        for controls in
+            crate::checks::in_parallel(TIERS.into_iter(), |(tier, _)| of_tier(self, tier))
+        {
             all.extend(controls?);
         }
-        all.sort_by_key(|it| it.ended);
+        all.sort_by_key(|control| control.ended.div_f64(share(control.tier)));
         Ok(all)
     }
 
@@ -204,7 +216,7 @@ impl Bench<'_> {
         for seed in 1.. {
             let control = self.control(tier, Some(seed))?;
             used += control.ended;
-            if used > self.tier_budget {
+            if used > self.budget.mul_f64(share(tier)) {
                 break;
             }
             controls.push(Control { ended: used, ..control });
@@ -223,7 +235,11 @@ impl Bench<'_> {
             let command = self.command(&mutant.name, tier, seed.as_deref());
             let run = self.simulate(tier, command, &AtomicBool::new(false))?;
             if let Some(violation) = run.violation {
-                return Ok(Some(Detection { tier, violation, cpu: 2 * control.ended }));
+                return Ok(Some(Detection {
+                    tier,
+                    violation,
+                    cpu: control.ended.div_f64(share(tier)),
+                }));
             }
         }
         Ok(None)
@@ -240,7 +256,11 @@ impl Bench<'_> {
             let command = self.command(&mutant.name, tier, None);
             let run = self.simulate(tier, command, &is_found)?;
             is_found.fetch_or(run.violation.is_some(), Ordering::Relaxed);
-            Ok(run.violation.map(|violation| Detection { tier, violation, cpu: 2 * run.cpu }))
+            Ok(run.violation.map(|violation| Detection {
+                tier,
+                violation,
+                cpu: run.cpu.div_f64(share(tier)),
+            }))
         });
         let detections = results.into_iter().collect::<Result<Vec<_>, String>>()?;
         Ok(detections.into_iter().flatten().min_by_key(|it| it.cpu))

@@ -15,7 +15,9 @@ const MEMORY_KIB_MAX: u64 = 8 << 20;
 const CLOCK_TICK: Duration = Duration::from_millis(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-pub const TIERS: [&str; 2] = ["members", "servers"];
+/// The tiers, each with its share of the time, as in a long search.
+pub const TIERS: [(&str, u32); 4] =
+    [("members", 4), ("servers", 4), ("applications", 2), ("threads", 1)];
 
 /// Returns a command that runs `program` with limited memory, and with `mutant` active. Without a
 /// `time_max`, the child process is the program itself, so the caller can kill it.

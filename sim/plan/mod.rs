@@ -140,6 +140,10 @@ impl Plan {
             (cluster.members, cluster.groups) = (cluster.members.min(most), cluster.groups.min(2));
         }
         cluster.vary(&quorate_dst::plan::Plan::allows);
+        if cluster.is_small() {
+            hot_keys = hot_keys.min(2);
+            cold_keys = 3;
+        }
         let key_stem_bytes = pick(&mut seed.stream("plan-keys"), &[0, 0, 0, 0, 0, 60, 300, 900]);
         let (watch, auth, swarm) = (WatchPlan::new(seed), AuthPlan::new(seed), Swarm::new(seed));
         let mut plan = Plan { cluster, hot_keys, cold_keys, key_stem_bytes, ops, watch, auth };

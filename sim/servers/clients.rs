@@ -11,20 +11,25 @@ use super::plan::changes_members;
 use super::rpc::Channel;
 use super::select::{First, race};
 use super::session::{Session, perform};
+use super::tasks;
 use super::world::{World, member_ids};
 use crate::checkers::call::{Answer, Call};
 use crate::isolation::lock;
 use crate::plan::{SECOND, everything};
-use crate::workload::Client;
+use crate::workload::{Client, LEASES_EACH};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate::kv::types::GroupId;
 use quorate::kv::types::command::RangeRequest;
+use quorate::kv::types::{Command, LeaseId};
 use quorate_dst::ensure;
+use quorate_dst::faults::Fault;
 use quorate_dst::kit::progress::CALL_INTERVAL_US;
 use quorate_dst::kit::raft::Checked;
+use quorate_dst::world::CallKind;
+use quorate_raft::types::prng::Prng;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -68,6 +73,41 @@ pub async fn run(world: Arc<World>, id: u64) {
                 world.recorder.check(checked);
             }
         }
+    }
+}
+
+/// Sends conflicting calls through different members, and reads after each.
+pub async fn burst(world: Arc<World>, draw: u64, calls: u64) {
+    let Some(keyspace) = world.keyspace() else { return };
+    world.recorder.fired(Fault::Burst);
+    let session = Arc::new(Session::new(world.clone(), "root", &format!("burst-{draw}")));
+    let mut client = Client::new(&world.plan, 0);
+    if draw.is_multiple_of(2) {
+        let grant = Command::LeaseGrant {
+            id: LeaseId(((draw >> 32) * LEASES_EACH) as i64),
+            ttl_seconds: 2,
+        };
+        let granted = session.call(&keyspace, session.any_host(), Call::Write(grant)).await;
+        client.record_answer(keyspace.group, &granted);
+    }
+    for _ in (0..calls).take_while(|_| !world.is_quiet()) {
+        let first = if session.draw(3) == 0 { CallKind::Read } else { CallKind::Write };
+        let pair = [first, CallKind::Read].map(|kind| {
+            client.racing_call(&world.plan, keyspace.group, kind, Prng::new(session.draw(u64::MAX)))
+        });
+        let gap_us = session.draw(world.round_trips_us(draw) / 4);
+        let (session, keyspace, recorder) =
+            (session.clone(), keyspace.clone(), world.recorder.clone());
+        lock(&world.racers).push(tasks::spawn(async move {
+            for call in pair {
+                if let Answer::Wrote { .. } =
+                    session.call(&keyspace, session.any_host(), call).await
+                {
+                    recorder.mattered(Fault::Burst);
+                }
+            }
+        }));
+        world.sleep_us(gap_us).await;
     }
 }
 

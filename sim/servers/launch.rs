@@ -168,7 +168,9 @@ async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) 
     // Such a member is a cluster of its own until a peer reaches it (`lost_disk` checks that part). The
     // workload's model does not describe it, but it must not affect the real cluster.
     let is_second_cluster = role == Role::Wiped && config.initial_cluster.len() == 1;
-    if role != Role::Operated && !is_second_cluster {
+    if role == Role::Operated {
+        options.start.observer = world.upgrade().and_then(|world| world.observer.get().cloned());
+    } else if !is_second_cluster {
         options.start.observer = Some(Arc::new(ApplyObserver { world: world.clone(), host, role }));
     }
     let running = match quorate::startup::start(&io, options).await {
@@ -197,6 +199,7 @@ async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) 
                 process.front = (!is_second_cluster).then_some(front);
                 process.running = Some(running.clone());
                 if role.is_member() {
+                    machine.member_role = role;
                     machine.member = Some(running.handle.member_id());
                     world.recorder.name(running.handle.member_id(), host);
                 }

@@ -89,8 +89,8 @@ fn is_known_to_all_peers(world: &World, host: usize) -> bool {
 
 async fn down_then_up(world: &Arc<World>, host: usize, for_us: u64) {
     world.sleep_us(for_us).await;
-    if !world.recorder.is_broken() {
-        world.start(host, Role::Member);
+    if !world.recorder.is_broken() && !world.is_lost.load(Ordering::Relaxed) {
+        world.start(host, world.with(host, |machine| machine.member_role));
     }
 }
 

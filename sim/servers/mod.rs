@@ -11,8 +11,8 @@
 //! Start with `world` (machines and processes), `net` and `process`, then read `checker` and
 //! `nemesis`. `clients`, `watch` and `locks` make up the workload, whose keyspace `keyspaces`
 //! administers. In half of the seeds, `operator` runs after the main cluster has ended. It starts a
-//! second cluster, backs it up, wipes all its disks, and restores it. `migration` runs two more
-//! clusters, one of which follows the other.
+//! second cluster, backs it up, wipes all its disks, and restores it. `migration` runs a source and
+//! one or two clusters that follow it.
 
 mod auth;
 mod checker;
@@ -25,6 +25,7 @@ mod early_clients;
 mod embedded;
 mod export;
 mod final_checks;
+mod hold;
 mod idle_keyspaces;
 mod keyspaces;
 mod launch;
@@ -114,8 +115,11 @@ pub async fn run_seed(job: Job) -> Outcome {
     }
     let mut worlds = vec![Arc::downgrade(&world)];
     if runs(&world.plan, Part::Operator) && !recorder.is_broken() {
-        let world =
-            World::new(operator::plan(&world.plan), recorder.clone(), world.log_counts.clone());
+        let world = World::new(
+            operator::plan_with_faults(&world.plan),
+            recorder.clone(),
+            world.log_counts.clone(),
+        );
         worlds.push(Arc::downgrade(&world));
         recorder.check(operator::run(world.clone()).await);
         world.hosts().for_each(|host| world.kill(host, false));
@@ -149,10 +153,10 @@ pub async fn run_seed(job: Job) -> Outcome {
                 world.log_counts.clone(),
             )
         };
-        let pair = [new(0), new(1)];
-        worlds.extend(pair.iter().map(Arc::downgrade));
-        recorder.check(migration::run(pair.clone()).await);
-        pair.iter().for_each(|world| world.hosts().for_each(|host| world.kill(host, false)));
+        let sides = Vec::from_iter((0..migration::sides(&world.plan)).map(new));
+        worlds.extend(sides.iter().map(Arc::downgrade));
+        recorder.check(migration::run(sides.clone()).await);
+        sides.iter().for_each(|world| world.hosts().for_each(|host| world.kill(host, false)));
     }
     let (trace, events) = recorder.trace_hash();
     let acked = lock(&world.checker).history.acked();

@@ -5,30 +5,30 @@ use super::plan::is_act;
 use super::retry::Client;
 use super::rpc::Channel;
 use super::world::{Condition, World};
-use super::{tasks, unknown_peer};
+use super::{clients, tasks, unknown_peer};
 use crate::isolation::lock;
+use crate::plan::pick;
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use quorate_dst::coverage::Mark;
 use quorate_dst::faults::{Act, Fault};
 use quorate_dst::kit::net::partitions;
 use quorate_dst::nemesis::Nemesis;
+use quorate_raft::types::prng::Prng;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 /// Passes each action, and a number for its details, to `inject` until the plan's fault phase ends.
-pub async fn take_turns(world: &World, mut inject: impl FnMut(Act, u64)) {
+pub async fn take_turns(world: &World, members: usize, mut inject: impl FnMut(Act, u64)) {
     let (plan, recorder) = (&world.plan, &world.recorder);
     let end_us = recorder.now_us() + plan.faults_end_us();
     let mut nemesis = Nemesis::new(plan, is_act);
     let mut next_us = nemesis.begin(plan, recorder.now_us());
-    lock(&recorder.coverage).mark = Some(Mark { at_us: 0, member: None });
     loop {
         world.sleep_us(next_us.min(end_us).saturating_sub(recorder.now_us())).await;
         if recorder.now_us() >= end_us || recorder.is_broken() {
             break;
         }
-        let turn = nemesis.turn(plan, plan.members, recorder.now_us());
+        let turn = nemesis.turn(plan, members, recorder.now_us());
         next_us = turn.next_us;
         if let Some(act) = turn.act {
             lock(&recorder.coverage).injected(act.kind(), recorder.now_us());
@@ -37,12 +37,40 @@ pub async fn take_turns(world: &World, mut inject: impl FnMut(Act, u64)) {
             inject(act, turn.word);
         }
     }
-    lock(&recorder.coverage).mark = None;
+    recorder.allow_branches(false);
+}
+
+/// Draws an action of any fault that the plan injects at random.
+pub fn any_act(world: &World, draw: u64) -> Option<Act> {
+    let (plan, mut rng) = (&world.plan, Prng::new(draw));
+    let faults = Vec::from_iter(
+        Fault::LISTED.iter().copied().filter(|fault| is_act(*fault) && plan.draws(*fault)),
+    );
+    let fault = (!faults.is_empty()).then(|| pick(&mut rng, &faults))?;
+    let for_us = rng.between(plan.tick_us, 5 * plan.election_us());
+    Nemesis::act(
+        (plan.tick_us, plan.election_us()),
+        plan.members,
+        fault,
+        for_us,
+        [(); 3].map(|()| rng.next_u64()),
+    )
+}
+
+/// Ends the transient faults.
+pub async fn heal(world: &World) {
+    world.fabric.heal_all();
+    while world.hosts().any(|host| world.with(host, |machine| machine.busy)) {
+        world.sleep_us(POLL_US).await;
+    }
+    world.liveness.is_required.store(true, Ordering::Relaxed);
 }
 
 /// Injects faults until the plan's fault phase ends.
 pub async fn run(world: Arc<World>) {
-    take_turns(&world, |act, number| carry_out(&world, act, number)).await;
+    world.recorder.allow_branches(true);
+    take_turns(&world, world.plan.members, |act, number| carry_out(&world, act, number)).await;
+    world.join_racers().await;
     // Wait for the faults in progress, each of which restores its machine. A membership change
     // needs a working network for that.
     if world.is_degraded.load(Ordering::Relaxed) {
@@ -101,7 +129,18 @@ pub fn carry_out(world: &Arc<World>, act: Act, number: u64) {
         }
         Act::DeafPeer { member, for_us } => deafen(world, member, for_us),
         Act::Transfer { to } => transfer(world, to),
-        Act::Defragment { member } => defragment(world, member),
+        Act::Defragment { member } | Act::Operate { member, .. } => defragment(world, member),
+        Act::Burst { draw, calls, .. } => {
+            lock(&world.racers).push(tasks::spawn(clients::burst(world.clone(), draw, calls)))
+        }
+        Act::HoldMessage { from, to, draw } => {
+            world.fabric.hold(from, to, world.round_trips_us(draw))
+        }
+        Act::HoldWorker { member, draw } => {
+            if let Some((_, process)) = world.front(member) {
+                process.hold_a_task(draw % 12, world.round_trips_us(draw));
+            }
+        }
         Act::Server { fault: Fault::Garbled, .. } => {
             if world.fabric.garble(number) {
                 recorder.fired(Fault::Garbled);

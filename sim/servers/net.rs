@@ -35,6 +35,8 @@ const READ_BYTES_MIN: usize = 16 << 10;
 struct Link {
     cut: Option<Fault>,
     slow: bool,
+    /// The extra delay of the next message.
+    held_us: u64,
 }
 
 #[derive(Default)]
@@ -176,6 +178,11 @@ impl Fabric {
             self.recorder.mattered(Fault::SlowLink);
             us = us * 20 + 50_000;
         }
+        let at = state.at(from, to);
+        if state.links[at].held_us > 0 {
+            self.recorder.mattered(Fault::HeldMessage);
+            us += std::mem::take(&mut state.links[at].held_us);
+        }
         us * 1_000
     }
 
@@ -197,6 +204,13 @@ impl Fabric {
     pub fn make_undialable(&self, host: usize) {
         self.recorder.fired(Fault::Undialable);
         self.state().hosts[host].is_undialable = true;
+    }
+
+    pub fn hold(&self, from: usize, to: usize, for_us: u64) {
+        self.recorder.fired(Fault::HeldMessage);
+        let mut state = self.state();
+        let at = state.at(from, to);
+        state.links[at].held_us = for_us;
     }
 
     pub fn set_slow(&self, from: usize, to: usize, slow: bool) {

@@ -3,6 +3,7 @@
 use crate::plan::{MS, OpKind, Plan, Seed};
 use quorate_dst::faults::Fault;
 use quorate_dst::plan::swarm::Swarm;
+use quorate_dst::plan::variation;
 use quorate_dst::search::Space;
 
 /// The faults that this tier supports.
@@ -54,7 +55,47 @@ pub const FAULTS: &[Fault] = &[
     Fault::Buggify,
     Fault::Settings,
     Fault::Copies,
+    Fault::Burst,
+    Fault::HeldMessage,
+    Fault::HeldWorker,
+    Fault::OperatorStep,
 ];
+
+/// The faults in the clusters of an operator. None of them changes a disk's content or the membership.
+const TRANSIENT: &[Fault] = &[
+    Fault::Partition,
+    Fault::OneWay,
+    Fault::IsolateLeader,
+    Fault::SlowLink,
+    Fault::Reset,
+    Fault::Crash,
+    Fault::PowerLoss,
+    Fault::CrashInWrite,
+    Fault::Pause,
+    Fault::Stop,
+    Fault::Transfer,
+    Fault::SlowDisk,
+    Fault::Burst,
+    Fault::HeldMessage,
+    Fault::HeldWorker,
+    Fault::OperatorStep,
+];
+
+/// Gives `plan` the transient faults of the seed's plan, and a quarter of the others.
+pub fn with_transient_faults(mut plan: Plan, seed_plan: &Plan) -> Plan {
+    let mut rng = plan.name.stream("transient-faults");
+    plan.aimed.retain(|fault, _| TRANSIENT.contains(fault));
+    for &fault in TRANSIENT {
+        let is_removed =
+            variation::value(&plan.name, &format!("{}{}", variation::WITH, fault.name()))
+                == Some(0);
+        if rng.chance(1, 4) && !is_removed || seed_plan.draws(fault) {
+            plan.faults.insert(fault, true);
+            plan.aimed.remove(&fault);
+        }
+    }
+    plan
+}
 
 /// The faults that need a second member.
 const NEEDS_PEER: &[Fault] = &[
@@ -125,7 +166,7 @@ pub enum Part {
 const ONLY: &str = "only";
 
 pub fn runs(plan: &Plan, part: Part) -> bool {
-    match (quorate_dst::plan::variation::value(&plan.name, ONLY), part) {
+    match (variation::value(&plan.name, ONLY), part) {
         (Some(only), _) if only <= Part::Copies as u64 => only == part as u64,
         (_, Part::Main) => true,
         (_, Part::Operator) => plan.on(Fault::Operator),
@@ -139,8 +180,8 @@ pub fn runs(plan: &Plan, part: Part) -> bool {
 pub fn space() -> Space {
     use Part::*;
     let parts = [
-        Main, Operator, LostDisk, Operator, Main, Operator, Embedded, Operator, Migration,
-        Migration, Copies,
+        Main, Operator, Migration, LostDisk, Main, Migration, Operator, Embedded, Main, Migration,
+        Operator, Migration, Copies,
     ];
     // The others would change the run before the branch.
     let can_aim = |it: &Fault| is_act(*it) && !DAMAGES.contains(it) && *it != Fault::RemoveMember;

@@ -3,11 +3,13 @@
 //! Each process is a separate madsim node. madsim runs the destructors of a killed node's tasks at
 //! some later time, so disk and network operations from a dead process are ignored.
 
+use super::hold::Hold;
 use super::run_state::Recorder;
 use super::timer_wheel::Sleep;
 use crate::checkers::invariants::is_corrupted;
 use madsim::runtime::{Handle, NodeHandle};
 use quorate_dst::broken;
+use quorate_dst::faults::Fault;
 use quorate_engine::io::{BoxFuture, TaskHandle, TaskKind, Tasks, tasks};
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -38,6 +40,7 @@ pub struct SimProcess {
     dead: AtomicBool,
     debt_us: AtomicU64,
     pub slow_disk: AtomicBool,
+    hold: Arc<Hold>,
     /// Notifies the world that the power failed during a disk operation. It is called at most once.
     power: Box<dyn Fn() + Send + Sync>,
 }
@@ -60,6 +63,7 @@ impl SimProcess {
             dead: AtomicBool::new(false),
             debt_us: AtomicU64::new(0),
             slow_disk: AtomicBool::new(false),
+            hold: Arc::default(),
             power,
         })
     }
@@ -102,8 +106,26 @@ impl SimProcess {
         self.recorder.event(kind, self.number << 32 | number & 0xffff_ffff, what);
     }
 
+    /// Holds back the task that is woken after `skipped` others.
+    pub fn hold_a_task(&self, skipped: u64, for_us: u64) {
+        self.recorder.fired(Fault::HeldWorker);
+        self.hold.set(skipped, for_us);
+    }
+
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        drop(self.node.spawn(task));
+        let (hold, recorder) = (self.hold.clone(), self.recorder.clone());
+        let (mut task, mut delay) = (Box::pin(task), None);
+        drop(self.node.spawn(poll_fn(move |cx| {
+            if let Some(for_us) = hold.next_us() {
+                recorder.mattered(Fault::HeldWorker);
+                delay = Some(recorder.wheel.sleep_us(for_us));
+            }
+            if let Some(sleep) = &mut delay {
+                std::task::ready!(Pin::new(sleep).poll(cx));
+                delay = None;
+            }
+            task.as_mut().poll(cx)
+        })));
     }
 }
 

@@ -4,7 +4,7 @@
 use super::timer_wheel::Wheel;
 use crate::isolation::lock;
 use quorate::kv::types::NodeId;
-use quorate_dst::coverage::Coverage;
+use quorate_dst::coverage::{Coverage, Mark};
 use quorate_dst::faults::{Counters, Fault};
 use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_dst::kit::trace::names::MemberNames;
@@ -79,6 +79,11 @@ impl Recorder {
             }
             lines.push_back(text::note_line(self.now_us(), &line()));
         }
+    }
+
+    /// Sets whether the search may branch at the following events.
+    pub fn allow_branches(&self, is_allowed: bool) {
+        lock(&self.coverage).mark = is_allowed.then(|| Mark { at_us: self.now_us(), member: None });
     }
 
     /// Makes reports name the member `id` after its machine.

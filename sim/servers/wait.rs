@@ -95,6 +95,12 @@ impl World {
         }
     }
 
+    pub async fn join_racers(&self) {
+        while !lock(&self.racers).iter().all(JoinHandle::is_finished) {
+            self.pause_us(POLL_US).await;
+        }
+    }
+
     /// Returns once an invariant is violated.
     pub async fn until_broken(&self) {
         while !self.recorder.is_broken() {

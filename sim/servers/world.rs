@@ -7,11 +7,11 @@ use super::process::SimProcess;
 use super::run_state::Recorder;
 use crate::checkers::invariants;
 use crate::isolation::lock;
-use crate::plan::Plan;
+use crate::plan::{MS, Plan};
 use quorate::api::dispatch::Front;
 use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use quorate::kv::types::{GroupId, NodeId};
-use quorate::member::{NodeHandle, Running};
+use quorate::member::{NodeHandle, Observer, Running};
 use quorate::migration::Dialer;
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::progress::Transfers;
@@ -88,6 +88,8 @@ pub struct Machine {
     pub condition: Condition,
     /// The ID of the last member of this cluster that ran on the machine.
     pub member: Option<NodeId>,
+    /// The role of that member.
+    pub member_role: Role,
     pub disk: MemDisk,
     pub process: Option<Process>,
     /// An injected disk fault that is expected to stop the process.
@@ -128,6 +130,12 @@ pub struct World {
     pub tokens: Mutex<BTreeMap<(GroupId, &'static str), String>>,
     /// Connects the members to another cluster, for keyspaces that follow it.
     pub dialers: OnceLock<Vec<Arc<dyn Dialer>>>,
+    /// Observes the members that have the role `Operated`.
+    pub observer: OnceLock<Arc<dyn Observer>>,
+    /// The tasks of bursts and commands, each of which has a timeout.
+    pub racers: Mutex<Vec<madsim::task::JoinHandle<()>>>,
+    /// Whether all machines are gone for good.
+    pub is_lost: AtomicBool,
 }
 
 impl World {
@@ -135,6 +143,7 @@ impl World {
         let machine = |host: usize| Machine {
             condition: Condition::Normal,
             member: None,
+            member_role: Role::Member,
             disk: MemDisk::new(plan.seed ^ (host as u64 + 1) << 32),
             process: None,
             armed_disk_fault: None,
@@ -161,6 +170,9 @@ impl World {
             keyspace: Mutex::default(),
             tokens: Mutex::default(),
             dialers: OnceLock::new(),
+            observer: OnceLock::new(),
+            racers: Mutex::default(),
+            is_lost: AtomicBool::new(false),
             plan,
             recorder,
         })
@@ -200,6 +212,11 @@ impl World {
 
     pub async fn sleep_us(&self, us: u64) {
         self.recorder.wheel.sleep_us(us).await;
+    }
+
+    /// Like `Plan::round_trips_us`, but in this tier every step takes at least a millisecond.
+    pub fn round_trips_us(&self, draw: u64) -> u64 {
+        2 * self.plan.round_trips_us(draw).max((2 * MS) << (draw % 5))
     }
 
     pub fn is_quiet(&self) -> bool {

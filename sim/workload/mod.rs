@@ -8,6 +8,7 @@
 //! of *cold* keys, which the final checks read back.
 
 mod auth_clients;
+mod bursts;
 mod lease_holders;
 mod programs;
 mod requests;
@@ -42,7 +43,7 @@ struct Memory {
 }
 
 /// Size of each client's own range of lease IDs.
-const LEASES_EACH: u64 = 10_000_000;
+pub const LEASES_EACH: u64 = 10_000_000;
 /// Maximum number of leases that a client remembers per group.
 const LEASES_MAX: usize = 8;
 /// One txn in this many rewrites many stored values.
@@ -184,14 +185,14 @@ impl Client {
             }
             OpKind::ReadTxn => Call::ReadTxn(self.read_txn(plan, group)),
             OpKind::Compact => {
-                let back = self.rng.below(30) as i64;
+                let back = self.rng.below(if plan.is_small() { 3 } else { 30 }) as i64;
                 let revision = (newest - back).max(0);
                 let physical = self.rng.chance(1, 3);
                 Call::Write(Command::Compact(CompactRequest { revision, physical }))
             }
             OpKind::LeaseGrant => {
                 let id = LeaseId((self.id * LEASES_EACH + self.nth) as i64);
-                let ttl_seconds = self.rng.between(2, 30) as i64;
+                let ttl_seconds = self.rng.between(2, if plan.is_small() { 3 } else { 30 }) as i64;
                 Call::Write(Command::LeaseGrant { id, ttl_seconds })
             }
             OpKind::LeaseRevoke => {

@@ -2,7 +2,7 @@
 
 use super::auth_clients::edge;
 use super::{Client, FILLED_VALUE_BYTES};
-use crate::plan::{OpKind, Plan};
+use crate::plan::{OpKind, Plan, pick};
 use bytes::Bytes;
 use quorate::kv::mvcc::check_txn;
 use quorate::kv::mvcc::incompressible_text;
@@ -49,7 +49,10 @@ impl Client {
             1 => format!("c{}-{}", self.id, self.nth),
             more => format!("c{}-{}.{more}", self.id, self.nth),
         };
-        let fill = self.rng.below(plan.value_bytes_max as u64) as usize;
+        let fill = match plan.is_small() {
+            true => pick(&mut self.rng, &[16, plan.value_bytes_max]),
+            false => self.rng.below(plan.value_bytes_max as u64) as usize,
+        };
         // Pad about half of the values with text that compresses well. Pad the others with
         // incompressible text, so that runs can still fill quotas and disks.
         let fill = fill.saturating_sub(value.len());

@@ -54,12 +54,14 @@ use bytes::Bytes;
 use quorate::kv::codec::command::decode_proposal;
 use quorate::kv::lease_messages::LeaseMessage;
 use quorate::kv::mvcc::Keyspace;
-use quorate::kv::types::command::{AlarmKind, DeleteRangeRequest, PutRequest, RangeRequest};
+use quorate::kv::types::command::{
+    AlarmKind, CompactRequest, DeleteRangeRequest, PutRequest, RangeRequest,
+};
 use quorate::kv::types::reply::Reply;
 use quorate::kv::types::{ApiError, ClusterCommand, Command, Entry, EntryKind, GroupId, KeyRange};
 use quorate::kv::{Answer as CoreAnswer, AppliedBatch, BootConfig, Effect, KvEffect};
 use quorate_dst::ensure;
-use quorate_dst::faults::Act;
+use quorate_dst::faults::{Act, Fault};
 use quorate_dst::job::{Job, Outcome};
 use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_dst::kit::tape::Decision;
@@ -191,6 +193,10 @@ impl Application for Etcd {
             Probe::Read => Call::Range(RangeRequest { range, ..RangeRequest::default() }),
             Probe::ReadAll => Call::Range(everything()),
         }
+    }
+
+    fn racing_call(world: &mut World, c: usize, group: GroupId, kind: CallKind, rng: Prng) -> Call {
+        world.clients[c].racing_call(&world.app.plan, group, kind, rng)
     }
 
     fn failure(error: quorate_engine::Error) -> Answer {
@@ -393,6 +399,14 @@ impl Application for Etcd {
         let (named, rng) = (world.groups().split_off(1), &mut world.chaos.roster.rng);
         match act {
             Act::Restored { survivor, draw } => return world.restore_side_cluster(survivor, draw),
+            Act::Operate { member, draw } => {
+                world.report.faults.fired(Fault::OperatorStep);
+                world.report.faults.mattered(Fault::OperatorStep);
+                let group = pick(&mut Prng::new(draw), &world.groups());
+                let revision = world.app.history.model(group).revision();
+                let compact = CompactRequest { revision, physical: draw.is_multiple_of(2) };
+                world.start_extra_call(0, member, group, Call::Write(Command::Compact(compact)));
+            }
             Act::Members { fault, .. } if !named.is_empty() => {
                 let (group, limits) =
                     (pick(rng, &named), auto_compaction::draw_limits(&world.app.plan, rng));

@@ -3,7 +3,7 @@
 use crate::faults::{Act, Fault};
 use crate::kit::seed;
 use crate::plan::variation::Branch;
-use crate::plan::{MS, Plan, SECOND};
+use crate::plan::{MS, Plan, SECOND, pick};
 use quorate_raft::types::prng::Prng;
 use std::collections::VecDeque;
 
@@ -107,7 +107,10 @@ impl Nemesis {
         let (what, heal) = (rng.next_u64(), rng.chance(1, 3));
         let (a, b) = (rng.next_u64(), rng.next_u64());
         let tick = plan.tick_us;
-        let time = rng.between(tick, plan.election_us() * 4);
+        let time = match plan.is_small() {
+            true => pick(rng, &[tick, plan.election_us(), 2 * plan.election_us()]),
+            false => rng.between(tick, plan.election_us() * 4),
+        };
 
         let c = rng.next_u64();
 
@@ -141,6 +144,13 @@ impl Nemesis {
             Fault::SlowLink => Act::SlowLink { from: member, to: other },
             Fault::Minority => Act::Minority { draw: c },
             Fault::Bridge => Act::Bridge { middle: member, side: b },
+            Fault::Burst => Act::Burst { member, draw: c, calls: 4 + b % 9 },
+            Fault::HeldMessage if c.is_multiple_of(2) => {
+                Act::HoldMessage { from: member, to: other, draw: c }
+            }
+            Fault::HeldMessage => Act::HoldMessage { from: other, to: member, draw: c },
+            Fault::HeldWorker => Act::HoldWorker { member, draw: c },
+            Fault::OperatorStep => Act::Operate { member, draw: c },
             Fault::Ring => Act::Ring,
             Fault::GroupPartition => {
                 Act::GroupPartition { draw: c, side: 1 + b % ((1u64 << n) - 2).max(1) }

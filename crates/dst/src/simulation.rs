@@ -2,7 +2,7 @@
 
 mod runs;
 
-use crate::job::Job;
+use crate::job::{Job, Outcome};
 use crate::machine::binaries::Previous;
 use crate::machine::history;
 use crate::machine::plan::{Plan, Shape};
@@ -208,9 +208,18 @@ where
     #[doc(hidden)]
     pub fn record(&self, seed: u64) -> String {
         let job = Job { record: true, ..Job::new(Seed::new(seed)) };
-        let outcome =
-            crate::machine::run(&self.spec, Plan::of(&job.seed, &self.spec.shape()), &job);
-        outcome.tape.expect("the run is recorded").to_string()
+        self.run_job(&job).tape.expect("the run is recorded").to_string()
+    }
+
+    #[doc(hidden)]
+    pub fn run_job(&self, job: &Job) -> Outcome {
+        let plan = Plan::of_job(job, &self.spec.shape()).expect("the tape was validated");
+        crate::machine::run(&self.spec, plan, job)
+    }
+
+    #[doc(hidden)]
+    pub fn describe_plan(&self, job: &Job) -> Result<String, String> {
+        Plan::of_job(job, &self.spec.shape()).map(|plan| plan.summary())
     }
 
     /// Replays a recorded run, such as [`Failure::tape`], without shrinking it. A tape that cannot

@@ -72,6 +72,8 @@ impl OpenContext {
 pub trait WorkingCopy: Send + Sync {
     /// Returns the copy's path, and creates the copy at the first call.
     fn path(&self) -> &Path;
+    /// Writes the copy's changes to the simulated directory, without a sync.
+    fn commit(&self) -> Result<(), StorageError>;
     /// Durably replaces the simulated directory's content with the copy's.
     fn save(&self) -> Result<(), StorageError>;
 }
@@ -85,8 +87,8 @@ type CreateCopy = fn(Arc<dyn Disk>, &Path) -> Result<Arc<dyn WorkingCopy>, Stora
 /// The directory in which one replica of a [`StoreMachine`](crate::StoreMachine) keeps its files.
 /// The engine creates it, and deletes it once the replica no longer needs it.
 ///
-/// Use either [`path`](Self::path) or the other methods. The simulator can drop unsynced writes
-/// only from files that were opened with [`open`](Self::open).
+/// Use either [`path`](Self::path) or the other methods. The simulator can tear a commit
+/// only in files that were opened with [`open`](Self::open).
 #[derive(Clone)]
 pub struct StoreDir {
     disk: Arc<dyn Disk>,
@@ -116,6 +118,11 @@ impl StoreDir {
     pub(crate) fn synced(&self) -> Result<(), StorageError> {
         self.copy.as_ref().map_or(Ok(()), |copy| copy.save())?;
         self.disk.sync_dir(&self.path)
+    }
+
+    /// Notes that the store has committed a batch, which a crash may now keep.
+    pub(crate) fn committed(&self) -> Result<(), StorageError> {
+        self.copy.as_ref().map_or(Ok(()), |copy| copy.commit())
     }
 
     /// Returns the directory's path, for a library that opens its own files. Do not store the path:

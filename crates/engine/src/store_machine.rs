@@ -209,6 +209,7 @@ impl<T: StoreMachine> Backing for InStore<T> {
     fn commit(&mut self, index: LogIndex) -> Result<(), StorageError> {
         if std::mem::take(&mut self.has_uncommitted) {
             self.store.commit(index).map_err(failed("commit"))?;
+            self.dir.committed()?;
             self.committed = index;
             self.is_synced = false;
         }

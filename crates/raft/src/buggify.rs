@@ -7,13 +7,18 @@
 //! Points are active only on a thread that has called `enable`, which needs the feature `buggify`.
 //! Only the simulator sets that feature. Without it, each point compiles to its usual choice.
 
+use std::sync::{TryLockError, TryLockResult};
+
 #[cfg(feature = "buggify")]
 pub use simulated::{enable, uses};
+#[cfg(feature = "buggify")]
+#[doc(hidden)]
+pub use simulated::{set_scheduler, shrink_all_limits};
 
 /// Returns `small` throughout the runs that activate the point `name`, and `usual` otherwise.
 #[inline(always)]
 pub fn limit<T>(name: &'static str, usual: T, small: T) -> T {
-    if simulated::is_active(name) { small } else { usual }
+    if simulated::are_all_limits_small() || simulated::is_active(name) { small } else { usual }
 }
 
 /// Returns whether to take a rare branch. In the runs that activate the point `name`, this is true
@@ -23,8 +28,30 @@ pub fn sometimes(name: &'static str, one_in: u64) -> bool {
     simulated::is_active(name) && simulated::draw().is_multiple_of(one_in)
 }
 
+/// Marks a point at which a simulated scheduler may run another thread.
+#[doc(hidden)]
+#[inline(always)]
+pub fn preempt() {
+    simulated::schedule(&|| false);
+}
+
+/// Like `preempt`, but also lets other threads run for as long as `try_lock` finds its lock held.
+#[doc(hidden)]
+#[inline(always)]
+pub fn before_lock<G>(try_lock: impl Fn() -> TryLockResult<G>) {
+    simulated::schedule(&|| matches!(try_lock(), Err(TryLockError::WouldBlock)));
+}
+
 #[cfg(not(feature = "buggify"))]
 mod simulated {
+    #[inline(always)]
+    pub fn schedule(_: &dyn Fn() -> bool) {}
+
+    #[inline(always)]
+    pub fn are_all_limits_small() -> bool {
+        false
+    }
+
     #[inline(always)]
     pub fn is_active(_: &str) -> bool {
         false
@@ -45,7 +72,12 @@ mod simulated {
     /// hide the interactions that only large batches have.
     const ACTIVE_ONE_IN: u64 = 4;
 
+    /// Runs other threads, at least until its argument says that this one is not blocked.
+    type Scheduler = fn(&dyn Fn() -> bool);
+
     thread_local! {
+        static SCHEDULER: Cell<Option<Scheduler>> = const { Cell::new(None) };
+        static ARE_ALL_LIMITS_SMALL: Cell<bool> = const { Cell::new(false) };
         static SEED: Cell<Option<u64>> = const { Cell::new(None) };
         static USES: Cell<u64> = const { Cell::new(0) };
         static DRAWS: Cell<u64> = const { Cell::new(0) };
@@ -56,6 +88,27 @@ mod simulated {
         SEED.set(seed);
         USES.set(0);
         DRAWS.set(0);
+        ARE_ALL_LIMITS_SMALL.set(false);
+    }
+
+    /// Activates every `limit` on this thread, until the next `enable`.
+    pub fn shrink_all_limits() {
+        ARE_ALL_LIMITS_SMALL.set(true);
+    }
+
+    pub(super) fn are_all_limits_small() -> bool {
+        ARE_ALL_LIMITS_SMALL.get()
+    }
+
+    /// Sets the scheduler of the simulated threads that share this real one.
+    pub fn set_scheduler(scheduler: Option<Scheduler>) {
+        SCHEDULER.set(scheduler);
+    }
+
+    pub(super) fn schedule(is_blocked: &dyn Fn() -> bool) {
+        if let Some(scheduler) = SCHEDULER.get() {
+            scheduler(is_blocked);
+        }
     }
 
     /// Returns how often this thread has reached an active point since `enable`.

@@ -13,6 +13,7 @@ mod membership;
 mod operations;
 mod processes;
 mod queue;
+mod real_files;
 mod service;
 mod simulated_services;
 mod simulation;

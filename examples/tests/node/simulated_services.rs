@@ -69,6 +69,14 @@ fn a_correct_queue_passes() {
 }
 
 #[test]
+fn a_tape_repeats_a_run_that_first_waits_for_its_versions() {
+    for seed in 0..2 {
+        let run = queue().seeds(seed..seed + 1).check().unwrap();
+        assert_eq!(queue().replay(&queue().record(seed)).unwrap().trace_hash, run.trace_hash);
+    }
+}
+
+#[test]
 fn a_correct_store_passes() {
     let summary = ledger().seeds(0..10).run();
     assert!(summary.snapshots > 0 && summary.reads > 0);

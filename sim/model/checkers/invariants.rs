@@ -106,6 +106,10 @@ quorate_dst::rules! {
     "silent-stop": "a server that stops because of a disk failure reports the I/O error",
     // Two clusters.
     "both-writable": "a source commits no revision after the keyspace that followed it has taken over",
+    "fence-order": "a follower takes over only while its source is fenced, at the source's last revision and with its leases",
+    "fence-abandoned": "once `migrate abort` has succeeded, no switch of that follower keeps the source fenced",
+    "two-primaries": "of two followers of one source, at most one takes over by a switch",
+    "lost-wake-up": "when all of a lone member's threads are idle, no request or watch event is left waiting for a timer",
     "migration-events": "watchers that move between a source and its follower see every revision once, with the same events on both",
     "migration-lease": "a lease lasts for its TTL after each keep-alive, on whichever side it is renewed or expires",
     "migration-state": "a follower has its source's keys, leases and users, and keeps every write that it has acknowledged",

@@ -5,6 +5,7 @@
 
 use crate::isolation::lock;
 use crate::plan::MS;
+use crate::servers::hold::Hold;
 use crate::servers::rpc::{Channel, Lost};
 use crate::servers::select::{First, race};
 use crate::servers::world::World;
@@ -32,6 +33,24 @@ pub struct Bridge {
     /// Whether the source has only etcd's API.
     pub is_etcd: bool,
     pub state: Mutex<State>,
+    pub hold: Hold,
+}
+
+/// The number of following machines. The last one is the rival's.
+pub const ENDS: usize = 4;
+
+impl Bridge {
+    /// Cuts the links for which `is_cut` holds, given the following machine and the source's.
+    pub fn cut(&self, is_cut: impl Fn(usize, usize) -> bool) {
+        let links = (0..ENDS).flat_map(|from| self.source.hosts().map(move |to| (from, to)));
+        lock(&self.state).cuts.extend(links.filter(|(from, to)| is_cut(*from, *to)));
+    }
+
+    pub fn heal(&self) {
+        let mut state = lock(&self.state);
+        state.cuts.clear();
+        state.alarm_delay_us = 0;
+    }
 }
 
 pub struct State {
@@ -70,6 +89,9 @@ impl Wire {
     }
 
     async fn pass(self) {
+        if let Some(for_us) = self.bridge.hold.next_us() {
+            self.bridge.source.sleep_us(for_us).await;
+        }
         while self.is_cut() {
             self.bridge.source.sleep_us(POLL_US).await;
         }
@@ -152,10 +174,8 @@ impl http_body::Body for Stalling {
             (self.body, self.closed) = (Body::empty(), Box::pin(std::future::pending()));
             return Poll::Ready(Some(Err(Status::unavailable(Lost.to_string()))));
         }
-        if self.wire.is_cut() {
-            let wire = self.wire.clone();
-            ready!(self.healed.get_or_insert_with(|| Box::pin(wire.pass())).as_mut().poll(cx));
-        }
+        let wire = self.wire.clone();
+        ready!(self.healed.get_or_insert_with(|| Box::pin(wire.pass())).as_mut().poll(cx));
         self.healed = None;
         Pin::new(&mut self.body).poll_frame(cx)
     }

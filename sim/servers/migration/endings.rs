@@ -1,129 +1,108 @@
 //! The ways in which a migration ends, and the checks of the final state.
 
-use super::history::{check_diverged, check_equal, check_fenced};
+use super::commands::Command::{Abort, Promote, Start, Switch};
+use super::faults::ALARM_DELAY_US;
+use super::history::{check_aborted, check_diverged, check_equal, check_fenced};
 use super::workload::{all_keys, put};
-use super::{FOLLOWER, IDLE_LEASE, SOURCE, Scenario};
+use super::{FOLLOWER, IDLE_LEASE, RIVAL, SOURCE, Scenario, commands};
 use crate::checkers::call::Call;
 use crate::isolation::lock;
-use crate::plan::{MS, SECOND};
+use crate::plan::SECOND;
 use crate::servers::checker::Response;
 use crate::servers::select::{First, race};
-use quorate::api::proto::quorate::{self as pb, MigrationPhase, MigrationStatus};
+use madsim::task::JoinHandle;
+use quorate::api::proto::quorate::MigrationPhase;
 use quorate::kv::types::command::{CompactRequest, RangeRequest};
 use quorate::kv::types::{Command, KeyRange, LeaseId};
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::Checked;
-use quorate_engine::io::MemDisk;
-use std::sync::atomic::AtomicU64;
+use quorate_dst::rule;
 use std::sync::atomic::Ordering::Relaxed;
 use tonic::Status;
 
-const BUMP_REVISION: i64 = 1_000_000;
-
 impl Scenario {
-    pub(super) async fn switch(&self) -> Checked {
-        let ignore_other_clients = self.draw(2) == 0;
-        self.have_readers_moved.store(true, Relaxed);
-        self.have_writers_moved.store(!ignore_other_clients, Relaxed);
-        self.is_switching.store(true, Relaxed);
-        let (keyspace, attempts) = (self.request().keyspace, AtomicU64::new(0));
-        let request = pb::MigrationSwitchRequest { keyspace, ignore_other_clients };
-        let switch = async |host| {
-            if attempts.fetch_add(1, Relaxed) == 6 {
-                self.heal().await;
-            }
-            let abort = async {
-                if self.is_healed.load(Relaxed) || self.draw(4) > 0 {
-                    return;
-                }
-                let until_us = self.recorder().now_us() + self.draw(4 * SECOND);
-                while self.states().iter().all(|it| !it.stage.is_switching())
-                    && self.recorder().now_us() < until_us
-                {
-                    self.sleep_us(MS).await;
-                }
-                let _ = self.admin(self.clients[FOLLOWER].any_host()).abort(self.request()).await;
+    /// Takes the migration to its end, from wherever the operators and the faults have left it.
+    pub(super) async fn conclude(&self, writers: Vec<JoinHandle<()>>) -> Checked {
+        if self.is_source_lost() {
+            let promote = async |host| match self.give(Promote, FOLLOWER, host).await {
+                Err(status) if status.message().contains("only a part") => Ok(()),
+                promoted => promoted,
             };
-            let abort = async {
-                abort.await;
-                std::future::pending::<std::convert::Infallible>().await
-            };
-            let First::A(switched) = race(self.admin(host).switch(request.clone()), abort).await;
-            if let Some(status) =
-                switched.as_ref().err().filter(|it| it.code() == tonic::Code::DataLoss)
-            {
-                self.recorder().check(check_equal(
-                    "the hash at the switch",
-                    "equal",
-                    status.message(),
-                ));
+            self.retry(FOLLOWER, "promote", promote).await;
+        } else {
+            for side in self.followers() {
+                self.abort(side).await?;
             }
-            // A switch that began is progress, even if it was aborted.
-            if switched.as_ref().is_err_and(|it| it.message().contains("was aborted")) {
-                self.clients[FOLLOWER].world.liveness.step_done();
+            if self.is_source_restored.load(Relaxed) || self.primary() == Some(RIVAL) {
+                return self.stop_clients(writers).await;
             }
-            switched
-        };
-        self.retry(FOLLOWER, "switch", switch).await;
-        self.is_switching.store(false, Relaxed);
-        Ok(())
+            self.repeat(Start, FOLLOWER).await;
+            if self.primary().is_none() && self.draw(2) == 0 {
+                self.back_up_source();
+                self.sleep_us(self.draw(3 * SECOND)).await;
+                self.stop_clients(writers).await?;
+                return self.check_divergence().await;
+            }
+            self.repeat(Switch, FOLLOWER).await;
+        }
+        self.recorder().mattered(Fault::Migration);
+        self.sleep_us(self.draw(2 * SECOND)).await;
+        self.stop_clients(writers).await?;
+        self.check_primary().await
     }
 
-    pub(super) async fn lose_source(&self) -> Checked {
-        // A source that is lost during a copy leaves nothing to promote.
-        let is_whole = |it: &MigrationStatus| {
-            it.caught_up && it.lag_ms == 0 && it.phase() != MigrationPhase::Copying
+    /// Gives a command until it succeeds, or the side has taken over.
+    async fn repeat(&self, command: commands::Command, side: usize) {
+        let give = async |host| match self.has_taken_over(side) {
+            true => Ok(()),
+            false => self.give(command, side, host).await,
         };
-        self.status("catch up", is_whole).await;
-        self.is_source_lost.store(true, Relaxed);
-        self.bridge.source.hosts().for_each(|host| self.bridge.source.kill(host, true));
-        self.have_readers_moved.store(true, Relaxed);
-        self.have_writers_moved.store(true, Relaxed);
-        self.heal().await;
-        let acknowledged = {
-            let mut history = lock(&self.history);
-            std::mem::take(&mut history.record).check_linearizable()?;
-            self.epoch.fetch_add(1, Relaxed);
-            history.acknowledged_by_follower
-        };
-        let promote = async |host| {
-            let status = self.admin(host).status(self.request()).await?.into_inner();
-            if status.phase() == MigrationPhase::Primary {
-                return Ok(Some(status.source_revision));
-            }
-            let (keyspace, last_revision) = (status.keyspace, status.revision);
-            self.skipped_to.store(last_revision + BUMP_REVISION, Relaxed);
-            lock(&self.history).lost = last_revision + 1..last_revision + BUMP_REVISION;
-            lock(&self.history).compacted = last_revision + BUMP_REVISION;
-            let request = pb::MigrationPromoteRequest {
-                keyspace,
-                last_revision,
-                bump_revision: BUMP_REVISION,
-            };
-            match self.admin(host).promote(request).await {
-                Err(status) if status.message().contains("only a part") => Ok(None),
-                promoted => Ok(Some(promoted?.into_inner().source_revision)),
-            }
-        };
-        let last_revision = self.retry(FOLLOWER, "promote", promote).await;
-        check_equal(
-            "acknowledged writes",
-            true,
-            last_revision.is_none_or(|last| acknowledged <= last),
+        self.retry(side, "a command", give).await;
+    }
+
+    /// Aborts any switch, and checks that the source then loses this side's fences.
+    async fn abort(&self, side: usize) -> Checked {
+        if self.stage(side).is_none() {
+            return Ok(());
+        }
+        self.repeat(Abort, side).await;
+        let migration = lock(&self.newest)[side].migration.clone().expect("the side follows");
+        if migration.stage.has_taken_over() {
+            return Ok(());
+        }
+        check_aborted(&migration.stage)?;
+        let is_standing =
+            |switch| lock(&self.newest)[SOURCE].fences.contains(&migration.fence(switch));
+        // A backup brings its own alarms back.
+        let is_lifted = || !self.is_source_intact() || !(1..=migration.switches).any(is_standing);
+        let goal = format!("the end of a fence in stage {:?}", migration.stage);
+        let (world, follower) = (&self.clients[side].world, &self.clients[FOLLOWER].world);
+        match race(
+            world.wait_for(rule!("fence-abandoned"), &goal, is_lifted),
+            follower.pause_us(u64::MAX),
         )
+        .await
+        {
+            First::A(checked) => checked,
+            First::B(()) => unreachable!("the pause only leaves the verdict to the other wait"),
+        }
     }
 
-    pub(super) fn copy_source_disks(&self) -> Vec<MemDisk> {
-        self.bridge
-            .source
-            .hosts()
-            .map(|host| self.bridge.source.with(host, |it| it.disk.fork()))
-            .collect()
+    async fn stop_clients(&self, writers: Vec<JoinHandle<()>>) -> Checked {
+        let world = &self.clients[FOLLOWER].world;
+        world.quiet.store(true, Relaxed);
+        for writer in writers {
+            writer.await.expect("a client does not panic");
+            world.liveness.step_done();
+        }
+        world.join_racers().await;
+        self.check(lock(&self.history).record.check_linearizable().map(drop));
+        Ok(())
     }
 
     /// Puts the source back on older disks, or replaces it with a new cluster, and lets it write another
     /// history. That may be longer, compacted, or end in the same write.
-    pub(super) async fn restore_source(&self, disks: Vec<MemDisk>) -> Checked {
+    async fn check_divergence(&self) -> Checked {
         let call = async |command| {
             self.call(SOURCE, Call::Write(command)).await.header().map_or(0, |it| it.revision)
         };
@@ -136,27 +115,11 @@ impl Scenario {
             it.caught_up && it.revision >= revision && it.phase() != MigrationPhase::Copying
         })
         .await;
-        let (source, follower) = (&self.bridge.source, &self.clients[FOLLOWER].world);
-        let cuts = follower.hosts().flat_map(|from| source.hosts().map(move |to| (from, to)));
-        lock(&self.bridge.state).cuts.extend(cuts);
+        self.bridge.cut(|_, _| true);
         let is_replaced = self.draw(4) == 0;
-        for (host, disk) in source.hosts().zip(disks) {
-            source.kill(host, true);
-            disk.crash();
-            source.with(host, |it| it.disk = disk);
-            if is_replaced {
-                let disk = MemDisk::new(self.draw(u64::MAX));
-                source.with(host, |it| {
-                    it.disk = disk;
-                    it.served.clear();
-                    it.flags.insert("initial-cluster-token", "replacement".into())
-                });
-            }
-        }
-        lock(&source.tokens).clear();
-        self.start_machines(SOURCE);
+        self.restore_source(is_replaced);
         if is_replaced {
-            source.needs_login.store(false, Relaxed);
+            self.bridge.source.needs_login.store(false, Relaxed);
             self.prepare_source().await;
         }
         // A compaction removes all evidence, except for a key that the follower should have had.
@@ -172,7 +135,7 @@ impl Scenario {
             let compact = Command::Compact(CompactRequest { revision: newest, physical: false });
             let _ = self.send(SOURCE, Call::Write(compact)).await;
         }
-        lock(&self.bridge.state).cuts.clear();
+        self.bridge.heal();
         let status = self.status("diverge", |it| it.phase() == MigrationPhase::Diverged).await;
         self.recorder().mattered(Fault::Migration);
         let marker =
@@ -192,7 +155,7 @@ impl Scenario {
             return check_equal(
                 "a promotion is refused only during a copy",
                 true,
-                self.states().iter().any(|it| it.stage.copy().is_some()),
+                self.stage(FOLLOWER).is_some_and(|stage| stage.copy().is_some()),
             );
         }
         // The leases of the workload expire, and their deletions reach the watchers.
@@ -214,11 +177,14 @@ impl Scenario {
         else {
             unreachable!()
         };
-        if self.is_source_lost.load(Relaxed) {
+        if self.stage(FOLLOWER).is_some_and(|stage| !stage.is_fenced()) {
             return check_equal("the TTL of a lease that a promotion ends", 0, idle.granted_ttl);
         }
         check_equal("the TTL of a lease without keys", IDLE_LEASE.1, idle.granted_ttl)?;
-        self.clients[FOLLOWER].world.pause_us(8 * SECOND).await;
+        if self.is_source_lost() {
+            return Ok(());
+        }
+        self.clients[FOLLOWER].world.pause_us(ALARM_DELAY_US).await;
         let _ = self
             .send(
                 SOURCE,
@@ -233,9 +199,24 @@ impl Scenario {
         if let Ok(Response::Range(own)) = self.send(FOLLOWER, Call::Range(at_switch)).await {
             check_equal("the keys at the switch", theirs.kvs, own.kvs)?;
         }
-        let users = |side| {
-            self.views(side).iter().map(|view| view.auth().clone()).max_by_key(|it| it.revision())
-        };
-        check_equal("the users and roles", users(SOURCE), users(FOLLOWER))
+        self.check_users()
+    }
+
+    fn check_users(&self) -> Checked {
+        let [theirs, own] = [SOURCE, FOLLOWER].map(|side| {
+            let all = self.views(side).into_iter().map(|view| view.auth().clone());
+            all.max_by_key(|users| users.revision()).expect("a replica has just served a read")
+        });
+        let requested = &lock(&self.history).roles;
+        for (role, _) in requested.iter().filter(|(_, is_promised)| **is_promised) {
+            check_equal("a role", Some(role), own.roles().find(|name| *name == role))?;
+        }
+        // A request that raced with the switch may have changed only one side.
+        if requested.keys().any(|role| {
+            theirs.roles().any(|name| name == role) != own.roles().any(|name| name == role)
+        }) {
+            return Ok(());
+        }
+        check_equal("the users and roles", theirs, own)
     }
 }

@@ -5,6 +5,7 @@ use crate::checkers::invariants::control::control;
 use crate::checkers::linearizability::Record;
 use bytes::Bytes;
 use quorate::api::proto::mvccpb::{Event, KeyValue};
+use quorate::kv::types::migration::Stage;
 use quorate_dst::ensure;
 use quorate_dst::kit::raft::Checked;
 use std::collections::BTreeMap;
@@ -28,6 +29,8 @@ pub struct History {
     promised_us: BTreeMap<Bytes, u64>,
     /// For each such key, when its deletion was first seen, and in which revision.
     expired: BTreeMap<Bytes, (u64, i64)>,
+    /// The roles that were requested, and whether the follower must have each.
+    pub roles: BTreeMap<String, bool>,
     /// The revisions that a promotion has skipped. What the source did in them is lost.
     pub lost: Range<i64>,
 }
@@ -125,6 +128,29 @@ pub fn check_fenced(source_revision: i64, last_revision: i64) -> Checked {
     Ok(())
 }
 
+pub fn check_takeover<T: PartialEq + std::fmt::Debug>(
+    what: &str,
+    expected: T,
+    found: T,
+) -> Checked {
+    ensure!(
+        expected == found,
+        "fence-order",
+        "a takeover's {what}: expected {expected:?}, and found {found:?}"
+    );
+    Ok(())
+}
+
+pub fn check_one_primary(primaries: usize) -> Checked {
+    ensure!(primaries <= 1, "two-primaries", "two followers of one source have both taken over");
+    Ok(())
+}
+
+pub fn check_aborted(stage: &Stage) -> Checked {
+    ensure!(!stage.is_fenced(), "fence-abandoned", "an abort has succeeded in stage {stage:?}");
+    Ok(())
+}
+
 pub fn check_equal<T: PartialEq + std::fmt::Debug>(what: &str, theirs: T, own: T) -> Checked {
     ensure!(
         theirs == own,
@@ -160,6 +186,11 @@ pub fn self_check() {
         let mut history = History::default();
         history.promise(&"lease/1".into(), 10)?;
         history.events(10 - u64::from(corrupt), 2, 2, event(1, "lease/1"))
+    });
+    control("fence-order", |corrupt| check_takeover("revision", 7, 7 - i64::from(corrupt)));
+    control("two-primaries", |corrupt| check_one_primary(1 + usize::from(corrupt)));
+    control("fence-abandoned", |is_fenced| {
+        check_aborted(&Stage::Following { is_fenced, copy: None })
     });
     control("both-writable", |corrupt| check_fenced(7 + i64::from(corrupt), 7));
     control("migration-state", |corrupt| check_equal("keys", false, corrupt));

@@ -2,13 +2,15 @@
 //!
 //! The source is a Quorate cluster, which in half of the runs shows only etcd's API. Clients use both
 //! sides throughout (`workload`), under faults on both sides and between them (`faults`, `bridge`).
-//! A run ends with a switch, with the source's loss and a promotion, or with a restored or
-//! replaced source (`endings`).
+//! Operators give their commands in any order (`commands`), in some runs also to a second follower, the
+//! *rival*. `monitor` checks each takeover, and `endings` completes the migration after the faults.
 
 mod bridge;
+mod commands;
 mod endings;
 mod faults;
 mod history;
+mod monitor;
 mod workload;
 
 pub use history::self_check;
@@ -20,26 +22,25 @@ use super::rpc::{Channel, is};
 use super::run_state::Recorder;
 use super::select::{First, race};
 use super::world::{Keyspace, World};
-use super::{RUN_US_MAX, tasks};
+use super::{RUN_US_MAX, nemesis, tasks};
 use crate::checkers::call::Call;
 use crate::isolation::lock;
 use crate::plan::{MS, Plan, SECOND};
-use bridge::{Bridge, End, State};
-use history::{History, check_diverged};
-use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
+use bridge::{Bridge, ENDS, End, State};
+use history::History;
+use quorate::api::proto::quorate as pb;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use quorate::api::proto::quorate::migration_client::MigrationClient;
-use quorate::api::proto::quorate::{MigrationPhase, MigrationRequest, MigrationStatus};
-use quorate::api::proto::{etcdserverpb as etcd, quorate as pb};
+use quorate::api::proto::quorate::{MigrationRequest, MigrationStatus};
 use quorate::kv::mvcc::KeyspaceView;
 use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
-use quorate::kv::types::migration::{Migration, Stage};
 use quorate::kv::types::{ApiError, Command, GroupId, LeaseId};
 use quorate::member::NodeHandle;
 use quorate::migration::Dialer;
 use quorate_dst::broken;
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::Checked;
+use quorate_engine::io::MemDisk;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
 use std::sync::{Arc, Mutex};
@@ -47,20 +48,30 @@ use tonic::Status;
 
 const SOURCE: usize = 0;
 const FOLLOWER: usize = 1;
+const RIVAL: usize = 2;
+const MEMBERS_MAX: usize = 3;
 const WATCHERS: usize = 2;
 /// A lease without keys, which only the list of leases carries over.
 const IDLE_LEASE: (LeaseId, i64) = (LeaseId(7), 100_000);
 
+/// Returns the number of clusters.
+pub fn sides(seed_plan: &Plan) -> usize {
+    2 + usize::from(seed_plan.stream("migration-rival").chance(1, 5))
+}
+
 pub fn plan(seed_plan: &Plan, side: usize) -> Plan {
-    let mut plan = super::operator::plan(seed_plan);
-    plan.members = if plan.stream(&format!("migration-size-{side}")).chance(1, 3) { 1 } else { 3 };
+    let mut plan = super::plan::with_transient_faults(super::operator::plan(seed_plan), seed_plan);
+    let is_alone = side == RIVAL || plan.stream(&format!("migration-size-{side}")).chance(1, 3);
+    plan.members = if is_alone { 1 } else { MEMBERS_MAX };
+    // Most steps need both clusters, and a second without a fault.
+    plan.fault_gap_us = plan.fault_gap_us.max(SECOND);
     plan
 }
 
 struct Scenario {
     /// A client of each side.
-    clients: [Client; 2],
-    /// The name of the keyspace on each side.
+    clients: Vec<Client>,
+    /// The name of the keyspace in the source, and in its followers.
     keyspaces: [&'static str; 2],
     has_all_keyspaces: bool,
     has_auth: bool,
@@ -69,29 +80,24 @@ struct Scenario {
     history: Mutex<History>,
     /// Each watcher's next revision.
     watched: [AtomicI64; WATCHERS],
-    /// The revision that a promotion has skipped to.
-    skipped_to: AtomicI64,
+    newest: Mutex<[monitor::Newest; 3]>,
+    deck: Vec<commands::Command>,
+    accident: Option<commands::Command>,
+    /// Images of the source's disks.
+    backup: Mutex<Vec<MemDisk>>,
     /// Rises when the source is lost. Clients then use new keys, because writes may be lost too.
     epoch: AtomicU64,
     /// Whether the clients have permanently left the source. Writers may stay, to test the fence.
     have_readers_moved: AtomicBool,
     have_writers_moved: AtomicBool,
-    /// Until the keyspace has its source, a client could write to it.
-    is_started: AtomicBool,
-    is_switching: AtomicBool,
-    is_source_lost: AtomicBool,
+    do_writers_stay: bool,
+    is_source_restored: AtomicBool,
     is_healed: AtomicBool,
-    faults_running: AtomicU64,
 }
 
-pub async fn run(worlds: [Arc<World>; 2]) -> Checked {
-    let [source, follower] = worlds.clone();
+pub async fn run(worlds: Vec<Arc<World>>) -> Checked {
+    let (source, follower) = (worlds[SOURCE].clone(), worlds[FOLLOWER].clone());
     follower.recorder.fired(Fault::Migration);
-    // Each process draws its random numbers from a stream with its number.
-    follower.process_count.store(1_000, Relaxed);
-    for host in follower.hosts() {
-        follower.with(host, |it| it.flags.insert("initial-cluster-token", "follower".into()));
-    }
     let mut rng = follower.plan.stream("migration");
     let is_etcd = rng.chance(1, 2);
     let (keyspaces, has_all_keyspaces) = match rng.below(if is_etcd { 3 } else { 6 }) {
@@ -101,14 +107,22 @@ pub async fn run(worlds: [Arc<World>; 2]) -> Checked {
         _ => (["tenant"; 2], true),
     };
     let (has_auth, think_us) = (rng.chance(1, 3), rng.between(30, 200) * MS);
+    let deck = commands::deck(&mut rng);
+    let do_writers_stay = rng.chance(2, 3);
+    let accident = commands::accident(&mut rng);
     let state = Mutex::new(State { cuts: Default::default(), resets: 0, alarm_delay_us: 0, rng });
-    let bridge = Arc::new(Bridge { source, is_etcd, state });
-    let ends = follower.hosts().map(|host| Arc::new(End(bridge.clone(), host)) as Arc<dyn Dialer>);
-    follower.dialers.get_or_init(|| ends.collect());
+    let bridge = Arc::new(Bridge { source, is_etcd, state, hold: Default::default() });
+    let applied = Arc::<monitor::Applied>::default();
+    let mut clients = Vec::new();
+    for (side, world) in worlds.iter().enumerate() {
+        world.observer.get_or_init(|| applied.clone());
+        clients.push(Client::with_timeout(world.clone(), &format!("migration-{side}"), 8 * SECOND));
+        if side != SOURCE {
+            prepare_follower(world, side, &bridge);
+        }
+    }
     let scenario = Arc::new(Scenario {
-        clients: [0, 1].map(|side| {
-            Client::with_timeout(worlds[side].clone(), &format!("migration-{side}"), 8 * SECOND)
-        }),
+        clients,
         keyspaces,
         has_all_keyspaces,
         has_auth,
@@ -116,16 +130,18 @@ pub async fn run(worlds: [Arc<World>; 2]) -> Checked {
         bridge,
         history: Mutex::default(),
         watched: [2, 2].map(AtomicI64::new),
-        skipped_to: AtomicI64::new(0),
+        newest: Mutex::default(),
+        deck,
+        accident,
+        backup: Mutex::default(),
         epoch: AtomicU64::new(0),
         have_readers_moved: AtomicBool::new(false),
         have_writers_moved: AtomicBool::new(false),
-        is_started: AtomicBool::new(false),
-        is_switching: AtomicBool::new(false),
-        is_source_lost: AtomicBool::new(false),
+        do_writers_stay,
+        is_source_restored: AtomicBool::new(false),
         is_healed: AtomicBool::new(false),
-        faults_running: AtomicU64::new(0),
     });
+    scenario.spawn(scenario.clone().run_monitor(applied));
     follower.recorder.note(|| {
         format!(
             "migration of {keyspaces:?}: etcd {is_etcd}, all {has_all_keyspaces}, auth {has_auth}"
@@ -137,12 +153,25 @@ pub async fn run(worlds: [Arc<World>; 2]) -> Checked {
             First::A(checked) => checked,
             First::B(First::A(())) => Ok(()),
             First::B(First::B(())) => {
-                broken!("hang", format!("the migration never ends: {:?}", scenario.states()))
+                broken!("hang", format!("the migration never ends: {:?}", scenario.newest))
             }
         };
     follower.quiet.store(true, Relaxed);
     scenario.is_healed.store(true, Relaxed);
     checked
+}
+
+fn prepare_follower(world: &World, side: usize, bridge: &Arc<Bridge>) {
+    // Each process draws its random numbers from a stream with its number.
+    world.process_count.store(1_000 * side as u64, Relaxed);
+    let mut ends: Vec<Arc<dyn Dialer>> = Vec::new();
+    for host in world.hosts() {
+        world.with(host, |machine| {
+            machine.flags.insert("initial-cluster-token", format!("side-{side}"))
+        });
+        ends.push(Arc::new(End(bridge.clone(), if side == RIVAL { ENDS - 1 } else { host })));
+    }
+    world.dialers.get_or_init(|| ends);
 }
 
 /// Returns the error, if it guarantees that a write has had no effect.
@@ -170,7 +199,7 @@ impl Scenario {
 
     /// Returns a channel to the workload's keyspace.
     fn channel(&self, side: usize, host: usize) -> Channel {
-        let (client, name) = (&self.clients[side], self.keyspaces[side]);
+        let (client, name) = (&self.clients[side], self.keyspaces[side.min(FOLLOWER)]);
         if !client.world.needs_login.load(Relaxed) {
             return client.channel(host).within(name);
         }
@@ -182,7 +211,7 @@ impl Scenario {
 
     fn replica(&self, side: usize, host: usize) -> Option<NodeHandle> {
         let root = self.clients[side].world.node(host)?;
-        let group = root.cluster_state().catalogue.find(self.keyspaces[side])?;
+        let group = root.cluster_state().catalogue.find(self.keyspaces[side.min(FOLLOWER)])?;
         root.of_group(group).filter(NodeHandle::has_state)
     }
 
@@ -192,8 +221,23 @@ impl Scenario {
         replicas.map(|it| it.view()).collect()
     }
 
-    fn states(&self) -> Vec<Arc<Migration>> {
-        self.views(FOLLOWER).iter().filter_map(|view| view.migration().cloned()).collect()
+    fn followers(&self) -> std::ops::Range<usize> {
+        FOLLOWER..self.clients.len()
+    }
+
+    fn is_source_lost(&self) -> bool {
+        self.bridge.source.is_lost.load(Relaxed)
+    }
+
+    fn is_source_intact(&self) -> bool {
+        !self.is_source_lost() && !self.is_source_restored.load(Relaxed)
+    }
+
+    /// Reports a violation, unless a restore of the source has broken the history anyway.
+    fn check(&self, checked: Checked) {
+        if !self.is_source_restored.load(Relaxed) {
+            self.recorder().check(checked);
+        }
     }
 
     /// Repeats a request at the side's members until it succeeds.
@@ -205,8 +249,7 @@ impl Scenario {
     ) -> T {
         loop {
             let client = &self.clients[side];
-            // A switch watches the source's clients, compares hashes and may hold for seconds.
-            match race(request(client.any_host()), self.sleep_us(30 * SECOND)).await {
+            match race(request(client.any_host()), self.sleep_us(commands::COMMAND_US)).await {
                 First::A(Ok(answer)) => {
                     self.clients[FOLLOWER].world.liveness.step_done();
                     return answer;
@@ -216,11 +259,6 @@ impl Scenario {
                 }
                 First::B(()) => self.recorder().note(|| format!("{what}: no answer")),
             }
-            let diverged =
-                self.states().into_iter().find(|it| matches!(it.stage, Stage::Diverged { .. }));
-            if let Some(state) = diverged.filter(|_| what != "diverge") {
-                self.recorder().check(check_diverged(true, false, state.stage.reason()));
-            }
             self.sleep_us(100 * MS).await;
         }
     }
@@ -229,8 +267,8 @@ impl Scenario {
         self.retry(side, "call", |_| self.send(side, call.clone())).await
     }
 
-    fn admin(&self, host: usize) -> MigrationClient<Channel> {
-        MigrationClient::new(self.clients[FOLLOWER].channel(host))
+    fn admin(&self, side: usize, host: usize) -> MigrationClient<Channel> {
+        MigrationClient::new(self.clients[side].channel(host))
     }
 
     fn request(&self) -> MigrationRequest {
@@ -244,7 +282,7 @@ impl Scenario {
         condition: impl Fn(&MigrationStatus) -> bool,
     ) -> MigrationStatus {
         let status = async |host| {
-            let status = self.admin(host).status(self.request()).await?.into_inner();
+            let status = self.admin(FOLLOWER, host).status(self.request()).await?.into_inner();
             if condition(&status) {
                 Ok(status)
             } else {
@@ -258,68 +296,34 @@ impl Scenario {
         self: &Arc<Scenario>,
         task: impl Future<Output = Checked> + Send + 'static,
     ) -> madsim::task::JoinHandle<()> {
-        let recorder = self.clients[FOLLOWER].world.recorder.clone();
-        tasks::spawn(async move { recorder.check(task.await) })
+        let scenario = self.clone();
+        tasks::spawn(async move { scenario.check(task.await) })
+    }
+
+    fn spawn_racer(self: &Arc<Scenario>, task: impl Future<Output = Checked> + Send + 'static) {
+        lock(&self.clients[FOLLOWER].world.racers).push(self.spawn(task));
     }
 
     async fn run(self: &Arc<Scenario>) -> Checked {
-        [SOURCE, FOLLOWER].into_iter().for_each(|side| self.start_machines(side));
+        (0..self.clients.len()).for_each(|side| self.start_machines(side));
         self.prepare_source().await;
+        self.back_up_source();
         let mut writers: Vec<_> =
             (0..5).map(|number| self.spawn(self.clone().run_client(number > 2))).collect();
         writers.extend((1..3).map(|holder| self.spawn(self.clone().run_lease_holder(holder))));
         writers.extend((0..2).map(|_| self.spawn(self.clone().run_contender())));
         writers.extend((self.draw(4) > 0).then(|| self.spawn(self.clone().run_compactor())));
         let watchers = [0, 1].map(|number| self.spawn(self.clone().run_watcher(number)));
-        for aims in [false, true, true].into_iter().filter(|_| self.draw(4) > 0) {
-            self.spawn(self.clone().run_nemesis(aims));
-        }
-        let pause = || self.sleep_us(self.draw(5 * SECOND));
-        pause().await;
-        self.start().await;
-        pause().await;
-        if self.draw(6) == 0 {
-            self.retry(FOLLOWER, "stop", async |host| self.admin(host).stop(self.request()).await)
-                .await;
-            pause().await;
-            self.start_keyspace(self.keyspaces, false).await;
-        }
-        let forwards = self.draw(4) > 0;
-        if forwards {
-            self.retry(FOLLOWER, "forward", async |host| {
-                self.admin(host).forward(self.request()).await
-            })
-            .await;
-        }
-        self.add_role(if forwards { self.draw(2) as usize } else { SOURCE }).await;
-        pause().await;
-
-        let quiet = async || {
-            self.heal().await;
-            self.clients[FOLLOWER].world.quiet.store(true, Relaxed);
-            for writer in writers {
-                writer.await.expect("a client does not panic");
-                self.clients[FOLLOWER].world.liveness.step_done();
-            }
-            lock(&self.history).record.check_linearizable().map(drop)
-        };
-        match self.draw(6) {
-            0 => {
-                let disks = self.copy_source_disks();
-                pause().await;
-                quiet().await?;
-                watchers.iter().for_each(|it| it.abort());
-                return self.restore_source(disks).await;
-            }
-            1 => self.lose_source().await?,
-            _ => self.switch().await?,
-        }
-        self.recorder().mattered(Fault::Migration);
-        pause().await;
-        quiet().await?;
-        self.check_primary().await?;
-        watchers.iter().for_each(|it| it.abort());
-        Ok(())
+        self.spawn(self.clone().run_operators());
+        self.recorder().allow_branches(true);
+        nemesis::take_turns(&self.clients[FOLLOWER].world, MEMBERS_MAX, |act, number| {
+            self.inject(act, number)
+        })
+        .await;
+        self.heal().await;
+        let checked = self.conclude(writers).await;
+        watchers.iter().for_each(|watcher| watcher.abort());
+        checked
     }
 
     async fn prepare_source(&self) {
@@ -348,42 +352,5 @@ impl Scenario {
             self.retry(SOURCE, "enable auth", |host| enable_auth(self.channel(SOURCE, host))).await;
             self.clients.iter().for_each(|it| it.world.needs_login.store(true, Relaxed));
         }
-    }
-
-    async fn start(&self) {
-        match self.has_all_keyspaces {
-            true => self.start_keyspace([DEFAULT_KEYSPACE; 2], true).await,
-            false => self.start_keyspace(self.keyspaces, false).await,
-        }
-        self.status("start", |it| it.phase() != MigrationPhase::NoSource).await;
-        self.is_started.store(true, Relaxed);
-    }
-
-    async fn start_keyspace(&self, [theirs, own]: [&str; 2], all_keyspaces: bool) {
-        let start = async |host| {
-            let request = pb::MigrationStartRequest {
-                keyspace: own.into(),
-                endpoints: self.bridge.source.hosts().map(|host| host.to_string()).collect(),
-                source_keyspace: theirs.into(),
-                all_keyspaces,
-                user: "root".into(),
-                password: "root".into(),
-                ..Default::default()
-            };
-            self.admin(host).start(request).await
-        };
-        self.retry(FOLLOWER, "start", start).await;
-    }
-
-    /// Adds a role, which the follower must have by the time it takes over.
-    async fn add_role(&self, side: usize) {
-        let add = async |host| {
-            let request = etcd::AuthRoleAddRequest { name: "added".into() };
-            done_or(
-                AuthClient::new(self.channel(side, host)).role_add(request).await,
-                &ApiError::RoleExists,
-            )
-        };
-        self.retry(side, "add a role", add).await;
     }
 }

@@ -21,6 +21,7 @@ use quorate::kv::types::command::{
 use quorate::kv::types::reply::{DeleteRangeReply, PutReply, RangeReply, Reply, ReplyOp, TxnReply};
 use quorate::kv::types::{Command, GroupId, KeyRange, LeaseId, LogIndex};
 use quorate_dst::ensure;
+use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::Checked;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -60,7 +61,7 @@ impl Scenario {
     }
 
     /// Chooses the side for a request that a fence does not stop.
-    fn reading_side(&self) -> usize {
+    pub(super) fn reading_side(&self) -> usize {
         self.side(self.have_readers_moved.load(Relaxed))
     }
 
@@ -69,7 +70,8 @@ impl Scenario {
     }
 
     fn side(&self, has_moved: bool) -> usize {
-        if has_moved || self.is_started.load(Relaxed) && self.draw(2) == 0 {
+        // Until the keyspace has its source, a client could write to it.
+        if self.stage(FOLLOWER).is_some() && (has_moved || self.draw(2) == 0) {
             FOLLOWER
         } else {
             SOURCE
@@ -81,7 +83,9 @@ impl Scenario {
         let prefix = format!("key/{epoch}/{generation}/");
         let key = Bytes::from(format!("{prefix}{}", self.draw(3)));
         let range = KeyRange::single(key.clone());
-        let put = put(key, format!("{id} ").repeat(1 + self.draw(30) as usize), LeaseId::NONE);
+        let lengths = if self.bridge.source.plan.is_small() { 2 } else { 30 };
+        let put =
+            put(key, format!("{id:05} ").repeat(1 + self.draw(lengths) as usize), LeaseId::NONE);
         let delete = |range| Command::DeleteRange(DeleteRangeRequest { range, prev_kv: false });
         Call::Write(match self.draw(10) {
             _ if is_reader => {
@@ -109,29 +113,63 @@ impl Scenario {
     pub(super) async fn run_client(self: Arc<Scenario>, is_reader: bool) -> Checked {
         while !self.is_quiet() {
             self.sleep_us(self.think_us / 2 + self.draw(self.think_us)).await;
-            let id = {
-                let mut history = lock(&self.history);
-                history.calls += 1;
-                history.calls
-            };
-            let (call, epoch) = (self.draw_call(id, is_reader), self.epoch.load(Relaxed));
-            lock(&self.history).record.begin(id, GroupId::ROOT, &call);
-            let side = if is_reader { self.reading_side() } else { self.writing_side() };
-            let answer = match self.send(side, call.clone()).await {
-                Ok(response) => answer_of(response),
-                Err(status) => match super::refusal(&status) {
-                    Some(error) => Answer::Failed { error, never: true },
-                    None => continue,
-                },
-            };
+            self.make_call(is_reader).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends writes and grants within a few round trips, and reads after each.
+    pub(super) fn burst(self: &Arc<Scenario>, draw: u64, calls: u64) {
+        self.recorder().fired(Fault::Burst);
+        for number in (0..calls).filter(|_| !self.is_quiet()) {
+            let (scenario, delay_us) =
+                (self.clone(), self.draw(self.bridge.source.round_trips_us(draw)));
+            self.spawn_racer(async move {
+                scenario.sleep_us(delay_us).await;
+                if number % 4 == 3 {
+                    let grant =
+                        Command::LeaseGrant { id: LeaseId::NONE, ttl_seconds: LEASE_SECONDS };
+                    _ = scenario.send(scenario.writing_side(), Call::Write(grant)).await;
+                } else {
+                    scenario.make_call(false).await?;
+                }
+                scenario.make_call(true).await
+            });
+        }
+    }
+
+    async fn make_call(&self, is_reader: bool) -> Checked {
+        let id = {
             let mut history = lock(&self.history);
-            if epoch == self.epoch.load(Relaxed) {
-                history.record.end(id, &answer);
-            }
-            if let (Call::Write(Command::Put(put)), Answer::Wrote { revision, .. }) = (call, answer)
-            {
-                history.put(revision, put.key, put.value)?;
-            }
+            history.calls += 1;
+            history.calls
+        };
+        let (call, epoch) = (self.draw_call(id, is_reader), self.epoch.load(Relaxed));
+        lock(&self.history).record.begin(id, GroupId::ROOT, &call);
+        let side = if is_reader { self.reading_side() } else { self.writing_side() };
+        let seen = lock(&self.history).newest;
+        let answer = match self.send(side, call.clone()).await {
+            Ok(response) => answer_of(response),
+            Err(status) => match super::refusal(&status) {
+                Some(error) => Answer::Failed { error, never: true },
+                None => return Ok(()),
+            },
+        };
+        if let Answer::Range { revision, .. } = answer
+            && self.is_source_intact()
+        {
+            ensure!(
+                revision >= seen,
+                "linearizable-read",
+                "side {side} serves revision {revision}, after a client has seen {seen}"
+            );
+        }
+        let mut history = lock(&self.history);
+        if epoch == self.epoch.load(Relaxed) {
+            history.record.end(id, &answer);
+        }
+        if let (Call::Write(Command::Put(put)), Answer::Wrote { revision, .. }) = (call, answer) {
+            history.put(revision, put.key, put.value)?;
         }
         Ok(())
     }
@@ -171,7 +209,7 @@ impl Scenario {
             self.sleep_us(200 * MS + self.draw(SECOND)).await;
             let grant =
                 Call::Write(Command::LeaseGrant { id: LeaseId::NONE, ttl_seconds: LEASE_SECONDS });
-            if !self.is_started.load(Relaxed) {
+            if self.stage(FOLLOWER).is_none() {
                 continue;
             }
             let Ok(Response::Grant(lease)) = self.send(FOLLOWER, grant).await else { continue };
@@ -247,7 +285,7 @@ impl Scenario {
                 if message.compact_revision > 0 {
                     history.canceled(next.load(Relaxed), message.compact_revision)?;
                     // The revision that a promotion skips to has no events.
-                    let is_skipped = message.compact_revision == self.skipped_to.load(Relaxed);
+                    let is_skipped = message.compact_revision == history.lost.end;
                     next.store(message.compact_revision + i64::from(is_skipped), Relaxed);
                 } else if message.canceled {
                     channel.forget_token();

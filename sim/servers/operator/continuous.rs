@@ -264,6 +264,11 @@ impl Backup {
         Some(recovered_us.unwrap_or(u64::MAX).min(stalled_us)).filter(|it| *it <= self.now_us())
     }
 
+    /// Forgets the current period, which began during a disturbance.
+    pub fn cancel_coverage(&mut self) {
+        self.undisturbed_since_us = None;
+    }
+
     pub fn end_coverage(&mut self) {
         let steady_us = self.steady_us();
         if self.undisturbed_since_us.take().is_some() {
@@ -394,7 +399,7 @@ impl Operator {
         self.pause(100 * MS, 6 * SECOND).await;
         if self.chance(2) {
             self.compact().await;
-            self.backup.undisturbed_since_us = None;
+            self.backup.cancel_coverage();
         }
         // A process whose last write fails must not exit with status 0.
         if self.chance(3) {

@@ -16,7 +16,7 @@ pub const STORE: &str = "/data/member/snap/db";
 /// Maximum age of the data in a member's store file. It is the checkpoint interval (one second)
 /// plus the time by which a replica may lag behind the leader.
 const STORE_AGE_US_MAX: u64 = SECOND + REPLICA_LAG_US_MAX;
-const REPLICA_LAG_US_MAX: u64 = 500 * MS;
+pub const REPLICA_LAG_US_MAX: u64 = 500 * MS;
 const COPY_CHUNK_BYTES: usize = 32 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ impl Operator {
     }
 
     pub(super) async fn save_snapshot(&mut self) {
-        let from_us = self.now_us();
+        let from_us = self.exposure.oldest_state_us();
         let (file, _) = self.client.retry_anywhere("snapshot", client::snapshot).await;
         self.keep(Kind::Snapshot, from_us, vec![("/backup/snapshot.db".into(), file)]);
     }

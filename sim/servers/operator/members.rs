@@ -72,16 +72,6 @@ impl Operator {
         }
     }
 
-    /// Cuts a member off from its peers for a while. Clients and the backup process still reach it.
-    pub(super) async fn isolate_member(&mut self) -> Checked {
-        self.backup.end_coverage();
-        self.world.recorder.fired(Fault::Partition);
-        self.cut_off(self.client.any_host());
-        self.pause(SECOND, 6 * SECOND).await;
-        self.world.fabric.heal_all();
-        self.recover("a partition").await
-    }
-
     /// Starts the member, and returns whether it accepts requests. A refused start must leave the
     /// disk unchanged.
     pub(super) async fn try_start(&self, host: usize) -> Result<bool, Violation> {
@@ -237,6 +227,8 @@ impl Operator {
         };
         self.client.retry("remove", &others, remove).await;
         self.pause(0, 100 * MS).await;
+        // A fault would restart the removed member.
+        self.exposure.end().await;
         self.world.kill(host, false);
         if node.members().iter().all(|it| it.id.0 != id) {
             let (disk, config) = (self.disk(host).fork(), self.boot_config(host));

@@ -8,11 +8,13 @@
 //!
 //! `model` records what was written when, and `client` sends the requests. The steps are in
 //! `members`, `keyspaces`, `files`, `continuous`, `restore`, `survivor`, `takeover`, `upgrade`,
-//! `wal_replays`, `wrong_starts` and `wrong_restores`. `refusals` checks the steps that fail.
+//! `wal_replays`, `wrong_starts` and `wrong_restores`. `refusals` checks the steps that fail, and
+//! `exposure` lets faults interrupt them.
 
 mod client;
 mod continuous;
 mod etcd_tool;
+mod exposure;
 mod files;
 mod keyspaces;
 mod members;
@@ -30,9 +32,12 @@ pub use client::enable_auth;
 pub use refusals::is_refused;
 
 use super::retry::Client;
+use super::select::{First, race};
 use super::world::World;
+use super::{nemesis, tasks};
 use crate::isolation::lock;
 use crate::plan::{MS, Plan, SECOND};
+use exposure::Exposure;
 use model::{History, Window, check_state};
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::Checked;
@@ -56,7 +61,6 @@ enum Step {
     StartWithWrongFlags,
     StartOnWrongFiles,
     RestoreWrongly,
-    IsolateMember,
     LimitKeyspace,
     FinalizeUpgrade,
     SaveMachineImages,
@@ -80,6 +84,24 @@ enum Step {
     InterruptTakeovers,
 }
 
+impl Step {
+    /// Returns whether the step consists of requests that it retries. The others stop and start
+    /// processes or read their files, and choose their own faults.
+    fn tolerates_faults(self) -> bool {
+        use Step::*;
+        matches!(
+            self,
+            Wait | CreateGroup
+                | DeleteKeyspace
+                | Compact
+                | LimitKeyspace
+                | ReplaceMember
+                | SaveSnapshot
+                | InterruptBackup
+        )
+    }
+}
+
 const WEIGHTS: &[(Step, usize)] = &[
     (Step::Wait, 2),
     (Step::CreateGroup, 3),
@@ -91,7 +113,6 @@ const WEIGHTS: &[(Step, usize)] = &[
     (Step::StartWithWrongFlags, 1),
     (Step::StartOnWrongFiles, 1),
     (Step::RestoreWrongly, 1),
-    (Step::IsolateMember, 1),
     (Step::LimitKeyspace, 1),
     (Step::FinalizeUpgrade, 1),
     (Step::SaveMachineImages, 1),
@@ -120,6 +141,13 @@ pub fn plan(seed_plan: &Plan) -> Plan {
     plan
 }
 
+pub fn plan_with_faults(seed_plan: &Plan) -> Plan {
+    let mut plan = super::plan::with_transient_faults(plan(seed_plan), seed_plan);
+    // `Exposure` decides when the faults take effect.
+    plan.chaos_us = super::RUN_US_MAX;
+    plan
+}
+
 pub fn self_check() {
     continuous::self_check();
     model::self_check();
@@ -137,12 +165,15 @@ struct Operator {
     files: Vec<files::SavedFile>,
     removed: Option<survivor::RemovedMember>,
     backup: continuous::Backup,
+    exposure: Arc<Exposure>,
 }
 
 pub async fn run(world: Arc<World>) -> Checked {
     world.recorder.fired(Fault::Operator);
     let client = Client::new(world.clone(), "operator");
+    let exposure = Exposure::new(Client::new(world.clone(), "second-operator"));
     let mut operator = Operator {
+        exposure: exposure.clone(),
         backup: continuous::Backup::new(&client),
         world: world.clone(),
         client,
@@ -151,6 +182,13 @@ pub async fn run(world: Arc<World>) -> Checked {
         files: Vec::new(),
         removed: None,
     };
+    let cluster = world.clone();
+    let nemesis = tasks::spawn(async move {
+        nemesis::take_turns(&cluster, cluster.plan.members, |act, number| {
+            exposure.inject(act, number)
+        })
+        .await;
+    });
     let deck: Vec<Step> =
         WEIGHTS.iter().flat_map(|&(step, weight)| std::iter::repeat_n(step, weight)).collect();
     let drawn = (0..STEPS).map(|_| deck[operator.client.draw(deck.len() as u64) as usize]);
@@ -170,17 +208,46 @@ pub async fn run(world: Arc<World>) -> Checked {
         world.recorder.event(0xe1, step as u64, &[]);
         world.recorder.note(|| format!("operator: {step:?}"));
         let goal = format!("the operator's step {step:?}");
-        checked = world.run_scenario(&goal, Box::pin(operator.step(step))).await;
+        checked = world.run_scenario(&goal, Box::pin(operator.step_under_faults(step))).await;
         if checked.is_err() || world.recorder.is_broken() {
             break;
         }
     }
+    nemesis.abort();
     operator.abort_writers();
     operator.backup.kill();
     checked
 }
 
 impl Operator {
+    /// Exposes half of the steps that tolerate it. One more fault falls into the step's first moments.
+    async fn step_under_faults(&mut self, step: Step) -> Checked {
+        if !step.tolerates_faults() || self.chance(2) {
+            return self.step(step).await;
+        }
+        let (exposure, world) = (self.exposure.clone(), self.world.clone());
+        let (draw, lasts_us) = (self.client.draw(u64::MAX), self.client.draw(5 * SECOND));
+        self.backup.end_coverage();
+        exposure.begin();
+        self.pause(0, SECOND).await;
+        let faults = async {
+            world.sleep_us(draw % world.round_trips_us(draw)).await;
+            if let Some(act) = nemesis::any_act(&world, draw) {
+                world.recorder.note(|| format!("nemesis: {act:?}"));
+                exposure.inject(act, draw);
+            }
+            world.sleep_us(lasts_us).await;
+            exposure.end().await;
+            std::future::pending::<std::convert::Infallible>().await
+        };
+        let First::A(checked) = race(Box::pin(self.step(step)), faults).await;
+        checked?;
+        self.backup.cancel_coverage();
+        exposure.end().await;
+        self.files.append(&mut lock(&exposure.saved));
+        self.recover("faults").await
+    }
+
     async fn step(&mut self, step: Step) -> Checked {
         match step {
             Step::Wait => self.pause(SECOND, 6 * SECOND).await,
@@ -205,7 +272,6 @@ impl Operator {
             Step::TestBackups => self.test_backups().await?,
             Step::StartOnWrongFiles => self.start_on_wrong_files().await?,
             Step::RestoreWrongly => self.restore_wrongly().await?,
-            Step::IsolateMember => self.isolate_member().await?,
             Step::LimitKeyspace => self.limit_keyspace().await,
             Step::FinalizeUpgrade => self.finalize_upgrade().await?,
             Step::SaveMachineImages => self.save_machine_images().await?,

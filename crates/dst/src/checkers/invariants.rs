@@ -96,6 +96,7 @@ rules! {
     "unbounded": "memory, queues, open files and the WAL stay within their limits",
     // Responses, checked against the committed log.
     "defragments-twice": "a member begins a defragmentation only after the previous one has finished",
+    "publication-order": "a group's batch is published, with its view first, before the group is lent or published again",
     "told-too-early": "a response is sent only after its events were published to watchers and the core has acted on the change",
     "restless": "an idle member checkpoints its applied state and removes compacted versions, and any member shrinks an oversized store file",
     "sleepless": "an idle non-root group quiesces on all of its members",

@@ -129,6 +129,12 @@ pub enum Act {
     /// Changes the cluster's members or its groups, for example by adding one
     /// (`World::change_members`).
     Members { fault: Fault, draw: u64 },
+    /// Sends `calls` conflicting calls, many of them through `member`.
+    Burst { member: usize, draw: u64, calls: u64 },
+    HoldMessage { from: usize, to: usize, draw: u64 },
+    HoldWorker { member: usize, draw: u64 },
+    /// The application decides which command its operator gives.
+    Operate { member: usize, draw: u64 },
     /// A fault that needs a whole server, with its connections and signals.
     Server { fault: Fault, member: usize, for_us: u64 },
 }

@@ -132,10 +132,19 @@ crate::faults! {
     #[doc(hidden)] Resize "resize": "a member's memory limit changes, and with it its cache and buffers",
     #[doc(hidden)] Migration "migration": "a cluster follows another and takes over from it, with faults on both sides and between them; each takeover counts as an effect",
     #[doc(hidden)] Copies "copies": "in a separate cluster, any subset of the members is cloned, wiped or reverted to disk images",
+    // Races, which only the search injects unless they are asked for.
+    Burst "burst": "conflicting writes and reads arrive through different members within a few round trips, and each write is read back at once",
+    HeldMessage "held-message": "the next message on one link is held back for about a round trip",
+    HeldWorker "held-worker": "the next step of one worker is held back for about a round trip",
+    OperatorStep "operator-step": "an operator gives a command, whatever else is in progress",
 }
 
 #[doc(hidden)]
 impl Fault {
+    /// The faults that change only the timing of requests, messages and steps.
+    pub const RACES: [Fault; 4] =
+        [Fault::Burst, Fault::HeldMessage, Fault::HeldWorker, Fault::OperatorStep];
+
     /// Returns whether the fault exists only in the `servers` tier.
     pub fn is_servers_only(self) -> bool {
         (Fault::GroupClone..=Fault::Resize).contains(&self) || self == Fault::Copies

@@ -16,6 +16,7 @@ mod working_copy;
 
 use crate::Retry;
 use crate::command;
+use crate::faults::Act;
 use crate::job::{Job, Outcome};
 use crate::kit::difference::brief;
 use crate::kit::raft::Checked;
@@ -124,27 +125,28 @@ impl User<'_> {
             && self.spec.machine_type.sessions_version() <= self.active_version()
     }
 
-    /// Draws a request of client `c`, and adds it to the history. A check's request is a command that
-    /// the active version allows.
+    /// Draws a request of client `c`, and adds it to the history. If its `kind` is given, a command
+    /// is one that the active version allows.
     fn draw(
         &mut self,
         c: usize,
         group: GroupId,
         rng: Prng,
         now_ms: u64,
-        is_check: bool,
+        kind: Option<CallKind>,
     ) -> Attempt {
         self.clients[c].0 += 1;
         let (sequence, version) = (self.clients[c].0, self.active_version());
         let client = &mut Client { id: c as u64, sequence, group, rng, now_ms, version };
-        let is_read = client.rng.chance(self.plan.read_percent, 100) && !is_check;
+        let is_read = client.rng.chance(self.plan.read_percent, 100);
+        let is_read = kind.map_or(is_read, |kind| kind == CallKind::Read);
         let (requests, number) = (&self.spec.requests, self.calls.len());
         let replies = self.replies.get(&(c, group)).map_or(&[][..], Vec::as_slice);
         let request = match &requests.reads {
             Some(reads) if is_read => Request::Read((reads.query)(client)),
             _ => {
                 let mut command = (requests.command)(client, replies);
-                for _ in (0..PROBE_DRAWS_MAX).filter(|_| is_check) {
+                for _ in (0..PROBE_DRAWS_MAX).filter(|_| kind.is_some()) {
                     if command.version > version {
                         command = (requests.command)(client, replies);
                     }
@@ -236,7 +238,10 @@ impl Application for User<'_> {
             return (group, world.app.open_session(group));
         }
         let now_ms = world.wall_ms();
-        (group, world.app.draw(c, group, rng, now_ms, !world.chaos.is_on))
+        (
+            group,
+            world.app.draw(c, group, rng, now_ms, (!world.chaos.is_on).then_some(CallKind::Write)),
+        )
     }
 
     /// A write comes from a new client, because a client has only one request open at a time.
@@ -246,7 +251,36 @@ impl Application for User<'_> {
         }
         world.app.clients.push((0, None));
         let (c, now_ms) = (world.app.clients.len() - 1, world.wall_ms());
-        world.app.draw(c, group, Prng::new(world.now_us), now_ms, true)
+        world.app.draw(c, group, Prng::new(world.now_us), now_ms, Some(CallKind::Write))
+    }
+
+    /// Some writes repeat the client's unanswered command, so that two copies race.
+    fn racing_call(
+        world: &mut World<Self>,
+        c: usize,
+        group: GroupId,
+        kind: CallKind,
+        mut rng: Prng,
+    ) -> Attempt {
+        let (now_ms, user) = (world.wall_ms(), &mut world.app);
+        let unanswered = user.clients[c].1.filter(|number| user.calls[*number].group == group);
+        match kind {
+            CallKind::Write if unanswered.is_some() && rng.chance(1, 2) => {
+                user.attempt(group, unanswered)
+            }
+            CallKind::Read if user.spec.requests.reads.is_none() => user.attempt(group, None),
+            _ => {
+                user.clients.push((0, None));
+                user.draw(user.clients.len() - 1, group, rng, now_ms, Some(kind))
+            }
+        }
+    }
+
+    fn inject(world: &mut World<Self>, act: Act) -> Checked {
+        match act {
+            Act::Operate { member, draw } => world.operate_on(member, draw),
+            _ => Ok(()),
+        }
     }
 
     fn failure(error: Error) -> Response {

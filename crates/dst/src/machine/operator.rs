@@ -154,6 +154,21 @@ impl World<User<'_>> {
         let (what, draw, down_us) = (rng.below(10), rng.next_u64(), rng.between(1, 500 * MS));
         let up = self.up();
         let Some(&any) = up.get(draw as usize % up.len().max(1)) else { return Ok(()) };
+        self.operate(any, what, draw, down_us)
+    }
+
+    /// Takes a step at the moment that the nemesis has chosen.
+    pub(super) fn operate_on(&mut self, m: usize, draw: u64) -> Checked {
+        if !self.up().contains(&m) {
+            return Ok(());
+        }
+        self.report.faults.fired(Fault::OperatorStep);
+        self.report.faults.mattered(Fault::OperatorStep);
+        self.operate(m, Prng::new(draw).below(10), draw, self.plan.round_trips_us(draw))
+    }
+
+    fn operate(&mut self, any: usize, what: u64, draw: u64, down_us: u64) -> Checked {
+        let up = self.up();
         self.read_log(any, draw >> 8);
         if self.plan.on(Fault::ClockOffset) && self.app.spec.needs_services() && what < 3 {
             let skew_ms = (draw >> 16) as i64 % (2 * SKEW_MS as i64) - SKEW_MS as i64;

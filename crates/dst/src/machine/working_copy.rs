@@ -2,40 +2,89 @@
 //!
 //! The store works in a temporary directory on the real file system. Whenever it has synced, the
 //! directory's files are packed into one file on the simulated disk, from which the next process
-//! starts. A crash therefore loses whatever the store had not yet written to its files then.
+//! starts. Each commit appends its changes to that file without a sync. A crash therefore leaves the
+//! store's files as they were at the last sync, or after any commit since.
 
 #![allow(clippy::disallowed_methods, reason = "the application's store needs real files")]
 
+use crate::kit::trace::hash_bytes;
 use quorate_engine::StorageError;
 use quorate_engine::context::WorkingCopy;
 use quorate_engine::io::{Disk, OpenMode};
+use quorate_engine::runtime::lock;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
 const PACKED: &str = ".packed";
 
 /// The relative path and the content of each file.
-type Files = Vec<(String, Vec<u8>)>;
+type Files = BTreeMap<String, Vec<u8>>;
+/// Each file's path, how many of its previous bytes stay, and the bytes after those.
+type Changes<'a> = Vec<(&'a str, usize, &'a [u8])>;
+
+/// Files are compared in blocks, so that a store's random salts do not change a record's length.
+const BLOCK_BYTES: usize = 4096;
 
 struct Unpacked {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    initial: Files,
+    /// The files after the last record of the packed file.
+    packed: Mutex<Files>,
     real: OnceLock<PathBuf>,
 }
 
 pub fn create(disk: Arc<dyn Disk>, dir: &Path) -> Result<Arc<dyn WorkingCopy>, StorageError> {
-    let (packed, mut initial) = (dir.join(PACKED), Files::new());
-    if disk.exists(&packed)? {
-        let file = disk.open(&packed, OpenMode::Read)?;
+    let (path, mut files) = (dir.join(PACKED), Files::new());
+    if disk.exists(&path)? {
+        let file = disk.open(&path, OpenMode::ReadWrite)?;
         let mut bytes = vec![0; file.len()? as usize];
         file.read_exact_at(&mut bytes, 0)?;
-        let files: Vec<(&str, &[u8])> =
-            postcard::from_bytes(&bytes).expect("`save` wrote the file");
-        initial = files.into_iter().map(|(name, bytes)| (name.into(), bytes.into())).collect();
+        let mut rest = &bytes[..];
+        while let Some((changes, after)) = first_record(rest) {
+            files = with_changes(files, changes);
+            rest = after;
+        }
+        if !rest.is_empty() {
+            // Otherwise a later record could expose one behind the torn one.
+            file.set_len((bytes.len() - rest.len()) as u64)?;
+            file.sync_data()?;
+        }
     }
-    Ok(Arc::new(Unpacked { disk, dir: dir.into(), initial, real: OnceLock::new() }))
+    Ok(Arc::new(Unpacked { disk, dir: dir.into(), packed: files.into(), real: OnceLock::new() }))
+}
+
+/// Returns the first record unless it is torn, and the bytes after it.
+fn first_record(bytes: &[u8]) -> Option<(Changes<'_>, &[u8])> {
+    let (changes, rest) = postcard::take_from_bytes(bytes).ok()?;
+    let (checksum, after) = rest.split_first_chunk()?;
+    let is_intact = *checksum == hash_bytes(&bytes[..bytes.len() - rest.len()]).to_le_bytes();
+    is_intact.then_some((changes, after))
+}
+
+fn with_changes(mut old: Files, changes: Changes) -> Files {
+    let changed = |(name, kept, rest): (&str, usize, &[u8])| {
+        let mut content = old.remove(name).unwrap_or_default();
+        content.truncate(kept);
+        content.extend_from_slice(rest);
+        (name.to_owned(), content)
+    };
+    changes.into_iter().map(changed).collect()
+}
+
+fn record(old: &Files, new: &Files) -> Vec<u8> {
+    // This is postcard's encoding of `Changes`, which serde would produce byte by byte.
+    let mut bytes = quorate_engine::encode(&new.len());
+    for (name, content) in new {
+        let old_blocks = old.get(name).into_iter().flat_map(|old| old.chunks_exact(BLOCK_BYTES));
+        let pairs = old_blocks.zip(content.chunks_exact(BLOCK_BYTES));
+        let kept = BLOCK_BYTES * pairs.take_while(|(old, new)| old == new).count();
+        bytes.extend_from_slice(&quorate_engine::encode(&(name, kept, content.len() - kept)));
+        bytes.extend_from_slice(&content[kept..]);
+    }
+    bytes.extend(hash_bytes(&bytes).to_le_bytes());
+    bytes
 }
 
 fn unpack(files: &Files) -> std::io::Result<PathBuf> {
@@ -62,28 +111,42 @@ fn collect(dir: &Path, prefix: &str, files: &mut Files) -> std::io::Result<()> {
         let name = format!("{prefix}{}", entry.file_name().to_string_lossy());
         match entry.file_type()?.is_dir() {
             true => collect(&entry.path(), &format!("{name}/"), files)?,
-            false => files.push((name, std::fs::read(entry.path())?)),
+            false => drop(files.insert(name, std::fs::read(entry.path())?)),
         }
     }
     Ok(())
 }
 
+impl Unpacked {
+    /// Returns the real files, unless the store has never asked for their path.
+    fn read(&self) -> Result<Option<Files>, StorageError> {
+        let (Some(real), mut files) = (self.real.get(), Files::new()) else { return Ok(None) };
+        collect(real, "", &mut files).map_err(|error| StorageError::io("read", real, error))?;
+        Ok(Some(files))
+    }
+}
+
 impl WorkingCopy for Unpacked {
     fn path(&self) -> &Path {
-        self.real
-            .get_or_init(|| unpack(&self.initial).expect("a temporary directory can be written"))
+        self.real.get_or_init(|| {
+            unpack(&lock(&self.packed)).expect("a temporary directory can be written")
+        })
+    }
+
+    fn commit(&self) -> Result<(), StorageError> {
+        let Some(files) = self.read()? else { return Ok(()) };
+        let (path, mut packed) = (self.dir.join(PACKED), lock(&self.packed));
+        let mode = if self.disk.exists(&path)? { OpenMode::ReadWrite } else { OpenMode::CreateNew };
+        let file = self.disk.open(&path, mode)?;
+        file.write_at(&[&record(&packed, &files)], file.len()?)?;
+        *packed = files;
+        Ok(())
     }
 
     fn save(&self) -> Result<(), StorageError> {
-        let (Some(real), mut files) = (self.real.get(), Files::new()) else { return Ok(()) };
-        collect(real, "", &mut files).map_err(|error| StorageError::io("read", real, error))?;
-        files.sort();
-        // This is postcard's encoding of the list, which serde would produce byte by byte.
-        let mut bytes = quorate_engine::encode(&files.len());
-        for (name, content) in &files {
-            bytes.extend_from_slice(&quorate_engine::encode(&(name, content.len())));
-            bytes.extend_from_slice(content);
-        }
+        let Some(files) = self.read()? else { return Ok(()) };
+        let bytes = record(&Files::new(), &files);
+        *lock(&self.packed) = files;
         let temporary = self.dir.join(".packing");
         if self.disk.exists(&temporary)? {
             self.disk.unlink(&temporary)?;

@@ -202,6 +202,9 @@ impl Plan {
         buggify::enable(
             self.on(Fault::Buggify).then(|| self.name.stream("buggify-points").next_u64()),
         );
+        if self.has_tiny_limits() {
+            buggify::shrink_all_limits();
+        }
     }
 
     /// Adds the run's use of the points to `faults`, and deactivates them.
@@ -240,12 +243,13 @@ impl Plan {
         // Limit the idle interval in runs with full disks. A member that refuses writes for lack of
         // space notices freed space only once its apply worker has been idle for that interval.
         let idle_ms_max = if self.on(Fault::NoSpace) { 1_000 } else { u64::MAX };
+        let entries_max = if self.has_tiny_limits() { 2 } else { usize::MAX };
         ApplyWorkerLimits {
             save_entries: pick(draws, &[10, 100, u64::MAX, u64::MAX]),
             save_gap_ms: pick(draws, &[0, 200, 1_000]),
             idle_ms: pick(draws, &[100, 1_000, 10_000, u64::MAX / 2]).min(idle_ms_max),
-            compact_entries: pick(draws, &[3, 16, 16, 512]),
-            turn_entries: pick(draws, &[1, 3, 64]),
+            compact_entries: pick(draws, &[3, 16, 16, 512]).min(entries_max),
+            turn_entries: pick(draws, &[1, 3, 64]).min(entries_max),
         }
     }
     /// Returns the length of the periods in which clients send no calls to a non-root group, so
@@ -253,6 +257,10 @@ impl Plan {
     pub fn idle_period_us(&self) -> Option<u64> {
         pick(&mut self.stream("lulls"), &[None, None, Some(1), Some(4)])
             .map(|n| n * self.election_us())
+    }
+    /// Maps `draw` to between half and eight times the time that replicating an entry takes.
+    pub fn round_trips_us(&self, draw: u64) -> u64 {
+        (self.delay.min_us + self.delay.mean_us + self.sync_us / 2) << (draw % 5)
     }
     pub fn election_us(&self) -> u64 {
         self.tick_us * u64::from(self.election_ticks)

@@ -66,7 +66,7 @@ impl Swarm {
         let many = acts == usize::MAX;
         let mut ranked: Vec<(u64, Fault)> = Vec::new();
         let mut faults = BTreeMap::new();
-        for fault in listed.iter().copied() {
+        for fault in listed.iter().copied().filter(|fault| !Fault::RACES.contains(fault)) {
             let draw = seed.stream(fault.stream()).next_u64();
             if is_act(fault) {
                 ranked.push((draw, fault));

@@ -4,6 +4,7 @@
 //! | suffix | meaning |
 //! |---|---|
 //! | `/brief:1` | less load and more faults, so that the run is cheap |
+//! | `/small:1` | a *small world*, whose keys, lengths and times have two or three values; with `:2`, every step and batch limit is tiny too |
 //! | `/with.no-space:1` | the plan has this fault too; with `:0`, it does not |
 //! | `/until:4` | the random faults end after 4 s at the latest |
 //! | `/again:7` | the same plan, with other decisions from the start |
@@ -15,6 +16,7 @@ use crate::faults::Fault;
 use quorate_raft::types::prng::Prng;
 
 pub const BRIEF: &str = "brief";
+pub const SMALL: &str = "small";
 pub const AGAIN: &str = "again";
 pub const UNTIL: &str = "until";
 pub const WITH: &str = "with.";
@@ -111,7 +113,7 @@ impl Plan {
     pub fn allows(&self, fault: Fault) -> bool {
         match fault {
             Fault::MoveGroup => self.on(fault),
-            _ if !self.on(Fault::MoveGroup) => true,
+            _ if !self.on(Fault::MoveGroup) || Fault::RACES.contains(&fault) => true,
             Fault::ScatteredDamage => true,
             Fault::CoreOnly | Fault::StandAlone => false,
             _ if fault.changes_members() && self.loses_member_in_moves() => false,
@@ -124,6 +126,9 @@ impl Plan {
         let seed = self.name.clone();
         if value(&seed, BRIEF).is_some() {
             self.shorten(&mut seed.stream("plan-brief"));
+        }
+        if self.has_tiny_limits() {
+            self.shrink_limits();
         }
         if let Some(seconds) = value(&seed, UNTIL) {
             self.chaos_us = self.chaos_us.min(seconds.saturating_mul(SECOND));
@@ -146,6 +151,24 @@ impl Plan {
                 self.faults.insert(fault, fault != Fault::CrashInWrite);
             }
         }
+    }
+
+    /// Returns whether the run draws from so few values that two of them are often equal.
+    pub fn is_small(&self) -> bool {
+        value(&self.name, SMALL).is_some()
+    }
+
+    pub(super) fn has_tiny_limits(&self) -> bool {
+        value(&self.name, SMALL) == Some(2)
+    }
+
+    fn shrink_limits(&mut self) {
+        self.append_bytes = 64;
+        self.log_cache_bytes = 256;
+        self.snapshot_chunk_bytes = 512;
+        self.tail_entries = 5;
+        self.trim_keep_entries = 2;
+        self.woken_per_tick = 1;
     }
 
     /// Most of a run's cost is in ticks and in calls that meet no fault. With few but slow calls,

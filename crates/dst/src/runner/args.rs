@@ -163,12 +163,12 @@ impl<'a> Args<'a> {
                 times => args.mode = Mode::Same(times),
             }
         }
-        args.check_combination(tiers)?;
+        args.check_combination()?;
         Ok(args)
     }
 
     /// Refuses options that would have no effect together.
-    fn check_combination(&self, tiers: &[Tier]) -> Result<(), String> {
+    fn check_combination(&self) -> Result<(), String> {
         let is_search = matches!(self.seeds_of(self.tiers[0]), Seeds::Search { .. });
         for name in ["QUORATE_SEARCH", "QUORATE_RUNS", "QUORATE_CORPUS"] {
             if !is_search && var(name).is_some() {
@@ -180,10 +180,12 @@ impl<'a> Args<'a> {
             return Err("QUORATE_RECORD needs QUORATE_SEED, and no QUORATE_TAPE".to_owned());
         }
         let has_point = matches!(&self.seeds, Some(Seeds::List(list)) if list.iter().any(|it| it.point.is_some()));
-        let needs_members =
+        let needs_tapes =
             records || has_point || self.tape.is_some() || matches!(self.mode, Mode::Points { .. });
-        if needs_members && self.tiers.iter().any(|tier| tier.name != tiers[0].name) {
-            return Err("tapes and crash points need QUORATE_TIER=members".to_owned());
+        if needs_tapes && self.tiers.iter().any(|tier| !tier.has_tapes) {
+            return Err(
+                "tapes and crash points need QUORATE_TIER=members or applications".to_owned()
+            );
         }
         Ok(())
     }
@@ -199,8 +201,9 @@ impl<'a> Args<'a> {
     }
 
     /// Returns the time after which a tier starts no more seeds.
-    pub fn budget_per_tier(&self) -> Duration {
-        self.budget.map_or(Duration::MAX, |whole| whole / self.tiers.len() as u32)
+    pub fn budget_of(&self, tier: &Tier) -> Duration {
+        let shares: u32 = self.tiers.iter().map(|tier| tier.share).sum();
+        self.budget.map_or(Duration::MAX, |whole| whole / shares * tier.share)
     }
 
     /// Returns the job for the first explicitly listed seed, for modes that run a single seed.

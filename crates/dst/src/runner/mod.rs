@@ -13,6 +13,7 @@ pub(crate) mod args;
 mod crash_points;
 mod determinism;
 pub(crate) mod failure;
+mod findings;
 pub mod scheduler;
 pub(crate) mod shrink;
 pub(crate) mod source;
@@ -26,6 +27,7 @@ use crate::kit::invariants::install_panic_hook;
 use crate::search::Space;
 use args::{Args, Mode};
 pub use args::{SEARCH_SEED, Seeds};
+pub use findings::Finding;
 use scheduler::Scheduler;
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -44,6 +46,11 @@ pub struct Tier<'a> {
     /// What the default run does.
     pub seeds: Seeds,
     pub space: Space,
+    /// The tier's weight when several share a time limit.
+    pub share: u32,
+    /// Whether it runs in `World`, which has tapes and crash points.
+    pub has_tapes: bool,
+    pub findings: &'a [Finding],
 }
 
 /// Time limit for the extra runs that close gaps in crash coverage. Each crashes a member at a kind
@@ -55,7 +62,7 @@ pub fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
-/// Runs what the command line and the environment select. Only the first tier has tapes. `self_tests`
+/// Runs what the command line and the environment select. `self_tests`
 /// is told whether to include the slow tests, and returns the number that failed.
 /// `probes` lists the probes that a long search should reach.
 pub fn main(
@@ -129,13 +136,16 @@ fn run_tiers(
         if scheduler.is_bulk_run() && (args.budget.is_some() || !args.is_full_run()) {
             crash_points::fill_coverage_gaps(
                 &scheduler,
-                (args.budget_per_tier().min(FILL_MAX * 10)) / 10,
+                (args.budget_of(tier).min(FILL_MAX * 10)) / 10,
             );
         }
         scheduler.summary();
         scheduler.source.end()?.inspect(|line| println!("{line}"));
         reached.extend(lock(&scheduler.totals).probes.keys());
 
+        if args.seeds.is_none() && !args.child {
+            failed += scheduler.count_missing_findings();
+        }
         passed += scheduler.passed();
         failed += scheduler.failed();
     }

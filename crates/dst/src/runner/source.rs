@@ -66,7 +66,7 @@ impl Source {
             state: Mutex::new(state),
             has_result: Condvar::new(),
             started: Instant::now(),
-            budget: args.budget_per_tier(),
+            budget: args.budget_of(tier),
             corpus,
         };
         // A directory that cannot be written is reported now, not after hours.

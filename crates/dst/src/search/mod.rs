@@ -1,7 +1,8 @@
 //! The guided search, which chooses each run from what the earlier runs have reached.
 //!
 //! A run is either a new plan, or repeats an earlier run up to a moment at which that reached
-//! something rare, and injects a fault there (`plan::variation`).
+//! something rare, and continues with a fault, a delay or an operator's command (`plan::variation`). Often
+//! a burst of requests or a second command races with that.
 //!
 //! Run number `n` depends only on the search's seed, its corpus, and the runs before `horizon(n)`.
 //! The runs in between can execute in parallel, and the number of cores changes nothing.
@@ -14,14 +15,14 @@ use crate::faults::Fault::{self, *};
 use crate::job::Outcome;
 use crate::kit::trace::hash_bytes;
 use crate::nemesis::log_uniform;
-use crate::plan::variation::{AGAIN, BRIEF, Branch, WITH};
+use crate::plan::variation::{AGAIN, BRIEF, Branch, SMALL, WITH};
 use crate::plan::{MEMBERS_MAX, MS, SECOND, Seed, pick};
 use archive::Archive;
 use quorate_raft::types::prng::Prng;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 
-/// The faults that interrupt what a member is doing. Most branches inject one of them.
+/// The faults that interrupt what a member is doing.
 const INTERRUPTIONS: &[Fault] = &[
     Crash,
     Crash,
@@ -42,8 +43,26 @@ const INTERRUPTIONS: &[Fault] = &[
     AimedDamage,
     AimedDamage,
 ];
+/// What a branch does instead of an interruption, to change the order of two events.
+const DELAYS: &[Fault] = &[HeldMessage, HeldMessage, HeldWorker, HeldWorker, Burst];
+const COMMANDS: &[Fault] = &[
+    OperatorStep,
+    OperatorStep,
+    OperatorStep,
+    OperatorStep,
+    Transfer,
+    Transfer,
+    AddMember,
+    Promote,
+    RemoveMember,
+    Defragment,
+    CreateGroup,
+    GroupDestroy,
+];
+/// The shortest and the longest round trip of any plan, roughly.
+const ROUND_TRIP_US: (u64, u64) = (200, 30 * MS);
 /// The most suffixes of a seed, which must fit on a line.
-const SUFFIXES_MAX: usize = 12;
+const SUFFIXES_MAX: usize = 16;
 const CORPUS_SEEDS_MAX: usize = 1_000;
 /// Starting a member takes about as long as this many events.
 const EVENTS_PER_START: u64 = 300;
@@ -178,6 +197,15 @@ impl Search {
             seed.reseeded.push((name.to_owned(), value));
         }
         (0..3).for_each(|_| self.add_fault(&mut seed));
+        if self.rng.chance(1, 2) {
+            seed.reseeded.push((SMALL.to_owned(), self.rng.between(1, 2)));
+        }
+        for race in Fault::RACES.into_iter().filter(|race| self.space.faults.contains(race)) {
+            let suffix = (format!("{WITH}{}", race.name()), 1);
+            if self.rng.chance(1, 3) && !seed.reseeded.contains(&suffix) {
+                seed.reseeded.push(suffix);
+            }
+        }
         seed
     }
 
@@ -205,10 +233,12 @@ impl Search {
         let (mut seed, mark) = (Seed::clone(&entry.seed), entry.mark);
         match mark.filter(|_| !self.space.aims.is_empty() && seed.reseeded.len() < SUFFIXES_MAX) {
             Some(mark) => {
-                let branch = self.aim_at(mark);
+                let branches = self.aim_at(mark);
+                let is_earlier = |old: Branch| old.at_us <= branches[0].at_us;
+                seed.reseeded.retain(|suffix| Branch::parse(suffix).is_none_or(is_earlier));
+                seed.reseeded.extend(branches.iter().map(Branch::suffix));
                 seed.reseeded
-                    .retain(|it| Branch::parse(it).is_none_or(|it| it.at_us <= branch.at_us));
-                seed.reseeded.push(branch.suffix());
+                    .sort_by_key(|suffix| Branch::parse(suffix).map(|branch| branch.at_us));
             }
             None => {
                 seed.reseeded.retain(|it| it.0 != AGAIN && Branch::parse(it).is_none());
@@ -219,11 +249,34 @@ impl Search {
         Some(seed)
     }
 
-    fn aim_at(&mut self, mark: Mark) -> Branch {
+    /// Returns a branch, and then those that race with it.
+    fn aim_at(&mut self, mark: Mark) -> Vec<Branch> {
         let Search { rng, space, .. } = self;
-        let fault =
-            Some(pick(rng, INTERRUPTIONS)).filter(|it| space.aims.contains(it) && rng.chance(3, 4));
+        let family = pick(
+            rng,
+            &[INTERRUPTIONS, INTERRUPTIONS, INTERRUPTIONS, DELAYS, DELAYS, COMMANDS, &space.aims],
+        );
+        let fault = Some(pick(rng, family)).filter(|fault| space.aims.contains(fault));
         let fault = fault.unwrap_or_else(|| pick(rng, &space.aims));
+        let second_command = (family == COMMANDS && rng.chance(1, 2)).then(|| pick(rng, COMMANDS));
+        let burst = (family == DELAYS || rng.chance(1, 2)).then_some(Burst);
+        let first = self.branch(fault, mark);
+        let mut branches = vec![first];
+        for fault in second_command.into_iter().chain(burst) {
+            // A request that begins early is in flight at the mark, but may also change the way there.
+            let apart_us = log_uniform(self.rng.next_u64(), ROUND_TRIP_US.0, ROUND_TRIP_US.1);
+            let times_us =
+                [first.at_us.saturating_sub(apart_us), first.at_us + 1, first.at_us + apart_us];
+            let at_us = pick(&mut self.rng, &times_us);
+            if self.space.aims.contains(&fault) {
+                branches.push(Branch { at_us, ..self.branch(fault, mark) });
+            }
+        }
+        branches
+    }
+
+    fn branch(&mut self, fault: Fault, mark: Mark) -> Branch {
+        let rng = &mut self.rng;
         // At the mark's own time, a fault comes just before the marked step. These then hit that step.
         let is_armed = matches!(
             fault,
@@ -234,6 +287,8 @@ impl Search {
                 | NoSpace
                 | ScatteredDamage
                 | AimedDamage
+                | HeldMessage
+                | HeldWorker
         );
         let delay_us = match rng.chance(2, 3) {
             true => u64::from(!is_armed),

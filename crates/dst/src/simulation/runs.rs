@@ -35,6 +35,9 @@ fn with_tier<T>(spec: &Spec, run: impl FnOnce(&[Tier]) -> T) -> T {
         command: format!("cargo test {}", test.unwrap_or_default()),
         commit: "",
         seeds: spec.seeds.clone(),
+        share: 1,
+        has_tapes: true,
+        findings: &[],
         space: Space::of(&shape.faults),
     }])
 }

@@ -22,6 +22,7 @@ use quorate_engine::io::MemDisk;
 use quorate_engine::types::{Entry, GroupId, Payload};
 use quorate_engine::{Error, StateMachine, StorageError};
 use quorate_raft::Status;
+use quorate_raft::types::prng::Prng;
 use std::fmt::Debug;
 use std::ops::DerefMut;
 use std::sync::Arc;
@@ -199,6 +200,21 @@ pub trait Application: Sized {
     /// Injects a fault that only this application has.
     fn inject(world: &mut World<Self>, act: Act) -> Checked {
         Ok(())
+    }
+
+    /// Returns a call of a burst, which should conflict with the burst's other calls.
+    fn racing_call(
+        world: &mut World<Self>,
+        c: usize,
+        group: GroupId,
+        kind: CallKind,
+        rng: Prng,
+    ) -> Self::Call {
+        Self::probe(
+            world,
+            group,
+            if kind == CallKind::Write { Probe::Write("service") } else { Probe::Read },
+        )
     }
 
     // Checks.

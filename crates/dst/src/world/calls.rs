@@ -14,7 +14,7 @@ use crate::world::{Application, CallKind, Ending, Probe};
 use quorate_engine::Error;
 use quorate_engine::core::action::{Action, Token};
 use quorate_engine::types::{GroupId, Phase};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Of the calls that arrive after their client has given up, a member handles one in this many.
@@ -27,6 +27,8 @@ const LOST_REPLY_ONE_IN: u64 = 8;
 pub struct Calls {
     /// The client that made each call.
     pub(super) of: BTreeMap<CallId, usize>,
+    /// The open calls that were made beside their client's own sequence of calls.
+    extra: BTreeSet<CallId>,
     /// Whether clients have stopped starting new calls.
     pub are_stopped: bool,
     /// Whether the clients together send one call per `CALL_INTERVAL_US`, whatever the plan says.
@@ -55,6 +57,14 @@ impl<A: Application> World<A> {
 
     pub fn start_call(&mut self, c: usize, group: GroupId, call: A::Call) {
         self.start_call_with_timeout(c, group, call, self.plan.timeout_us);
+    }
+
+    /// Sends a call through member `m`, without changing when and where client `c` sends its own.
+    pub fn start_extra_call(&mut self, c: usize, m: usize, group: GroupId, call: A::Call) {
+        let own = std::mem::replace(&mut self.clients[c].member, m);
+        let id = self.start_call_with_timeout(c, group, call, self.plan.timeout_us);
+        self.calls.extra.insert(id);
+        self.clients[c].member = own;
     }
 
     /// Starts a call that times out after `time_limit_us` instead of the plan's timeout.
@@ -189,6 +199,12 @@ impl<A: Application> World<A> {
         }
         self.record_probe(group, call, (false, true));
         A::on_reply(self, c, call, &open, answer)?;
+        if self.calls.extra.remove(&call) {
+            if (kind, ending) == (CallKind::Write, Ending::Done) {
+                self.read_after(c, &open);
+            }
+            return Ok(());
+        }
         if ending != Ending::Done {
             self.switch_member(c);
         }
@@ -213,12 +229,13 @@ impl<A: Application> World<A> {
         self.report.trace.call_given_up(self.now_us, call);
         A::on_abandon(self, c, call, &open);
         let m = open.member;
+        let is_own = !self.calls.extra.remove(&call);
         // Switch members only if the client still uses the one that failed. Another of its
         // outstanding calls may already have made it switch.
-        if self.clients[c].member == m {
+        if is_own && self.clients[c].member == m {
             self.switch_member(c);
         }
-        if std::mem::take(&mut self.clients[c].waits) {
+        if is_own && std::mem::take(&mut self.clients[c].waits) {
             self.think_and_call(c);
         }
         if self.slots[m].live.is_some() {

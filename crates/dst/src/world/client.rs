@@ -74,6 +74,9 @@ impl<C> ClientState<C> {
         if self.rng.chance(1, 300) {
             return 3 * crate::plan::SECOND;
         }
+        if plan.is_small() {
+            return 1 + self.rng.below(3) * plan.think_us;
+        }
         1 + self.rng.below(2 * plan.think_us)
     }
 

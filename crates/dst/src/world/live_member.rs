@@ -96,6 +96,8 @@ pub enum Work {
     Upkeep,
     /// Runs an apply job that a step of the apply worker has lent to one of its threads.
     Apply,
+    /// Continues a thread that was preempted before it had released its group.
+    Release,
 }
 
 impl Work {
@@ -108,6 +110,7 @@ impl Work {
             Work::Publish => "publish",
             Work::Upkeep => "upkeep",
             Work::Apply => "apply",
+            Work::Release => "release",
         }
     }
 }
@@ -118,6 +121,15 @@ pub struct Applying<M: StateMachine> {
     pub ends_us: u64,
     /// Whether the group was in the middle of a large command when the job began.
     pub took_steps: bool,
+}
+
+/// The effects of a step of the apply worker that have not yet been executed.
+pub struct Publishing<M: StateMachine> {
+    pub effects: Vec<Effect<M>>,
+    /// How many of the last effects a thread executes without the worker's lock.
+    pub unlocked: usize,
+    /// The group that is held until then.
+    pub held: Option<GroupId>,
 }
 
 /// The in-memory state of a member's running process.
@@ -142,9 +154,11 @@ pub struct Live<M: StateMachine> {
     /// The number of threads that share the apply worker.
     pub apply_threads: usize,
     pub applying: Vec<Applying<M>>,
-    /// The effects of the apply worker's steps that have not yet been passed to the application and
-    /// the core, each with the group that is held until then.
-    pub publishing: VecDeque<(Vec<Effect<M>>, Option<GroupId>)>,
+    pub publishing: VecDeque<Publishing<M>>,
+    /// What the preempted apply threads have left, and when each continues.
+    pub preempted: Vec<(u64, Publishing<M>)>,
+    /// The kind of step that is held back next, and for how many microseconds.
+    pub held_work: Option<(Work, u64)>,
     /// Each keyspace's stored state as of the last time it was evicted from memory. Readers and
     /// checkers use this copy, so that they do not load the keyspace again.
     evicted: BTreeMap<GroupId, (LogIndex, M)>,
@@ -258,6 +272,8 @@ impl<M: StateMachine> Live<M> {
             apply_threads,
             applying: Vec::new(),
             publishing: VecDeque::new(),
+            preempted: Vec::new(),
+            held_work: None,
             evicted: BTreeMap::new(),
             published: BTreeMap::new(),
         };

@@ -24,6 +24,7 @@ mod lifecycle;
 pub mod limits;
 pub mod live_member;
 mod messages;
+mod publication;
 pub mod self_test;
 pub mod slot;
 mod tracing_hooks;
@@ -239,11 +240,12 @@ impl<A: Application> World<A> {
         }
         let first = self.up()[0];
         self.chaos.roster.root = self.live(first).root();
+        // This may take time, and a tape has no calls from before the faults begin.
+        A::at(self, Stage::Started)?;
         for c in 0..self.clients.len() {
             let think = A::pause_us(self, c, 0);
             self.schedule_call(c, think);
         }
-        A::at(self, Stage::Started)?;
         if self.plan.on(Fault::MoveGroup) {
             self.place_first();
         }

@@ -1,6 +1,7 @@
 //! Runs a member's workers as events, one step at a time. In production they run on threads.
 
-use super::live_member::{Applying, Live, Work};
+use super::live_member::{Applying, Live, Publishing, Work};
+use crate::checkers::early::publications;
 use crate::faults::Fault;
 use crate::faults::crash_points::Moment;
 use crate::kit::raft::{Checked, Violation};
@@ -54,6 +55,10 @@ impl<A: Application> World<A> {
             self.after(rest.min(STALL_SLICE_US), Event::Work { m, p, work });
             return Ok(());
         }
+        if let Some(for_us) = self.take_hold_us(m, work) {
+            self.after(for_us, Event::Work { m, p: self.slots[m].process, work });
+            return Ok(());
+        }
         self.report.trace.word(m as u64);
         if self.report.trace.is_on() && work != Work::Turn {
             let text = self.describe_work(m, work);
@@ -70,17 +75,8 @@ impl<A: Application> World<A> {
                 self.end_apply(m, first.expect("each event has its job"), Vec::new())?
             }
             Work::Store => self.store_step(m)?,
-            Work::Publish => {
-                let now_ms = self.slots[m].now_ms(self.now_us);
-                let live = self.live(m);
-                let (effects, held) =
-                    live.publishing.pop_front().expect("each event has its effects");
-                match held {
-                    Some(group) => live.member.state.release(group, now_ms),
-                    None => live.busy[1] = false,
-                }
-                return self.perform(m, effects);
-            }
+            Work::Publish => return self.publish_next(m),
+            Work::Release => return self.resume_publication(m),
             Work::Upkeep => {
                 let p = self.slots[m].process;
                 self.after(UPKEEP_US, Event::Work { m, p, work });
@@ -118,7 +114,7 @@ impl<A: Application> World<A> {
             },
             Work::Apply => Moment::Apply,
             Work::Turn => Moment::Turn,
-            Work::Publish => Moment::Publish,
+            Work::Publish | Work::Release => Moment::Publish,
             Work::Upkeep => Moment::Upkeep,
         }
     }
@@ -295,6 +291,7 @@ impl<A: Application> World<A> {
         let most_us = if !is_calm && rng.chance(1, 16) { SLOW_APPLY_US } else { APPLY_US };
         let ends_us = self.now_us + HAND_OVER_US + 1 + rng.below(most_us);
         let live = self.live(m);
+        publications::check_is_free(m, "lends", job.group(), &live.unpublished())?;
         live.applying.push(Applying { job, ends_us, took_steps });
         if live.apply_threads == 1 {
             live.busy[1] = false;
@@ -343,12 +340,23 @@ impl<A: Application> World<A> {
             self.report.coverage.reached("large-command-paused");
         }
         let mut next = Vec::new();
+        let mut unlocked = 0;
+        let taken = self.live(m).unpublished();
         for effect in effects {
+            unlocked = 0;
             match effect {
                 Effect::Publish(batch) => {
                     A::on_applied(self, m, &batch, took_steps)?;
                     self.applied(m, &batch, before)?;
-                    next.extend(publish(batch));
+                    publications::check_is_free(m, "publishes a batch of", batch.group, &taken)?;
+                    let published = publish(batch);
+                    publications::check_view_is_first(m, &published)?;
+                    unlocked = published.len();
+                    next.extend(published);
+                }
+                Effect::View { group, .. } => {
+                    publications::check_is_free(m, "publishes a view of", group, &taken)?;
+                    next.push(effect);
                 }
                 other => next.push(other),
             }
@@ -358,7 +366,7 @@ impl<A: Application> World<A> {
             live.busy[1] = !next.is_empty();
         }
         if held.is_some() || live.busy[1] {
-            live.publishing.push_back((next, held));
+            live.publishing.push_back(Publishing { effects: next, unlocked, held });
             let p = self.slots[m].process;
             self.after(HAND_OVER_US, Event::Work { m, p, work: Work::Publish });
         }

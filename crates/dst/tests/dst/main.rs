@@ -42,7 +42,15 @@ fn many_seeds_pass_and_inject_every_fault() {
     // Skip `HeavyTail`, whose count is always 0. That fault changes the distribution of all message
     // delays, so it has no separate injections to count.
     for fault in Fault::ALL.iter().filter(|fault| **fault != Fault::HeavyTail) {
-        assert!(summary.injected(*fault) > 0, "{fault:?} was never injected");
+        assert_eq!(summary.injected(*fault) > 0, !Fault::RACES.contains(fault), "{fault:?}");
+    }
+}
+
+#[test]
+fn seeds_inject_the_races_that_are_asked_for() {
+    for race in Fault::RACES {
+        let summary = simulation(Bug::None).faults(&[race]).members(3).seeds(0..1).check().unwrap();
+        assert!(summary.injected(race) > 0, "{race:?}");
     }
 }
 

@@ -8,6 +8,7 @@
 //! items that are limited elsewhere.
 
 use crate::types::limits::QUEUE_CAPACITY_KEPT;
+use quorate_raft::buggify;
 use std::sync::Mutex;
 use tokio::sync::Notify;
 
@@ -26,7 +27,7 @@ impl<T> Default for Mailbox<T> {
 impl<T> Mailbox<T> {
     fn lock(&self) -> std::sync::MutexGuard<'_, Vec<T>> {
         // A panic while holding this lock cannot leave the Vec half-changed.
-        self.queue.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+        super::lock(&self.queue)
     }
 
     /// Queues `item`, regardless of the queue's length.
@@ -43,6 +44,7 @@ impl<T> Mailbox<T> {
             was_empty && !queue.is_empty()
         };
         if was_empty {
+            buggify::preempt();
             self.filled.notify_one();
         }
     }
@@ -58,6 +60,7 @@ impl<T> Mailbox<T> {
             queue.len() == 1
         };
         if was_empty {
+            buggify::preempt();
             self.filled.notify_one();
         }
         Ok(())
@@ -82,6 +85,7 @@ impl<T> Mailbox<T> {
             if !self.is_empty() {
                 return;
             }
+            buggify::preempt();
             self.filled.notified().await;
         }
     }

@@ -31,5 +31,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 /// Locks the mutex and ignores poisoning. Use it only for data that a panic cannot leave
 /// inconsistent.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    quorate_raft::buggify::before_lock(|| mutex.try_lock());
+    let guard = mutex.lock().unwrap_or_else(PoisonError::into_inner);
+    quorate_raft::buggify::preempt();
+    guard
 }

@@ -134,6 +134,7 @@ impl Write<'_> {
                 state.stage = Stage::Forwarding { is_fenced, copy };
             }
             Step::Hold { switch } => {
+                probe("migration/switch-requested");
                 require(is_next(switch))?;
                 state.switches = switch;
                 state.stage = Stage::Holding { was_forwarding, copy };

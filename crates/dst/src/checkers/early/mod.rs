@@ -9,6 +9,7 @@ pub mod commit_indexes;
 pub mod drained_members;
 pub mod kept_votes;
 pub mod leaderships;
+pub mod publications;
 pub mod read_indexes;
 
 /// The state of these checkers. It describes one Raft history, so a forced new cluster resets it.
@@ -28,5 +29,6 @@ pub fn self_check() {
     drained_members::self_check();
     kept_votes::self_check();
     leaderships::self_check();
+    publications::self_check();
     read_indexes::self_check();
 }

@@ -22,6 +22,7 @@ mod partitions;
 mod pauses;
 mod placement;
 mod quorum_loss;
+mod races;
 mod roster;
 mod scattered_damage;
 mod unknown_tree;
@@ -193,6 +194,7 @@ impl<A: Application> World<A> {
             | Act::MidStream { member, .. }
             | Act::ForeignPeer { member, .. }
             | Act::Wipe { member }
+            | Act::Operate { member, .. }
             | Act::Damage { member, .. }
                 if !self.is_full_member(member) => {}
             Act::OtherMemberDir { of, .. } if !self.is_full_member(of) => {}
@@ -269,7 +271,10 @@ impl<A: Application> World<A> {
             Act::OtherClusterDir { member } => return self.other_clusters_directory(member),
             Act::OtherMemberDir { member, of } => return self.other_members_directory(member, of),
             Act::OlderStore { member } => return self.older_store(member),
-            Act::Restored { .. } => return A::inject(self, act),
+            Act::Burst { member, draw, calls } => self.burst(member, draw, calls),
+            Act::HoldMessage { from, to, draw } => self.hold_message(from, to, draw),
+            Act::HoldWorker { member, draw } => self.hold_worker(member, draw),
+            Act::Restored { .. } | Act::Operate { .. } => return A::inject(self, act),
             Act::PowerLoss { down_us } => {
                 self.up().into_iter().for_each(|m| self.crash(m, down_us, Fault::PowerLoss))
             }

@@ -11,6 +11,7 @@ use crate::io::biased_select;
 use crate::runtime::{Frontend, Observation, ViewOf};
 use crate::types::{GroupId, LogIndex, NodeId, Phase, Term};
 use crate::workers::apply::ApplyWorkerJob;
+use quorate_raft::buggify;
 use quorate_storage::types::map::Map;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -132,9 +133,11 @@ impl<F: Frontend> Default for Slots<F> {
 
 impl<F: Frontend> Slots<F> {
     fn read(&self) -> RwLockReadGuard<'_, Map<GroupId, SlotEntry<F>>> {
+        buggify::before_lock(|| self.0.try_read());
         self.0.read().unwrap_or_else(PoisonError::into_inner)
     }
     fn write(&self) -> RwLockWriteGuard<'_, Map<GroupId, SlotEntry<F>>> {
+        buggify::before_lock(|| self.0.try_write());
         self.0.write().unwrap_or_else(PoisonError::into_inner)
     }
     fn get(&self, group: GroupId) -> Option<SlotEntry<F>> {
@@ -265,6 +268,7 @@ impl<F: Frontend> Shared<F> {
         // Drop the old view after unlocking, so that readers do not wait while its pages are freed.
         let _old = std::mem::replace(&mut *shown, view);
         drop(shown);
+        buggify::preempt();
         slot.applied.store(applied.0, Ordering::Release);
     }
 

@@ -12,6 +12,7 @@ use crate::runtime::{Frontend, Observation};
 use crate::types::{GroupId, LogIndex, StorageError};
 use crate::workers::apply::{ApplyWorker, ApplyWorkerJob, ApplyWorkerStep, Begun, Choice, LentJob};
 use crate::workers::store::StoreJob;
+use quorate_raft::buggify;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -97,6 +98,7 @@ impl<F: Frontend> ApplyThread<F> {
     async fn run(mut self, common: Arc<Mutex<Common<F>>>) {
         while self.turn(&common).is_some() {
             if let Some(Wait { listens, until }) = self.wait {
+                buggify::preempt();
                 let shared = &self.router.shared;
                 biased_select! {
                     () = shared.state.filled(), if listens => {},
@@ -117,7 +119,7 @@ impl<F: Frontend> ApplyThread<F> {
     /// Runs one step, or sets `wait`. Returns `None` if the thread must exit. That includes a poisoned
     /// lock, because a checkpoint could otherwise save a half-applied entry.
     fn turn(&mut self, mutex: &Mutex<Common<F>>) -> Option<()> {
-        let mut common = mutex.lock().ok()?;
+        let mut common = lock_unless_poisoned(mutex)?;
         let began = self.now();
         self.catch_up(&mut common, began)?;
         let Some(choice) = common.worker.choose(millis(began)) else {
@@ -133,7 +135,7 @@ impl<F: Frontend> ApplyThread<F> {
             self.router.execute_all(effects);
             drop(common);
             self.run_lent(&mut lent);
-            common = mutex.lock().ok()?;
+            common = lock_unless_poisoned(mutex)?;
             self.published = Some(lent.group());
             let ended = common.worker.end_step(lent, millis(self.now()));
             effects = self.stop_on_error(&mut common.worker, ended)?;
@@ -236,6 +238,7 @@ impl<F: Frontend> ApplyThread<F> {
     }
 
     fn run_lent(&self, lent: &mut LentJob<F::Machine>) {
+        buggify::preempt();
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| lent.run())) {
             if lent.applies_entries() {
                 report_panic(&self.router.shared, lent.group(), lent.applied());
@@ -285,6 +288,11 @@ impl<F: Frontend> ApplyThread<F> {
         };
         result.map_err(stop).ok()
     }
+}
+
+fn lock_unless_poisoned<T>(mutex: &Mutex<T>) -> Option<MutexGuard<'_, T>> {
+    buggify::before_lock(|| mutex.try_lock());
+    mutex.lock().ok()
 }
 
 fn millis(time: Mono) -> u64 {

@@ -1,0 +1,77 @@
+//! Faults that last about a round trip: a burst of conflicting calls, and one late message or step.
+//!
+//! None is a failure, so every invariant must hold. They put a request into the short time in which a
+//! wrong order can do harm.
+
+use crate::faults::{Act, Fault};
+use crate::kit::seed;
+use crate::plan::pick;
+use crate::world::client::Open;
+use crate::world::live_member::Work;
+use crate::world::{Application, CallKind, Event, World};
+use quorate_engine::types::GroupId;
+use quorate_raft::types::prng::Prng;
+
+const HELD_WORK: &[Work] =
+    &[Work::Log, Work::State, Work::Store, Work::Apply, Work::Publish, Work::Release];
+
+impl<A: Application> World<A> {
+    /// Sends one call of a burst, and schedules the others.
+    pub(super) fn burst(&mut self, member: usize, draw: u64, calls: u64) {
+        self.report.faults.fired(Fault::Burst);
+        let (mut shared, mut own) = (Prng::new(draw), Prng::new(seed::at(draw, calls)));
+        let Some(c) = shared.next_u64().checked_rem(self.clients.len() as u64) else { return };
+        // Most calls conflict in one group. The others keep a second apply thread busy.
+        let group = pick(if own.chance(3, 4) { &mut shared } else { &mut own }, &self.groups());
+        let through = if own.chance(1, 3) { member } else { self.any_member(&mut own) };
+        let kind = pick(&mut own, &[CallKind::Write, CallKind::Write, CallKind::Read]);
+        let gap_us = own.below(1 + self.plan.round_trips_us(draw) / 2);
+        self.start_racing_call(c as usize, through, group, kind, own);
+        if calls > 1 {
+            self.after(gap_us, Event::Act { act: Act::Burst { member, draw, calls: calls - 1 } });
+        }
+    }
+
+    /// Reads through any member as soon as a burst's write is acknowledged.
+    pub(in crate::world) fn read_after(&mut self, c: usize, write: &Open<A::Call>) {
+        self.report.faults.mattered(Fault::Burst);
+        if self.chaos.is_on && self.service.phase.is_none() && self.groups().contains(&write.group)
+        {
+            let mut rng = Prng::new(self.decisions.latency_rng.next_u64());
+            let through = self.any_member(&mut rng);
+            self.start_racing_call(c, through, write.group, CallKind::Read, rng);
+        }
+    }
+
+    fn any_member(&self, rng: &mut Prng) -> usize {
+        rng.below(self.slots.len() as u64) as usize
+    }
+
+    fn start_racing_call(&mut self, c: usize, m: usize, group: GroupId, kind: CallKind, rng: Prng) {
+        if self.is_member(m) {
+            let call = A::racing_call(self, c, group, kind, rng);
+            self.start_extra_call(c, m, group, call);
+        }
+    }
+
+    /// A connection keeps its order, so the messages behind the held one wait too.
+    pub(super) fn hold_message(&mut self, from: usize, to: usize, draw: u64) {
+        self.report.faults.fired(Fault::HeldMessage);
+        let until_us = self.now_us + self.plan.round_trips_us(draw);
+        self.net.clog(self.now_us, from, to, until_us, Fault::HeldMessage);
+    }
+
+    pub(super) fn hold_worker(&mut self, member: usize, draw: u64) {
+        let Some(live) = &mut self.slots[member].live else { return };
+        self.report.faults.fired(Fault::HeldWorker);
+        live.held_work =
+            Some((pick(&mut Prng::new(draw), HELD_WORK), self.plan.round_trips_us(draw)));
+    }
+
+    /// Returns for how long this step of the member is held back, if it is.
+    pub(in crate::world) fn take_hold_us(&mut self, m: usize, work: Work) -> Option<u64> {
+        let (_, for_us) = self.live(m).held_work.take_if(|(held, _)| *held == work)?;
+        self.report.faults.mattered(Fault::HeldWorker);
+        Some(for_us)
+    }
+}

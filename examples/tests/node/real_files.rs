@@ -1,0 +1,86 @@
+//! Simulates a store that opens its own files.
+
+use quorate_dst::{Fault, Simulation, Workload};
+use quorate_engine::{
+    Context, InStore, LogIndex, OpenContext, Records, Restorer, StoreDir, StoreError, StoreMachine,
+    decode, encode, probe,
+};
+use std::path::PathBuf;
+
+/// A counter, which also stores whether its last commit was synced.
+struct Counter {
+    file: PathBuf,
+    count: u64,
+    index: u64,
+}
+
+impl Counter {
+    fn new(dir: &StoreDir) -> Counter {
+        Counter { file: dir.path().join("counter"), count: 0, index: 0 }
+    }
+
+    fn write(&self, is_synced: bool) -> Result<(), StoreError> {
+        Ok(std::fs::write(&self.file, encode(&(self.count, self.index, is_synced)))?)
+    }
+}
+
+impl StoreMachine for Counter {
+    type Command = ();
+    type Reply = u64;
+    type View = u64;
+
+    fn open(_: &OpenContext, dir: &StoreDir) -> Result<(Counter, LogIndex), StoreError> {
+        let empty = Counter::new(dir);
+        let Ok(bytes) = std::fs::read(&empty.file) else { return Ok((empty, LogIndex(0))) };
+        let (count, index, is_synced): (u64, u64, bool) = decode(&bytes)?;
+        if !is_synced {
+            probe("opened at an unsynced commit");
+        }
+        Ok((Counter { count, index, ..empty }, LogIndex(index)))
+    }
+
+    fn apply(&mut self, (): ()) -> Result<u64, StoreError> {
+        self.count += 1;
+        Ok(self.count)
+    }
+
+    fn commit(&mut self, index: LogIndex) -> Result<(), StoreError> {
+        self.index = index.0;
+        self.write(false)
+    }
+
+    fn sync(&mut self) -> Result<(), StoreError> {
+        self.write(true)
+    }
+
+    fn view(&self) -> u64 {
+        self.count
+    }
+
+    fn snapshot(&mut self) -> Result<Records, StoreError> {
+        Ok(Box::new([Ok(encode(&self.count))].into_iter()))
+    }
+
+    fn restore(_: &Context, dir: &StoreDir) -> Result<Box<dyn Restorer>, StoreError> {
+        Ok(Box::new(Counter::new(dir)))
+    }
+}
+
+impl Restorer for Counter {
+    fn push(&mut self, record: &[u8]) -> Result<(), StoreError> {
+        self.count = decode(record)?;
+        Ok(())
+    }
+
+    fn finish(mut self: Box<Self>, index: LogIndex) -> Result<(), StoreError> {
+        self.index = index.0;
+        self.sync()
+    }
+}
+
+#[test]
+fn a_simulated_crash_can_keep_commits_that_were_not_synced() {
+    let simulation = Simulation::new(Workload::<InStore<Counter>>::new(|_| ()), |count| *count);
+    let summary = simulation.faults(&[Fault::Crash]).seeds(0..3).run();
+    assert!(summary.reached("opened at an unsynced commit") > 0);
+}
