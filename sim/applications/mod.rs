@@ -4,7 +4,11 @@
 #[expect(dead_code, reason = "the planted bugs are for the tests of `Simulation`")]
 #[path = "../../examples/tests/node/ledger.rs"]
 mod ledger;
-#[expect(dead_code, reason = "the planted bugs are for the tests of `Simulation`")]
+#[expect(
+    dead_code,
+    clippy::disallowed_methods,
+    reason = "the planted bugs are for the tests of `Simulation`"
+)]
 #[path = "../../examples/tests/node/queue.rs"]
 mod queue;
 mod timed_ledger;

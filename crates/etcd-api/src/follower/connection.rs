@@ -190,8 +190,8 @@ mod tests {
         assert!(futures_util::future::try_join_all(calls).await.is_ok());
         places.close();
         assert_eq!(
-            until_admitted(&*clock, call).await.unwrap_err().code(),
-            Code::ResourceExhausted
+            until_admitted(&*clock, call).await.unwrap_err().message(),
+            "etcdserver: too many requests"
         );
     }
 }
