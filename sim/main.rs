@@ -57,7 +57,7 @@ fn main() -> ExitCode {
         plan: &|job| Plan::of_job(job).map(|it| it.summary()),
         command: command.clone(),
         commit,
-        seeds: Seeds::Search { seed: SEARCH_SEED, runs: 110 },
+        seeds: Seeds::Search { seed: SEARCH_SEED, runs: 100 },
         space: Space::of(Fault::LISTED),
         share: 4,
         has_tapes: true,

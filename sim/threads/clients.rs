@@ -10,12 +10,13 @@ use quorate::kv::types::{ApiError, ClusterCommand, Command, GroupId};
 use quorate::member::NodeHandle;
 use quorate_dst::kit::raft::Checked;
 use quorate_dst::{broken, ensure};
-use quorate_engine::io::{TaskHandle, biased_select};
+use quorate_engine::io::{Mono, TaskHandle, biased_select};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 const STEPS: usize = 20;
+/// A pause in which the keyspaces are checkpointed, and can be evicted.
+const EVICTING_MS: u64 = 2_560;
 /// Each write gives all of these keys one value, so that a read can tell a part of a write.
 const KEYS: [&str; 3] = ["a", "b", "c"];
 
@@ -134,9 +135,9 @@ impl Clients {
 
     async fn run(self: Arc<Self>, root: NodeHandle, client: usize) -> Checked {
         for step in 0..STEPS {
-            if draw(12) == 0 {
-                // Long enough for threads to become idle, and for keyspaces to be evicted.
-                root.sleep_until(root.now() + Duration::from_millis(1 << draw(9))).await;
+            if let Some(period_ms) = self.period_ms(step) {
+                root.sleep_until(Mono((root.now().0 + 1).next_multiple_of(period_ms * 1_000_000)))
+                    .await;
             }
             let group = GroupId(1 + draw(self.plan.groups));
             let loaded = self.request(client, format!("loading group {group}"), root.load(group));
@@ -150,6 +151,16 @@ impl Clients {
             }
         }
         Ok(())
+    }
+
+    /// Returns the period at whose end a step begins, if it waits. Clients that move in step collide, and
+    /// then fall silent together, so that no later request makes up for a lost wake-up.
+    fn period_ms(&self, step: usize) -> Option<u64> {
+        match self.plan.seed % 4 {
+            0 if step % 4 == 3 => Some(EVICTING_MS),
+            0 | 1 => Some(64),
+            _ => (draw(12) == 0).then(|| 1 << draw(9)),
+        }
     }
 
     async fn step(&self, node: &NodeHandle, client: usize, name: String) -> Result<(), ApiError> {
@@ -169,7 +180,13 @@ impl Clients {
             5..=10 => {
                 self.request(client, what("a read"), node.read_barrier_in_any_phase()).await?
             }
-            11..=13 => node.propose_and_forget(None, write(&name.into())),
+            11..=17 => {
+                // A scrape of the metrics competes for the watch hub's lock.
+                for _ in 0..draw(100) {
+                    node.watch_counts();
+                }
+            }
+            18..=20 => node.propose_and_forget(None, write(&name.into())),
             _ => {
                 let value = name.into();
                 let done =

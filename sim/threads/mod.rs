@@ -96,6 +96,7 @@ async fn supervise(clients: Arc<Clients>, apply_threads: usize) {
             ));
         }
     }
+    lock(&clients.seen).is_stopping = true;
     machine::kill_threads().await;
     quorate_raft::buggify::set_scheduler(None);
 }
