@@ -134,7 +134,7 @@ pub struct World {
     pub observer: OnceLock<Arc<dyn Observer>>,
     /// The tasks of bursts and commands, each of which has a timeout.
     pub racers: Mutex<Vec<madsim::task::JoinHandle<()>>>,
-    /// Whether all machines are gone for good.
+    /// Whether all machines are permanently lost.
     pub is_lost: AtomicBool,
 }
 

@@ -82,7 +82,7 @@ impl Incoming {
     }
 }
 
-/// Is told the size of a request's message, and may refuse it.
+/// Receives the size of a request's message, and may refuse the request.
 #[doc(hidden)]
 pub type MessageMeter<'a> = &'a (dyn Fn(usize) -> Result<(), Status> + Sync);
 
