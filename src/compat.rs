@@ -742,23 +742,29 @@ pub mod monitoring_items {
 /// The services that were released with a `NodeHandle`.
 mod services {
     use crate::api::services::access::KeyspaceAccess;
-    use crate::api::services::{auth, kv, lease, maintenance};
-    use quorate_etcd_api::proto::etcdserverpb as pb;
+    use crate::api::services::{auth, cluster, election, keyspaces, kv, lease, lock, maintenance};
+    use quorate_etcd_api::proto::{etcdserverpb as pb, quorate, v3electionpb, v3lockpb};
 
     macro_rules! delegate {
-        ($server:ident::$Trait:ident, $module:ident::$Service:ident $(, $field:ident)*) => {
-            impl pb::$server::Delegate for $module::$Service {
-                fn current(&self) -> Box<dyn pb::$server::$Trait> {
+        ($package:ident::$server:ident::$Trait:ident, $module:ident::$Service:ident $(, $field:ident)*) => {
+            impl $package::$server::Delegate for $module::$Service {
+                fn current(&self) -> Box<dyn $package::$server::$Trait> {
                     let node = KeyspaceAccess::new(&self.node);
                     Box::new($module::$Service { node, $($field: self.$field.clone()),* })
                 }
             }
         };
     }
-    delegate!(auth_server::Auth, auth::AuthService, options);
-    delegate!(kv_server::Kv, kv::KvService);
-    delegate!(lease_server::Lease, lease::LeaseService, options, counters);
-    delegate!(maintenance_server::Maintenance, maintenance::MaintenanceService);
+    delegate!(pb::auth_server::Auth, auth::AuthService, options);
+    delegate!(pb::kv_server::Kv, kv::KvService);
+    delegate!(pb::lease_server::Lease, lease::LeaseService, options, counters);
+    delegate!(pb::maintenance_server::Maintenance, maintenance::MaintenanceService);
+    delegate!(pb::cluster_server::Cluster, cluster::ClusterService, naming);
+    delegate!(quorate::members_server::Members, cluster::ClusterService, naming);
+    delegate!(quorate::keyspaces_server::Keyspaces, keyspaces::KeyspacesService, naming, relay);
+    delegate!(quorate::migration_server::Migration, keyspaces::KeyspacesService, naming, relay);
+    delegate!(v3electionpb::election_server::Election, election::ElectionService);
+    delegate!(v3lockpb::lock_server::Lock, lock::LockService);
 }
 
 impl crate::api::routing::keyspace_selection::Naming {

@@ -54,12 +54,12 @@ struct Services {
     kv: KvService<KeyspaceAccess>,
     watch: WatchService,
     lease: LeaseService<KeyspaceAccess>,
-    cluster: ClusterService,
+    cluster: ClusterService<KeyspaceAccess>,
     maintenance: MaintenanceService<KeyspaceAccess>,
     auth: AuthService<KeyspaceAccess>,
-    lock: LockService,
-    election: ElectionService,
-    keyspaces: KeyspacesService,
+    lock: LockService<KeyspaceAccess>,
+    election: ElectionService<KeyspaceAccess>,
+    keyspaces: KeyspacesService<KeyspaceAccess>,
     storage: StorageService,
     upgrade: UpgradeService,
 }
@@ -89,20 +89,20 @@ impl Front {
         let bytes = node.limits().request_bytes_max + GRPC_OVERHEAD_BYTES;
         let Setup { options, counters, naming, relay, .. } = setup.clone();
         let watch = WatchService::new(node.clone(), options.clone(), bytes, counters.clone());
-        let lease =
-            LeaseService { node: KeyspaceAccess::new(&node), options: options.clone(), counters };
+        let access = KeyspaceAccess::new(&node);
+        let lease = LeaseService { node: access.clone(), options: options.clone(), counters };
         Front(Arc::new(Services {
-            kv: KvService { node: KeyspaceAccess::new(&node) },
+            kv: KvService { node: access.clone() },
             watch,
             lease,
-            cluster: ClusterService { node: node.clone(), naming: naming.clone() },
-            maintenance: MaintenanceService { node: KeyspaceAccess::new(&node) },
-            auth: AuthService { node: KeyspaceAccess::new(&node), options },
-            lock: LockService { node: node.clone() },
-            election: ElectionService { node: node.clone() },
-            keyspaces: KeyspacesService { node: node.clone(), naming, relay },
-            storage: StorageService { node: node.clone() },
-            upgrade: UpgradeService { node: node.clone() },
+            cluster: ClusterService { node: access.clone(), naming: naming.clone() },
+            maintenance: MaintenanceService { node: access.clone() },
+            auth: AuthService { node: access.clone(), options },
+            lock: LockService { node: access.clone() },
+            election: ElectionService { node: access.clone() },
+            keyspaces: KeyspacesService { node: access.clone(), naming, relay },
+            storage: StorageService { node: access.clone() },
+            upgrade: UpgradeService { node: access },
             message_bytes_max: bytes,
             keyspace,
             routes: Mutex::default(),

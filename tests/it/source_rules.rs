@@ -366,24 +366,20 @@ fn nothing_uses_the_paths_of_earlier_releases() {
     assert_none(&found, "These paths exist only for programs written against earlier releases:");
 }
 
-/// `KeyspaceAccess` hides these methods from the services. A helper with a `NodeHandle` still has them.
+/// Every service holds a `KeyspaceAccess`. This keeps a helper from taking the `NodeHandle` out of it.
 #[test]
 fn services_decide_about_a_source_in_one_place() {
-    // Backups and their feed copy this cluster's own state.
-    let exempt = ["/access.rs", "/snapshot/", "/backup_feed.rs"];
+    let bypasses = [".view()", ".hosted_view()", "forward::", "has_source", ".keep_alive("];
+    let writes = [".propose(", ".propose_as(", ".propose_and_forget(", ".renew("];
     let mut found = Vec::new();
     for source in sources(&["src/api/services"]) {
-        if exempt.iter().any(|part| source.path.contains(part)) {
+        if source.path.ends_with("/access.rs") {
             continue;
         }
-        let has_access = source.non_test_lines().any(|(_, code)| code.contains("KeyspaceAccess"));
+        let has_handle = source.non_test_lines().any(|(_, code)| code.contains("&NodeHandle"));
         for (line, code) in source.non_test_lines() {
-            // A keyspace that is being restored has no source.
-            let writes = [".propose(", ".propose_as(", ".propose_and_forget(", ".renew("];
-            let is_write =
-                writes.iter().any(|word| code.contains(word)) && !code.contains("Command::Load");
-            let bypasses = [".view()", ".hosted_view()", "forward::", "has_source", ".keep_alive("];
-            if is_write && !has_access || bypasses.iter().any(|word| has_word(code, word)) {
+            let is_write = writes.iter().any(|word| code.contains(word));
+            if is_write && has_handle || bypasses.iter().any(|word| has_word(code, word)) {
                 found.push(format!("{}:{line}", source.path));
             }
         }

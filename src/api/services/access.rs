@@ -7,7 +7,7 @@ use quorate_kv::Response;
 use quorate_kv::mvcc::KeyspaceView;
 use quorate_kv::types::auth::Caller;
 use quorate_kv::types::command::AlarmKind;
-use quorate_kv::types::{ApiError, Command, LeaseId};
+use quorate_kv::types::{ApiError, Command, GroupId, LeaseId};
 use tonic::Status;
 
 /// A `NodeHandle` whose methods for reading and writing are replaced by those below. A read must say
@@ -62,6 +62,16 @@ impl std::ops::Deref for KeyspaceAccess {
 impl KeyspaceAccess {
     pub fn new(node: &NodeHandle) -> KeyspaceAccess {
         KeyspaceAccess(node.clone())
+    }
+
+    /// Returns the access to another keyspace, unless that is evicted.
+    pub fn of_group(&self, group: GroupId) -> Option<KeyspaceAccess> {
+        self.0.of_group(group).map(KeyspaceAccess)
+    }
+
+    /// Like `of_group`, but loads an evicted keyspace.
+    pub async fn load(&self, group: GroupId) -> Option<KeyspaceAccess> {
+        self.0.load(group).await.map(KeyspaceAccess)
     }
 
     pub async fn view(&self, read: Read) -> Result<KeyspaceView, ApiError> {

@@ -4,6 +4,7 @@
 //! the Raft log. This module parses URLs and builds the responses. Membership has no revision, so
 //! the headers report revision 0.
 
+use super::access::KeyspaceAccess;
 use super::common::header;
 use super::keyspaces::health::Observer;
 use crate::api::errors;
@@ -22,12 +23,12 @@ use std::sync::Arc;
 use tonic::codegen::async_trait;
 use tonic::{Request, Response, Status};
 
-pub struct ClusterService {
-    pub node: NodeHandle,
+pub struct ClusterService<N = NodeHandle> {
+    pub node: N,
     pub naming: Arc<Naming>,
 }
 
-impl ClusterService {
+impl ClusterService<KeyspaceAccess> {
     /// Returns the member list for this keyspace's clients. In a named keyspace, peer URLs are
     /// hidden, and client URLs are rewritten so that a client that switches members stays in the
     /// keyspace.
@@ -87,7 +88,7 @@ impl ClusterService {
 }
 
 #[async_trait]
-impl Cluster for ClusterService {
+impl Cluster for ClusterService<KeyspaceAccess> {
     async fn member_list(
         &self,
         request: Request<pb::MemberListRequest>,
@@ -156,7 +157,7 @@ impl Cluster for ClusterService {
 }
 
 #[async_trait]
-impl Members for ClusterService {
+impl Members for ClusterService<KeyspaceAccess> {
     async fn promote_when_ready(
         &self,
         request: Request<PromoteWhenReadyRequest>,

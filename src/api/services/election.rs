@@ -18,13 +18,13 @@ use std::collections::VecDeque;
 use tonic::codegen::{BoxStream, async_trait};
 use tonic::{Request, Response, Status};
 
-pub struct ElectionService {
-    pub node: NodeHandle,
+pub struct ElectionService<N = NodeHandle> {
+    pub node: N,
 }
 
-impl ElectionService {
+impl ElectionService<KeyspaceAccess> {
     fn recipe<T>(&self, request: &Request<T>) -> Recipe {
-        Recipe { node: KeyspaceAccess::new(&self.node), caller: caller_of(request) }
+        Recipe { node: self.node.clone(), caller: caller_of(request) }
     }
 }
 
@@ -61,7 +61,7 @@ async fn proclaim(
 }
 
 #[async_trait]
-impl Election for ElectionService {
+impl Election for ElectionService<KeyspaceAccess> {
     async fn campaign(
         &self,
         request: Request<pb::CampaignRequest>,

@@ -55,7 +55,7 @@ fn may_be_stale(txn: &TxnRequest) -> bool {
 
 /// Times a range request, and logs it on drop if it was slow, whatever its outcome.
 struct Timed<'a> {
-    node: &'a NodeHandle,
+    node: &'a KeyspaceAccess,
     began: Mono,
     request: RangeRequest,
 }

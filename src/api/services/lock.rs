@@ -15,17 +15,17 @@ use quorate_kv::types::reply::ReplyOp;
 use tonic::codegen::async_trait;
 use tonic::{Request, Response, Status};
 
-pub struct LockService {
-    pub node: NodeHandle,
+pub struct LockService<N = NodeHandle> {
+    pub node: N,
 }
 
 #[async_trait]
-impl Lock for LockService {
+impl Lock for LockService<KeyspaceAccess> {
     async fn lock(
         &self,
         request: Request<pb::LockRequest>,
     ) -> Result<Response<pb::LockResponse>, Status> {
-        let recipe = Recipe { node: KeyspaceAccess::new(&self.node), caller: caller_of(&request) };
+        let recipe = Recipe { node: self.node.clone(), caller: caller_of(&request) };
         let request = request.into_inner();
         let prefix = prefix_range(&request.name);
         let read_owner = RequestOp::Range(first_created(&prefix));
@@ -74,7 +74,7 @@ impl Lock for LockService {
         &self,
         request: Request<pb::UnlockRequest>,
     ) -> Result<Response<pb::UnlockResponse>, Status> {
-        let recipe = Recipe { node: KeyspaceAccess::new(&self.node), caller: caller_of(&request) };
+        let recipe = Recipe { node: self.node.clone(), caller: caller_of(&request) };
         let key = request.into_inner().key;
         if key.is_empty() {
             return Err(super::lock_recipe::unknown(quorate_kv::types::ApiError::EmptyKey));

@@ -1,6 +1,7 @@
 //! The Storage service and its metrics, which report damage and repairs and start the scrubber. The
 //! repair logic is in `quorate_engine::repair`.
 
+use super::access::KeyspaceAccess;
 use super::common::header;
 use crate::member::NodeHandle;
 use crate::telemetry::metrics::{Page, Type};
@@ -12,7 +13,7 @@ use tonic::codegen::async_trait;
 use tonic::{Request, Response, Status};
 
 pub struct StorageService {
-    pub node: NodeHandle,
+    pub node: KeyspaceAccess,
 }
 
 #[async_trait]

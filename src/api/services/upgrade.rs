@@ -1,6 +1,7 @@
 //! The Upgrade service and its metrics, which report the cluster version and each member's release.
 //! The upgrade logic is in `quorate_engine::core::upgrade`.
 
+use super::access::KeyspaceAccess;
 use super::common::header;
 use crate::member::NodeHandle;
 use crate::telemetry::metrics::{Page, Type};
@@ -13,7 +14,7 @@ use tonic::codegen::async_trait;
 use tonic::{Request, Response, Status};
 
 pub struct UpgradeService {
-    pub node: NodeHandle,
+    pub node: KeyspaceAccess,
 }
 
 #[async_trait]

@@ -6,6 +6,7 @@
 
 pub(super) mod large_events;
 
+use super::access::KeyspaceAccess;
 use super::common::header;
 use crate::api::admission::authentication::Credentials;
 use crate::api::admission::require_leader::{LeaderLost, updates_lost};
@@ -40,7 +41,7 @@ use tonic::{Request, Response, Status, Streaming};
 const ENCODED_BYTES_MAX: usize = 256 << 10;
 
 pub struct WatchService {
-    node: NodeHandle,
+    node: KeyspaceAccess,
     options: Arc<AuthOptions>,
     /// Maximum size of one fragment of a response, in bytes.
     fragment_bytes_max: usize,
@@ -56,6 +57,7 @@ impl WatchService {
         fragment_bytes_max: usize,
         counters: Arc<Counters>,
     ) -> WatchService {
+        let node = KeyspaceAccess::new(&node);
         WatchService { node, options, fragment_bytes_max, counters, encodings: Arc::default() }
     }
 }
@@ -89,7 +91,7 @@ impl Watch for WatchService {
 
 /// The state of one watch stream.
 struct Session {
-    node: NodeHandle,
+    node: KeyspaceAccess,
     options: Arc<AuthOptions>,
     credentials: Credentials,
     hub: WatchStream,

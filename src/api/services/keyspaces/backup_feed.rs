@@ -5,11 +5,12 @@
 
 use super::KeyspacesService;
 use crate::api::responses::step_stream::unfold;
+use crate::api::services::access::{KeyspaceAccess, MayLag};
 use crate::api::services::watch::large_events::interrupted;
+use crate::member::WatchStream;
 use crate::member::long_reads::slice_steps;
 use crate::member::stored_events::StoredEvents;
 use crate::member::watches::WatchOutput;
-use crate::member::{NodeHandle, WatchStream};
 use bytes::Bytes;
 use quorate_engine::io::biased_select;
 use quorate_etcd_api::convert::event_to_proto;
@@ -31,7 +32,7 @@ const CLOSED_POLL: Duration = Duration::from_millis(100);
 const BATCH_RECORDS: usize = 1_000;
 const BATCH_BYTES: usize = 1 << 20;
 
-impl KeyspacesService {
+impl KeyspacesService<KeyspaceAccess> {
     /// Returns the group of the keyspace `name`, which may be the default keyspace. A nonzero `id`
     /// must match the keyspace's ID.
     pub(super) async fn identify(&self, name: &str, id: u64) -> Result<GroupId, ApiError> {
@@ -86,7 +87,7 @@ impl KeyspacesService {
         local_replica.read_barrier_in_any_phase().await?;
         // Read the applied index first, so that `view` includes at least that index.
         let applied_index = local_replica.status().applied_index;
-        let view = local_replica.hosted_view()?;
+        let view = local_replica.hosted_view(MayLag)?;
         let mut response = pb::KeyspaceProbeResponse {
             cluster_id,
             revision: view.revision(),
@@ -145,7 +146,7 @@ fn short_digest(digest: Context) -> u64 {
 
 /// Returns a fingerprint of each member's data directory. The fingerprint is a hash of the
 /// directory's random ID (`Member::incarnation`), because the ID itself must stay secret.
-fn member_fingerprints(node: &NodeHandle) -> Vec<u64> {
+fn member_fingerprints(node: &KeyspaceAccess) -> Vec<u64> {
     let incarnations = node.members().into_iter().filter_map(|member| member.incarnation);
     let fingerprints = incarnations.map(|incarnation| {
         let mut digest = Context::new(&SHA256);
@@ -196,7 +197,7 @@ fn add_details(
 /// remove it. A suspended keyspace has no watchers, so its remaining revisions are read from its
 /// MVCC history.
 struct Feed {
-    node: NodeHandle,
+    node: KeyspaceAccess,
     next: i64,
     watch: Option<WatchStream>,
     /// The rest of a large revision, which is sent in fragments.
@@ -280,7 +281,7 @@ impl Feed {
     }
 
     async fn read_history(&mut self) -> Result<WatchResponse, Status> {
-        let (view, mut message) = (self.node.hosted_view()?, WatchResponse::default());
+        let (view, mut message) = (self.node.hosted_view(MayLag)?, WatchResponse::default());
         if view.revision() < self.next {
             drop(view);
             return biased_select! {
@@ -302,7 +303,7 @@ impl Feed {
                 self.next = feed.next;
                 if let FeedEnd::LargeRevision(_) = end {
                     let large = LargeRevision::new(self.request(), self.next, &view);
-                    self.large = Some(StoredEvents::new(self.node.clone(), large, view));
+                    self.large = Some(StoredEvents::new((*self.node).clone(), large, view));
                 }
             }
             Err(ReadError::Api(ApiError::Compacted)) => {

@@ -2,8 +2,8 @@
 
 use super::KeyspacesService;
 use crate::api::routing::forwarding::RelayChannel;
+use crate::api::services::access::KeyspaceAccess;
 use crate::api::services::common::{header, unexpected};
-use crate::member::NodeHandle;
 use crate::migration::{self, operator, report};
 use quorate_etcd_api::convert;
 use quorate_etcd_api::proto::etcdserverpb::AlarmResponse;
@@ -24,13 +24,13 @@ const HOPS_MAX: usize = 2;
 /// Where a request is served.
 #[allow(clippy::large_enum_variant, reason = "it lives only for one operator request")]
 enum Place<M> {
-    Here(NodeHandle),
+    Here(KeyspaceAccess),
     There(MigrationClient<RelayChannel>, Request<M>),
 }
 
 type Answer = Result<Response<pb::MigrationStatus>, Status>;
 
-impl KeyspacesService {
+impl KeyspacesService<KeyspaceAccess> {
     async fn group_of(&self, name: &str) -> Result<GroupId, ApiError> {
         self.identify(if name.is_empty() { DEFAULT_KEYSPACE } else { name }, 0).await
     }
@@ -87,7 +87,7 @@ macro_rules! leader {
 }
 
 #[async_trait]
-impl Migration for KeyspacesService {
+impl Migration for KeyspacesService<KeyspaceAccess> {
     async fn check(
         &self,
         request: Request<pb::MigrationStartRequest>,

@@ -10,6 +10,7 @@ mod status;
 use super::snapshot;
 use crate::api::relay_channels::Relay;
 use crate::api::routing::keyspace_selection::Naming;
+use crate::api::services::access::KeyspaceAccess;
 use crate::member::GroupStats;
 use crate::member::NodeHandle;
 use health::Observer;
@@ -33,13 +34,13 @@ use tonic::{Request, Response, Status};
 const FIRST_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-pub struct KeyspacesService {
-    pub node: NodeHandle,
+pub struct KeyspacesService<N = NodeHandle> {
+    pub node: N,
     pub naming: Arc<Naming>,
     pub relay: Arc<Relay>,
 }
 
-impl KeyspacesService {
+impl KeyspacesService<KeyspaceAccess> {
     /// Looks up a named keyspace after a read barrier.
     async fn find(&self, name: &str) -> Result<GroupId, ApiError> {
         self.node.read_barrier().await?;
@@ -48,8 +49,12 @@ impl KeyspacesService {
     }
 
     /// Returns a handle to the local replica of `group`, loading the replica if it was evicted.
-    async fn local_replica(&self, group: GroupId) -> Result<NodeHandle, ApiError> {
-        self.node.load(group).await.filter(NodeHandle::has_state).ok_or(ApiError::KeyspaceElsewhere)
+    async fn local_replica(&self, group: GroupId) -> Result<KeyspaceAccess, ApiError> {
+        self.node
+            .load(group)
+            .await
+            .filter(|replica| replica.has_state())
+            .ok_or(ApiError::KeyspaceElsewhere)
     }
 
     fn phase(&self, group: GroupId) -> Phase {
@@ -129,7 +134,7 @@ impl KeyspacesService {
 }
 
 #[async_trait]
-impl Keyspaces for KeyspacesService {
+impl Keyspaces for KeyspacesService<KeyspaceAccess> {
     async fn create(
         &self,
         request: Request<pb::KeyspaceCreateRequest>,

@@ -4,6 +4,7 @@
 use super::KeyspacesService;
 use crate::api::connection::server::ConnectionInfo;
 use crate::api::routing::forwarding;
+use crate::api::services::access::KeyspaceAccess;
 use quorate_engine::types::placement::{Members, PlaceCommand, Placement};
 use quorate_etcd_api::proto::quorate as pb;
 use quorate_etcd_api::proto::quorate::keyspaces_client::KeyspacesClient;
@@ -13,7 +14,7 @@ use quorate_kv::types::{ApiError, ClusterCommand, GroupId, Member, NodeId};
 use tonic::Request;
 use tonic::metadata::MetadataMap;
 
-impl KeyspacesService {
+impl KeyspacesService<KeyspaceAccess> {
     pub(super) async fn place(&self, command: PlaceCommand) -> Result<ClusterReply, ApiError> {
         self.node.propose_cluster(ClusterCommand::Place(command)).await
     }

@@ -7,6 +7,7 @@
 use super::KeyspacesService;
 use super::health::Observer;
 use crate::api::routing::forwarding;
+use crate::api::services::access::KeyspaceAccess;
 use quorate_engine::io::biased_select;
 use quorate_engine::types::placement::Members;
 use quorate_etcd_api::proto::quorate as pb;
@@ -23,7 +24,7 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for the statistics of keyspaces that are on other members.
 const HOST_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl KeyspacesService {
+impl KeyspacesService<KeyspaceAccess> {
     pub(super) async fn report_status(
         &self,
         request: &Request<pb::KeyspaceStatusRequest>,

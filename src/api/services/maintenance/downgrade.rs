@@ -6,8 +6,8 @@
 //! etcd's API and reads its own file format. The job is only recorded and reported by Status until
 //! it is cancelled. No member changes its behaviour.
 
+use crate::api::services::access::KeyspaceAccess;
 use crate::api::services::common::header;
-use crate::member::NodeHandle;
 use quorate_etcd_api::proto::etcdserverpb as pb;
 use quorate_etcd_api::proto::etcdserverpb::downgrade_request::DowngradeAction;
 use quorate_kv::types::etcd_version::CLUSTER_VERSION;
@@ -15,13 +15,13 @@ use quorate_kv::types::{ApiError, ClusterCommand};
 use tonic::Status;
 
 /// Returns the downgrade job for the Status response.
-pub fn info(node: &NodeHandle) -> pb::DowngradeInfo {
+pub fn info(node: &KeyspaceAccess) -> pb::DowngradeInfo {
     let target = node.downgrade_target();
     pb::DowngradeInfo { enabled: target.is_some(), target_version: target.unwrap_or_default() }
 }
 
 pub async fn handle(
-    node: &NodeHandle,
+    node: &KeyspaceAccess,
     request: &pb::DowngradeRequest,
 ) -> Result<pb::DowngradeResponse, Status> {
     match DowngradeAction::try_from(request.action) {
@@ -48,7 +48,7 @@ pub async fn handle(
 }
 
 /// Checks that a downgrade to `version` may start now, and returns the target as `X.Y.0`.
-async fn validate(node: &NodeHandle, version: &str) -> Result<String, ApiError> {
+async fn validate(node: &KeyspaceAccess, version: &str) -> Result<String, ApiError> {
     let (major, minor) = target_of(version).ok_or(ApiError::DowngradeFormat)?;
     node.read_barrier().await?;
     let now = major_minor(CLUSTER_VERSION).expect("our own version");
@@ -61,7 +61,7 @@ async fn validate(node: &NodeHandle, version: &str) -> Result<String, ApiError> 
     Ok(format!("{major}.{minor}.0"))
 }
 
-async fn cancel(node: &NodeHandle) -> Result<(), ApiError> {
+async fn cancel(node: &KeyspaceAccess) -> Result<(), ApiError> {
     node.read_barrier().await?;
     match node.downgrade_target() {
         Some(_) => set(node, String::new()).await,
@@ -69,7 +69,7 @@ async fn cancel(node: &NodeHandle) -> Result<(), ApiError> {
     }
 }
 
-async fn set(node: &NodeHandle, target: String) -> Result<(), ApiError> {
+async fn set(node: &KeyspaceAccess, target: String) -> Result<(), ApiError> {
     node.propose_cluster(ClusterCommand::SetDowngrade { target }).await.map(drop)
 }
 

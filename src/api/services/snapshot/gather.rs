@@ -17,7 +17,7 @@
 use super::remote::Fetcher;
 use super::with_timeout;
 use crate::api::errors;
-use crate::member::NodeHandle;
+use crate::api::services::access::{KeyspaceAccess, MayLag};
 use quorate_backup::snapshot::{Contents, Image};
 use quorate_engine::cluster::catalogue::CatalogueEntry;
 use quorate_engine::io::{File, Mono};
@@ -51,7 +51,7 @@ enum Source {
 }
 
 struct Gathering<'a> {
-    node: &'a NodeHandle,
+    node: &'a KeyspaceAccess,
     fetcher: Fetcher,
     /// Whether a read barrier has confirmed that the default keyspace has a quorum.
     is_confirmed: bool,
@@ -61,7 +61,7 @@ struct Gathering<'a> {
 
 /// Collects all keyspaces into a snapshot image, each from the best available source. `node` is the
 /// default keyspace's handle.
-pub async fn gather(node: &NodeHandle, fetcher: Fetcher) -> Result<Image, Status> {
+pub async fn gather(node: &KeyspaceAccess, fetcher: Fetcher) -> Result<Image, Status> {
     let unix_ms = node.wall_ms();
     let mut gathering = Gathering { node, fetcher, is_confirmed: true, failing: BTreeMap::new() };
     gathering.is_confirmed = gathering.confirm_default().await;
@@ -187,7 +187,7 @@ impl Gathering<'_> {
         if listed.keyspace.phase == Phase::Loading || self.node.host_of(group).is_some() {
             return None;
         }
-        let replica = self.node.load(group).await.filter(NodeHandle::has_state)?;
+        let replica = self.node.load(group).await.filter(|replica| replica.has_state())?;
         let has_majority = self.reaches_majority(group);
         if !has_majority && !self.is_confirmed {
             return Some(Err("no quorum".into()));
@@ -271,8 +271,8 @@ impl Gathering<'_> {
     }
 }
 
-fn complete_view(replica: &NodeHandle, listed: &CatalogueEntry) -> Option<KeyspaceView> {
-    replica.hosted_view().ok().filter(|view| view.is_fully_restored(listed.load.is_some()))
+fn complete_view(replica: &KeyspaceAccess, listed: &CatalogueEntry) -> Option<KeyspaceView> {
+    replica.hosted_view(MayLag).ok().filter(|view| view.is_fully_restored(listed.load.is_some()))
 }
 
 /// Runs the futures concurrently, polling them in order.

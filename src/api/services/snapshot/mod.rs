@@ -12,6 +12,7 @@ mod spool;
 
 use crate::api::relay_channels::Relay;
 use crate::api::responses::chunk_stream::{NextChunk, chunk_stream};
+use crate::api::services::access::KeyspaceAccess;
 use crate::member::NodeHandle;
 use crate::member::long_reads::{ReadPermit, ResponseTimeouts, SlicedWork, slice_steps};
 use quorate_backup::snapshot::{
@@ -65,7 +66,7 @@ fn start_next_chunk(node: &NodeHandle, writer: SnapshotWriter) -> SlicedWork<Wri
 
 /// Returns the future's result, or `None` if it takes longer than `limit`.
 async fn with_timeout<T>(
-    node: &NodeHandle,
+    node: &KeyspaceAccess,
     limit: Duration,
     future: impl Future<Output = T>,
 ) -> Option<T> {
@@ -79,8 +80,8 @@ async fn with_timeout<T>(
 /// `node` is the handle of the keyspace that the client is connected to. The snapshot counts
 /// against `node`'s limit on concurrent long reads. `is_behind` marks it as unconfirmed.
 pub async fn stream(
-    node: &NodeHandle,
-    of: &NodeHandle,
+    node: &KeyspaceAccess,
+    of: &KeyspaceAccess,
     is_behind: bool,
 ) -> Result<Response<BoxStream<pb::SnapshotResponse>>, Status> {
     let permit = node.acquire_read_permit().await?;
@@ -100,7 +101,7 @@ pub async fn stream(
 /// Streams a snapshot of every keyspace. `user` must already have been verified as an
 /// administrator.
 pub async fn of_cluster(
-    node: &NodeHandle,
+    node: &KeyspaceAccess,
     relay: Arc<Relay>,
     user: Option<String>,
 ) -> Result<Response<BoxStream<pb::SnapshotResponse>>, Status> {
@@ -131,7 +132,7 @@ fn complete(contents: Contents) -> Result<Contents, ApiError> {
 }
 
 fn send(
-    node: &NodeHandle,
+    node: &KeyspaceAccess,
     image: Image,
     permit: ReadPermit,
 ) -> Response<BoxStream<pb::SnapshotResponse>> {

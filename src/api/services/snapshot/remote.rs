@@ -14,7 +14,7 @@ use crate::api::admission::authentication::CertificateName;
 use crate::api::connection::server::ConnectionInfo;
 use crate::api::relay_channels::Relay;
 use crate::api::routing::forwarding;
-use crate::member::NodeHandle;
+use crate::api::services::access::{KeyspaceAccess, MayLag};
 use quorate_backup::snapshot::SnapshotHasher;
 use quorate_engine::io::File;
 use quorate_etcd_api::proto::etcdserverpb::SnapshotResponse;
@@ -34,7 +34,7 @@ const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Fetches the exports for one snapshot, one at a time.
 pub struct Fetcher {
-    node: NodeHandle,
+    node: KeyspaceAccess,
     relay: Arc<Relay>,
     /// The authenticated user, or `None` while auth is disabled.
     user: Option<String>,
@@ -42,8 +42,8 @@ pub struct Fetcher {
 }
 
 impl Fetcher {
-    pub fn new(node: &NodeHandle, relay: Arc<Relay>, user: Option<String>) -> Fetcher {
-        let view = node.view();
+    pub fn new(node: &KeyspaceAccess, relay: Arc<Relay>, user: Option<String>) -> Fetcher {
+        let view = node.local_view(MayLag);
         let dir = view.store_path().parent().expect("the store is in a directory");
         let spool = Arc::new(Mutex::new(Spool::new(node.disk(), dir)));
         Fetcher { node: node.clone(), relay, user, spool }
