@@ -8,7 +8,8 @@ use crate::migration::copy;
 use crate::migration::spool::Spool;
 use quorate_etcd_api::convert::event_to_proto;
 use quorate_etcd_api::follower::Stop;
-use quorate_etcd_api::follower::revisions::{self, Destination as _, WATCH_IDLE_TIMEOUT};
+use quorate_etcd_api::follower::continuity::{Comparison, compare, digest};
+use quorate_etcd_api::follower::revisions::{self, Destination as _};
 use quorate_etcd_api::follower::source::{Known, Protocol, Watch, canonical};
 use quorate_etcd_api::proto::mvccpb::Event;
 use quorate_kv::mvcc::{FeedEnd, FeedLimits};
@@ -73,21 +74,16 @@ impl Driver<'_> {
         }
         let Some(last) = last else { return Ok((self.source().watch(revision + 1).await?, None)) };
         let mut watch = self.source().watch(revision).await?;
-        let first = self.source().client.with_timeout(WATCH_IDLE_TIMEOUT, watch.next()).await?;
-        let mut revisions = first.ok_or(Stop::Compacted)?;
-        match revisions.remove(0) {
-            (first, _) if first != revision => return Err(Stop::Compacted),
-            (_, events) if events == last => {}
-            // A compaction that has just reached this revision may have removed its deletions.
-            _ if self.source().is_compact_revision(revision).await? => return Err(Stop::Compacted),
-            _ => {
+        match compare(self.source(), &mut watch, revision..=revision, digest(&last)).await? {
+            Comparison::Same(newer) => revisions::record(self, newer).await?,
+            Comparison::Compacted => return Err(Stop::Compacted),
+            Comparison::Differs => {
                 probe("migration/last-revision-differs");
                 return Err(Stop::Diverged(format!(
                     "the source has been restored or replaced: it has other writes at revision {revision}"
                 )));
             }
         }
-        revisions::record(self, revisions).await?;
         Ok((watch, None))
     }
 

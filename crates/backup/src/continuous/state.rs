@@ -1,14 +1,13 @@
 //! Applies records to a `State`. The backup process and all readers share this code.
 
 use super::format::{Change, DEFAULT, Entry, KeyspaceState, Record, Settings, State};
-use prost::Message as _;
+use quorate_etcd_api::follower::continuity;
 use quorate_etcd_api::follower::source::{is_delete, witness};
 use quorate_etcd_api::proto::mvccpb::Event;
 use quorate_etcd_api::proto::quorate::{self as pb, KeyspacePhase};
 use quorate_kv::types::keyspace::Limits;
 use quorate_kv::types::load::Version;
 use quorate_kv::types::{KeyspaceInfo, LeaseId, Phase, Revision};
-use ring::digest::{Context, SHA256};
 use std::ops::RangeInclusive;
 
 impl State {
@@ -109,11 +108,7 @@ impl KeyspaceState {
 
 impl Change {
     pub fn digest(&self) -> u64 {
-        let mut digest = Context::new(&SHA256);
-        for event in &self.events {
-            digest.update(&event.encode_length_delimited_to_vec());
-        }
-        u64::from_be_bytes(*digest.finish().as_ref().first_chunk().expect("32 bytes"))
+        continuity::digest(&self.events)
     }
 
     /// Converts the events to key versions. Returns `None` if the revision or any of its events is

@@ -7,6 +7,7 @@
 //! This module spawns no tasks and needs no particular runtime.
 
 pub mod connection;
+pub mod continuity;
 pub mod link;
 pub mod revisions;
 pub mod snapshot;

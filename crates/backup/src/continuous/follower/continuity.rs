@@ -2,10 +2,10 @@
 //! a stored HashKV result that the next connection uses for this check.
 
 use super::{DETAILS_INTERVAL, Follower, PROBE_INTERVAL};
-use crate::continuous::format::{Anchor, Change, DEFAULT, KeyspaceState};
-use quorate_engine::io::yield_now;
+use crate::continuous::format::{Anchor, DEFAULT, KeyspaceState};
 use quorate_etcd_api::follower::Stop;
-use quorate_etcd_api::follower::revisions::{self, WATCH_IDLE_TIMEOUT};
+use quorate_etcd_api::follower::continuity::{Comparison, compare};
+use quorate_etcd_api::follower::revisions;
 use quorate_etcd_api::follower::source::{Probe, Protocol, Watch};
 use quorate_raft::buggify;
 use quorate_raft::probes;
@@ -76,40 +76,25 @@ impl Follower<'_> {
             }
             None => return Ok(None),
         }
-        let (mut revision, mut digest, mut newer) = (anchor.revision, anchor.digest, Vec::new());
-        while revision < stored.revision {
-            let Some(batch) =
-                self.source.client.with_timeout(WATCH_IDLE_TIMEOUT, watch.next()).await?
-            else {
-                probes::probe("backup/comparison-compacted");
-                return Ok(None);
-            };
-            for (next, events) in batch {
-                if revision == stored.revision {
-                    newer.push((next, events));
-                } else if next == revision + 1 {
-                    digest = digest.wrapping_add(Change { events, ..Change::default() }.digest());
-                    revision = next;
-                } else {
-                    probes::probe("backup/comparison-skips-revision");
-                    return Ok(None);
-                }
+        let since_anchor = anchor.revision + 1..=stored.revision;
+        let digest = stored.digest.wrapping_sub(anchor.digest);
+        let newer = match compare(&self.source, &mut watch, since_anchor, digest).await? {
+            Comparison::Same(newer) => newer,
+            Comparison::Compacted => return Ok(None),
+            Comparison::Differs => {
+                probes::probe("backup/writes-differ");
+                return Err(self.diverged(
+                    "the cluster and the backup have different writes at the same revisions",
+                    stored,
+                ));
             }
-            yield_now().await;
-        }
-        if digest != stored.digest {
-            probes::probe("backup/writes-differ");
-            return Err(self.diverged(
-                "the cluster and the backup have different writes at the same revisions",
-                stored,
-            ));
-        }
+        };
         probes::probe("backup/chain-resumed");
         self.liveness(|liveness| liveness.is_unmatched = false);
         self.update(|progress| {
             progress.chain = base.chain;
-            progress.position.revision = revision;
-            progress.digest = digest;
+            progress.position.revision = stored.revision;
+            progress.digest = stored.digest;
             progress.base = Some(base);
             progress.anchor = Some(anchor);
             progress.compact_revision = anchor.compact_revision;

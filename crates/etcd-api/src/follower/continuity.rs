@@ -1,0 +1,64 @@
+//! Checks that a source still has the revisions that a follower has stored, before it reads on.
+
+use super::Stop;
+use super::revisions::WATCH_IDLE_TIMEOUT;
+use super::source::{Source, Watch};
+use crate::proto::mvccpb::Event;
+use prost::Message;
+use quorate_engine::io::yield_now;
+use quorate_raft::probes::probe;
+use ring::digest::{Context, SHA256};
+use std::ops::RangeInclusive;
+
+pub enum Comparison {
+    /// With the later revisions that the watch has already delivered.
+    Same(Vec<(i64, Vec<Event>)>),
+    Differs,
+    Compacted,
+}
+
+/// Returns the digest of one revision. Continuous backups store it, so it must not change.
+pub fn digest(events: &[Event]) -> u64 {
+    let mut digest = Context::new(&SHA256);
+    for event in events {
+        digest.update(&event.encode_length_delimited_to_vec());
+    }
+    u64::from_be_bytes(*digest.finish().as_ref().first_chunk().expect("32 bytes"))
+}
+
+/// Reads the `stored` revisions from a watch that begins with them. `expected` is the wrapping sum of
+/// their digests.
+pub async fn compare(
+    source: &Source,
+    watch: &mut Watch,
+    mut stored: RangeInclusive<i64>,
+    expected: u64,
+) -> Result<Comparison, Stop> {
+    let first = *stored.start();
+    let mut found = 0_u64;
+    let mut newer = Vec::new();
+    while !stored.is_empty() {
+        let Some(batch) = source.client.with_timeout(WATCH_IDLE_TIMEOUT, watch.next()).await?
+        else {
+            probe("backup/comparison-compacted");
+            return Ok(Comparison::Compacted);
+        };
+        for (revision, events) in batch {
+            match stored.next() {
+                Some(next) if next == revision => found = found.wrapping_add(digest(&events)),
+                Some(_) => {
+                    probe("backup/comparison-skips-revision");
+                    return Ok(Comparison::Compacted);
+                }
+                None => newer.push((revision, events)),
+            }
+        }
+        yield_now().await;
+    }
+    if found == expected {
+        return Ok(Comparison::Same(newer));
+    }
+    // A compaction that has just reached the first revision may have removed its deletions.
+    let is_compacted = source.is_compact_revision(first).await?;
+    Ok(if is_compacted { Comparison::Compacted } else { Comparison::Differs })
+}
