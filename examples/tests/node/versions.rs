@@ -82,6 +82,26 @@ async fn a_new_cluster_starts_at_the_newest_version_even_after_a_restart() {
     stop_all([node]).await;
 }
 
+/// A member cannot tell a peer that is down from one that has activated a version without it.
+#[tokio::test]
+async fn a_command_waits_until_its_member_knows_the_active_version() {
+    let (dir, urls) = (TempDir::new("unknown-version"), [(); 2].map(|()| free_url()));
+    let configs = dir.configs(&urls);
+    let old = start_all_of::<Old>(&configs).await;
+    settle(async || old[0].create_placed_group("solo", 1).await).await.unwrap();
+    let hosts = settle(async || old[0].hosts("solo").await).await.unwrap();
+    stop_all(old).await;
+    let mut new = start_all_of::<New>(&configs).await;
+    new.sort_by_key(|node| node.id() != hosts[0].id);
+    let solo = settle(async || new[0].group("solo").await).await.unwrap();
+    let push = async || solo.propose(v2::Command::Push("a".into())).await;
+    settle(push).await.unwrap();
+
+    stop_all(new.pop()).await;
+    push().await.unwrap_err();
+    stop_all(new).await;
+}
+
 /// A release that has dropped the code for version 1.
 #[derive(Default)]
 struct Newest;

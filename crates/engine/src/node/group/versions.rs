@@ -97,7 +97,9 @@ impl<M: StateMachine> Group<M> {
     pub(crate) async fn prepare(&self, needs: Needs) -> Result<(), RequestError> {
         self.settle_new_cluster().await?;
         let (active, _) = if M::VERSION > 1 { self.root_version() } else { (1, false) };
-        if needs.version > active {
+        // Only the default group's own log orders a command after an activation.
+        let may_be_outdated = M::VERSION > active && self.id() != GroupId::ROOT;
+        if needs.version > active || may_be_outdated {
             // Another member may have activated the version a moment ago.
             self.root().barrier().await?;
         }
