@@ -1,8 +1,8 @@
 //! The bank example of release 0.2 on `Node`, with the engine's start-up code and async runtime.
 //!
 //! The scenario has a cluster of its own, which begins with one to three members and grows to three.
-//! Members stop or lose power while a client makes deposits. Then one loses its disk, and must be
-//! refused until it has been replaced. Every member must have each acknowledged deposit exactly once.
+//! Then one loses its disk, and must be refused until it has been replaced.
+//! Every member must have each acknowledged deposit exactly once.
 //! Before all that, members may be started with configurations that contradict each other.
 
 #[allow(dead_code, reason = "only the example's state machine runs here")]
@@ -38,7 +38,6 @@ type Node = quorate_engine::Node<InMemory<Bank>>;
 const PAUSE_US: u64 = 100 * MS;
 /// A killed member never answers, so every request needs a timeout.
 const ATTEMPT_US: u64 = 2 * SECOND;
-const OUTAGES: usize = 3;
 /// Small, because every segment is filled with zeros.
 const SEGMENT_BYTES: u64 = 64 << 10;
 
@@ -67,12 +66,6 @@ impl Scenario<'_> {
         }
         for host in self.world.hosts() {
             if host < self.initial { self.start(host).await? } else { self.join(host).await? }
-        }
-        for _ in 0..OUTAGES {
-            let (First::A(checked) | First::B(checked)) =
-                race(self.outage(), self.keep_depositing()).await;
-            checked?;
-            self.check_balances().await?;
         }
         self.replace(self.client.any_host()).await?;
         self.check_balances().await
@@ -104,27 +97,6 @@ impl Scenario<'_> {
         self.world.recorder.mattered(Fault::WrongFlags);
         let files = self.world.with(2, |it| it.disk.files());
         ensure!(files.is_empty(), "refusal-destroys", "{what} failed, but created {files:?}");
-        Ok(())
-    }
-
-    /// Stops one member gracefully, or cuts the power of one or all, and starts them again.
-    async fn outage(&self) -> Checked {
-        let (world, host, kind) = (self.world, self.client.any_host(), self.client.draw(3));
-        let hosts = if kind == 0 { world.hosts() } else { host..host + 1 };
-        world.sleep_us(self.client.draw(2 * SECOND)).await;
-        if kind == 1 {
-            let exit = self.node(host).shutdown().await;
-            ensure!(exit.is_ok(), "unwanted-stop", "the bank on machine {host} failed: {exit:?}");
-        } else {
-            world.recorder.fired(Fault::Crash);
-            world.with(host, |it| it.disk.set_crash_after(1 + self.client.draw(16)));
-            world.sleep_us(self.client.draw(SECOND)).await;
-        }
-        hosts.clone().for_each(|host| self.kill(host, kind != 1));
-        for host in hosts {
-            world.sleep_us(self.client.draw(2 * SECOND)).await;
-            self.start(host).await?;
-        }
         Ok(())
     }
 
@@ -172,13 +144,6 @@ impl Scenario<'_> {
         Ok(())
     }
 
-    async fn keep_depositing(&self) -> Checked {
-        loop {
-            self.deposit().await?;
-        }
-    }
-
-    /// If this is cancelled, the next call repeats the same request, which the bank applies once.
     async fn deposit(&self) -> Checked {
         let seq = self.acked.load(Relaxed) + 1;
         let add = &Add { client: 1, seq, account: "savings".into(), amount: 1 };

@@ -149,6 +149,12 @@ enum End {
 /// Runs one server process from start to exit. This is the simulator's version of `server::serve`
 /// in the CLI crate.
 async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) -> End {
+    if let Some(world) = world.upgrade()
+        && let Some(program) = world.program.get()
+    {
+        world.recorder.check(program.clone().run(world.clone(), host, io).await);
+        return End::Member(ExitReason::Asked);
+    }
     let Some((config, plan)) = world.upgrade().map(|w| {
         let mut extra = w.with(host, |machine| machine.flags.clone());
         if let Some(mut rng) = w.plan.setting_of(number, "scrub") {

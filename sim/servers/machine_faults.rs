@@ -35,7 +35,7 @@ pub struct Target {
 /// until its real member runs again, so that no second fault of this kind hits it meanwhile.
 pub fn inject(world: &Arc<World>, fault: Fault, target: Target) {
     let host = target.host;
-    if world.node(host).is_none() || world.with(host, |machine| machine.busy) {
+    if world.member_process(host).is_none() || world.with(host, |machine| machine.busy) {
         return;
     }
     let impostor = matches!(fault, Fault::Wipe | Fault::ForeignPeer | Fault::OtherClusterDir);
@@ -131,8 +131,11 @@ async fn stop(world: &Arc<World>, target: Target) {
         machine.stopping = true;
         machine.process.as_ref().and_then(|p| p.running.clone())
     });
-    let Some(running) = running else { return };
-    running.stop();
+    match running {
+        Some(running) => running.stop(),
+        None if world.program.get().is_none() => return,
+        None => {}
+    }
     if !wait_for_exit(world, host).await {
         world.violated(
             rule!("stop-hangs"),

@@ -14,6 +14,7 @@
 //! second cluster, backs it up, wipes all its disks, and restores it. `migration` runs a source and
 //! one or two clusters that follow it.
 
+mod application;
 mod auth;
 mod checker;
 mod clients;
@@ -59,13 +60,15 @@ pub use plan::{plan, space};
 
 use crate::checkers::invariants::is_corrupted;
 use crate::isolation::lock;
-use crate::plan::{MS, SECOND};
+use crate::plan::{MS, Plan, SECOND};
 use log_capture::{Log, LogCounts};
 use quorate_dst::broken;
 use quorate_dst::faults::Fault;
 use quorate_dst::job::{Job, Outcome};
+use quorate_dst::kit::raft::Checked;
 use run_state::Recorder;
 use select::{First, race};
+use std::pin::Pin;
 use std::sync::Arc;
 use timer_wheel::Wheel;
 use watch::Watcher;
@@ -74,6 +77,18 @@ use world::World;
 const WATCHERS: usize = 3;
 /// Virtual time after which a seed is considered hung.
 const RUN_US_MAX: u64 = 600 * SECOND;
+
+type MakePlan = fn(&Plan) -> Plan;
+type Run = fn(&Arc<World>) -> Pin<Box<dyn Future<Output = Checked> + '_>>;
+
+/// The parts that have one cluster of their own.
+const SINGLE_CLUSTERS: [(Part, MakePlan, Run); 5] = [
+    (Part::Operator, operator::plan_with_faults, |world| Box::pin(operator::run(world.clone()))),
+    (Part::LostDisk, lost_disk::plan, |world| Box::pin(lost_disk::run(world))),
+    (Part::Embedded, lost_disk::plan, |world| Box::pin(embedded::run(world))),
+    (Part::Copies, copies::plan, |world| Box::pin(copies::run(world))),
+    (Part::Application, application::plan, |world| Box::pin(application::run(world))),
+];
 
 /// Runs the checker self-tests for the invariants that are specific to this tier.
 pub fn self_check() {
@@ -114,36 +129,13 @@ pub async fn run_seed(job: Job) -> Outcome {
         world.kill(host, false);
     }
     let mut worlds = vec![Arc::downgrade(&world)];
-    if runs(&world.plan, Part::Operator) && !recorder.is_broken() {
-        let world = World::new(
-            operator::plan_with_faults(&world.plan),
-            recorder.clone(),
-            world.log_counts.clone(),
-        );
-        worlds.push(Arc::downgrade(&world));
-        recorder.check(operator::run(world.clone()).await);
-        world.hosts().for_each(|host| world.kill(host, false));
-    }
-    if runs(&world.plan, Part::LostDisk) && !recorder.is_broken() {
-        let world =
-            World::new(lost_disk::plan(&world.plan), recorder.clone(), world.log_counts.clone());
-        worlds.push(Arc::downgrade(&world));
-        recorder.check(lost_disk::run(&world).await);
-        world.hosts().for_each(|host| world.kill(host, false));
-    }
-    if runs(&world.plan, Part::Embedded) && !recorder.is_broken() {
-        let world =
-            World::new(lost_disk::plan(&world.plan), recorder.clone(), world.log_counts.clone());
-        worlds.push(Arc::downgrade(&world));
-        recorder.check(embedded::run(&world).await);
-        world.hosts().for_each(|host| world.kill(host, false));
-    }
-    if runs(&world.plan, Part::Copies) && !recorder.is_broken() {
-        let world =
-            World::new(copies::plan(&world.plan), recorder.clone(), world.log_counts.clone());
-        worlds.push(Arc::downgrade(&world));
-        recorder.check(copies::run(&world).await);
-        world.hosts().for_each(|host| world.kill(host, false));
+    for (part, plan, run) in SINGLE_CLUSTERS {
+        if runs(&world.plan, part) && !recorder.is_broken() {
+            let world = World::new(plan(&world.plan), recorder.clone(), world.log_counts.clone());
+            worlds.push(Arc::downgrade(&world));
+            recorder.check(run(&world).await);
+            world.hosts().for_each(|host| world.kill(host, false));
+        }
     }
     if runs(&world.plan, Part::Migration) && !recorder.is_broken() {
         let new = |side| {

@@ -137,7 +137,7 @@ pub fn carry_out(world: &Arc<World>, act: Act, number: u64) {
             world.fabric.hold(from, to, world.round_trips_us(draw))
         }
         Act::HoldWorker { member, draw } => {
-            if let Some((_, process)) = world.front(member) {
+            if let Some(process) = world.member_process(member) {
                 process.hold_a_task(draw % 12, world.round_trips_us(draw));
             }
         }

@@ -161,18 +161,20 @@ pub enum Part {
     Embedded,
     Migration,
     Copies,
+    Application,
 }
 
 const ONLY: &str = "only";
 
 pub fn runs(plan: &Plan, part: Part) -> bool {
     match (variation::value(&plan.name, ONLY), part) {
-        (Some(only), _) if only <= Part::Copies as u64 => only == part as u64,
+        (Some(only), _) if only <= Part::Application as u64 => only == part as u64,
         (_, Part::Main) => true,
         (_, Part::Operator) => plan.on(Fault::Operator),
         (_, Part::LostDisk) => plan.on(Fault::Wipe),
         (_, Part::Migration) => plan.on(Fault::Migration),
         (_, Part::Copies) => plan.on(Fault::Copies),
+        (_, Part::Application) => plan.on(Fault::Stop) && plan.on(Fault::CreateGroup),
         (_, Part::Embedded) => plan.on(Fault::Wipe) && plan.on(Fault::Crash),
     }
 }
@@ -180,8 +182,23 @@ pub fn runs(plan: &Plan, part: Part) -> bool {
 pub fn space() -> Space {
     use Part::*;
     let parts = [
-        Main, Operator, Migration, LostDisk, Main, Migration, Operator, Embedded, Main, Migration,
-        Operator, Migration, Copies,
+        Main,
+        Operator,
+        Migration,
+        Application,
+        LostDisk,
+        Main,
+        Migration,
+        Operator,
+        Application,
+        Embedded,
+        Main,
+        Migration,
+        Application,
+        Operator,
+        Migration,
+        Main,
+        Copies,
     ];
     // The others would change the run before the branch.
     let can_aim = |it: &Fault| is_act(*it) && !DAMAGES.contains(it) && *it != Fault::RemoveMember;

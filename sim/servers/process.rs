@@ -132,9 +132,14 @@ impl SimProcess {
 /// Spawns tasks in one simulated process.
 pub struct SimTasks {
     pub sim_process: Arc<SimProcess>,
+    pub apply_threads: usize,
 }
 
 impl Tasks for SimTasks {
+    fn threads(&self) -> tasks::Threads {
+        tasks::Threads { apply: self.apply_threads }
+    }
+
     fn spawn(&self, name: &'static str, kind: TaskKind, task: BoxFuture<()>) -> TaskHandle {
         let (task, handle) = tasks::supervise(detect_busy_loop(name, &self.sim_process, task));
         match kind {

@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex};
 /// Builds the simulated `Io` for one process.
 pub fn io(sim_process: &Arc<SimProcess>, disk: &MemDisk, fabric: &Arc<Fabric>, plan: &Plan) -> Io {
     let purpose = format!("entropy-{}", sim_process.number);
+    let apply_threads = [1, 2, 4][plan.stream(&format!("threads-{purpose}")).below(3) as usize];
     Io {
         disk: Arc::new(SimDisk::new(disk.clone(), sim_process.clone())),
         clock: Arc::new(SimClock::new(
@@ -22,7 +23,7 @@ pub fn io(sim_process: &Arc<SimProcess>, disk: &MemDisk, fabric: &Arc<Fabric>, p
             sim_process.number,
         )),
         net: Arc::new(SimNet::new(fabric.clone(), sim_process.clone())),
-        tasks: Arc::new(SimTasks { sim_process: sim_process.clone() }),
+        tasks: Arc::new(SimTasks { sim_process: sim_process.clone(), apply_threads }),
         entropy: Arc::new(SimEntropy(Mutex::new(plan.stream(&purpose)))),
     }
 }

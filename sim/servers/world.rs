@@ -15,7 +15,8 @@ use quorate::member::{NodeHandle, Observer, Running};
 use quorate::migration::Dialer;
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::progress::Transfers;
-use quorate_engine::io::MemDisk;
+use quorate_dst::kit::raft::Checked;
+use quorate_engine::io::{BoxFuture, Io, MemDisk};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -46,6 +47,12 @@ pub struct Process {
     pub role: Role,
     pub running: Option<Arc<Running>>,
     pub front: Option<Front>,
+}
+
+/// An application of the engine, which the machines run instead of the server.
+pub trait Program: Send + Sync {
+    /// Runs one process, which ends soon after `Machine::stopping` is set.
+    fn run(self: Arc<Self>, world: Arc<World>, host: usize, io: Io) -> BoxFuture<Checked>;
 }
 
 /// The newest state of one keyspace that a member has served.
@@ -132,6 +139,7 @@ pub struct World {
     pub dialers: OnceLock<Vec<Arc<dyn Dialer>>>,
     /// Observes the members that have the role `Operated`.
     pub observer: OnceLock<Arc<dyn Observer>>,
+    pub program: OnceLock<Arc<dyn Program>>,
     /// The tasks of bursts and commands, each of which has a timeout.
     pub racers: Mutex<Vec<madsim::task::JoinHandle<()>>>,
     /// Whether all machines are permanently lost.
@@ -171,6 +179,7 @@ impl World {
             tokens: Mutex::default(),
             dialers: OnceLock::new(),
             observer: OnceLock::new(),
+            program: OnceLock::new(),
             racers: Mutex::default(),
             is_lost: AtomicBool::new(false),
             plan,
@@ -240,6 +249,17 @@ impl World {
             let process = machine.process.as_ref().filter(|p| p.role.is_member())?;
             Some(process.running.as_ref()?.handle.clone())
         })
+    }
+
+    /// Returns the process of the member on `host`, if that has started.
+    pub fn member_process(&self, host: usize) -> Option<Arc<SimProcess>> {
+        let has_started = match self.program.get() {
+            Some(_) => self.with(host, |machine| machine.member.is_some()),
+            None => self.node(host).is_some(),
+        };
+        let process =
+            self.with(host, |machine| Some(machine.process.as_ref()?.sim_process.clone()));
+        process.filter(|_| has_started)
     }
 
     pub fn leader(&self) -> Option<usize> {

@@ -6,7 +6,7 @@ use crate::plan::{Plan, everything};
 use bytes::Bytes;
 use quorate::kv::mvcc::watch::{CreateRequest, WatchOut};
 use quorate::kv::types::command::{CompactRequest, PutRequest, RequestOp, TxnRequest};
-use quorate::kv::types::{ApiError, ClusterCommand, Command, GroupId};
+use quorate::kv::types::{ApiError, ClusterCommand, Command, GroupId, LeaseId};
 use quorate::member::NodeHandle;
 use quorate_dst::kit::raft::Checked;
 use quorate_dst::{broken, ensure};
@@ -187,6 +187,7 @@ impl Clients {
                 }
             }
             18..=20 => node.propose_and_forget(None, write(&name.into())),
+            21..=24 => self.request(client, what("a lease"), use_lease(node, client)).await?,
             _ => {
                 let value = name.into();
                 let done =
@@ -240,6 +241,28 @@ impl Clients {
         }
         Ok(())
     }
+}
+
+/// Grants and revokes the client's lease, and checks that a renewal knows of each at once.
+async fn use_lease(node: &NodeHandle, client: usize) -> Result<(), ApiError> {
+    let id = LeaseId(1 + client as i64);
+    let grant = Command::LeaseGrant { id, ttl_seconds: 1_000 };
+    for (command, ttl) in
+        [(grant, 1_000), (Command::LeaseRevoke { ids: vec![id], leader: None }, 0)]
+    {
+        match node.propose(command).await {
+            Ok(_) | Err(ApiError::LeaseExists) => {}
+            Err(error) => return Err(error),
+        }
+        let renewed = node.keep_alive(id).await?;
+        if renewed != ttl {
+            machine::check(broken!(
+                "lease-time",
+                format!("lease {id} has {renewed} s, not {ttl} s")
+            ));
+        }
+    }
+    Ok(())
 }
 
 fn write(value: &Bytes) -> Command {

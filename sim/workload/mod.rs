@@ -190,6 +190,13 @@ impl Client {
                 let physical = self.rng.chance(1, 3);
                 Call::Write(Command::Compact(CompactRequest { revision, physical }))
             }
+            // An ID comes again and again, always with the same TTL.
+            OpKind::LeaseGrant if plan.is_small() && self.rng.chance(3, 4) => {
+                let id = LeaseId(
+                    (self.id * LEASES_EACH + PROGRAM_LEASES - self.rng.between(1, 2)) as i64,
+                );
+                Call::Write(Command::LeaseGrant { id, ttl_seconds: 2 + id.0 % 2 })
+            }
             OpKind::LeaseGrant => {
                 let id = LeaseId((self.id * LEASES_EACH + self.nth) as i64);
                 let ttl_seconds = self.rng.between(2, if plan.is_small() { 3 } else { 30 }) as i64;

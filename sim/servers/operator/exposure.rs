@@ -4,9 +4,12 @@ use super::client;
 use super::files::{Kind, REPLICA_LAG_US_MAX, SavedFile};
 use super::model::Window;
 use crate::isolation::lock;
+use crate::plan::SECOND;
+use crate::servers::machine_faults::POLL_US;
 use crate::servers::retry::Client;
 use crate::servers::{nemesis, tasks};
 use quorate_dst::faults::{Act, Fault};
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 
@@ -14,19 +17,47 @@ pub struct Exposure {
     client: Client,
     /// When the faults began, unless they have ended.
     since_us: Mutex<Option<u64>>,
+    has_second_operator: AtomicBool,
     pub saved: Mutex<Vec<SavedFile>>,
 }
 
 impl Exposure {
     pub fn new(client: Client) -> Arc<Exposure> {
-        Arc::new(Exposure { client, since_us: Mutex::default(), saved: Mutex::default() })
+        Arc::new(Exposure {
+            client,
+            since_us: Mutex::default(),
+            has_second_operator: false.into(),
+            saved: Mutex::default(),
+        })
     }
 
-    pub fn begin(&self) {
-        let world = &self.client.world;
-        *lock(&self.since_us) = Some(world.recorder.now_us());
+    /// Lets the nemesis act for a few seconds. One more fault comes about a round trip after `lead_us`.
+    pub fn begin(self: &Arc<Self>, lead_us: u64, has_second_operator: bool) {
+        let (exposure, world) = (self.clone(), self.client.world.clone());
+        let since_us = Some(world.recorder.now_us());
+        *lock(&self.since_us) = since_us;
+        self.has_second_operator.store(has_second_operator, Relaxed);
         world.liveness.is_required.store(false, Relaxed);
         world.recorder.allow_branches(true);
+        let draw = self.client.draw(u64::MAX);
+        tasks::spawn(async move {
+            world.sleep_us(lead_us + draw % world.round_trips_us(draw)).await;
+            if let Some(act) = nemesis::any_act(&world, draw) {
+                world.recorder.note(|| format!("nemesis: {act:?}"));
+                exposure.inject(act, draw);
+            }
+            world.sleep_us(exposure.client.draw(5 * SECOND)).await;
+            if *lock(&exposure.since_us) == since_us {
+                exposure.end().await;
+            }
+        });
+    }
+
+    /// Waits until the faults have ended, and all machines have recovered from them.
+    pub async fn run_out(&self) {
+        while !self.client.world.liveness.is_required.load(Relaxed) {
+            self.client.world.sleep_us(POLL_US).await;
+        }
     }
 
     pub async fn end(&self) {
@@ -45,11 +76,11 @@ impl Exposure {
     pub fn inject(self: &Arc<Self>, act: Act, number: u64) {
         let Some(since_us) = *lock(&self.since_us) else { return };
         match act {
-            Act::Operate { member, .. } => {
+            Act::Operate { member, .. } if self.has_second_operator.load(Relaxed) => {
                 drop(tasks::spawn(self.clone().save_snapshot(member, since_us)))
             }
             // The model has one writer for each keyspace.
-            Act::Burst { .. } => {}
+            Act::Burst { .. } | Act::Operate { .. } => {}
             _ => nemesis::carry_out(&self.client.world, act, number),
         }
     }

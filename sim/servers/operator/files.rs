@@ -65,6 +65,7 @@ impl Operator {
         let from_us = self.now_us() - REPLICA_LAG_US_MAX;
         self.backup.end_coverage();
         self.world.kill(down, false);
+        self.expose_starts();
         self.pause(0, 3 * SECOND).await;
         let (file, _) = self.client.retry("snapshot", &others, client::snapshot).await;
         self.keep(

@@ -77,16 +77,25 @@ impl Operator {
     pub(super) async fn try_start(&self, host: usize) -> Result<bool, Violation> {
         let before = Files::of(&self.disk(host));
         self.world.liveness.step_done();
+        let has_started = self.launch(host).await;
+        if !has_started {
+            let what = format!("the start of {host} ({:?})", self.exit_of(host));
+            is_unchanged(&what, &before, &self.disk(host))?;
+        }
+        Ok(has_started)
+    }
+
+    /// Starts a process, and returns whether it comes to serve. Until then the nemesis leaves it alone,
+    /// so that an exit is the process's own.
+    async fn launch(&self, host: usize) -> bool {
+        self.world.with(host, |machine| machine.busy = true);
         self.world.start(host, Role::Operated);
-        while self.world.front(host).is_none() {
-            if self.world.with(host, |machine| machine.process.is_none()) {
-                let end = self.world.with(host, |machine| machine.end.clone());
-                is_unchanged(&format!("the start of {host} ({end:?})"), &before, &self.disk(host))?;
-                return Ok(false);
-            }
+        let has_process = || self.world.with(host, |machine| machine.process.is_some());
+        while has_process() && self.world.front(host).is_none() {
             self.world.sleep_us(POLL_US).await;
         }
-        Ok(true)
+        self.world.with(host, |machine| machine.busy = false);
+        has_process()
     }
 
     /// Starts the member with the correct flags, and checks that the start succeeds.
@@ -109,14 +118,10 @@ impl Operator {
     pub(super) async fn start_and_lose_power(&self, host: usize, nth: u64) -> bool {
         let disk = self.disk(host);
         disk.set_crash_after(nth);
-        self.world.start(host, Role::Operated);
-        let has_process = || self.world.with(host, |machine| machine.process.is_some());
-        while has_process() && self.world.front(host).is_none() {
-            self.world.sleep_us(POLL_US).await;
-        }
+        let has_started = self.launch(host).await;
         disk.clear_crash_after();
         self.world.liveness.step_done();
-        has_process()
+        has_started
     }
 
     /// Starts the member with one wrong flag, and then with the correct flags if that start is
@@ -159,6 +164,7 @@ impl Operator {
     pub(super) async fn crash_members(&mut self, hosts: &[usize]) -> Checked {
         self.backup.end_coverage();
         hosts.iter().for_each(|host| self.world.kill(*host, self.chance(2)));
+        self.expose_starts();
         for &host in hosts {
             self.pause(MS, SECOND).await;
             self.start(host).await?;
@@ -191,6 +197,7 @@ impl Operator {
         let range = pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
         let read = done_or(KvClient::new(channel).range(range).await, &ApiError::UserEmpty);
         is_usable(&format!("member {first} after a graceful stop"), read.is_ok(), &read.err())?;
+        self.expose_starts();
         for host in self.world.hosts().filter(|host| *host != first) {
             self.start(host).await?;
         }
@@ -267,6 +274,7 @@ impl Operator {
                 .await?;
         }
         self.start_and_maybe_lose_power(host).await?;
+        self.expose_starts();
         if is_learner {
             let id = self.world.with(host, |it| it.member).expect("the member has run").0;
             let promote = |channel| async move {

@@ -32,7 +32,6 @@ pub use client::enable_auth;
 pub use refusals::is_refused;
 
 use super::retry::Client;
-use super::select::{First, race};
 use super::world::World;
 use super::{nemesis, tasks};
 use crate::isolation::lock;
@@ -74,20 +73,20 @@ enum Step {
     RevertAllMachines,
     LoseAllAndRestore,
     LoseAllAndRecreate,
-    /// This step and the following ones end every run.
     SaveSnapshotWithoutQuorum,
-    /// Restores every backup into a scratch directory. It stops the writers and the backup process.
-    TestBackups,
     StartOnOldCopy,
+    /// The final check, which restores every backup. It stops the writers and the backup process.
+    TestBackups,
+    /// This step and the following ones come after it, because they end the cluster.
     ForceNewCluster,
     ForceRemovedMember,
     InterruptTakeovers,
 }
 
 impl Step {
-    /// Returns whether the step consists of requests that it retries. The others stop and start
-    /// processes or read their files, and choose their own faults.
-    fn tolerates_faults(self) -> bool {
+    /// Returns whether the step consists of requests that it retries. Those that start processes
+    /// call `expose_starts`.
+    fn is_requests(self) -> bool {
         use Step::*;
         matches!(
             self,
@@ -119,6 +118,8 @@ const WEIGHTS: &[(Step, usize)] = &[
     (Step::ReplaceMember, 1),
     (Step::SaveSnapshot, 2),
     (Step::SaveSnapshotWithMemberDown, 1),
+    (Step::SaveSnapshotWithoutQuorum, 2),
+    (Step::StartOnOldCopy, 2),
     (Step::CopyStoreFile, 2),
     (Step::InterruptBackup, 2),
     (Step::BackUpTwice, 1),
@@ -194,10 +195,7 @@ pub async fn run(world: Arc<World>) -> Checked {
     let drawn = (0..STEPS).map(|_| deck[operator.client.draw(deck.len() as u64) as usize]);
     let first = [Step::LoseAllAndRecreate, Step::CreateGroup];
     let last = [
-        Step::SaveSnapshotWithoutQuorum,
         Step::TestBackups,
-        Step::FinalizeUpgrade,
-        Step::StartOnOldCopy,
         Step::ForceNewCluster,
         Step::ForceRemovedMember,
         Step::InterruptTakeovers,
@@ -220,28 +218,24 @@ pub async fn run(world: Arc<World>) -> Checked {
 }
 
 impl Operator {
-    /// Exposes half of the steps that tolerate it. One more fault falls into the step's first moments.
+    /// Exposes half of the starts of members, until the next `check_cluster`. A second operator's snapshot
+    /// could be of a wrongly restored member, so there is none.
+    fn expose_starts(&self) {
+        if self.chance(2) {
+            self.exposure.begin(self.client.draw(SECOND), false);
+        }
+    }
+
+    /// Exposes half of the steps that only send requests.
     async fn step_under_faults(&mut self, step: Step) -> Checked {
-        if !step.tolerates_faults() || self.chance(2) {
+        if !step.is_requests() || self.chance(2) {
             return self.step(step).await;
         }
-        let (exposure, world) = (self.exposure.clone(), self.world.clone());
-        let (draw, lasts_us) = (self.client.draw(u64::MAX), self.client.draw(5 * SECOND));
+        let (exposure, lead_us) = (self.exposure.clone(), self.client.draw(SECOND));
         self.backup.end_coverage();
-        exposure.begin();
-        self.pause(0, SECOND).await;
-        let faults = async {
-            world.sleep_us(draw % world.round_trips_us(draw)).await;
-            if let Some(act) = nemesis::any_act(&world, draw) {
-                world.recorder.note(|| format!("nemesis: {act:?}"));
-                exposure.inject(act, draw);
-            }
-            world.sleep_us(lasts_us).await;
-            exposure.end().await;
-            std::future::pending::<std::convert::Infallible>().await
-        };
-        let First::A(checked) = race(Box::pin(self.step(step)), faults).await;
-        checked?;
+        exposure.begin(lead_us, true);
+        self.world.pause_us(lead_us).await;
+        Box::pin(self.step(step)).await?;
         self.backup.cancel_coverage();
         exposure.end().await;
         self.files.append(&mut lock(&exposure.saved));
@@ -301,6 +295,7 @@ impl Operator {
 
     /// Waits until every member serves every keyspace, and checks what each serves.
     async fn check_cluster(&self, step: &str) -> Checked {
+        self.exposure.run_out().await;
         for host in self.world.hosts() {
             let from_us = self.now_us();
             let observed = self.client.observe(host).await;

@@ -229,6 +229,7 @@ impl Operator {
         let is_backup_late = self.maybe_kill_backup();
         self.begin_history(vec![Keyspace::new(DEFAULT_KEYSPACE, Span::INITIAL)]);
         let hold = self.chance(4).then(|| (upgrade::HOLD, "true".to_owned()));
+        self.expose_starts();
         for host in self.world.hosts() {
             self.wipe(host);
             self.world.with(host, |machine| machine.flags.extend(hold.clone()));
@@ -273,6 +274,7 @@ impl Operator {
             _ => {}
         }
         self.begin_history(keyspaces);
+        self.expose_starts();
         for &host in &hosts {
             match self.client.draw(4) {
                 _ if Some(host) == odd => drop(self.try_start(host).await?),
@@ -283,6 +285,7 @@ impl Operator {
         if let Some(odd) = odd
             && !self.is_accepted_by_its_peers(odd, must_refuse).await?
         {
+            self.exposure.run_out().await;
             self.world.kill(odd, false);
             self.wipe(odd);
             self.restore_member(&source, odd).await?;

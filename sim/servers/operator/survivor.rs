@@ -99,6 +99,7 @@ impl Operator {
             let window = Window { from_us, to_us: self.now_us() };
             self.check_keyspace_snapshot(&what, &keyspace, window, file)?;
         }
+        self.expose_starts();
         for host in lost {
             self.start(host).await?;
         }

@@ -302,6 +302,9 @@ impl Operator {
         if self.world.plan.members == 1 {
             return Ok(());
         }
+        // At cluster version 1, members do not report their WAL positions.
+        self.finalize_upgrade().await?;
+        self.backup.end_coverage();
         let host = self.client.any_host();
         let copy = self.outdated_copy(host).await;
         self.world.kill(host, false);
@@ -330,6 +333,6 @@ impl Operator {
         for host in self.world.hosts() {
             self.start(host).await?;
         }
-        self.check_cluster("a start on an old copy").await
+        self.recover("a start on an old copy").await
     }
 }

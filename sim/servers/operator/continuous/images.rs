@@ -42,9 +42,11 @@ impl Operator {
         // No request of the old writers may reach the reverted cluster.
         self.pause(500 * MS, 2 * SECOND).await;
         let began_us = self.now_us();
+        self.expose_starts();
         for host in self.world.hosts() {
             self.start(host).await?;
         }
+        self.exposure.run_out().await;
         let observed = self.client.observe(self.client.any_host()).await;
         let keyspaces =
             check_state("the reverted cluster", &lock(&self.histories), window, &observed, &[])?;

@@ -1,0 +1,242 @@
+//! An application on `Node` under the nemesis, with sessions, time, streams of commands and an upgrade.
+//!
+//! The `applications` tier drives the engine's core. This adds the async calls around it. The clients
+//! are tasks of each member's process, as in a real application, so they pause and die with it.
+
+mod calls;
+mod journal;
+
+use super::launch::peer_url;
+use super::machine_faults::POLL_US;
+use super::retry::Client;
+use super::select::{First, race};
+use super::world::{Program, Role, World};
+use super::{lost_disk, nemesis, tasks};
+use crate::isolation::lock;
+use crate::plan::{MS, Plan, SECOND};
+use calls::{Caller, GROUPS, Known};
+use quorate_dst::faults::{Act, Fault};
+use quorate_dst::kit::raft::Checked;
+use quorate_dst::{ensure, rule};
+use quorate_engine::io::{BoxFuture, Io, TaskKind};
+use quorate_engine::{Config, Node};
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::mpsc;
+
+/// Small, because every segment is filled with zeros.
+const SEGMENT_BYTES: u64 = 64 << 10;
+
+pub fn plan(seed_plan: &Plan) -> Plan {
+    let mut plan = super::plan::with_transient_faults(lost_disk::plan(seed_plan), seed_plan);
+    // A session's expiry is checked against true time.
+    plan.faults.remove(&Fault::ClockOffset);
+    plan.chaos_us = 15 * SECOND;
+    plan
+}
+
+/// What a process is told to do.
+#[derive(Clone, Copy)]
+enum Order {
+    Call(&'static str),
+    Transfer { group: &'static str, to: usize },
+    Activate,
+}
+
+#[derive(Default)]
+struct Application {
+    known: Arc<Mutex<Known>>,
+    orders: Mutex<BTreeMap<usize, mpsc::UnboundedSender<Order>>>,
+}
+
+pub async fn run(world: &Arc<World>) -> Checked {
+    let application = Arc::new(Application::default());
+    let client = Client::new(world.clone(), "application");
+    world.program.get_or_init(|| application.clone());
+    let first_version = if client.draw(4) == 0 { 2 } else { 1 };
+    for host in world.hosts() {
+        lock(&application.known).binaries.insert(host, first_version);
+        world.start(host, Role::Operated);
+    }
+    let load = tasks::spawn(application.clone().give_orders(client.clone()));
+    world.recorder.allow_branches(true);
+    nemesis::take_turns(world, world.plan.members, |act, number| {
+        application.inject(&client, act, number);
+    })
+    .await;
+    load.abort();
+    nemesis::heal(world).await;
+    world
+        .run_scenario("a write to each group", Box::pin(application.write_to_all(&client)))
+        .await?;
+    let has_streamed_all = || {
+        let known = lock(&application.known);
+        let is_at_end = |host, name| {
+            known.streamed.get(&(host, name)).copied() == Some(known.groups[name].length())
+        };
+        world.hosts().all(|host| GROUPS.into_iter().all(|name| is_at_end(host, name)))
+    };
+    world.wait_for(rule!("no-service"), "the streams of commands", has_streamed_all).await
+}
+
+fn any_group(draw: u64) -> &'static str {
+    GROUPS[draw as usize % GROUPS.len()]
+}
+
+impl Application {
+    fn order(&self, host: usize, order: Order) {
+        // An order to a process that has ended is lost.
+        _ = lock(&self.orders).get(&host).map(|orders| orders.send(order));
+    }
+
+    async fn give_orders(self: Arc<Self>, client: Client) {
+        loop {
+            // The longest pauses let groups quiesce, and short sessions expire.
+            let pause_us = if client.draw(100) == 0 { 3 * SECOND } else { MS << client.draw(8) };
+            client.world.sleep_us(pause_us).await;
+            self.order(client.any_host(), Order::Call(any_group(client.draw(3))));
+            if client.draw(25) == 0 {
+                self.operate(&client, client.any_host());
+            }
+        }
+    }
+
+    fn inject(self: &Arc<Self>, client: &Client, act: Act, number: u64) {
+        let world = &client.world;
+        match act {
+            Act::Burst { draw, calls, .. } => {
+                world.recorder.fired(Fault::Burst);
+                let (application, client) = (self.clone(), client.clone());
+                tasks::spawn(async move {
+                    for _ in 0..3 * calls {
+                        application.order(client.any_host(), Order::Call(any_group(draw)));
+                        let gap_us = client.draw(client.world.round_trips_us(draw) / 4);
+                        client.world.sleep_us(gap_us).await;
+                    }
+                });
+            }
+            Act::Operate { member, .. } => {
+                world.recorder.fired(Fault::OperatorStep);
+                self.operate(client, member);
+            }
+            Act::Transfer { to } => {
+                world.recorder.fired(Fault::Transfer);
+                let transfer = Order::Transfer { group: any_group(number), to };
+                world.hosts().for_each(|host| self.order(host, transfer));
+            }
+            // With three groups, nearly every member leads one.
+            Act::IsolateLeader => {
+                nemesis::carry_out(world, Act::Partition { side: 1 << client.any_host() }, number);
+            }
+            _ => nemesis::carry_out(world, act, number),
+        }
+    }
+
+    /// Upgrades a member, or tries to activate the new version through it.
+    fn operate(&self, client: &Client, host: usize) {
+        if lock(&self.known).binaries[&host] == 2 {
+            return self.order(host, Order::Activate);
+        }
+        let stop = Act::Server { fault: Fault::Stop, member: host, for_us: 100 * MS };
+        nemesis::carry_out(&client.world, stop, 0);
+    }
+
+    async fn write_to_all(&self, client: &Client) -> Checked {
+        for name in GROUPS {
+            let length = || lock(&self.known).groups.get(name).map_or(0, |group| group.length());
+            let before = length();
+            while length() == before {
+                self.order(client.any_host(), Order::Call(name));
+                client.world.sleep_us(50 * MS).await;
+            }
+            client.world.liveness.step_done();
+        }
+        Ok(())
+    }
+
+    async fn serve<const VERSION: u32>(&self, client: Client, host: usize, io: Io) -> Checked {
+        let world = client.world.clone();
+        let mut config =
+            Config::new("journal", "/data", peer_url(host), world.hosts().map(peer_url));
+        config.cache_bytes = 1 << 20;
+        config.evict_after = Duration::from_millis(500 << client.draw(6));
+        let started = Node::start_on(io.clone(), config, SEGMENT_BYTES).await;
+        ensure!(started.is_ok(), "boot", "the application on machine {host}: {started:?}");
+        let Ok(node) = started else { return Ok(()) };
+        world.recorder.name(node.id(), host);
+        world.with(host, |machine| {
+            machine.member = Some(node.id());
+            machine.member_role = Role::Operated;
+        });
+
+        let caller = Caller::<VERSION> { node, host, client, known: self.known.clone() };
+        let spawn = |work: BoxFuture<Checked>| {
+            let recorder = world.recorder.clone();
+            io.tasks.spawn(
+                "call",
+                TaskKind::Shared,
+                Box::pin(async move { recorder.check(work.await) }),
+            );
+        };
+        for name in GROUPS {
+            let caller = caller.clone();
+            spawn(Box::pin(async move { caller.stream(name).await }));
+        }
+        let (sender, mut orders) = mpsc::unbounded_channel();
+        lock(&self.orders).insert(host, sender);
+        let obey_all = async {
+            while let Some(order) = orders.recv().await {
+                spawn(Box::pin(obey(caller.clone(), order)));
+            }
+        };
+        let stop = async {
+            while !world.with(host, |machine| machine.stopping) {
+                world.sleep_us(POLL_US).await;
+            }
+            caller.node.shutdown().await
+        };
+        if let First::A(First::A(exit) | First::B(exit)) =
+            race(race(stop, caller.node.exited()), obey_all).await
+        {
+            ensure!(exit.is_ok(), "unwanted-stop", "the application on machine {host}: {exit:?}");
+        }
+        Ok(())
+    }
+}
+
+async fn obey<const VERSION: u32>(caller: Caller<VERSION>, order: Order) -> Checked {
+    match order {
+        Order::Call(name) => caller.call(name).await,
+        Order::Activate => caller.activate().await,
+        Order::Transfer { group, to } => {
+            if let Some(to) = caller.client.world.with(to, |machine| machine.member)
+                && let Ok(group) = caller.node.group(group).await
+                && group.transfer_leadership(to).await.is_ok()
+            {
+                caller.client.world.recorder.mattered(Fault::Transfer);
+            }
+            Ok(())
+        }
+    }
+}
+
+impl Program for Application {
+    /// Every restart installs the new binary.
+    fn run(self: Arc<Self>, world: Arc<World>, host: usize, io: Io) -> BoxFuture<Checked> {
+        let mut known = lock(&self.known);
+        known.streamed.retain(|(machine, _), _| *machine != host);
+        if world.with(host, |machine| machine.member.is_some()) {
+            known.binaries.insert(host, 2);
+        }
+        let version = known.binaries[&host];
+        drop(known);
+        let purpose = format!("caller-{host}-{}", world.process_count.load(Relaxed));
+        let client = Client::new(world, &purpose);
+        match version {
+            1 => Box::pin(async move { self.serve::<1>(client, host, io).await }),
+            _ => Box::pin(async move { self.serve::<2>(client, host, io).await }),
+        }
+    }
+}
