@@ -32,14 +32,20 @@ HARNESSES = ("/harness.rs", "/fuzz.rs")
 DEFAULT_SEEDS = {"members": range(1, 1001), "servers": range(1, 101), "applications": range(1, 101), "threads": range(1, 101)}
 # Every tenth seed also runs as a small world.
 SMALL = "/brief:1/small:2/with.burst:1/with.held-worker:1"
+COMPARED_SEEDS = {"members": range(1, 101), "servers": range(1, 13)}
+RUNS = {
+    "sim": {tier: [*map(str, seeds), *(f"{seed}{SMALL}" for seed in seeds[::10])] for tier, seeds in DEFAULT_SEEDS.items()},
+    "wide": {tier: [f"{seed}/brief:1" for seed in seeds] for tier, seeds in COMPARED_SEEDS.items()},
+    "small": {tier: [f"{seed}/brief:1/small:2" for seed in seeds] for tier, seeds in COMPARED_SEEDS.items()},
+}
 
 FUNCTION = re.compile(r"( *)(?:pub(?:\([^)]*\))? )?(?:const |async |unsafe )*fn (\w+)")
 FAILURE = re.compile(r"\b(?:(?:debug_)?assert(?:_eq|_ne)?|panic|unreachable)!")
 CLOSERS = re.compile(r"[\s)\]}?;,]*")
 STRING = re.compile(r'"(?:[^"\\]|\\.)*"', re.DOTALL)
 
-# For each file, whether each of its executable lines was reached.
-Coverage = dict[str, dict[int, bool]]
+# For each file, how often each of its executable lines was reached.
+Coverage = dict[str, dict[int, int]]
 
 
 def output(*command: str | Path, env: dict[str, str] | None = None) -> str:
@@ -65,12 +71,11 @@ def build(test: str) -> str:
     return str(next(it["executable"] for it in messages if it.get("executable") and it["target"]["name"] == test))
 
 
-def run_simulator(executable: str) -> bool:
+def run_simulator(executable: str, runs: dict[str, list[str]]) -> bool:
     # Threads would contend for the counters, so run one single-threaded process on each CPU.
     cpus = sorted(os.sched_getaffinity(0))
     passed = True
-    for tier, numbers in DEFAULT_SEEDS.items():
-        seeds = [str(number) for number in numbers] + [f"{number}{SMALL}" for number in numbers[::10]]
+    for tier, seeds in runs.items():
         children = []
         for at, cpu in enumerate(cpus[: len(seeds)]):
             share = {"QUORATE_TIER": tier, "QUORATE_SEEDS": ",".join(seeds[at :: len(cpus)]), "QUORATE_CHILD": "1"}
@@ -88,17 +93,18 @@ def run_fuzz_inputs(executable: str) -> bool:
         return subprocess.run(command, cwd=ROOT / "cli", env=env, stdout=log, check=False).returncode == 0
 
 
-def measure(test: str) -> bool:
-    """Writes TEST.lcov, and returns whether the run passed."""
+def measure(name: str) -> bool:
+    """Writes NAME.lcov, and returns whether the run passed."""
+    test = "sim" if name in RUNS else name
     executable = build(test)
     for stale in OUT.glob("*.profraw"):
         stale.unlink()
-    print(f"running {test}", file=sys.stderr)
-    passed = run_simulator(executable) if test == "sim" else run_fuzz_inputs(executable)
+    print(f"running {name}", file=sys.stderr)
+    passed = run_simulator(executable, RUNS[name]) if test == "sim" else run_fuzz_inputs(executable)
     merged = OUT / f"{test}.profdata"
     output(llvm_tool("llvm-profdata"), "merge", "-sparse", "-o", merged, *OUT.glob(f"{test}-*.profraw"))
     lcov = output(llvm_tool("llvm-cov"), "export", "-format=lcov", "-skip-functions", f"-instr-profile={merged}", executable)
-    (OUT / f"{test}.lcov").write_text(lcov)
+    (OUT / f"{name}.lcov").write_text(lcov)
     return passed
 
 
@@ -110,7 +116,7 @@ def read_lcov(test: str) -> Coverage:
             path = os.path.relpath(line[3:], ROOT)
         elif line.startswith("DA:") and not path.startswith(".."):
             number, count = line[3:].split(",")[:2]
-            coverage[path][int(number)] = count != "0"
+            coverage[path][int(number)] = int(count)
     return coverage
 
 
@@ -162,7 +168,7 @@ def report() -> bool:
         for number, function in functions_by_line(path).items():
             if number not in sim[path] and number not in fuzz[path]:
                 continue
-            by_sim, by_fuzz = sim[path].get(number, False), fuzz[path].get(number, False)
+            by_sim, by_fuzz = sim[path].get(number, 0) > 0, fuzz[path].get(number, 0) > 0
             for column, counts in enumerate([True, by_sim, by_fuzz, by_sim or by_fuzz]):
                 totals[part][column] += counts
             if part in REQUIRED and not by_sim:
@@ -180,11 +186,29 @@ def report() -> bool:
     return not unlisted
 
 
+def compare_small_worlds() -> bool:
+    """Prints the lines that the same seeds reach far more often as small worlds. Returns whether all passed."""
+    passed = [measure("wide"), measure("small")]
+    wide, small = read_lcov("wide"), read_lcov("small")
+    print(f"{'wide':>8}{'small':>10}")
+    for path in sorted(path for path in small if path.startswith(tuple((REQUIRED | OTHERS).values()))):
+        lines = (ROOT / path).read_text().split("\n")
+        for number in functions_by_line(path):
+            before, after = wide[path].get(number, 0), small[path].get(number, 0)
+            if after >= 3 * before + 10:
+                print(f"{before:>8}{after:>10}  {path}:{number}: {lines[number - 1].strip()}")
+    return all(passed)
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", choices=["sim", "fuzz", "report"], help="reuse the other results of the last run")
-    only = parser.parse_args().only
+    parser.add_argument("--small", action="store_true", help="show which lines small worlds reach more often")
+    arguments = parser.parse_args()
+    only = arguments.only
     OUT.mkdir(parents=True, exist_ok=True)
+    if arguments.small:
+        return 0 if compare_small_worlds() else 1
     tests = [test for test in ("sim", "fuzz") if only in (None, test) or not (OUT / f"{test}.lcov").exists()]
     failed = [test for test in tests if not measure(test)]
     is_complete = report()

@@ -1,5 +1,5 @@
 //! Measures how much CPU time independent seeds and the search need to detect each bug of
-//! `blind.txt`. Both divide their time among the tiers as a long search does.
+//! `blind.txt` or `races.txt`. Both divide their time among the tiers as a long search does.
 //!
 //! A run that never reaches a mutant is the same with and without it. Such runs are made only once,
 //! with no mutant active, and their time counts for every mutant. A run that fails with no mutant
@@ -19,6 +19,7 @@ use std::time::Duration;
 const RUNS: &str = "1000000000";
 
 struct Args {
+    list: &'static str,
     /// The CPU time for one mutant and one method.
     budget: Duration,
     /// Skips the build, and uses this simulator, which must contain the mutants.
@@ -31,10 +32,18 @@ struct Args {
 
 fn args(given: &[String]) -> Result<Args, String> {
     let budget = Duration::from_secs(120);
-    let mut args = Args { budget, simulator: None, seeds: true, search: true, names: Vec::new() };
+    let mut args = Args {
+        list: list::BLIND,
+        budget,
+        simulator: None,
+        seeds: true,
+        search: true,
+        names: Vec::new(),
+    };
     let mut given = given.iter();
     while let Some(word) = given.next() {
         match word.as_str() {
+            "--races" => args.list = list::RACES,
             "--seconds" => {
                 let seconds = given.next().and_then(|it| it.parse().ok()).filter(|it| *it > 0);
                 args.budget =
@@ -88,7 +97,7 @@ struct Bench<'a> {
 
 pub fn run(root: &Path, given: &[String]) -> Result<(), String> {
     let args = args(given)?;
-    let mut mutants = list::read(root, list::BLIND)?;
+    let mut mutants = list::read(root, args.list)?;
     list::check_names(&mutants, &args.names)?;
     let work = root.join("target/mutants/blind");
     std::fs::create_dir_all(&work).map_err(|error| format!("{}: {error}", work.display()))?;

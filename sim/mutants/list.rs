@@ -13,6 +13,8 @@ use std::path::Path;
 pub const LISTED: &str = "list.txt";
 /// The mutants that were written without knowledge of those checks.
 pub const BLIND: &str = "blind.txt";
+/// Like `BLIND`, but each is a race or a wrong order.
+pub const RACES: &str = "races.txt";
 
 /// One deliberate bug, from a list or from `generate`.
 #[derive(Clone, Debug, Default)]
