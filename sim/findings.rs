@@ -7,13 +7,13 @@ pub const OF_SERVERS: &[Finding] = &[
         name: "two-standbys",
         rule: "two-primaries",
         phrase: "have both taken over",
-        seed: "196/brief:1/only:4",
+        seed: "60914441/brief:1/only:4/with.other-cluster-dir:1/with.move-group:1/small:2/with.held-worker:1",
     },
     Finding {
         name: "diverged-in-a-switch",
         rule: "fence-abandoned",
         phrase: "Diverged { is_fenced: true",
-        seed: "119/brief:1/only:4",
+        seed: "269842072/brief:1/only:4/with.auth:1/with.other-cluster-dir:1/with.no-space:1",
     },
 ];
 

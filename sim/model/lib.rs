@@ -139,6 +139,12 @@ impl Model {
         self.leases.iter().map(row).collect()
     }
 
+    /// Returns the remaining TTL in seconds with which the next leader would start the lease's timer, if a
+    /// checkpoint has recorded one.
+    pub fn checkpointed_ttl(&self, id: LeaseId) -> Option<u64> {
+        self.leases.get(&id).map(|lease| lease.remaining as u64).filter(|seconds| *seconds > 0)
+    }
+
     /// Returns the number of leases and the sum of their remaining TTLs in seconds, as recorded in
     /// the Raft log.
     pub fn leases_left(&self) -> (usize, i64) {

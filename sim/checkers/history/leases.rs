@@ -44,6 +44,8 @@ pub(super) struct Leases {
     /// Each lease's recent renewals, oldest first. A renewal is a pair of times in microseconds:
     /// when its response arrived, and until when the lease is guaranteed to live.
     renewals: BTreeMap<LeaseId, VecDeque<(u64, u64)>>,
+    /// The time of the latest commit, and the first command that was committed then.
+    last_commit: (u64, LogIndex),
 }
 
 /// Maximum number of renewals (grants and keepalives) remembered per lease. The renewals that
@@ -95,6 +97,21 @@ impl Leases {
                 renewals.pop_front();
             }
         }
+        Ok(())
+    }
+
+    /// Checks that an expiry names an applied index that was committed before the expiry itself. Otherwise
+    /// it would also end a lease with the same ID, whose grant the leader has not seen.
+    pub fn check_applied(&mut self, now_us: u64, index: LogIndex, command: &Command) -> Checked {
+        if self.last_commit.0 != now_us {
+            self.last_commit = (now_us, index);
+        }
+        let Command::LeaseRevoke { leader: Some(leader), .. } = command else { return Ok(()) };
+        ensure!(
+            leader.applied < self.last_commit.1,
+            "lease-early",
+            "index {index}: the expiry claims {leader:?}, but that entry was committed together with it"
+        );
         Ok(())
     }
 
@@ -251,6 +268,11 @@ pub(super) fn self_check() {
     control("lease-early", |corrupt| {
         let seconds = if corrupt { 14.89 } else { 14.91 };
         leases.check_expiry(at(seconds), g, &log(2), &end, &model)
+    });
+    control("lease-early", |corrupt| {
+        let mut leases = Leases::default();
+        leases.check_applied(1, index(1), &Command::LeaseGrant { id, ttl_seconds: 10 })?;
+        leases.check_applied(if corrupt { 1 } else { 2 }, index(2), &end)
     });
     let left = |seconds, granted, left| {
         leases.check_time_left(at(seconds), 5 * SECOND_US + 1, g, id, granted, left)

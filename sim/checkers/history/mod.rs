@@ -252,6 +252,7 @@ impl History {
             );
             keyspace.done.insert(value.clone());
         }
+        keyspace.leases.check_applied(now_us, entry.index, &command)?;
         keyspace.leases.check_expiry(now_us, group, entry, &command, &keyspace.model)?;
         let leases = matches!(command, Command::LeaseGrant { .. } | Command::LeaseRevoke { .. });
         let before = if leases { keyspace.model.lease_ids() } else { Vec::new() };

@@ -4,11 +4,12 @@ use super::journal::{Command, History, Journal, Session};
 use crate::isolation::lock;
 use crate::plan::{MS, SECOND};
 use crate::servers::retry::Client;
-use crate::servers::select::{First, race};
+use crate::servers::select::{First, cancel_at, race};
 use quorate_dst::ensure;
 use quorate_dst::kit::raft::Checked;
 use quorate_engine::{Error, InMemory, Node, RequestError};
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -211,18 +212,20 @@ impl<const VERSION: u32> Caller<VERSION> {
             let mut commands = group.commands_after(index);
             loop {
                 lock(&self.known).streamed.insert((self.host, name), position);
-                let next = match self.client.draw(8) {
+                let next = match self.client.draw(2) {
                     // An impatient reader drops its call, and falls behind.
-                    0 => race(commands.next(), world.sleep_us(self.client.draw(4 * MS))).await,
-                    _ => First::A(commands.next().await),
+                    0 => cancel_at(1 + self.client.draw(3), commands.next()).await,
+                    _ => Some(commands.next().await),
                 };
                 match next {
-                    First::A(Ok((_, command))) => {
+                    Some(Ok((_, command))) => {
                         self.history(name, |history| history.saw_command(position, command))?;
                         position += 1;
                     }
-                    First::A(Err(RequestError::LogTrimmed { .. })) => break,
-                    _ => world.sleep_us(MS << self.client.draw(11)).await,
+                    Some(Err(RequestError::LogTrimmed { .. })) => break,
+                    _ if world.liveness.is_required.load(Relaxed) => world.sleep_us(10 * MS).await,
+                    // The group may be evicted meanwhile.
+                    _ => world.sleep_us(MS << (4 * self.client.draw(4))).await,
                 }
             }
         }

@@ -161,7 +161,7 @@ impl Application {
         let mut config =
             Config::new("journal", "/data", peer_url(host), world.hosts().map(peer_url));
         config.cache_bytes = 1 << 20;
-        config.evict_after = Duration::from_millis(500 << client.draw(6));
+        config.evict_after = Duration::from_millis(100 << (2 * client.draw(4)));
         let started = Node::start_on(io.clone(), config, SEGMENT_BYTES).await;
         ensure!(started.is_ok(), "boot", "the application on machine {host}: {started:?}");
         let Ok(node) = started else { return Ok(()) };

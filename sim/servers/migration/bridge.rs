@@ -32,6 +32,8 @@ pub struct Bridge {
     pub source: Arc<World>,
     /// Whether the source has only etcd's API.
     pub is_etcd: bool,
+    /// A quarter of the responses take up to this much longer, so that they are outdated when they arrive.
+    pub jitter_us: u64,
     pub state: Mutex<State>,
     pub hold: Hold,
 }
@@ -111,10 +113,11 @@ impl Wire {
         if self.bridge.is_etcd && path.starts_with("/quorate.") {
             return Ok(Status::unimplemented("unknown service").into_http());
         }
-        let (delay_us, detour_us) = {
+        let (delay_us, detour_us, late_us) = {
             let State { rng, alarm_delay_us, .. } = &mut *lock(&self.bridge.state);
             let is_alarm = path.ends_with("/Alarm") || path.ends_with("/Fence");
-            (rng.between(20, 1_500), rng.below(1 + *alarm_delay_us * u64::from(is_alarm)))
+            let late_us = if rng.chance(1, 4) { rng.below(1 + self.bridge.jitter_us) } else { 0 };
+            (rng.between(20, 1_500), rng.below(1 + *alarm_delay_us * u64::from(is_alarm)), late_us)
         };
         let (sender, receiver) = oneshot::channel();
         let wire = self.clone();
@@ -129,7 +132,7 @@ impl Wire {
             First::A(Ok(Ok(answer))) => answer,
             _ => return Err(lost()),
         };
-        self.bridge.source.sleep_us(delay_us).await;
+        self.bridge.source.sleep_us(delay_us + late_us).await;
         self.clone().pass().await;
         let closed = Box::pin(self.clone().closed());
         Ok(answer.map(|body| {

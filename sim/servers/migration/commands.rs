@@ -5,8 +5,8 @@ use super::{FOLLOWER, RIVAL, SOURCE, Scenario};
 use crate::isolation::lock;
 use crate::plan::{MS, SECOND, pick};
 use crate::servers::select::{First, race};
-use quorate::api::proto::etcdserverpb::AuthRoleAddRequest;
 use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
+use quorate::api::proto::etcdserverpb::{AuthRoleAddRequest, AuthRoleListRequest};
 use quorate::api::proto::quorate::{self as pb, MigrationPhase};
 use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use quorate_dst::faults::Fault;
@@ -146,7 +146,15 @@ impl Scenario {
         self.have_writers_moved.fetch_or(!ignore_other_clients, Relaxed);
         let request =
             pb::MigrationSwitchRequest { keyspace: self.request().keyspace, ignore_other_clients };
-        let Err(status) = self.admin(side, host).switch(request).await else { return Ok(()) };
+        let mut answer = self.admin(side, host).switch(request.clone()).await;
+        // The rival's watch counts as a client, which the operator knows to be harmless.
+        if answer.as_ref().is_err_and(|status| status.message().contains("has other clients"))
+            && self.stage(RIVAL).is_some()
+        {
+            let request = pb::MigrationSwitchRequest { ignore_other_clients: true, ..request };
+            answer = self.admin(side, host).switch(request).await;
+        }
+        let Err(status) = answer else { return Ok(()) };
         if status.code() == tonic::Code::DataLoss && !self.is_source_restored.load(Relaxed) {
             self.recorder().check(check_equal("the hash at the switch", "equal", status.message()));
         }
@@ -182,14 +190,17 @@ impl Scenario {
     }
 
     /// Adds a role, which the follower must have by the time it takes over.
-    async fn add_role(&self) -> Result<(), Status> {
+    pub(super) async fn add_role(&self) -> Result<(), Status> {
         let (side, name) = (self.reading_side(), format!("role-{}", self.draw(u64::MAX)));
         lock(&self.history).roles.insert(name.clone(), false);
         let channel = self.channel(side, self.clients[side].any_host());
-        AuthClient::new(channel).role_add(AuthRoleAddRequest { name: name.clone() }).await?;
+        let mut auth = AuthClient::new(channel);
+        auth.role_add(AuthRoleAddRequest { name: name.clone() }).await?;
         // A fence does not stop the changes of users that bypass the follower.
         let is_promised = side == FOLLOWER || !self.have_readers_moved.load(Relaxed);
-        lock(&self.history).roles.insert(name, is_promised);
+        lock(&self.history).roles.insert(name.clone(), is_promised);
+        let roles = auth.role_list(AuthRoleListRequest {}).await?.into_inner().roles;
+        self.check(check_equal("a role that was just added", true, roles.contains(&name)));
         Ok(())
     }
 

@@ -66,6 +66,7 @@ impl Scenario {
     pub(super) async fn run_monitor(self: Arc<Scenario>, applied: Arc<Applied>) -> Checked {
         loop {
             applied.0.notified().await;
+            let fences = lock(&self.newest)[SOURCE].fences.clone();
             for side in 0..self.clients.len() {
                 let before = self.stage(side);
                 self.refresh(side);
@@ -77,7 +78,7 @@ impl Scenario {
                     self.race_with_change();
                 }
             }
-            self.check(self.check_fences());
+            self.check(self.check_fences(&fences));
         }
     }
 
@@ -113,12 +114,16 @@ impl Scenario {
     }
 
     /// Checks that the source is fenced from a switch on, whether or not a client tries to write there.
-    fn check_fences(&self) -> Checked {
+    /// Of the fences that it had `before`, it must keep one whose switch can still finish.
+    fn check_fences(&self, before: &[u64]) -> Checked {
         let (newest, mut primaries) = (lock(&self.newest), 0);
         for migration in newest.iter().filter_map(|side| side.migration.as_ref()) {
+            let fence = migration.fence(migration.switches);
+            let has_fence = newest[SOURCE].fences.contains(&fence);
+            if migration.stage.is_switching() && before.contains(&fence) {
+                check_takeover("fence during the switch", true, has_fence)?;
+            }
             if let Stage::Primary { is_fenced: true, last_revision, .. } = migration.stage {
-                let has_fence =
-                    newest[SOURCE].fences.contains(&migration.fence(migration.switches));
                 check_takeover("fence in the source", true, has_fence)?;
                 check_fenced(newest[SOURCE].revision, last_revision)?;
                 primaries += 1;

@@ -118,7 +118,7 @@ impl Scenario {
         Ok(())
     }
 
-    /// Sends writes and grants within a few round trips, and reads after each.
+    /// Sends writes, grants and new roles within a few round trips, and reads after each.
     pub(super) fn burst(self: &Arc<Scenario>, draw: u64, calls: u64) {
         self.recorder().fired(Fault::Burst);
         for number in (0..calls).filter(|_| !self.is_quiet()) {
@@ -130,6 +130,8 @@ impl Scenario {
                     let grant =
                         Command::LeaseGrant { id: LeaseId::NONE, ttl_seconds: LEASE_SECONDS };
                     _ = scenario.send(scenario.writing_side(), Call::Write(grant)).await;
+                } else if draw.is_multiple_of(4) && scenario.primary().is_none() {
+                    _ = scenario.clients[SOURCE].attempt(scenario.add_role()).await;
                 } else {
                     scenario.make_call(false).await?;
                 }

@@ -91,6 +91,16 @@ impl Etcd {
             let until_us = self.history.lease_promised_until(group, id).unwrap_or(0);
             let promised_us = until_us.saturating_sub(now_us).min(LEASE_HORIZON_MS * MS);
             lease_timers::check_timer(slot.node, group, id, left_us, promised_us)?;
+            if let Some(seconds) = self.history.model(group).checkpointed_ttl(id) {
+                let next_leaders_us = seconds.saturating_mul(1_000 * MS).saturating_add(MS);
+                lease_timers::check_timer(
+                    slot.node,
+                    group,
+                    id,
+                    Some(next_leaders_us),
+                    promised_us,
+                )?;
+            }
             if let Some(deadline_ms) = lessor.deadline_ms(id).filter(|_| !has_checkpoints) {
                 self.leases.lease_restarts.check(
                     group,

@@ -2,6 +2,7 @@
 
 use super::runtime::started;
 use crate::api::routing::keyspace_selection::LEFT_OUT_HEADER;
+use crate::api::services::access::KeyspaceAccess;
 use crate::api::services::snapshot;
 use crate::member::{NodeHandle, start};
 use crate::telemetry::metrics::Page;
@@ -121,7 +122,8 @@ async fn a_long_command_is_reported_and_a_snapshot_has_the_state_before_it() {
     let name = root.logger().keyspace(TENANT).unwrap();
     let series = format!("quorate_long_command_seconds{{keyspace=\"{name}\",command=\"Txn\"}}");
     assert!(page.finish().contains(&series));
-    let snapshot = snapshot::of_cluster(root, Arc::default(), None).await.unwrap();
+    let snapshot =
+        snapshot::of_cluster(&KeyspaceAccess::new(root), Arc::default(), None).await.unwrap();
     assert!(!snapshot.metadata().contains_key(LEFT_OUT_HEADER));
     assert!(root.long_commands().contains_key(&TENANT));
     root.shared.state.send(ApplyWorkerJob::Abandon);

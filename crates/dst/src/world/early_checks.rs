@@ -68,6 +68,7 @@ impl<A: Application> World<A> {
                 read_indexes.on_confirmation(self.now_us, from, group, term);
             }
             MessageBody::ReadIndex { context } => {
+                read_indexes.check_context(from, self.slots[m].process, context)?;
                 let commit = commit_indexes.highest(group);
                 let request = Request { group, at_us: self.now_us, commit };
                 read_indexes.on_request(Reader::Follower(from, context), request);

@@ -35,11 +35,24 @@ pub struct ReadIndexes {
     open: Map<Reader, Request>,
     /// When each follower last confirmed to a leader that it is in that leader's term.
     confirmed_us: Map<(GroupId, NodeId, Term), u64>,
+    /// The process of each member that has sent each context.
+    senders: Map<(NodeId, u64), u64>,
 }
 
 impl ReadIndexes {
     pub fn on_request(&mut self, reader: Reader, request: Request) {
         self.open.insert(reader, request);
+    }
+
+    /// Checks that no late reply to an earlier process of member `node` can match this request.
+    pub fn check_context(&mut self, node: NodeId, process: u64, context: u64) -> Checked {
+        let first = *self.senders.entry((node, context)).or_insert(process);
+        ensure!(
+            first == process,
+            "read-index-behind",
+            "member {node} requests a read index with context {context}, as it did before a restart"
+        );
+        Ok(())
     }
 
     /// Forgets a request that has failed or was canceled.
@@ -102,6 +115,11 @@ pub(super) fn self_check() {
         reads.on_confirmation(third_us, NodeId(3), group, third_term);
         reads.on_answer(reader, leader, term, LogIndex(index), &leaderships)
     };
+    control("read-index-behind", |corrupt| {
+        let mut reads = ReadIndexes::default();
+        reads.check_context(leader, 1, 7)?;
+        reads.check_context(leader, 2, if corrupt { 7 } else { 8 })
+    });
     control("read-index-behind", |corrupt| answer(if corrupt { 4 } else { 5 }, 11, term));
     control("read-unconfirmed", |corrupt| answer(5, if corrupt { 9 } else { 11 }, term));
     control("read-unconfirmed", |corrupt| answer(5, 11, if corrupt { Term(2) } else { term }));

@@ -104,6 +104,10 @@ impl<A: Application> World<A> {
     /// Checks that a member without space for its deleted files completes no scrub, and stores no
     /// entry that a restart would not find.
     fn deny_space_to_restore(&mut self, m: usize) -> Checked {
+        // Such a member is not promised to keep running on a full disk (docs/engine/state.md).
+        if self.slots[m].has_own_store() {
+            return Ok(());
+        }
         let (request, slot) = (self.now_us, &self.slots[m]);
         let (node, disk) = (slot.node, slot.disk.clone());
         let last =
