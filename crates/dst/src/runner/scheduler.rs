@@ -123,14 +123,20 @@ impl<'a> Scheduler<'a> {
         }
     }
 
+    /// Reports the run if an open finding explains its violation, and returns whether one does.
+    pub(super) fn meets_finding(&self, job: &Job, violation: &Violation) -> bool {
+        let Some(finding) = self.tier.findings.iter().find(|open| open.explains(violation)) else {
+            return false;
+        };
+        println!("seed {} meets the open finding {}", job.seed, finding.name);
+        lock(&self.totals).findings.entry(finding.name).or_default().push(job.seed.clone());
+        true
+    }
+
     pub fn report(&self, job: &Job, mut outcome: Outcome, twice: bool) {
         let mut violation = outcome.violation.take();
         // A replay of one seed shows the whole report.
-        if let Some(found) = violation.as_ref().filter(|_| !job.verbose)
-            && let Some(finding) = self.tier.findings.iter().find(|open| open.explains(found))
-        {
-            println!("seed {} meets the open finding {}", job.seed, finding.name);
-            lock(&self.totals).findings.entry(finding.name).or_default().push(job.seed.clone());
+        if !job.verbose && violation.as_ref().is_some_and(|found| self.meets_finding(job, found)) {
             return;
         }
         let failed = violation.is_some();
