@@ -37,7 +37,7 @@ pub fn plan(seed_plan: &Plan) -> Plan {
     plan
 }
 
-/// What a process is told to do.
+/// A call that a process is asked to make.
 #[derive(Clone, Copy)]
 enum Order {
     Call(&'static str),
