@@ -1,9 +1,10 @@
-//! Simulates a store that opens its own files.
+//! Tests a store that opens its own files.
 
+use crate::harness::{TempDir, eventually, free_url, settle, start_all_of, stop_all};
 use quorate_dst::{Fault, Simulation, Workload};
 use quorate_engine::{
-    Context, InStore, LogIndex, OpenContext, Records, Restorer, StoreDir, StoreError, StoreMachine,
-    decode, encode, probe,
+    Context, InStore, LogIndex, Node, OpenContext, Records, Restorer, StoreDir, StoreError,
+    StoreMachine, decode, encode, probe,
 };
 use std::path::PathBuf;
 
@@ -83,4 +84,34 @@ fn a_simulated_crash_can_keep_commits_that_were_not_synced() {
     let simulation = Simulation::new(Workload::<InStore<Counter>>::new(|_| ()), |count| *count);
     let summary = simulation.faults(&[Fault::Crash]).seeds(0..3).run();
     assert!(summary.reached("opened at an unsynced commit") > 0);
+}
+
+fn find_counter(path: PathBuf) -> Option<PathBuf> {
+    match std::fs::read_dir(&path) {
+        Ok(entries) => entries.flatten().find_map(|entry| find_counter(entry.path())),
+        Err(_) => path.ends_with("counter").then_some(path),
+    }
+}
+
+#[tokio::test]
+async fn a_member_replays_up_to_its_store_without_a_quorum() {
+    let (dir, urls) = (TempDir::new("store-ahead"), [(); 2].map(|()| free_url()));
+    let mut configs = dir.configs(&urls[..1]);
+    let node = start_all_of::<InStore<Counter>>(&configs).await.remove(0);
+    settle(async || node.default_group().propose(()).await).await.unwrap();
+    // Without the second voter, the next entry is in the log, but its commit is not.
+    settle(async || node.add_voter(&urls[1]).await).await.unwrap();
+    let _ = node.default_group().propose(()).await;
+    let committed = node.status().await.unwrap().groups[0].committed.0;
+    stop_all([node]).await;
+
+    // A store gets that far if a crash loses only the record of the commit.
+    let config = configs.remove(0);
+    let file = find_counter(config.data_dir.clone()).unwrap();
+    Counter { file, count: 2, index: committed + 1 }.write(true).unwrap();
+    let node = Node::<InStore<Counter>>::start(config).await.unwrap();
+    let is_replayed =
+        async || (node.status().await.ok()?.groups[0].applied.0 > committed).then_some(());
+    eventually("the entry is replayed", is_replayed).await;
+    stop_all([node]).await;
 }

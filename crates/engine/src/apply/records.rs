@@ -9,6 +9,7 @@ use crate::StateMachine;
 use crate::extension::ApplyHooks;
 use crate::extension::opener::RecordSource;
 use crate::multiraft::wire::SnapshotItem;
+use crate::types::LogIndex;
 use crate::types::{GroupId, StorageError};
 use bytes::Bytes;
 use std::fmt;
@@ -80,6 +81,11 @@ impl<M: StateMachine> GroupState<M> {
 }
 
 impl<M: StateMachine> Applier<M> {
+    /// Returns the last entry that a loaded group's state outside the trees had when it was opened.
+    pub(crate) fn stored_index(&self, group: GroupId) -> Option<LogIndex> {
+        Some(M::Extension::stored_index(&self.groups.get(&group)?.machine))
+    }
+
     /// Returns the records that belong to the snapshot that `pin` has just returned.
     pub(crate) fn records(&mut self, group: GroupId) -> Result<Option<RecordStream>, StorageError> {
         let state = self.groups.get_mut(&group).expect("a pinned group is loaded");

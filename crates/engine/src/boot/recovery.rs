@@ -189,12 +189,15 @@ impl Recovery {
             applier.prepare_version(config.core.upgrade.supported);
         }
         let mut starts = Vec::new();
-        for (group, boot) in replicas {
-            starts.push(GroupStart {
-                group,
-                boot,
-                state: applier.boot_batch_or_placeholder(group)?,
-            });
+        for (group, mut boot) in replicas {
+            let state = applier.boot_batch_or_placeholder(group)?;
+            // What an application's own store has applied is committed too. The group has no snapshot
+            // before it has replayed that far, and its quorum may need one.
+            if let Some(stored) = applier.stored_index(group).filter(|stored| *stored <= boot.last)
+            {
+                boot.hard.commit = boot.hard.commit.max(stored);
+            }
+            starts.push(GroupStart { group, boot, state });
         }
         if let Some(tail) = wal.torn_tail() {
             probe("recovery/wal-tail-discarded");
@@ -255,6 +258,8 @@ impl Recovery {
 /// release, and can switch to the newest store format at once.
 fn is_of_new_cluster(root: &ClusterState, replicas: &[(GroupId, quorate_raft::Boot)]) -> bool {
     !root.members.is_empty()
+        // A member that was forced to stand alone may not have registered either.
+        && root.removed.is_empty()
         && root.members.values().all(|member| member.incarnation.is_none())
         && replicas.iter().all(|(_, boot)| boot.last == boot.applied)
 }

@@ -79,3 +79,15 @@ fn a_survivor_has_all_of_a_group_that_no_checkpoint_holds_yet() {
     new.settle(2);
     assert_eq!(new.value(id, group, "young"), Some(Bytes::from_static(b"words")));
 }
+
+#[test]
+fn a_survivor_that_never_registered_can_still_be_rolled_back() {
+    let mut old = Cluster::new(3, 1, |config| config.core.upgrade.hold = true);
+    let id = old.ids()[0];
+    old.crash(id);
+    let (disk, mut config) = (old.disk(id).fork(), old.nodes[&id].config.clone());
+    force_new_cluster::stand_alone(dyn_disk(&disk), config.clone(), Tail::Kept).unwrap();
+    config.core.upgrade.hold = false;
+    let member = boot(dyn_disk(&disk), config).unwrap();
+    assert_eq!(member.state.applier.prepared_version(), quorate_engine::ClusterVersion::V1);
+}
