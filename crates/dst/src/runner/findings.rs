@@ -5,8 +5,8 @@ use crate::kit::raft::Violation;
 /// A search reports the runs that meet an open finding, and does not count them as failures.
 pub struct Finding {
     pub name: &'static str,
-    pub rule: &'static str,
-    /// A part of the message, which tells this bug from others that violate the rule.
+    pub rules: &'static [&'static str],
+    /// A part of the message, which tells this bug from others that violate the rules.
     pub phrase: &'static str,
     /// A run in which a search has met it.
     pub seed: &'static str,
@@ -14,6 +14,6 @@ pub struct Finding {
 
 impl Finding {
     pub(super) fn explains(&self, violation: &Violation) -> bool {
-        violation.rule == self.rule && violation.detail.contains(self.phrase)
+        self.rules.contains(&violation.rule) && violation.detail.contains(self.phrase)
     }
 }

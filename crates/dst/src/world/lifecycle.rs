@@ -391,7 +391,11 @@ impl<A: Application> World<A> {
             return Ok(());
         }
         self.report.coverage.reached("stopped-by-disk");
-        if self.is_damage(m, error) {
+        // An I/O error can hide the intact copy of what is damaged. The next start must then succeed.
+        let may_lack_copy = doing == "boot"
+            && self.slots[m].must_restart
+            && self.slots[m].armed_disk_fault == Some(Fault::IoError);
+        if self.is_damage(m, error) && !may_lack_copy {
             return self.damage_found(m, doing, error);
         }
         if self.is_full(m, error) {

@@ -19,6 +19,12 @@ impl<A: Application> World<A> {
         if !self.plan.on(Fault::NoSpace) || !self.app.accepts_probes() {
             return Ok(());
         }
+        // A member may be unable to start on a full disk.
+        let stopped_us = self.chaos.last_stop_us + 2 * self.plan.election_us();
+        if self.now_us < stopped_us {
+            self.run_until(stopped_us)?;
+            self.settle()?;
+        }
         self.commits_with_a_full_member()?;
 
         // The disks stay full until `heal_all`.
@@ -85,7 +91,9 @@ impl<A: Application> World<A> {
         // Releases before cluster version 3 cannot tell a member that it is needed.
         let is_old = |m: &usize| self.runs(*m).is_some_and(|it| it < ClusterVersion::V3);
         let has_old_release = healthy.iter().chain([&full]).any(is_old);
-        if !waited.is_reached() && !has_old_release && self.can_store_backlog(full, healthy[0]) {
+        // Only the leader sends entries, whatever the others still have.
+        let sender = self.leader_of(group).unwrap_or(healthy[0]);
+        if !waited.is_reached() && !has_old_release && self.can_store_backlog(full, sender) {
             let goal =
                 format!("a commit with member {full}, whose disk is full but whose WAL has space");
             waited.or_fail(rule!("no-service"), &goal)?;

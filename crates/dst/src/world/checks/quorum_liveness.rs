@@ -72,7 +72,19 @@ impl<A: Application> World<A> {
         }
         let lost = rest.iter().map(|m| self.slots[*m].node).collect();
         self.transfer_to_lost(&lost);
-        self.check_service()?;
+        let terms = |world: &World<A>| -> u64 {
+            let peer = world.slots[core[0]].live.as_ref();
+            let states = world.groups().into_iter().filter_map(|group| peer?.raft_state(group));
+            states.map(|state| state.term.0).sum()
+        };
+        let terms_before = terms(self);
+        if let Err(violation) = self.check_service() {
+            // Without pre-vote, the faulty member can take its peer's vote in one term after another.
+            let is_outrun = may_lead && !self.plan.pre_vote && terms(self) > terms_before + 10;
+            if !is_outrun || violation.rule != "no-service" {
+                return Err(violation);
+            }
+        }
         if !may_lead {
             self.wait_for_replicas(core)?;
         }

@@ -534,6 +534,7 @@ impl<A: Application> World<A> {
         for (i, m) in self.up().into_iter().enumerate() {
             self.slots[m].rolling = true;
             self.deliver_after(1 + gap * i as u64, m, Action::Stop);
+            self.chaos.last_stop_us = self.chaos.last_stop_us.max(self.now_us + 1 + gap * i as u64);
         }
     }
 

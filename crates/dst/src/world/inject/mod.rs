@@ -64,6 +64,8 @@ pub enum Phase {
 pub struct Chaos<A: Application> {
     /// Whether any disk has been full.
     pub has_filled_disk: bool,
+    /// When a rolling restart stops its last member, which may be after the other faults have ended.
+    pub last_stop_us: u64,
     pub nemesis: Nemesis,
     pub roster: Roster,
     pub(super) upgrades: upgrade::Upgrades,
@@ -99,6 +101,7 @@ impl<A: Application> Chaos<A> {
     pub fn new(plan: &Plan) -> Self {
         Chaos {
             has_filled_disk: false,
+            last_stop_us: 0,
             nemesis: Nemesis::new(plan, Fault::is_act),
             roster: Roster::new(plan),
             upgrades: upgrade::Upgrades::new(plan),
