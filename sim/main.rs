@@ -73,7 +73,7 @@ fn main() -> ExitCode {
         space: servers::space(),
         share: 4,
         has_tapes: false,
-        findings: findings::OF_SERVERS,
+        findings: &[],
     };
     let applications = Tier {
         name: "applications",

@@ -219,6 +219,26 @@ groups:
         annotations:
           summary: "Keyspace {{ $labels.keyspace }} has stopped following its source"
           description: "The source was restored or replaced, or has other data. 'quorate ctl migrate status' shows the evidence."
+      - alert: QuorateMigrationTwoWriters
+        expr: max by (job, keyspace) (quorate_migration_source{state=~"written|writable|differs"}) == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "The old source of keyspace {{ $labels.keyspace }} accepts writes, or has data that the keyspace lacks"
+          description: "Stop the old source and keep its data. 'quorate ctl migrate status' names the revisions."
+      - alert: QuorateMigrationSourceRunning
+        expr: max by (job, keyspace) (quorate_migration_source{state=~"clients|unchecked"}) == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The old source of keyspace {{ $labels.keyspace }} still has clients, or cannot be checked"
+          description: "Move its clients and stop it. Then run 'quorate ctl migrate finish'."
+      - alert: QuorateMigrationSourceAlarm
+        expr: max by (job, keyspace) (quorate_migration_source{state=~"nospace|taken|left-fenced"}) == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "The source of keyspace {{ $labels.keyspace }} may refuse writes"
+          description: "Run 'quorate ctl migrate status' before you disarm an alarm there."
       - alert: QuorateStandbyIncomplete
         expr: max by (job) (quorate_migration_unfollowed_keyspaces) > 0
         for: 5m

@@ -264,3 +264,36 @@ tests:
               summary: "Member b has repaired damaged data"
               description: "No data is lost, but the member's disk may be failing. Check the disk."
       - { eval_time: 170m, alertname: QuorateStorageRepaired }
+  - interval: 1m
+    input_series:
+      - { series: 'quorate_migration_source{job="q",keyspace="written",state="written"}', values: '1x10' }
+      - { series: 'quorate_migration_source{job="q",keyspace="writable",state="writable"}', values: '1x10' }
+      - { series: 'quorate_migration_source{job="q",keyspace="differs",state="differs"}', values: '1x10' }
+      - { series: 'quorate_migration_source{job="q",keyspace="clients",state="clients"}', values: '1x10' }
+      - { series: 'quorate_migration_source{job="q",keyspace="unchecked",state="unchecked"}', values: '1x10' }
+      - { series: 'quorate_migration_source{job="q",keyspace="nospace",state="nospace"}', values: '1x10' }
+      - { series: 'quorate_migration_source{job="q",keyspace="taken",state="taken"}', values: '1x10' }
+      - { series: 'quorate_migration_source{job="q",keyspace="left-fenced",state="left-fenced"}', values: '1x10' }
+      - { series: 'quorate_migration_source{job="q",keyspace="fenced",state="fenced"}', values: '1x10' }
+      - { series: 'quorate_migration_source{job="q",keyspace="refenced",state="refenced"}', values: '1x10' }
+      - { series: 'quorate_migration_source{job="q",keyspace="silent",state="silent"}', values: '1x10' }
+      - { series: 'quorate_migration_lag_seconds{job="q",keyspace="late"}', values: '6x10' }
+      - { series: 'quorate_migration_lag_seconds{job="q",keyspace="copied"}', values: '60x7 0x3' }
+      - { series: 'quorate_migration_phase{job="q",keyspace="other",phase="diverged"}', values: '1x10' }
+      - { series: 'quorate_migration_phase{job="q",keyspace="late",phase="following"}', values: '1x10' }
+      - { series: 'quorate_migration_unfollowed_keyspaces{job="q"}', values: '2x10' }
+    promql_expr_test:
+      - expr: count by (alertname, keyspace) (ALERTS{alertstate="firing", job="q"})
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="QuorateStandbyIncomplete"}', value: 1 }
+          - { labels: '{alertname="QuorateMigrationTwoWriters",keyspace="written"}', value: 1 }
+          - { labels: '{alertname="QuorateMigrationTwoWriters",keyspace="writable"}', value: 1 }
+          - { labels: '{alertname="QuorateMigrationTwoWriters",keyspace="differs"}', value: 1 }
+          - { labels: '{alertname="QuorateMigrationSourceRunning",keyspace="clients"}', value: 1 }
+          - { labels: '{alertname="QuorateMigrationSourceRunning",keyspace="unchecked"}', value: 1 }
+          - { labels: '{alertname="QuorateMigrationSourceAlarm",keyspace="nospace"}', value: 1 }
+          - { labels: '{alertname="QuorateMigrationSourceAlarm",keyspace="taken"}', value: 1 }
+          - { labels: '{alertname="QuorateMigrationSourceAlarm",keyspace="left-fenced"}', value: 1 }
+          - { labels: '{alertname="QuorateMigrationBehind",keyspace="late"}', value: 1 }
+          - { labels: '{alertname="QuorateMigrationDiverged",keyspace="other"}', value: 1 }

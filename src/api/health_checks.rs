@@ -5,8 +5,10 @@
 
 use crate::api::errors::row;
 use crate::member::NodeHandle;
+use crate::member::following::SourceState;
+use crate::migration::forward;
 use quorate_kv::types::command::{AlarmKind, RangeRequest};
-use quorate_kv::types::{ApiError, KeyRange, NodeId};
+use quorate_kv::types::{ApiError, KeyRange};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
@@ -78,28 +80,34 @@ async fn probe(node: &NodeHandle, serializable: bool) -> Result<(), ApiError> {
     };
     if !serializable {
         node.read_barrier().await?;
+        Box::pin(forward::keys_view(node, node.view(), false)).await?;
     }
     node.view().range(&request).map_err(|error| node.read_failed(error))?;
     Ok(())
 }
 
-fn alarms(node: &NodeHandle) -> Vec<(NodeId, AlarmKind)> {
-    node.view().alarms(None)
+/// The alarms of a source count only for linearizable checks, because a restart would not clear them.
+fn alarms(node: &NodeHandle, serializable: bool) -> Vec<AlarmKind> {
+    let view = node.view();
+    let forwards =
+        !serializable && view.source().is_some_and(|migration| migration.stage.forwards());
+    let of_source = forwards.then(|| SourceState::report_of(node).source_alarm).flatten();
+    view.alarms(None).into_iter().map(|(_, kind)| kind).chain(of_source).collect()
 }
 
 /// Serves `/health`, which reports one overall result as JSON.
 pub async fn health(node: &NodeHandle, query: Query<'_>, counts: &Checks) -> CheckResponse {
     let serializable = query.values("serializable").next() == Some("true");
-    let alarm = alarms(node)
+    let alarm = alarms(node, serializable)
         .into_iter()
-        .map(|(_, kind)| kind.name())
+        .map(|kind| kind.name())
         .find(|name| !query.values("exclude").any(|excluded| excluded == *name));
     let reason = if let Some(alarm) = alarm {
         format!("ALARM {alarm}")
     } else if !serializable && !node.has_leader() {
         "RAFT NO LEADER".to_string()
     } else if let Err(error) = probe(node, serializable).await {
-        format!("RANGE ERROR:{}", row(&error).1)
+        format!("RANGE ERROR:{}", row(&error).1.replace('"', "'"))
     } else {
         counts.change(|found| found.healthy += 1);
         return (200, "{\"health\":\"true\",\"reason\":\"\"}".to_string());
@@ -200,12 +208,10 @@ async fn check(node: &NodeHandle, page: &str, name: &str) -> Result<(), String> 
     }
     let read = |outcome: Result<(), ApiError>| outcome.map_err(|error| row(&error).1.to_string());
     match name {
-        "data_corruption" => {
-            match alarms(node).iter().any(|(_, kind)| *kind == AlarmKind::Corrupt) {
-                true => Err("alarm activated: CORRUPT".to_string()),
-                false => Ok(()),
-            }
-        }
+        "data_corruption" => match alarms(node, false).contains(&AlarmKind::Corrupt) {
+            true => Err("alarm activated: CORRUPT".to_string()),
+            false => Ok(()),
+        },
         "linearizable_read" => read(probe(node, false).await),
         "serializable_read" => read(probe(node, true).await),
         "non_learner" => match node.is_learner() {

@@ -181,6 +181,8 @@ pub static RPCS: &[Rpc] = &[
     cluster(Access::AdminNow, "/quorate.Migration/Abort"),
     cluster(Access::AdminNow, "/quorate.Migration/Promote"),
     cluster(Access::AdminNow, "/quorate.Migration/Stop"),
+    cluster(Access::AdminNow, "/quorate.Migration/Finish"),
+    cluster(Access::AdminNow, "/quorate.Migration/ForgetCredentials"),
     cluster(Access::AdminNow, "/quorate.Migration/Fence"),
     Rpc { on_learner: true, ..cluster(Access::Admin, "/quorate.Storage/Status") },
     Rpc { on_learner: true, ..cluster(Access::Admin, "/quorate.Storage/Scrub") },

@@ -5,11 +5,13 @@ use quorate_engine::io::Mono;
 use quorate_engine::runtime::shared::lock;
 use quorate_etcd_api::follower::Stop;
 use quorate_etcd_api::follower::link::{self, Dialer, Link};
+use quorate_kv::types::command::AlarmKind;
 use quorate_kv::types::migration::Migration;
 use quorate_kv::types::{ApiError, GroupId};
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
 use tokio::sync::{Notify, Semaphore};
 
 /// The state of one member.
@@ -19,13 +21,22 @@ pub(crate) struct Migrations {
     /// Snapshots and hashes each read a whole keyspace on the source, so few run at once.
     pub snapshots: Semaphore,
     pub hashes: Semaphore,
+    /// Bytes of the sources' responses that are in memory, and of those that wait for memory.
+    pub response_bytes: Arc<AtomicUsize>,
+    pub waiting_bytes: Arc<AtomicUsize>,
 }
 
 impl Migrations {
     pub fn install(root: &NodeHandle, dialer: Arc<dyn Dialer>) -> Arc<Migrations> {
         let (snapshots, hashes) = (Semaphore::new(2), Semaphore::new(2));
-        let service =
-            Arc::new(Migrations { dialer, keyspaces: Mutex::default(), snapshots, hashes });
+        let service = Arc::new(Migrations {
+            dialer,
+            keyspaces: Mutex::default(),
+            snapshots,
+            hashes,
+            response_bytes: Arc::default(),
+            waiting_bytes: Arc::default(),
+        });
         assert!(root.sources().migrations.set(service.clone()).is_ok(), "migrations start once");
         service
     }
@@ -58,11 +69,52 @@ pub(crate) struct SourceState {
     pub rounds: AtomicU64,
     /// The number of the last such request that succeeded, and the revision.
     pub last_round: tokio::sync::Mutex<(u64, i64)>,
+    /// Whether the last attempt to open `link` has failed.
+    pub is_unreachable: AtomicBool,
+    pub logins: Turns,
+    pub identifications: Turns,
+    /// The users whose tokens were identified last, the latest first.
+    pub recent_users: Mutex<Vec<String>>,
     report: Mutex<Report>,
     reported: Notify,
 }
 
-/// What the driver has found. It is empty on other members than the leader.
+/// Limits the work that clients without an account can cause in the source.
+pub(crate) struct Turns(pub Arc<Semaphore>);
+
+impl Default for Turns {
+    fn default() -> Turns {
+        Turns(Arc::new(Semaphore::new(4)))
+    }
+}
+
+/// The signs of other clients at one of the source's members.
+#[derive(Clone, Default)]
+pub(crate) struct ClientSample {
+    pub endpoint: String,
+    /// Set if the member is asked through Quorate's API instead of `/metrics`.
+    pub link: Option<Arc<Link>>,
+    pub member: u64,
+    pub at: Mono,
+    /// Either a counter of requests, or the time since the last one.
+    pub requests: u64,
+    pub idle: Option<Duration>,
+    pub watches: u64,
+    /// `None` if the member's count is incomplete.
+    pub keep_alives: Option<u64>,
+}
+
+/// The state of a source after a takeover.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) enum Inspection {
+    Fenced,
+    Silent,
+    /// Both come with the reason.
+    Writable(String),
+    Unchecked(String),
+}
+
+/// What the leader has found. Other members only know `source_alarm`, and only while they forward.
 #[derive(Clone, Default)]
 pub(crate) struct Report {
     /// Why the last attempt to follow failed, until the keyspace has caught up again.
@@ -85,6 +137,20 @@ pub(crate) struct Report {
     /// The number of times that a switch has asked the driver to prepare it, and the last of those
     /// requests that the driver has fulfilled.
     pub preparations: (u64, u64),
+    /// Why the last snapshot for passwords or for a comparison has failed.
+    pub snapshot_problem: Option<String>,
+    /// The source's gravest alarm and a claim, other than those of this keyspace.
+    pub source_alarm: Option<AlarmKind>,
+    pub other_claim: Option<i64>,
+    /// The number of a switch, and what its search for other clients has seen last.
+    pub quiet_members: (u64, Vec<ClientSample>),
+    /// The number of a switch that the driver has aborted, and the reason.
+    pub aborted: (u64, String),
+    /// After a takeover: the last check of the source, and its time.
+    pub inspection: Option<(Inspection, Mono)>,
+    pub fence_restored_at: Option<Mono>,
+    /// The evidence that the source still has clients, or why that is unknown.
+    pub clients: Option<(Result<String, String>, Mono)>,
 }
 
 impl SourceState {
@@ -143,7 +209,8 @@ impl SourceState {
         if let Some(link) = current.as_ref().filter(|link| link.is_usable(&migration.source)) {
             return Ok(link.clone());
         }
-        let link = link::connect(node.clock(), &Migrations::of(node)?.dialer, migration).await?;
-        Ok(current.insert(Arc::new(link)).clone())
+        let link = link::connect(node.clock(), &Migrations::of(node)?.dialer, migration).await;
+        self.is_unreachable.store(link.is_err(), Ordering::Relaxed);
+        Ok(current.insert(Arc::new(link?)).clone())
     }
 }

@@ -88,15 +88,14 @@ pub struct KeyspaceLimiter {
     pub(super) read_queue_permits: Arc<Semaphore>,
     refused: AtomicU64,
     pub(super) growth: Arc<Growth>,
-    /// See `NodeHandle::note_client`.
-    pub(super) last_client_ms: AtomicU64,
+    pub(super) clients: super::sources::Clients,
 }
 
 impl KeyspaceLimiter {
     pub(super) fn new(refused: u64, growth: Arc<Growth>) -> KeyspaceLimiter {
         KeyspaceLimiter {
             rates: Mutex::default(),
-            last_client_ms: AtomicU64::new(0),
+            clients: Default::default(),
             request_permits: Arc::new(Semaphore::new(REQUESTS_MAX)),
             write_permits: Arc::new(Semaphore::new(WRITING_BYTES_MAX)),
             permits: Permits::default(),

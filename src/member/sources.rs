@@ -31,8 +31,16 @@ pub(crate) struct Sources {
     added: Notify,
     /// Set by `migration::start`.
     pub migrations: OnceLock<Arc<Migrations>>,
-    /// `NodeHandle::last_client` of the default keyspace, in milliseconds.
-    last_client_ms: AtomicU64,
+    /// Those of the default keyspace.
+    clients: Clients,
+}
+
+/// The signs of a keyspace's clients, for which a standby asks before it takes over.
+#[derive(Debug, Default)]
+pub(super) struct Clients {
+    last_request_ms: AtomicU64,
+    /// Each open keep-alive stream holds a clone.
+    keep_alives: Arc<()>,
 }
 
 impl Sources {
@@ -73,6 +81,12 @@ impl NodeHandle {
     /// Returns whether the keyspace follows another cluster, as far as this member knows.
     pub(crate) fn has_source(&self) -> bool {
         self.sources().has_any.load(Ordering::Acquire) && lock(&self.slot.view).source().is_some()
+    }
+
+    /// Like `has_source`, but stays true after a takeover.
+    pub(crate) fn has_migration(&self) -> bool {
+        self.sources().has_any.load(Ordering::Acquire)
+            && lock(&self.slot.view).migration().is_some()
     }
 
     /// Waits until `check` returns a value for the view of a keyspace that has or had a source.
@@ -147,25 +161,42 @@ impl NodeHandle {
         self.shared.io.tasks.spawn(name, TaskKind::Shared, Box::pin(task));
     }
 
-    fn last_client_ms(&self) -> &AtomicU64 {
-        self.limiter().map_or(&self.sources().last_client_ms, |limiter| &limiter.last_client_ms)
+    fn clients(&self) -> &Clients {
+        self.limiter().map_or(&self.sources().clients, |limiter| &limiter.clients)
+    }
+
+    /// Counts a client's keep-alive stream until the result is dropped.
+    pub(crate) fn note_keep_alives(&self) -> Arc<()> {
+        self.clients().keep_alives.clone()
+    }
+
+    /// Returns the size of the largest response of a source that this member accepts.
+    pub(crate) fn source_response_bytes_max(&self) -> usize {
+        self.shared.frontend.watch_bytes_max.load(Ordering::Relaxed).min(128 << 20)
+    }
+
+    /// Returns the user of a token that this member knows.
+    pub(crate) fn known_token(&self, token: &str) -> Option<String> {
+        lock(&self.slot.frontend.tokens).user(token, self.now().0 / 1_000_000)
     }
 
     /// Records a request of a client other than a keyspace that follows this one.
     pub(crate) fn note_client(&self, now: Mono) {
         // Rounded, so that the client threads seldom write to the shared cache line.
         let now_ms = (now.0 / 1_000_000 / 100 + 1) * 100;
-        if self.last_client_ms().load(Ordering::Relaxed) != now_ms {
-            self.last_client_ms().store(now_ms, Ordering::Relaxed);
+        if self.clients().last_request_ms.load(Ordering::Relaxed) != now_ms {
+            self.clients().last_request_ms.store(now_ms, Ordering::Relaxed);
         }
     }
 
-    /// Returns the time since the last `note_client`, and the number of the clients' watchers.
+    /// Returns the time since the last `note_client`, and the number of the clients' watchers and
+    /// keep-alive streams.
     pub(crate) fn client_activity(&self) -> (Duration, u64) {
-        let idle = match self.last_client_ms().load(Ordering::Relaxed) {
+        let idle = match self.clients().last_request_ms.load(Ordering::Relaxed) {
             0 => Duration::MAX,
             at_ms => Duration::from_millis((self.now().0 / 1_000_000).saturating_sub(at_ms)),
         };
-        (idle, lock(&self.slot.frontend.watches).limited_watcher_count() as u64)
+        let watchers = lock(&self.slot.frontend.watches).limited_watcher_count();
+        (idle, (watchers + Arc::strong_count(&self.clients().keep_alives) - 1) as u64)
     }
 }

@@ -43,6 +43,10 @@ impl Tokens {
         match change {
             TokenChange::Granted { token, user } => {
                 let until_ms = now_ms.saturating_add(self.ttl_ms);
+                // A source's token can be granted twice.
+                if let Some(held) = self.held.get(&token) {
+                    self.ends.remove(&(held.until_ms, token.clone()));
+                }
                 self.ends.insert((until_ms, token.clone()));
                 self.held.insert(token, Held { user, until_ms });
             }

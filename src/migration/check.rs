@@ -1,24 +1,24 @@
 //! Checks whether a keyspace can follow a source. It changes nothing on either side.
 
+use super::{clients, page, refuse, report, users};
 use crate::member::NodeHandle;
-use crate::member::following::Migrations;
+use crate::member::following::{ClientSample, Migrations, SourceState};
 use futures_util::future::join_all;
 use quorate_engine::types::version::ClusterVersion;
-use quorate_etcd_api::follower::link::{Link, TIMEOUT, is, is_fence};
-use quorate_etcd_api::follower::source::{Protocol, rpc};
+use quorate_etcd_api::follower::link::{Link, TIMEOUT, is, is_plain};
+use quorate_etcd_api::follower::source::{Protocol, etcd_release, rpc};
 use quorate_etcd_api::follower::{Stop, describe};
 use quorate_etcd_api::proto::etcdserverpb::auth_client::AuthClient;
-use quorate_etcd_api::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate_etcd_api::proto::etcdserverpb::kv_client::KvClient;
-use quorate_etcd_api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_etcd_api::proto::quorate::keyspaces_client::KeyspacesClient;
 use quorate_etcd_api::proto::{etcdserverpb as etcd, quorate as pb};
 use quorate_kv::types::ApiError;
 use quorate_kv::types::keyspace::{DEFAULT_KEYSPACE, is_keyspace_name};
+use quorate_kv::types::limits::DISK_RESERVE_BYTES;
 use quorate_kv::types::limits::GRPC_OVERHEAD_BYTES;
 use quorate_kv::types::migration::{Access, Migration};
-use std::fmt::Display;
 use std::sync::Arc;
+use std::time::Duration;
 use tonic::{Code, Status};
 
 const ENDPOINTS_MAX: usize = 32;
@@ -26,10 +26,6 @@ const ENDPOINTS_MAX: usize = 32;
 const ACCESS_BYTES_MAX: usize = 512 << 10;
 /// The minor versions of etcd 3 whose behaviour a migration is tested with.
 const MINOR_VERSIONS: std::ops::RangeInclusive<u32> = 4..=7;
-
-pub(super) fn refuse(why: impl Display) -> Status {
-    Status::failed_precondition(format!("quorate: {why}"))
-}
 
 fn access_of(request: pb::MigrationStartRequest) -> Result<Access, Status> {
     let invalid = |why: &str| Err(Status::invalid_argument(format!("quorate: {why}")));
@@ -53,6 +49,12 @@ fn access_of(request: pb::MigrationStartRequest) -> Result<Access, Status> {
         invalid("following all keyspaces cannot be combined with naming one")
     } else if certificate.is_empty() != key.is_empty() {
         invalid("a client certificate for the source needs its key, and a key its certificate")
+    } else if (!ca.is_empty() || !certificate.is_empty() || request.skip_tls_verify)
+        && endpoints.iter().all(|endpoint| is_plain(endpoint))
+    {
+        invalid(
+            "the TLS flags have no effect on http:// endpoints, which get the password in clear text",
+        )
     } else {
         let skips_verification = request.skip_tls_verify;
         Ok(Access { endpoints, keyspace, user, password, ca, certificate, key, skips_verification })
@@ -96,16 +98,15 @@ pub(crate) async fn check(
         revision: link.head.revision,
         ..Default::default()
     };
-    let (mut answering, mut quota_bytes) = (Vec::new(), 0);
+    let (mut file_bytes, mut quota_bytes) = (0, 0);
     for link in &links {
         let at = |why: String| refuse(format!("{}: {why}", link.endpoint));
-        let request = etcd::StatusRequest {};
-        let status = rpc!(link.source.admin, TIMEOUT, MaintenanceClient.status(request)).await;
-        let status = status.map_err(|status| at(explain(&describe(&status))))?;
+        let status =
+            link.source.status().await.map_err(|status| at(explain(&describe(&status))))?;
         check_version(&status.version).map_err(at)?;
         check_role(link).await.map_err(at)?;
         check_limits(root, link).await.map_err(at)?;
-        answering.push(status.header.unwrap_or_default().member_id);
+        file_bytes = file_bytes.max(status.db_size.max(0) as u64);
         found.bytes = found.bytes.max(status.db_size_in_use.max(0) as u64);
         found.version = status.version;
         quota_bytes = status.db_size_quota.max(0) as u64;
@@ -128,24 +129,64 @@ pub(crate) async fn check(
         check_alarms(link, None).await?;
         check_auth(target, link).await?;
     }
-    check_quota(root, target, &mut found, quota_bytes)?;
-    let missing = missing_members(link, &answering).await.map_err(failed)?;
-    if !missing.is_empty() {
-        found.notes.push(format!(
-            "no endpoint leads to the source's member {missing}, so a switch cannot tell whether \
-             it has clients"
-        ));
+    if !has_all_keyspaces {
+        check_login(target, link).await?;
+    }
+    // etcd's snapshot is its whole file, with the free pages.
+    let snapshot_bytes =
+        if link.source.protocol == Protocol::Native { found.bytes } else { file_bytes };
+    check_quota(root, target, &mut found, quota_bytes, snapshot_bytes)?;
+    let known = target.map(SourceState::report_of).unwrap_or_default();
+    found.notes.extend(report::obstacle(known.source_alarm, known.other_claim));
+    found.notes.extend(has_v2_keys(root, link).await.then(|| V2_KEYS.to_string()));
+    for gap in clients::survey(root, link, Duration::ZERO, 0).await.gaps {
+        found
+            .notes
+            .push(format!("a switch cannot tell whether the source has other clients: {gap}"));
     }
     Ok((access, found))
+}
+
+pub(super) const V2_KEYS: &str =
+    "the source has keys in etcd's v2 API, which are neither copied nor fenced";
+
+pub(super) async fn has_v2_keys(node: &NodeHandle, link: &Link) -> bool {
+    for endpoint in link.access.endpoints.iter().filter(|_| link.source.protocol == Protocol::Etcd)
+    {
+        match page(node, &link.access, endpoint, "/v2/keys").await.map_err(|why| why.to_string()) {
+            Ok(page) => return page.contains("\"nodes\""),
+            // Somebody has set up v2's own authentication.
+            Err(why) if why.contains(" 401 ") => return true,
+            Err(_) => {}
+        }
+    }
+    false
+}
+
+/// Without authentication, a source accepts any password, until somebody enables it.
+async fn check_login(target: Option<&NodeHandle>, link: &Link) -> Result<(), Status> {
+    if link.access.user.is_empty()
+        || link.source.admin.has_auth(TIMEOUT).await?
+        || link.keyspace.has_auth(TIMEOUT).await?
+    {
+        return Ok(());
+    }
+    match target.filter(|node| node.has_source()) {
+        Some(node) if users::would_log_in(node, &link.access).await? => Ok(()),
+        _ => Err(refuse(
+            "the source has authentication disabled, so it cannot test --source-user: omit it. To \
+             prepare for `auth enable`, follow without it, add that user with the root role, and run this again",
+        )),
+    }
 }
 
 /// Returns the keyspace's migration, if it has one.
 fn check_target(node: &NodeHandle) -> Result<Option<Arc<Migration>>, Status> {
     let view = node.view();
     let is_empty = view.revision() == 1 && view.lease_count() == 0 && view.compact_revision() < 0;
-    match view.source() {
-        Some(it) => Ok(Some(it.clone())),
-        None if view.migration().is_some() => {
+    match view.migration() {
+        Some(migration) if !migration.is_over() => Ok(Some(migration.clone())),
+        Some(_) => {
             Err(refuse("the keyspace has taken over from its source, and cannot follow again"))
         }
         None if is_empty => Ok(None),
@@ -169,14 +210,26 @@ async fn connect_all(
         .endpoints
         .iter()
         .map(|endpoint| Link::open(root.clock(), &service.dialer, access, endpoint, source_id));
-    let (mut links, mut failures) = (Vec::new(), Vec::new());
+    let (mut links, mut others, mut failures) = (Vec::new(), Vec::new(), Vec::new());
     for (endpoint, opened) in access.endpoints.iter().zip(join_all(open).await) {
         match opened {
             Ok(link) => links.push(link),
             Err(Stop::Diverged(why)) => failures
                 .push(format!("{endpoint} is not the source that the keyspace follows: {why}")),
-            Err(stop) => failures.push(format!("{endpoint}: {}", explain(&stop.to_string()))),
+            Err(stop) => others.push((endpoint, stop)),
         }
+    }
+    // A learner, or a port without gRPC, still shows a member's clients.
+    for (endpoint, stop) in others {
+        let like = ClientSample { endpoint: endpoint.clone(), ..ClientSample::default() };
+        if let Some(link) = links.first()
+            && let Ok(sample) = clients::sample(root, access, &like).await
+            && let Ok(members) = clients::members(link).await
+            && members.iter().any(|member| member.id == sample.member)
+        {
+            continue;
+        }
+        failures.push(format!("{endpoint}: {}", explain(&stop.to_string())));
     }
     if !failures.is_empty() {
         return Err(refuse(format!("cannot use the source: {}", failures.join("; "))));
@@ -205,8 +258,7 @@ fn explain(error: &str) -> String {
 }
 
 fn check_version(version: &str) -> Result<(), String> {
-    let minor = version.strip_prefix("3.").and_then(|rest| rest.split('.').next()?.parse().ok());
-    match minor.is_some_and(|minor| MINOR_VERSIONS.contains(&minor)) {
+    match etcd_release(version).is_some_and(|(minor, _)| MINOR_VERSIONS.contains(&minor)) {
         true => Ok(()),
         false => {
             Err(format!("the source runs etcd {version}, and only 3.4 to 3.7 can be followed"))
@@ -263,15 +315,11 @@ pub(super) async fn check_alarms(link: &Link, migration: Option<&Migration>) -> 
         .alarms()
         .await
         .map_err(|status| refuse(format!("{}: {}", link.endpoint, describe(&status))))?;
-    match alarms.iter().find(|alarm| migration.is_none_or(|migration| !is_fence(migration, alarm)))
-    {
-        Some(alarm) => Err(refuse(format!(
-            "the source has a {} alarm for member {:x}. Resolve it first",
-            alarm.alarm().as_str_name(),
-            alarm.member_id
-        ))),
-        None => Ok(()),
-    }
+    let alarm = match migration {
+        Some(migration) => report::other_alarm(migration, &alarms),
+        None => report::gravest(alarms.iter()),
+    };
+    report::obstacle(alarm, None).map_or(Ok(()), |why| Err(refuse(why)))
 }
 
 /// The keyspace gets the source's users, which must not open it to everyone unnoticed.
@@ -279,10 +327,8 @@ async fn check_auth(target: Option<&NodeHandle>, link: &Link) -> Result<(), Stat
     if !target.is_some_and(NodeHandle::auth_enabled) {
         return Ok(());
     }
-    // This always fails, and the error shows whether auth is enabled.
-    let request = etcd::AuthenticateRequest::default();
-    match rpc!(link.keyspace, TIMEOUT, AuthClient.authenticate(request)).await {
-        Err(status) if is(&status, &ApiError::AuthNotEnabled) => Err(refuse(
+    match link.keyspace.has_auth(TIMEOUT).await {
+        Ok(false) => Err(refuse(
             "the keyspace has authentication enabled and the source has not, so following would \
              disable it. Enable it in the source, disable it here, or name a new keyspace",
         )),
@@ -295,10 +341,11 @@ fn check_quota(
     target: Option<&NodeHandle>,
     found: &mut pb::MigrationCheckResponse,
     source_quota_bytes: u64,
+    snapshot_bytes: u64,
 ) -> Result<(), Status> {
     // Once the keyspace has the data, its own alarms report a lack of space.
     if target.is_some_and(|keyspace| {
-        keyspace.view().source().is_some_and(|migration| migration.stage.copy().is_none())
+        keyspace.view().migration().is_some_and(|migration| migration.stage.copy().is_none())
     }) {
         return Ok(());
     }
@@ -326,27 +373,14 @@ fn check_quota(
     }
     let dir = root.view().store_path().parent().expect("the store is in a directory").to_path_buf();
     let free = root.disk().free_bytes(&dir).map_err(refuse)?;
-    if free / 2 < found.bytes {
+    if free < found.bytes.saturating_add(snapshot_bytes).saturating_add(DISK_RESERVE_BYTES) {
         return Err(refuse(format!(
-            "the source has {} bytes of data, and this member's disk has {free} free. It needs space \
-             for a snapshot and for the copy",
+            "this member's disk has {free} bytes free. It needs space for the source's {} bytes of \
+             data, and for a snapshot of {snapshot_bytes}. Defragmenting etcd shrinks its snapshot",
             found.bytes
         )));
     }
     Ok(())
-}
-
-/// Returns the names of the source's members whose IDs are not in `answering`.
-pub(super) async fn missing_members(link: &Link, answering: &[u64]) -> Result<String, Status> {
-    let request = etcd::MemberListRequest::default();
-    let members =
-        rpc!(link.source.admin, TIMEOUT, ClusterClient.member_list(request)).await?.members;
-    let missing =
-        members.iter().filter(|member| !member.is_learner && !answering.contains(&member.id));
-    Ok(missing
-        .map(|member| format!("{:x} ({})", member.id, member.name))
-        .collect::<Vec<_>>()
-        .join(", "))
 }
 
 #[cfg(test)]

@@ -4,170 +4,266 @@
 //! Each member is watched for a moment. A client that neither sends a request then nor has a watch or a
 //! stream of keep-alives open is missed.
 
-use super::check::missing_members;
+use super::page;
 use crate::member::NodeHandle;
-use crate::member::following::Migrations;
+use crate::member::following::{ClientSample, Migrations, SourceState};
 use crate::telemetry::series::Series;
 use futures_util::future::join_all;
 use quorate_engine::io::until;
 use quorate_etcd_api::follower::Stop;
 use quorate_etcd_api::follower::link::{FOLLOWER, Link, TIMEOUT};
-use quorate_etcd_api::follower::source::{Protocol, rpc};
-use quorate_etcd_api::proto::etcdserverpb::StatusRequest;
-use quorate_etcd_api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use quorate_etcd_api::follower::source::{Protocol, etcd_release, rpc};
+use quorate_etcd_api::proto::etcdserverpb::cluster_client::ClusterClient;
+use quorate_etcd_api::proto::etcdserverpb::{Member, MemberListRequest};
 use quorate_etcd_api::proto::quorate::KeyspaceProbeRequest;
 use quorate_etcd_api::proto::quorate::keyspaces_client::KeyspacesClient;
-use quorate_kv::types::migration::Migration;
+use quorate_kv::types::migration::{Access, Migration};
+use std::sync::Arc;
 use std::time::Duration;
 
-const WINDOW: Duration = Duration::from_secs(2);
-/// The member's metrics are read this often during the window.
 const SAMPLES: u32 = 5;
+/// How long writes wait for the samples after the fence.
+const RECHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// What one member's clients did during the window.
-#[derive(Debug, Default, PartialEq, Eq)]
-struct Activity {
-    has_requests: bool,
-    watches: u64,
-    keep_alives: u64,
+/// What the source's members have shown during a window.
+#[derive(Default)]
+pub(super) struct Survey {
+    /// The signs of other clients.
+    pub evidence: Vec<String>,
+    /// Why other clients cannot be ruled out.
+    pub gaps: Vec<String>,
+    /// Each member's last sample.
+    pub last: Vec<ClientSample>,
+}
+
+fn has_clients(evidence: &[String]) -> String {
+    format!(
+        "the source has other clients: {}. After a switch, it would give them stale data. Move them \
+         here first, or pass --ignore-other-clients",
+        evidence.join("; ")
+    )
 }
 
 /// Fails with the evidence of other clients, or with the reason why they cannot be ruled out.
-pub(super) async fn check(
-    node: &NodeHandle,
-    migration: &Migration,
-    link: &Link,
-) -> Result<(), String> {
-    let unknown = |why: String, remedy: &str| {
-        Err(format!(
-            "cannot tell whether the source has other clients: {why}. {remedy}, or make sure that \
-             it has none and pass --ignore-other-clients"
-        ))
-    };
-    let endpoints = &migration.source.endpoints;
-    let observed =
-        join_all(endpoints.iter().map(|endpoint| observe(node, migration, endpoint))).await;
-    let (mut members, mut found) = (Vec::new(), Vec::new());
+pub(super) async fn check(node: &NodeHandle, link: &Link) -> Result<Vec<ClientSample>, String> {
     // With etcd's API, one of the watches is the driver's.
-    let mut own_watches = u64::from(link.source.protocol != Protocol::Native);
-    for (endpoint, observed) in endpoints.iter().zip(observed) {
-        let (member, Activity { has_requests, watches, keep_alives }) = match observed {
-            Ok((member, _)) if members.contains(&member) => continue,
-            Ok(observed) => observed,
-            Err(why) => {
-                return unknown(format!("{endpoint}: {why}"), "Start that member if it is down");
-            }
-        };
-        members.push(member);
-        let own = own_watches.min(watches);
-        own_watches -= own;
-        let signs = [
-            has_requests.then(|| "receives requests".to_string()),
-            (watches > own).then(|| format!("has open watches ({})", watches - own)),
-            (keep_alives > 0).then(|| format!("renews leases on open streams ({keep_alives})")),
-        ];
-        let signs = signs.into_iter().flatten().collect::<Vec<_>>().join(" and ");
-        found.extend((!signs.is_empty()).then(|| format!("{endpoint} {signs}")));
-    }
-    if !found.is_empty() {
-        return Err(format!(
-            "the source has other clients: {}. After a switch, it would give them stale data. Move \
-             them here first, or pass --ignore-other-clients",
-            found.join("; ")
-        ));
-    }
-    match missing_members(link, &members).await {
-        Ok(missing) if missing.is_empty() => Ok(()),
-        Ok(missing) => unknown(
-            format!("no endpoint leads to its member {missing}"),
-            "Run \"migrate start\" with all endpoints",
-        ),
-        Err(status) => Err(format!("cannot list the source's members: {}", status.message())),
+    let own_watches = u64::from(link.source.protocol != Protocol::Native);
+    let found = survey(node, link, Duration::from_secs(2), own_watches).await;
+    if !found.evidence.is_empty() {
+        Err(has_clients(&found.evidence))
+    } else if !found.gaps.is_empty() {
+        Err(format!(
+            "cannot tell whether the source has other clients: {}. Or make sure that it has none, and \
+             pass --ignore-other-clients",
+            found.gaps.join("; ")
+        ))
+    } else {
+        Ok(found.last)
     }
 }
 
-/// Returns the ID of the member at `endpoint`, and its clients' activity.
+/// Fails if a client has come since the running switch has passed `check`.
+pub(super) async fn check_again(
+    node: &NodeHandle,
+    following: &SourceState,
+    migration: &Migration,
+) -> Result<(), String> {
+    let (switch, quiet) = following.read(|report| report.quiet_members.clone());
+    if switch != migration.switches {
+        return Ok(());
+    }
+    let deadline = node.now() + RECHECK_TIMEOUT;
+    let again = |like| until(&**node.clock(), deadline, sample(node, &migration.source, like));
+    for now in join_all(quiet.iter().map(again)).await.into_iter().flatten().flatten() {
+        if quiet.iter().any(|before| before.member == now.member && has_requests(before, &now)) {
+            return Err(has_clients(&[format!("{} receives requests", now.endpoint)]));
+        }
+    }
+    Ok(())
+}
+
+fn has_requests(first: &ClientSample, last: &ClientSample) -> bool {
+    first.requests != last.requests || last.idle.is_some_and(|idle| idle < last.at - first.at)
+}
+
+/// Returns the members that can have clients.
+pub(super) async fn members(link: &Link) -> Result<Vec<Member>, Stop> {
+    let request = MemberListRequest::default();
+    let mut members =
+        rpc!(link.source.admin, TIMEOUT, ClusterClient.member_list(request)).await?.members;
+    // A learner of etcd serves serializable reads. A member without a name has never started.
+    let is_etcd = link.source.protocol != Protocol::Native;
+    members.retain(|member| !member.name.is_empty() && (is_etcd || !member.is_learner));
+    Ok(members)
+}
+
+pub(super) async fn survey(
+    node: &NodeHandle,
+    link: &Link,
+    window: Duration,
+    mut own_watches: u64,
+) -> Survey {
+    let mut found = Survey::default();
+    let members = members(link).await.unwrap_or_else(|why| {
+        found.gaps.push(format!("its members cannot be listed: {why}"));
+        Vec::new()
+    });
+    let (mut samples, mut failures) = (Vec::<ClientSample>::new(), Vec::new());
+    let of_member = |samples: &[ClientSample], member: &Member| {
+        let mut own =
+            Vec::from_iter(samples.iter().filter(|sample| sample.member == member.id).cloned());
+        own.sort_by_key(|sample| sample.at);
+        let (first, last) = (own.first()?, own.last()?);
+        (last.idle.is_some() || last.at - first.at >= window / 2).then_some(own)
+    };
+    // A load balancer leads to a different member each time.
+    let named = &link.access.endpoints;
+    let mut endpoints = Vec::from_iter(named.iter().cycle().take(named.len().max(members.len())));
+    for _ in 0..2 {
+        let observed = endpoints.iter().map(|endpoint| observe(node, link, endpoint, window));
+        for (endpoint, observed) in endpoints.iter().zip(join_all(observed).await) {
+            match observed {
+                Ok(observed) => samples.extend(observed),
+                Err(why) => failures.push(format!("{endpoint}: {why}")),
+            }
+        }
+        // A page needs no password, so it may come from an address that the operator has not named.
+        let missing = members.iter().filter(|member| of_member(&samples, member).is_none());
+        let advertised = missing.flat_map(|member| &member.client_ur_ls);
+        endpoints = advertised.filter(|_| link.source.protocol != Protocol::Native).collect();
+    }
+    failures.sort();
+    failures.dedup();
+    for member in &members {
+        let Some(own) = of_member(&samples, member) else {
+            let tried =
+                failures.drain(..).map(|failure| format!(" ({failure})")).collect::<String>();
+            found.gaps.push(format!(
+                "no endpoint shows the metrics of its member {:x} ({}){tried}. If that member runs, \
+                 add a URL at which it serves /metrics to the endpoints of \"migrate start\"",
+                member.id, member.name
+            ));
+            continue;
+        };
+        let (first, last) = (&own[0], &own[own.len() - 1]);
+        // A forwarded keep-alive has a stream too, but only for a moment.
+        let keep_alives = own.iter().filter_map(|sample| sample.keep_alives).min();
+        let watches = own.iter().map(|sample| sample.watches).min().unwrap_or(0);
+        let others = watches.saturating_sub(own_watches);
+        own_watches = own_watches.saturating_sub(watches);
+        let streams = if last.link.is_some() { "watches or keep-alives" } else { "watches" };
+        let signs = [
+            has_requests(first, last).then(|| "receives requests".to_string()),
+            (others > 0).then(|| format!("has open {streams} ({others})")),
+            keep_alives
+                .filter(|count| *count > 0)
+                .map(|count| format!("renews leases on open streams ({count})")),
+        ];
+        let (signs, endpoint) =
+            (Vec::from_iter(signs.into_iter().flatten()).join(" and "), &last.endpoint);
+        found.evidence.extend(
+            (!signs.is_empty()).then(|| format!("{endpoint} (member {}) {signs}", member.name)),
+        );
+        if keep_alives.is_none() && node.view().lease_count() > 0 {
+            found.gaps.push(format!(
+                "{endpoint} counts the keep-alives of only one of its listeners. Upgrade it to etcd 3.6.6"
+            ));
+        }
+        found.last.push(last.clone());
+    }
+    found
+}
+
 async fn observe(
     node: &NodeHandle,
-    migration: &Migration,
+    link: &Link,
     endpoint: &str,
-) -> Result<(u64, Activity), Stop> {
-    let (dialer, access) = (&Migrations::of(node)?.dialer, &migration.source);
-    let link = Link::open(node.clock(), dialer, access, endpoint, migration.source_id).await?;
-    let (source, began) = (&link.source, node.now());
-    let status = rpc!(source.admin, TIMEOUT, MaintenanceClient.status(StatusRequest {})).await?;
-    let member = status.header.unwrap_or_default().member_id;
-    let request = KeyspaceProbeRequest { clients: true, ..source.request() };
-    let ask = || rpc!(source.admin, TIMEOUT, KeyspacesClient.probe(request.clone()));
-    if source.protocol == Protocol::Native {
-        let old = || Stop::Failed("it runs release 0.2, which does not report its clients".into());
-        let idle_ms = ask().await?.client_idle_ms.ok_or_else(old)?;
-        node.sleep_until(began + WINDOW.saturating_sub(Duration::from_millis(idle_ms))).await;
-        let (waited, found) = (node.now() - began, ask().await?);
-        let has_requests = Duration::from_millis(found.client_idle_ms()) < waited;
-        return Ok((member, Activity { has_requests, watches: found.watchers, keep_alives: 0 }));
+    window: Duration,
+) -> Result<Vec<ClientSample>, Stop> {
+    let mut like = ClientSample { endpoint: endpoint.to_string(), ..ClientSample::default() };
+    if link.source.protocol == Protocol::Native {
+        let (dialer, id) = (&Migrations::of(node)?.dialer, link.head.cluster_id);
+        let link = Link::open(node.clock(), dialer, &link.access, endpoint, id).await?;
+        like.member = link.source.status().await?.header.unwrap_or_default().member_id;
+        like.link = Some(Arc::new(link));
     }
-    let mut pages = Vec::new();
-    for sample in 0..SAMPLES {
-        node.sleep_until(began + WINDOW * sample / (SAMPLES - 1)).await;
-        let page =
-            until(&**node.clock(), node.now() + TIMEOUT, dialer.metrics(access, endpoint)).await;
-        pages.push(
-            page.unwrap_or_else(|| Err("/metrics does not answer".into())).map_err(Stop::Failed)?,
-        );
+    let mut samples = vec![sample(node, &link.access, &like).await?];
+    let rest = window.saturating_sub(samples[0].idle.unwrap_or_default());
+    for number in (1..SAMPLES).filter(|_| !rest.is_zero()) {
+        node.sleep_until(samples[0].at + rest * number / (SAMPLES - 1)).await;
+        samples.push(sample(node, &link.access, &like).await?);
     }
-    let activity =
-        activity(pages).ok_or_else(|| Stop::Failed("/metrics counts no requests".into()))?;
-    Ok((member, activity))
+    Ok(samples)
 }
 
-/// Reads the activity from successive `/metrics` pages of one member.
-fn activity(pages: Vec<String>) -> Option<Activity> {
-    let mut samples = Vec::new();
-    for page in pages {
-        let sum = |name, label, is_counted: fn(&str) -> bool| -> f64 {
-            Series::named(&page, name)
-                .filter(|series| is_counted(series.label(label)))
-                .map(|series| series.value)
-                .sum()
-        };
-        let requests = "etcd_server_client_requests_total";
-        Series::named(&page, requests).next()?;
-        let keep_alives = |name| sum(name, "grpc_method", |method| method == "LeaseKeepAlive");
-        samples.push([
-            sum(requests, "client_api_version", |version| version != FOLLOWER) as u64,
-            sum("etcd_debugging_mvcc_watch_stream_total", "", |_| true) as u64,
-            (keep_alives("grpc_server_started_total") - keep_alives("grpc_server_handled_total"))
-                as u64,
-        ]);
+/// Takes a sample at the endpoint of `like`.
+pub(super) async fn sample(
+    node: &NodeHandle,
+    access: &Access,
+    like: &ClientSample,
+) -> Result<ClientSample, Stop> {
+    let Some(link) = &like.link else {
+        let found = parse(&page(node, access, &like.endpoint, "/metrics").await?);
+        return Ok(ClientSample { endpoint: like.endpoint.clone(), at: node.now(), ..found });
+    };
+    let (at, request) =
+        (node.now(), KeyspaceProbeRequest { clients: true, ..link.source.request() });
+    let found = rpc!(link.source.admin, TIMEOUT, KeyspacesClient.probe(request)).await?;
+    let old = || Stop::Failed("it runs release 0.2, which does not report its clients".into());
+    let idle = Some(Duration::from_millis(found.client_idle_ms.ok_or_else(old)?));
+    Ok(ClientSample { at, idle, watches: found.watchers, keep_alives: Some(0), ..like.clone() })
+}
+
+fn parse(page: &str) -> ClientSample {
+    let sum = |name, label, is_counted: fn(&str) -> bool| -> u64 {
+        let counted = Series::named(page, name).filter(|series| is_counted(series.label(label)));
+        counted.map(|series| series.value).sum::<f64>() as u64
+    };
+    let first = |name| Series::named(page, name).next();
+    let (requests, started) = ("etcd_server_client_requests_total", "grpc_server_started_total");
+    let keep_alives = |name| sum(name, "grpc_method", |method| method == "LeaseKeepAlive");
+    let release = first("etcd_server_version")
+        .and_then(|series| etcd_release(series.label("server_version")));
+    let misses_streams = matches!(release, Some((6, ..=5)))
+        && sum(requests, "type", |kind| kind == "stream")
+            > sum(started, "grpc_type", |kind| kind != "unary");
+    let v2_requests = sum("etcd_http_received_total", "", |_| true);
+    ClientSample {
+        member: first("etcd_server_id").map_or(u64::MAX, |series| series.id("server_id")),
+        requests: sum(requests, "client_api_version", |version| version != FOLLOWER)
+            .wrapping_add(v2_requests),
+        watches: sum("etcd_debugging_mvcc_watch_stream_total", "", |_| true),
+        keep_alives: (!misses_streams)
+            .then(|| keep_alives(started).saturating_sub(keep_alives("grpc_server_handled_total"))),
+        ..ClientSample::default()
     }
-    // A forwarded keep-alive has a stream too, but only for a moment.
-    let least = |at: usize| samples.iter().map(|sample| sample[at]).min();
-    let has_requests = samples.first()?[0] != samples.last()?[0];
-    Some(Activity { has_requests, watches: least(1)?, keep_alives: least(2)? })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn page(own: u64, others: u64, started: u64) -> String {
-        format!(
-            "etcd_server_client_requests_total{{client_api_version=\"{FOLLOWER}\",type=\"unary\"}} {own}
-etcd_server_client_requests_total{{client_api_version=\"3.5\",type=\"unary\"}} {others}
-etcd_debugging_mvcc_watch_stream_total 1
-grpc_server_started_total{{grpc_method=\"LeaseKeepAlive\"}} {started}
+    fn sample(version: &str, own: u64, others: u64, started: u64) -> ClientSample {
+        parse(&format!(
+            "etcd_server_version{{server_version=\"{version}\"}} 1
+etcd_server_client_requests_total{{client_api_version=\"{FOLLOWER}\",type=\"unary\"}} {own}
+etcd_server_client_requests_total{{client_api_version=\"3.5\",type=\"stream\"}} {others}
+grpc_server_started_total{{grpc_method=\"LeaseKeepAlive\",grpc_type=\"bidi_stream\"}} {started}
 grpc_server_handled_total{{grpc_code=\"OK\",grpc_method=\"LeaseKeepAlive\"}} 3
 "
-        )
+        ))
     }
 
     #[test]
     fn forwarded_requests_are_no_other_clients() {
-        let quiet = Activity { has_requests: false, watches: 1, keep_alives: 0 };
-        assert_eq!(activity(vec![page(1, 7, 4), page(90, 7, 3)]), Some(quiet));
-        let busy = Activity { has_requests: true, watches: 1, keep_alives: 2 };
-        assert_eq!(activity(vec![page(1, 7, 5), page(1, 8, 6)]), Some(busy));
-        assert_eq!(activity(vec![String::new()]), None);
+        assert!(!has_requests(&sample("3.5.0", 1, 7, 3), &sample("3.5.0", 90, 7, 3)));
+        assert!(has_requests(&sample("3.5.0", 1, 7, 3), &sample("3.5.0", 1, 8, 3)));
+    }
+
+    #[test]
+    fn a_count_that_misses_a_listener_is_not_trusted() {
+        assert_eq!(sample("3.6.5", 1, 5, 5).keep_alives, Some(2));
+        assert_eq!(sample("3.6.5", 1, 4, 3).keep_alives, None);
+        assert_eq!(sample("3.6.6", 1, 4, 3).keep_alives, Some(0));
     }
 }

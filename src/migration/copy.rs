@@ -1,115 +1,27 @@
 //! Copies a snapshot of the source into the keyspace: at the start, and whenever the source has
 //! compacted revisions that the keyspace lacks. `kv::mvcc::replica` explains how it is merged.
-//!
-//! Files are read and written on the long-read worker, because this task shares its thread.
 
+use super::download::{blocking, failed};
 use super::queue::{entry_bytes, take_entry};
 use crate::member::NodeHandle;
-use crate::member::following::{Migrations, SourceState};
+use crate::member::following::SourceState;
 use crate::member::long_reads::slice_steps;
 use bytes::Bytes;
-use quorate_backup::snapshot::{self, KeyspaceMeta, Snapshot, Versions};
-use quorate_engine::io::{File, OpenMode};
+use quorate_backup::snapshot::{KeyspaceMeta, Snapshot, Versions};
 use quorate_etcd_api::follower::Stop;
-use quorate_etcd_api::follower::link::Link;
-use quorate_etcd_api::follower::snapshot::SnapshotFile;
-use quorate_kv::mvcc::{KeyspaceView, LiveVersions};
-use quorate_kv::types::limits::DISK_RESERVE_BYTES;
+use quorate_etcd_api::follower::fence::CLAIM_SECONDS;
+use quorate_kv::mvcc::{History, KeyspaceView};
 use quorate_kv::types::load::Version;
 use quorate_kv::types::migration::{Copying, Step, Ttls};
-use quorate_kv::types::{GroupId, LeaseId, Revision};
+use quorate_kv::types::{GroupId, LeaseId, Revision, StorageError};
 use quorate_raft::buggify;
 use quorate_raft::probes::probe;
 use std::collections::BTreeMap;
-use std::fmt::Display;
 use std::iter::Peekable;
 use std::sync::Arc;
 
-/// Bytes of a download that are written at once.
-const WRITE_BYTES: usize = 1 << 20;
 /// Maximum number of leases in one log entry.
 const LEASES_MAX: usize = 20_000;
-
-fn failed(error: impl Display) -> Stop {
-    Stop::Failed(format!("cannot use the source's snapshot: {error}"))
-}
-
-/// Runs `work` on the long-read worker.
-pub(super) async fn blocking<T: Send + 'static>(
-    node: &NodeHandle,
-    work: impl FnOnce() -> Result<T, Stop> + Send + 'static,
-) -> Result<T, Stop> {
-    let mut work = Some(work);
-    node.run_in_slices(move || Some(work.take()?())).await?
-}
-
-/// Creates a file beside the store. It has no name, so its space is freed however the process ends.
-pub(super) async fn create_file(
-    node: &NodeHandle,
-    extension: &str,
-    bytes: u64,
-) -> Result<Arc<dyn File>, Stop> {
-    let (disk, group) = (node.disk(), node.group());
-    let path = node.view().store_path().with_file_name(format!("source-{group}.{extension}"));
-    blocking(node, move || {
-        let dir = path.parent().expect("the store is in a directory");
-        let free = disk.free_bytes(dir).map_err(failed)?;
-        if free < bytes.saturating_add(DISK_RESERVE_BYTES) {
-            let (needed, free) = (bytes.div_ceil(1 << 20), free >> 20);
-            return Err(failed(format!("it has {needed} MiB, and the disk has {free} MiB free")));
-        }
-        if disk.exists(&path).map_err(failed)? {
-            disk.unlink(&path).map_err(failed)?;
-        }
-        let file = disk.open(&path, OpenMode::CreateNew).map_err(failed)?;
-        disk.unlink(&path).map_err(failed).map(|()| file)
-    })
-    .await
-}
-
-/// Downloads a snapshot that has every change which the link's member has applied.
-pub(super) async fn download(
-    node: &NodeHandle,
-    following: &SourceState,
-    link: &Link,
-) -> Result<(Arc<Snapshot>, KeyspaceMeta), Stop> {
-    let service = Migrations::of(node)?;
-    let _permit = service.snapshots.acquire().await;
-    let mut download = link.source.snapshot().await?;
-    let first = download.next().await?.unwrap_or_default();
-    let total = first.remaining_bytes.saturating_add(first.blob.len() as u64);
-    let file = create_file(node, "snapshot", total).await?;
-    let (mut written, mut bytes) = (SnapshotFile::new(file.clone()), 0);
-    let (mut buffer, mut is_last) = (Vec::from(first.blob), false);
-    while !is_last {
-        while buffer.len() < WRITE_BYTES && !is_last {
-            match download.next().await? {
-                Some(chunk) => buffer.extend_from_slice(&chunk.blob),
-                None => is_last = true,
-            }
-        }
-        bytes += buffer.len() as u64;
-        if bytes > total.saturating_add(WRITE_BYTES as u64) {
-            return Err(failed("it is longer than announced"));
-        }
-        (written, buffer) = blocking(node, move || {
-            written.append(&buffer).map_err(failed)?;
-            buffer.clear();
-            Ok((written, buffer))
-        })
-        .await?;
-        let text = format!("downloading a snapshot: {} of {} MiB", bytes >> 20, total >> 20);
-        following.update(|report| report.progress = Some(text));
-    }
-    following.update(|report| report.progress = None);
-    written.verify()?;
-    blocking(node, move || {
-        let snapshot = snapshot::open_snapshot(file).map_err(failed)?;
-        let meta = snapshot.keyspace_meta(GroupId::ROOT).map_err(failed)?;
-        Ok((Arc::new(snapshot), meta))
-    })
-    .await
-}
 
 /// Makes the keyspace's leases equal to `live`, apart from those that still have keys. `number` is
 /// `Migration::lease_steps` from before `live` was read. Returns its new value.
@@ -119,6 +31,7 @@ pub(super) async fn store_leases(
     mut number: u64,
     mut live: BTreeMap<i64, i64>,
 ) -> Result<u64, Stop> {
+    live.retain(|_, ttl| *ttl != CLAIM_SECONDS);
     let mut ended = Vec::new();
     let (stored, _) = node.leases_of(node.view(), |lease| (lease.id, lease.ttl_seconds)).await?;
     for (lease, ttl_seconds) in stored {
@@ -215,7 +128,7 @@ pub(super) async fn merge(
 struct Comparison {
     node: NodeHandle,
     /// `None` after the last version.
-    own: Option<LiveVersions>,
+    own: Option<History>,
     /// The next of the keyspace's live versions, if it has been read.
     live: Option<Version>,
     theirs: Peekable<Versions>,
@@ -253,8 +166,7 @@ impl Comparison {
             )));
         }
         let (_, is_pending) = snapshot.compaction(GroupId::ROOT).map_err(failed)?;
-        let own =
-            LiveVersions::new(view.clone()).map_err(|error| node.read_failed(error.into()))?;
+        let own = History::new(view.clone()).map_err(|error| node.read_failed(error.into()))?;
         Ok(Comparison {
             node: node.clone(),
             own: Some(own),
@@ -274,8 +186,12 @@ impl Comparison {
         let mut bytes = 0;
         for _ in 0..slice_steps() {
             if let (None, Some(own)) = (&self.live, &mut self.own) {
-                match own.next().map_err(|error| self.node.read_failed(error.into()))? {
-                    Some(live) => self.live = live,
+                let unreadable = |error: StorageError| self.node.read_failed(error.into());
+                match own.next_version().map_err(unreadable)? {
+                    Some(version) => {
+                        let is_live = own.is_visible_at(i64::MAX).map_err(unreadable)?;
+                        self.live = is_live.then_some(version);
+                    }
                     None => self.own = None,
                 }
                 continue;
@@ -298,10 +214,7 @@ impl Comparison {
                     None
                 }
                 (Some(own), None) => Some(own.revision),
-                (Some(own), Some(theirs)) => {
-                    let value = theirs.value.as_ref().map(|_| Bytes::new());
-                    (own != Version { value, ..theirs }).then_some(own.revision)
-                }
+                (Some(own), Some(theirs)) => (own != theirs).then_some(own.revision),
                 (None, Some(theirs)) => {
                     (self.is_compacted && is_put(&theirs)).then_some(theirs.revision)
                 }

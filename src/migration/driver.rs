@@ -2,27 +2,32 @@
 //! keyspace's history, these loops run concurrently until one fails:
 //!
 //! - `revisions::read` queues the source's revisions, and `Queue::commit` proposes them.
-//! - `poll` measures the lag, copies leases and compactions, and carries out a switch.
-//! - `poll_users` copies users and roles.
+//! - `poll` measures the lag, reads the alarms, and carries out a switch.
+//! - `poll_details` copies leases and compactions.
+//! - `poll_users` and `copy_passwords` copy users and roles.
 //! - `verify` compares the data of both sides.
+//! - `detect_stall` gives up a member that has stopped answering.
 
 mod continuity;
 mod switch;
+mod users;
 
 use super::queue::Queue;
-use super::{copy, standby, verify};
+use super::{connect, copy, is_upgraded, report, standby, unless_superseded, verify};
 use crate::member::NodeHandle;
-use crate::member::following::{Migrations, SourceState};
+use crate::member::following::SourceState;
 use quorate_engine::io::{Mono, biased_select, until};
 use quorate_engine::runtime::shared::lock;
 use quorate_etcd_api::follower::Stop;
+use quorate_etcd_api::follower::connection::refuses_login;
+use quorate_etcd_api::follower::fence::{CLAIM_SECONDS, is_fence, is_own_claim};
 use quorate_etcd_api::follower::link::{self, Link};
-use quorate_etcd_api::follower::revisions::{self, Destination, Position, leases_of};
-use quorate_etcd_api::follower::source::{Known, Protocol, Source, Users, UsersPoller};
-use quorate_etcd_api::proto::mvccpb::Event;
+use quorate_etcd_api::follower::revisions::{self, Destination, Position};
+use quorate_etcd_api::follower::source::{Known, PAUSE_PER_LEASE, Probe, Protocol, Source, Users};
+use quorate_etcd_api::follower::watch::Changes;
 use quorate_kv::mvcc::KeyspaceView;
 use quorate_kv::types::ApiError;
-use quorate_kv::types::migration::{Migration, Step};
+use quorate_kv::types::migration::{Guard, Migration, Step};
 use quorate_raft::buggify;
 use quorate_raft::probes::probe;
 use std::collections::BTreeMap;
@@ -33,16 +38,20 @@ use std::time::Duration;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum interval between reads of leases, users and the compact revision.
 const DETAILS_INTERVAL: Duration = Duration::from_millis(750);
-/// How often a source is checked for a late fence of an aborted switch.
-const FENCE_INTERVAL: Duration = Duration::from_secs(2);
+const ALARMS_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the position of the source's Raft log is recorded, while it has new revisions.
+const POSITION_INTERVAL: Duration = Duration::from_secs(5);
+/// Timeout of the driver's requests. One large revision can stall all of etcd for many seconds, and a
+/// new watch would make it read that revision again.
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// With at most this many leases, their TTLs are read again after a reconnect, and while writes wait.
+const LEASES_READ_AGAIN_MAX: usize = 128;
 /// Minimum interval between comparisons of the data.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(300);
 /// The longest comparison that a switch repeats.
 const REPEATED_MAX: Duration = Duration::from_secs(10);
 /// The speed at which even a slow machine compares a keyspace: 10 MB/s.
 const COMPARED_BYTES_PER_US_MIN: u64 = 10;
-/// How often the passwords of etcd 3.4 are copied, which reports no change of them.
-const PASSWORDS_INTERVAL_MS: u64 = 3_600_000;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(2);
 
@@ -55,13 +64,14 @@ pub(super) async fn drive(node: &NodeHandle, following: &SourceState, id: u64) {
 }
 
 async fn follow(node: &NodeHandle, following: &SourceState, id: u64) {
-    let keyspace = super::report::name(node);
+    let keyspace = report::name(node);
     let (mut needs_snapshot, mut delay) = (false, RETRY_INTERVAL);
     loop {
         let began = node.now();
         following.update(|report| *report.behind_since.get_or_insert(began));
         let Err(stop) = attempt(node, following, id, &mut needs_snapshot).await;
         let (was_connected, was_copying) = following.update(|report| {
+            (report.source_alarm, report.other_claim) = (None, None);
             (std::mem::take(&mut report.is_connected), report.progress.take().is_some())
         });
         delay = if was_connected { RETRY_INTERVAL } else { RETRY_INTERVAL_MAX.min(delay * 2) };
@@ -78,6 +88,13 @@ async fn follow(node: &NodeHandle, following: &SourceState, id: u64) {
                 != Some(&problem)
             {
                 tracing::warn!(keyspace, problem, "cannot follow the source");
+            }
+            let has_users = |migration: Arc<Migration>| {
+                migration.users_version.is_some() && migration.source.keyspace.is_empty()
+            };
+            // The source has enabled authentication. See `forward::may_lack_auth`.
+            if refuses_login(&problem) && !node.auth_enabled() && state(node).is_ok_and(has_users) {
+                let _ = node.propose_step(id, Step::UsersChanged).await;
             }
         }
         if let Stop::Diverged(reason) = stop
@@ -103,7 +120,11 @@ async fn attempt(
 ) -> Result<Infallible, Stop> {
     node.read_barrier_in_any_phase().await?;
     let (migration, revision) = (state(node)?, node.view().revision());
-    let link = link::connect(node.clock(), &Migrations::of(node)?.dialer, &migration).await?;
+    if migration.guard == Guard::Absent && is_upgraded(node) {
+        node.propose_step(id, Step::Guard(Guard::WithCredentials)).await?;
+    }
+    let mut link = connect(node, &migration).await?;
+    link.source.timeout = TIMEOUT;
     let position = Position { server_revision: link.head.revision, ..Position::default() };
     let driver = Driver {
         node,
@@ -112,10 +133,15 @@ async fn attempt(
         link,
         position: Mutex::new(position),
         queue: Queue::default(),
-        leases_digest: Default::default(),
-        users: tokio::sync::Mutex::new(UsersPoller::new(0)),
+        details: Default::default(),
+        users: Default::default(),
     };
-    let (mut watch, spool) = Box::pin(driver.resume(&migration, revision, needs_snapshot)).await?;
+    let is_copying = || following.read(|report| report.progress.is_some());
+    let (mut watch, spool) = biased_select! {
+        resumed = Box::pin(driver.resume(&migration, revision, needs_snapshot)) => resumed,
+        stop = Box::pin(driver.detect_stall(is_copying)) => Err(stop),
+    }?;
+    driver.recall_leases().await?;
     let has_all = migration.has_all_keyspaces;
     let read = async {
         if let Some(spool) = spool {
@@ -127,7 +153,10 @@ async fn attempt(
         stop = driver.queue.commit(node, id) => stop,
         stop = read => stop,
         stop = Box::pin(driver.poll()) => stop,
+        stop = Box::pin(driver.poll_details()) => stop,
         stop = Box::pin(driver.poll_users()) => stop,
+        stop = Box::pin(driver.copy_passwords()) => stop,
+        stop = Box::pin(driver.detect_stall(|| false)) => Err(stop),
         stop = Box::pin(driver.verify()) => stop,
         stop = Box::pin(standby::copy_catalogue(node, following, &driver.link, id, has_all)) => stop,
     }
@@ -145,9 +174,15 @@ struct Driver<'a> {
     link: Link,
     position: Mutex<Position>,
     queue: Queue,
-    /// See `Known::leases_digest`. The lock orders the calls of `synchronize`.
-    leases_digest: tokio::sync::Mutex<u64>,
-    users: tokio::sync::Mutex<UsersPoller>,
+    /// The lock orders the calls of `synchronize`.
+    details: tokio::sync::Mutex<Details>,
+    users: tokio::sync::Mutex<users::State>,
+}
+
+#[derive(Default)]
+struct Details {
+    leases_digest: u64,
+    due: Mono,
 }
 
 impl Destination for Driver<'_> {
@@ -159,13 +194,13 @@ impl Destination for Driver<'_> {
         act(&mut lock(&self.position))
     }
 
-    fn accept(&self, revision: i64, events: Vec<Event>, _: BTreeMap<i64, i64>) {
+    fn accept(&self, changes: Changes, _: BTreeMap<i64, i64>) {
         // Also name the listed leases, because the list may not be stored before the source is lost.
         let ttls = |position: &mut Position| {
-            leases_of(&events).filter_map(|id| Some((id, position.ttl(id)?))).collect()
+            changes.leases.iter().filter_map(|id| Some((*id, position.ttl(*id)?))).collect()
         };
         let leases = self.position(ttls);
-        self.queue.push(revision, events, leases);
+        self.queue.push(changes, leases);
     }
 
     async fn wait_for_space(&self) {
@@ -180,8 +215,7 @@ impl Destination for Driver<'_> {
 /// How much `Driver::synchronize` reads.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Depth {
-    Revision,
-    /// Also the list of leases, the compact revision, and a Quorate source's users.
+    /// The list of leases, the compact revision, and a Quorate source's users.
     Details,
     /// Also the TTLs of known leases, whose IDs may have been granted again.
     Ttls,
@@ -192,6 +226,8 @@ struct Agreed {
     revision: i64,
     lease_steps: u64,
     user_steps: u64,
+    /// The source's claims, which are not copied.
+    claims: Vec<i64>,
 }
 
 impl Driver<'_> {
@@ -207,131 +243,184 @@ impl Driver<'_> {
         until(&**self.node.clock(), at, due).await;
     }
 
-    async fn poll(&self) -> Result<Infallible, Stop> {
-        let (mut details_due, mut fence_due) = (Mono::default(), Mono::default());
-        let has_users = self.source().protocol == Protocol::Native;
+    /// Returns once the link's member does not answer, although the source does.
+    async fn detect_stall(&self, is_exempt: impl Fn() -> bool) -> Stop {
+        let (node, known) = (self.node, Known::default());
+        let stalled = async || loop {
+            node.sleep_until(node.now() + link::TIMEOUT).await;
+            let problem = format!("{}: no answer in {:?}", self.link.endpoint, link::TIMEOUT);
+            let Some(migration) = state(node).ok().filter(|_| !is_exempt()) else { continue };
+            self.following.update(|report| report.problem = Some(problem.clone()));
+            if !matches!(connect(node, &migration).await, Err(Stop::Failed(_))) {
+                node.sleep_until(node.now() + POLL_INTERVAL).await;
+                return Stop::Failed(problem);
+            }
+        };
         loop {
-            let (began, migration) = (self.node.now(), state(self.node)?);
+            node.sleep_until(node.now() + POLL_INTERVAL * 2).await;
+            let stop = biased_select! {
+                _ = self.source().probe(&known) => None,
+                stop = stalled() => Some(stop),
+            };
+            if let Some(stop) = stop {
+                return stop;
+            }
+        }
+    }
+
+    /// Avoids asking etcd for the TTL of each lease that the keyspace has already.
+    async fn recall_leases(&self) -> Result<(), Stop> {
+        let view = self.node.view();
+        if view.lease_count() > LEASES_READ_AGAIN_MAX as u64 {
+            let (stored, _) =
+                self.node.leases_of(view, |lease| (lease.id.0, lease.ttl_seconds)).await?;
+            // A TTL of 1 stands for a lease that had ended.
+            let leases = stored.into_iter().filter(|(_, ttl)| *ttl > 1).collect();
+            self.position(|position| position.leases = Arc::new(leases));
+        }
+        Ok(())
+    }
+
+    async fn poll(&self) -> Result<Infallible, Stop> {
+        let (node, following) = (self.node, self.following);
+        let mut alarms_due = Mono::default();
+        let (mut recorded, mut position_due) = (node.revision(), node.now() + POSITION_INTERVAL);
+        loop {
+            let (began, migration) = (node.now(), state(node)?);
             if migration.stage.is_switching() {
                 self.finish_switch(&migration).await?;
                 continue;
             }
-            if migration.stage.is_fenced() || migration.switches > 0 && began >= fence_due {
+            following.update(|report| *report.behind_since.get_or_insert(began));
+            if migration.stage.is_fenced() {
                 self.lift_fences(&migration).await?;
-                fence_due = began + FENCE_INTERVAL;
             }
-            let lacks_users =
-                |migration: &Migration| has_users && migration.users_version.is_none();
-            if began >= details_due || lacks_users(&migration) {
-                self.synchronize(Depth::Details).await?;
-                details_due = began + DETAILS_INTERVAL;
-            } else {
-                self.synchronize(Depth::Revision).await?;
+            let probe = self.catch_up(&Known::default()).await?;
+            following.update(|report| {
+                if report.problem.take().is_some() {
+                    tracing::info!(keyspace = report::name(node), "following the source again");
+                }
+                report.behind_since = None;
+            });
+            if began >= alarms_due {
+                let alarms = self.link.poll_alarms().await?;
+                report::note_alarms(node, following, &alarms);
+                // The fence of an aborted switch can arrive late.
+                if alarms.iter().any(|alarm| is_fence(&migration, alarm)) {
+                    self.lift_fences(&migration).await?;
+                }
+                alarms_due = began + ALARMS_INTERVAL;
             }
-            let is_due =
-                |migration: &Migration| migration.stage.is_fenced() || lacks_users(migration);
-            self.sleep_unless(began + POLL_INTERVAL, is_due).await;
+            if probe.revision > recorded && began >= position_due {
+                self.record_position().await?;
+                (recorded, position_due) = (probe.revision, began + POSITION_INTERVAL);
+            }
+            self.sleep_unless(began + POLL_INTERVAL, |migration| migration.stage.is_fenced()).await;
         }
     }
 
-    /// Polls the source, and returns once the keyspace has what was read.
-    async fn synchronize(&self, depth: Depth) -> Result<Agreed, Stop> {
-        let (node, mut leases_digest) = (self.node, self.leases_digest.lock().await);
-        let (began, before, own) = (node.now(), state(node)?, node.view());
-        let (own_revision, compacted) = (own.revision(), own.compact_revision());
-        drop(own);
-        self.following.update(|report| *report.behind_since.get_or_insert(began));
-        let known = Known {
-            details: depth != Depth::Revision,
-            applied_index: 0,
-            compact_revision: compacted,
-            users_version: before.users_version.unwrap_or(0),
-            leases_digest: *leases_digest,
-            leases: self.position(|position| {
-                if depth == Depth::Ttls { Arc::default() } else { position.leases.clone() }
-            }),
-        };
-        let mut probe = self.source().probe(&known).await?;
-        self.check_revision(probe.revision, own_revision)?;
+    async fn poll_details(&self) -> Result<Infallible, Stop> {
+        let has_users = self.source().protocol == Protocol::Native;
+        let lacks_users = |migration: &Migration| has_users && migration.users_version.is_none();
+        self.record_position().await?;
+        loop {
+            let (due, migration) = (self.details.lock().await.due, state(self.node)?);
+            if self.node.now() >= due || lacks_users(&migration) {
+                self.synchronize(Depth::Details).await?;
+            }
+            self.following.update(|report| report.is_connected = true);
+            self.sleep_unless(due, lacks_users).await;
+        }
+    }
+
+    /// Probes the source, and waits until the keyspace has its revision.
+    async fn catch_up(&self, known: &Known) -> Result<Probe, Stop> {
+        let own = self.node.revision();
+        state(self.node)?;
+        let probe = self.source().probe(known).await?;
+        self.check_revision(probe.revision, own).await?;
         let revision = probe.revision;
         self.position(|position| position.server_revision = position.server_revision.max(revision));
         self.following.update(|report| report.source_revision = revision);
         let has_it =
             |view: &KeyspaceView| (!view.is_copying() && view.revision() >= revision).then_some(());
-        node.wait_for_view(has_it).await;
-        self.following.update(|report| {
-            if report.problem.take().is_some() {
-                tracing::info!(keyspace = super::report::name(node), "following the source again");
-            }
-            report.behind_since = None;
-            report.is_connected = true;
-        });
+        self.node.wait_for_view(has_it).await;
+        Ok(probe)
+    }
 
-        let (lease_steps, user_steps) = (before.lease_steps, before.user_steps);
-        let mut agreed = Agreed { revision, lease_steps, user_steps };
+    /// Reads what the source does not announce, and returns once the keyspace has it.
+    async fn synchronize(&self, depth: Depth) -> Result<Agreed, Stop> {
+        let (node, mut details) = (self.node, self.details.lock().await);
+        let (before, compacted) = (state(node)?, node.view().compact_revision());
+        let known = Known {
+            details: true,
+            applied_index: 0,
+            compact_revision: compacted,
+            users_version: before.users_version.unwrap_or(0),
+            leases_digest: details.leases_digest,
+            leases: self.position(|position| {
+                if depth == Depth::Ttls { Arc::default() } else { position.leases.clone() }
+            }),
+        };
+        let mut probe = self.catch_up(&known).await?;
         if probe.is_compacted {
             let revision = self.source().compact_revision(&probe, compacted).await?;
             unless_superseded(self.propose(Step::Compact { revision }).await)?;
         }
+        let mut user_steps = before.user_steps;
         if let Some(Users { version, rows }) = probe.users.take() {
             let rows = rows.into_iter().map(|row| (row.key, row.value)).collect();
             let step = Step::Users { number: user_steps, version, rows };
-            agreed.user_steps += u64::from(unless_superseded(self.propose(step).await)?);
+            user_steps += u64::from(unless_superseded(self.propose(step).await)?);
         }
-        if known.details {
-            let listed = probe.leases_revision.unwrap_or(revision);
-            let live = self.position(|position| {
-                if let Some((digest, leases)) = probe.leases {
-                    (*leases_digest, position.leases) = (digest, Arc::new(leases));
-                }
-                position.live_leases(listed)
-            });
-            agreed.lease_steps = copy::store_leases(node, self.id, lease_steps, live).await?;
-        }
-        Ok(agreed)
+        let (revision, listed) = (probe.revision, probe.leases_revision.unwrap_or(probe.revision));
+        let live = self.position(|position| {
+            if let Some((digest, leases)) = probe.leases {
+                (details.leases_digest, position.leases) = (digest, Arc::new(leases));
+            }
+            position.live_leases(listed)
+        });
+        details.due = node.now() + DETAILS_INTERVAL + PAUSE_PER_LEASE * live.len() as u32;
+        let claims = live.iter().filter(|(_, ttl)| **ttl == CLAIM_SECONDS).map(|(id, _)| *id);
+        let claims = Vec::from_iter(claims);
+        self.note_claims(&claims).await?;
+        let lease_steps = copy::store_leases(node, self.id, before.lease_steps, live).await?;
+        Ok(Agreed { revision, lease_steps, user_steps, claims })
     }
 
-    /// Copies the users of a source with etcd's API.
-    async fn poll_users(&self) -> Result<Infallible, Stop> {
-        if self.source().protocol == Protocol::Native {
-            return std::future::pending().await;
+    /// Reports another follower's claim, and removes those that aborted switches have left.
+    async fn note_claims(&self, claims: &[i64]) -> Result<(), Stop> {
+        let migration = state(self.node)?;
+        let is_own = |claim: &i64| is_own_claim(&migration, *claim);
+        let source_alarm = self.following.update(|report| {
+            report.other_claim = claims.iter().copied().find(|claim| !is_own(claim));
+            report.source_alarm
+        });
+        if !migration.stage.is_fenced() && source_alarm.is_none() && claims.iter().any(is_own) {
+            self.lift_fences(&migration).await?;
         }
-        loop {
-            let began = self.node.now();
-            let (_, entries) = self.synchronize_users().await?;
-            let interval = DETAILS_INTERVAL * entries.clamp(1, 60) as u32;
-            self.sleep_unless(began + interval, |migration| migration.users_version.is_none())
-                .await;
-        }
+        Ok(())
     }
 
-    /// Returns the version of the users of a source with etcd's API, and the number of log entries
-    /// that reading it has added there.
-    async fn users_version(&self, poller: &mut UsersPoller) -> Result<(u64, u64), Stop> {
-        // A switch must not wait for a snapshot merely because an hour has begun.
-        if !state(self.node)?.stage.is_switching() {
-            poller.set_salt(self.node.wall_ms() / PASSWORDS_INTERVAL_MS);
+    /// Records the outcome of work with a snapshot, without which the keyspace can still follow.
+    async fn tolerate<T>(&self, work: impl Future<Output = Result<T, Stop>>) -> Option<T> {
+        let (node, began) = (self.node, self.node.now());
+        let outcome = Box::pin(work).await;
+        self.following.update(|report| {
+            report.progress = None;
+            report.snapshot_problem = outcome.as_ref().err().map(Stop::to_string);
+        });
+        if outcome.is_err() {
+            let pause = RETRY_INTERVAL_MAX + self.cost(began) * 5;
+            node.sleep_until(node.now() + pause).await;
         }
-        let entries = poller.poll(self.source()).await?;
-        Ok((poller.version, entries))
+        outcome.ok()
     }
 
-    /// Returns `Migration::user_steps` for the users that the source had during this call, and the
-    /// number of log entries that the call has added there.
-    async fn synchronize_users(&self) -> Result<(u64, u64), Stop> {
-        let mut poller = self.users.lock().await;
-        let before = state(self.node)?;
-        // The poller and the snapshot read the member's own state, which must be current.
-        self.source().probe(&Known::default()).await?;
-        let (version, entries) = self.users_version(&mut poller).await?;
-        let mut number = before.user_steps;
-        if before.users_version != Some(version) {
-            probe("migration/users-copied-from-snapshot");
-            let (_, meta) = Box::pin(copy::download(self.node, self.following, &self.link)).await?;
-            let step = Step::Users { number, version, rows: meta.users.rows() };
-            number += u64::from(unless_superseded(self.propose(step).await)?);
-        }
-        Ok((number, entries))
+    /// Returns how long it took to read the keyspace. A stall on either side does not count.
+    fn cost(&self, began: Mono) -> Duration {
+        let longest = Duration::from_micros(self.node.view().bytes() / COMPARED_BYTES_PER_US_MIN);
+        longest.min(self.node.now() - began)
     }
 
     async fn verify(&self) -> Result<Infallible, Stop> {
@@ -344,6 +433,7 @@ impl Driver<'_> {
             if request > done {
                 self.prepare_switch().await?;
                 if is_reusable {
+                    self.refresh_leases().await?;
                     following.update(|report| report.preparations.1 = request);
                     continue;
                 }
@@ -351,10 +441,12 @@ impl Driver<'_> {
             let compacted = node.view().compact_revision();
             let revision = self.synchronize(Depth::Details).await?.revision;
             let began = node.now();
-            let is_equal = verify::compare(node, &self.link, revision, compacted).await?;
-            // A stall on either side is no cost of the comparison, and must not delay the next one.
-            let longest = Duration::from_micros(node.view().bytes() / COMPARED_BYTES_PER_US_MIN);
-            let (now, took) = (node.now(), longest.min(node.now() - began));
+            let compared = verify::compare(node, following, &self.link, revision, compacted);
+            let is_equal = self.tolerate(compared).await.flatten();
+            let (now, took) = (node.now(), self.cost(began));
+            if request > done {
+                self.refresh_leases().await?;
+            }
             // Each comparison reads the whole keyspace on both sides.
             following.update(|report| report.verify_after = now + took * 20);
             due = now + DETAILS_INTERVAL + took * 20;
@@ -382,13 +474,5 @@ impl Driver<'_> {
                 None => node.sleep_until(now + POLL_INTERVAL).await,
             }
         }
-    }
-}
-
-/// Returns whether a step was applied, or whether another has overtaken it.
-pub(super) fn unless_superseded(outcome: Result<(), ApiError>) -> Result<bool, ApiError> {
-    match outcome {
-        Err(ApiError::Superseded) => Ok(false),
-        outcome => outcome.map(|()| true),
     }
 }

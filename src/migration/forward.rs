@@ -5,33 +5,39 @@
 //! apply it. A linearizable read waits for the source's current revision.
 //!
 //! A fenced source refuses writes, but still answers reads and renews leases. So those need a local
-//! read barrier first, which shows that the keyspace had not taken over when the request arrived.
+//! read barrier, which shows that the keyspace had not taken over when the request arrived.
 
+use super::budget::Budget;
+use super::report;
 use crate::member::NodeHandle;
 use crate::member::following::SourceState;
 use crate::member::handle::LeaseTtl;
+use bytes::BytesMut;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use quorate_engine::io::{BoxFutureRef, biased_select, until};
 use quorate_etcd_api::convert;
-use quorate_etcd_api::follower::connection::{Connection, needs_new_token};
+use quorate_etcd_api::follower::connection::{Connection, needs_new_token, refuses_login};
+use quorate_etcd_api::follower::fence::is_own_claim;
 use quorate_etcd_api::follower::link::{CONNECTION_CLOSED, Link, is};
 use quorate_etcd_api::follower::source::{Known, rpc};
+use quorate_etcd_api::grpc::client::held_open;
 use quorate_etcd_api::proto::etcdserverpb as etcd;
 use quorate_etcd_api::proto::etcdserverpb::kv_client::KvClient;
 use quorate_etcd_api::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate_kv::Response;
+use quorate_kv::codec::command::encode_command;
 use quorate_kv::mvcc::KeyspaceView;
 use quorate_kv::types::auth::Caller;
 use quorate_kv::types::command::{CompactRequest, DeleteRangeRequest, PutRequest, TxnRequest};
 use quorate_kv::types::migration::{Migration, Step, Writes};
 use quorate_kv::types::reply::Reply;
 use quorate_kv::types::{ApiError, Command, LeaseId};
+use quorate_raft::buggify;
 use quorate_raft::probes::probe;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tonic::client::Grpc;
 use tonic::{Code, Status};
 
 /// Timeout of a read, which leaves time for an error to reach a client that waits for 5 s.
@@ -39,48 +45,19 @@ const READ_TIMEOUT: Duration = Duration::from_secs(4);
 /// etcd renews the leases of a stream one after another, so many are divided among several streams.
 const RENEWALS_PER_STREAM: usize = 16;
 const RENEWAL_STREAMS_MAX: usize = 256;
-/// How long a change of users or roles waits for the snapshot that brings it to this keyspace.
-const USERS_TIMEOUT: Duration = Duration::from_secs(600);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 const KEEP_CONNECTED_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum size of the source's response to a write, which is held in memory.
-const RESPONSE_BYTES_MAX: usize = 128 << 20;
 
-/// The source's errors that are the request's result. After any other, its outcome is unknown.
-const RESULTS: &[ApiError] = &[
-    ApiError::EmptyKey,
-    ApiError::KeyNotFound,
-    ApiError::TooManyOps,
-    ApiError::DuplicateKey,
-    ApiError::Compacted,
-    ApiError::FutureRevision,
-    ApiError::NoSpace,
-    ApiError::LeaseNotFound,
-    ApiError::LeaseExists,
-    ApiError::LeaseTtlTooLarge,
-    ApiError::RequestTooLarge,
-    ApiError::TooManyRequests,
-    ApiError::TooManyKeys,
-    ApiError::TooManyLeases,
-    ApiError::TooManyUsers,
-    ApiError::RootUserNotExist,
-    ApiError::RootRoleNotExist,
-    ApiError::UserExists,
-    ApiError::UserNotFound,
-    ApiError::RoleExists,
-    ApiError::RoleNotFound,
-    ApiError::RoleEmpty,
-    ApiError::PermissionNotGiven,
-    ApiError::RoleNotGranted,
-    ApiError::PermissionNotGranted,
-    ApiError::InvalidAuthManagement,
-];
+/// A switch does not reset the TTL of a longer lease. This is etcd's interval between lease checkpoints.
+pub(super) fn long_lease_seconds() -> i64 {
+    buggify::limit("migration-long-lease", 300, 0)
+}
 
 /// Sends a request over a connection to the source.
 pub(crate) type Call<'a, T> =
     &'a (dyn Fn(Connection) -> BoxFutureRef<'a, Result<T, Status>> + Sync);
 
-async fn within<T>(
+pub(super) async fn within<T>(
     node: &NodeHandle,
     timeout: Duration,
     error: ApiError,
@@ -115,10 +92,18 @@ pub(crate) async fn propose(
             keys_view(node, node.view(), false).await?;
         }
         let check = |view: &KeyspaceView| {
-            view.refused_by_alarm(command).map_or(Ok(()), Err)?;
+            if let Some(error) = view.refused_by_alarm(command) {
+                // etcd checks the size first.
+                let mut encoded = BytesMut::new();
+                encode_command(command, &mut encoded);
+                let is_too_large = encoded.len() > node.limits().request_bytes_max;
+                return Err(if is_too_large { ApiError::RequestTooLarge } else { error });
+            }
             view.permits(caller, command).0.map_err(|error| node.read_failed(error))
         };
-        let call = |connection| Box::pin(send(connection, request)) as BoxFutureRef<'_, _>;
+        let budget = Budget::new(node)?;
+        let call =
+            |connection| Box::pin(send(budget.limit(connection), request)) as BoxFutureRef<'_, _>;
         let Some((id, (reply, revision))) = write(node, &check, &call).await? else {
             return Ok(None);
         };
@@ -130,27 +115,6 @@ pub(crate) async fn propose(
         Ok(Some(Response { reply, late: Vec::new(), revision }))
     };
     within(node, node.request_timeout(), ApiError::Timeout, forward).await
-}
-
-/// Sends a change of users or roles to the source, and waits until the keyspace has it. Returns the
-/// source's revision, or `None` if the keyspace decides the change itself.
-pub(crate) async fn change_users<'a>(
-    node: &NodeHandle,
-    caller: Option<&Caller>,
-    call: Call<'a, i64>,
-) -> Result<Option<i64>, ApiError> {
-    let check = |view: &KeyspaceView| view.auth().check_admin(caller);
-    let written =
-        within(node, node.request_timeout(), ApiError::Timeout, write(node, &check, call));
-    let Some((id, revision)) = written.await? else { return Ok(None) };
-    // A fence does not stop this change. If the keyspace has taken over meanwhile, it may lack it.
-    node.propose_step(id, Step::UsersChanged).await.map_err(|_| ApiError::Timeout)?;
-    let copied = node.wait_for_view(|view| match view.migration() {
-        Some(it) if it.users_version.is_some() => Some(Ok(Some(revision))),
-        Some(it) if it.is_active() => None,
-        _ => Some(Err(ApiError::Timeout)),
-    });
-    within(node, USERS_TIMEOUT, ApiError::Timeout, copied).await
 }
 
 /// Waits for the end of a switch, and returns the migration if the keyspace still has a source.
@@ -167,7 +131,7 @@ async fn after_switch(node: &NodeHandle) -> Option<Arc<Migration>> {
 
 /// Sends a write until the source has decided it. Returns the migration's ID and the result, or `None`
 /// if the keyspace has taken over first.
-async fn write<T>(
+pub(super) async fn write<T>(
     node: &NodeHandle,
     check: &(dyn Fn(&KeyspaceView) -> Result<(), ApiError> + Sync),
     call: Call<'_, T>,
@@ -181,7 +145,8 @@ async fn write<T>(
                 Ok(link) => send_once(node, &link, call).await,
                 Err(_) => Err(ApiError::SourceUnavailable),
             };
-            let is_fence = migration.switches > 0 || !is_current;
+            let is_foreign = SourceState::of(node)?.read(|report| report.source_alarm.is_some());
+            let is_fence = !is_current || migration.switches > 0 && !is_foreign;
             match outcome {
                 Err(ApiError::Corrupt) if is_fence => probe("migration/write-met-fence"),
                 Err(ApiError::SourceUnavailable) => {}
@@ -207,23 +172,25 @@ async fn send_once<T>(node: &NodeHandle, link: &Link, call: Call<'_, T>) -> Resu
     let sent = link.keyspace.call(node.request_timeout(), async |connection| {
         may_have_effect.store(true, Ordering::Relaxed);
         let outcome = call(connection).await;
-        let is_refused =
-            |status: &Status| needs_new_token(status) || status.message() == CONNECTION_CLOSED;
-        may_have_effect.store(!outcome.as_ref().is_err_and(is_refused), Ordering::Relaxed);
-        outcome
+        match outcome {
+            Err(status) if needs_new_token(&status) || refuses_follower(&status) => {
+                may_have_effect.store(false, Ordering::Relaxed);
+                Err(status)
+            }
+            // `Client::call` must repeat nothing else.
+            outcome => Ok(outcome),
+        }
     });
-    let status = match sent.await {
-        Ok(result) => return Ok(result),
-        Err(status) => status,
-    };
-    if let Some(error) = [ApiError::Corrupt].iter().chain(RESULTS).find(|error| is(&status, error))
-    {
-        return Err(error.clone());
+    match sent.await {
+        Ok(Ok(result)) => return Ok(result),
+        Ok(Err(status)) if let Some(error) = answer_of(&status) => {
+            if status.code() == Code::Unavailable {
+                link.discard();
+            }
+            return Err(error);
+        }
+        _ => link.discard(),
     }
-    if status.code() == Code::ResourceExhausted && status.message().contains("larger than max") {
-        return Err(ApiError::RequestTooLarge);
-    }
-    link.discard();
     match may_have_effect.load(Ordering::Relaxed) {
         true => {
             probe("migration/write-outcome-unknown");
@@ -233,23 +200,46 @@ async fn send_once<T>(node: &NodeHandle, link: &Link, call: Call<'_, T>) -> Resu
     }
 }
 
+/// Returns whether a request has failed for a reason that is not its client's.
+fn refuses_follower(status: &Status) -> bool {
+    status.message() == CONNECTION_CLOSED || refuses_login(status.message())
+}
+
+/// Returns the error for the client, unless the status comes from the connection instead of the source.
+pub(super) fn answer_of(status: &Status) -> Option<ApiError> {
+    let (code, text) = (status.code(), status.message());
+    let may_be_local = std::error::Error::source(status).is_some()
+        || matches!(
+            code,
+            Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Internal
+        );
+    if is(status, &ApiError::Corrupt) {
+        return Some(ApiError::Corrupt);
+    }
+    (!may_be_local || text.starts_with("etcdserver: ") || text.starts_with("quorate: "))
+        .then(|| ApiError::FromSource { code: code as i32, text: text.to_string() })
+}
+
 /// Sends a command to the source, and returns its reply and revision.
 async fn send(connection: Connection, command: Forwarded<'_>) -> Result<(Reply, i64), Status> {
-    let grpc = Grpc::new(connection).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let (header, reply) = match command {
         Forwarded::Put(put) => {
-            let response =
-                KvClient(grpc).put(convert::put_to_proto(put.clone())).await?.into_inner();
+            let response = KvClient::new(connection)
+                .put(convert::put_to_proto(put.clone()))
+                .await?
+                .into_inner();
             (response.header, Reply::Put(convert::put_reply_from_proto(response)))
         }
         Forwarded::DeleteRange(delete) => {
             let request = convert::delete_to_proto(delete.clone());
-            let response = KvClient(grpc).delete_range(request).await?.into_inner();
+            let response = KvClient::new(connection).delete_range(request).await?.into_inner();
             (response.header, Reply::DeleteRange(convert::delete_reply_from_proto(response)))
         }
         Forwarded::Txn(txn) => {
-            let response =
-                KvClient(grpc).txn(convert::txn_to_proto(txn.clone())).await?.into_inner();
+            let response = KvClient::new(connection)
+                .txn(convert::txn_to_proto(txn.clone()))
+                .await?
+                .into_inner();
             let unfit = || Status::internal("the response does not fit the transaction");
             (
                 response.header,
@@ -258,11 +248,11 @@ async fn send(connection: Connection, command: Forwarded<'_>) -> Result<(Reply, 
         }
         Forwarded::Compact(&CompactRequest { revision, physical }) => {
             let request = etcd::CompactionRequest { revision, physical };
-            (KvClient(grpc).compact(request).await?.into_inner().header, Reply::Compact)
+            (KvClient::new(connection).compact(request).await?.into_inner().header, Reply::Compact)
         }
         Forwarded::LeaseGrant { id, ttl_seconds } => {
             let request = etcd::LeaseGrantRequest { id: id.0, ttl: ttl_seconds };
-            let response = LeaseClient(grpc).lease_grant(request).await?.into_inner();
+            let response = LeaseClient::new(connection).lease_grant(request).await?.into_inner();
             (
                 response.header,
                 Reply::LeaseGrant { id: LeaseId(response.id), ttl_seconds: response.ttl },
@@ -270,7 +260,7 @@ async fn send(connection: Connection, command: Forwarded<'_>) -> Result<(Reply, 
         }
         Forwarded::LeaseRevoke(id) => {
             let request = etcd::LeaseRevokeRequest { id: id.0 };
-            let response = LeaseClient(grpc).lease_revoke(request).await?.into_inner();
+            let response = LeaseClient::new(connection).lease_revoke(request).await?.into_inner();
             (response.header, Reply::LeaseRevoke)
         }
     };
@@ -346,6 +336,14 @@ async fn source_revision(
     Ok(last.1)
 }
 
+/// Returns whether the source may have enabled authentication, and the keyspace has not. Then no client
+/// gets a key without the source's consent.
+pub(crate) fn may_lack_auth(view: &KeyspaceView) -> bool {
+    let is_outdated =
+        |migration: &Arc<Migration>| migration.is_active() && migration.users_version.is_none();
+    !view.auth().is_enabled() && !view.is_copying() && view.source().is_some_and(is_outdated)
+}
+
 /// Turns `view`, which the member would have read, into one whose keys may be read.
 pub(crate) async fn keys_view(
     node: &NodeHandle,
@@ -355,6 +353,7 @@ pub(crate) async fn keys_view(
     let Some(forwards) = view.source().map(|migration| migration.stage.forwards()) else {
         return Ok(view);
     };
+    let serializable = serializable && !may_lack_auth(&view);
     match view.is_copying() {
         true if !forwards => return Err(ApiError::Copying),
         false if serializable => return Ok(view),
@@ -389,7 +388,17 @@ pub(crate) async fn renew(node: &NodeHandle, leases: &[LeaseId]) -> Result<Vec<i
         Some(_) => {
             let parts: Vec<_> = leases.chunks(RENEWALS_PER_STREAM).map(Vec::from).collect();
             let streams = stream::iter(parts).map(|part| renew_at_source(node, part));
-            streams.buffered(RENEWAL_STREAMS_MAX).try_concat().await
+            let ttls: Vec<i64> = streams.buffered(RENEWAL_STREAMS_MAX).try_concat().await?;
+            // A switch may have read the remaining TTL of a long lease before this renewal.
+            if ttls.iter().any(|ttl| *ttl > long_lease_seconds()) {
+                node.read_barrier().await?;
+                let settled = async { Ok(after_switch(node).await) };
+                if within(node, node.request_timeout(), ApiError::Timeout, settled).await?.is_none()
+                {
+                    return node.renew(leases).await;
+                }
+            }
+            Ok(ttls)
         }
     }
 }
@@ -399,7 +408,8 @@ async fn renew_at_source(node: &NodeHandle, leases: Vec<LeaseId>) -> Result<Vec<
         &leases.iter().map(|id| etcd::LeaseKeepAliveRequest { id: id.0 }).collect();
     let renew = |connection| async move {
         let mut client = LeaseClient::new(connection);
-        let mut responses = client.lease_keep_alive(stream::iter(requests.clone())).await?;
+        let (stream, _open) = held_open(requests.clone());
+        let mut responses = client.lease_keep_alive(stream).await?;
         // A proxy may answer in any order.
         let mut ttls = BTreeMap::new();
         while !requests.iter().all(|request| ttls.contains_key(&request.id)) {
@@ -458,13 +468,23 @@ pub(crate) async fn leases(node: &NodeHandle) -> Result<Option<Vec<LeaseId>>, Ap
     }
     node.read_barrier().await?;
     let list = |_, link: Arc<Link>| async move {
-        let (request, timeout) = (etcd::LeaseLeasesRequest {}, link.source.timeout);
-        let listed = rpc!(link.keyspace, timeout, LeaseClient.lease_leases(request)).await?;
+        let budget = &Budget::new(node)?;
+        let list = |connection| async move {
+            LeaseClient::new(budget.limit(connection))
+                .lease_leases(etcd::LeaseLeasesRequest {})
+                .await
+        };
+        let listed = link.keyspace.call(link.source.timeout, list).await?.into_inner();
         let mut ids: Vec<_> = listed.leases.iter().map(|lease| LeaseId(lease.id)).collect();
         ids.sort_unstable();
         Ok(ids)
     };
-    Box::pin(ask(node, list)).await
+    let listed = Box::pin(ask(node, list)).await?;
+    let migration = node.view().source().cloned();
+    Ok(listed.zip(migration).map(|(mut ids, migration)| {
+        ids.retain(|id| !is_own_claim(&migration, id.0));
+        ids
+    }))
 }
 
 /// Keeps the connection for clients' requests open, and replaces it if its member stops answering.
@@ -474,11 +494,14 @@ pub(super) async fn keep_connected(node: &NodeHandle, following: &SourceState) {
             view.source().filter(|migration| migration.stage.forwards()).cloned()
         };
         let migration = node.wait_for_view(forwarding).await;
-        if let Ok(link) = following.link(node, &migration).await
-            && source_revision(node, following, &link).await.is_err()
-        {
-            link.discard();
+        let mut alarms = Vec::new();
+        if let Ok(link) = following.link(node, &migration).await {
+            match source_revision(node, following, &link).await {
+                Ok(_) => alarms = link.poll_alarms().await.unwrap_or_default(),
+                Err(_) => link.discard(),
+            }
         }
+        report::note_alarms(node, following, &alarms);
         node.sleep_until(node.now() + KEEP_CONNECTED_INTERVAL).await;
     }
 }

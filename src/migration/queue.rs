@@ -4,6 +4,7 @@ use crate::member::NodeHandle;
 use quorate_engine::runtime::shared::lock;
 use quorate_etcd_api::follower::Stop;
 use quorate_etcd_api::follower::source::is_delete;
+use quorate_etcd_api::follower::watch::Changes;
 use quorate_etcd_api::proto::mvccpb::Event;
 use quorate_kv::types::load::Version;
 use quorate_kv::types::migration::{Copying, Step, Ttls};
@@ -38,8 +39,23 @@ pub(super) fn take_entry<E>(
     Ok(taken)
 }
 
+fn versions_of(changes: Changes) -> impl Iterator<Item = Version> + Send {
+    let version = |(sub, event): (i64, Event)| {
+        let (is_delete, kv) = (is_delete(&event), event.kv.unwrap_or_default());
+        Version {
+            revision: Revision::new(kv.mod_revision, sub),
+            create: kv.create_revision,
+            version: kv.version,
+            lease: LeaseId(kv.lease),
+            key: kv.key,
+            value: (!is_delete).then_some(kv.value),
+        }
+    };
+    (0..).zip(changes.into_events()).map(version)
+}
+
 struct Queued {
-    versions: Vec<Version>,
+    revisions: Vec<Changes>,
     leases: BTreeMap<i64, i64>,
     bytes: usize,
 }
@@ -53,22 +69,10 @@ pub(super) struct Queue {
 
 impl Queue {
     /// `leases` has the TTL of each lease that the events use.
-    pub fn push(&self, revision: i64, events: Vec<Event>, leases: BTreeMap<i64, i64>) {
-        let version = |(sub, event): (i64, Event)| {
-            let (is_delete, kv) = (is_delete(&event), event.kv.unwrap_or_default());
-            Version {
-                revision: Revision::new(revision, sub),
-                create: kv.create_revision,
-                version: kv.version,
-                lease: LeaseId(kv.lease),
-                key: kv.key,
-                value: (!is_delete).then_some(kv.value),
-            }
-        };
-        let versions: Vec<_> = (0..).zip(events).map(version).collect();
-        let bytes = versions.iter().map(Version::cost_bytes).sum();
+    pub fn push(&self, changes: Changes, leases: BTreeMap<i64, i64>) {
+        let bytes = changes.bytes + changes.count() * size_of::<Version>();
         let mut revisions = lock(&self.revisions);
-        revisions.0.push_back(Queued { versions, leases, bytes });
+        revisions.0.push_back(Queued { revisions: vec![changes], leases, bytes });
         revisions.1 += bytes;
         self.changed.notify_waiters();
     }
@@ -94,7 +98,7 @@ impl Queue {
         while let Some(next) =
             revisions.0.pop_front_if(|queued| all.bytes + queued.bytes <= entry_bytes())
         {
-            all.versions.extend(next.versions);
+            all.revisions.extend(next.revisions);
             all.leases.extend(next.leases);
             all.bytes += next.bytes;
         }
@@ -107,14 +111,15 @@ impl Queue {
     pub async fn commit(&self, node: &NodeHandle, id: u64) -> Result<Infallible, Stop> {
         loop {
             self.wait(|bytes| bytes > 0).await;
-            let Queued { versions, leases, bytes } = self.take();
+            let Queued { mut revisions, leases, bytes } = self.take();
             let leases: Ttls = leases.into_iter().map(|(id, ttl)| (LeaseId(id), ttl)).collect();
             let whole_max = node.limits().request_bytes_max.max(entry_bytes());
-            let is_one = versions[0].revision.main == versions[versions.len() - 1].revision.main;
             let is_large = bytes > buggify::limit("migration-revision", whole_max, 0);
-            match is_one && is_large && versions.len() > 1 {
-                true => commit_in_parts(node, id, versions, leases).await?,
-                false => node.propose_step(id, Step::Revisions { versions, leases }).await?,
+            if is_large && revisions.len() == 1 && revisions[0].count() > 1 {
+                commit_in_parts(node, id, revisions.remove(0), leases).await?;
+            } else {
+                let versions = revisions.into_iter().flat_map(versions_of).collect();
+                node.propose_step(id, Step::Revisions { versions, leases }).await?;
             }
         }
     }
@@ -124,16 +129,16 @@ impl Queue {
 async fn commit_in_parts(
     node: &NodeHandle,
     id: u64,
-    versions: Vec<Version>,
+    changes: Changes,
     mut leases: Ttls,
 ) -> Result<(), Stop> {
     probe("migration/revision-divided");
-    let revision = versions[0].revision.main;
+    let revision = changes.revision;
     let position = Revision::new(revision - 1, i64::MAX);
     let copy = Copying { id: node.random_id() as u64, position, revision };
     let compact_revision = node.view().compact_revision();
     node.propose_step(id, Step::BeginCopy { copy, compact_revision }).await?;
-    let mut rest = versions.into_iter().map(Ok::<_, Infallible>).peekable();
+    let mut rest = versions_of(changes).map(Ok::<_, Infallible>).peekable();
     while rest.peek().is_some() {
         let (Ok(versions), leases) = (take_entry(&mut rest), std::mem::take(&mut leases));
         node.propose_step(id, Step::Versions { copy: copy.id, versions, leases }).await?;

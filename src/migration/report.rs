@@ -1,14 +1,132 @@
 //! A migration's status and metrics.
 
 use crate::member::NodeHandle;
-use crate::member::following::{Report, SourceState};
+use crate::member::following::{Inspection, Report, SourceState};
 use crate::telemetry::metrics::{Page, Type};
+use quorate_engine::io::Mono;
+use quorate_etcd_api::follower::connection::refuses_login;
+use quorate_etcd_api::follower::fence::is_fence;
+use quorate_etcd_api::proto::etcdserverpb::{AlarmMember, AlarmType};
 use quorate_etcd_api::proto::quorate::{MigrationPhase, MigrationStatus};
+use quorate_kv::types::command::AlarmKind;
 use quorate_kv::types::keyspace::DEFAULT_KEYSPACE;
 use quorate_kv::types::migration::{Migration, Stage};
 
 /// Maximum number of keyspaces that get their own metric series. Those in trouble come first.
 const SERIES_MAX: usize = 100;
+
+pub(super) const MAY_BE_FENCED: &str = "the source may still have the CORRUPT alarm of the aborted \
+    switch, and refuse writes. `migrate abort` lifts it once the source can be reached. `alarm disarm` \
+    in the source is safe too, unless another follower has taken over";
+
+pub(super) const NOT_COMPARED: &str =
+    "the data was equal before the switch, but has not been compared again after it";
+
+pub(super) fn written(last_revision: i64, revision: i64) -> String {
+    format!(
+        "the old source has reached revision {revision}, and the keyspace lacks its writes after \
+         revision {last_revision}. Keep the source's data"
+    )
+}
+
+pub(super) fn differs(revision: i64) -> String {
+    format!("the old source has other data at revision {revision}. Keep it, and compare the keys")
+}
+
+/// Returns the gravest of the source's alarms that the migration has not raised.
+pub(super) fn other_alarm(migration: &Migration, alarms: &[AlarmMember]) -> Option<AlarmKind> {
+    gravest(alarms.iter().filter(|alarm| !is_fence(migration, alarm)))
+}
+
+pub(super) fn gravest<'a>(alarms: impl Iterator<Item = &'a AlarmMember>) -> Option<AlarmKind> {
+    match alarms.map(AlarmMember::alarm).max()? {
+        AlarmType::None => None,
+        AlarmType::Nospace => Some(AlarmKind::NoSpace),
+        AlarmType::Corrupt => Some(AlarmKind::Corrupt),
+    }
+}
+
+pub(super) fn note_alarms(node: &NodeHandle, following: &SourceState, alarms: &[AlarmMember]) {
+    // This member may not have applied the switch yet whose fence it sees.
+    let ahead =
+        |migration: &Migration| Migration { switches: migration.switches + 1, ..migration.clone() };
+    let alarm = node.view().source().and_then(|migration| other_alarm(&ahead(migration), alarms));
+    following.update(|report| report.source_alarm = alarm);
+}
+
+/// Describes an alarm or a claim that is not the keyspace's own.
+pub(super) fn obstacle(alarm: Option<AlarmKind>, claim: Option<i64>) -> Option<String> {
+    Some(match (alarm, claim) {
+        (Some(AlarmKind::Corrupt), _) => {
+            "the source has a CORRUPT alarm, and refuses writes. That may \
+            be the fence of another follower which has taken over: check that before you disarm it"
+                .into()
+        }
+        (_, Some(claim)) => format!(
+            "another follower has taken over from the source, or has begun to. Only if it has not, \
+             and never will, revoke its lease {claim:016x} in the source"
+        ),
+        (Some(_), None) => {
+            "the source has a NOSPACE alarm, and refuses puts. Free space there, and disarm it"
+                .into()
+        }
+        (None, None) => return None,
+    })
+}
+
+/// Returns what is known about the source: the label of `quorate_migration_source`, and a description.
+/// The gravest comes first.
+fn findings(
+    node: &NodeHandle,
+    migration: &Migration,
+    report: &Report,
+) -> Vec<(&'static str, String)> {
+    let mut found = Vec::new();
+    let Some(last_revision) = migration.stage.last_revision() else {
+        let is_full =
+            report.source_alarm == Some(AlarmKind::NoSpace) && report.other_claim.is_none();
+        let label = if is_full { "nospace" } else { "taken" };
+        let obstacle =
+            obstacle(report.source_alarm, report.other_claim).filter(|_| migration.is_active());
+        found.extend(obstacle.map(|text| (label, text)));
+        if migration.stage.is_fenced() && !migration.stage.is_switching() {
+            found.push(("left-fenced", MAY_BE_FENCED.to_string()));
+        }
+        return found;
+    };
+    let ago = |at: Mono| format!("{:.1} s ago", node.now().since(at).as_secs_f64());
+    if migration.written_revision > 0 {
+        found.push(("written", written(last_revision, migration.written_revision)));
+    } else if migration.was_equal == Some(false) {
+        found.push(("differs", differs(last_revision)));
+    }
+    if let Some((Ok(evidence), at)) = &report.clients {
+        found.push((
+            "clients",
+            format!("the old source still had clients {}: {evidence}", ago(*at)),
+        ));
+    }
+    found.extend(report.inspection.as_ref().map(|(inspection, at)| {
+        let ago = ago(*at);
+        match inspection {
+            Inspection::Fenced => {
+                ("fenced", format!("the old source ran and refused writes {ago}"))
+            }
+            Inspection::Silent => ("silent", format!("the old source did not answer {ago}")),
+            Inspection::Writable(why) => {
+                ("writable", format!("the old source accepted writes {ago}: {why}"))
+            }
+            Inspection::Unchecked(why) => (
+                "unchecked",
+                format!("the old source answered {ago}, but its fence cannot be checked: {why}"),
+            ),
+        }
+    }));
+    if let Some(at) = report.fence_restored_at {
+        found.push(("refenced", format!("the old source had no fence, and got one {}", ago(at))));
+    }
+    found
+}
 
 /// Returns the keyspace's name.
 pub(super) fn name(node: &NodeHandle) -> String {
@@ -34,34 +152,75 @@ pub(crate) fn status(node: &NodeHandle) -> MigrationStatus {
     let view = node.view();
     let mut status =
         MigrationStatus { keyspace: name(node), revision: view.revision(), ..Default::default() };
-    if let Some(it) = view.migration() {
-        let report = if it.is_active() { SourceState::report_of(node) } else { Report::default() };
-        status = MigrationStatus {
-            phase: phase(it) as i32,
-            endpoints: it.source.endpoints.clone(),
-            source_keyspace: it.source.keyspace.clone(),
-            source_cluster_id: it.source_id,
-            all_keyspaces: it.has_all_keyspaces,
-            source_revision: it
-                .stage
-                .last_revision()
-                .unwrap_or(report.source_revision.max(view.revision())),
-            lag_ms: report.behind_since.map_or(0, |at| node.now().since(at).as_millis() as u64),
-            verified_revision: report.verified_revision,
-            fenced: it.stage.is_fenced(),
-            caught_up: report.is_connected && (report.has_catalogue || !it.has_all_keyspaces),
-            progress: report.progress.unwrap_or_default(),
-            problem: report.problem.unwrap_or_else(|| it.stage.reason().to_string()),
-            notes: report.notes,
-            ..status
-        };
-        if it.stage.has_taken_over() {
-            status.problem.clear();
-        } else if it.is_active() && !node.leads() {
+    let Some(migration) = view.migration() else {
+        return MigrationStatus { next_step: next_step(&status).into(), ..status };
+    };
+    let report = if migration.is_over() { Report::default() } else { SourceState::report_of(node) };
+    let found = findings(node, migration, &report);
+    status.set_phase(phase(migration));
+    status.endpoints = migration.source.endpoints.clone();
+    status.source_keyspace = migration.source.keyspace.clone();
+    status.source_cluster_id = migration.source_id;
+    status.all_keyspaces = migration.has_all_keyspaces;
+    status.source_revision = view.revision();
+    status.fenced = migration.stage.is_fenced();
+    if let Some(last_revision) = migration.stage.last_revision() {
+        status.source_revision = last_revision;
+        status.verified_revision =
+            if migration.was_equal == Some(true) { last_revision } else { 0 };
+        if status.fenced && migration.was_equal.is_none() {
+            status.notes.push(NOT_COMPARED.into());
+        }
+        if migration.is_over() {
+            status
+                .notes
+                .push("the old source is not checked, and its credentials are erased".into());
+        } else if report.inspection.is_none() {
+            status.notes.push("the keyspace's leader has not checked the old source yet".into());
+        } else if let Some((Err(why), at)) = &report.clients {
+            let age = node.now().since(*at).as_secs();
+            status
+                .notes
+                .push(format!("the old source's clients could not be seen {age} s ago: {why}"));
+        }
+    } else if migration.is_active() {
+        status.source_revision = report.source_revision.max(view.revision());
+        status.lag_ms = report.behind_since.map_or(0, |at| node.now().since(at).as_millis() as u64);
+        status.verified_revision = report.verified_revision;
+        status.caught_up = report.is_connected && (report.has_catalogue || !status.all_keyspaces);
+        status.progress = report.progress.unwrap_or_default();
+        status.problem = report.problem.unwrap_or_default();
+        status.notes = report.notes;
+        let failed = |why| format!("the data cannot be compared, or passwords not copied: {why}");
+        status.notes.extend(report.snapshot_problem.map(failed));
+        if !node.leads() {
             status.problem = "the keyspace's leader cannot be reached".into();
         }
+    } else {
+        status.problem = migration.stage.reason().into();
     }
-    MigrationStatus { next_step: next_step(&status).into(), ..status }
+    status.next_step = match found.first() {
+        _ if migration.is_over() => "make sure that the old source never runs again",
+        Some(("silent", _)) => "once the old source is stopped for good, run `migrate finish`",
+        _ if status.fenced && !node.leads() => {
+            "bring this cluster's members back. Do not disarm the source's alarm meanwhile"
+        }
+        Some(("taken", _)) => {
+            "if another follower has taken over, move the clients there and run `migrate stop`"
+        }
+        Some(("nospace", _)) => "free space in the source",
+        Some(("left-fenced", _)) => "run `migrate abort`",
+        _ => next_step(&status),
+    }
+    .into();
+    for (label, text) in found {
+        let is_harmless = ["fenced", "refenced", "silent", "left-fenced"].contains(&label);
+        match status.problem.is_empty() && !is_harmless {
+            true => status.problem = text,
+            false => status.notes.push(text),
+        }
+    }
+    status
 }
 
 fn next_step(status: &MigrationStatus) -> &'static str {
@@ -71,23 +230,33 @@ fn next_step(status: &MigrationStatus) -> &'static str {
         }
         MigrationPhase::NoSource => "to follow another cluster, run `migrate start`",
         MigrationPhase::Primary if status.fenced => {
-            "stop the source's members, and do not disarm its CORRUPT alarm"
+            "stop the source's members, and do not disarm its CORRUPT alarm. Then run `migrate finish`"
         }
-        MigrationPhase::Primary => "make sure that the old source never starts again",
+        MigrationPhase::Primary => {
+            "make sure that the old source never starts again. Then run `migrate finish`"
+        }
         MigrationPhase::Stopped => {
             "to follow again, run `migrate start`. To discard the copy, delete the keyspace"
         }
         MigrationPhase::Diverged => {
-            "find out which side has the right data. To keep this copy, run `migrate promote \
-             --source-lost`. Otherwise delete the keyspace, and follow the source from an empty one"
+            "find out which side has the right data. To keep this copy, stop the source and run \
+             `migrate promote --source-lost`. Otherwise delete the keyspace, and \
+             follow the source from an empty one"
         }
         MigrationPhase::Switching => "wait, or run `migrate abort`",
+        _ if refuses_login(&status.problem)
+            || ["certificate", "closed", "tls"]
+                .iter()
+                .any(|word| status.problem.contains(word)) =>
+        {
+            "run `migrate check`. If the source refuses the password or a certificate, run `migrate start` \
+             with new ones"
+        }
         _ if !status.problem.is_empty() => {
             "remove the problem; the keyspace retries by itself. To change the endpoints or \
              credentials, run `migrate start` again. If the source is permanently lost, run `migrate \
              promote --source-lost`"
         }
-        _ if status.fenced => "wait until the aborted switch has lifted its fence",
         MigrationPhase::Copying => "wait until the keyspace has caught up: `migrate status --wait`",
         MigrationPhase::Following => {
             "to serve clients here, run `migrate forward`. To take over as a standby, run `migrate \
@@ -100,8 +269,31 @@ fn next_step(status: &MigrationStatus) -> &'static str {
 /// Writes the metrics of the keyspaces on this member that have a source.
 pub(crate) fn metrics(page: &mut Page, root: &NodeHandle) {
     let groups = root.sources().groups().into_iter().filter_map(|group| root.of_group(group));
-    let mut all: Vec<_> =
-        groups.filter(NodeHandle::has_source).map(|node| (node.leads(), status(&node))).collect();
+    let groups = Vec::from_iter(groups);
+    let mut sources = Vec::new();
+    for node in groups.iter().filter(|node| node.leads()) {
+        if let Some(migration) = node.view().migration().filter(|migration| !migration.is_over()) {
+            let found = findings(node, migration, &SourceState::report_of(node));
+            sources.extend(found.into_iter().map(|(state, _)| (self::name(node), state)));
+        }
+    }
+    sources.sort_by_key(|(_, state)| ["fenced", "silent"].contains(state));
+    let name = "quorate_migration_source";
+    let help = format!(
+        "1 for each finding about a keyspace's source, up to {SERIES_MAX}. Only its leader reports \
+         this. Before a takeover, the state is nospace, taken or left-fenced. Afterwards it is \
+         fenced, refenced, silent, clients, unchecked, writable, written or differs."
+    );
+    page.family(name, Type::Gauge, &help);
+    for (keyspace, state) in sources.iter().take(SERIES_MAX) {
+        page.value(name, &[("keyspace", keyspace), ("state", state)], 1);
+    }
+
+    let mut all: Vec<_> = groups
+        .into_iter()
+        .filter(NodeHandle::has_source)
+        .map(|node| (node.leads(), status(&node)))
+        .collect();
     all.sort_by_key(|(leads, status)| {
         let has_diverged = status.phase() == MigrationPhase::Diverged;
         std::cmp::Reverse((has_diverged, *leads, status.lag_ms / 1000))
@@ -143,8 +335,8 @@ pub(crate) fn metrics(page: &mut Page, root: &NodeHandle) {
         ),
         (
             "quorate_migration_failing",
-            "1 if the keyspace's last attempt to follow its source failed, otherwise 0. Only its \
-             leader reports this.",
+            "1 if the keyspace's last attempt to follow its source failed, or the source has an alarm, \
+             otherwise 0. Only its leader reports this.",
             |status| f64::from(!status.problem.is_empty()),
         ),
     ];

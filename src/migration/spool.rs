@@ -4,7 +4,7 @@
 //! And etcd serves past revisions in batches of 1,000, for each of which it reads all that remain and
 //! blocks its writes. Under load, such a watch may never catch up.
 
-use super::copy::{blocking, create_file};
+use super::download::{blocking, create_file};
 use crate::member::NodeHandle;
 use bytes::Bytes;
 use prost::Message as _;
@@ -12,9 +12,8 @@ use quorate_engine::io::{File, biased_select, yield_now};
 use quorate_engine::runtime::shared::lock;
 use quorate_etcd_api::follower::Stop;
 use quorate_etcd_api::follower::revisions::{Destination, record};
-use quorate_etcd_api::follower::source::{Known, Source, Watch};
-use quorate_etcd_api::proto::etcdserverpb::WatchResponse;
-use quorate_etcd_api::proto::mvccpb::Event;
+use quorate_etcd_api::follower::source::{Known, Source};
+use quorate_etcd_api::follower::watch::{Changes, RawResponse, Watch};
 use quorate_kv::types::limits::DISK_RESERVE_BYTES;
 use quorate_raft::buggify;
 use quorate_raft::probes::probe;
@@ -25,7 +24,7 @@ use std::sync::{Arc, Mutex};
 /// Bytes of revisions that are written at once.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Whole revisions, encoded as one `WatchResponse`.
+/// Whole revisions, encoded as one `RawResponse`.
 enum Chunk {
     Memory(Bytes),
     File { offset: u64, bytes: usize, checksum: u32 },
@@ -97,12 +96,11 @@ impl Spool {
     }
 
     /// Returns a chunk that is complete, and its place in the file.
-    fn append(&self, revisions: Vec<(i64, Vec<Event>)>) -> Option<(u64, Bytes)> {
+    fn append(&self, revisions: Vec<Changes>) -> Option<(u64, Bytes)> {
         let mut state = lock(&self.state);
-        for (revision, events) in revisions {
-            let response = WatchResponse { events, ..WatchResponse::default() };
-            response.encode(&mut state.tail).expect("a vector grows");
-            state.newest = revision;
+        for changes in revisions {
+            state.newest = changes.revision;
+            changes.into_response().encode(&mut state.tail).expect("a vector grows");
         }
         if state.tail.len() < buggify::limit("migration-spool", CHUNK_BYTES, 1) {
             return None;
@@ -137,7 +135,7 @@ impl Spool {
         lock(&self.state).chunks.pop_front()
     }
 
-    async fn read(&self, chunk: Chunk) -> Result<Vec<Event>, Stop> {
+    async fn read(&self, chunk: Chunk) -> Result<Vec<Bytes>, Stop> {
         let file = self.file.clone();
         let read = move || match chunk {
             Chunk::Memory(bytes) => Ok(bytes),
@@ -150,7 +148,7 @@ impl Spool {
             }
         };
         let bytes: Bytes = blocking(&self.node, read).await?;
-        Ok(WatchResponse::decode(bytes).map_err(failed)?.events)
+        Ok(RawResponse::decode(bytes).map_err(failed)?.events)
     }
 
     /// Passes the revisions that `to` lacks to it, and keeps reading the watch meanwhile.
@@ -172,10 +170,10 @@ impl Spool {
 
     async fn pass(&self, chunk: Chunk, to: &impl Destination) -> Result<(), Stop> {
         to.wait_for_space().await;
-        let revision_of = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-        let (events, has) = (self.read(chunk).await?, to.position(|position| position.revision));
-        let revisions = events.chunk_by(|a, b| revision_of(a) == revision_of(b));
-        let revisions = revisions.map(|events| (revision_of(&events[0]), events.to_vec()));
-        record(to, revisions.filter(|(revision, _)| *revision > has).collect()).await
+        let mut revisions = Vec::new();
+        Changes::extend(&mut revisions, self.read(chunk).await?)?;
+        let stored = to.position(|position| position.revision);
+        revisions.retain(|changes| changes.revision > stored);
+        record(to, revisions).await
     }
 }

@@ -1,97 +1,131 @@
 //! Compares the keyspace with its source.
 //!
 //! An etcd member applies no writes while it computes a HashKV. So a large etcd that may still accept
-//! writes is compared key by key instead, in pages. That omits the old versions of the keys.
+//! writes is compared with its snapshot instead. Both ways read the history in revision order, in which
+//! both sides store it.
 
+use super::download::{download, failed};
 use crate::member::NodeHandle;
-use crate::member::following::Migrations;
+use crate::member::following::{Migrations, SourceState};
 use crate::member::long_reads::slice_steps;
-use bytes::Bytes;
-use quorate_etcd_api::convert::key_value_to_proto;
+use futures_util::future::try_join;
+use quorate_backup::snapshot::Versions;
 use quorate_etcd_api::follower::Stop;
-use quorate_etcd_api::follower::link::{Link, TIMEOUT};
-use quorate_etcd_api::follower::source::{Protocol, is_compacted, rpc};
-use quorate_etcd_api::proto::etcdserverpb as etcd;
-use quorate_etcd_api::proto::etcdserverpb::kv_client::KvClient;
-use quorate_etcd_api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use quorate_etcd_api::proto::mvccpb::KeyValue;
-use quorate_kv::types::command::RangeRequest;
+use quorate_etcd_api::follower::link::Link;
+use quorate_etcd_api::follower::source::{Known, Protocol};
+use quorate_kv::mvcc::{History, KeyspaceView};
+use quorate_kv::types::StorageError;
+use quorate_kv::types::load::Version;
 use quorate_kv::types::migration::Step;
-use quorate_kv::types::{ApiError, KeyRange};
 use quorate_raft::buggify;
 use quorate_raft::probes::probe;
+use std::collections::BTreeSet;
+use std::iter::Peekable;
+use tokio::sync::Notify;
 
 /// The largest store of which etcd is asked for a hash while it accepts writes.
 const HASHED_BYTES_MAX: usize = 16 << 20;
-const PAGE_BYTES: usize = 1 << 20;
-const PAGE_KEYS_MAX: usize = 2_000;
-/// As a key, the first one. As the end of a range, no end.
-const UNBOUNDED: Bytes = Bytes::from_static(b"\0");
 
 /// Returns whether both sides have the same data, or `None` if a compaction has prevented the
 /// comparison. Both must have `revision`, and the source has compacted at least at `compacted`.
 pub(super) async fn compare(
     node: &NodeHandle,
+    following: &SourceState,
     link: &Link,
     revision: i64,
     compacted: i64,
 ) -> Result<Option<bool>, Stop> {
-    if link.source.protocol != Protocol::Native {
-        let request = etcd::StatusRequest {};
-        let status = rpc!(link.source.admin, TIMEOUT, MaintenanceClient.status(request)).await?;
-        if status.db_size_in_use > buggify::limit("migration-hashed", HASHED_BYTES_MAX, 0) as i64 {
-            return compare_keys(node, link).await.map(Some);
-        }
+    let hashed_max = buggify::limit("migration-hashed", HASHED_BYTES_MAX, 0) as i64;
+    if link.source.protocol == Protocol::Etcd
+        && link.source.status().await?.db_size_in_use > hashed_max
+    {
+        return Box::pin(compare_snapshot(node, following, link)).await;
     }
     compare_hashes(node, link, revision, compacted).await
 }
 
-/// Compares each page at the keyspace's newest revision, so that compactions do not matter.
-async fn compare_keys(node: &NodeHandle, link: &Link) -> Result<bool, Stop> {
-    probe("migration/compared-in-pages");
-    let mut key = UNBOUNDED;
-    loop {
-        let (revision, own, range_end) = read_page(node, key.clone()).await?;
-        let limit = own.len() as i64 + 1;
-        let page = etcd::RangeRequest { key, range_end, revision, limit, ..Default::default() };
-        key = match rpc!(link.source.client, TIMEOUT, KvClient.range(page.clone())).await {
-            Ok(theirs) if theirs.kvs != own => return Ok(false),
-            Ok(_) if page.range_end == UNBOUNDED => return Ok(true),
-            Ok(_) => page.range_end,
-            Err(status) if is_compacted(&status) => {
-                node.wait_for_view(|view| (view.revision() > revision).then_some(())).await;
-                page.key
-            }
-            Err(status) => return Err(status.into()),
+/// Like `compare`, but always with a snapshot. The two sides may have different compact revisions.
+pub(super) async fn compare_snapshot(
+    node: &NodeHandle,
+    following: &SourceState,
+    link: &Link,
+) -> Result<Option<bool>, Stop> {
+    probe("migration/compared-with-snapshot");
+    let begun = Notify::new();
+    // By the end of the download, the keyspace may have compacted the snapshot's revision.
+    let early_view = async {
+        begun.notified().await;
+        let revision = link.source.probe(&Known::default()).await?.revision;
+        let has_it = |view: &KeyspaceView| {
+            view.source().is_none() || !view.is_copying() && view.revision() >= revision
         };
+        Ok(node.wait_for_view(|view| has_it(view).then(|| view.clone())).await)
+    };
+    let downloaded = download(node, following, link, || begun.notify_one());
+    let ((snapshot, meta), view) = try_join(downloaded, early_view).await?;
+    let compacted = meta.compact_revision.max(view.compact_revision());
+    if !(compacted..=view.revision()).contains(&meta.revision) || !node.has_state() {
+        return Ok(None);
     }
+    let mut histories = Histories {
+        node: node.clone(),
+        own: History::new(view).map_err(|error| node.read_failed(error.into()))?,
+        next_own: None,
+        theirs: snapshot.versions().map_err(failed)?.peekable(),
+        revision: meta.revision,
+        compacted,
+        lacking: BTreeSet::new(),
+    };
+    let slice = move || (0..slice_steps()).find_map(|_| histories.step().transpose());
+    node.run_in_slices(slice).await?.map(Some)
 }
 
-/// Reads some keys from `key` on. Returns their revision, the keys, and the end of their range.
-async fn read_page(node: &NodeHandle, key: Bytes) -> Result<(i64, Vec<KeyValue>, Bytes), ApiError> {
-    let view = node.wait_for_view(|view| (!view.is_copying()).then(|| view.clone())).await;
-    let mut read =
-        view.read(RangeRequest { range: KeyRange::new(key, UNBOUNDED), ..Default::default() })?;
-    let keys_max = buggify::limit("migration-page", PAGE_KEYS_MAX, 2);
-    let (revision, mut kvs, mut bytes) = (read.revision(), Vec::new(), 0);
-    let page = node.run_in_slices(move || {
-        let mut is_full = false;
-        let totals = read.advance(&mut slice_steps(), &mut |found| {
-            let kv = key_value_to_proto(found.key_value()?);
-            bytes += kv.key.len() + kv.value.len();
-            kvs.push(kv);
-            is_full = bytes >= PAGE_BYTES || kvs.len() >= keys_max;
-            Ok(if is_full { usize::MAX } else { 1 })
-        });
-        let end = match (totals, kvs.last()) {
-            (Err(error), _) => return Some(Err(error)),
-            (Ok(Some(_)), _) => UNBOUNDED,
-            (Ok(None), Some(last)) if is_full => [&last.key[..], b"\0"].concat().into(),
-            (Ok(None), _) => return None,
+/// Reads two histories side by side, up to `revision`. A version that only one of them has must be
+/// invisible at `compacted`.
+struct Histories {
+    node: NodeHandle,
+    own: History,
+    /// `Some(None)` after the last version.
+    next_own: Option<Option<Version>>,
+    theirs: Peekable<Versions>,
+    revision: i64,
+    compacted: i64,
+    /// The checksums of the keys whose latest put so far only the source has.
+    lacking: BTreeSet<(u32, u32)>,
+}
+
+impl Histories {
+    /// Compares one version. Returns whether the histories are equal, once that is known.
+    fn step(&mut self) -> Result<Option<bool>, Stop> {
+        let unreadable = |error: StorageError| self.node.read_failed(error.into());
+        if self.next_own.is_none() {
+            let next = self.own.next_version().map_err(unreadable)?;
+            self.next_own = Some(next.filter(|version| version.revision.main <= self.revision));
+        }
+        let own = self.next_own.as_ref().and_then(Option::as_ref);
+        let is_due = |theirs: &Version| own.is_none_or(|own| theirs.revision <= own.revision);
+        let theirs = self.theirs.next_if(|read| read.as_ref().map_or(true, is_due));
+        let Some(theirs) = theirs.transpose().map_err(failed)? else {
+            let Some(own) = self.next_own.take().flatten() else {
+                return Ok(Some(self.lacking.is_empty()));
+            };
+            let is_extra = own.revision.main > self.compacted
+                || self.own.is_visible_at(self.compacted).map_err(unreadable)?;
+            return Ok(is_extra.then_some(false));
         };
-        Some(Ok((revision, std::mem::take(&mut kvs), end)))
-    });
-    page.await?.map_err(|error| node.read_failed(error.into()))
+        let key = (crc32fast::hash(&theirs.key), crc32c::crc32c(&theirs.key));
+        let is_old = theirs.revision.main <= self.compacted;
+        if is_old {
+            self.lacking.remove(&key);
+        }
+        if own.is_some_and(|own| own.revision == theirs.revision) {
+            return Ok((self.next_own.take().flatten() != Some(theirs)).then_some(false));
+        }
+        if theirs.value.is_some() && !theirs.key.is_empty() {
+            self.lacking.insert(key);
+        }
+        Ok((!is_old).then_some(false))
+    }
 }
 
 /// Like `compare`, but always by HashKV, which needs equal compact revisions.

@@ -27,6 +27,7 @@ mod gateway;
 mod generate;
 mod inputs;
 mod known;
+mod migration;
 mod normalise;
 mod runner;
 mod servers;

@@ -27,7 +27,7 @@ pub fn etcd_binary() -> PathBuf {
         .expect("there is no etcd 3.5 (benches/get-etcd.sh /tmp/etcd35 fetches one)")
 }
 
-fn is_35(path: &Path) -> bool {
+pub fn is_35(path: &Path) -> bool {
     let Ok(output) = Command::new(path).arg("--version").output() else { return false };
     String::from_utf8_lossy(&output.stdout).starts_with("etcd Version: 3.5.")
 }
@@ -67,6 +67,15 @@ impl Server {
     }
 }
 
+/// Starts etcd without waiting for it.
+pub fn start_etcd(etcd: &Path) -> Cluster {
+    let flags = [CHEAP_PASSWORDS, &["--unsafe-no-fsync", "--log-level", "error"]].concat();
+    let mut cluster = Cluster::prepare("differential-etcd", 1, &flags);
+    cluster.members[0].binary = etcd.to_path_buf();
+    cluster.members[0].start();
+    cluster
+}
+
 /// The two servers and their processes.
 pub struct Pair {
     pub ours: Server,
@@ -75,7 +84,7 @@ pub struct Pair {
     pub is_named_keyspace: bool,
     /// The etcd process.
     etcd_cluster: Cluster,
-    _cluster: Cluster,
+    pub cluster: Cluster,
 }
 
 impl Pair {
@@ -91,10 +100,7 @@ impl Pair {
     /// Starts etcd and Quorate. `number` is the serial number of this pair of servers. Odd-numbered
     /// pairs send the requests for Quorate to a named keyspace.
     pub async fn start(etcd: &Path, number: u64) -> Pair {
-        let flags = [CHEAP_PASSWORDS, &["--unsafe-no-fsync", "--log-level", "error"]].concat();
-        let mut etcd_cluster = Cluster::prepare("differential-etcd", 1, &flags);
-        etcd_cluster.members[0].binary = etcd.to_path_buf();
-        etcd_cluster.members[0].start();
+        let etcd_cluster = start_etcd(etcd);
         let (cluster, address) = match number % 2 {
             0 => {
                 let cluster = Cluster::start("differential", 1, CHEAP_PASSWORDS);
@@ -109,7 +115,7 @@ impl Pair {
             etcd: Server::new("etcd", &etcd_cluster.members[0].client()).await,
             is_named_keyspace: number % 2 == 1,
             etcd_cluster,
-            _cluster: cluster,
+            cluster,
         }
     }
 }

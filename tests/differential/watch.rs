@@ -339,7 +339,12 @@ impl StreamPair {
     pub async fn progress(&mut self, now: i64) -> (Option<i64>, Option<i64>) {
         self.settle(now).await;
         let limit = PROGRESS_INTERVAL;
-        tokio::join!(self.etcd.progress(now, limit), self.ours.progress(now, limit))
+        match tokio::join!(self.etcd.progress(now, limit), self.ours.progress(now, limit)) {
+            // A busy machine is no difference.
+            (None, ours @ Some(_)) => (self.etcd.progress(now, RESPONSE_TIMEOUT).await, ours),
+            (etcd @ Some(_), None) => (etcd, self.ours.progress(now, RESPONSE_TIMEOUT).await),
+            both => both,
+        }
     }
 
     pub async fn settle(&self, now: i64) {

@@ -313,6 +313,9 @@ fn axes_names_values_and_a_lost_source_are_readable(browser: &Browser) {
     ok(member, &["keyspace", "create", "copy"]);
     ok(member, &["--keyspace=copy", "migrate", "start", &from]);
     drop(source);
+    let old = Cluster::start("console-old", 1, &[]);
+    ok(member, &["--keyspace=moved", "migrate", "start", "--source-endpoints", &old.endpoints()]);
+    ok(member, &["--keyspace=moved", "migrate", "switch", "--ignore-other-clients"]);
     ok(member, &["user", "add", "a\n\u{202e}b", "--no-password"]);
     ok(member, &["put", "binary", &"\u{1}bytes".repeat(200)]);
 
@@ -334,8 +337,14 @@ fn axes_names_values_and_a_lost_source_are_readable(browser: &Browser) {
     assert_eq!(browser.run(fits, &[]), true);
 
     browser.click("keyspaces");
-    browser.shows(&["copy\tcannot follow its source"]);
+    browser.shows(&["copy\tcannot follow its source", "moved\told source is fenced"]);
     browser.screenshot("lost-source");
+    until("a write to the old source", || {
+        ok(&old.members[0], &["alarm", "disarm"]);
+        crate::harness::http(&old.endpoints(), "POST", "/v3/kv/put", r#"{"key":"aw=="}"#).unwrap().0
+            == 200
+    });
+    browser.shows(&["moved\told source has taken writes"]);
 }
 
 fn two_leaders_are_not_shown_as_healthy(browser: &Browser) {

@@ -54,6 +54,11 @@ const NOT_PROVOKED: &[(ApiError, &str)] = &[
     (ApiError::AuthOldRevision, "tests/it/auth.rs: a signed token after a change of users"),
     (ApiError::Following, "tests/it/migration.rs"),
     (ApiError::Copying, "needs a copy in progress; the simulator's migrations meet it"),
+    (ApiError::ResponseDropped, "needs a source; migration/real_etcd.rs"),
+    (
+        ApiError::FromSource { code: 0, text: String::new() },
+        "needs a source; migration/real_etcd.rs",
+    ),
     (ApiError::SourceUnavailable, "needs a source; the simulator's migrations meet it"),
     (
         ApiError::Superseded,

@@ -1,5 +1,8 @@
 //! Live migration and standbys, with real processes. tests/faults/migration.rs adds kills under load.
 
+mod real_etcd;
+mod two_writers;
+
 use crate::harness::{
     Cluster, CommandOutput, Member, WAIT_TIMEOUT, etcd_server, http, http_get, is_quorate, quorate,
 };
@@ -48,6 +51,42 @@ fn started(mut cluster: Cluster) -> Cluster {
     cluster.members[0].start();
     cluster.wait_ready();
     cluster
+}
+
+/// Starts a cluster that follows `source`.
+fn follower(source: &Member, flags: &str) -> Cluster {
+    let target = Cluster::start("target", 1, &["--bcrypt-cost=4"]);
+    let start = format!("migrate start --source-endpoints={} {flags}", source.client());
+    ok(&target.members[0], start.trim());
+    ok(&target.members[0], "--user=root:p migrate status --wait");
+    target
+}
+
+/// Starts an etcd with auth, the administrators root and mover, and the users ann and bob, who may each
+/// use the key of their name. All have the password p.
+fn etcd_with_users(flags: &[&str]) -> Cluster {
+    let source = started(etcd(&[flags, &["--bcrypt-cost=4"]].concat()));
+    let old = &source.members[0];
+    for (user, role) in [("root", "root"), ("mover", "root"), ("ann", "ann"), ("bob", "bob")] {
+        if role != "root" {
+            ok(old, &format!("role add {role}"));
+            ok(old, &format!("role grant-permission {role} readwrite {user}"));
+        }
+        ok(old, &format!("user add {user}:p"));
+        ok(old, &format!("user grant-role {user} {role}"));
+    }
+    ok(old, "auth enable");
+    source
+}
+
+fn post(member: &Member, path: &str, json: &str) -> String {
+    http(&member.client(), "POST", &format!("/v3/{path}"), json).unwrap().1
+}
+
+/// Raises NOSPACE or CORRUPT for the member 1.
+fn raise(member: &Member, alarm: &str) {
+    let request = format!(r#"{{"action":"ACTIVATE","alarm":"{alarm}","memberID":1}}"#);
+    assert!(post(member, "maintenance/alarm", &request).contains(alarm));
 }
 
 #[requires(etcd, etcdctl)]
@@ -118,6 +157,7 @@ fn etcd_with_tls_and_auth_becomes_a_keyspace_and_its_credentials_stay_hidden() {
         (url.clone(), format!("https://127.0.0.1:{}", crate::harness::free_port()), "refused"),
         (ca.clone(), other, "certificate"),
         (format!(" --source-cert={certificate} --source-key={key}"), String::new(), "certificate"),
+        ("https:".into(), "http:".into(), "clear text"),
         ("hunter2-hunter2".into(), "wrong".into(), "authentication failed"),
         ("root:hunter2-hunter2".into(), "app:app".into(), "root role"),
     ] {
@@ -137,6 +177,18 @@ fn etcd_with_tls_and_auth_becomes_a_keyspace_and_its_credentials_stay_hidden() {
     ctl(new, "--keyspace=shop --user=root:hunter2-hunter2 user revoke-role root root")
         .fails("--source-user");
     assert!(ok(old, &format!("{tls} --user=app:app get shop/b")).contains('2'));
+
+    // A login by certificate is protected too.
+    let root =
+        |line: &str| ctl(new, &format!("--keyspace=shop --user=root:hunter2-hunter2 {line}"));
+    for line in ["user add member --no-password", "user grant-role member root"] {
+        assert_eq!(root(line).code, 0);
+    }
+    assert_eq!(
+        migrate(&format!("start {}", access.split(" --source-user").next().unwrap())).code,
+        0
+    );
+    root("user revoke-role member root").fails("--source-user");
 
     let snapshot = dir.join("all.db");
     ok(new, &format!("--user=root:own snapshot save {}", snapshot.display()));
@@ -215,6 +267,8 @@ fn a_compaction_is_caught_up_with_and_a_recreated_source_is_reported() {
     until(new, "migrate status", "diverged");
     until(new, "diagnose -w json", "migration-diverged");
     assert_eq!(ok(new, &format!("{all} --consistency=s")), expected);
+    ctl(new, "migrate promote --source-lost").fails("not lost");
+    old.kill();
     ctl(new, "migrate promote --source-lost").fails("--last-revision=8");
     ok(new, "migrate promote --source-lost --last-revision=8");
     assert!(ok(new, "put own write -w json").contains("\"revision\":1000000009"));

@@ -94,6 +94,7 @@ migrate abort
 migrate promote --all-keyspaces
 migrate promote --source-lost --last-revision=52310
 migrate stop
+migrate finish
 du /registry/ --depth=1
 history config/app --full
 completion bash > quoratectl.bash";

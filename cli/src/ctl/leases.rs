@@ -5,6 +5,7 @@ use super::output::{Printer, Renderings, list, object};
 use super::{BAD_CONNECTION, ClientChannel, CommandResult, Ctl, Failure, number};
 use base64::Engine as _;
 use clap::Subcommand;
+use quorate::api::grpc::client::held_open;
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
 use std::time::{Duration, Instant};
@@ -238,7 +239,7 @@ async fn keep_alive(ctl: &Ctl, id: i64, once: bool) -> CommandResult {
 impl Ctl {
     /// Renews the lease once. A TTL of 0 in the response means that the lease no longer exists.
     pub async fn renew(&self, id: i64) -> Result<pb::LeaseKeepAliveResponse, Failure> {
-        let requests = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
+        let (requests, _open) = held_open(vec![pb::LeaseKeepAliveRequest { id }]);
         let response =
             self.leases().await?.lease_keep_alive(requests).await.map_err(unreachable)?;
         let mut response = response.into_inner();

@@ -16,6 +16,7 @@ use quorate::api::proto::quorate::{
 };
 use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use source::Source;
+use std::cell::Cell;
 use std::time::{Duration, Instant};
 use tonic::{Code, Response, Status};
 
@@ -67,6 +68,8 @@ pub enum Migrate {
     },
     /// Stop following, and forget the source's credentials. The keyspace stays read-only
     Stop(Scope),
+    /// After a takeover, stop checking the old source, and erase its credentials
+    Finish(Scope),
 }
 
 #[derive(Args)]
@@ -81,6 +84,9 @@ pub struct Switch {
     /// Switch even if the source has other clients, or if that cannot be determined
     #[arg(long)]
     ignore_other_clients: bool,
+    /// Erase the source's credentials at the takeover. A source that needs them is then not kept fenced
+    #[arg(long)]
+    forget_credentials: bool,
     #[command(flatten)]
     scope: Scope,
 }
@@ -95,6 +101,8 @@ enum Step {
     Abort,
     Promote { last_revision: i64, bump_revision: i64 },
     Stop,
+    Finish,
+    ForgetCredentials,
 }
 
 impl Step {
@@ -115,6 +123,8 @@ impl Step {
             Step::Promote { last_revision, bump_revision } => {
                 client.promote(MigrationPromoteRequest { keyspace, last_revision, bump_revision })
             }
+            Step::Finish => client.finish(MigrationRequest { keyspace }),
+            Step::ForgetCredentials => client.forget_credentials(MigrationRequest { keyspace }),
             Step::Stop => client.stop(MigrationRequest { keyspace }),
         };
         response.await.map(Response::into_inner)
@@ -192,7 +202,21 @@ impl Cluster {
     }
 
     async fn step(&self, keyspace: &str, step: Step) -> Result<MigrationStatus, Failure> {
-        self.call(|channel| step.clone().send(channel, keyspace.to_string())).await
+        let is_undecided = Cell::new(false);
+        let send = async |channel| {
+            let outcome = step.clone().send(channel, keyspace.to_string()).await;
+            is_undecided.set(outcome.as_ref().is_err_and(|status| {
+                !matches!(status.code(), Code::FailedPrecondition | Code::DataLoss)
+            }));
+            outcome
+        };
+        self.call(send).await.map_err(|mut failure| {
+            if is_undecided.get() && matches!(step, Step::Switch { .. } | Step::Abort) {
+                failure.text += ". The source may be fenced, and the keyspace may have taken over. \
+                    Do not disarm the source's alarm: bring this cluster back, and run `migrate status`";
+            }
+            failure
+        })
     }
 
     /// Returns the status of the command's keyspace, or of all that have had a source. The default
@@ -274,7 +298,9 @@ impl Cluster {
                 let why = status::why_behind(&it);
                 obstacles.push(format!("keyspace {}: {why}. Next: {}", it.keyspace, it.next_step));
             }
-            obstacles.extend(it.notes);
+            if it.phase() != MigrationPhase::Primary {
+                obstacles.extend(it.notes);
+            }
         }
         match obstacles.is_empty() {
             true => Ok(()),
@@ -358,6 +384,13 @@ impl Migrate {
         }
         let cluster =
             Cluster { connection, keyspace: keyspace.clone(), channel: Default::default() };
+        if let Migrate::Switch(switch) | Migrate::Promote { switch, .. } = self
+            && switch.forget_credentials
+        {
+            for status in cluster.statuses(switch.scope.all_keyspaces).await? {
+                cluster.step(&status.keyspace, Step::ForgetCredentials).await?;
+            }
+        }
         match self {
             Migrate::Check(source) => cluster.check(ctl, source.request(keyspace)?).await,
             Migrate::Start(source) => cluster.start(ctl, source.request(keyspace)?).await,
@@ -370,6 +403,7 @@ impl Migrate {
             }
             Migrate::Forward(scope) => cluster.step_all(ctl, scope, |_| Step::Forward).await,
             Migrate::Abort(scope) => cluster.step_all(ctl, scope, |_| Step::Abort).await,
+            Migrate::Finish(scope) => cluster.step_all(ctl, scope, |_| Step::Finish).await,
             Migrate::Stop(scope) => cluster.step_all(ctl, scope, |_| Step::Stop).await,
             Migrate::Switch(switch) | Migrate::Promote { switch, source_lost: false, .. } => {
                 if switch.scope.all_keyspaces {
@@ -402,6 +436,7 @@ impl Migrate {
             | Migrate::Forward(scope)
             | Migrate::Abort(scope)
             | Migrate::Stop(scope)
+            | Migrate::Finish(scope)
             | Migrate::Switch(Switch { scope, .. })
             | Migrate::Promote { switch: Switch { scope, .. }, .. } => scope.all_keyspaces,
         }

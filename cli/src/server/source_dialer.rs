@@ -5,16 +5,19 @@ use quorate::continuous;
 use quorate::migration::{Access, CONNECTION_CLOSED, Dialer};
 use quorate_engine::io::BoxFutureRef;
 use quorate_engine::tls::Port;
+use quorate_tls::CertificateSummary;
+use quorate_tls::pem::Pem;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::task::{Context, Poll};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 
 /// Stand for the files' names in error messages.
 const CA: &str = "the source's CA";
-const CERTIFICATE: &str = "the certificate for the source";
-const KEY: &str = "the key for the source";
+const CERTIFICATE: &str = "--source-cert";
+const KEY: &str = "--source-key";
 
 pub struct SourceDialer;
 
@@ -65,16 +68,51 @@ impl Dialer for SourceDialer {
         })
     }
 
-    fn metrics<'a>(
+    fn page<'a>(
         &'a self,
         access: &'a Access,
         endpoint: &'a str,
+        path: &'a str,
     ) -> BoxFutureRef<'a, Result<String, String>> {
         Box::pin(async move {
             check_endpoint(endpoint)?;
             let load = |name: &Path| pem(access, name);
-            Ok(settings(access).http_get_with(endpoint, "/metrics", Some(&load)).await?)
+            Ok(settings(access).http_get_with(endpoint, path, Some(&load)).await?)
         })
+    }
+
+    fn responds<'a>(&'a self, endpoint: &'a str) -> BoxFutureRef<'a, bool> {
+        let address = endpoint.split_once("://").map_or(endpoint, |(_, address)| address);
+        let attempts =
+            ["http", "https"].map(|scheme| Box::pin(greet(format!("{scheme}://{address}"))));
+        Box::pin(async { futures_util::future::select_ok(attempts).await.is_ok() })
+    }
+
+    fn certificate_user(&self, access: &Access) -> Option<String> {
+        let blocks = Pem::parse(&access.certificate).blocks;
+        let leaf = blocks.iter().find(|block| block.label == "CERTIFICATE")?;
+        Some(CertificateSummary::read(&leaf.der).common_name)
+    }
+}
+
+/// Succeeds if the server sends anything. A load balancer without a live member only accepts connections.
+async fn greet(url: String) -> io::Result<()> {
+    let settings = settings(&Access { skips_verification: true, ..Access::default() });
+    let dialer = settings.dialer(&url, Port::Clients, None);
+    let (_, mut connect) = dialer.map_err(|failure| io::Error::other(failure.text))?;
+    let exchange = async {
+        let mut stream = connect.call(Uri::default()).await?.into_inner();
+        if url.starts_with("http:") {
+            // HTTP/2's preface, and empty settings.
+            stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await?;
+            stream.read_u8().await?;
+        }
+        Ok::<_, io::Error>(())
+    };
+    match exchange.await {
+        // The server has refused the TLS handshake.
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => Ok(()),
+        outcome => outcome,
     }
 }
 

@@ -921,10 +921,10 @@ pub struct MigrationStatus {
     /// What a running copy is doing, or empty.
     #[prost(string, tag = "13")]
     pub progress: ::prost::alloc::string::String,
-    /// Why the keyspace does not follow its source, or empty.
+    /// Why the keyspace does not follow its source, or what is wrong with the source, or empty.
     #[prost(string, tag = "14")]
     pub problem: ::prost::alloc::string::String,
-    /// Other findings.
+    /// Other findings. In `PRIMARY`, they include the result and the age of the last check of the source.
     #[prost(string, repeated, tag = "15")]
     pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// What the operator can do next.
@@ -1007,9 +1007,10 @@ crate::grpc::service! {
     MigrationStatus; "Forward" forward(MigrationRequest) -> MigrationStatus; "Switch"
     switch(MigrationSwitchRequest) -> MigrationStatus; "Abort" abort(MigrationRequest) ->
     MigrationStatus; "Promote" promote(MigrationPromoteRequest) -> MigrationStatus;
-    "Stop" stop(MigrationRequest) -> MigrationStatus; "Fence"
-    fence(MigrationFenceRequest) -> crate ::proto::etcdserverpb::AlarmResponse; }
-    server_stream {} bidi_stream {}
+    "Stop" stop(MigrationRequest) -> MigrationStatus; "Finish" finish(MigrationRequest)
+    -> MigrationStatus; "ForgetCredentials" forget_credentials(MigrationRequest) ->
+    MigrationStatus; "Fence" fence(MigrationFenceRequest) -> crate
+    ::proto::etcdserverpb::AlarmResponse; } server_stream {} bidi_stream {}
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StorageStatusRequest {}

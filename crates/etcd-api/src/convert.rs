@@ -6,6 +6,8 @@
 
 use super::proto::etcdserverpb as pb;
 use super::proto::mvccpb;
+use crate::proto::authpb;
+use quorate_kv::types::auth::{Permission, PermissionKind};
 use quorate_kv::types::command::{
     AlarmAction, AlarmKind, AlarmRequest, CompactRequest, Compare, CompareResult, CompareTarget,
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, SortOrder, SortTarget, TxnRequest,
@@ -234,6 +236,17 @@ fn compare_to_proto(c: Compare) -> pb::Compare {
 
 pub fn compact_from_proto(r: pb::CompactionRequest) -> CompactRequest {
     CompactRequest { revision: r.revision, physical: r.physical }
+}
+
+#[doc(hidden)]
+pub fn permission_from_proto(permission: authpb::Permission) -> Option<Permission> {
+    use authpb::permission::Type;
+    let kind = match Type::try_from(permission.perm_type).ok()? {
+        Type::Read => PermissionKind::Read,
+        Type::Write => PermissionKind::Write,
+        Type::Readwrite => PermissionKind::ReadWrite,
+    };
+    Some(Permission { kind, range: KeyRange { key: permission.key, end: permission.range_end } })
 }
 
 /// Converts an alarm request. Returns `None` if the action or the alarm type is unknown.

@@ -262,6 +262,6 @@ impl ApplyHooks<Keyspace> for KvExtension {
     }
 
     fn may_evict(keyspace: &Keyspace) -> bool {
-        keyspace.opens_quickly() && !keyspace.has_source()
+        keyspace.opens_quickly() && !keyspace.is_migrating()
     }
 }

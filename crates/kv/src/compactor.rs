@@ -87,7 +87,8 @@ impl Compactor {
         }
         // If there is nothing new to compact, leave `since_ms` unchanged, so that the next call
         // checks again without waiting for another interval.
-        let at = at.filter(|at| *at > compacted.max(0))?;
+        // Revision 1 has no history, and a keyspace that was compacted cannot follow a source.
+        let at = at.filter(|at| *at > compacted.max(1))?;
         self.since_ms = Some(now_ms);
         self.running = Some((at, now_ms));
         Some(Progress { retention: self.retention, revision: at, took_ms: None })
@@ -96,8 +97,8 @@ impl Compactor {
     /// Returns whether a compaction can become due without further writes.
     pub fn has_work(&self, revision: i64, compacted: i64) -> bool {
         match self.retention {
-            Retention::Time { .. } => revision > compacted.max(0),
-            Retention::Revisions(count) => revision.saturating_sub(count) > compacted.max(0),
+            Retention::Time { .. } => revision > compacted.max(1),
+            Retention::Revisions(count) => revision.saturating_sub(count) > compacted.max(1),
         }
     }
 

@@ -111,6 +111,9 @@ table! {
     Following => FailedPrecondition, "quorate: keyspace is a read-only copy of another cluster; see \"quorate ctl migrate status\"";
     Copying => Unavailable, "quorate: keyspace is copying the data of its source cluster";
     SourceUnavailable => Unavailable, "quorate: the source cluster of this keyspace does not respond; see \"quorate ctl migrate status\"";
+    ResponseDropped => ResourceExhausted, "quorate: the source cluster has applied the request, but its response does not fit into this member's memory";
+    /// The client gets the source's code and message instead.
+    FromSource { code: 0, text: String::new() } => Unknown, "quorate: the source cluster has refused the request";
     Superseded => Aborted, "quorate: the state of the migration has changed; try again";
     OnlyInDefaultKeyspace => PermissionDenied, "quorate: cluster-wide requests are not allowed in a named keyspace: ask in the default keyspace";
     /// etcd defines no gRPC code for this error. It therefore sends `Unknown`, with the text of the
@@ -149,6 +152,7 @@ impl From<ApiError> for Status {
                     format!("{text}: this request needs cluster version {needed}, {remedy}"),
                 )
             }
+            ApiError::FromSource { code, text } if code != 0 => Status::new(code.into(), text),
             _ => Status::new(code, text),
         }
     }

@@ -107,6 +107,7 @@ quorate_dst::rules! {
     // Two clusters.
     "both-writable": "a source commits no revision after the keyspace that followed it has taken over",
     "fence-order": "a follower takes over only while its source is fenced, at the source's last revision and with its leases",
+    "source-unguarded": "after a takeover, a source whose alarms were disarmed gets its fence back",
     "fence-abandoned": "once `migrate abort` has succeeded, no switch of that follower keeps the source fenced",
     "two-primaries": "of two followers of one source, at most one takes over by a switch",
     "lost-wake-up": "when all of a lone member's threads are idle, no request or watch event is left waiting for a timer",

@@ -203,13 +203,18 @@ impl Dialer for End {
         Box::pin(async { Ok(Connection::new(self.open(endpoint).await?)) })
     }
 
-    fn metrics<'a>(
+    fn responds<'a>(&'a self, endpoint: &'a str) -> BoxFutureRef<'a, bool> {
+        Box::pin(async { self.open(endpoint).await.is_ok() })
+    }
+
+    fn page<'a>(
         &'a self,
         _: &'a Access,
         endpoint: &'a str,
+        path: &'a str,
     ) -> BoxFutureRef<'a, Result<String, String>> {
-        Box::pin(async {
-            let request = Request::get("/metrics").body(Body::empty()).expect("a valid request");
+        Box::pin(async move {
+            let request = Request::get(path).body(Body::empty()).expect("a valid request");
             let response = self.open(endpoint).await?.exchange(request).await;
             let (mut body, mut page) =
                 (response.map_err(|it| it.to_string())?.into_body(), Vec::new());

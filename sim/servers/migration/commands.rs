@@ -5,8 +5,10 @@ use super::{FOLLOWER, RIVAL, SOURCE, Scenario};
 use crate::isolation::lock;
 use crate::plan::{MS, SECOND, pick};
 use crate::servers::select::{First, race};
+use quorate::api::proto::etcdserverpb::alarm_request::AlarmAction;
 use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
-use quorate::api::proto::etcdserverpb::{AuthRoleAddRequest, AuthRoleListRequest};
+use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use quorate::api::proto::etcdserverpb::{AlarmRequest, AuthRoleAddRequest, AuthRoleListRequest};
 use quorate::api::proto::quorate::{self as pb, MigrationPhase};
 use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use quorate_dst::faults::Fault;
@@ -29,7 +31,11 @@ pub enum Command {
     Switch,
     Abort,
     Promote,
+    Finish,
     AddRole,
+    ChangePassword,
+    ShareToken,
+    Disarm,
     BackUpSource,
     RestoreSource,
     LoseSource,
@@ -44,6 +50,9 @@ pub fn deck(rng: &mut Prng) -> Vec<Command> {
         (&[Abort, Abort], 5),
         (&[Stop, Start], 2),
         (&[BackUpSource], 4),
+        (&[ChangePassword, Start], 2),
+        (&[ShareToken, ShareToken], 4),
+        (&[Finish], 2),
     ] {
         if rng.chance(in_eight, 8) {
             deck.extend(commands);
@@ -52,9 +61,18 @@ pub fn deck(rng: &mut Prng) -> Vec<Command> {
     deck
 }
 
-/// Draws what may happen to the source, at most once.
+/// Draws what may happen to the source. It is lost or restored at most once.
 pub fn accident(rng: &mut Prng) -> Option<Command> {
-    pick(rng, &[None, None, Some(Command::LoseSource), Some(Command::RestoreSource)])
+    pick(
+        rng,
+        &[
+            None,
+            None,
+            Some(Command::Disarm),
+            Some(Command::LoseSource),
+            Some(Command::RestoreSource),
+        ],
+    )
 }
 
 impl Scenario {
@@ -109,6 +127,10 @@ impl Scenario {
             Command::Forward => outcome = admin.forward(request).await.map(drop),
             Command::Switch => outcome = self.switch(side, host).await,
             Command::Abort => outcome = admin.abort(request).await.map(drop),
+            Command::Finish => outcome = admin.finish(request).await.map(drop),
+            Command::ChangePassword => outcome = self.set_password(side, self.draw(2)).await,
+            Command::ShareToken => outcome = self.share_token().await,
+            Command::Disarm => outcome = self.disarm().await,
             Command::AddRole if self.primary().is_none() => outcome = self.add_role().await,
             // With this command, the operator vouches that no other cluster is writable.
             Command::Promote if side == FOLLOWER && self.is_source_lost() => {
@@ -128,13 +150,14 @@ impl Scenario {
     async fn start(&self, side: usize, host: usize) -> Result<(), Status> {
         let all_keyspaces = self.has_all_keyspaces && self.stage(side).is_none();
         let [theirs, own] = if all_keyspaces { [DEFAULT_KEYSPACE; 2] } else { self.keyspaces };
+        let (user, password) = self.login(side).unwrap_or_default();
         let request = pb::MigrationStartRequest {
             keyspace: own.into(),
             endpoints: self.bridge.source.hosts().map(|host| host.to_string()).collect(),
             source_keyspace: theirs.into(),
             all_keyspaces,
-            user: "root".into(),
-            password: "root".into(),
+            user,
+            password,
             ..Default::default()
         };
         self.admin(side, host).start(request).await.map(drop)
@@ -155,14 +178,29 @@ impl Scenario {
             answer = self.admin(side, host).switch(request).await;
         }
         let Err(status) = answer else { return Ok(()) };
-        if status.code() == tonic::Code::DataLoss && !self.is_source_restored.load(Relaxed) {
-            self.recorder().check(check_equal("the hash at the switch", "equal", status.message()));
+        if status.code() == tonic::Code::DataLoss && !self.is_source_lost() {
+            self.check(check_equal("the hash at the switch", "equal", status.message()));
         }
         // A switch that began is progress, even if it was aborted.
         if status.message().contains("was aborted") {
             self.clients[FOLLOWER].world.liveness.step_done();
         }
         Err(status)
+    }
+
+    async fn disarm(&self) -> Result<(), Status> {
+        let mut source =
+            MaintenanceClient::new(self.channel(SOURCE, self.clients[SOURCE].any_host()));
+        for alarm in source.alarm(AlarmRequest::default()).await?.into_inner().alarms {
+            if !self.is_disarmed.swap(true, Relaxed) {
+                self.end_epoch();
+            }
+            let action = AlarmAction::Deactivate as i32;
+            source
+                .alarm(AlarmRequest { action, member_id: alarm.member_id, alarm: alarm.alarm })
+                .await?;
+        }
+        Ok(())
     }
 
     async fn promote(&self, host: usize) -> Result<(), Status> {

@@ -1,8 +1,8 @@
 //! The ways in which a migration ends, and the checks of the final state.
 
-use super::commands::Command::{Abort, Promote, Start, Switch};
+use super::commands::Command::{Abort, ChangePassword, Finish, Promote, Start, Switch};
 use super::faults::ALARM_DELAY_US;
-use super::history::{check_aborted, check_diverged, check_equal, check_fenced};
+use super::history::{check_aborted, check_diverged, check_equal, check_fenced, check_guarded};
 use super::workload::{all_keys, put};
 use super::{FOLLOWER, IDLE_LEASE, RIVAL, SOURCE, Scenario, commands};
 use crate::checkers::call::Call;
@@ -11,7 +11,7 @@ use crate::plan::SECOND;
 use crate::servers::checker::Response;
 use crate::servers::select::{First, race};
 use madsim::task::JoinHandle;
-use quorate::api::proto::quorate::MigrationPhase;
+use quorate::api::proto::quorate::{MigrationPhase, MigrationPromoteRequest};
 use quorate::kv::types::command::{CompactRequest, RangeRequest};
 use quorate::kv::types::{Command, KeyRange, LeaseId};
 use quorate_dst::faults::Fault;
@@ -30,6 +30,10 @@ impl Scenario {
             };
             self.retry(FOLLOWER, "promote", promote).await;
         } else {
+            self.check_not_lost().await?;
+            if self.deck.contains(&ChangePassword) {
+                self.restore_passwords().await;
+            }
             for side in self.followers() {
                 self.abort(side).await?;
             }
@@ -37,7 +41,7 @@ impl Scenario {
                 return self.stop_clients(writers).await;
             }
             self.repeat(Start, FOLLOWER).await;
-            if self.primary().is_none() && self.draw(2) == 0 {
+            if self.primary().is_none() && !self.is_disarmed.load(Relaxed) && self.draw(2) == 0 {
                 self.back_up_source();
                 self.sleep_us(self.draw(3 * SECOND)).await;
                 self.stop_clients(writers).await?;
@@ -48,7 +52,50 @@ impl Scenario {
         self.recorder().mattered(Fault::Migration);
         self.sleep_us(self.draw(2 * SECOND)).await;
         self.stop_clients(writers).await?;
-        self.check_primary().await
+        match self.is_disarmed.load(Relaxed) {
+            true => self.check_guard().await?,
+            false => self.check_primary().await?,
+        }
+        if !self.has_taken_over(FOLLOWER) {
+            return Ok(());
+        }
+        self.retry(FOLLOWER, "finish", |host| self.give(Finish, FOLLOWER, host)).await;
+        let migration = lock(&self.newest)[FOLLOWER].migration.clone().expect("it has taken over");
+        check_equal("the password after the finish", "", &migration.source.password)
+    }
+
+    /// Checks that a source which runs is not taken for lost, whatever the follower's stage and password.
+    async fn check_not_lost(&self) -> Checked {
+        self.call(SOURCE, Call::Range(all_keys())).await;
+        // The wrong revision is the last reason for a refusal.
+        let request =
+            MigrationPromoteRequest { keyspace: self.request().keyspace, ..Default::default() };
+        let client = &self.clients[FOLLOWER];
+        let answer = client.attempt(self.admin(FOLLOWER, client.any_host()).promote(request)).await;
+        let is_lost = answer.is_err_and(|status| status.message().contains("--last-revision"));
+        check_equal("a running source counts as lost", false, is_lost)
+    }
+
+    /// Checks that a disarmed source gets its fence back, and that its writes are reported.
+    async fn check_guard(&self) -> Checked {
+        let migration = lock(&self.newest)[FOLLOWER].migration.clone().expect("it has taken over");
+        if migration.is_over() {
+            return Ok(());
+        }
+        self.clients[FOLLOWER].world.pause_us(ALARM_DELAY_US).await;
+        self.status("fence", |status| {
+            status.notes.iter().any(|note| note.contains("refused writes"))
+        })
+        .await;
+        check_guarded(
+            lock(&self.newest)[SOURCE].fences.contains(&migration.fence(migration.switches)),
+        )?;
+        let theirs = self.call(SOURCE, Call::Range(all_keys())).await;
+        let is_written =
+            theirs.header().map(|header| header.revision) > migration.stage.last_revision();
+        self.status("writes", |status| status.problem.contains("lacks its writes") == is_written)
+            .await;
+        Ok(())
     }
 
     /// Gives a command until it succeeds, or the side has taken over.
@@ -212,9 +259,11 @@ impl Scenario {
             check_equal("a role", Some(role), own.roles().find(|name| *name == role))?;
         }
         // A request that raced with the switch may have changed only one side.
-        if requested.keys().any(|role| {
-            theirs.roles().any(|name| name == role) != own.roles().any(|name| name == role)
-        }) {
+        if self.deck.contains(&ChangePassword)
+            || requested.keys().any(|role| {
+                theirs.roles().any(|name| name == role) != own.roles().any(|name| name == role)
+            })
+        {
             return Ok(());
         }
         check_equal("the users and roles", theirs, own)

@@ -151,6 +151,11 @@ pub fn check_aborted(stage: &Stage) -> Checked {
     Ok(())
 }
 
+pub fn check_guarded(is_fenced: bool) -> Checked {
+    ensure!(is_fenced, "source-unguarded", "the follower reports a fence that the source lacks");
+    Ok(())
+}
+
 pub fn check_equal<T: PartialEq + std::fmt::Debug>(what: &str, theirs: T, own: T) -> Checked {
     ensure!(
         theirs == own,
@@ -192,6 +197,7 @@ pub fn self_check() {
     control("fence-abandoned", |is_fenced| {
         check_aborted(&Stage::Following { is_fenced, copy: None })
     });
+    control("source-unguarded", |corrupt| check_guarded(!corrupt));
     control("both-writable", |corrupt| check_fenced(7 + i64::from(corrupt), 7));
     control("migration-state", |corrupt| check_equal("keys", false, corrupt));
     control("migration-diverged", |corrupt| check_diverged(corrupt, false, ""));

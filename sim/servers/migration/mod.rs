@@ -7,6 +7,7 @@
 
 mod bridge;
 mod commands;
+mod credentials;
 mod endings;
 mod faults;
 mod history;
@@ -92,6 +93,10 @@ struct Scenario {
     have_writers_moved: AtomicBool,
     do_writers_stay: bool,
     is_source_restored: AtomicBool,
+    /// Whether an operator has lifted a fence, after which the source may take writes that get lost.
+    is_disarmed: AtomicBool,
+    /// For each follower, the password that its operator has set last.
+    passwords: [AtomicU64; 3],
     is_healed: AtomicBool,
 }
 
@@ -140,6 +145,8 @@ pub async fn run(worlds: Vec<Arc<World>>) -> Checked {
         have_writers_moved: AtomicBool::new(false),
         do_writers_stay,
         is_source_restored: AtomicBool::new(false),
+        is_disarmed: AtomicBool::new(false),
+        passwords: Default::default(),
         is_healed: AtomicBool::new(false),
     });
     scenario.spawn(scenario.clone().run_monitor(applied));
@@ -234,9 +241,9 @@ impl Scenario {
         !self.is_source_lost() && !self.is_source_restored.load(Relaxed)
     }
 
-    /// Reports a violation, unless a restore of the source has broken the history anyway.
+    /// Reports a violation, unless an operator has broken the history anyway.
     fn check(&self, checked: Checked) {
-        if !self.is_source_restored.load(Relaxed) {
+        if !self.is_source_restored.load(Relaxed) && !self.is_disarmed.load(Relaxed) {
             self.recorder().check(checked);
         }
     }
@@ -352,6 +359,7 @@ impl Scenario {
         if self.has_auth {
             self.retry(SOURCE, "enable auth", |host| enable_auth(self.channel(SOURCE, host))).await;
             self.clients.iter().for_each(|it| it.world.needs_login.store(true, Relaxed));
+            self.add_users().await;
         }
     }
 }

@@ -3,7 +3,7 @@
 use super::history::{
     check_diverged, check_equal, check_fenced, check_one_primary, check_takeover,
 };
-use super::{FOLLOWER, SOURCE, Scenario};
+use super::{FOLLOWER, IDLE_LEASE, SOURCE, Scenario};
 use crate::isolation::lock;
 use quorate::kv::mvcc::KeyspaceView;
 use quorate::kv::types::command::AlarmKind;
@@ -14,6 +14,7 @@ use quorate_dst::kit::raft::Checked;
 use std::collections::BTreeSet;
 use std::mem::discriminant;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::Notify;
 
 /// Wakes the monitor, which runs once the entries are applied, and before any response arrives.
@@ -34,6 +35,7 @@ pub struct Newest {
     pub migration: Option<Arc<Migration>>,
     /// The IDs of the CORRUPT alarms.
     pub fences: Vec<u64>,
+    /// Without the claims of switches.
     leases: BTreeSet<LeaseId>,
 }
 
@@ -44,7 +46,13 @@ impl Newest {
             revision: view.revision(),
             migration: view.migration().cloned(),
             fences: view.alarms(Some(AlarmKind::Corrupt)).iter().map(|(id, _)| id.0).collect(),
-            leases: view.leases().into_iter().flatten().map(|lease| lease.id).collect(),
+            leases: view
+                .leases()
+                .into_iter()
+                .flatten()
+                .filter(|lease| lease.ttl_seconds <= IDLE_LEASE.1)
+                .map(|lease| lease.id)
+                .collect(),
         }
     }
 }
@@ -79,6 +87,14 @@ impl Scenario {
                 }
             }
             self.check(self.check_fences(&fences));
+            // This holds even if an operator disarms the fences.
+            let has_switched = |side: &usize| {
+                matches!(self.stage(*side), Some(Stage::Primary { is_fenced: true, .. }))
+            };
+            if !self.is_source_restored.load(Relaxed) {
+                self.recorder()
+                    .check(check_one_primary(self.followers().filter(has_switched).count()));
+            }
         }
     }
 
@@ -116,7 +132,7 @@ impl Scenario {
     /// Checks that the source is fenced from a switch on, whether or not a client tries to write there.
     /// Of the fences that it had `before`, it must keep one whose switch can still finish.
     fn check_fences(&self, before: &[u64]) -> Checked {
-        let (newest, mut primaries) = (lock(&self.newest), 0);
+        let newest = lock(&self.newest);
         for migration in newest.iter().filter_map(|side| side.migration.as_ref()) {
             let fence = migration.fence(migration.switches);
             let has_fence = newest[SOURCE].fences.contains(&fence);
@@ -126,9 +142,8 @@ impl Scenario {
             if let Stage::Primary { is_fenced: true, last_revision, .. } = migration.stage {
                 check_takeover("fence in the source", true, has_fence)?;
                 check_fenced(newest[SOURCE].revision, last_revision)?;
-                primaries += 1;
             }
         }
-        check_one_primary(primaries)
+        Ok(())
     }
 }

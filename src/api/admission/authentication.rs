@@ -4,6 +4,7 @@
 use super::tokens::{AuthOptions, TokenKind};
 use crate::api::rpc_table::Access;
 use crate::member::NodeHandle;
+use crate::migration::tokens;
 use quorate_kv::types::ApiError;
 use quorate_kv::types::auth::Caller;
 use tonic::Status;
@@ -54,16 +55,27 @@ impl Credentials {
             let auth_revision = node.auth().revision();
             Ok(Some(Caller { user, auth_revision }))
         };
-        match (&self.token, &self.certificate, &options.tokens) {
-            (Some(token), _, TokenKind::Simple) => {
-                at_current_revision(node.token_user(token).await?)
-            }
-            (Some(token), _, TokenKind::Signed(jwt)) => {
+        let Some(token) = &self.token else {
+            return self.certificate.clone().map_or(Ok(None), at_current_revision);
+        };
+        // The index in a source's token says nothing about this member's log.
+        let may_be_foreign = node.has_migration();
+        if may_be_foreign && let Some(caller) = tokens::known_caller(node, token) {
+            return Ok(Some(caller));
+        }
+        let own = match &options.tokens {
+            TokenKind::Simple => node.token_user(token).await.and_then(at_current_revision),
+            TokenKind::Signed(jwt) if jwt.is_disabled() => return Err(ApiError::InvalidAuthToken),
+            TokenKind::Signed(jwt) => {
                 let caller = jwt.check(token, node.keyspace(), node.wall_ms());
                 caller.map(Some).ok_or(ApiError::InvalidAuthToken)
             }
-            (None, Some(name), _) => at_current_revision(name.clone()),
-            (None, None, _) => Ok(None),
+        };
+        match own {
+            Err(ApiError::InvalidAuthToken) if may_be_foreign => {
+                Box::pin(tokens::identify(node, token)).await.map(Some)
+            }
+            own => own,
         }
     }
 }

@@ -36,14 +36,23 @@ function told(report) {
 const reach = (member, reports) =>
   told(reports.find(({ status }) => status?.header.member_id === member.ID) ?? reports.findLast(({ base }) => member.clientURLs?.includes(base)));
 
+const SOURCE_STATES = {
+  nospace: 'source is full', taken: 'source is fenced or taken over', 'left-fenced': 'source may be left fenced',
+  written: 'old source has taken writes', writable: 'old source accepts writes', differs: 'old source has other data',
+  clients: 'old source has clients', unchecked: 'old source cannot be checked', fenced: 'old source is fenced', silent: 'old source is silent',
+};
+
 /** @type {(reports: import('./findings.js').Report[]) => Map<string, {text: string, isLost: boolean}>} By keyspace. */
 function sources(reports) {
   // Only a keyspace's leader knows whether it reaches the source.
   const series = (metric) => reports.flatMap(({ lines }) => lines.flatMap(([name, labels, value]) =>
     (name === metric && value ? [labels.split('"').filter((_, at) => at % 2)] : [])));
   const failing = new Set(series('quorate_migration_failing').flat());
-  return new Map(series('quorate_migration_phase').map(([name, phase]) =>
-    [name, failing.has(name) ? { text: 'cannot follow its source', isLost: true } : { text: `migration: ${phase}`, isLost: phase === 'diverged' }]));
+  const states = series('quorate_migration_source').reverse().flatMap(([name, state]) =>
+    (state in SOURCE_STATES ? [[name, { text: SOURCE_STATES[state], isLost: state !== 'fenced' && state !== 'silent' }]] : []));
+  const phases = series('quorate_migration_phase').map(([name, phase]) =>
+    [name, failing.has(name) ? { text: 'cannot follow its source', isLost: true } : { text: `migration: ${phase}`, isLost: phase === 'diverged' }]);
+  return new Map([...phases, ...states]);
 }
 
 function look(past, reports) {

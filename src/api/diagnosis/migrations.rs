@@ -2,12 +2,43 @@
 
 use super::facts::Cluster;
 use super::{Diagnosis, list, printable};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A keyspace that has been behind its source for this long has a problem.
 const LAG_SECONDS_MAX: f64 = 5.0;
 const STATUS: &str = "`quorate ctl migrate status --all-keyspaces` shows the cause and the next step. \
                       See docs/migration.md";
+
+/// For each state of `quorate_migration_source`, the kind of problem, if it is one, and its description.
+const SOURCE_STATES: &[(&str, Option<&str>, &str)] = &[
+    ("written", Some("migration-two-writers"), "has writes that the keyspace lacks"),
+    (
+        "writable",
+        Some("migration-two-writers"),
+        "accepts writes, although the keyspace has taken over",
+    ),
+    ("differs", Some("migration-diverged"), "had other data at the switch"),
+    (
+        "taken",
+        Some("migration-source-alarm"),
+        "has a CORRUPT alarm, or another follower has taken over",
+    ),
+    ("nospace", Some("migration-source-alarm"), "has a NOSPACE alarm"),
+    (
+        "left-fenced",
+        Some("migration-source-alarm"),
+        "may still have the fence of an aborted switch",
+    ),
+    ("clients", Some("migration-source-running"), "still has clients, who get stale data"),
+    (
+        "unchecked",
+        Some("migration-source-running"),
+        "still answers, and its fence cannot be checked",
+    ),
+    ("refenced", None, "had no fence, and has got one"),
+    ("fenced", None, "is fenced. Stop it, and run `quorate ctl migrate finish`"),
+    ("silent", None, "does not answer. If it is gone, run `quorate ctl migrate finish`"),
+];
 
 pub fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
     // The best-connected member comes last, so that its values stand.
@@ -50,6 +81,18 @@ pub fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
             STATUS,
         );
     }
+    for (state, kind, what) in SOURCE_STATES {
+        let affected =
+            series("quorate_migration_source").filter(|series| series.label("state") == *state);
+        let names = BTreeSet::from_iter(affected.map(|series| printable(series.label("keyspace"))));
+        if !names.is_empty() {
+            let text = format!("source of keyspace {} {what}", list(Vec::from_iter(names)));
+            match kind {
+                Some(kind) => _ = found.add(kind, format!("the {text}"), STATUS),
+                None => found.notes.push(format!("The {text}.")),
+            }
+        }
+    }
     let unfollowed = series("quorate_migration_unfollowed_keyspaces")
         .map(|series| series.value)
         .fold(0.0, f64::max);
@@ -61,6 +104,12 @@ pub fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
     }
     for (phase, names) in by_phase {
         let (phase, names) = (printable(phase), list(names));
+        if phase == "switching" {
+            found.notes.push(format!(
+                "The source of keyspace {names} may be fenced until its switch ends, which needs this \
+                 cluster's quorum. Do not disarm the source's alarm."
+            ));
+        }
         found.notes.push(format!(
             "In the phase {phase} of a migration, or as a standby: keyspace {names}."
         ));

@@ -3,19 +3,21 @@
 use super::response::{CountedBody, ResponseFuture};
 use super::setup::Setup;
 use super::{Front, Services};
-use crate::api::admission::authentication::CertificateName;
+use crate::api::admission::authentication::{CertificateName, Credentials, admit};
 use crate::api::admission::in_flight_limits;
 use crate::api::admission::in_flight_limits::{InFlight, MeteredBody};
 use crate::api::connection::server::{ConnectionInfo, RequestHandler};
 use crate::api::routing::refusal::{is_grpc, refusal};
 use crate::api::routing::{forwarding, http_endpoints as pages};
+use crate::api::rpc_table::Access;
 use crate::api::{errors, gateway};
 use bytes::Bytes;
 use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::io::biased_select;
 use quorate_engine::transport::Tunnel;
 use quorate_engine::types::url::Url;
-use quorate_kv::types::keyspace::DEFAULT_KEYSPACE;
+use quorate_etcd_api::follower::connection::AS_ROOT_OF;
+use quorate_kv::types::keyspace::{DEFAULT_KEYSPACE, is_keyspace_name};
 use quorate_kv::types::{ApiError, GroupId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -69,6 +71,9 @@ impl RequestHandler for Front {
         };
         match named {
             Ok(None) => self.handle_locally(request, via),
+            Ok(Some(name)) if name.starts_with(AS_ROOT_OF) && is_grpc(&request) => {
+                self.route_as_root(name, request, via.clone())
+            }
             Ok(Some(name)) if self.0.node.is_current() || name == DEFAULT_KEYSPACE => {
                 self.route(name, request, via)
             }
@@ -159,6 +164,40 @@ impl Front {
             }
             if let Err(why) = front.0.node.wait_current().await {
                 return refusal(is_grpc(&request), &errors::catching_up(&why));
+            }
+            drop(in_flight);
+            front.route(name, request, &via).await.map(TonicBody::new)
+        })
+    }
+
+    /// Lets an administrator of the default keyspace act as `identity`, the root user of a named one. A
+    /// standby forwards its clients' requests in this way.
+    fn route_as_root<B>(
+        &self,
+        identity: String,
+        mut request: http::Request<B>,
+        mut via: ConnectionInfo,
+    ) -> ResponseFuture
+    where
+        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
+    {
+        let (front, in_flight) = (self.clone(), InFlight::new(&via.load, &self.0.setup.counters));
+        let mut extensions = http::Extensions::new();
+        if let Some(name) = via.certificate.replace(CertificateName(identity.clone())) {
+            extensions.insert(name);
+        }
+        let credentials = Credentials::of(request.headers(), &extensions);
+        request.headers_mut().remove("token");
+        request.headers_mut().remove("authorization");
+        ResponseFuture::of(async move {
+            let (node, options) = (&front.0.node, &front.0.setup.options);
+            let name = identity[AS_ROOT_OF.len()..].to_string();
+            if in_flight.is_over_limit() {
+                return refusal(true, &in_flight_limits::too_many_requests());
+            } else if !is_keyspace_name(&name) {
+                return refusal(true, &ApiError::KeyspaceNotFound.into());
+            } else if let Err(status) = admit(node, options, Access::AdminNow, &credentials).await {
+                return refusal(true, &status);
             }
             drop(in_flight);
             front.route(name, request, &via).await.map(TonicBody::new)

@@ -95,6 +95,8 @@ pub const PATHS: &[(&str, &str)] = &[
     ("migration/abort", "/quorate.Migration/Abort"),
     ("migration/promote", "/quorate.Migration/Promote"),
     ("migration/stop", "/quorate.Migration/Stop"),
+    ("migration/finish", "/quorate.Migration/Finish"),
+    ("migration/forget-credentials", "/quorate.Migration/ForgetCredentials"),
     ("migration/fence", "/quorate.Migration/Fence"),
 ];
 

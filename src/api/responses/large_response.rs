@@ -14,10 +14,11 @@
 //! message as `Internal`, whatever status follows. The message is therefore completed with padding,
 //! and the trailers carry the error, which makes the client discard the message.
 
-use super::chunk_stream::{NextChunk, suspendable_chunk_stream};
+use super::chunk_stream::{NextChunk, chunk_stream, suspendable_chunk_stream};
 use super::range_reads::{Measured, Paused, STEP_BYTES};
 use crate::member::NodeHandle;
 use crate::member::long_reads::{ReadPermit, ResponseTimeouts, slice_steps};
+use crate::migration::budget::Share;
 use bytes::{BufMut, Bytes, BytesMut};
 use http_body::{Body, Frame};
 use prost::Message;
@@ -187,6 +188,33 @@ impl ResponsePlan {
         response.extensions_mut().insert(check);
         Ok(response)
     }
+}
+
+/// Returns a response that may have come from a migration's source. A large one is sent in chunks, and
+/// counts against the memory for forwarded responses until its client has read it, or has stalled.
+pub(crate) fn forwarded<T: Message + Default>(
+    node: &NodeHandle,
+    message: T,
+) -> Result<Response<T>, Status> {
+    let len = if node.has_source() { message.encoded_len() } else { 0 };
+    if len <= 8 * CHUNK_BYTES {
+        return Ok(Response::new(message));
+    }
+    let mut encoded = BytesMut::with_capacity(5 + len);
+    encoded.put_u8(0);
+    encoded.put_u32(len as u32);
+    message.encode(&mut encoded).expect("the buffer grows");
+    let next = |_, (mut rest, share): (BytesMut, Share)| async move {
+        // A slice would keep the whole message in memory.
+        let chunk = Bytes::copy_from_slice(&rest.split_to(CHUNK_BYTES.min(rest.len())));
+        Ok((!chunk.is_empty()).then_some((chunk, (rest, share))))
+    };
+    let state = (encoded, Share::of_unsent(node, len)?);
+    let chunks = chunk_stream(node, state, ResponseTimeouts::ANSWER, next);
+    let body = LargeBody { chunks, bytes_left: 5 + len, is_finished: false };
+    let mut response = Response::new(T::default());
+    response.extensions_mut().insert(LargeBodySlot(Arc::new(Mutex::new(Some(body)))));
+    Ok(response)
 }
 
 /// A response extension that holds the real body of a large response. `dispatch` takes the

@@ -3,6 +3,7 @@
 use crate::member::NodeHandle;
 use crate::member::handle::LeaseTtl;
 use crate::migration::forward::{self, Call, Forwarded};
+use crate::migration::users::{self, Effect};
 use quorate_kv::Response;
 use quorate_kv::mvcc::KeyspaceView;
 use quorate_kv::types::auth::Caller;
@@ -43,7 +44,7 @@ fn forwarded(command: &Command) -> Option<Forwarded<'_>> {
         Command::LeaseRevoke { ids, leader: None } if ids.len() == 1 => {
             Some(Forwarded::LeaseRevoke(ids[0]))
         }
-        // Alarms and logins belong to each cluster. `change_users` forwards the other auth requests.
+        // Alarms belong to each cluster. Auth requests are forwarded before they become commands.
         Command::Alarm(_) | Command::Auth(_) | Command::Migration(_) => None,
         // A keyspace with a source refuses these when it applies them.
         Command::LeaseRevoke { .. } | Command::LeaseCheckpoint { .. } | Command::Load(_) => None,
@@ -125,23 +126,22 @@ impl KeyspaceAccess {
     }
 
     /// Lets the source change its users or roles, and returns its revision. Returns `None` if the caller
-    /// must propose the change itself. `locked_out` is the user whose login the change would end.
+    /// must propose the change itself.
     pub async fn change_users<'a>(
         &self,
         caller: Option<&Caller>,
-        locked_out: Option<&String>,
+        effect: Effect<'_>,
         call: Call<'a, i64>,
     ) -> Result<Option<i64>, Status> {
-        let Some(migration) = self.0.view().source().cloned() else { return Ok(None) };
-        let user = &migration.source.user;
-        if migration.is_active() && !user.is_empty() && locked_out == Some(user) {
-            self.auth().check_admin(caller)?;
-            return Err(Status::failed_precondition(
-                "quorate: the keyspace logs in to its source as this user. First run \"quorate ctl \
-                 migrate start\" with another --source-user",
-            ));
+        Box::pin(users::change(self, caller, effect, call)).await
+    }
+
+    /// Fails if auth is disabled here, but the source may have enabled it and does not answer.
+    pub async fn check_open_to_all(&self) -> Result<(), ApiError> {
+        if self.has_source() && forward::may_lack_auth(&self.0.view()) {
+            Box::pin(self.view(Read::Keys { serializable: true })).await?;
         }
-        Ok(Box::pin(forward::change_users(self, caller, call)).await?)
+        Ok(())
     }
 
     pub async fn renew(&self, leases: &[LeaseId]) -> Result<Vec<i64>, ApiError> {

@@ -6,8 +6,11 @@ use crate::api::admission::authentication::caller_of;
 use crate::api::admission::password;
 use crate::api::admission::tokens::{AuthOptions, TokenKind};
 use crate::member::NodeHandle;
+use crate::migration::tokens;
+use crate::migration::users::Effect;
 use bytes::Bytes;
 use quorate_engine::io::BoxFutureRef;
+use quorate_etcd_api::convert::permission_from_proto;
 use quorate_etcd_api::proto::authpb;
 use quorate_etcd_api::proto::etcdserverpb as pb;
 use quorate_etcd_api::proto::etcdserverpb::auth_client::AuthClient;
@@ -70,6 +73,16 @@ impl AuthService<KeyspaceAccess> {
         prefix
     }
 
+    async fn token_of_source(
+        &self,
+        request: &pb::AuthenticateRequest,
+    ) -> Result<Option<String>, ApiError> {
+        match &self.options.tokens {
+            TokenKind::Signed(jwt) if jwt.is_disabled() => Ok(None),
+            _ => Box::pin(tokens::log_in(&self.node, request)).await,
+        }
+    }
+
     async fn token(&self, name: &str, password: &str) -> Result<(String, i64), Status> {
         for _ in 0..AUTHENTICATE_TRIES {
             let auth = self.node.auth();
@@ -106,7 +119,7 @@ impl AuthService<KeyspaceAccess> {
             }
             let caller = Caller { user: name.to_owned(), auth_revision };
             let token = match &self.options.tokens {
-                TokenKind::Simple => token,
+                TokenKind::Simple => tokens::mark_as_local(&self.node, token),
                 TokenKind::Signed(jwt) => {
                     let signed = jwt.sign(&caller, self.node.keyspace(), self.node.wall_ms());
                     // This is etcd's message for a member that has only a public key.
@@ -118,16 +131,6 @@ impl AuthService<KeyspaceAccess> {
         }
         Err(ApiError::AuthOldRevision.into())
     }
-}
-
-fn permission_from_proto(permission: authpb::Permission) -> Option<Permission> {
-    use authpb::permission::Type;
-    let kind = match Type::try_from(permission.perm_type).ok()? {
-        Type::Read => PermissionKind::Read,
-        Type::Write => PermissionKind::Write,
-        Type::Readwrite => PermissionKind::ReadWrite,
-    };
-    Some(Permission { kind, range: KeyRange { key: permission.key, end: permission.range_end } })
 }
 
 fn permission_to_proto(permission: Permission) -> authpb::Permission {
@@ -142,7 +145,7 @@ fn permission_to_proto(permission: Permission) -> authpb::Permission {
 }
 
 macro_rules! changes {
-    ($($method:ident($request:ident) -> $response:ident: |$service:ident, $r:ident| $command:expr $(, locks out $locked_out:expr)?;)*) => {
+    ($($method:ident($request:ident) -> $response:ident: |$service:ident, $r:ident| $command:expr $(, effect $effect:expr)?;)*) => {
         #[async_trait]
         impl Auth for AuthService<KeyspaceAccess> {
             async fn auth_status(
@@ -161,7 +164,10 @@ macro_rules! changes {
             ) -> Result<Response<pb::AuthenticateResponse>, Status> {
                 let request = request.into_inner();
                 self.node.view(Read::Users).await?;
-                let (token, revision) = self.token(&request.name, &request.password).await?;
+                let (token, revision) = match self.token_of_source(&request).await? {
+                    Some(token) => (token, self.node.revision()),
+                    None => self.token(&request.name, &request.password).await?,
+                };
                 let header = Some(header(&self.node, revision));
                 Ok(Response::new(pb::AuthenticateResponse { header, token }))
             }
@@ -223,7 +229,7 @@ macro_rules! changes {
                 ) -> Result<Response<pb::$response>, Status> {
                     let caller = caller_of(&request);
                     let ($service, $r) = (self, request.into_inner());
-                    let locked_out = None$(.or($locked_out))?;
+                    let effect = [$($effect,)? Effect::Other][0];
                     // The source hashes passwords itself, so it gets the request, not the command.
                     let call = |connection| {
                         let request = Clone::clone(&$r);
@@ -232,7 +238,7 @@ macro_rules! changes {
                             Ok(response.into_inner().header.unwrap_or_default().revision)
                         }) as BoxFutureRef<'_, _>
                     };
-                    let forwarded = self.node.change_users(caller.as_ref(), locked_out, &call);
+                    let forwarded = self.node.change_users(caller.as_ref(), effect, &call);
                     if let Some(revision) = forwarded.await? {
                         let header = Some(header(&self.node, revision));
                         return Ok(Response::new(pb::$response { header }));
@@ -247,7 +253,8 @@ macro_rules! changes {
 }
 
 changes! {
-    auth_enable(AuthEnableRequest) -> AuthEnableResponse: |_service, _r| AuthCommand::Enable;
+    auth_enable(AuthEnableRequest) -> AuthEnableResponse: |_service, _r| AuthCommand::Enable,
+        effect Effect::EnablesAuth;
     auth_disable(AuthDisableRequest) -> AuthDisableResponse: |_service, _r| AuthCommand::Disable;
     user_add(AuthUserAddRequest) -> AuthUserAddResponse:
         |service, r| {
@@ -256,21 +263,22 @@ changes! {
                 false => Some(service.hash(r.password).await?),
             };
             AuthCommand::UserAdd { user: r.name, password_hash }
-        };
+        },
+        effect Effect::AddsUser(&r.name);
     user_change_password(AuthUserChangePasswordRequest) -> AuthUserChangePasswordResponse:
         |service, r| {
             let password_hash = service.hash(r.password).await?;
             AuthCommand::UserChangePassword { user: r.name, password_hash }
         },
-        locks out Some(&r.name);
+        effect Effect::SetsPassword(&r.name);
     user_delete(AuthUserDeleteRequest) -> AuthUserDeleteResponse:
         |_service, r| AuthCommand::UserDelete { user: r.name },
-        locks out Some(&r.name);
+        effect Effect::Demotes(&r.name);
     user_grant_role(AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse:
         |_service, r| AuthCommand::UserGrantRole { user: r.user, role: r.role };
     user_revoke_role(AuthUserRevokeRoleRequest) -> AuthUserRevokeRoleResponse:
         |_service, r| AuthCommand::UserRevokeRole { user: r.name, role: r.role },
-        locks out (r.role == ROOT).then_some(&r.name);
+        effect if r.role == ROOT { Effect::Demotes(&r.name) } else { Effect::Other };
     role_add(AuthRoleAddRequest) -> AuthRoleAddResponse:
         |_service, r| AuthCommand::RoleAdd { role: r.name };
     role_delete(AuthRoleDeleteRequest) -> AuthRoleDeleteResponse:

@@ -6,7 +6,7 @@ use super::access::{KeyspaceAccess, Read};
 use super::common::{header, unexpected};
 use crate::api::admission::authentication::caller_of;
 use crate::api::errors::{in_keyspace, not_for_learners};
-use crate::api::responses::large_response::ResponsePlan;
+use crate::api::responses::large_response::{ResponsePlan, forwarded};
 use crate::api::responses::range_reads;
 use crate::api::responses::range_reads::Ranges;
 use crate::member::NodeHandle;
@@ -129,7 +129,7 @@ impl Kv for KvService<KeyspaceAccess> {
         match range_reads::ranges(&self.node, late).await? {
             Ranges::Buffered(ranges) => {
                 reply.fill(&mut ranges.into_iter());
-                Ok(Response::new(convert::delete_reply_to_proto(Some(header), reply)))
+                forwarded(&self.node, convert::delete_reply_to_proto(Some(header), reply))
             }
             Ranges::Streamed(ranges, place) => {
                 let range = ranges.into_iter().next().expect("a long answer has a range");
@@ -161,7 +161,7 @@ impl Kv for KvService<KeyspaceAccess> {
         match range_reads::ranges(&self.node, late).await? {
             Ranges::Buffered(ranges) => {
                 reply.fill(&mut ranges.into_iter());
-                Ok(Response::new(convert::txn_reply_to_proto(header, reply)))
+                forwarded(&self.node, convert::txn_reply_to_proto(header, reply))
             }
             Ranges::Streamed(ranges, place) => {
                 let plan = ResponsePlan::txn(header, reply, &mut ranges.into_iter());

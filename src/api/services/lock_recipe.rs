@@ -46,6 +46,7 @@ pub fn unknown(error: ApiError) -> Status {
         | ApiError::Following
         | ApiError::Copying
         | ApiError::SourceUnavailable => error.into(),
+        ApiError::FromSource { text, .. } => Status::unknown(text),
         _ => Status::unknown(row(&error).1),
     }
 }

@@ -222,6 +222,7 @@ impl Session {
         let range = KeyRange { key: first, end: range.end.clone() };
         let checked = async {
             node.check_watchers()?;
+            node.check_open_to_all().await?;
             if !node.auth_enabled() {
                 return Ok(());
             }

@@ -4,13 +4,16 @@
 //! here, and everything else in the background.
 
 use super::{Driver, state, unless_superseded};
-use crate::migration::copy;
+use crate::migration::download::download;
 use crate::migration::spool::Spool;
+use crate::migration::{copy, is_upgraded};
+use quorate_engine::io::biased_select;
 use quorate_etcd_api::convert::event_to_proto;
 use quorate_etcd_api::follower::Stop;
 use quorate_etcd_api::follower::continuity::{Comparison, compare, digest};
 use quorate_etcd_api::follower::revisions::{self, Destination as _};
-use quorate_etcd_api::follower::source::{Known, Protocol, Watch, canonical};
+use quorate_etcd_api::follower::source::{Known, Protocol, canonical};
+use quorate_etcd_api::follower::watch::Watch;
 use quorate_etcd_api::proto::mvccpb::Event;
 use quorate_kv::mvcc::{FeedEnd, FeedLimits};
 use quorate_kv::types::ApiError;
@@ -26,12 +29,31 @@ const BACKLOG_MAX: usize = 100_000;
 
 impl Driver<'_> {
     /// Checks the source's revision against the one that the keyspace had before it was requested.
-    pub(super) fn check_revision(&self, theirs: i64, own: i64) -> Result<(), Stop> {
+    pub(super) async fn check_revision(&self, found: i64, own: i64) -> Result<(), Stop> {
+        let theirs = self.source().confirm_revision(found, own).await?;
         if theirs < own {
             probe("migration/source-behind-keyspace");
             return Err(Stop::Diverged(format!(
                 "the source has been restored or replaced: it is at revision {theirs}, and was at {own}"
             )));
+        } else if found < own {
+            return Err(Stop::Failed(format!("{} has served a stale read", self.link.endpoint)));
+        }
+        Ok(())
+    }
+
+    /// Where a compaction has removed the last common revision, only the Raft log shows a restore.
+    async fn check_position(&self, migration: &Migration) -> Result<(), Stop> {
+        let Some(evidence) = self.source().log_regression(migration.source_log).await? else {
+            return Ok(());
+        };
+        probe("migration/source-log-behind");
+        Err(Stop::Diverged(format!("the source has been restored or replaced: {evidence}")))
+    }
+
+    pub(super) async fn record_position(&self) -> Result<(), Stop> {
+        if is_upgraded(self.node) {
+            self.propose(Step::Observed(self.source().log_position().await?)).await?;
         }
         Ok(())
     }
@@ -45,27 +67,31 @@ impl Driver<'_> {
         revision: i64,
         needs_snapshot: &mut bool,
     ) -> Result<(Watch, Option<Spool>), Stop> {
+        // A copy can take minutes, during which the source must accept writes.
+        if migration.stage.is_fenced() && !migration.stage.is_switching() {
+            self.lift_fences(migration).await?;
+        }
         let head = &self.link.head;
-        self.check_revision(head.revision, revision)?;
+        self.check_revision(head.revision, revision).await?;
         self.following.update(|report| report.source_revision = head.revision);
         if migration.source_id == 0 {
             let (source, source_id) = (migration.source.clone(), head.cluster_id);
             self.propose(Step::Start { source, source_id, has_all_keyspaces: false }).await?;
-        }
-        // A copy can take minutes, during which the source must accept writes.
-        if migration.stage.is_fenced() && !migration.stage.is_switching() {
-            self.lift_fences(migration).await?;
         }
         let is_far_behind = self.source().protocol != Protocol::Native
             && head.revision - revision
                 > buggify::limit("migration-backlog", BACKLOG_MAX, 20) as i64;
         let (mut last, mut spooled) = (None, None);
         if *needs_snapshot || migration.stage.copy().is_some() || is_far_behind {
+            self.check_position(migration).await?;
             spooled = Spool::during(self.node, self.source(), Box::pin(self.copy())).await?;
             *needs_snapshot = false;
         } else {
             self.follow_compaction(revision).await?;
             last = self.last_events(revision)?;
+            if last.is_none() {
+                self.check_position(migration).await?;
+            }
         }
         let revision = if last.is_some() { revision } else { self.node.view().revision() };
         self.position(|position| position.revision = revision);
@@ -131,9 +157,17 @@ impl Driver<'_> {
             Protocol::Native => None,
             _ => Some(self.users_version(&mut *self.users.lock().await).await?.0),
         };
-        let (snapshot, meta) = copy::download(node, self.following, &self.link).await?;
+        let is_first = before.stage.copy().is_some_and(|copy| copy.revision == 0);
+        // The keyspace still serves its old keys, so it must not miss a revoked permission.
+        let permissions = async {
+            if is_first { std::future::pending().await } else { Box::pin(self.poll_users()).await }
+        };
+        let (snapshot, meta) = biased_select! {
+            downloaded = download(node, self.following, &self.link, || ()) => downloaded,
+            stopped = permissions => stopped.map(|never| match never {}),
+        }?;
         // The users come before the first key, so that no client reads what it has no permission for.
-        if before.stage.copy().is_some_and(|copy| copy.revision == 0) {
+        if is_first {
             let users = &meta.users;
             let version = polled.unwrap_or(users.revision() << 1 | u64::from(users.is_enabled()));
             self.propose(Step::Users { number: before.user_steps, version, rows: users.rows() })

@@ -102,7 +102,7 @@ fn describe(out: &mut Printer, status: &MigrationStatus) {
     line(
         "Fence",
         match (status.fenced, status.phase()) {
-            (true, MigrationPhase::Primary) => "the source has a CORRUPT alarm, and refuses writes",
+            (true, MigrationPhase::Primary) => "the switch raised a CORRUPT alarm in the source",
             (true, _) => "the source may have a CORRUPT alarm, and refuse writes",
             (false, _) => "",
         },

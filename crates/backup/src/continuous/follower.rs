@@ -29,7 +29,9 @@ use quorate_etcd_api::follower::Stop;
 use quorate_etcd_api::follower::connection::Client;
 use quorate_etcd_api::follower::revisions::{self, Destination, Position};
 use quorate_etcd_api::follower::snapshot::SnapshotFile;
-use quorate_etcd_api::follower::source::{Known, Probe, Protocol, Source, UsersPoller};
+use quorate_etcd_api::follower::source::{Known, PAUSE_PER_LEASE, Probe, Protocol, Source};
+use quorate_etcd_api::follower::users::UsersPoller;
+use quorate_etcd_api::follower::watch::Changes;
 use quorate_etcd_api::proto::mvccpb::{Event, KeyValue};
 use quorate_etcd_api::proto::quorate::{Keyspace, KeyspacePhase};
 use quorate_kv::types::GroupId;
@@ -95,7 +97,8 @@ async fn attempt(
     let timeout = shared.options.request_timeout;
     let Settings { name, phase, .. } = &stored.settings;
     let is_serving = *phase == KeyspacePhase::Serving as i32;
-    let (source, head) = Source::open(client, timeout, id, name, is_serving).await?;
+    let (source, mut head) = Source::open(client, timeout, id, name, is_serving).await?;
+    head.revision = source.confirm_revision(head.revision, stored.revision).await?;
     let position = Position { server_revision: head.revision, ..Position::default() };
     let follower = Follower {
         shared,
@@ -188,7 +191,13 @@ impl Destination for Follower<'_> {
         act(&mut lock(&self.progress).position)
     }
 
-    fn accept(&self, revision: i64, events: Vec<Event>, leases: BTreeMap<i64, i64>) {
+    /// A larger revision could exhaust the memory, or make a segment too large to restore.
+    fn fits(&self, changes: &Changes) -> bool {
+        changes.bytes + changes.count() * size_of::<Event>() <= 128 << 20
+    }
+
+    fn accept(&self, changes: Changes, leases: BTreeMap<i64, i64>) {
+        let (revision, events) = (changes.revision, changes.into_events().collect());
         self.update(|progress| {
             let change = Change { chain: progress.chain, revision, events, leases };
             progress.digest = progress.digest.wrapping_add(change.digest());
@@ -275,6 +284,9 @@ impl Follower<'_> {
             has_catalogue = catalogue.is_some();
             if known.details {
                 details_due = began + DETAILS_INTERVAL;
+                if self.source.protocol == Protocol::Etcd {
+                    details_due = details_due + PAUSE_PER_LEASE * known.leases.len() as u32;
+                }
                 if self.source.protocol == Protocol::Etcd && (is_last || began >= users_due) {
                     let entries = poller.poll(&self.source).await?;
                     users_due = began + DETAILS_INTERVAL * entries.min(60) as u32;

@@ -1,5 +1,6 @@
 //! Connections to the cluster, which re-authenticate when the auth token expires.
 
+use crate::KEYSPACE_HEADER;
 use bytes::Bytes;
 use http::{HeaderValue, Request, Response};
 use quorate_engine::io::{BoxFuture, BoxFutureRef, Clock, until};
@@ -10,6 +11,10 @@ use std::time::Duration;
 use tonic::body::Body;
 use tonic::codegen::{Service, StdError};
 use tonic::{Code, Status};
+
+/// With this before the name in the keyspace header, an administrator of the default keyspace acts as
+/// the root user of a named one. Releases before 0.4 find no such keyspace.
+pub const AS_ROOT_OF: &str = "root@";
 
 /// Opens a follower's connections to a cluster. Errors are messages for the operator.
 pub trait Connector: Send + Sync {
@@ -55,11 +60,23 @@ impl Connection {
         }))
     }
 
-    /// Returns a connection that adds a header to each request.
+    /// Returns a connection that adds a header to each request that lacks it.
     pub fn with_header(self, name: &'static str, value: HeaderValue) -> Connection {
         Connection(Arc::new(move |mut request| {
-            request.headers_mut().insert(name, value.clone());
+            request.headers_mut().entry(name).or_insert_with(|| value.clone());
             self.0(request)
+        }))
+    }
+
+    /// Returns a connection that passes the body of each response through `wrap`.
+    #[doc(hidden)]
+    pub fn map_bodies(
+        self,
+        wrap: impl Fn(Body) -> Body + Clone + Send + Sync + 'static,
+    ) -> Connection {
+        Connection(Arc::new(move |request| {
+            let (reply, wrap) = (self.0(request), wrap.clone());
+            Box::pin(async move { Ok(reply.await?.map(wrap)) })
         }))
     }
 }
@@ -79,24 +96,44 @@ impl Service<Request<Body>> for Connection {
 
 /// A client of one member that reconnects and re-authenticates when its token is rejected. Open
 /// streams stay on the old connection, so an expired token does not interrupt them.
+#[derive(Clone)]
 pub struct Client {
     connector: Arc<dyn Connector>,
     pub clock: Arc<dyn Clock>,
     endpoint: String,
     keyspace: Option<String>,
     /// The current connection and its generation number, which counts from 1.
-    current: tokio::sync::Mutex<(Option<Connection>, u64)>,
+    current: Arc<tokio::sync::Mutex<(Option<Connection>, u64)>>,
+    /// The keyspace header of `as_root_of`.
+    delegation: Option<HeaderValue>,
 }
 
 impl Client {
     pub fn new(connector: Arc<dyn Connector>, clock: Arc<dyn Clock>, endpoint: String) -> Client {
-        Client { connector, clock, endpoint, keyspace: None, current: Default::default() }
+        Client {
+            connector,
+            clock,
+            endpoint,
+            keyspace: None,
+            current: Arc::default(),
+            delegation: None,
+        }
     }
 
     /// Returns a client of the same member that sends its requests to the named `keyspace`.
     pub fn for_keyspace(&self, keyspace: &str) -> Client {
         let client = Client::new(self.connector.clone(), self.clock.clone(), self.endpoint.clone());
         Client { keyspace: Some(keyspace.to_string()), ..client }
+    }
+
+    /// Returns a client that shares this one's login, and acts as the root user of a named keyspace.
+    pub fn as_root_of(&self, keyspace: &str) -> Option<Client> {
+        let delegation = HeaderValue::try_from(format!("{AS_ROOT_OF}{keyspace}")).ok()?;
+        Some(Client { delegation: Some(delegation), ..self.clone() })
+    }
+
+    pub fn is_delegated(&self) -> bool {
+        self.delegation.is_some()
     }
 
     /// Returns the current connection and its generation number, connecting first if there is none.
@@ -126,7 +163,10 @@ impl Client {
     {
         let (mut rejected, mut attempts) = (0, 0);
         loop {
-            let (connection, number) = self.connection(rejected).await?;
+            let (mut connection, number) = self.connection(rejected).await?;
+            if let Some(delegation) = &self.delegation {
+                connection = connection.with_header(KEYSPACE_HEADER, delegation.clone());
+            }
             attempts += 1;
             // A unique borrow needs no `Sync` to cross an await.
             let call = &mut call;
@@ -169,6 +209,12 @@ pub fn needs_new_token(status: &Status) -> bool {
     let texts = ["invalid auth token", "user name is empty", "revision of auth store is old"];
     status.code() == Code::Unauthenticated
         || texts.iter().any(|text| status.message().contains(text))
+}
+
+/// Returns whether an error says that the server does not accept the follower's credentials.
+pub fn refuses_login(error: &str) -> bool {
+    let texts = ["authentication failed", "user name is empty", "permission denied"];
+    texts.iter().any(|text| error.contains(text))
 }
 
 #[cfg(test)]

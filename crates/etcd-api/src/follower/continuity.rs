@@ -2,26 +2,28 @@
 
 use super::Stop;
 use super::revisions::WATCH_IDLE_TIMEOUT;
-use super::source::{Source, Watch};
+use super::source::Source;
+use super::watch::{Changes, Watch};
 use crate::proto::mvccpb::Event;
 use prost::Message;
 use quorate_engine::io::yield_now;
 use quorate_raft::probes::probe;
 use ring::digest::{Context, SHA256};
+use std::borrow::Borrow;
 use std::ops::RangeInclusive;
 
 pub enum Comparison {
     /// With the later revisions that the watch has already delivered.
-    Same(Vec<(i64, Vec<Event>)>),
+    Same(Vec<Changes>),
     Differs,
     Compacted,
 }
 
 /// Returns the digest of one revision. Continuous backups store it, so it must not change.
-pub fn digest(events: &[Event]) -> u64 {
+pub fn digest(events: impl IntoIterator<Item: Borrow<Event>>) -> u64 {
     let mut digest = Context::new(&SHA256);
     for event in events {
-        digest.update(&event.encode_length_delimited_to_vec());
+        digest.update(&event.borrow().encode_length_delimited_to_vec());
     }
     u64::from_be_bytes(*digest.finish().as_ref().first_chunk().expect("32 bytes"))
 }
@@ -43,14 +45,16 @@ pub async fn compare(
             probe("backup/comparison-compacted");
             return Ok(Comparison::Compacted);
         };
-        for (revision, events) in batch {
+        for changes in batch {
             match stored.next() {
-                Some(next) if next == revision => found = found.wrapping_add(digest(&events)),
+                Some(next) if next == changes.revision => {
+                    found = found.wrapping_add(digest(changes.into_events()))
+                }
                 Some(_) => {
                     probe("backup/comparison-skips-revision");
                     return Ok(Comparison::Compacted);
                 }
-                None => newer.push((revision, events)),
+                None => newer.push(changes),
             }
         }
         yield_now().await;

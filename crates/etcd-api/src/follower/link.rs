@@ -1,18 +1,15 @@
-//! A connection to one member of a source, whose identity has been checked, and the fence.
+//! A connection to one member of a source, whose identity has been checked.
 
 use crate::KEYSPACE_HEADER;
 use crate::follower::connection::{Client, Connection, Connector};
-use crate::follower::source::{Probe, Protocol, Source, rpc};
+use crate::follower::source::{Probe, Source, rpc};
 use crate::follower::{DEFAULT, Stop, describe};
 use crate::grpc::headers;
-use crate::proto::etcdserverpb::alarm_request::AlarmAction;
+use crate::proto::etcdserverpb as etcd;
 use crate::proto::etcdserverpb::auth_client::AuthClient;
-use crate::proto::etcdserverpb::lease_client::LeaseClient;
 use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use crate::proto::etcdserverpb::{self as etcd, AlarmType};
-use crate::proto::quorate as pb;
-use crate::proto::quorate::migration_client::MigrationClient;
 use futures_util::StreamExt as _;
+use futures_util::future::{join, join_all};
 use futures_util::stream::FuturesUnordered;
 use http::{HeaderMap, HeaderValue};
 use quorate_engine::io::{BoxFutureRef, Clock, until};
@@ -48,12 +45,26 @@ pub trait Dialer: Send + Sync {
         endpoint: &'a str,
     ) -> BoxFutureRef<'a, Result<Connection, String>>;
 
-    /// Fetches the page `/metrics`.
-    fn metrics<'a>(
+    /// Fetches an HTTP page.
+    fn page<'a>(
         &'a self,
         access: &'a Access,
         endpoint: &'a str,
+        path: &'a str,
     ) -> BoxFutureRef<'a, Result<String, String>>;
+
+    /// Returns whether a server sends anything at all, with TLS or without.
+    fn responds<'a>(&'a self, endpoint: &'a str) -> BoxFutureRef<'a, bool>;
+
+    /// Returns the common name of the client certificate.
+    fn certificate_user(&self, _: &Access) -> Option<String> {
+        None
+    }
+}
+
+/// Returns whether the endpoint rules out TLS.
+pub fn is_plain(endpoint: &str) -> bool {
+    endpoint.get(..7).is_some_and(|scheme| scheme.eq_ignore_ascii_case("http://"))
 }
 
 /// Returns whether a request comes from a keyspace that follows this cluster.
@@ -75,6 +86,10 @@ struct Login {
 impl Login {
     async fn log_in(&self, endpoint: &str, keyspace: Option<&str>) -> Result<Connection, String> {
         let value = |text: &str| HeaderValue::from_str(text).map_err(|error| error.to_string());
+        let is_secure = |endpoint: &String| self.access.has_tls() && !is_plain(endpoint);
+        if is_plain(endpoint) && self.access.endpoints.iter().any(is_secure) {
+            return Err("it does not use TLS, as the other endpoints do".into());
+        }
         let connection = self.dialer.dial(&self.access, endpoint).await?;
         let mut connection = connection.with_header(VERSION_HEADER, value(FOLLOWER)?);
         if let Some(keyspace) = keyspace {
@@ -118,7 +133,7 @@ pub struct Link {
     pub head: Probe,
     /// A client of the source's keyspace itself, for forwarded requests.
     pub keyspace: Arc<Client>,
-    access: Arc<Access>,
+    pub access: Arc<Access>,
     is_broken: AtomicBool,
 }
 
@@ -152,6 +167,24 @@ pub async fn connect(
     Err(if is_replaced { Stop::Diverged } else { Stop::Failed }(failures.join("; ")))
 }
 
+/// Returns an endpoint at which the source may be running, whether or not it serves this follower.
+pub async fn sign_of_life(
+    clock: &Arc<dyn Clock>,
+    dialer: &Arc<dyn Dialer>,
+    migration: &Migration,
+) -> Option<String> {
+    let answers = async |endpoint: &String| {
+        let opened = Link::open(clock, dialer, &migration.source, endpoint, migration.source_id);
+        let responds = until(&**clock, clock.now() + TIMEOUT, dialer.responds(endpoint));
+        match join(opened, responds).await {
+            (Err(Stop::Diverged(_)), _) => None,
+            (Ok(_), _) | (_, Some(true)) => Some(endpoint.clone()),
+            _ => None,
+        }
+    };
+    join_all(migration.source.endpoints.iter().map(answers)).await.into_iter().flatten().next()
+}
+
 impl Link {
     /// Connects to one member. Unless `source_id` is 0, the source must have that cluster ID.
     pub async fn open(
@@ -176,7 +209,15 @@ impl Link {
                 None => return Err(Stop::Diverged(format!("its keyspace {name:?} was deleted"))),
             };
             (source, head) = Source::open(&admin, TIMEOUT, id, name, true).await?;
-            keyspace = Arc::new(admin.for_keyspace(name));
+            let root = admin.as_root_of(name).ok_or(ApiError::BadKeyspaceName)?;
+            let tried = rpc!(root, TIMEOUT, MaintenanceClient.status(etcd::StatusRequest {})).await;
+            keyspace = Arc::new(match tried {
+                Err(status) if status.code() == Code::NotFound => admin.for_keyspace(name),
+                Err(status) if !is(&status, &ApiError::KeyspaceSuspended) => {
+                    return Err(status.into());
+                }
+                _ => root,
+            });
         }
         if source_id != 0 && head.cluster_id != source_id {
             probe("migration/other-cluster-id-refused");
@@ -201,63 +242,4 @@ impl Link {
     pub fn discard(&self) {
         self.is_broken.store(true, Ordering::Relaxed);
     }
-
-    async fn alarm(&self, request: etcd::AlarmRequest) -> Result<Vec<etcd::AlarmMember>, Status> {
-        if !self.access.keyspace.is_empty() {
-            let (keyspace, cluster_id) = (self.access.keyspace.clone(), self.head.cluster_id);
-            let fence = pb::MigrationFenceRequest { keyspace, cluster_id, alarm: Some(request) };
-            match rpc!(self.source.admin, TIMEOUT, MigrationClient.fence(fence)).await {
-                // Release 0.2 needs a user of the keyspace for this.
-                Err(status) if status.code() == Code::Unimplemented => {}
-                response => return Ok(response?.alarms),
-            }
-        }
-        Ok(rpc!(self.keyspace, TIMEOUT, MaintenanceClient.alarm(request)).await?.alarms)
-    }
-
-    /// Returns the source's alarms.
-    pub async fn alarms(&self) -> Result<Vec<etcd::AlarmMember>, Status> {
-        self.alarm(etcd::AlarmRequest::default()).await
-    }
-
-    async fn set_fence(&self, member_id: u64, action: AlarmAction) -> Result<(), Status> {
-        let alarm = AlarmType::Corrupt as i32;
-        self.alarm(etcd::AlarmRequest { action: action as i32, member_id, alarm }).await.map(drop)
-    }
-
-    /// Raises the CORRUPT alarm of the switch that `migration` is holding for. The source then refuses
-    /// every change to keys and leases.
-    pub async fn fence(&self, migration: &Migration) -> Result<(), Status> {
-        self.set_fence(migration.fence(migration.switches), AlarmAction::Activate).await
-    }
-
-    /// Checks that the source refuses writes. In etcd 3.4 and 3.5, a NOSPACE alarm lifts a fence.
-    pub async fn confirm_fence(&self, migration: &Migration) -> Result<(), Stop> {
-        if self.source.protocol == Protocol::Native {
-            return Ok(());
-        }
-        let request = etcd::LeaseRevokeRequest { id: migration.id as i64 };
-        match rpc!(self.keyspace, TIMEOUT, LeaseClient.lease_revoke(request)).await {
-            Err(status) if is(&status, &ApiError::Corrupt) => Ok(()),
-            Err(status) if !is(&status, &ApiError::LeaseNotFound) => Err(status.into()),
-            _ => Err(Stop::Failed("the source accepts writes despite its CORRUPT alarm".into())),
-        }
-    }
-
-    /// Lifts the fences of the switches up to `migration.switches`, which must all be aborted.
-    pub async fn unfence(&self, migration: &Migration) -> Result<(), Status> {
-        for alarm in self.alarms().await? {
-            if is_fence(migration, &alarm) {
-                probe("migration/fence-lifted");
-                self.set_fence(alarm.member_id, AlarmAction::Deactivate).await?;
-            }
-        }
-        Ok(())
-    }
-}
-
-/// Returns whether one of the migration's switches has raised `alarm`.
-pub fn is_fence(migration: &Migration, alarm: &etcd::AlarmMember) -> bool {
-    let switch = alarm.member_id.wrapping_sub(migration.fence(0));
-    alarm.alarm() == AlarmType::Corrupt && (1..=migration.switches).contains(&switch)
 }

@@ -8,10 +8,13 @@
 
 pub mod connection;
 pub mod continuity;
+pub mod fence;
 pub mod link;
 pub mod revisions;
 pub mod snapshot;
 pub mod source;
+pub mod users;
+pub mod watch;
 
 use quorate_kv::types::ApiError;
 use tonic::Status;

@@ -2,8 +2,8 @@
 //! use. Leases have no events, so their list has to be polled, and a short lease may never be in it.
 
 use super::Stop;
-use super::source::{Source, Watch};
-use crate::proto::mvccpb::Event;
+use super::source::Source;
+use super::watch::{Changes, Watch};
 use quorate_engine::io::{until, yield_now};
 use quorate_raft::probes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,7 +53,12 @@ pub trait Destination: Sync {
     fn position<T>(&self, act: impl FnOnce(&mut Position) -> T) -> T;
 
     /// Takes the next revision, with the TTLs of the leases that `Position` did not have before it.
-    fn accept(&self, revision: i64, events: Vec<Event>, new_leases: BTreeMap<i64, i64>);
+    fn accept(&self, changes: Changes, new_leases: BTreeMap<i64, i64>);
+
+    /// Returns false if a snapshot must replace the revision.
+    fn fits(&self, _: &Changes) -> bool {
+        true
+    }
 
     /// Waits until more revisions may be buffered.
     fn wait_for_space(&self) -> impl Future<Output = ()> + Send;
@@ -88,21 +93,20 @@ pub async fn read(to: &impl Destination, mut watch: Watch) -> Result<Infallible,
     }
 }
 
-/// Returns the leases that the events attach keys to.
-pub fn leases_of(events: &[Event]) -> impl Iterator<Item = i64> {
-    events.iter().filter_map(|event| Some(event.kv.as_ref()?.lease)).filter(|id| *id != 0)
-}
-
 /// Passes revisions from a watch to `to`.
-pub async fn record(to: &impl Destination, batch: Vec<(i64, Vec<Event>)>) -> Result<(), Stop> {
-    let used = || batch.iter().flat_map(|(_, events)| leases_of(events));
+pub async fn record(to: &impl Destination, batch: Vec<Changes>) -> Result<(), Stop> {
+    let used = || batch.iter().flat_map(|changes| &changes.leases).copied();
     let mut ttls: BTreeMap<i64, i64> =
         to.position(|position| used().filter_map(|id| Some((id, position.ttl(id)?))).collect());
     let unknown = BTreeSet::from_iter(used().filter(|id| !ttls.contains_key(id)));
     for ids in Vec::from_iter(unknown).chunks(10_000) {
         ttls.extend(to.source().lease_ttls(ids.to_vec()).await?);
     }
-    for (revision, events) in batch {
+    for changes in batch {
+        if !to.fits(&changes) {
+            return Err(Stop::Compacted);
+        }
+        let revision = changes.revision;
         let mut new_leases = BTreeMap::new();
         to.position(|position| {
             if revision != position.revision + 1 {
@@ -111,7 +115,7 @@ pub async fn record(to: &impl Destination, batch: Vec<(i64, Vec<Event>)>) -> Res
                 // the revision's events.
                 return Err(Stop::Compacted);
             }
-            for id in leases_of(&events) {
+            for &id in &changes.leases {
                 if let Some((_, mentioned)) = position.new_leases.get_mut(&id) {
                     *mentioned = revision;
                 } else if !position.leases.contains_key(&id) {
@@ -126,7 +130,7 @@ pub async fn record(to: &impl Destination, batch: Vec<(i64, Vec<Event>)>) -> Res
             position.revision = revision;
             Ok(())
         })?;
-        to.accept(revision, events, new_leases);
+        to.accept(changes, new_leases);
     }
     Ok(())
 }

@@ -1,31 +1,32 @@
 //! The RPCs that read one keyspace from a Quorate or etcd server.
 
 use super::DEFAULT;
-use super::connection::{Client, Connection};
+use super::connection::Client;
 use crate::proto::etcdserverpb as etcd;
-use crate::proto::etcdserverpb::auth_client::AuthClient;
 use crate::proto::etcdserverpb::kv_client::KvClient;
 use crate::proto::etcdserverpb::lease_client::LeaseClient;
 use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use crate::proto::etcdserverpb::watch_client::WatchClient;
 use crate::proto::mvccpb::{Event, KeyValue, event::EventType};
 use crate::proto::quorate as pb;
 use crate::proto::quorate::keyspaces_client::KeyspacesClient;
 use bytes::Bytes;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use quorate_kv::auth::AuthState;
 use quorate_kv::types::ApiError;
+use quorate_kv::types::migration::LogPosition;
 use quorate_raft::probes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::oneshot;
 use tonic::{Code, Status, Streaming};
 
 /// Timeout for RPCs in which the server reads the whole keyspace before it responds.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(300);
-const LEASE_CALLS_MAX: usize = 16;
-const ALL_KEYS: Bytes = Bytes::from_static(b"\0");
+/// etcd's API needs one call for each lease, user or role. This many run at once.
+pub const CALLS_MAX: usize = 64;
+/// etcd sorts all its leases to list them, so each lease delays the next listing by this much.
+pub const PAUSE_PER_LEASE: Duration = Duration::from_micros(100);
+pub(super) const ALL_KEYS: Bytes = Bytes::from_static(b"\0");
 
 /// Calls a unary or server-streaming RPC through `Client::call`.
 #[doc(hidden)]
@@ -54,6 +55,7 @@ pub enum Protocol {
     Frozen,
 }
 
+#[derive(Clone)]
 pub struct Source {
     pub protocol: Protocol,
     /// A client that is connected to the default keyspace, for the `Keyspaces` and snapshot RPCs.
@@ -129,6 +131,12 @@ pub fn witness(put: &KeyValue) -> KeyValue {
         value: Bytes::copy_from_slice(&crc32fast::hash(&put.value).to_be_bytes()),
         ..*put
     }
+}
+
+/// Returns the minor and the patch number of a version of etcd 3.
+pub fn etcd_release(version: &str) -> Option<(u32, u32)> {
+    let mut numbers = version.strip_prefix("3.")?.split(|c: char| !c.is_ascii_digit());
+    Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
 }
 
 pub fn is_compacted(status: &Status) -> bool {
@@ -300,13 +308,66 @@ impl Source {
             let response = rpc!(self.admin, self.timeout, KeyspacesClient.probe(request)).await?;
             return Ok(response.leases.iter().map(|lease| (lease.id, lease.ttl)).collect());
         }
+        let responses: Vec<_> = self.times_to_live(ids).try_collect().await?;
+        let alive = responses.iter().filter(|response| response.granted_ttl > 0);
+        Ok(alive.map(|response| (response.id, response.granted_ttl)).collect())
+    }
+
+    /// Asks for each lease through etcd's API.
+    pub fn times_to_live(
+        &self,
+        ids: Vec<i64>,
+    ) -> impl Stream<Item = Result<etcd::LeaseTimeToLiveResponse, Status>> + Send {
         let calls = stream::iter(ids).map(|id| {
             let request = etcd::LeaseTimeToLiveRequest { id, keys: false };
             rpc!(self.client, self.timeout, LeaseClient.lease_time_to_live(request))
         });
-        let responses: Vec<_> = calls.buffered(LEASE_CALLS_MAX).try_collect().await?;
-        let alive = responses.iter().filter(|response| response.granted_ttl > 0);
-        Ok(alive.map(|response| (response.id, response.granted_ttl)).collect())
+        calls.buffered(CALLS_MAX)
+    }
+
+    pub async fn status(&self) -> Result<etcd::StatusResponse, Status> {
+        rpc!(self.client, self.timeout, MaintenanceClient.status(etcd::StatusRequest {})).await
+    }
+
+    /// Returns `found`, a revision that a probe has read, unless it is lower than `expected` and stale.
+    /// etcd before 3.5.28 and 3.6.9 can serve a stale read after its process was paused.
+    pub async fn confirm_revision(&self, found: i64, expected: i64) -> Result<i64, Status> {
+        if found >= expected || self.protocol != Protocol::Etcd {
+            return Ok(found);
+        }
+        self.pass_through_log().await?;
+        Ok(self.probe(&Known::default()).await?.revision)
+    }
+
+    /// Returns once the member has applied a new log entry, which changes nothing.
+    async fn pass_through_log(&self) -> Result<(), Status> {
+        let request = etcd::AlarmRequest::default();
+        rpc!(self.client, self.timeout, MaintenanceClient.alarm(request)).await.map(drop)
+    }
+
+    /// Returns a position that the keyspace's Raft log has certainly reached.
+    pub async fn log_position(&self) -> Result<LogPosition, Status> {
+        let probe = self.probe(&Known::default()).await?;
+        if self.protocol == Protocol::Native {
+            return Ok(LogPosition { term: 0, index: probe.applied_index });
+        }
+        let status = self.status().await?;
+        // A candidate's term may never reach the other members.
+        let term = if status.leader == 0 { 0 } else { status.raft_term };
+        Ok(LogPosition { term, index: status.raft_index })
+    }
+
+    /// Returns the evidence if the Raft log ends before a position that it once had.
+    pub async fn log_regression(&self, earlier: LogPosition) -> Result<Option<String>, Status> {
+        if !self.log_position().await?.is_behind(earlier) {
+            return Ok(None);
+        }
+        self.pass_through_log().await?;
+        let now = self.log_position().await?;
+        Ok(now.is_behind(earlier).then(|| match now.index < earlier.index {
+            true => format!("its Raft index is {}, and was {}", now.index, earlier.index),
+            false => format!("its Raft term is {}, and was {}", now.term, earlier.term),
+        }))
     }
 
     /// Returns the HashKV at `revision` and the compact revision that the hash depends on, or
@@ -441,52 +502,6 @@ impl Source {
             download => download,
         }
     }
-
-    /// Opens a stream of all revisions from `start_revision` on.
-    pub async fn watch(&self, start_revision: i64) -> Result<Watch, Status> {
-        if self.protocol == Protocol::Frozen {
-            return Ok(Watch {
-                stream: None,
-                partial: Vec::new(),
-                partial_bytes: 0,
-                compacted: false,
-            });
-        }
-        let open = |connection: Connection| async move {
-            // HTTP/2 keeps a stream open at the server for as long as its requests have not ended.
-            let (is_open, dropped) = oneshot::channel();
-            let mut stream = if self.protocol == Protocol::Native {
-                let (name, cluster_id) = (self.name.clone(), self.id);
-                let request = pb::KeyspaceFollowRequest { name, cluster_id, start_revision };
-                KeyspacesClient::new(connection.clone()).follow(request).await?.into_inner()
-            } else {
-                let create = etcd::WatchCreateRequest {
-                    key: ALL_KEYS,
-                    range_end: ALL_KEYS,
-                    start_revision,
-                    fragment: true,
-                    ..Default::default()
-                };
-                let request_union = Some(etcd::watch_request::RequestUnion::CreateRequest(create));
-                let requests = stream::iter([etcd::WatchRequest { request_union }]);
-                let mut client = WatchClient::new(connection.clone());
-                let end = stream::once(dropped).filter_map(|_| std::future::ready(None));
-                client.watch(requests.chain(end)).await?.into_inner()
-            };
-            let created = stream.message().await?.ok_or_else(ended)?;
-            if created.canceled && created.compact_revision == 0 {
-                return Err(Status::unavailable(created.cancel_reason));
-            }
-            let compacted = created.canceled;
-            Ok(Watch {
-                stream: Some((stream, connection, is_open)),
-                partial: Vec::new(),
-                partial_bytes: 0,
-                compacted,
-            })
-        };
-        self.client.call(self.timeout, open).await
-    }
 }
 
 pub struct Download {
@@ -505,69 +520,6 @@ impl Download {
     }
 }
 
-fn ended() -> Status {
-    Status::unavailable("the server closed the watch stream")
-}
-
-/// Maximum memory for the events of one revision. A snapshot replaces a larger revision,
-/// which could exhaust this process's memory, or make a segment too large to restore.
-const REVISION_BYTES_MAX: usize = 128 << 20;
-
-pub struct Watch {
-    /// The stream and its connection, which is kept open even if the client reconnects to renew its
-    /// token.
-    stream: Option<(Streaming<etcd::WatchResponse>, Connection, oneshot::Sender<()>)>,
-    /// Events of a revision that may continue in the next fragment.
-    partial: Vec<Event>,
-    partial_bytes: usize,
-    compacted: bool,
-}
-
-impl Watch {
-    /// Returns the next complete revisions with their events, or `None` if they have been
-    /// compacted or exceed `REVISION_BYTES_MAX`. Cancel-safe.
-    pub async fn next(&mut self) -> Result<Option<Vec<(i64, Vec<Event>)>>, Status> {
-        let Some((stream, ..)) = &mut self.stream else { return std::future::pending().await };
-        let mut revisions: Vec<(i64, Vec<Event>)> = Vec::new();
-        while revisions.is_empty() {
-            if self.compacted {
-                return Ok(None);
-            }
-            let message = stream.message().await?.ok_or_else(ended)?;
-            if message.canceled && message.compact_revision == 0 {
-                return Err(Status::unavailable(message.cancel_reason));
-            }
-            self.compacted = message.canceled;
-            let revision_of = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-            if let Some(first) = self.partial.first() {
-                revisions.push((revision_of(first), std::mem::take(&mut self.partial)));
-            }
-            for event in message.events {
-                let (revision, event) = (revision_of(&event), canonical(event));
-                let bytes = size_of::<Event>() + prost::Message::encoded_len(&event);
-                match revisions.last_mut() {
-                    Some((last, events)) if *last == revision => events.push(event),
-                    _ => {
-                        revisions.push((revision, vec![event]));
-                        self.partial_bytes = 0;
-                    }
-                }
-                self.partial_bytes += bytes;
-                if self.partial_bytes > REVISION_BYTES_MAX {
-                    probes::probe("backup/large-revision-needs-base");
-                    revisions.pop();
-                    self.compacted = true;
-                    break;
-                }
-            }
-            if message.fragment && !self.compacted {
-                self.partial = revisions.pop().map(|(_, events)| events).unwrap_or_default();
-            }
-        }
-        Ok(Some(revisions))
-    }
-}
-
 /// Clears the event fields that differ between server implementations, so that the event's digest
 /// is the same for all servers.
 pub fn canonical(event: Event) -> Event {
@@ -577,90 +529,6 @@ pub fn canonical(event: Event) -> Event {
         false => kv,
     });
     Event { r#type: event.r#type, kv, prev_kv: None }
-}
-
-/// Detects changes to users and roles by polling, because etcd's API cannot watch them.
-///
-/// Every auth RPC adds an entry to etcd's Raft log, even a read-only one. To keep an idle cluster
-/// idle, the poller calls these RPCs only if something other than its own calls has added Raft
-/// entries since the last poll.
-pub struct UsersPoller {
-    /// The server's Raft index after the last poll. While the index stays the same, users and roles
-    /// cannot have changed. `None` forces the next poll to read them.
-    index: Option<u64>,
-    pub version: u64,
-    /// On etcd 3.4, polling cannot detect a password change, and only a snapshot has the new
-    /// password. So if an etcd 3.4 cluster has users, this value is mixed into `version`. A follower
-    /// that changes it sees a changed version, and takes a snapshot.
-    salt: u64,
-}
-
-impl UsersPoller {
-    pub fn new(salt: u64) -> UsersPoller {
-        UsersPoller { index: None, version: 0, salt }
-    }
-
-    pub fn set_salt(&mut self, salt: u64) {
-        if std::mem::replace(&mut self.salt, salt) != salt {
-            self.index = None;
-        }
-    }
-
-    /// Checks the server for changes to users and roles, and updates `version`. Returns an upper
-    /// bound on the number of Raft entries that this check's own RPCs added.
-    pub async fn poll(&mut self, source: &Source) -> Result<u64, Status> {
-        let (client, timeout) = (&source.client, source.timeout);
-        let raft_index = || rpc!(client, timeout, MaintenanceClient.status(etcd::StatusRequest {}));
-        let before = raft_index().await?.raft_index;
-        if self.index == Some(before) {
-            return Ok(0);
-        }
-        let entries;
-        (self.version, entries) =
-            match rpc!(client, timeout, AuthClient.auth_status(etcd::AuthStatusRequest {})).await {
-                Err(status) if status.code() == Code::Unimplemented => self.digest(source).await?,
-                status => status.map(|response| {
-                    (response.auth_revision << 1 | u64::from(response.enabled), 1)
-                })?,
-            };
-        let after = raft_index().await?.raft_index;
-        self.index = (after == before || after == before + entries).then_some(after);
-        Ok(entries)
-    }
-
-    /// Detects auth changes on etcd 3.4, which lacks the AuthStatus RPC. Reads all users and roles,
-    /// and returns their checksum and the number of Raft entries that these reads added.
-    async fn digest(&self, source: &Source) -> Result<(u64, u64), Status> {
-        use prost::Message as _;
-        let (client, timeout) = (&source.client, source.timeout);
-        let users =
-            rpc!(client, timeout, AuthClient.user_list(etcd::AuthUserListRequest {})).await?;
-        let roles =
-            rpc!(client, timeout, AuthClient.role_list(etcd::AuthRoleListRequest {})).await?;
-        let mut shown = format!("{:?} {:?}", users.users, roles.roles).into_bytes();
-        for name in users.users.iter().cloned() {
-            let user =
-                rpc!(client, timeout, AuthClient.user_get(etcd::AuthUserGetRequest { name }));
-            shown.extend(etcd::AuthUserGetResponse { header: None, ..user.await? }.encode_to_vec());
-        }
-        for role in roles.roles.iter().cloned() {
-            let role =
-                rpc!(client, timeout, AuthClient.role_get(etcd::AuthRoleGetRequest { role }));
-            shown.extend(etcd::AuthRoleGetResponse { header: None, ..role.await? }.encode_to_vec());
-        }
-        if !users.users.is_empty() {
-            // Authenticating without a user name always fails, and the error text shows whether
-            // auth is enabled.
-            let request = etcd::AuthenticateRequest::default();
-            let refusal = rpc!(client, timeout, AuthClient.authenticate(request)).await.err();
-            shown.push(u8::from(
-                refusal.is_some_and(|status| status.message().contains("not enabled")),
-            ));
-            shown.extend(self.salt.to_be_bytes());
-        }
-        let entries = 2 + users.users.len() + roles.roles.len();
-        Ok((1 << 63 | u64::from(crc32fast::hash(&shown)), entries as u64))
-    }
 }
 
 impl Users {
@@ -678,6 +546,54 @@ impl Users {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::follower::connection::{Connection, Connector};
+    use quorate_engine::io::{BoxFutureRef, tokio_backend};
+    use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+    use std::task::{Context, Poll};
+
+    /// An etcd at revision 9 that reads revision 5 until something has passed through its log.
+    #[derive(Clone, Default)]
+    struct Paused(Arc<AtomicBool>);
+
+    impl<B> tonic::codegen::Service<http::Request<B>> for Paused {
+        type Response = http::Response<String>;
+        type Error = http::Error;
+        type Future = std::future::Ready<http::Result<Self::Response>>;
+
+        fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<http::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, request: http::Request<B>) -> Self::Future {
+            let path = request.uri().path();
+            let revision =
+                if self.0.fetch_or(path.ends_with("/Alarm"), Relaxed) { '\x09' } else { '\x05' };
+            let code = if path.starts_with("/quorate.") { Code::Unimplemented } else { Code::Ok };
+            let response = http::Response::builder().header("grpc-status", code as i32);
+            std::future::ready(response.body(format!("\0\0\0\0\x04\x0a\x02\x18{revision}")))
+        }
+    }
+
+    impl Connector for Paused {
+        fn endpoints(&self) -> BoxFutureRef<'_, Result<Vec<String>, String>> {
+            unreachable!()
+        }
+        fn connect(
+            &self,
+            _: &str,
+            _: Option<&str>,
+        ) -> BoxFutureRef<'_, Result<Connection, String>> {
+            Box::pin(async { Ok(Connection::new(self.clone())) })
+        }
+    }
+
+    #[tokio::test]
+    async fn a_stale_read_is_not_taken_for_a_restore() {
+        let clock = tokio_backend::io(tokio::runtime::Handle::current()).clock;
+        let client = Arc::new(Client::new(Arc::new(Paused::default()), clock, String::new()));
+        let (source, head) = Source::open(&client, SCAN_TIMEOUT, DEFAULT, "", true).await.unwrap();
+        assert_eq!(head.revision, 5);
+        assert_eq!(source.confirm_revision(head.revision, 8).await.unwrap(), 9);
+    }
 
     #[test]
     fn recognizes_a_named_keyspace_connection_in_every_release() {

@@ -5,7 +5,8 @@ use super::server::Pending;
 use bytes::Bytes;
 use prost::Message;
 use std::pin::Pin;
-use tokio_stream::Stream;
+use tokio::sync::oneshot;
+use tokio_stream::{Stream, StreamExt as _};
 use tonic::body::Body;
 use tonic::client::{Grpc, GrpcService};
 use tonic::codegen::StdError;
@@ -58,6 +59,17 @@ pub fn stream<'a, In: Message + 'static, Out: Message + Default + 'static>(
             Box::pin(grpc.streaming(request, PathAndQuery::from_static(path), ProstCodec::new()));
         call.await
     })
+}
+
+/// Returns requests that do not end before the guard is dropped. etcd's gRPC proxy answers nothing more
+/// once they have ended, and HTTP/2 keeps a stream open at the server until they do.
+#[doc(hidden)]
+pub fn held_open<T: Send + 'static>(
+    requests: Vec<T>,
+) -> (Pin<Box<dyn Stream<Item = T> + Send>>, oneshot::Sender<()>) {
+    let (guard, dropped) = oneshot::channel();
+    let end = futures_util::stream::once(dropped).filter_map(|_| None);
+    (Box::pin(tokio_stream::iter(requests).chain(end)), guard)
 }
 
 fn not_ready(error: impl Into<StdError>) -> Status {

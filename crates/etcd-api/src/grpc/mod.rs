@@ -35,7 +35,10 @@ macro_rules! service {
 
             #[async_trait]
             pub trait $Service: Send + Sync {
-                $(async fn $one(&self, request: Request<$One>) -> Outcome<$OneOut>;)*
+                // With a default, a later release can add an RPC.
+                $(async fn $one(&self, _request: Request<$One>) -> Outcome<$OneOut> {
+                    Err(tonic::Status::unimplemented($unary))
+                })*
                 $(async fn $many(&self, request: Request<$Many>) -> Outcome<BoxStream<$ManyOut>>;)*
                 $(async fn $both(&self, request: Request<Streaming<$Both>>)
                     -> Outcome<BoxStream<$BothSent>>;)*

@@ -311,6 +311,16 @@ impl AuthState {
         state
     }
 
+    /// Gives each user the password that it has in `other`, or none.
+    #[doc(hidden)]
+    pub fn with_passwords(mut self, other: &AuthState) -> AuthState {
+        for (name, user) in &mut self.users {
+            let hash = other.user(name).and_then(|user| user.password_hash.clone());
+            Arc::make_mut(user).password_hash = hash;
+        }
+        self
+    }
+
     /// Encodes the whole state as rows, which `load` accepts.
     pub fn rows(&self) -> Vec<(Bytes, Bytes)> {
         let users = self.users.iter().map(|(name, user)| (row(USER, name), encode_user(user)));

@@ -9,7 +9,7 @@ use crate::types::command::{
 };
 use crate::types::keyspace::LoadId;
 use crate::types::load::{End, LoadChunk, Version};
-use crate::types::migration::{Access, Copying, MigrationCommand, Step};
+use crate::types::migration::{Access, Copying, Guard, LogPosition, MigrationCommand, Step};
 use crate::types::{
     GroupId, Incarnation, KeyRange, LeaseId, LogIndex, NodeId, Phase, RequestId, Term,
 };
@@ -179,7 +179,7 @@ pub fn command() -> impl Strategy<Value = Command> {
 }
 
 fn migration_command() -> impl Strategy<Value = MigrationCommand> {
-    let parts = (0..18_usize, any::<[u64; 5]>(), load_chunk(), ".{0,8}", bytes(), any::<bool>());
+    let parts = (0..25_usize, any::<[u64; 5]>(), load_chunk(), ".{0,8}", bytes(), any::<bool>());
     parts.prop_map(
         |(kind, [id, a, b, c, d], LoadChunk { versions, leases, .. }, text, data, flag)| {
             let source = std::sync::Arc::new(Access {
@@ -198,7 +198,7 @@ fn migration_command() -> impl Strategy<Value = MigrationCommand> {
                 Step::Forget { copy: a, keys: vec![data.clone()] },
                 Step::Versions { copy: a, versions, leases: leases.clone() },
                 Step::EndCopy { copy: a, is_snapshot: flag },
-                Step::Leases { number: a, granted: leases, ended },
+                Step::Leases { number: a, granted: leases.clone(), ended },
                 Step::Users { number: a, version: b, rows: vec![(data, text.clone().into())] },
                 Step::UsersChanged,
                 Step::Compact { revision },
@@ -209,7 +209,20 @@ fn migration_command() -> impl Strategy<Value = MigrationCommand> {
                 Step::Finish { switch: a, revision, lease_steps: b, user_steps: c },
                 Step::Promote { revision, skip_revisions: a as i64 },
                 Step::Stop,
-                Step::Diverge { reason: text },
+                Step::Diverge { reason: text.clone() },
+                Step::TakeOver {
+                    switch: a,
+                    revision,
+                    lease_steps: b,
+                    user_steps: c,
+                    remaining: leases,
+                },
+                Step::Guard(if flag { Guard::WithCredentials } else { Guard::Finished }),
+                Step::Observed(LogPosition { term: a, index: b }),
+                Step::Replaced { reason: text.clone() },
+                Step::Written { revision },
+                Step::Compared { is_equal: flag },
+                Step::Token { user_steps: a, token: b.to_string(), user: text },
             ];
             MigrationCommand { id, step: steps[kind].clone() }
         },

@@ -4,7 +4,9 @@
 use super::load::{
     decode_ttls, decode_users, decode_versions, encode_ttls, encode_users, encode_versions,
 };
-use crate::types::migration::{Access, Copying, Ending, Migration, MigrationCommand, Stage, Step};
+use crate::types::migration::{
+    Access, Copying, Ending, Guard, LogPosition, Migration, MigrationCommand, Stage, Step,
+};
 use crate::types::{LeaseId, Revision};
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_engine::codec::reader::{DecodeError, Reader};
@@ -31,6 +33,13 @@ const FINISH: u8 = 15;
 const PROMOTE: u8 = 16;
 const STOP: u8 = 17;
 const DIVERGE: u8 = 18;
+const TAKE_OVER: u8 = 19;
+const GUARD: u8 = 20;
+const OBSERVED: u8 = 21;
+const COMPARED: u8 = 22;
+const TOKEN: u8 = 23;
+const REPLACED: u8 = 24;
+const WRITTEN: u8 = 25;
 
 fn stage_tag(stage: &Stage) -> u8 {
     match stage {
@@ -103,6 +112,23 @@ pub(super) fn encode_step(MigrationCommand { id, step }: &MigrationCommand, out:
             head(DIVERGE, &[]);
             put_bytes(out, reason.as_bytes());
         }
+        Step::TakeOver { switch, revision, lease_steps, user_steps, remaining } => {
+            head(TAKE_OVER, &[*switch, *revision as u64, *lease_steps, *user_steps]);
+            encode_ttls(remaining, out);
+        }
+        Step::Replaced { reason } => {
+            head(REPLACED, &[]);
+            put_bytes(out, reason.as_bytes());
+        }
+        Step::Written { revision } => head(WRITTEN, &[*revision as u64]),
+        Step::Guard(guard) => head(GUARD, &[*guard as u64]),
+        Step::Observed(position) => head(OBSERVED, &[position.term, position.index]),
+        Step::Compared { is_equal } => head(COMPARED, &[u64::from(*is_equal)]),
+        Step::Token { user_steps, token, user } => {
+            head(TOKEN, &[*user_steps]);
+            put_bytes(out, token.as_bytes());
+            put_bytes(out, user.as_bytes());
+        }
     }
 }
 
@@ -160,6 +186,23 @@ pub(super) fn decode_step(r: &mut Reader<'_>) -> Result<MigrationCommand, Decode
         },
         STOP => Step::Stop,
         DIVERGE => Step::Diverge { reason: r.string("reason")? },
+        TAKE_OVER => Step::TakeOver {
+            switch: r.varint("switch")?,
+            revision: r.varint("revision")? as i64,
+            lease_steps: r.varint("lease steps")?,
+            user_steps: r.varint("user steps")?,
+            remaining: decode_ttls(r)?,
+        },
+        REPLACED => Step::Replaced { reason: r.string("reason")? },
+        WRITTEN => Step::Written { revision: r.varint("revision")? as i64 },
+        GUARD => Step::Guard(decode_guard(r)?),
+        OBSERVED => Step::Observed(decode_position(r)?),
+        COMPARED => Step::Compared { is_equal: r.bool("comparison")? },
+        TOKEN => Step::Token {
+            user_steps: r.varint("user steps")?,
+            token: r.string("token")?,
+            user: r.string("user")?,
+        },
         _ => return Err(unknown),
     };
     Ok(MigrationCommand { id, step })
@@ -188,6 +231,16 @@ pub(crate) fn encode_state(state: &Migration) -> Bytes {
     }
     put_zigzag(out, state.stage.last_revision().unwrap_or(0));
     put_bytes(out, state.stage.reason().as_bytes());
+    if (state.guard, state.source_log) != Default::default() {
+        out.put_u8(state.guard as u8);
+        put_varint(out, state.source_log.term);
+        put_varint(out, state.source_log.index);
+        put_zigzag(out, state.written_revision);
+        put_bool(out, state.was_equal.is_some());
+        if let Some(was_equal) = state.was_equal {
+            put_bool(out, was_equal);
+        }
+    }
     out.split().freeze()
 }
 
@@ -219,7 +272,7 @@ pub(crate) fn decode_state(bytes: &Bytes) -> Result<Migration, DecodeError> {
         5 => Stage::Primary { is_fenced, last_revision, ending },
         _ => return Err(unknown),
     };
-    let state = Migration {
+    let mut state = Migration {
         id,
         source,
         source_id,
@@ -229,8 +282,28 @@ pub(crate) fn decode_state(bytes: &Bytes) -> Result<Migration, DecodeError> {
         lease_steps,
         user_steps,
         users_version,
+        guard: Guard::Absent,
+        source_log: LogPosition::default(),
+        was_equal: None,
+        written_revision: 0,
     };
+    if r.remaining() > 0 {
+        state.guard = decode_guard(r)?;
+        state.source_log = decode_position(r)?;
+        state.written_revision = r.zigzag("written revision")?;
+        state.was_equal = r.option("comparison flag", |r| r.bool("comparison"))?;
+    }
     r.finish().map(|()| state)
+}
+
+fn decode_guard(r: &mut Reader<'_>) -> Result<Guard, DecodeError> {
+    let all = [Guard::Absent, Guard::WithCredentials, Guard::WithoutCredentials, Guard::Finished];
+    let unknown = r.error("known guard");
+    all.get(usize::from(r.u8("guard")?)).copied().ok_or(unknown)
+}
+
+fn decode_position(r: &mut Reader<'_>) -> Result<LogPosition, DecodeError> {
+    Ok(LogPosition { term: r.varint("source's term")?, index: r.varint("source's index")? })
 }
 
 fn encode_access(access: &Access, out: &mut BytesMut) {

@@ -10,7 +10,9 @@ use super::{ApplyContext, Keyspace};
 use crate::codec::migration::{decode_state, encode_state};
 use crate::types::auth::AuthCommand;
 use crate::types::load::NUMBER_MAX;
-use crate::types::migration::{Access, Copying, Ending, Migration, MigrationCommand, Stage, Step};
+use crate::types::migration::{
+    Access, Copying, Ending, Guard, LogPosition, Migration, MigrationCommand, Stage, Step,
+};
 use crate::types::reply::LeaseChange;
 use crate::types::{ApiError, Command, Revision, StorageError};
 use quorate_raft::probes::probe;
@@ -38,6 +40,10 @@ impl Keyspace {
         self.migration.as_ref().is_some_and(|migration| !migration.stage.has_taken_over())
     }
 
+    pub(crate) fn is_migrating(&self) -> bool {
+        self.migration.as_ref().is_some_and(|migration| !migration.is_over())
+    }
+
     /// Refuses a command that would make the keyspace differ from its source.
     pub(super) fn check_writable(&self, command: &Command) -> Result<(), ApiError> {
         let is_local = matches!(
@@ -50,6 +56,24 @@ impl Keyspace {
     }
 }
 
+fn apply_after_takeover(state: &mut Migration, step: &Step) -> Result<(), ApiError> {
+    match (step, &mut state.stage) {
+        (Step::Guard(guard), _) => state.guard = state.guard.max(*guard),
+        (Step::Compared { is_equal }, _) => _ = state.was_equal.get_or_insert(*is_equal),
+        (Step::Replaced { reason }, Stage::Primary { ending, .. }) => {
+            ending.reason = reason.clone()
+        }
+        (Step::Written { revision }, _) => {
+            state.written_revision = state.written_revision.max(*revision)
+        }
+        (Step::Start { source, source_id, .. }, _) if *source_id == state.source_id => {
+            state.source = source.clone()
+        }
+        _ => require(false)?,
+    }
+    Ok(())
+}
+
 impl Write<'_> {
     /// Applies a step. Returns `None` if the budget has run out.
     pub(super) fn migrate(
@@ -57,24 +81,29 @@ impl Write<'_> {
         MigrationCommand { id, step }: &MigrationCommand,
         at: &ApplyContext,
     ) -> Result<Option<()>, ReadError> {
-        let current = self.keyspace.migration.clone().filter(|_| self.keyspace.has_source());
+        let current = self.keyspace.migration.clone().filter(|migration| !migration.is_over());
         let mut next = match (&current, step) {
             (Some(current), _) => Migration::clone(current),
             (None, Step::Start { source, .. }) => self.begin(*id, source)?,
             (None, _) => return Err(ApiError::Superseded.into()),
         };
         require(next.id == *id)?;
-        if !self.change_stage(&mut next, step)? {
+        let had_source = self.keyspace.has_source();
+        if next.stage.has_taken_over() {
+            apply_after_takeover(&mut next, step)?;
+        } else if !self.change_stage(&mut next, step)? {
             require(next.is_active())?;
             if self.replicate(&mut next, step, at)?.is_none() {
                 return Ok(None);
             }
         }
-        if !next.is_active() {
-            next.source = Arc::new(next.source.without_credentials());
+        if let Step::TakeOver { remaining, .. } = step {
+            self.lease_checkpoint(remaining, None, at)?;
         }
-        if current.is_none() || next.stage.has_taken_over() {
-            self.lease_change(LeaseChange::HasSource(current.is_none()));
+        next.erase_credentials();
+        let has_source = !next.stage.has_taken_over();
+        if has_source != had_source {
+            self.lease_change(LeaseChange::HasSource(has_source));
         }
         if current.as_deref() != Some(&next) {
             let row = encode_state(&next);
@@ -105,6 +134,10 @@ impl Write<'_> {
             lease_steps: 0,
             user_steps: 0,
             users_version: None,
+            guard: Guard::Absent,
+            source_log: LogPosition::default(),
+            was_equal: None,
+            written_revision: 0,
         })
     }
 
@@ -159,7 +192,8 @@ impl Write<'_> {
                     Stage::Holding { .. } | Stage::Primary { .. } => require(false)?,
                 }
             }
-            Step::Finish { switch, revision, lease_steps, user_steps } => {
+            Step::Finish { switch, revision, lease_steps, user_steps }
+            | Step::TakeOver { switch, revision, lease_steps, user_steps, .. } => {
                 require(is_running(switch) && is_at(revision) && state.users_version.is_some())?;
                 require((state.lease_steps, state.user_steps) == (lease_steps, user_steps))?;
                 probe("migration/switch-finished");
@@ -181,7 +215,14 @@ impl Write<'_> {
                 let ending = Ending { was_forwarding, reason: reason.clone() };
                 state.stage = Stage::Diverged { is_fenced, copy, ending };
             }
+            Step::Guard(Guard::Finished)
+            | Step::Compared { .. }
+            | Step::Written { .. }
+            | Step::Replaced { .. } => require(false)?,
+            Step::Guard(guard) => state.guard = state.guard.max(guard),
+            Step::Observed(position) => state.source_log = position,
             Step::Revisions { .. }
+            | Step::Token { .. }
             | Step::BeginCopy { .. }
             | Step::Forget { .. }
             | Step::Versions { .. }

@@ -127,7 +127,7 @@ pub use quorate_engine::ApplyContext;
 pub use range_read::{EntryCallback, RangeEntry, RangeRead, SuspendedRead, Totals};
 pub use record::NewRecord;
 #[doc(hidden)]
-pub use replica::LiveVersions;
+pub use replica::History;
 pub use salvage::Loss;
 #[doc(hidden)]
 pub use scan_cost::Scans;

@@ -21,6 +21,7 @@ use super::record::Record;
 use super::view::KeyspaceView;
 use super::write::Write;
 use super::{ApplyContext, Keyspace};
+use crate::types::auth::TokenChange;
 use crate::types::load::{NUMBER_MAX, Version};
 use crate::types::migration::{Copying, Migration, Step};
 use crate::types::reply::LeaseChange;
@@ -113,6 +114,13 @@ impl Write<'_> {
             Step::UsersChanged => {
                 migration.user_steps += 1;
                 migration.users_version = None;
+            }
+            Step::Token { user_steps, token, user } => {
+                let users = &self.keyspace.auth;
+                require(*user_steps == migration.user_steps)?;
+                require(users.is_enabled() && users.user(user).is_some())?;
+                let granted = TokenChange::Granted { token: token.clone(), user: user.clone() };
+                self.state.tokens.push(granted);
             }
             &Step::Compact { revision } => {
                 require(migration.stage.copy().is_none() && revision <= state.revision)?;
@@ -223,29 +231,34 @@ impl Keyspace {
     }
 }
 
-/// Reads a keyspace's history in revision order, to find the latest versions of its live keys.
+/// Reads a keyspace's history in revision order.
 #[derive(Debug)]
 #[doc(hidden)]
-pub struct LiveVersions {
+pub struct History {
     view: KeyspaceView,
     cursor: Cursor,
+    last: Option<Record>,
 }
 
-impl LiveVersions {
-    pub fn new(view: KeyspaceView) -> Result<LiveVersions, StorageError> {
+impl History {
+    pub fn new(view: KeyspaceView) -> Result<History, StorageError> {
         let mut cursor = view.reads().by_rev.cursor_once();
         cursor.seek_first()?;
-        Ok(LiveVersions { view, cursor })
+        Ok(History { view, cursor, last: None })
     }
 
-    /// Reads the next version. Returns it, with an empty value, if it is a live key's latest.
-    #[allow(clippy::should_implement_trait, reason = "it can fail")]
-    pub fn next(&mut self) -> Result<Option<Option<Version>>, StorageError> {
+    pub fn next_version(&mut self) -> Result<Option<Version>, StorageError> {
         let Some((_, value, _)) = self.cursor.next()? else { return Ok(None) };
-        let record = Record::decode(value)?;
-        let is_live = record.is_live() && self.view.reads().is_newest_at(&record, i64::MAX)?;
-        let Record { revision, create, version, lease, .. } = record;
-        let (key, value) = (Bytes::copy_from_slice(record.key()), Some(Bytes::new()));
-        Ok(Some(is_live.then_some(Version { revision, create, version, lease, key, value })))
+        let record = self.last.insert(Record::decode(value)?);
+        let Record { revision, create, version, lease, .. } = *record;
+        let key = Bytes::copy_from_slice(record.key());
+        let value = record.value()?.filter(|_| !record.tombstone());
+        Ok(Some(Version { revision, create, version, lease, key, value }))
+    }
+
+    /// Returns whether a read at `revision` finds the version that `next_version` has returned last.
+    pub fn is_visible_at(&self, revision: i64) -> Result<bool, StorageError> {
+        let Some(record) = &self.last else { return Ok(false) };
+        Ok(record.is_live() && self.view.reads().is_newest_at(record, revision)?)
     }
 }

@@ -28,9 +28,8 @@ pub struct Access {
 }
 
 impl Access {
-    pub(crate) fn without_credentials(&self) -> Access {
-        let (endpoints, keyspace) = (self.endpoints.clone(), self.keyspace.clone());
-        Access { endpoints, keyspace, ..Access::default() }
+    pub fn has_tls(&self) -> bool {
+        !self.ca.is_empty() || !self.certificate.is_empty() || self.skips_verification
     }
 }
 
@@ -181,6 +180,41 @@ pub struct Migration {
     pub user_steps: u64,
     /// Identifies the source's users and roles that the keyspace has. `None` if they are outdated.
     pub users_version: Option<u64>,
+    // The remaining fields keep their defaults below cluster version 4.
+    pub guard: Guard,
+    /// How far the source's Raft log has been seen to reach. Only a restore takes it back.
+    pub source_log: LogPosition,
+    /// Whether both sides had the same history at a switch, once that has been compared.
+    pub was_equal: Option<bool>,
+    /// The source's revision, if it was seen to pass the last one of the takeover. Otherwise 0.
+    pub written_revision: i64,
+}
+
+/// The `users_version` of users and roles whose passwords may be outdated.
+pub const WITHOUT_PASSWORDS: u64 = 0;
+
+/// Whether a keyspace that has diverged or taken over still checks its source. This only advances.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Guard {
+    #[default]
+    Absent,
+    WithCredentials,
+    /// The credentials are erased when the keyspace takes over.
+    WithoutCredentials,
+    Finished,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LogPosition {
+    /// 0 if it is unknown.
+    pub term: u64,
+    pub index: u64,
+}
+
+impl LogPosition {
+    pub fn is_behind(self, earlier: LogPosition) -> bool {
+        self.index < earlier.index || (1..earlier.term).contains(&self.term)
+    }
 }
 
 /// The progress of copying a snapshot, or a revision that is too large for one log entry.
@@ -198,6 +232,35 @@ impl Migration {
     /// Returns whether members exchange requests with the source.
     pub fn is_active(&self) -> bool {
         self.stage.ending().is_none()
+    }
+
+    pub fn is_guarded(&self) -> bool {
+        matches!(self.guard, Guard::WithCredentials | Guard::WithoutCredentials)
+    }
+
+    /// Returns whether nothing remains to do or to report.
+    pub fn is_over(&self) -> bool {
+        self.stage.has_taken_over() && !self.is_guarded()
+    }
+
+    /// Erases the credentials, unless the stage needs them.
+    pub(crate) fn erase_credentials(&mut self) {
+        let are_needed = match self.stage {
+            Following { .. } | Forwarding { .. } | Holding { .. } => true,
+            Stopped { .. } => false,
+            Diverged { .. } => self.is_guarded(),
+            Primary { .. } => self.guard == Guard::WithCredentials,
+        };
+        if are_needed {
+            return;
+        }
+        let Access { endpoints, keyspace, ca, skips_verification, .. } =
+            Access::clone(&self.source);
+        let public = Access { endpoints, keyspace, ..Access::default() };
+        self.source = Arc::new(match self.is_guarded() {
+            true => Access { ca, skips_verification, ..public },
+            false => public,
+        });
     }
 
     /// Returns the member ID under which the switch with this number raises its alarm. Each switch has
@@ -296,6 +359,32 @@ pub enum Step {
     Diverge {
         reason: String,
     },
+    /// Like `Finish`, but these leases keep the seconds that they have left.
+    TakeOver {
+        switch: u64,
+        revision: i64,
+        lease_steps: u64,
+        user_steps: u64,
+        remaining: Ttls,
+    },
+    Guard(Guard),
+    /// Records after a takeover that the source has another history.
+    Replaced {
+        reason: String,
+    },
+    Observed(LogPosition),
+    Written {
+        revision: i64,
+    },
+    Compared {
+        is_equal: bool,
+    },
+    /// Accepts a token of the source. `user_steps` is from before the source was asked about it.
+    Token {
+        user_steps: u64,
+        token: String,
+        user: String,
+    },
 }
 
 impl Step {
@@ -320,6 +409,13 @@ impl Step {
             | Step::Promote { .. }
             | Step::Stop
             | Step::Diverge { .. } => ClusterVersion::V3,
+            Step::TakeOver { .. }
+            | Step::Guard(_)
+            | Step::Replaced { .. }
+            | Step::Observed(_)
+            | Step::Written { .. }
+            | Step::Compared { .. }
+            | Step::Token { .. } => ClusterVersion::V4,
         }
     }
 

@@ -4,7 +4,7 @@ use super::KeyspacesService;
 use crate::api::routing::forwarding::RelayChannel;
 use crate::api::services::access::KeyspaceAccess;
 use crate::api::services::common::{header, unexpected};
-use crate::migration::{self, operator, report};
+use crate::migration::{self, operator, report, takeover};
 use quorate_etcd_api::convert;
 use quorate_etcd_api::proto::etcdserverpb::AlarmResponse;
 use quorate_etcd_api::proto::quorate as pb;
@@ -12,6 +12,7 @@ use quorate_etcd_api::proto::quorate::keyspaces_server::Keyspaces as _;
 use quorate_etcd_api::proto::quorate::migration_client::MigrationClient;
 use quorate_etcd_api::proto::quorate::migration_server::Migration;
 use quorate_kv::types::keyspace::{DEFAULT_KEYSPACE, is_keyspace_name};
+use quorate_kv::types::migration::Guard;
 use quorate_kv::types::reply::Reply;
 use quorate_kv::types::{ApiError, GroupId};
 use tonic::codegen::async_trait;
@@ -135,7 +136,7 @@ impl Migration for KeyspacesService<KeyspaceAccess> {
 
     async fn switch(&self, request: Request<pb::MigrationSwitchRequest>) -> Answer {
         let node = leader!(self.switch(request));
-        self.answer(operator::switch(&node, request.get_ref().ignore_other_clients).await?)
+        self.answer(takeover::switch(&node, request.get_ref().ignore_other_clients).await?)
     }
 
     async fn abort(&self, request: Request<pb::MigrationRequest>) -> Answer {
@@ -146,13 +147,25 @@ impl Migration for KeyspacesService<KeyspaceAccess> {
 
     async fn promote(&self, request: Request<pb::MigrationPromoteRequest>) -> Answer {
         let node = leader!(self.promote(request));
-        operator::promote(&node, request.get_ref()).await?;
+        takeover::promote(&node, request.get_ref()).await?;
         self.answer(report::status(&node))
     }
 
     async fn stop(&self, request: Request<pb::MigrationRequest>) -> Answer {
         let node = leader!(self.stop(request));
         operator::stop(&node).await?;
+        self.answer(report::status(&node))
+    }
+
+    async fn finish(&self, request: Request<pb::MigrationRequest>) -> Answer {
+        let node = leader!(self.finish(request));
+        takeover::release(&node, Guard::Finished).await?;
+        self.answer(report::status(&node))
+    }
+
+    async fn forget_credentials(&self, request: Request<pb::MigrationRequest>) -> Answer {
+        let node = leader!(self.forget_credentials(request));
+        takeover::release(&node, Guard::WithoutCredentials).await?;
         self.answer(report::status(&node))
     }
 

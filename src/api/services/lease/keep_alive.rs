@@ -42,7 +42,7 @@ pub(super) fn responses(
     let credentials = Credentials::of(headers, request.extensions());
     let state = KeepAlive {
         renewer: Renewer { node: node.clone(), options, credentials },
-        is_follower: migration::is_follower(headers),
+        client: (!migration::is_follower(headers)).then(|| node.note_keep_alives()),
         leader_lost: leader_lost(node, headers),
         inbox: Inbox {
             requests: request.into_inner(),
@@ -58,8 +58,8 @@ struct KeepAlive {
     renewer: Renewer,
     inbox: Inbox,
     leader_lost: LeaderLost,
-    /// Whether a keyspace that follows this one has opened the stream.
-    is_follower: bool,
+    /// `None` if a keyspace that follows this one has opened the stream.
+    client: Option<Arc<()>>,
 }
 
 impl KeepAlive {
@@ -79,7 +79,7 @@ impl KeepAlive {
         let (ttls, error) = if leases.is_empty() {
             (Vec::new(), Some(inbox.end.take()?.err()?))
         } else {
-            if !self.is_follower {
+            if self.client.is_some() {
                 node.note_client(node.now());
             }
             match inbox.receive_during(node, Box::pin(self.renewer.renew(&leases))).await {

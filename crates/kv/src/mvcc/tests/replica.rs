@@ -4,7 +4,7 @@ use super::import::{assert_same, random_history, versions};
 use super::*;
 use crate::types::Revision;
 use crate::types::load::Version;
-use crate::types::migration::{Access, Copying, MigrationCommand, Step};
+use crate::types::migration::{Access, Copying, Guard, MigrationCommand, Step};
 use quorate_raft::types::prng::Prng;
 
 fn step(step: Step) -> Command {
@@ -86,6 +86,31 @@ fn only_the_current_switch_finishes_and_only_in_the_state_that_was_compared() {
         assert_eq!(own.refused(command), ApiError::Superseded);
     }
     own.ok(put("own", "write"));
+}
+
+#[test]
+fn credentials_stay_for_as_long_as_a_fence_needs_them() {
+    let diverge = Step::Diverge { reason: "other data".into() };
+    let promote = Step::Promote { revision: 1, skip_revisions: 1 };
+    for (keeping, erasing) in [
+        (vec![Step::Hold { switch: 1 }, diverge, Step::Unfenced { switch: 1 }], Step::Stop),
+        (vec![promote.clone()], Step::Guard(Guard::Finished)),
+        (
+            vec![Step::Guard(Guard::WithoutCredentials), Step::Guard(Guard::WithCredentials)],
+            promote,
+        ),
+    ] {
+        let mut own = copy_of(&Fixture::new().keyspace);
+        let mut password_after = |next| {
+            own.ok(step(next));
+            own.reopen();
+            own.keyspace.view().migration().unwrap().source.password.clone()
+        };
+        for next in [Step::Guard(Guard::WithCredentials)].into_iter().chain(keeping) {
+            assert_eq!(password_after(next), "secret");
+        }
+        assert_eq!(password_after(erasing), "");
+    }
 }
 
 #[test]

@@ -1,0 +1,261 @@
+//! The operator's steps with which a keyspace takes over. They run on its leader, and can be repeated.
+
+use super::check::{V2_KEYS, check_alarms, has_v2_keys};
+use super::operator::{POLL_INTERVAL, check_following, current, unreachable};
+use super::report::MAY_BE_FENCED;
+use super::{clients, connect, guard, is_upgraded, refuse, report, unless_superseded, verify};
+use crate::member::NodeHandle;
+use crate::member::following::{Migrations, SourceState};
+use quorate_engine::io::{biased_select, until};
+use quorate_etcd_api::follower::Stop;
+use quorate_etcd_api::follower::link::{self, Link};
+use quorate_etcd_api::proto::quorate::{MigrationPromoteRequest, MigrationStatus};
+use quorate_kv::mvcc::KeyspaceView;
+use quorate_kv::types::ApiError;
+use quorate_kv::types::migration::{Guard, Migration, Stage, Step};
+use std::sync::Arc;
+use std::time::Duration;
+use tonic::Status;
+
+/// The revisions that a promotion skips by default, as etcd's documentation suggests for a restore.
+const BUMP_REVISION: i64 = 1_000_000_000;
+const BUMP_REVISION_MAX: i64 = 1 << 50;
+/// How long a call waits for the outcome of a switch.
+const OUTCOME_TIMEOUT: Duration = Duration::from_secs(20);
+/// If comparing the data takes longer, a switch looks for other clients again.
+const CLIENTS_CHECK_AGE_MAX: Duration = Duration::from_secs(5);
+
+/// Waits until the driver has compared the data, and has done what else it can before the pause.
+async fn prepare(node: &NodeHandle) -> Result<(), Status> {
+    let following = SourceState::of(node)?;
+    let request = following.update(|report| {
+        report.snapshot_problem = None;
+        report.preparations.0 += 1;
+        report.preparations.0
+    });
+    let failed = async {
+        loop {
+            check_following(node).await?;
+            if let Some(why) = following.read(|report| report.snapshot_problem.clone()) {
+                return Err(refuse(format!("cannot compare the keyspace with its source: {why}")));
+            }
+            node.sleep_until(node.now() + POLL_INTERVAL * 10).await;
+        }
+    };
+    biased_select! {
+        () = following.wait(|report| report.preparations.1 >= request) => Ok(()),
+        outcome = failed => outcome,
+    }
+}
+
+pub(crate) async fn switch(
+    node: &NodeHandle,
+    ignores_clients: bool,
+) -> Result<MigrationStatus, Status> {
+    let migration = current(node).await?;
+    match migration.stage {
+        Stage::Primary { .. } => return conclude(node, &migration, None).await,
+        Stage::Holding { .. } => {
+            return conclude(node, &*outcome(node, migration.switches).await?, None).await;
+        }
+        Stage::Following { .. }
+        | Stage::Forwarding { .. }
+        | Stage::Stopped { .. }
+        | Stage::Diverged { .. } => check_following(node).await?,
+    }
+    if let Some((member, kind)) = node.view().alarms(None).first() {
+        let kind = kind.name();
+        return Err(refuse(format!(
+            "the keyspace has a {kind} alarm for member {member}. Resolve it first"
+        )));
+    }
+    let link = connect(node, &migration).await.map_err(unreachable)?;
+    check_alarms(&link, Some(&migration)).await?;
+    let (following, switch) = (SourceState::of(node)?, migration.switches + 1);
+    if let Some(why) = report::obstacle(None, following.read(|report| report.other_claim)) {
+        return Err(refuse(why));
+    }
+    let has_v2_keys = has_v2_keys(node, &link).await;
+    if has_v2_keys && !ignores_clients {
+        return Err(refuse(format!("{V2_KEYS}. Delete them, or pass --ignore-other-clients")));
+    }
+    let check_clients = async || {
+        let quiet = match ignores_clients {
+            true => Vec::new(),
+            false => clients::check(node, &link).await.map_err(refuse)?,
+        };
+        following.update(|report| report.quiet_members = (switch, quiet));
+        Ok::<_, Status>(())
+    };
+    let checks = async {
+        check_clients().await?;
+        let checked_at = node.now();
+        prepare(node).await?;
+        if node.now() > checked_at + CLIENTS_CHECK_AGE_MAX {
+            check_clients().await?;
+        }
+        enable_guard(node, &migration).await?;
+        check_following(node).await
+    };
+    let is_taken = |view: &KeyspaceView| {
+        view.migration().filter(|migration| migration.switches >= switch).map(drop)
+    };
+    biased_select! {
+        () = node.wait_for_view(is_taken) => Ok(()),
+        checked = checks => checked,
+    }?;
+
+    // An abort or another call may have taken this switch's number. Its outcome then is this call's.
+    let began = node.now();
+    unless_superseded(node.propose_step(migration.id, Step::Hold { switch }).await)?;
+    let migration = outcome(node, switch).await?;
+    let pause_us = (node.now() - began).as_micros() as u64;
+    let mut status = conclude(node, &migration, Some(link)).await?;
+    status.notes.extend(has_v2_keys.then(|| V2_KEYS.to_string()));
+    Ok(MigrationStatus { pause_us, ..status })
+}
+
+/// Checks after a switch that the source is still fenced, and has the history that the keyspace has.
+async fn conclude(
+    node: &NodeHandle,
+    migration: &Migration,
+    link: Option<Link>,
+) -> Result<MigrationStatus, Status> {
+    let Some(last_revision) = migration.stage.last_revision() else {
+        return Err(ApiError::Superseded.into());
+    };
+    let lost =
+        |why: String| Status::data_loss(format!("quorate: the keyspace has taken over, but {why}"));
+    if migration.written_revision > 0 {
+        return Err(lost(report::written(last_revision, migration.written_revision)));
+    } else if !migration.stage.is_fenced() {
+        return Ok(report::status(node));
+    }
+    let following = SourceState::of(node)?;
+    let (mut revision, mut was_equal) = (last_revision, migration.was_equal);
+    let checks = async {
+        let link = match link {
+            Some(link) if link.source.status().await.is_ok() => link,
+            _ if migration.is_over() => return Ok(()),
+            _ => connect(node, migration).await?,
+        };
+        if was_equal.is_none() {
+            was_equal = verify::compare_hashes(node, &link, last_revision, 0).await?;
+        }
+        revision = guard::inspect(node, &following, &link, migration, &mut None).await?;
+        // The hashes are not comparable once either side has compacted.
+        if was_equal.is_none()
+            && revision == last_revision
+            && node.view().compact_revision() <= revision
+        {
+            let compared = Box::pin(verify::compare_snapshot(node, &following, &link)).await?;
+            revision = guard::inspect(node, &following, &link, migration, &mut None).await?;
+            was_equal = compared.filter(|_| revision == last_revision);
+        }
+        Ok::<_, Stop>(())
+    };
+    let checked = checks.await;
+    if let Some(is_equal) =
+        was_equal.filter(|_| migration.is_guarded() && migration.was_equal.is_none())
+    {
+        unless_superseded(node.propose_step(migration.id, Step::Compared { is_equal }).await)?;
+    }
+    match (was_equal, checked) {
+        _ if revision > last_revision => Err(lost(report::written(last_revision, revision))),
+        (Some(false), _) => Err(lost(report::differs(last_revision))),
+        (Some(true), _) => {
+            // Below cluster version 4, the keyspace does not record the result.
+            let mut status = report::status(node);
+            status.notes.retain(|note| note != report::NOT_COMPARED);
+            Ok(MigrationStatus { verified_revision: last_revision, ..status })
+        }
+        (None, Err(why)) => Err(refuse(format!(
+            "the keyspace has taken over and has fenced its source, but cannot compare the data again: \
+             {why}. Run \"migrate switch\" again, or \"migrate finish\" if the source is gone"
+        ))),
+        (None, Ok(())) => Ok(report::status(node)),
+    }
+}
+
+/// Waits for the end of the switch with this number, and returns the state after the takeover.
+async fn outcome(node: &NodeHandle, switch: u64) -> Result<Arc<Migration>, Status> {
+    let ended = |view: &KeyspaceView| {
+        view.migration()
+            .filter(|migration| !migration.stage.is_switching() || migration.switches != switch)
+            .cloned()
+    };
+    let ended = until(&**node.clock(), node.now() + OUTCOME_TIMEOUT, node.wait_for_view(ended));
+    let migration = ended.await.ok_or(ApiError::Timeout)?;
+    if migration.stage.has_taken_over() {
+        return Ok(migration);
+    }
+    let (status, (number, reason)) = (report::status(node), SourceState::report_of(node).aborted);
+    let reason = if number == switch { reason } else { String::new() };
+    let why = [&reason, &status.problem, &status.progress, "it took too long, or was cancelled"];
+    let why = why.into_iter().find(|reason: &&str| !reason.is_empty()).unwrap_or_default();
+    let lifted =
+        node.wait_for_view(|view| view.migration().filter(|now| !now.stage.is_fenced()).map(drop));
+    Err(refuse(match until(&**node.clock(), node.now() + link::TIMEOUT, lifted).await {
+        Some(()) => format!("the switch was aborted, and has lifted its fence: {why}"),
+        None => format!("the switch was aborted: {why}. Now {MAY_BE_FENCED}"),
+    }))
+}
+
+pub(crate) async fn promote(
+    node: &NodeHandle,
+    request: &MigrationPromoteRequest,
+) -> Result<(), Status> {
+    let skip_revisions = match request.bump_revision {
+        0 => BUMP_REVISION,
+        bump @ 1..=BUMP_REVISION_MAX => bump,
+        _ => return Err(Status::invalid_argument("quorate: the revision bump must be 1 to 2^50")),
+    };
+    let migration = current(node).await?;
+    if migration.stage.has_taken_over() {
+        return Ok(());
+    }
+    let service = Migrations::of(node)?;
+    if let Some(endpoint) = link::sign_of_life(node.clock(), &service.dialer, &migration).await {
+        return Err(refuse(format!(
+            "the source is not lost: it answers at {endpoint}. To take over without losing writes, \
+             let the keyspace follow it, and omit --source-lost. Otherwise stop all its members first"
+        )));
+    }
+    let (revision, is_copying) = (node.view().revision(), node.view().is_copying());
+    if is_copying {
+        return Err(refuse(
+            "the keyspace has only a part of the source's data, because a copy was running. Restore \
+             a backup instead",
+        ));
+    }
+    if revision != request.last_revision {
+        return Err(refuse(format!(
+            "the keyspace's last revision is {revision}, and the source's later writes will be \
+             lost. To accept that, pass --last-revision={revision}"
+        )));
+    }
+    enable_guard(node, &migration).await?;
+    node.propose_step(migration.id, Step::Promote { revision, skip_revisions }).await?;
+    tracing::warn!(keyspace = report::name(node), revision, "took over from a lost source");
+    Ok(())
+}
+
+/// Makes the keyspace keep checking its source after a takeover, if the cluster version allows it.
+async fn enable_guard(node: &NodeHandle, migration: &Migration) -> Result<(), ApiError> {
+    if migration.guard == Guard::Absent && is_upgraded(node) {
+        node.propose_step(migration.id, Step::Guard(Guard::WithCredentials)).await?;
+    }
+    Ok(())
+}
+
+/// Erases the credentials at the takeover, or now. `Guard::Finished` also ends the checks of the source.
+pub(crate) async fn release(node: &NodeHandle, guard: Guard) -> Result<(), Status> {
+    let migration = current(node).await?;
+    if guard == Guard::Finished && !migration.stage.has_taken_over() {
+        return Err(refuse("the keyspace has not taken over. To give up, run \"migrate stop\""));
+    }
+    if !migration.is_over() && is_upgraded(node) {
+        node.propose_step(migration.id, Step::Guard(guard)).await?;
+    }
+    Ok(())
+}
