@@ -1,10 +1,12 @@
 //! Measures a migration from etcd: the lag, the cost of forwarding, the pause of a switch, and the
 //! copy of a large source.
 
+mod large;
+
 use crate::cluster::{Cluster, Kind};
 use crate::figures::{self, Figures};
 use crate::grpc::Connection;
-use crate::loads::{self, Load, VALUE_BYTES, random_value, request, revision, wait_ready};
+use crate::loads::{self, Load, VALUE_BYTES, random_value, request, wait_ready};
 use crate::{Options, median};
 use futures_util::future::join;
 use quorate::api::proto::etcdserverpb as etcd;
@@ -18,7 +20,6 @@ use tokio::time::{sleep, sleep_until};
 const SWITCHES: usize = 20;
 const PUTS_PER_SECOND: u32 = 1_000;
 const SATURATING_CLIENTS: usize = 1_000;
-const LARGE_VALUE_BYTES: usize = 15_000;
 
 /// An etcd cluster, and a Quorate cluster that can follow it.
 struct Pair {
@@ -35,8 +36,13 @@ impl Pair {
     async fn start(options: &Options, members: usize) -> Pair {
         let etcd = options.etcd.as_ref().expect("--migration requires --etcd");
         // etcd keeps this many entries in memory.
-        let old =
-            Cluster::start_with(Kind::Etcd, etcd, members, false, &["--snapshot-count=10000"]);
+        let old = Cluster::start_with(
+            Kind::Etcd,
+            etcd,
+            members,
+            false,
+            &["--snapshot-count=10000", "--bcrypt-cost=4"],
+        );
         let new = Cluster::start(Kind::Quorate, &options.quorate, members, false);
         wait_ready(&old).await;
         wait_ready(&new).await;
@@ -97,8 +103,9 @@ impl Pair {
 }
 
 /// Sends puts at a fixed rate to all members until `work` ends. Returns its result, and the longest
-/// time in milliseconds from when a put was due until its response. No put may fail.
-async fn under_puts<T>(cluster: &Cluster, work: impl Future<Output = T>) -> (T, f64) {
+/// time in milliseconds from when a put was due until its response. A put that fails is counted in
+/// the last value.
+async fn under_puts<T>(cluster: &Cluster, work: impl Future<Output = T>) -> (T, f64, usize) {
     let (mut connections, mut puts) = (Vec::new(), JoinSet::new());
     for address in cluster.addresses() {
         connections.push(Connection::open(&address).await.expect("a connection"));
@@ -111,8 +118,8 @@ async fn under_puts<T>(cluster: &Cluster, work: impl Future<Output = T>) -> (T, 
             let connection = connections[n as usize % connections.len()].clone();
             let (key, value) = (format!("steady-{}", n % 1_000).into(), value.clone());
             puts.spawn_local(async move {
-                request(&connection, Load::Put, key, value).await.expect("a put");
-                due.elapsed().as_secs_f64() * 1e3
+                let has_failed = request(&connection, Load::Put, key, value).await.is_err();
+                (due.elapsed().as_secs_f64() * 1e3, usize::from(has_failed))
             });
         }
     };
@@ -120,7 +127,8 @@ async fn under_puts<T>(cluster: &Cluster, work: impl Future<Output = T>) -> (T, 
         result = work => result,
         () = send => unreachable!("the puts do not end"),
     };
-    (result, max(&puts.join_all().await))
+    let (times, failures): (Vec<_>, Vec<_>) = puts.join_all().await.into_iter().unzip();
+    (result, max(&times), failures.iter().sum())
 }
 
 fn max(values: &[f64]) -> f64 {
@@ -135,8 +143,7 @@ pub async fn run(options: &Options, gigabytes: u32) {
         figures::print(&format!("migration, {members} + {members} members"), &[("", figures)]);
     }
     if gigabytes > 0 {
-        let title = format!("a source of {gigabytes} GB, under {PUTS_PER_SECOND} puts a second");
-        figures::print(&title, &[("", copy(options, gigabytes).await)]);
+        large::run(options, gigabytes).await;
     }
 }
 
@@ -182,7 +189,8 @@ async fn switches(options: &Options, members: usize) -> Figures {
             sleep(Duration::from_millis(500)).await;
             status
         };
-        let (status, slowest_ms) = under_puts(&pair.new, switch).await;
+        let (status, slowest_ms, failed) = under_puts(&pair.new, switch).await;
+        assert_eq!(failed, 0, "puts have failed");
         assert!(status.verified_revision == status.source_revision, "{status:?}");
         pauses.push(status.pause_us as f64 / 1e3);
         slowest.push(slowest_ms);
@@ -192,42 +200,5 @@ async fn switches(options: &Options, members: usize) -> Figures {
         figures.add(&format!("{name} of a switch, highest of {SWITCHES}, ms"), max(&values));
         figures.add(&format!("{name} of a switch, median ms"), median(values));
     }
-    figures
-}
-
-async fn copy(options: &Options, gigabytes: u32) -> Figures {
-    let (pair, mut figures) = (Pair::start(options, 1).await, Figures::default());
-    let (connection, mut clients) = (connect(&pair.old).await, JoinSet::new());
-    let keys_each = u64::from(gigabytes) * 1_000_000_000 / LARGE_VALUE_BYTES as u64 / 100;
-    for client in 0..100 {
-        let (connection, mut prng) = (connection.clone(), Prng::new(client));
-        clients.spawn_local(async move {
-            for n in 0..keys_each {
-                let value = random_value(&mut prng, LARGE_VALUE_BYTES);
-                let key = format!("key-{client:03}-{n:09}").into();
-                request(&connection, Load::Put, key, value).await.expect("a put");
-            }
-        });
-    }
-    clients.join_all().await;
-    figures.add("etcd's store, MB", pair.old.store_mb());
-
-    let ((copied, caught_up), slowest_ms) = under_puts(&pair.old, pair.follow()).await;
-    figures.add("slowest put in etcd during the copy, ms", slowest_ms);
-    figures.add("until the copy has ended, s", copied);
-    figures.add("until Quorate has caught up, s", caught_up);
-    pair.forward().await;
-    let (begun, switch) = (Instant::now(), pb::MigrationSwitchRequest::default());
-    let (status, slowest_ms) = under_puts(&pair.new, pair.step("Switch", &switch)).await;
-    figures.add_seconds("the switch with its comparisons", begun);
-    figures.add("pause, ms", status.pause_us as f64 / 1e3);
-    figures.add("slowest put, ms", slowest_ms);
-    figures.add_megabytes("Quorate's peak memory", pair.new.memory().1);
-    assert_eq!(revision(&connection).await, status.source_revision);
-
-    // The same member under ordinary load, for comparison.
-    pair.new.reset_peak_memory();
-    loads::run(&pair.new, Load::Put, 100, options.seconds).await;
-    figures.add_megabytes("its peak memory under 100 writers afterwards", pair.new.memory().1);
     figures
 }
