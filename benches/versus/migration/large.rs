@@ -183,7 +183,7 @@ async fn tokens(options: &Options) {
     )
     .await;
     call(&pair.new, "Auth/AuthEnable", ()).await;
-    let [old, new] = [&pair.old, &pair.new].map(|cluster| channel(&cluster.addresses()[0]));
+    let [old, new] = [&pair.old, &pair.new].map(|cluster| channel(&cluster.members()[0].client()));
     let logins = async {
         for name in (1..USERS).step_by(10).map(|n| format!("user-{n:04}")) {
             let login = etcd::AuthenticateRequest { name: name.clone(), password: "p".into() };

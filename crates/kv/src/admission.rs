@@ -72,7 +72,10 @@ fn refused_by_state(core: &Core, group: GroupId, command: &Command) -> Option<Ap
     if core.has_alarm(group, AlarmKind::Corrupt) && changes_data(command) {
         return Some(ApiError::Corrupt);
     }
-    if core.has_alarm(group, AlarmKind::NoSpace) && quota_cost(command) > 0 {
+    if core.has_alarm(group, AlarmKind::NoSpace)
+        && quota_cost(command) > 0
+        && !command.is_deletion_of_source()
+    {
         return Some(ApiError::NoSpace);
     }
     match command {

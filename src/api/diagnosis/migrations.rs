@@ -88,7 +88,7 @@ pub fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
         if !names.is_empty() {
             let text = format!("source of keyspace {} {what}", list(Vec::from_iter(names)));
             match kind {
-                Some(kind) => _ = found.add(kind, format!("the {text}"), STATUS),
+                Some(kind) => found.add(kind, format!("the {text}"), STATUS),
                 None => found.notes.push(format!("The {text}.")),
             }
         }

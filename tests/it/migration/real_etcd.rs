@@ -279,6 +279,11 @@ fn the_sources_trouble_and_refusals_reach_the_client() {
     let target = follower(&source.members[0], "");
     let (old, new) = (&mut source.members[0], &target.members[0]);
     ok(new, "migrate forward");
+    // The keyspace's own NOSPACE alarm lets a deletion pass, as etcd's does.
+    ok(new, "put doomed 1");
+    raise(new, "NOSPACE");
+    ok(new, "del doomed");
+    ok(new, "alarm disarm");
     let long = format!(r#"{{"name":"u","password":"{}"}}"#, "x".repeat(80));
     for request in [r#"{"name":"","password":"p"}"#, &long] {
         let [theirs, own] = [&*old, new].map(|member| {

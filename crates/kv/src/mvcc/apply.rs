@@ -160,7 +160,19 @@ impl Write<'_> {
         at: &ApplyContext,
     ) -> Result<Option<Reply>, ReadError> {
         if !self.state.position.has_begun {
-            if let Some(error) = alarm::refused(&self.keyspace.alarms, command) {
+            // Only a guarded migration has no member of release 0.3, which refuses these deletions.
+            let frees_space = || {
+                command.is_deletion_of_source()
+                    && self
+                        .keyspace
+                        .migration
+                        .as_ref()
+                        .is_some_and(|migration| migration.is_guarded())
+            };
+            let refusal = alarm::refused(&self.keyspace.alarms, command);
+            if let Some(error) =
+                refusal.filter(|error| *error != ApiError::NoSpace || !frees_space())
+            {
                 return Err(error.into());
             }
             self.keyspace.permits(caller, command)?;

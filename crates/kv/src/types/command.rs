@@ -8,7 +8,7 @@
 use super::LeaseId;
 use super::auth::{AuthCommand, Caller};
 use super::load::LoadChunk;
-use super::migration::MigrationCommand;
+use super::migration::{MigrationCommand, Step};
 use super::range::KeyRange;
 use bytes::Bytes;
 use quorate_engine::types::RequestId;
@@ -107,6 +107,13 @@ pub(crate) enum KeyWrite<'a> {
 }
 
 impl Command {
+    /// Returns whether this stores revisions of a source that only delete keys.
+    pub(crate) fn is_deletion_of_source(&self) -> bool {
+        let Command::Migration(command) = self else { return false };
+        let Step::Revisions { versions, .. } = &command.step else { return false };
+        versions.iter().all(|version| version.value.is_none())
+    }
+
     pub(crate) fn key_write(&self) -> Option<KeyWrite<'_>> {
         match self {
             Command::Put(put) => Some(KeyWrite::Put(put)),
