@@ -96,17 +96,22 @@ fn find_counter(path: PathBuf) -> Option<PathBuf> {
 #[tokio::test]
 async fn a_member_replays_up_to_its_store_without_a_quorum() {
     let (dir, urls) = (TempDir::new("store-ahead"), [(); 2].map(|()| free_url()));
-    let mut configs = dir.configs(&urls[..1]);
-    let node = start_all_of::<InStore<Counter>>(&configs).await.remove(0);
-    settle(async || node.default_group().propose(()).await).await.unwrap();
-    // Without the second voter, the next entry is in the log, but its commit is not.
-    settle(async || node.add_voter(&urls[1]).await).await.unwrap();
-    let _ = node.default_group().propose(()).await;
-    let committed = node.status().await.unwrap().groups[0].committed.0;
-    stop_all([node]).await;
+    let configs = dir.configs(&urls);
+    // Without its follower, a leader appends an entry that it cannot commit, unless it steps down first.
+    let append = async || {
+        let mut nodes = start_all_of::<InStore<Counter>>(&configs).await;
+        settle(async || nodes[0].default_group().propose(()).await).await.unwrap();
+        let at = usize::from(nodes[1].leader() == Some(nodes[1].id()));
+        let leader = nodes.remove(at);
+        let writes = async { while leader.default_group().propose(()).await.is_ok() {} };
+        tokio::join!(writes, stop_all(nodes));
+        let status = leader.status().await.unwrap().groups.remove(0);
+        stop_all([leader]).await;
+        (status.last > status.committed).then(|| (configs[at].clone(), status.committed.0))
+    };
+    let (config, committed) = eventually("an entry is not committed", append).await;
 
     // A store gets that far if a crash loses only the record of the commit.
-    let config = configs.remove(0);
     let file = find_counter(config.data_dir.clone()).unwrap();
     Counter { file, count: 2, index: committed + 1 }.write(true).unwrap();
     let node = Node::<InStore<Counter>>::start(config).await.unwrap();
