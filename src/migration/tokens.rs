@@ -37,6 +37,8 @@ use tonic::{Code, Status};
 const TOKEN_BYTES_MAX: usize = 4 << 10;
 /// After this time without a connection to the source, a login is decided locally.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often the source is asked again because the users have changed meanwhile.
+const ATTEMPTS: usize = 3;
 const RECENT_USERS_MAX: usize = 32;
 
 /// Makes etcd refuse a simple token of the keyspace at once. It would otherwise wait until its own log has
@@ -101,30 +103,39 @@ pub(crate) async fn log_in(
     node: &NodeHandle,
     request: &etcd::AuthenticateRequest,
 ) -> Result<Option<String>, ApiError> {
-    let migration = node.view().source().cloned().filter(|_| shares_tokens(node));
-    let Some(migration) = migration else { return Ok(None) };
-    let (user, request) = (request.name.clone(), request.clone());
-    let send = async move |link: Arc<Link>| {
-        rpc!(link.keyspace, TIMEOUT, AuthClient.authenticate(request)).await
-    };
-    let token = match in_turn(node, |state| &state.logins, send).await {
-        Some(Ok(response)) => response.token,
-        Some(Err(status)) if status.code() != Code::Unavailable && !needs_new_token(&status) => {
-            return answer_of(&status).map_or(Ok(None), Err);
+    let mut unrecorded = None;
+    // A change of users refuses the step, and only a recorded token outlasts the switch.
+    for _ in 0..ATTEMPTS {
+        let migration = node.view().source().cloned().filter(|_| shares_tokens(node));
+        let Some(migration) = migration else { return Ok(None) };
+        let (user, request) = (request.name.clone(), request.clone());
+        let send = async move |link: Arc<Link>| {
+            rpc!(link.keyspace, TIMEOUT, AuthClient.authenticate(request)).await
+        };
+        let token = match in_turn(node, |state| &state.logins, send).await {
+            Some(Ok(response)) => response.token,
+            Some(Err(status))
+                if status.code() != Code::Unavailable && !needs_new_token(&status) =>
+            {
+                return answer_of(&status).map_or(Ok(None), Err);
+            }
+            _ => return Ok(None),
+        };
+        let step = Step::Token { user_steps: migration.user_steps, token: token.clone(), user };
+        if unless_superseded(node.propose_step(migration.id, step).await)? {
+            return Ok(Some(token));
         }
-        _ => return Ok(None),
-    };
-    let step = Step::Token { user_steps: migration.user_steps, token: token.clone(), user };
-    // If the users have changed meanwhile, `identify` will ask for the token.
-    let is_known = unless_superseded(node.propose_step(migration.id, step).await)?;
-    Ok((is_known || shares_tokens(node)).then_some(token))
+        unrecorded = Some(token);
+    }
+    // `identify` will ask for it.
+    Ok(unrecorded.filter(|_| shares_tokens(node)))
 }
 
 /// Returns the caller for a token that the keyspace has not issued.
 pub(crate) async fn identify(node: &NodeHandle, token: &str) -> Result<Caller, ApiError> {
     node.read_barrier().await?;
     let is_plausible = token.len() <= TOKEN_BYTES_MAX && !token.contains(".+");
-    for _ in 0..3 {
+    for _ in 0..ATTEMPTS {
         if known_caller(node, token).is_some() || !is_plausible || !shares_tokens(node) {
             break;
         }
