@@ -12,19 +12,15 @@ use futures_util::future::try_join;
 use quorate_backup::snapshot::Versions;
 use quorate_etcd_api::follower::Stop;
 use quorate_etcd_api::follower::link::Link;
-use quorate_etcd_api::follower::source::{Known, Protocol};
+use quorate_etcd_api::follower::source::Known;
 use quorate_kv::mvcc::{History, KeyspaceView};
 use quorate_kv::types::StorageError;
 use quorate_kv::types::load::Version;
 use quorate_kv::types::migration::Step;
-use quorate_raft::buggify;
 use quorate_raft::probes::probe;
 use std::collections::BTreeSet;
 use std::iter::Peekable;
 use tokio::sync::Notify;
-
-/// The largest store of which etcd is asked for a hash while it accepts writes.
-const HASHED_BYTES_MAX: usize = 16 << 20;
 
 /// Returns whether both sides have the same data, or `None` if a compaction has prevented the
 /// comparison. Both must have `revision`, and the source has compacted at least at `compacted`.
@@ -35,10 +31,7 @@ pub(super) async fn compare(
     revision: i64,
     compacted: i64,
 ) -> Result<Option<bool>, Stop> {
-    let hashed_max = buggify::limit("migration-hashed", HASHED_BYTES_MAX, 0) as i64;
-    if link.source.protocol == Protocol::Etcd
-        && link.source.status().await?.db_size_in_use > hashed_max
-    {
+    if link.source.is_too_large_to_hash().await? {
         return Box::pin(compare_snapshot(node, following, link)).await;
     }
     compare_hashes(node, link, revision, compacted).await

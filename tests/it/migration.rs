@@ -62,12 +62,12 @@ fn follower(source: &Member, flags: &str) -> Cluster {
     target
 }
 
-/// Starts an etcd with auth, the administrators root and mover, and the users ann and bob, who may each
+/// Starts an etcd with auth, the administrators root and admin, and the users ann and bob, who may each
 /// use the key of their name. All have the password p.
 fn etcd_with_users(flags: &[&str]) -> Cluster {
     let source = started(etcd(&[flags, &["--bcrypt-cost=4"]].concat()));
     let old = &source.members[0];
-    for (user, role) in [("root", "root"), ("mover", "root"), ("ann", "ann"), ("bob", "bob")] {
+    for (user, role) in [("root", "root"), ("admin", "root"), ("ann", "ann"), ("bob", "bob")] {
         if role != "root" {
             ok(old, &format!("role add {role}"));
             ok(old, &format!("role grant-permission {role} readwrite {user}"));

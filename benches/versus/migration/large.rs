@@ -59,7 +59,7 @@ async fn fill(old: &Cluster, gigabytes: u32) {
     call_many(old, "Lease/LeaseGrant", LEASES, |_| etcd::LeaseGrantRequest { id: 0, ttl: 86_400 })
         .await;
     let small = |n: u64| {
-        let put = etcd::PutRequest { key: format!("doomed/{n:025}").into(), ..Default::default() };
+        let put = etcd::PutRequest { key: format!("erased/{n:025}").into(), ..Default::default() };
         etcd::RequestOp { request: Some(etcd::request_op::Request::RequestPut(put)) }
     };
     let txn = |n| etcd::TxnRequest {
@@ -145,7 +145,7 @@ pub async fn run(options: &Options, gigabytes: u32) {
         etcd::AuthUserRevokeRoleRequest { name: "user-0001".into(), role: "user-0001".into() };
     pair.phase("a revoked role", Some(old), call(new, "Auth/UserRevokeRole", revoke)).await;
     let deletion = async {
-        let (key, range_end) = ("doomed/".into(), "doomed0".into());
+        let (key, range_end) = ("erased/".into(), "erased0".into());
         let delete = etcd::DeleteRangeRequest { key, range_end, prev_kv: false };
         // etcd may time out, and still applies the deletion.
         _ = connect(old).await.call::<_, ()>("/etcdserverpb.KV/DeleteRange", &delete).await;

@@ -200,7 +200,7 @@ fn one_token_works_on_both_sides() {
         return;
     }
     let source = etcd_with_users(&[]);
-    let target = follower(&source.members[0], "--source-user=mover:p");
+    let target = follower(&source.members[0], "--source-user=admin:p");
     let (old, new) = (&source.members[0], &target.members[0]);
     let local = (0..60).map(|_| log_in(new, "ann")).max_by_key(String::len).unwrap();
     assert_eq!([get(new, &local, "ann"), get(old, &local, "ann")], ["ok", "invalid auth token"]);
@@ -217,11 +217,11 @@ fn one_token_works_on_both_sides() {
     };
     [old, new].into_iter().for_each(check);
     assert_eq!(get(new, "forged.99999999", "bob"), "invalid auth token");
-    let admin = log_in(old, "mover");
+    let admin = log_in(old, "admin");
     assert_eq!(get(new, &admin, "other"), "ok");
 
     ok(new, "--user=root:p migrate switch --ignore-other-clients");
-    ok(new, "--user=root:p user revoke-role mover root");
+    ok(new, "--user=root:p user revoke-role admin root");
     check(new);
     assert_eq!(get(new, &admin, "other"), "invalid auth token");
 }
@@ -239,7 +239,7 @@ fn a_jwt_of_the_source_works_without_its_key() {
         "--auth-token=jwt,sign-method=HS256,priv-key={}",
         key.display()
     )]);
-    let target = follower(&source.members[0], "--source-user=mover:p");
+    let target = follower(&source.members[0], "--source-user=admin:p");
     let (old, new) = (&source.members[0], &target.members[0]);
     ok(new, "--user=root:p migrate forward");
     let token = log_in(old, "bob");
@@ -258,7 +258,7 @@ fn a_revoked_permission_needs_no_snapshot() {
         return;
     }
     let source = etcd_with_users(&[]);
-    let target = follower(&source.members[0], "--source-user=mover:p");
+    let target = follower(&source.members[0], "--source-user=admin:p");
     let (old, new) = (&source.members[0], &target.members[0]);
     let (token, begun) = (log_in(new, "ann"), Instant::now());
     ok(old, "--user=root:p role revoke-permission ann ann");
@@ -280,9 +280,9 @@ fn the_sources_trouble_and_refusals_reach_the_client() {
     let (old, new) = (&mut source.members[0], &target.members[0]);
     ok(new, "migrate forward");
     // The keyspace's own NOSPACE alarm lets a deletion pass, as etcd's does.
-    ok(new, "put doomed 1");
+    ok(new, "put erased 1");
     raise(new, "NOSPACE");
-    ok(new, "del doomed");
+    ok(new, "del erased");
     ok(new, "alarm disarm");
     let long = format!(r#"{{"name":"u","password":"{}"}}"#, "x".repeat(80));
     for request in [r#"{"name":"","password":"p"}"#, &long] {
@@ -372,4 +372,106 @@ fn a_deletion_at_the_compact_revision_arrives() {
     new.start();
     until(new, "get new", "new");
     assert_eq!(ok(new, "get old"), "");
+}
+
+#[requires(etcd, mount)]
+#[test]
+fn the_check_of_the_disk_counts_etcds_free_pages() {
+    if !is_quorate() {
+        return;
+    }
+    let (source, mut target) = (started(etcd(&[])), Cluster::prepare("target", 1, &[]));
+    let old = &source.members[0];
+    fill(old, 60, 3, 1_000_000);
+    for line in ["del --prefix k/", "compaction 62 --physical", "put a 1"] {
+        ok(old, line);
+    }
+    let disk = crate::space::SmallDisk::new(target.dir.path(), 1_000);
+    target.members[0].set_flag("--data-dir", &disk.0.join("data").display().to_string());
+    let target = started(target);
+    let space = rustix::fs::statvfs(&disk.0).unwrap();
+    let used = (space.f_blocks - space.f_bfree) * space.f_frsize;
+    let size = used + quorate::kv::types::limits::DISK_RESERVE_BYTES + 50_000_000;
+    let option = format!("-oremount,size={size}");
+    assert!(Command::new("mount").arg(option).arg(&disk.0).status().unwrap().success());
+    ctl(&target.members[0], &format!("migrate check --source-endpoints={}", old.client()))
+        .fails("Defragmenting etcd shrinks its snapshot");
+}
+
+#[requires(etcd, etcdctl)]
+#[test]
+fn a_killed_lease_holder_is_no_client() {
+    if !is_quorate() {
+        return;
+    }
+    let source = started(etcd(&[]));
+    let old = &source.members[0];
+    post(old, "lease/grant", r#"{"ID":7,"TTL":600}"#);
+    let mut command = old.ctl().command(&["lease", "keep-alive", "7"]);
+    let mut holder = command.stdout(std::process::Stdio::piped()).spawn().unwrap();
+    std::io::Read::read_exact(holder.stdout.as_mut().unwrap(), &mut [0]).unwrap();
+    holder.kill().and_then(|()| holder.wait()).unwrap();
+    ok(&follower(old, "").members[0], "migrate switch");
+}
+
+#[requires(etcd)]
+#[test]
+fn a_large_source_is_compared_without_a_hash() {
+    if !is_quorate() {
+        return;
+    }
+    let mut source = started(etcd(&[]));
+    let old = &mut source.members[0];
+    ok(old, "put early original-value");
+    fill(old, 20, 3, 1_000_000);
+    let mut target = follower(old, "");
+    let new = &mut target.members[0];
+    until(new, "migrate status", "equal at");
+    assert_eq!(calls(old, "HashKV"), 0.0);
+    new.kill();
+    old.kill();
+    let file = old.data_dir.join("member/snap/db");
+    let mut bytes = std::fs::read(&file).unwrap();
+    while let Some(at) = bytes.windows(14).position(|it| it == b"original-value") {
+        bytes[at] = b'O';
+    }
+    std::fs::write(file, bytes).unwrap();
+    old.start();
+    until(old, "get early", "Original-value");
+    new.start();
+    until(new, "migrate status", "diverged");
+}
+
+#[requires(etcd)]
+#[test]
+fn a_backup_hashes_no_large_etcd_and_notices_that_its_log_went_back() {
+    if !is_quorate() {
+        return;
+    }
+    let mut source = started(etcd(&[]));
+    let (dir, old) = (source.dir.path().join("backup"), &mut source.members[0]);
+    let line = format!("utl backup run {} --once --endpoints={}", dir.display(), old.client());
+    let back_up = || {
+        let ran: CommandOutput =
+            Command::new(quorate()).args(line.split(' ')).output().unwrap().into();
+        assert_eq!(ran.code, 0, "{ran:?}");
+        ran.stdout + &ran.stderr
+    };
+    fill(old, 20, 3, 1_000_000);
+    for _ in 0..100 {
+        post(old, "maintenance/alarm", "{}");
+    }
+    for _ in 0..2 {
+        back_up();
+        back_up();
+        ok(old, "put a 1");
+    }
+    assert_eq!([calls(old, "HashKV"), calls(old, "Snapshot")], [0.0, 1.0]);
+    old.kill();
+    std::fs::remove_dir_all(&old.data_dir).unwrap();
+    old.start();
+    until(old, "put other 1", "OK");
+    fill(old, 30, 5, 0);
+    ok(old, "compaction 32 --physical");
+    assert!(back_up().contains("its Raft index is"));
 }

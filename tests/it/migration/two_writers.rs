@@ -27,15 +27,15 @@ fn of_two_standbys_at_most_one_takes_over() {
 
 #[requires(etcd)]
 #[test]
-fn only_a_source_that_is_silent_is_lost() {
+fn only_a_source_that_does_not_answer_is_lost() {
     if !is_quorate() {
         return;
     }
     let mut source = etcd_with_users(&[]);
-    let target = follower(&source.members[0], "--source-user=mover:p");
+    let target = follower(&source.members[0], "--source-user=admin:p");
     let (old, new) = (&mut source.members[0], &target.members[0]);
     let promote = "--user=root:p migrate promote --source-lost --last-revision=1";
-    ok(old, "--user=root:p user delete mover");
+    ok(old, "--user=root:p user delete admin");
     ctl(new, promote).fails("not lost");
     until(new, "--user=root:p migrate status", "authentication failed");
     assert!(!ok(new, "--user=root:p migrate status").contains("--source-lost"));
@@ -127,7 +127,7 @@ fn a_lease_holder_that_stays_behind_is_reported() {
 
 #[requires(etcd_35)]
 #[test]
-fn keys_of_the_v2_api_are_not_left_behind_in_silence() {
+fn keys_of_the_v2_api_are_not_left_behind_unreported() {
     if !is_quorate() {
         return;
     }
@@ -147,7 +147,7 @@ fn a_repeated_switch_reports_the_comparison_without_credentials() {
         return;
     }
     let source = etcd_with_users(&[]);
-    let target = follower(&source.members[0], "--source-user=mover:p");
+    let target = follower(&source.members[0], "--source-user=admin:p");
     let (old, new) = (&source.members[0], &target.members[0]);
     let switch = "--user=root:p migrate switch --ignore-other-clients";
     ok(new, &format!("{switch} --forget-credentials"));

@@ -143,6 +143,14 @@ pub struct Anchor {
     /// (`KeyspaceState::digest`).
     #[prost(fixed64, tag = "4")]
     pub digest: u64,
+    /// Whether `hash` is missing, because the server was too large to ask for it.
+    #[prost(bool, tag = "5")]
+    pub is_unhashed: bool,
+    /// A term and an index that etcd's Raft log had reached. Both are 0 for Quorate.
+    #[prost(uint64, tag = "6")]
+    pub log_term: u64,
+    #[prost(uint64, tag = "7")]
+    pub log_index: u64,
 }
 
 #[derive(Clone, PartialEq, Message)]

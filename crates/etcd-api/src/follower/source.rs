@@ -1,5 +1,6 @@
 //! The RPCs that read one keyspace from a Quorate or etcd server.
 
+use quorate_raft::buggify;
 use super::DEFAULT;
 use super::connection::Client;
 use crate::proto::etcdserverpb as etcd;
@@ -26,6 +27,8 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(300);
 pub const CALLS_MAX: usize = 64;
 /// etcd sorts all its leases to list them, so each lease delays the next listing by this much.
 pub const PAUSE_PER_LEASE: Duration = Duration::from_micros(100);
+/// The largest store of which etcd is asked for a hash while it accepts writes.
+const HASHED_BYTES_MAX: i64 = 16 << 20;
 pub(super) const ALL_KEYS: Bytes = Bytes::from_static(b"\0");
 
 /// Calls a unary or server-streaming RPC through `Client::call`.
@@ -368,6 +371,13 @@ impl Source {
             true => format!("its Raft index is {}, and was {}", now.index, earlier.index),
             false => format!("its Raft term is {}, and was {}", now.term, earlier.term),
         }))
+    }
+
+    /// Returns whether a hash would hold up the server's clients. An etcd member applies no writes
+    /// while it computes one.
+    pub async fn is_too_large_to_hash(&self) -> Result<bool, Status> {
+        let bytes_max = buggify::limit("source-hashed", HASHED_BYTES_MAX, 0);
+        Ok(self.protocol == Protocol::Etcd && self.status().await?.db_size_in_use > bytes_max)
     }
 
     /// Returns the HashKV at `revision` and the compact revision that the hash depends on, or

@@ -1,12 +1,13 @@
 //! Verifies that a server continues the backed-up history of a keyspace. Also maintains the anchor,
 //! a stored HashKV result that the next connection uses for this check.
 
+use quorate_kv::types::migration::LogPosition;
 use super::{DETAILS_INTERVAL, Follower, PROBE_INTERVAL};
 use crate::continuous::format::{Anchor, DEFAULT, KeyspaceState};
 use quorate_etcd_api::follower::Stop;
 use quorate_etcd_api::follower::continuity::{Comparison, compare};
 use quorate_etcd_api::follower::revisions;
-use quorate_etcd_api::follower::source::{Probe, Protocol};
+use quorate_etcd_api::follower::source::{Known, Probe, Protocol};
 use quorate_etcd_api::follower::watch::Watch;
 use quorate_raft::buggify;
 use quorate_raft::probes;
@@ -18,6 +19,8 @@ use std::time::Duration;
 /// After a reconnect, the backup re-reads all revisions since the anchor to verify them, so this
 /// value limits that work.
 const ANCHOR_REVISIONS: i64 = 100_000;
+/// An anchor without a hash is cheap, and etcd blocks its writes for each 1,000 past revisions.
+const UNHASHED_ANCHOR_REVISIONS: i64 = 1_000;
 
 impl Follower<'_> {
     pub(super) fn diverged(&self, evidence: &str, stored: &KeyspaceState) -> Stop {
@@ -54,7 +57,13 @@ impl Follower<'_> {
     pub(super) async fn resume(&self, stored: &KeyspaceState) -> Result<Option<Watch>, Stop> {
         let (Some(base), Some(anchor)) = (stored.base, stored.anchor) else { return Ok(None) };
         let mut watch = self.source.watch(anchor.revision + 1).await?;
-        match self.source.hash(anchor.revision).await? {
+        let is_unhashed = anchor.is_unhashed || self.source.is_too_large_to_hash().await?;
+        let hash = if is_unhashed { None } else { self.source.hash(anchor.revision).await? };
+        match hash {
+            // A compaction at the watch's first revision may have removed its deletions.
+            None if is_unhashed && !self.source.is_compact_revision(anchor.revision + 1).await? => {
+                self.check_without_hash(stored).await?
+            }
             Some(found) if found == (anchor.hash, anchor.compact_revision) => {}
             // Hashes with different compact revisions cannot be compared. If the server's compact
             // revision is higher, it has compacted since the stored hash was computed. If it is
@@ -114,12 +123,7 @@ impl Follower<'_> {
         server_revision: i64,
     ) -> Result<Watch, Stop> {
         let watch = self.source.watch(server_revision + 1).await?;
-        if let Some(witness) = &stored.witness
-            && self.source.contradicts(witness).await?
-        {
-            probes::probe("backup/witness-missing");
-            return Err(self.diverged("the cluster is missing a write that the backup has", stored));
-        }
+        self.check_without_hash(stored).await?;
         if stored.base.is_some() {
             probes::probe("backup/chain-replaced");
             self.shared.log(&format!(
@@ -146,6 +150,24 @@ impl Follower<'_> {
         Ok(watch)
     }
 
+    /// Looks for the signs of a restore that are cheap to find, and that a compaction may leave.
+    async fn check_without_hash(&self, stored: &KeyspaceState) -> Result<(), Stop> {
+        if let Some(witness) = &stored.witness
+            && self.source.contradicts(witness).await?
+        {
+            probes::probe("backup/witness-missing");
+            return Err(self.diverged("the cluster is missing a write that the backup has", stored));
+        }
+        let Some(anchor) = stored.anchor.filter(|it| it.log_index > 0) else { return Ok(()) };
+        let earlier = LogPosition { term: anchor.log_term, index: anchor.log_index };
+        if self.source.protocol == Protocol::Etcd
+            && let Some(evidence) = self.source.log_regression(earlier).await?
+        {
+            return Err(self.diverged(&evidence, stored));
+        }
+        Ok(())
+    }
+
     /// Keeps the keyspace's stored HashKV result (the anchor) current: asks the server for a new
     /// hash whenever the stored hash is missing or outdated.
     pub(super) async fn anchor(&self) -> Result<Infallible, Stop> {
@@ -165,8 +187,9 @@ impl Follower<'_> {
                     ) {
                         return true;
                     }
-                    progress.position.revision - anchor.revision
-                        > if is_unusable { 0 } else { ANCHOR_REVISIONS }
+                    let age_max =
+                        if anchor.is_unhashed { UNHASHED_ANCHOR_REVISIONS } else { ANCHOR_REVISIONS };
+                    progress.position.revision - anchor.revision > if is_unusable { 0 } else { age_max }
                 };
                 let is_due = progress.is_anchor_due || progress.anchor.is_some_and(is_outdated);
                 is_due && progress.position.revision >= progress.position.server_revision
@@ -175,10 +198,20 @@ impl Follower<'_> {
             let permit = self.shared.hash_permits.acquire().await;
             let (began, (revision, digest)) =
                 (clock.now(), self.get(|progress| (progress.position.revision, progress.digest)));
-            // Ignore a failure. Without a stored hash, the next reconnect takes a new base
-            // snapshot, so no data is lost.
-            let hash = self.source.hash(revision).await.ok().flatten();
+            let is_unhashed = self.source.is_too_large_to_hash().await?;
+            let hash = if is_unhashed {
+                let head = self.source.probe(&Known::default()).await?;
+                Some((0, self.source.compact_revision(&head, 0).await?))
+            } else {
+                // Ignore a failure. Without a stored hash, the next reconnect takes a new base
+                // snapshot, so no data is lost.
+                self.source.hash(revision).await.ok().flatten()
+            };
             drop(permit);
+            let LogPosition { term: log_term, index: log_index } = match self.source.protocol {
+                Protocol::Etcd => self.source.log_position().await?,
+                _ => LogPosition::default(),
+            };
             // Check separately whether `revision` is the server's compact revision, because the
             // HashKV response can be misleading. If asked to hash its compact revision, etcd
             // returns a result that it cached during that compaction, and that result reports the
@@ -188,7 +221,7 @@ impl Follower<'_> {
                 if let Some((hash, compact_revision)) = hash {
                     progress.compact_revision =
                         if is_compact_revision { revision } else { compact_revision };
-                    progress.anchor = Some(Anchor { revision, compact_revision, hash, digest });
+                    progress.anchor = Some(Anchor { revision, compact_revision, hash, digest, is_unhashed, log_term, log_index });
                 }
                 progress.is_anchor_due = hash.is_none() && !self.shared.options.once;
             });
