@@ -1339,6 +1339,8 @@ mod wrappers {
             PrepareVersion = PrepareVersion { version: ClusterVersion, is_automatic: bool };
             Repair = Repair(message: Box<quorate_engine::repair::RepairMessage>);
             Needed = Needed { group: GroupId };
+            Candidacy = Candidacy(candidacy: wire::Candidacy);
+            InTerm = InTerm { term: Term, message: Box<NewMessage> };
         }
         only {
             LeaseAsk { group: GroupId, id: RequestId, lease: LeaseId, renew: bool },

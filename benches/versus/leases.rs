@@ -1,4 +1,4 @@
-//! Counts the leases that are lost although etcd's Go client (`keepalive/`) renews them. Each case has a
+//! Counts the leases that are lost although etcd's Go client (`clients/`) renews them. Each case has a
 //! new cluster of three members, with auth and with latency between the peers.
 
 use crate::cluster::{Cluster, Kind, status_bytes};
@@ -17,7 +17,7 @@ const PEER_ROUND_TRIP: Duration = Duration::from_millis(30);
 
 /// Returns whether Quorate has lost a lease.
 pub async fn run(options: &Options, leases: u64) -> bool {
-    let client = build_client();
+    let client = build_client("keepalive");
     let mut servers = kinds(options);
     if let Some(only) = &options.lease_server {
         servers.retain(|(kind, _)| kind.name() == only);
@@ -47,11 +47,12 @@ pub async fn run(options: &Options, leases: u64) -> bool {
     has_lost
 }
 
-fn build_client() -> PathBuf {
-    let program = Path::new(env!("CARGO_TARGET_TMPDIR")).join("keepalive");
+/// Builds one of the Go programs in `clients/`.
+pub fn build_client(name: &str) -> PathBuf {
+    let program = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
     let mut go = Command::new("go");
     go.args(["build", "-buildvcs=false", "-o"]).arg(&program);
-    let status = go.current_dir("benches/versus/keepalive").status();
+    let status = go.current_dir(format!("benches/versus/clients/{name}")).status();
     assert!(status.expect("Go is installed").success(), "`go build` failed");
     program
 }

@@ -119,7 +119,7 @@ pub async fn run_until(
 }
 
 /// Returns the position of the leader in `addresses`, or 0 if none reports that it leads.
-async fn leader_among(addresses: &[String]) -> usize {
+pub async fn leader_among(addresses: &[String]) -> usize {
     for (at, address) in addresses.iter().enumerate().skip(1) {
         let connection = Connection::open(address).await.expect("the server accepts connections");
         let status: Outcome<pb::StatusResponse> =

@@ -21,6 +21,7 @@ mod compaction;
 mod counters;
 mod delay;
 mod delete;
+mod failover;
 mod figures;
 mod floor;
 mod keyspaces;
@@ -124,6 +125,10 @@ struct Options {
     /// Run --leases only on this server.
     #[arg(long, value_parser = ["etcd", "quorate"], requires_if("etcd", "etcd"))]
     lease_server: Option<String>,
+    /// Only measure what clients see when the leader goes away, --rounds times for each of these
+    /// events. `rolling` needs Go. Fails if a request to Quorate does.
+    #[arg(long, group = "mode", value_delimiter = ',', value_name = "EVENTS")]
+    failover: Vec<failover::Event>,
     /// Only measure the deletion of --keys keys in one request.
     #[arg(long, group = "mode")]
     delete: bool,
@@ -175,13 +180,16 @@ fn main() {
 }
 
 /// Runs the selected benchmarks. Returns true if `--counters` found a regression, or if Quorate lost
-/// one of the `--leases`.
+/// one of the `--leases` or failed a request of `--failover`.
 async fn run(options: &Options) -> bool {
     if let Some(what) = &options.counters {
         return counters::run(options, what == "write").await;
     }
     if let Some(count) = options.leases {
         return leases::run(options, count).await;
+    }
+    if !options.failover.is_empty() {
+        return failover::run(options).await;
     }
     if let Some(count) = options.keyspaces {
         keyspaces::run(options, count).await;

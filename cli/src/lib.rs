@@ -123,12 +123,12 @@ pub fn server_config(
     server_settings(args, env).map(|(config, _, warnings)| (config, warnings))
 }
 
-/// Like `server_config`, and also returns the numbers of threads.
+/// Like `server_config`, and also returns the settings that `Config` lacks.
 #[doc(hidden)]
 pub fn server_settings(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
-) -> Result<(server::config::Config, quorate_engine::io::tasks::Threads, Vec<String>), Exit> {
+) -> Result<(server::config::Config, server::config::Extras, Vec<String>), Exit> {
     let mut raw_flags = server::config::flags::parse(args, env)?;
     if let Some(path) = raw_flags.path("config-file") {
         raw_flags = server::config::file::read(&path, raw_flags);
@@ -143,7 +143,7 @@ pub fn server_settings(
     let mut problems: Vec<String> = raw_flags.problems.iter().map(escaped).collect();
     match checked {
         Ok(config) if problems.is_empty() => {
-            return Ok((config, server::config::threads(&raw_flags), warnings));
+            return Ok((config, server::config::Extras::of(&raw_flags), warnings));
         }
         Ok(_) => {}
         Err(error) => problems.extend(error.to_string().lines().map(str::to_string)),

@@ -22,7 +22,7 @@ fn main() -> ExitCode {
 }
 
 fn serve(args: Vec<OsString>) -> ExitCode {
-    let (config, threads, warnings) =
+    let (config, extras, warnings) =
         match cli::server_settings(args.into_iter().skip(1), std::env::vars_os()) {
             Ok(checked) => checked,
             Err(exit) => return exit.finish(),
@@ -34,7 +34,7 @@ fn serve(args: Vec<OsString>) -> ExitCode {
     for warning in warnings {
         tracing::warn!("{warning}");
     }
-    match cli::server::serve_with(&config, threads) {
+    match cli::server::serve_with(&config, extras) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             let code = if failure.is_final { cli::EXIT_NO_RESTART } else { 1 };

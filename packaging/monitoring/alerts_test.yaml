@@ -276,7 +276,7 @@ tests:
       - { series: 'quorate_migration_source{job="q",keyspace="left-fenced",state="left-fenced"}', values: '1x10' }
       - { series: 'quorate_migration_source{job="q",keyspace="fenced",state="fenced"}', values: '1x10' }
       - { series: 'quorate_migration_source{job="q",keyspace="refenced",state="refenced"}', values: '1x10' }
-      - { series: 'quorate_migration_source{job="q",keyspace="silent",state="silent"}', values: '1x10' }
+      - { series: 'quorate_migration_source{job="q",keyspace="unreachable",state="unreachable"}', values: '1x10' }
       - { series: 'quorate_migration_lag_seconds{job="q",keyspace="late"}', values: '6x10' }
       - { series: 'quorate_migration_lag_seconds{job="q",keyspace="copied"}', values: '60x7 0x3' }
       - { series: 'quorate_migration_phase{job="q",keyspace="other",phase="diverged"}', values: '1x10' }

@@ -183,6 +183,7 @@ async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) 
         Ok(running) => Arc::new(running),
         Err(error) => return End::Refused(error.to_string()),
     };
+    running.handle.configure_site(plan.leader_priority(number), learners_serve(&plan));
     if let Some(dialer) = world.upgrade().and_then(|it| Some(it.dialers.get()?[host].clone())) {
         quorate::migration::start(&running.handle, dialer);
     }
@@ -218,6 +219,11 @@ async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) 
     io.tasks.spawn("beside", TaskKind::Shared, Box::pin(beside));
     running.handle.stopping().await;
     End::Member(start::close(&running, &*io.clock).await)
+}
+
+/// Returns whether the members have `--learner-serves-clients`.
+pub fn learners_serve(plan: &Plan) -> bool {
+    plan.stream("learners-serve").chance(1, 2)
 }
 
 pub fn peer_url(host: usize) -> String {

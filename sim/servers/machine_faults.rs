@@ -132,7 +132,10 @@ async fn stop(world: &Arc<World>, target: Target) {
         machine.process.as_ref().and_then(|p| p.running.clone())
     });
     match running {
-        Some(running) => running.stop(),
+        Some(running) => {
+            running.handle.drain();
+            running.stop();
+        }
         None if world.program.get().is_none() => return,
         None => {}
     }

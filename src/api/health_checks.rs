@@ -104,7 +104,7 @@ pub async fn health(node: &NodeHandle, query: Query<'_>, counts: &Checks) -> Che
         .find(|name| !query.values("exclude").any(|excluded| excluded == *name));
     let reason = if let Some(alarm) = alarm {
         format!("ALARM {alarm}")
-    } else if !serializable && !node.has_leader() {
+    } else if !serializable && !node.finds_leader().await {
         "RAFT NO LEADER".to_string()
     } else if let Err(error) = probe(node, serializable).await {
         format!("RANGE ERROR:{}", row(&error).1.replace('"', "'"))
@@ -214,7 +214,7 @@ async fn check(node: &NodeHandle, page: &str, name: &str) -> Result<(), String> 
         },
         "linearizable_read" => read(probe(node, false).await),
         "serializable_read" => read(probe(node, true).await),
-        "non_learner" => match node.is_learner() {
+        "non_learner" => match node.is_restricted_learner() {
             true => Err("not supported for learner".to_string()),
             false => Ok(()),
         },

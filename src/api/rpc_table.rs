@@ -78,7 +78,7 @@ impl Rpc {
     /// Returns whether the RPC can last for any length of time on a healthy server.
     pub(crate) fn is_open_ended(&self) -> bool {
         self.kind == Kind::BidiStream
-            || ["Watch", "Observe", "Lock", "Campaign"].contains(&self.method())
+            || ["/Watch", "/Observe", "/Lock", "/Campaign"].iter().any(|it| self.path.ends_with(it))
     }
     /// Returns whether the RPC reads or changes keys or leases.
     pub(crate) fn uses_keys(&self) -> bool {

@@ -108,7 +108,7 @@ pub(crate) struct ClientSample {
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) enum Inspection {
     Fenced,
-    Silent,
+    Unreachable,
     /// Both come with the reason.
     Writable(String),
     Unchecked(String),

@@ -67,6 +67,7 @@ impl KvFrontend {
             default_permits: Default::default(),
             long_commands: Default::default(),
             sources: Default::default(),
+            failover: Default::default(),
             shared: Default::default(),
             eviction_delay_ms: CheckpointPolicy::default().fold_ms,
             was_restored: false,

@@ -166,7 +166,10 @@ impl NodeHandle {
     }
     /// Returns the member to which this member should forward the group's client requests, if any.
     pub fn host_of(&self, group: GroupId) -> Option<NodeId> {
-        self.cluster_state().catalogue.home_for(group, self.shared.node, |id| self.reaches(id))
+        let stays = |id| self.shared.streams.get().is_some_and(|streams| !streams.is_stopping(id));
+        self.cluster_state()
+            .catalogue
+            .home_for(group, self.shared.node, |id| self.reaches(id) && stays(id))
     }
     fn peers(&self) -> Option<&Peers> {
         self.shared.streams.get()?.peers()

@@ -7,6 +7,7 @@
 //! `start` opens a data directory and runs the member, and `restore` creates a data directory from
 //! a backup.
 
+mod failover;
 pub(crate) mod following;
 mod frontend;
 pub(crate) mod growth;
@@ -80,6 +81,7 @@ pub struct KvFrontend {
     default_permits: keyspace_limits::Permits,
     long_commands: long_commands::LongCommands,
     sources: sources::Sources,
+    failover: failover::Failover,
     /// For work that a hook leaves to another thread. It is set before the first request.
     shared: std::sync::OnceLock<std::sync::Weak<Shared>>,
     /// Idle time after which a keyspace is evicted from memory; a copy of

@@ -75,7 +75,7 @@ impl Budget {
         if bytes > largest {
             return Err(ApiError::ResponseDropped);
         }
-        // A large response leaves room for small ones.
+        // A large response leaves space for small ones.
         let limit = if bytes <= STREAM_WINDOW_BYTES { largest } else { largest / 2 };
         let mut waiting = None;
         loop {

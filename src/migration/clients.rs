@@ -91,9 +91,8 @@ pub(super) async fn members(link: &Link) -> Result<Vec<Member>, Stop> {
     let request = MemberListRequest::default();
     let mut members =
         rpc!(link.source.admin, TIMEOUT, ClusterClient.member_list(request)).await?.members;
-    // A learner of etcd serves serializable reads. A member without a name has never started.
-    let is_etcd = link.source.protocol != Protocol::Native;
-    members.retain(|member| !member.name.is_empty() && (is_etcd || !member.is_learner));
+    // A member without a name has never started.
+    members.retain(|member| !member.name.is_empty());
     Ok(members)
 }
 
@@ -136,6 +135,10 @@ pub(super) async fn survey(
     failures.dedup();
     for member in &members {
         let Some(own) = of_member(&samples, member) else {
+            // Only a learner that serves clients answers, so the operator must name its endpoint.
+            if member.is_learner && link.source.protocol == Protocol::Native {
+                continue;
+            }
             let tried =
                 failures.drain(..).map(|failure| format!(" ({failure})")).collect::<String>();
             found.gaps.push(format!(

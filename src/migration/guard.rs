@@ -38,7 +38,7 @@ pub(super) async fn run(node: &NodeHandle, following: &SourceState) {
                 let Err(why) = keep_fenced(node, following, &migration).await;
                 let inspection = inspect_from_outside(node, following, &migration, why).await;
                 // A refused login costs the source a password hash.
-                pause *= if inspection == Inspection::Silent { 1 } else { 3 };
+                pause *= if inspection == Inspection::Unreachable { 1 } else { 3 };
                 record(node, following, inspection);
             }
             Ok(migration)
@@ -173,7 +173,7 @@ async fn inspect_from_outside(
     following.update(|report| report.clients = None);
     let Ok(service) = Migrations::of(node) else { return Inspection::Unchecked(why.to_string()) };
     let Some(endpoint) = sign_of_life(node.clock(), &service.dialer, migration).await else {
-        return Inspection::Silent;
+        return Inspection::Unreachable;
     };
     if migration.source.keyspace.is_empty()
         && let Ok(page) = page(node, &migration.source, &endpoint, "/metrics").await

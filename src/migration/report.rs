@@ -112,7 +112,9 @@ fn findings(
             Inspection::Fenced => {
                 ("fenced", format!("the old source ran and refused writes {ago}"))
             }
-            Inspection::Silent => ("silent", format!("the old source did not answer {ago}")),
+            Inspection::Unreachable => {
+                ("unreachable", format!("the old source did not answer {ago}"))
+            }
             Inspection::Writable(why) => {
                 ("writable", format!("the old source accepted writes {ago}: {why}"))
             }
@@ -201,7 +203,9 @@ pub(crate) fn status(node: &NodeHandle) -> MigrationStatus {
     }
     status.next_step = match found.first() {
         _ if migration.is_over() => "make sure that the old source never runs again",
-        Some(("silent", _)) => "once the old source is stopped for good, run `migrate finish`",
+        Some(("unreachable", _)) => {
+            "once the old source is permanently stopped, run `migrate finish`"
+        }
         _ if status.fenced && !node.leads() => {
             "bring this cluster's members back. Do not disarm the source's alarm meanwhile"
         }
@@ -214,7 +218,7 @@ pub(crate) fn status(node: &NodeHandle) -> MigrationStatus {
     }
     .into();
     for (label, text) in found {
-        let is_harmless = ["fenced", "refenced", "silent", "left-fenced"].contains(&label);
+        let is_harmless = ["fenced", "refenced", "unreachable", "left-fenced"].contains(&label);
         match status.problem.is_empty() && !is_harmless {
             true => status.problem = text,
             false => status.notes.push(text),
@@ -277,12 +281,12 @@ pub(crate) fn metrics(page: &mut Page, root: &NodeHandle) {
             sources.extend(found.into_iter().map(|(state, _)| (self::name(node), state)));
         }
     }
-    sources.sort_by_key(|(_, state)| ["fenced", "silent"].contains(state));
+    sources.sort_by_key(|(_, state)| ["fenced", "unreachable"].contains(state));
     let name = "quorate_migration_source";
     let help = format!(
         "1 for each finding about a keyspace's source, up to {SERIES_MAX}. Only its leader reports \
          this. Before a takeover, the state is nospace, taken or left-fenced. Afterwards it is \
-         fenced, refenced, silent, clients, unchecked, writable, written or differs."
+         fenced, refenced, unreachable, clients, unchecked, writable, written or differs."
     );
     page.family(name, Type::Gauge, &help);
     for (keyspace, state) in sources.iter().take(SERIES_MAX) {

@@ -20,21 +20,25 @@ use std::process::Command;
 
 const SHORT_SEQUENCES: u64 = 8;
 /// The user as whom Quorate logs in, and its password. No sequence names it.
-const MOVER: &str = "mover";
+const ADMIN: &str = "migrator";
 
 fn migrate(pair: &Pair, step: &[&str]) {
     let mut command = Command::new(harness::quorate());
     command.args(["ctl", "--endpoints", &pair.cluster.endpoints()]);
-    command.arg(if pair.is_named_keyspace { "--keyspace=inner" } else { "--user=mover:mover" });
+    command.arg(if pair.is_named_keyspace {
+        "--keyspace=inner"
+    } else {
+        "--user=migrator:migrator"
+    });
     let ran = CommandOutput::from(command.arg("migrate").args(step).output().unwrap());
     assert_eq!(ran.code, 0, "{step:?}: {ran:?}");
 }
 
-/// Returns a sequence whose first two operations create `MOVER`.
-fn with_mover(seed: u64) -> Vec<Op> {
+/// Returns a sequence whose first two operations create `ADMIN`.
+fn with_migrator(seed: u64) -> Vec<Op> {
     let user =
-        pb::AuthUserAddRequest { name: MOVER.into(), password: MOVER.into(), ..Default::default() };
-    let grant = pb::AuthUserGrantRoleRequest { user: MOVER.into(), role: "root".into() };
+        pb::AuthUserAddRequest { name: ADMIN.into(), password: ADMIN.into(), ..Default::default() };
+    let grant = pb::AuthUserGrantRoleRequest { user: ADMIN.into(), role: "root".into() };
     let grant = Op::Call(Call::UserGrantRole(grant));
     let mut ops = vec![Op::Call(Call::UserAdd(user)), grant.clone()];
     for op in generated(seed) {
@@ -58,7 +62,7 @@ async fn run(etcd: &Path, seed: u64, ops: &[Op]) -> Result<(), (usize, Differenc
     let switch_at = Prng::new(seed).between(2, ops.len() as u64) as usize;
     let mut runner = Runner::new(&pair, &mut known);
     for (range, next_step) in [
-        (0..2, &["start", &from, "--source-user=mover:mover"][..]),
+        (0..2, &["start", &from, "--source-user=migrator:migrator"][..]),
         (2..switch_at, &["switch", "--ignore-other-clients"]),
         (switch_at..ops.len(), &["finish"]),
     ] {
@@ -95,7 +99,7 @@ fn a_migration_answers_as_etcd_does() {
     let (mut compared, mut left_out, mut differing) = (0, 0, 0);
     harness::runtime().block_on(async {
         for seed in seeds.filter(|seed| !matches!(scenario(*seed), Scenario::Cluster)) {
-            let mut ops = with_mover(seed);
+            let mut ops = with_migrator(seed);
             let (count, mut outcome) = (ops.len(), run(&etcd, seed, &ops).await);
             if outcome.is_err() && !servers::is_35(&etcd) {
                 remove_differing(&etcd, seed, &mut ops).await;

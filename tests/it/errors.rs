@@ -26,7 +26,7 @@ use tonic::{Code, Request, Status};
 const NOT_PROVOKED: &[(ApiError, &str)] = &[
     (ApiError::TooManyRequests, "node/tests/stories.rs: the queue is full at once"),
     (ApiError::Damaged, "damage/mod.rs: a lone member with a damaged page"),
-    (ApiError::LeaderChanged, "node/reads.rs: a read whose leader changed meanwhile"),
+    (ApiError::LeaderChanged, "migration/operator.rs: a step whose leader changed meanwhile"),
     (ApiError::Stopped, "node/tests/stories.rs: a request under way when the member stops"),
     (ApiError::Timeout, "one of the three timeouts is met, which one depends on the moment"),
     (ApiError::TimeoutLeaderFail, "one of the three timeouts is met"),

@@ -120,24 +120,6 @@ fn no_acknowledged_write_is_lost_while_leaders_are_killed() {
 }
 
 #[test]
-fn a_write_through_a_follower_outlives_the_leader() {
-    let mut cluster = Cluster::start("forward", 3, &[]);
-    runtime().block_on(async {
-        let clients = Client::of(&cluster);
-        let leader_index = leader(&clients).await.expect("a leader");
-        let follower = &clients[(leader_index + 1) % 3];
-        follower.put("f/before", "1").await.expect("a put with a leader");
-        cluster.members[leader_index].kill();
-        // Wait until the follower has noticed that its connection to the leader closed, but not
-        // long enough for a new election.
-        tokio::time::sleep(Duration::from_millis(200)).await;
-        let begun = Instant::now();
-        follower.put("f/after", "2").await.expect("the next leader takes the write");
-        assert!(begun.elapsed() < Duration::from_secs(6), "{:?}", begun.elapsed());
-    });
-}
-
-#[test]
 fn without_a_quorum_writes_fail_clearly_and_come_back_by_themselves() {
     let mut cluster = Cluster::start("quorum", 3, &[]);
     runtime().block_on(async {

@@ -26,6 +26,7 @@ mod diagnostics;
 mod errors;
 mod etcd_migration;
 mod etcdctl;
+mod failover;
 mod failures;
 mod fairness;
 mod file_age;

@@ -59,6 +59,12 @@ fn members() {
 
 #[requires(etcdctl)]
 #[test]
+fn sites() {
+    run_page("sites.md", "127.3.81");
+}
+
+#[requires(etcdctl)]
+#[test]
 fn placement() {
     run_page("placement.md", "127.3.31");
 }

@@ -66,6 +66,7 @@ async fn keyspaces_that_several_threads_apply_keep_every_write() {
 fn a_wrong_number_of_threads_is_refused_before_any_file_is_created() {
     for (flag, problem) in [
         ("--apply-threads=65", "is too large: it must be at most 64"),
+        ("--leader-priority=101", "is too large: it must be at most 100"),
         ("--apply-threads=-1", "is too small: it must be at least 0"),
         ("--raft-threads=9", "is too large: it must be at most 8"),
     ] {

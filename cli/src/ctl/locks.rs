@@ -1,7 +1,7 @@
 //! The `lock` and `elect` commands. The lock or leadership is tied to a lease, which is kept alive
 //! while it is held.
 
-use super::connection::RETRY_DELAY;
+use super::connection::{RETRY_DELAY, why_closed};
 use super::output::Renderings;
 use super::{ClientChannel, CommandResult, Ctl, Failure, interrupted};
 use crate::signals::signal;
@@ -10,9 +10,10 @@ use clap::Args;
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate::api::proto::v3electionpb::election_client::ElectionClient;
-use quorate::api::proto::v3electionpb::{CampaignRequest, LeaderRequest};
+use quorate::api::proto::v3electionpb::{CampaignRequest, LeaderRequest, LeaderResponse};
 use quorate::api::proto::v3lockpb::LockRequest;
 use quorate::api::proto::v3lockpb::lock_client::LockClient;
+use quorate::kv::types::ApiError;
 use quorate_engine::io::biased_select;
 use rustix::process::{Pid, WaitId, WaitIdOptions, kill_process, waitid};
 use std::cell::Cell;
@@ -20,7 +21,7 @@ use std::future::Future;
 use std::process::{Command, ExitStatus};
 use std::time::{Duration, Instant};
 use tokio::signal::unix::{Signal, SignalKind};
-use tokio_stream::StreamExt as _;
+use tonic::Status;
 
 /// TTL of an election's lease, in seconds.
 const ELECTION_TTL: i64 = 60;
@@ -46,9 +47,34 @@ pub struct Elect {
     listen: bool,
 }
 
-/// A lease, and the connection on which the lock or campaign request is sent.
+/// Makes a call without a timeout, and again at any member whenever its member goes away.
+async fn across_restarts<T>(
+    ctl: &Ctl,
+    mut call: impl AsyncFnMut(ClientChannel) -> Result<T, Status>,
+) -> Result<T, Failure> {
+    let stopped = Status::from(ApiError::Stopped);
+    let mut failed_since = None;
+    loop {
+        let (member, begun) = (ctl.connection.any_stream().await?, Instant::now());
+        let status = match call(member).await {
+            Err(status)
+                if status.message() == stopped.message() || why_closed(&status).is_some() =>
+            {
+                status
+            }
+            result => return Ok(result?),
+        };
+        // A member that closes each connection at once is refusing this client.
+        failed_since.take_if(|_| begun.elapsed() > Duration::from_secs(1));
+        if failed_since.get_or_insert(Instant::now()).elapsed() > ctl.connection.command_timeout {
+            return Err(status.into());
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+/// The lease of a lock or a campaign.
 struct Session {
-    member: ClientChannel,
     lease: i64,
     ttl: i64,
     /// Whether the lock has been acquired or the election won.
@@ -57,13 +83,11 @@ struct Session {
 
 impl Session {
     async fn begin(ctl: &Ctl, ttl: i64) -> Result<Session, Failure> {
-        // Use a connection without a timeout, because another client may hold the lock for a long
-        // time.
         let member = ctl.connection.any_stream().await?;
         let request = pb::LeaseGrantRequest { ttl, id: 0 };
-        let granted = LeaseClient::new(member.clone()).lease_grant(request).await?.into_inner();
+        let granted = LeaseClient::new(member).lease_grant(request).await?.into_inner();
         let has_won = Cell::new(false);
-        Ok(Session { member, lease: granted.id, ttl: granted.ttl, has_won })
+        Ok(Session { lease: granted.id, ttl: granted.ttl, has_won })
     }
 
     /// Returns the result of an interrupted `lock` or `elect` command: success if the session held
@@ -155,9 +179,9 @@ impl Lock {
         sigterm: Signal,
     ) -> CommandResult {
         let request = LockRequest { name: name.to_string().into(), lease: session.lease };
-        let mut client = LockClient::new(session.member.clone());
+        let lock = async |member| LockClient::new(member).lock(request.clone()).await;
         let locked = biased_select! {
-            locked = client.lock(request) => locked?.into_inner(),
+            locked = across_restarts(ctl, lock) => locked?.into_inner(),
             () = session.keep_alive_until_lost(ctl) => return Err(expired()),
         };
         session.has_won.set(true);
@@ -247,21 +271,24 @@ impl Elect {
 }
 
 async fn observe(ctl: &Ctl, name: &str) -> CommandResult {
-    let mut client = ElectionClient::new(ctl.connection.any_stream().await?);
-    let request = LeaderRequest { name: name.to_string().into() };
-    let mut leaders = client.observe(request).await?.into_inner();
-    while let Some(response) = leaders.next().await {
-        let response = response?;
-        let kvs: Vec<_> = response.kv.into_iter().collect();
-        let reply = pb::RangeResponse {
-            header: response.header,
-            count: kvs.len() as i64,
-            kvs,
-            more: false,
-        };
-        print(ctl, &reply)?;
-    }
-    Err(Failure::new(1, "elect: observer lost"))
+    let mut printed = None;
+    let observe = async |member| {
+        let request = LeaderRequest { name: name.to_string().into() };
+        let mut leaders = ElectionClient::new(member).observe(request).await?.into_inner();
+        while let Some(LeaderResponse { header, kv }) = leaders.message().await? {
+            // A new stream begins with the current leader.
+            if std::mem::replace(&mut printed, kv.clone()) == kv {
+                continue;
+            }
+            let kvs = Vec::from_iter(kv);
+            let reply = pb::RangeResponse { header, count: kvs.len() as i64, kvs, more: false };
+            if let Err(failure) = print(ctl, &reply) {
+                return Ok(failure);
+            }
+        }
+        Ok(Failure::new(1, "elect: observer lost"))
+    };
+    Err(across_restarts(ctl, observe).await?)
 }
 
 async fn campaign(
@@ -271,11 +298,11 @@ async fn campaign(
     interrupted: impl Future<Output = ()>,
 ) -> CommandResult {
     let session = Session::begin(ctl, ELECTION_TTL).await?;
-    let mut client = ElectionClient::new(session.member.clone());
     let leading = async {
         let [name, value] = [name, proposal].map(|text| Bytes::from(text.to_string()));
         let request = CampaignRequest { name, lease: session.lease, value };
-        let won = client.campaign(request).await?.into_inner().leader.unwrap_or_default();
+        let campaign = async |member| ElectionClient::new(member).campaign(request.clone()).await;
+        let won = across_restarts(ctl, campaign).await?.into_inner().leader.unwrap_or_default();
         session.has_won.set(true);
         session.print(ctl, &won.key).await?;
         std::future::pending().await

@@ -22,7 +22,7 @@ pub(crate) mod systemd;
 pub use failure::Failure;
 
 use super::common::progress::Progress;
-use config::Config;
+use config::{Config, Extras};
 use failure::{Files, Stopped};
 use listeners::{ClientPorts, Listeners};
 use memory_limit::Memory;
@@ -43,9 +43,8 @@ use quorate::startup::{Action, Options, Plan};
 use quorate::telemetry::logger::SlowThresholds;
 use quorate_engine::boot::{Bootstrap, probation};
 use quorate_engine::core::config::CoreConfig;
-use quorate_engine::io::tasks::Threads;
 use quorate_engine::io::{
-    BoxFuture, Io, TaskKind, UnsyncedDisk, biased_select, descriptors, tokio_backend,
+    BoxFuture, Io, TaskKind, UnsyncedDisk, biased_select, descriptors, tokio_backend, until,
 };
 use quorate_engine::multiraft::host::TrimPolicy;
 use quorate_engine::runtime::shared::ExitReason;
@@ -58,6 +57,8 @@ use tokio::sync::Semaphore;
 
 /// Interval between checks of whether the member is ready.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How long a stopping member still accepts the requests that its clients had already sent.
+const CLIENTS_MOVE_WAIT: Duration = Duration::from_millis(500);
 /// Delay before a removed member exits, as in etcd.
 const REMOVED_WAIT: Duration = Duration::from_secs(1);
 /// How often the remaining TTL of a long-lived lease is checkpointed. The interval is 5 minutes, as
@@ -66,18 +67,18 @@ const LEASE_CHECKPOINT_MS: u64 = 300_000;
 
 /// Runs the member until it receives a stop signal or fails.
 pub fn serve(config: &Config) -> Result<(), Failure> {
-    serve_with(config, Threads::default())
+    serve_with(config, Extras::default())
 }
 
-/// Like `serve`, with these numbers of threads.
+/// Like `serve`, with the settings that `Config` lacks.
 #[doc(hidden)]
-pub fn serve_with(config: &Config, threads: Threads) -> Result<(), Failure> {
+pub fn serve_with(config: &Config, extras: Extras) -> Result<(), Failure> {
     let mut restart = None;
-    let mut outcome = serve_once(config, threads, &mut restart);
+    let mut outcome = serve_once(config, extras, &mut restart);
     // A member that has stopped a second cluster joins the first one if it has already been replaced.
     // Otherwise this start is refused, with the remedy.
     if restart.is_some() {
-        outcome = serve_once(config, threads, &mut restart);
+        outcome = serve_once(config, extras, &mut restart);
     }
     lifecycle_log::closed(config, outcome.as_ref().err().map(|failure| failure.text.as_str()));
     logging::flush();
@@ -87,7 +88,7 @@ pub fn serve_with(config: &Config, threads: Threads) -> Result<(), Failure> {
 /// A request to start the member again. It holds a `stop_signal`, so that none is lost in between.
 type Restart = Option<BoxFuture<()>>;
 
-fn serve_once(config: &Config, threads: Threads, restart: &mut Restart) -> Result<(), Failure> {
+fn serve_once(config: &Config, extras: Extras, restart: &mut Restart) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .on_thread_park(quorate_engine::io::memory::release_freed)
@@ -95,7 +96,7 @@ fn serve_once(config: &Config, threads: Threads, restart: &mut Restart) -> Resul
         .map_err(|error| format!("cannot start the async runtime: {error}"))?;
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let cores = Memory::of_this_process().usable_cores(cores);
-    let mut io = tokio_backend::io_on_cores(runtime.handle().clone(), threads, cores);
+    let mut io = tokio_backend::io_on_cores(runtime.handle().clone(), extras.threads, cores);
     if config.unsafe_no_fsync {
         tracing::warn!("--unsafe-no-fsync is set: a power failure can lose or corrupt all data");
         io.disk = Arc::new(UnsyncedDisk);
@@ -115,7 +116,7 @@ fn serve_once(config: &Config, threads: Threads, restart: &mut Restart) -> Resul
     }
     let (mut outcome, mut io) = (Ok(()), io);
     let serve = async {
-        outcome = run(config, &mut io, restart).await;
+        outcome = run(config, extras, &mut io, restart).await;
         if let Err(stopped) = &outcome
             && stopped.is_fatal(config, &io).await
         {
@@ -128,7 +129,12 @@ fn serve_once(config: &Config, threads: Threads, restart: &mut Restart) -> Resul
     outcome.map_err(|stopped| stopped.failure)
 }
 
-async fn run(config: &Config, io: &mut Io, restart: &mut Restart) -> Result<(), Stopped> {
+async fn run(
+    config: &Config,
+    extras: Extras,
+    io: &mut Io,
+    restart: &mut Restart,
+) -> Result<(), Stopped> {
     crate::signals::ignore_unused().map_err(|error| format!("cannot ignore a signal: {error}"))?;
     // Inspect the data directory first, because opening the listeners may write self-signed
     // certificates into it.
@@ -137,7 +143,11 @@ async fn run(config: &Config, io: &mut Io, restart: &mut Restart) -> Result<(), 
     let config = &Config { data_dir, fallback_data_dir: None, ..config.clone() };
     let store = config.data_dir.join("member/snap/db");
     let threads = io.tasks.threads().on(io.tasks.cores());
-    lifecycle_log::starting(config, threads, io.disk.exists(&store).unwrap_or(false));
+    lifecycle_log::starting(
+        config,
+        Extras { threads, ..extras },
+        io.disk.exists(&store).unwrap_or(false),
+    );
     // `Stopped::is_fatal` needs the peers' TLS settings even if the files are refused.
     io.net = Arc::new(listeners::peer_dialer(config));
     let Plan { action, .. } = plan?;
@@ -156,6 +166,7 @@ async fn run(config: &Config, io: &mut Io, restart: &mut Restart) -> Result<(), 
     let started = startup::start(io, startup_options(config)).await;
     drop(progress);
     let running = started?;
+    running.handle.configure_site(extras.leader_priority, extras.learner_serves_clients);
     // Install the signal handlers only after startup, so that a signal during startup simply kills
     // the process.
     let stop = restart.take().map_or_else(stop_signal, Ok)?;
@@ -258,7 +269,7 @@ async fn serve_clients(
     let traces = config.traces.clone().map(|traces| Tracer::start(traces, io)).transpose()?;
     let ClientPorts { open, options: server_options, peer_http } = ports;
     let naming = Arc::new(Naming { domain: config.keyspace_domain.clone() });
-    let server = Front::serve(open, peer_http, &server_options, &shards, &|counters| {
+    let mut server = Front::serve(open, peer_http, &server_options, &shards, &|counters| {
         let (http, naming, traces) = (http.clone(), naming.clone(), traces.clone());
         let setup = Setup::new(options.clone(), counters, shards.clone());
         Front::new(&handle, Setup { http, naming, traces, ..setup })
@@ -289,10 +300,19 @@ async fn serve_clients(
     }
     systemd::stopping();
     lifecycle_log::closing(config);
-    // Stop the member first, and the server that handles client connections second. The member
-    // transfers leadership as it stops, and in-flight requests can still be answered in the
-    // meantime.
-    running.stop();
+    // The member serves until its clients have moved. It then finishes the requests that it has, and
+    // only after that are the remaining connections cut.
+    handle.drain();
+    let stopped = async {
+        until(&*io.clock, io.clock.now() + CLIENTS_MOVE_WAIT, handle.stopping()).await;
+        running.stop();
+        let limit = 2 * Duration::from_millis(config.election_ms);
+        until(&*io.clock, io.clock.now() + limit, handle.stopping()).await;
+    };
+    biased_select! {
+        () = server.drain() => running.stop(),
+        () = stopped => {},
+    }
     server.stop().await;
     Ok(())
 }

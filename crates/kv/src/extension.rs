@@ -192,6 +192,7 @@ impl CoreHooks<Keyspace> for KvExtension {
 
     fn on_progress(core: &mut Core, group: GroupId) {
         leases::start_timers(core, group);
+        leases::retry_in_new_term(core, group);
     }
 
     fn alarm_command(member: NodeId, kind: AlarmKind, is_raised: bool) -> Option<Request> {

@@ -35,6 +35,8 @@ pub(super) struct GroupLeases {
     renewing: BTreeMap<LeaseAsker, (u64, Arc<[LeaseId]>)>,
     /// The longest wait of a keepalive that has left `renewing` since the last check for expiry.
     waited_ms: u64,
+    /// The term of this member's first request since `retry_in_new_term`.
+    asked_in: Option<Term>,
 }
 
 impl GroupLeases {
@@ -107,11 +109,12 @@ pub struct LeaseQuery {
     renew: bool,
     /// When the request was last sent to the leader.
     asked_ms: Option<u64>,
+    asked_in: Term,
 }
 
 impl LeaseQuery {
     pub(super) fn new(ids: Arc<[LeaseId]>, renew: bool) -> LeaseQuery {
-        LeaseQuery { ids, renew, asked_ms: None }
+        LeaseQuery { ids, renew, asked_ms: None, asked_in: Term::ZERO }
     }
 
     fn is_retry_due(&self, now_ms: u64) -> bool {
@@ -143,11 +146,15 @@ fn leases(core: &mut Core, group: GroupId) -> &mut GroupLeases {
 
 /// Dispatches the pending keepalive or TTL query with sequence number `seq`. A leader starts a
 /// read-index round for the query, and a follower forwards the query to the leader. Does nothing if
-/// the query was dispatched less than `ROUND_RETRY_MS` ago.
+/// the query was dispatched less than `ROUND_RETRY_MS` ago, in the current term.
 pub(super) fn dispatch(core: &mut Core, seq: u64) {
     let now = core.now_ms();
-    let Some(PendingQuery { group, start_ms, query }) = core.query_mut(seq) else { return };
-    if query.asked_ms.is_some() && !query.is_retry_due(now) {
+    let Some(PendingQuery { group, start_ms, .. }) = core.query_mut(seq) else { return };
+    let term = core.group_mut(group).soft().term;
+    leases(core, group).asked_in.get_or_insert(term);
+    let query = core.query_mut(seq).expect("it was just looked up").query;
+    let is_same_term = std::mem::replace(&mut query.asked_in, term) == term;
+    if is_same_term && query.asked_ms.is_some() && !query.is_retry_due(now) {
         return;
     }
     let (ids, renew) = (query.ids.clone(), query.renew);
@@ -215,6 +222,16 @@ pub(super) fn retry(core: &mut Core) {
     };
     due(core).into_iter().for_each(|seq| dispatch(core, seq));
     debug_assert_eq!(due(core), [0; 0], "lease requests that are not retried");
+}
+
+/// Resends the requests that went to an earlier leader of the group.
+pub(super) fn retry_in_new_term(core: &mut Core, group: GroupId) {
+    let Some(entry) = core.group(group) else { return };
+    if entry.extension.leases.asked_in.is_some_and(|term| term < entry.soft().term) {
+        leases(core, group).asked_in = None;
+        let sent = core.queries().filter(|(_, query)| query.asked_ms.is_some());
+        Vec::from_iter(sent.map(|(seq, _)| seq)).into_iter().for_each(|seq| dispatch(core, seq));
+    }
 }
 
 /// Handles a lease message from a peer: either a forwarded request, or the leader's reply to a

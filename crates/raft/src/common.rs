@@ -24,6 +24,8 @@ pub struct Common {
     pub conf: ConfState,
     /// The leader of the current term, or `NodeId::NONE` if unknown.
     pub leader: NodeId,
+    /// The leader for which the host has sent `Input::LeaderLost`, until it or a successor is heard.
+    pub lost_leader: Option<NodeId>,
     /// Ticks since this replica heard from the leader, granted a vote or started a campaign. On a
     /// leader, ticks since the last quorum check.
     pub election_elapsed: u32,
@@ -83,6 +85,7 @@ impl Common {
             apply: Apply::new(boot.applied),
             conf: boot.conf,
             leader: NodeId::NONE,
+            lost_leader: None,
             election_elapsed: 0,
             election_timeout: 0,
             installing: None,
@@ -238,7 +241,7 @@ impl Common {
     }
 
     /// Sends a message with an explicit term. A pre-vote carries the next term, and a forwarded
-    /// proposal carries term 0.
+    /// proposal its stamp.
     pub fn send_in_term(&self, to: NodeId, term: Term, body: MessageBody, fx: &mut Effects) {
         assert_ne!(to, self.id(), "a message to oneself waits for one's own disk");
         fx.push(Effect::Send(self.message(to, term, body)));

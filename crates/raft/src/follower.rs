@@ -18,13 +18,31 @@ use bytes::Bytes;
 pub struct Follower {
     /// Local read-index requests that were forwarded to the leader and await its reply.
     pub forwarded: Forwarded,
+    pub ignored: Option<Box<IgnoredPreVote>>,
 }
+
+/// A pre-vote request that came while the leader seemed alive. Its sender may merely have noticed the
+/// leader's loss first, so it is answered if `Input::LeaderLost` follows soon.
+#[derive(Debug)]
+#[cfg_attr(test, derive(Clone, Hash))]
+pub struct IgnoredPreVote {
+    pub from: NodeId,
+    pub term: Term,
+    pub last: (LogIndex, Term),
+    pub ticks: u32,
+}
+
+const IGNORED_TICKS_MAX: u32 = 3;
 
 impl Follower {
     /// Advances the timers by one tick. Returns true if the replica should campaign.
     pub fn tick(&mut self, common: &mut Common, fx: &mut Effects) -> bool {
         let timeout_ticks = 2 * common.config.election_ticks;
         self.forwarded.tick(timeout_ticks, |context| fx.push(Effect::ReadDropped { context }));
+        self.ignored.take_if(|request| {
+            request.ticks += 1;
+            request.ticks >= IGNORED_TICKS_MAX
+        });
         common.election_elapsed = common.election_elapsed.saturating_add(1);
         if common.election_elapsed < common.election_timeout {
             return false;
@@ -42,11 +60,11 @@ impl Follower {
         false
     }
 
-    pub fn propose(&self, common: &Common, data: Vec<Bytes>, fx: &mut Effects) {
+    pub fn propose(&self, common: &Common, stamp: Term, data: Vec<Bytes>, fx: &mut Effects) {
         if common.leader.is_none() {
             fx.push(Effect::ProposalsDropped { data, reason: Dropped::NoLeader });
         } else {
-            common.send_in_term(common.leader, Term::ZERO, MessageBody::Propose { data }, fx);
+            common.send_in_term(common.leader, stamp, MessageBody::Propose { data }, fx);
         }
     }
 

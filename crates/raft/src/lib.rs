@@ -361,6 +361,15 @@ pub enum Input {
         /// The encoded commands, one per entry.
         data: Vec<Bytes>,
     },
+    /// Like `Propose`, but the commands enter the log in `term` or not at all. They are therefore lost
+    /// if an entry of a later term commits without them. The leader must run release 0.4 or later.
+    /// Term 0 stands for any term.
+    #[doc(hidden)]
+    ProposeInTerm { term: Term, data: Vec<Bytes> },
+    /// Hints that the leader is gone. A follower stops waiting for it, and campaigns after `ticks`
+    /// unless another voter is first. Like `Hurry`, this cannot affect safety, and needs pre-vote.
+    #[doc(hidden)]
+    LeaderLost { ticks: u32 },
     /// Proposes a configuration change. Only a leader accepts it; other replicas answer with
     /// `Effect::ConfChangeDropped`.
     ProposeConfChange(ConfChange),

@@ -18,7 +18,7 @@ pub use repair::Damage;
 
 use crate::candidate::{self, Candidate};
 use crate::common::Common;
-use crate::follower::{self, Follower};
+use crate::follower::{self, Follower, IgnoredPreVote};
 use crate::leader::{Leader, Leadership};
 use crate::probes::probe;
 use crate::read_index::Read;
@@ -77,7 +77,10 @@ impl Replica {
     /// Processes one input and adds the resulting effects to `fx`. Never blocks.
     pub fn step(&mut self, input: Input, fx: &mut Effects) {
         if self.common.is_older_copy
-            && matches!(input, Input::Tick | Input::Message(_) | Input::Campaign)
+            && matches!(
+                input,
+                Input::Tick | Input::Message(_) | Input::Campaign | Input::LeaderLost { .. }
+            )
         {
             probe("raft/outdated-replica-abstains");
             // This replica's disk has lost acknowledged entries, so it takes no part in the group.
@@ -94,7 +97,9 @@ impl Replica {
             Input::Tick => self.tick(fx),
             Input::Message(_) if self.common.is_contradicted => {}
             Input::Message(message) => self.on_message(message, fx),
-            Input::Propose { data } => self.propose(data, fx),
+            Input::Propose { data } => self.propose(Term::ZERO, data, fx),
+            Input::ProposeInTerm { term, data } => self.propose(term, data, fx),
+            Input::LeaderLost { ticks } => self.on_leader_lost(ticks, fx),
             Input::ProposeConfChange(change) => self.propose_conf_change(change, fx),
             Input::ReadIndex { context } => self.read_index(context, fx),
             Input::Transfer(to) => self.transfer(to, fx),
@@ -237,7 +242,9 @@ impl Replica {
         let Message { term, body, .. } = message;
         match body {
             // Forwarded client requests and commit notifications are handled in any term.
-            MessageBody::Propose { data } => return self.on_forwarded_proposal(from, data, fx),
+            MessageBody::Propose { data } => {
+                return self.on_forwarded_proposal(from, term, data, fx);
+            }
             MessageBody::ReadIndex { context } => {
                 return self.on_forwarded_read(from, term, context, fx);
             }
@@ -320,6 +327,15 @@ impl Replica {
             {
                 probe("raft/vote-ignored-for-live-leader");
                 fx.push(Effect::Note(Note::VoteIgnored { from, term }));
+                if let (
+                    State::Follower(follower),
+                    &MessageBody::PreVote { last_index, last_term },
+                ) = (&mut self.state, body)
+                {
+                    let last = (last_index, last_term);
+                    follower.ignored =
+                        Some(Box::new(IgnoredPreVote { from, term, last, ticks: 0 }));
+                }
                 return false;
             }
             // Pre-vote requests and grants carry a term that no node has entered yet.
@@ -345,7 +361,7 @@ impl Replica {
     fn on_current_term(&mut self, from: NodeId, term: Term, body: MessageBody, fx: &mut Effects) {
         match body {
             MessageBody::PreVote { last_index, last_term } => {
-                candidate::on_pre_vote(&self.common, from, term, (last_index, last_term), fx);
+                self.on_pre_vote(from, term, (last_index, last_term), fx);
             }
             MessageBody::PreVoteReply { granted } => {
                 self.on_pre_vote_reply(from, term, granted, fx);
@@ -429,21 +445,34 @@ impl Replica {
 
     // ---- Requests from the host ----
 
-    fn propose(&mut self, data: Vec<Bytes>, fx: &mut Effects) {
+    fn is_allowed_term(&self, stamp: Term) -> bool {
+        stamp == Term::ZERO || stamp == self.common.term()
+    }
+
+    fn propose(&mut self, stamp: Term, data: Vec<Bytes>, fx: &mut Effects) {
+        let is_allowed = self.is_allowed_term(stamp);
         match &mut self.state {
-            State::Leader(leader) => leader.propose(&mut self.common, data, fx),
-            State::Follower(follower) => follower.propose(&self.common, data, fx),
-            State::PreCandidate(_) | State::Candidate(_) => {
-                fx.push(Effect::ProposalsDropped { data, reason: Dropped::NoLeader });
+            State::Leader(leader) if is_allowed => leader.propose(&mut self.common, data, fx),
+            State::Follower(follower) if is_allowed => {
+                follower.propose(&self.common, stamp, data, fx)
             }
+            _ => fx.push(Effect::ProposalsDropped { data, reason: Dropped::NoLeader }),
         }
     }
 
     /// Handles proposals forwarded by a follower. If this node is no longer the leader, it forwards
-    /// them to the leader that it knows. That leader has a newer term than the one in which this
-    /// node led, so proposals cannot be forwarded in a circle.
-    fn on_forwarded_proposal(&mut self, from: NodeId, data: Vec<Bytes>, fx: &mut Effects) {
+    /// those without a stamp to the leader that it knows. That leader has a newer term than the one
+    /// in which this node led, so proposals cannot be forwarded in a circle.
+    fn on_forwarded_proposal(
+        &mut self,
+        from: NodeId,
+        stamp: Term,
+        data: Vec<Bytes>,
+        fx: &mut Effects,
+    ) {
+        let is_allowed = self.is_allowed_term(stamp);
         let served = match &mut self.state {
+            _ if !is_allowed => false,
             State::Leader(leader) => {
                 let mut mine = Effects::new();
                 leader.propose(&mut self.common, data, &mut mine);
@@ -466,7 +495,7 @@ impl Replica {
                 if !self.common.leader.is_none() && self.common.leader != from =>
             {
                 probe("raft/proposal-forwarded-again");
-                follower.propose(&self.common, data, fx);
+                follower.propose(&self.common, stamp, data, fx);
                 true
             }
             _ => false,

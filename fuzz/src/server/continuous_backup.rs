@@ -99,7 +99,13 @@ fn format_2(put: KeyValue) -> Vec<u8> {
     let (revision, events) = (put.mod_revision, vec![Event { kv: Some(put), ..Event::default() }]);
     let entries = [
         Entry::Change(Change { chain: base.chain, revision, events, ..Change::default() }),
-        Entry::Anchor(Anchor { revision, compact_revision: 3, hash: 1, digest: 1, ..Anchor::default() }),
+        Entry::Anchor(Anchor {
+            revision,
+            compact_revision: 3,
+            hash: 1,
+            digest: 1,
+            ..Anchor::default()
+        }),
         Entry::Leases(Leases { granted: [(8, 5)].into(), ended: vec![9] }),
         Entry::Stalled(Stall { since_ms: 2_000, reason: "no leader".to_string() }),
         Entry::Covered(()),

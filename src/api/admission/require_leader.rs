@@ -19,7 +19,7 @@ pub(crate) fn needs_leader(headers: &http::HeaderMap) -> bool {
 /// Returns whether the request requires a leader, and the keyspace has had none since this member
 /// started. etcd serves no client before then, so its clients do not expect "no leader" that early:
 /// Go's client ends a watch on it permanently.
-pub(crate) fn awaits_first_leader(node: &NodeHandle, headers: &http::HeaderMap) -> bool {
+fn awaits_first_leader(node: &NodeHandle, headers: &http::HeaderMap) -> bool {
     !node.has_leader() && needs_leader(headers) && node.status().leader_changes == 0
 }
 

@@ -45,11 +45,11 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::thread::JoinHandle;
 use std::time::Duration;
-use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
+use tokio::sync::{Semaphore, SetOnce, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tonic::codegen::{Body, Service, StdError, http};
 
@@ -165,6 +165,9 @@ const HTTP1_IDLE_MAX: Duration = Duration::from_secs(30 * 60);
 /// How long in-flight requests may run after shutdown begins. Streams that are still open then are
 /// cut off.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a tunnel stays open for new requests during a drain. The other member retries none, so it
+/// must first learn to forward elsewhere.
+const TUNNEL_DRAIN_DELAY: Duration = Duration::from_millis(300);
 /// Delay after a failed accept. The usual cause is running out of file descriptors, and an
 /// immediate retry would spin.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -253,14 +256,22 @@ impl Server {
     /// it.
     pub async fn stop(mut self) {
         self.signal_stop();
-        for (_, ended) in &mut self.threads {
+        self.drain().await;
+    }
+
+    /// Stops accepting connections, and waits until the open ones have finished their requests. An
+    /// HTTP/2 client gets a GOAWAY frame, and sends its next requests elsewhere. Cancel-safe.
+    #[doc(hidden)]
+    pub async fn drain(&mut self) {
+        self.stops.iter().for_each(|stop| _ = stop.drain.set(()));
+        for (_, ended) in self.threads.iter_mut().filter(|(_, ended)| !ended.is_terminated()) {
             let _ = ended.await;
         }
     }
 
     fn signal_stop(&self) {
         for stop in &self.stops {
-            stop.set();
+            _ = (stop.drain.set(()), stop.cut.set(()));
         }
     }
 }
@@ -401,7 +412,11 @@ impl<A: RequestHandler> ClientThread<A> {
                 let mut connections = connections;
                 while connections.join_next().await.is_some() {}
             };
-            let _ = tokio::time::timeout(DRAIN_TIMEOUT, drained).await;
+            let mut drained = pin!(drained);
+            biased_select! {
+                () = &mut drained => {},
+                _ = self.stop.cut.wait() => _ = tokio::time::timeout(DRAIN_TIMEOUT, drained).await,
+            }
         });
     }
 
@@ -409,10 +424,10 @@ impl<A: RequestHandler> ClientThread<A> {
     async fn serve(&self, mut inbox: mpsc::Receiver<Inbound>) -> JoinSet<()> {
         let line = Arc::new(Semaphore::new(1));
         let mut connections = JoinSet::new();
-        let mut stopped = pin!(self.stop.wait());
+        let mut stopped = pin!(self.stop.drain.wait());
         loop {
             let arrived = biased_select! {
-                () = &mut stopped => return connections,
+                _ = &mut stopped => return connections,
                 _ = connections.join_next(), if !connections.is_empty() => continue,
                 arrived = inbox.recv() => arrived,
             };
@@ -452,7 +467,7 @@ impl<A: RequestHandler> ClientThread<A> {
                 }
                 Inbound::PeerPort(accepted) => (Some(accepted), Serves::Strangers, None),
                 Inbound::New(socket, port_config) => biased_select! {
-                    () = stop.wait() => return,
+                    _ = stop.drain.wait() => return,
                     accepted = port_config.tls_acceptor.receive(socket) => {
                         (accepted, port_config.serves, port_config.keyspace.clone())
                     },
@@ -489,11 +504,17 @@ impl<A: RequestHandler> ClientThread<A> {
                 unread.enforce_limit();
                 connection.as_mut().poll(cx)
             });
+            let draining = async {
+                stop.drain.wait().await;
+                if is_relayed {
+                    tokio::time::sleep(TUNNEL_DRAIN_DELAY).await;
+                }
+            };
             biased_select! {
                 // Connection errors are ignored, because the client sees them itself.
                 _ = served => return,
                 () = lines.evicted() => return,
-                () = stop.wait() => connection.as_mut().graceful_shutdown(),
+                () = draining => connection.as_mut().graceful_shutdown(),
             }
             let _ = connection.await;
         }
@@ -589,28 +610,14 @@ impl Drop for ConnectionGuard {
     }
 }
 
-/// A shutdown flag that can only be set. Each thread has its own, so waiting on it causes no
-/// contention between threads.
+/// The two steps of a shutdown. Each thread has its own, so waiting on them causes no contention
+/// between threads.
 #[derive(Debug, Default)]
 struct Stop {
-    is_set: AtomicBool,
-    changed: Notify,
-}
-
-impl Stop {
-    fn set(&self) {
-        self.is_set.store(true, Ordering::Release);
-        self.changed.notify_waiters();
-    }
-    async fn wait(&self) {
-        let mut changed = pin!(self.changed.notified());
-        // Register for the notification before checking the flag, so that a `set` in between is not
-        // missed.
-        changed.as_mut().enable();
-        if !self.is_set.load(Ordering::Acquire) {
-            changed.await;
-        }
-    }
+    /// Closes the listeners, and tells the clients to send no more requests.
+    drain: SetOnce<()>,
+    /// Starts `DRAIN_TIMEOUT`.
+    cut: SetOnce<()>,
 }
 
 /// Adapts a `RequestHandler` to the service trait that hyper calls.

@@ -39,7 +39,7 @@ const reach = (member, reports) =>
 const SOURCE_STATES = {
   nospace: 'source is full', taken: 'source is fenced or taken over', 'left-fenced': 'source may be left fenced',
   written: 'old source has taken writes', writable: 'old source accepts writes', differs: 'old source has other data',
-  clients: 'old source has clients', unchecked: 'old source cannot be checked', fenced: 'old source is fenced', silent: 'old source is silent',
+  clients: 'old source has clients', unchecked: 'old source cannot be checked', fenced: 'old source is fenced', unreachable: 'old source is unreachable',
 };
 
 /** @type {(reports: import('./findings.js').Report[]) => Map<string, {text: string, isLost: boolean}>} By keyspace. */
@@ -49,7 +49,7 @@ function sources(reports) {
     (name === metric && value ? [labels.split('"').filter((_, at) => at % 2)] : [])));
   const failing = new Set(series('quorate_migration_failing').flat());
   const states = series('quorate_migration_source').reverse().flatMap(([name, state]) =>
-    (state in SOURCE_STATES ? [[name, { text: SOURCE_STATES[state], isLost: state !== 'fenced' && state !== 'silent' }]] : []));
+    (state in SOURCE_STATES ? [[name, { text: SOURCE_STATES[state], isLost: state !== 'fenced' && state !== 'unreachable' }]] : []));
   const phases = series('quorate_migration_phase').map(([name, phase]) =>
     [name, failing.has(name) ? { text: 'cannot follow its source', isLost: true } : { text: `migration: ${phase}`, isLost: phase === 'diverged' }]);
   return new Map([...phases, ...states]);

@@ -37,7 +37,7 @@ const SOURCE_STATES: &[(&str, Option<&str>, &str)] = &[
     ),
     ("refenced", None, "had no fence, and has got one"),
     ("fenced", None, "is fenced. Stop it, and run `quorate ctl migrate finish`"),
-    ("silent", None, "does not answer. If it is gone, run `quorate ctl migrate finish`"),
+    ("unreachable", None, "does not answer. If it is gone, run `quorate ctl migrate finish`"),
 ];
 
 pub fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {

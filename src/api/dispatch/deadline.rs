@@ -4,8 +4,9 @@
 //! waiting for.
 
 use crate::api::dispatch::Front;
-use quorate_engine::io::{BoxFuture, Mono};
+use quorate_engine::io::{BoxFuture, Mono, until};
 use quorate_etcd_api::grpc::headers;
+use quorate_kv::types::ApiError;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -29,6 +30,29 @@ impl Deadline {
         let timeout = parse(headers::first(headers, "grpc-timeout")?.to_str().ok()?)?;
         let at = front.node().now() + timeout;
         Some(Deadline { front: front.clone(), at, timer: None })
+    }
+
+    /// Returns a deadline that also passes when the member prepares to stop.
+    pub(super) fn or_drain(deadline: Option<Deadline>, front: &Front) -> Deadline {
+        let (at, own) = (deadline.map(|it| it.at), front.clone());
+        let timer = Box::pin(async move {
+            let node = own.node();
+            match at {
+                Some(at) => _ = until(&**node.clock(), at, node.draining()).await,
+                None => node.draining().await,
+            }
+        });
+        Deadline { front: front.clone(), at: at.unwrap_or(Mono(u64::MAX)), timer: Some(timer) }
+    }
+
+    /// Returns the status with which the RPC ends, once `poll` is ready.
+    pub(super) fn status(&self) -> Status {
+        let node = self.front.node();
+        if node.is_draining() && node.now() < self.at {
+            ApiError::Stopped.into()
+        } else {
+            exceeded()
+        }
     }
 
     pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {

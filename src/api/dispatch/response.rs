@@ -64,8 +64,10 @@ impl Drop for Call {
     }
 }
 
-fn poll_deadline(deadline: &mut Option<Deadline>, cx: &mut Context<'_>) -> Poll<()> {
-    deadline.as_mut().map_or(Poll::Pending, |deadline| deadline.poll(cx))
+fn poll_deadline(deadline: &mut Option<Deadline>, cx: &mut Context<'_>) -> Poll<Status> {
+    let Some(it) = deadline else { return Poll::Pending };
+    std::task::ready!(it.poll(cx));
+    Poll::Ready(deadline.take().expect("it has just passed").status())
 }
 
 fn code_in(headers: &http::HeaderMap) -> Option<Code> {
@@ -107,9 +109,9 @@ impl Future for ResponseFuture {
         let mut response = match this.inner.as_mut().poll(cx) {
             Poll::Ready(response) => response,
             Poll::Pending => {
-                std::task::ready!(poll_deadline(&mut this.deadline, cx));
+                let status = std::task::ready!(poll_deadline(&mut this.deadline, cx));
                 this.inner = Box::pin(std::future::pending());
-                deadline::exceeded().into_http()
+                status.into_http()
             }
         };
         if let Some(body) =
@@ -276,7 +278,7 @@ impl Body for CountedBody {
             Poll::Ready(frame) => frame,
             Poll::Pending => {
                 this.busy_since = None;
-                std::task::ready!(poll_deadline(&mut this.deadline, cx));
+                let status = std::task::ready!(poll_deadline(&mut this.deadline, cx));
                 // The client's deadline has expired. Normally, end the response with an error in
                 // the trailers. But if a unary response has started, part of its message may have
                 // been sent, so reset the stream instead. A streaming response needs no reset,
@@ -284,7 +286,7 @@ impl Body for CountedBody {
                 let is_unary = |call: &Call| RPCS[call.rpc].kind == rpc_table::Kind::Unary;
                 match this.has_started && this.call.as_ref().is_some_and(is_unary) {
                     true => Some(Err(deadline::exceeded_mid_message())),
-                    false => Some(Ok(this.end_with(&deadline::exceeded()))),
+                    false => Some(Ok(this.end_with(&status))),
                 }
             }
         };

@@ -4,7 +4,7 @@ use super::response::{Call, ResponseFuture};
 use super::{Front, Services};
 use crate::api::admission::authentication::Credentials;
 use crate::api::admission::in_flight_limits::InFlight;
-use crate::api::admission::require_leader::{awaits_first_leader, first_leader, needs_leader};
+use crate::api::admission::require_leader::{first_leader, needs_leader};
 use crate::api::admission::{authentication, in_flight_limits};
 use crate::api::dispatch::deadline::Deadline;
 use crate::api::errors;
@@ -48,13 +48,17 @@ impl Front {
             }
             Call { rpc, front, began, span, is_finished: false }
         });
-        let deadline = Deadline::of(request.headers(), self);
+        let mut deadline = Deadline::of(request.headers(), self);
+        if found.is_some_and(|rpc| RPCS[rpc].is_open_ended()) {
+            deadline = Some(Deadline::or_drain(deadline, self));
+        }
         let refuse = |status: Status| Box::pin(std::future::ready(status.into_http()));
-        let is_starting =
-            !services.node.is_current() || awaits_first_leader(&services.node, request.headers());
+        let lacks_leader = !services.node.has_leader() && needs_leader(request.headers());
+        let must_wait =
+            |rpc: usize| lacks_leader || !services.node.is_current() && RPCS[rpc].needs_state();
         let inner: BoxFuture<_> = match found {
             _ if is_over_limit => refuse(in_flight_limits::too_many_requests()),
-            Some(rpc) if is_starting && RPCS[rpc].needs_state() => {
+            Some(rpc) if must_wait(rpc) => {
                 Box::pin(services.clone().call_when_current(rpc, request, in_flight.clone()))
             }
             _ => match services.admit(found, path, request.headers()) {
@@ -72,28 +76,33 @@ impl Front {
 
 impl Services {
     /// Runs `admit` and `authenticate_and_call` once this member has caught up, because both depend
-    /// on the applied state.
+    /// on the applied state. Also refuses a request that requires a leader while there is none.
     async fn call_when_current(
         self: Arc<Services>,
         rpc: usize,
         request: http::Request<TonicBody>,
         in_flight: Option<InFlight>,
     ) -> http::Response<TonicBody> {
-        let is_watch = RPCS[rpc].method() == "Watch";
-        if let Err(status) = first_leader(&self.node, request.headers(), is_watch).await {
-            return status.into_http();
-        }
-        let caught_up = self.node.wait_current().await.map_err(|why| errors::catching_up(&why));
-        match caught_up
-            .and_then(|()| self.admit(Some(rpc), request.uri().path(), request.headers()))
-        {
-            Ok(rpc) => self.authenticate_and_call(&RPCS[rpc], request, in_flight).await,
+        let (node, path, headers) = (&self.node, request.uri().path(), request.headers());
+        let admitted = async {
+            if RPCS[rpc].needs_state() {
+                first_leader(node, headers, RPCS[rpc].method() == "Watch").await?;
+                node.wait_current().await.map_err(|why| errors::catching_up(&why))?;
+            }
+            self.admit(Some(rpc), path, headers)?;
+            match needs_leader(headers) && !node.finds_leader().await {
+                true => Err(Status::from(ApiError::NoLeader)),
+                false => Ok(()),
+            }
+        };
+        match admitted.await {
+            Ok(()) => self.authenticate_and_call(&RPCS[rpc], request, in_flight).await,
             Err(status) => status.into_http(),
         }
     }
 
-    /// Checks whether this member can accept the RPC. For example, it rejects an unknown method, an
-    /// RPC that a learner does not serve, and a request that requires a leader while there is none.
+    /// Checks whether this member can accept the RPC. For example, it rejects an unknown method, and
+    /// an RPC that a learner does not serve.
     /// Returns the RPC's index in `RPCS`.
     fn admit(
         &self,
@@ -106,7 +115,7 @@ impl Services {
         if RPCS[rpc].of_cluster && !self.node.is_default() {
             return Err(ApiError::OnlyInDefaultKeyspace.into());
         }
-        if !RPCS[rpc].on_learner && self.node.is_learner() {
+        if !RPCS[rpc].on_learner && self.node.is_restricted_learner() {
             let version =
                 headers::first(headers, "client-api-version").map(|version| version.as_bytes());
             return Err(errors::not_for_learners(version));
@@ -115,9 +124,6 @@ impl Services {
             && std::str::from_utf8(version.as_bytes()).is_err()
         {
             return Err(Status::invalid_argument("etcdserver: invalid client api version"));
-        }
-        if needs_leader(headers) && !self.node.has_leader() {
-            return Err(ApiError::NoLeader.into());
         }
         Ok(rpc)
     }

@@ -74,7 +74,7 @@ impl Kv for KvService<KeyspaceAccess> {
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<pb::RangeResponse>, Status> {
         let caller = caller_of(&request);
-        if self.node.is_learner() && !request.get_ref().serializable {
+        if self.node.is_restricted_learner() && !request.get_ref().serializable {
             let version = request.metadata().get("client-api-version");
             return Err(not_for_learners(version.map(|version| version.as_encoded_bytes())));
         }

@@ -203,9 +203,9 @@ impl Drop for Undo {
         // Skip the undo if this member has stopped serving the keyspace, for example because its
         // replica moved. The client then retries on another member, and that retry uses the same
         // key. The undo would delete the key that the retry depends on.
-        if let Some(undo) = self.undo.take().filter(|_| !self.recipe.node.is_closed()) {
+        let Recipe { node, caller } = &self.recipe;
+        if let Some(undo) = self.undo.take().filter(|_| !node.is_closed() && !node.is_draining()) {
             // Nothing waits for the result.
-            let Recipe { node, caller } = &self.recipe;
             node.propose_and_forget(caller.clone(), undo);
         }
     }

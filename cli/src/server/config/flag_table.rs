@@ -170,6 +170,11 @@ const MEMBER: &[Flag] = &[
     flag("raft-write-timeout", "DURATION", "5s", "Write timeout on peer connections").ignored(),
     flag("max-learners", "N", "1",
         "Maximum number of learners (non-voting members) in the cluster").was_experimental(),
+    flag("leader-priority", "N", "50",
+        "How much this member should lead, from 0 to 100. Leadership moves to the available voters \
+         with the highest priority. 0 makes a tiebreaker, which hands leadership on at once"),
+    switch("learner-serves-clients", false,
+        "While this member is a learner, serve all requests instead of only serializable reads"),
     switch("strict-reconfig-check", true,
         "Reject membership changes that would cause a loss of quorum"),
     flag("feature-gates", "GATES", "",

@@ -3,6 +3,7 @@
 
 pub(crate) mod auth_token;
 pub(crate) mod discovery;
+mod extras;
 pub(crate) mod file;
 pub(crate) mod flag_reader;
 pub(crate) mod flag_table;
@@ -14,6 +15,9 @@ pub(crate) mod yaml;
 // These re-exports exist only for the fuzz target `server_config`.
 #[cfg(feature = "inside")]
 pub use {file::parse as parse_file, flag_table::flags as all_flags};
+
+#[doc(hidden)]
+pub use extras::Extras;
 
 use super::log_rotation::Rotation;
 use super::logging::{self, Format, LogOptions, Output};
@@ -32,9 +36,7 @@ use quorate::kv::types::limits::QUOTA_BYTES_DEFAULT;
 pub(crate) use quorate::startup::joined;
 use quorate::startup::{ClusterOptions, Location, Names};
 pub use quorate::startup::{InitialClusterState, InitialMember};
-use quorate_engine::io::tasks::Threads;
 use quorate_engine::tls::TlsOptions;
-use quorate_engine::types::limits::APPLY_THREADS_MAX;
 use quorate_engine::types::url::Url;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -171,32 +173,12 @@ fn invalid<T>(text: impl Into<String>) -> Result<T, ConfigError> {
     Err(ConfigError(text.into()))
 }
 
-/// Returns `--apply-threads`, which `Config::new` has validated. `Config` is a
-/// released struct, and so cannot gain a field for it.
-pub(crate) fn threads(raw_flags: &RawFlags) -> Threads {
-    read_threads(&mut FlagReader { raw_flags, problems: Vec::new(), warnings: Vec::new() })
-}
-
-fn read_threads(flags: &mut FlagReader<'_>) -> Threads {
-    let mut read = |name: &str, max: usize| {
-        let threads: i64 = flags.number(name, 0);
-        if threads > max as i64 {
-            flags.add_error(format!("--{name}={threads} is too large: it must be at most {max}"));
-        }
-        threads as usize
-    };
-    let apply = read("apply-threads", APPLY_THREADS_MAX);
-    // This flag has no effect, but keeps its range.
-    read("raft-threads", 8);
-    Threads { apply }
-}
-
 impl Config {
     /// Validates the raw flags. The error has one line per problem.
     pub fn new(raw_flags: &RawFlags, warnings: &mut Vec<String>) -> Result<Config, ConfigError> {
         let mut reader = FlagReader { raw_flags, problems: Vec::new(), warnings: Vec::new() };
         let config = Config::read(&mut reader);
-        read_threads(&mut reader);
+        Extras::read(&mut reader);
         warnings.append(&mut reader.warnings);
         let lines: Vec<_> = reader.problems.iter().map(|it| escape_controls(it, &[])).collect();
         match lines.is_empty() {

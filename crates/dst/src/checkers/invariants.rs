@@ -105,7 +105,11 @@ rules! {
     "drained-chosen": "no replica moves to a drained member, except a keyspace's only replica from a member that is being removed",
     "destroyed-early": "a deleted keyspace is destroyed only after its grace period, even if the leader changes",
     "misplaced": "in a fault-free phase, each keyspace ends up with replicas on exactly the members that placement requires",
-    "calm-election": "no member starts an election while the cluster is healthy",
+    "calm-election": "no member starts an election while the cluster is healthy, even if its connections are reset again and again",
+    "leader-outranked": "in a fault-free phase, leadership moves to a voter with the highest priority",
+    "resent-too-early": "a command enters a log only in the term of its stamp, and is resent only once its proposer has applied a later term and seen every entry before",
+    "lost-not-resent": "a follower that knows a command to be lost resends it at once, unless it lacks a leader or must hold writes back",
+    "stop-drops-request": "a member that is asked to stop first waits for its proposals, if it reaches its peers",
     "answer-without-quorum": "a call that needs a quorum and begins after the quorum was lost is not answered until the quorum is back",
     // Comparisons between replicas.
     "membership-backwards": "a keyspace never removes a member whose removal was not requested, and never adds back a removed member",

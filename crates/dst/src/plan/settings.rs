@@ -3,6 +3,7 @@
 
 use super::{Plan, pick};
 use crate::faults::Fault;
+use quorate_engine::types::limits::LEADER_PRIORITY_DEFAULT;
 use quorate_raft::types::prng::Prng;
 use std::borrow::Cow;
 
@@ -11,6 +12,13 @@ impl Plan {
     /// processes of this run have the same settings.
     pub fn setting_of(&self, process: u64, setting: &str) -> Option<Prng> {
         self.on(Fault::Settings).then(|| self.stream(&format!("settings-{setting}-{process}")))
+    }
+
+    /// Returns one process's priority for leadership.
+    pub fn leader_priority(&self, process: u64) -> u8 {
+        let usual = LEADER_PRIORITY_DEFAULT;
+        self.setting_of(process, "priority")
+            .map_or(usual, |mut rng| pick(&mut rng, &[0, usual, usual, 100]))
     }
 
     /// Returns the plan with the limits of one process. About half of them keep the run's value, so

@@ -27,6 +27,7 @@ use quorate_raft::Role;
 impl<M: StateMachine> Live<M> {
     /// Records an action that the core is about to handle.
     pub(super) fn monitor_action(&mut self, action: &Action<M>) {
+        self.follow_proposals(action);
         let Monitors { discards, fetches, finalization, scrub, .. } = &mut self.monitors;
         let core = &self.member.core;
         let (mut now_ms, config) = (core.now_ms(), core.config());
@@ -108,6 +109,7 @@ impl<A: Application> World<A> {
         let live = self.live(m);
         let now_ms = live.member.core.now_ms();
         let began_ms = std::mem::replace(&mut live.monitors.iteration_began_ms, now_ms);
+        live.check_proposals(m, effects)?;
         let mut has_led = live.monitors.leads_root;
         for effect in effects {
             let live = self.live(m);
@@ -167,6 +169,9 @@ impl<A: Application> World<A> {
                 }
                 Effect::Send { message: NodeMessage::SnapshotFetch(_), .. } => {
                     fetches.has_requested = true
+                }
+                Effect::Send { message: NodeMessage::Candidacy(candidacy), .. } => {
+                    live.monitors.announced_priority = Some(candidacy.priority)
                 }
                 Effect::Answer { token, answer } => {
                     if finalization.on_answer(*token)

@@ -33,6 +33,8 @@ impl<A: Application> World<A> {
         if self.net.last_replayed_transfer_us() > self.now_us {
             self.run_until(self.net.last_replayed_transfer_us())?;
         }
+        // The first reset may cost an election, because it looks like a crash.
+        self.reset_all_connections()?;
         // Allow time for an election, in case the leader has just been removed.
         self.run_until(self.now_us + 3 * self.plan.election_us())?;
         // Wait until every group has a leader. This can take several rounds of split votes, if
@@ -40,6 +42,7 @@ impl<A: Application> World<A> {
         let is_led =
             |world: &World<A>| world.groups().iter().all(|g| world.leader_of(*g).is_some());
         self.wait_for(rule!("no-service"), "a leader in every group", is_led)?;
+        self.check_priorities()?;
         // Count how often members have stopped, because a stop excuses an election. A member may
         // stop even while the cluster is idle: at the crash point requested for this run (`Point`),
         // or when it finds injected damage.
@@ -64,7 +67,10 @@ impl<A: Application> World<A> {
         // Stay idle until an election or a checkpoint would have begun.
         let longest_ms = members.iter().filter_map(|m| idle_ms(self, *m)).max();
         let idle_us = longest_ms.map_or(0, |ms| (ms + IDLE_MS_MAX) * MS);
-        self.run_until(self.now_us + idle_us.max(2 * self.plan.election_us()))?;
+        for _ in 0..2 {
+            self.reset_all_connections()?;
+            self.run_until(self.now_us + (idle_us / 2).max(self.plan.election_us()))?;
+        }
         let mut pending = None;
         let waited = self.wait(None, &mut |world, progress| {
             progress.remaining(Work("stored versions", None, None), world.versions_held(&members));

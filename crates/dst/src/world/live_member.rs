@@ -237,6 +237,10 @@ impl<M: StateMachine> Live<M> {
             scrub.bytes_per_second = scrub.bytes_per_second * pick(&mut rng, &[1, 3, 100]) / 3;
         }
         member.core.configure_scrub(scrub);
+        if setup.binary.supported >= ClusterVersion::V4 {
+            let priority = plan.leader_priority(member.core.config().origin);
+            member.core.handle(Action::SetLeaderPriority(priority));
+        }
         // The number differs between members, so equal replicas show that it changes no result.
         let mut rng = plan.stream(&format!("apply-threads-{}", member.core.config().origin));
         let apply_threads = pick(&mut rng, &[1, 1, 2, 4]);

@@ -18,6 +18,7 @@ mod decisions;
 mod early_checks;
 mod effects;
 mod event;
+mod failover_checks;
 mod idle_checks;
 pub mod inject;
 mod lifecycle;

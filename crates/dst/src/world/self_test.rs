@@ -420,7 +420,7 @@ fn space_and_idle<A: SelfTested>() {
         let answer = Ok(AnswerOf::Root { reply: ClusterReply::Done, index });
         world.perform(0, vec![Effect::Answer { token: Token(u64::MAX >> 1), answer }])
     });
-    for rule in ["restless", "calm-election"] {
+    for rule in ["restless", "calm-election", "leader-outranked"] {
         with_corrupted_observation::<A>(rule, |world| {
             for slot in world.slots.iter_mut().filter_map(|slot| slot.live.as_mut()) {
                 slot.member.state.bounds.idle_ms = 100;

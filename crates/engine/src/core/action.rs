@@ -245,8 +245,14 @@ pub enum Action<M: StateMachine> {
     /// An input for self-repair: it concerns damaged data, or the scrubber that searches the disk
     /// for damage.
     Repair(RepairAction),
-    /// Starts a graceful shutdown: fails pending requests and transfers leadership.
+    /// Starts a graceful shutdown: refuses new requests, finishes the pending ones and transfers
+    /// leadership.
     Stop,
+    /// Transfers leadership before a `Stop`, and keeps accepting requests.
+    #[doc(hidden)]
+    HandOver,
+    #[doc(hidden)]
+    SetLeaderPriority(u8),
     /// Sets `CoreConfig::waiting_bytes_max`. Writes that are already waiting stay queued.
     #[doc(hidden)]
     LimitWaitingWrites(usize),

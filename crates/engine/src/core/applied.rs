@@ -34,6 +34,11 @@ impl<M: StateMachine> Core<M> {
 
         if let Some(meta) = &batch.replaced {
             entry.replaced = meta.index;
+            self.requests.on_snapshot(group, meta.term);
+        }
+        if batch.term > entry.applied_term {
+            entry.applied_term = batch.term;
+            self.requests.on_new_term();
         }
         // Whether an installed Raft snapshot covers this batch. Such a batch must not be reported
         // to Raft as applied: the applier skipped its entries, so it lacks their configuration

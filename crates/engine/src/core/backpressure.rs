@@ -5,12 +5,16 @@
 //! requests" is returned only when the waiting writes exceed `CoreConfig::waiting_bytes_max`, or
 //! when one has waited for the whole request timeout. Raft has not taken a waiting write, so
 //! refusing it is safe.
+//!
+//! Other members' proposals also wait here during a leadership transfer. If it fails, this member
+//! appends them. If it succeeds, their proposers resend those with a stamp (`requests::resend`), and
+//! this member passes the others on.
 
 use super::Core;
 use crate::StateMachine;
-use crate::types::GroupId;
+use crate::types::{GroupId, Term};
 use bytes::Bytes;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Memory overhead of a queued proposal, in addition to its data.
 const OVERHEAD_BYTES: usize = 64;
@@ -19,8 +23,8 @@ const OVERHEAD_BYTES: usize = 64;
 pub(super) struct Backpressure {
     /// Groups in which requests of this member's clients are queued because of back-pressure.
     groups: BTreeSet<GroupId>,
-    /// Proposals forwarded by other members, each with the time at which its request times out.
-    forwarded: VecDeque<(GroupId, Bytes, u64)>,
+    /// Proposals forwarded by other members, each with its stamp and the time at which it is dropped.
+    forwarded: BTreeMap<GroupId, VecDeque<(Term, Bytes, u64)>>,
     forwarded_bytes: usize,
 }
 
@@ -43,33 +47,57 @@ impl<M: StateMachine> Core<M> {
         self.group_mut(group).parked.push_back(seq);
     }
 
+    /// Returns whether forwarded proposals must wait, or pass through `release_forwarded` to the next
+    /// leader.
+    pub(super) fn must_queue_forwarded(&self, group: GroupId, stamp: Term) -> bool {
+        let Some(replica) = self.host.replica(group) else { return false };
+        let is_kept = match stamp {
+            Term::ZERO if group == GroupId::ROOT && !self.disk.is_full => false,
+            Term::ZERO => replica.leads_from().is_none() || replica.is_transferring_leadership(),
+            _ => replica.is_transferring_leadership(),
+        };
+        is_kept || self.is_behind()
+    }
+
     /// Queues a forwarded proposal. If the queue is full, the proposal is dropped and times out on
     /// the member that forwarded it.
-    pub(super) fn throttle_forwarded(&mut self, group: GroupId, data: Bytes) {
+    pub(super) fn throttle_forwarded(&mut self, group: GroupId, stamp: Term, data: Bytes) {
         let state = &mut self.backpressure;
         let bytes = state.forwarded_bytes + data.len() + OVERHEAD_BYTES;
         if bytes <= self.config.waiting_bytes_max {
             state.forwarded_bytes = bytes;
-            state.forwarded.push_back((group, data, self.now_ms + self.config.request_ms()));
+            let until_ms = self.now_ms + self.config.request_ms();
+            state.forwarded.entry(group).or_default().push_back((stamp, data, until_ms));
+        }
+    }
+
+    /// Passes the group's forwarded proposals to Raft if it can take them, and drops the late ones.
+    pub(super) fn release_forwarded(&mut self, group: GroupId) {
+        let Some(mut queue) = self.backpressure.forwarded.remove(&group) else { return };
+        let accepts = !self.is_behind()
+            && self.host.replica(group).is_some_and(|replica| {
+                !replica.leader().is_none() && !replica.is_transferring_leadership()
+            });
+        let now = self.now_ms;
+        while let Some((stamp, data, until_ms)) = queue.pop_front_if(|it| accepts || now >= it.2) {
+            self.backpressure.forwarded_bytes -= data.len() + OVERHEAD_BYTES;
+            if now < until_ms {
+                self.host.wake(group);
+                self.queue_proposal(group, stamp, data);
+            }
+        }
+        if !queue.is_empty() {
+            self.backpressure.forwarded.insert(group, queue);
         }
     }
 
     /// Retries the writes that were queued because of back-pressure. They stay queued while
     /// checkpoints still lag far behind the WAL (`is_behind`).
     pub(super) fn release_throttled(&mut self) {
-        let (is_behind, now) = (self.is_behind(), self.now_ms);
-        while let Some((group, data, until_ms)) = self
-            .backpressure
-            .forwarded
-            .pop_front_if(|(.., until_ms)| !is_behind || now >= *until_ms)
-        {
-            self.backpressure.forwarded_bytes -= data.len() + OVERHEAD_BYTES;
-            if now < until_ms && self.groups.contains_key(&group) {
-                self.host.wake(group);
-                self.buffer_proposals(group, vec![data]);
-            }
+        for group in Vec::from_iter(self.backpressure.forwarded.keys().copied()) {
+            self.release_forwarded(group);
         }
-        if !is_behind {
+        if !self.is_behind() {
             for group in std::mem::take(&mut self.backpressure.groups) {
                 self.retry_parked(group);
             }

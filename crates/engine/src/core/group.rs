@@ -10,7 +10,7 @@ use crate::StateMachine;
 use crate::extension::{CoreHooks, EvictedGroupOf, GroupOf, ReaderOf};
 use crate::multiraft::evicting_map::Evictable;
 use crate::multiraft::output::SoftState;
-use crate::types::{AlarmKind, ConfState, GroupId, LogIndex, NodeId};
+use crate::types::{AlarmKind, ConfState, GroupId, LogIndex, NodeId, Term};
 use quorate_raft::Role;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -33,6 +33,8 @@ pub struct Group<M: StateMachine> {
     pub(super) commit_at_reconfiguration: LogIndex,
     /// The index that is applied on this member and visible to readers.
     pub(super) applied: LogIndex,
+    /// The term of that entry, or 0 before this process has applied one.
+    pub(super) applied_term: Term,
     pub(super) state_hash: (LogIndex, u64),
     /// State hashes at sampled log indexes, for comparing replicas.
     pub(super) hash_history: HashHistory,
@@ -47,6 +49,8 @@ pub struct Group<M: StateMachine> {
     pub(super) parked: VecDeque<u64>,
     /// Encoded proposals to pass to Raft at the end of the iteration.
     pub(super) outgoing: Vec<bytes::Bytes>,
+    /// The only term in which `outgoing` may enter the log, or 0 for any.
+    pub(super) outgoing_stamp: Term,
     pub(super) fetch: Option<Fetch>,
     pub(super) mover: Option<Box<Mover>>,
     /// Followers that are fetching a snapshot or catching up after one, each with the snapshot's
@@ -90,6 +94,7 @@ impl<M: StateMachine> Evictable for Group<M> {
             led_since_ms: evicted.led_since_ms,
             conf: ConfState::of_voters(evicted.voters.to_vec()),
             applied: evicted.state_hash.0,
+            applied_term: evicted.soft.term,
             state_hash: evicted.state_hash,
             replaced: evicted.replaced,
             used_bytes: evicted.used_bytes,
@@ -114,6 +119,7 @@ impl<M: StateMachine> Group<M> {
             conf: boot.conf.clone(),
             commit_at_reconfiguration: LogIndex::ZERO,
             applied: boot.applied,
+            applied_term: Term::ZERO,
             state_hash: (boot.applied, 0),
             hash_history: HashHistory::default(),
             hashes_sent: (LogIndex::ZERO, 0),
@@ -123,6 +129,7 @@ impl<M: StateMachine> Group<M> {
             replaced: LogIndex::ZERO,
             parked: VecDeque::new(),
             outgoing: Vec::new(),
+            outgoing_stamp: Term::ZERO,
             fetch: None,
             mover: None,
             sending: BTreeMap::new(),

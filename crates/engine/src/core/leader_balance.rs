@@ -1,24 +1,20 @@
-//! Leader balancing for non-root groups. Leadership is transferred to the group's preferred leader
-//! (`Catalogue::leader_among`) when that member becomes reachable again, after the group's replicas
-//! have moved, and when a member starts or stops being drained. Otherwise it stays where an
-//! election or an operator put it.
+//! Moves leadership to a group's preferred leader.
 //!
-//! Transfers do not fail client requests: proposals that followers forward during a transfer are
-//! buffered for the next leader.
+//! A leader always yields to a voter of a higher priority. Among equals, non-root groups are spread
+//! by `Catalogue::leader_among`: when a member becomes reachable again, after the group's replicas
+//! have moved, and when a member starts or stops being drained. Otherwise leadership stays where an
+//! election or an operator put it.
 
 use super::Core;
+use super::succession::Rank;
 use crate::StateMachine;
 use crate::types::{GroupId, LogIndex, NodeId};
-use bytes::Bytes;
 use quorate_raft::Input;
 use quorate_raft::buggify;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of groups considered for a leadership transfer per tick.
 const TRANSFERS_PER_TICK: usize = 64;
-const BUFFERED_BYTES_MAX: usize = 16 << 20;
-/// Memory overhead of a buffered proposal, in addition to its data.
-const BUFFERED_OVERHEAD_BYTES: usize = 256;
 
 #[derive(Debug, Default)]
 pub(super) struct Leaders {
@@ -30,9 +26,8 @@ pub(super) struct Leaders {
     /// Groups whose leadership transfer waits for the preferred leader to catch up. Each maps to
     /// the index that the preferred leader must reach: the commit index one tick ago.
     waiting: BTreeMap<GroupId, LogIndex>,
-    /// Buffered proposals from followers, with their arrival times.
-    buffered: VecDeque<(GroupId, Bytes, u64)>,
-    buffered_bytes: usize,
+    /// When to look again for voters of a higher priority.
+    review_at_ms: u64,
 }
 
 impl<M: StateMachine> Core<M> {
@@ -42,6 +37,13 @@ impl<M: StateMachine> Core<M> {
         if self.leaders.returned_ms.extract_if(.., is_healthy).count() > 0 {
             self.review_leaders();
             self.trim_again();
+        }
+        if self.now_ms >= self.leaders.review_at_ms && self.succession.has_preferred_peer() {
+            // A failed transfer pauses the writes for an election timeout.
+            let pause_ms = self.config.healthy_ms.max(5 * self.config.election_ms());
+            self.leaders.review_at_ms = self.now_ms + pause_ms;
+            let outranked = Vec::from_iter(self.group_ids().filter(|it| self.is_outranked(*it)));
+            self.leaders.to_rebalance.extend(outranked);
         }
         while self.leaders.waiting.len()
             < buggify::limit("transfers-per-tick", TRANSFERS_PER_TICK, 1)
@@ -63,7 +65,6 @@ impl<M: StateMachine> Core<M> {
                 self.leaders.waiting.insert(group, status.commit);
             }
         }
-        self.forward_buffered();
     }
 
     pub(super) fn review_leaders(&mut self) {
@@ -72,63 +73,41 @@ impl<M: StateMachine> Core<M> {
         self.leaders.to_rebalance.extend(self.groups.keys().filter(leads));
     }
 
-    /// Returns the member to which this member should transfer leadership of a non-root group, if
-    /// any.
+    /// A full disk and damage have their own transfers, so they do not lower this member's own rank.
+    fn own_rank(&self, group: GroupId) -> Rank {
+        self.rank_with(group, self.config.node, self.succession.priority())
+    }
+
+    /// Returns whether this member leads the group, although a connected voter has a higher rank.
+    pub(super) fn is_outranked(&self, group: GroupId) -> bool {
+        let is_better =
+            |id: &NodeId| !self.peers.is_down(*id) && self.rank(group, *id) > self.own_rank(group);
+        self.groups.peek(group, |entry| entry.leads() && entry.conf.voters.iter().any(is_better))
+            == Some(true)
+    }
+
+    /// Returns the member to which this member should transfer the group's leadership, if any.
     fn successor(&self, group: GroupId) -> Option<NodeId> {
-        let entry = self.groups.get(&group).filter(|_| group != GroupId::ROOT)?;
-        let is_well = entry.leads() && entry.alarms.is_empty() && !self.is_changing(group);
-        let to = self.root.catalogue.leader_among(group, &entry.conf.voters)?;
-        let is_there =
-            self.host.silence.is_present(to) && !self.leaders.returned_ms.contains_key(&to);
-        (is_well && is_there && !self.is_leaving()).then_some(to)
-    }
-
-    /// Returns whether forwarded proposals must be buffered because Raft would drop them now.
-    pub(super) fn must_buffer_proposals(&self, group: GroupId) -> bool {
-        (group != GroupId::ROOT || self.disk.is_full)
-            && self.host.replica(group).is_some_and(|replica| {
-                replica.leads_from().is_none() || replica.is_transferring_leadership()
-            })
-    }
-
-    pub(super) fn buffer_proposals(&mut self, group: GroupId, data: Vec<Bytes>) {
-        for data in data {
-            if self.has_accepting_leader(group) {
-                self.forward(group, data);
-            } else if self.leaders.buffered_bytes
-                < buggify::limit("transfer-buffer", BUFFERED_BYTES_MAX, 512)
-            {
-                self.leaders.buffered_bytes += data.len() + BUFFERED_OVERHEAD_BYTES;
-                self.leaders.buffered.push_back((group, data, self.now_ms));
-            }
+        let entry = self.groups.get(&group).filter(|entry| entry.leads())?;
+        if self.is_changing(group) || self.is_leaving() || self.shutdown.hands_over() {
+            return None;
         }
-    }
-
-    /// Proposes the buffered proposals of each group that has a leader again. Drops any proposal
-    /// that has been buffered for two election timeouts, because a leadership transfer does not
-    /// take that long.
-    pub(super) fn forward_buffered(&mut self) {
-        for (group, data, since_ms) in std::mem::take(&mut self.leaders.buffered) {
-            let is_fresh = self.now_ms < since_ms + 2 * self.config.election_ms();
-            if is_fresh && !self.has_accepting_leader(group) {
-                self.leaders.buffered.push_back((group, data, since_ms));
-                continue;
-            }
-            self.leaders.buffered_bytes -= data.len() + BUFFERED_OVERHEAD_BYTES;
-            if is_fresh {
-                self.forward(group, data);
-            }
+        let (own, voters) = (self.own_rank(group), || entry.conf.voters.iter().copied());
+        let is_ready = |id: &NodeId| {
+            self.host.silence.is_present(*id)
+                && (own == Rank::Tiebreaker || !self.leaders.returned_ms.contains_key(id))
+                && entry.alarms.iter().all(|(member, _)| member != id)
+        };
+        let fallback = voters().filter(is_ready).max_by_key(|id| self.rank(group, *id))?;
+        let best = self.rank(group, fallback);
+        // An absent or drained voter keeps its place in the rotation, so that no other group moves.
+        let has_place = |id: &NodeId| [best, Rank::Drained].contains(&self.rank(group, *id));
+        let rotation = Vec::from_iter(voters().filter(has_place));
+        let preferred = self.root.catalogue.leader_among(group, &rotation).filter(is_ready);
+        let is_spread = group != GroupId::ROOT && entry.alarms.is_empty() && own > Rank::Drained;
+        match best > own {
+            true => preferred.or(Some(fallback)),
+            false => preferred.filter(|_| best == own && is_spread),
         }
-    }
-
-    fn has_accepting_leader(&self, group: GroupId) -> bool {
-        self.host.replica(group).is_some_and(|replica| {
-            !replica.leader().is_none() && !replica.is_transferring_leadership()
-        })
-    }
-
-    fn forward(&mut self, group: GroupId, data: Bytes) {
-        self.group_mut(group).outgoing.push(data);
-        self.groups_to_flush.insert(group);
     }
 }

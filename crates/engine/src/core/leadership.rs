@@ -2,12 +2,11 @@
 
 use super::Core;
 use super::action::{AnswerOf, Token};
+use super::succession::Rank;
 use crate::StateMachine;
 use crate::multiraft::output::SoftState;
 use crate::types::{Error, GroupId, NodeId};
-use quorate_raft::{Input, Role, quorum};
-/// Ticks between the staggered campaigns of two voters in an expedited election.
-const HURRY_TICKS_APART: u32 = 2;
+use quorate_raft::{Input, PeerState, PeerStatus, Role, quorum};
 
 impl<M: StateMachine> Core<M> {
     /// Expedites elections after a peer has connected. If a leaderless group now has a quorum, as
@@ -18,18 +17,15 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Schedules an early campaign if the group has no leader but a connected quorum. The voter
-    /// with the lowest ID campaigns after `ticks`, and the others follow at intervals of
-    /// `HURRY_TICKS_APART`. That interval gives a slow disk time to persist a vote before the next
-    /// campaign, which avoids split votes.
+    /// Schedules an early campaign if the group has no leader but a connected quorum. The first
+    /// voter campaigns after `ticks`.
     pub(super) fn hurry_election(&mut self, group: GroupId, ticks: u32) {
         let (entry, node) = (&self.groups[&group], self.config.node);
         let is_up = |id| id == node || self.peers.connected_since(id).is_some();
         if !entry.soft.leader.is_none() || !quorum::holds(&entry.conf, is_up) {
             return;
         }
-        let before = entry.conf.voters.iter().filter(|&&id| id < node).count();
-        let stagger = u32::try_from(before).unwrap_or(u32::MAX).saturating_mul(HURRY_TICKS_APART);
+        let stagger = self.campaign_delay(group, NodeId::NONE);
         self.host.step(group, Input::Hurry { ticks: ticks.saturating_add(stagger) });
     }
 
@@ -66,21 +62,42 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Transfers leadership to the most up-to-date active voter that `may` accepts. Does nothing
-    /// unless this member leads and no transfer is in progress.
+    /// Transfers leadership to the best active voter that `may` accepts. Does nothing
+    /// unless this member leads and no transfer to a running member is in progress.
     pub(super) fn transfer_to_best(&mut self, group: GroupId, may: impl Fn(NodeId) -> bool) {
         let Some(status) = self.host.replica(group).map(|replica| replica.status()) else { return };
-        if status.role != Role::Leader || !status.transferee.is_none() {
+        let is_under_way =
+            !status.transferee.is_none() && self.may_succeed(group, status.transferee);
+        if status.role != Role::Leader || is_under_way {
             return;
         }
         let fit = status
             .progress
             .iter()
             .filter(|p| p.active && !p.learner && may(p.id))
-            .filter(|p| !self.peers.is_down(p.id));
-        if let Some(best) = fit.max_by_key(|p| (p.matched, p.id)) {
+            .filter(|p| self.may_succeed(group, p.id));
+        // Writes pause until the target has the whole log, so that counts more than its rank.
+        let rank = |p: &PeerStatus| {
+            (p.state == PeerState::Replicate && p.next > status.commit)
+                .then(|| self.rank(group, p.id))
+        };
+        if let Some(best) = fit.max_by_key(|p| (rank(p), p.matched, p.id)) {
             self.host.step(group, Input::Transfer(best.id));
         }
+    }
+
+    /// Gives the transfers to `peer`, which is about to stop, another target.
+    pub(super) fn redirect_transfers(&mut self, peer: NodeId) {
+        for group in self.host.awake() {
+            let replica = self.host.replica(group).filter(|it| it.is_transferring_leadership());
+            if replica.is_some_and(|replica| replica.status().transferee == peer) {
+                self.transfer_to_best(group, |_| true);
+            }
+        }
+    }
+
+    pub(super) fn may_succeed(&self, group: GroupId, member: NodeId) -> bool {
+        !self.peers.is_down(member) && self.rank(group, member) != Rank::Stopping
     }
 
     pub(super) fn time_out_transfers(&mut self, group: GroupId) {

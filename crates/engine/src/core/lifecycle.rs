@@ -16,6 +16,7 @@ use super::effect::Effect;
 use super::group::Group;
 use super::reads::{Reader, Waiting};
 use super::requests::RequestKind;
+use super::succession::Rank;
 use crate::StateMachine;
 use crate::apply::checkpoint::root_held;
 use crate::apply::meta::GroupMeta;
@@ -148,8 +149,9 @@ impl<M: StateMachine> Core<M> {
         if group == GroupId::ROOT || !is_new || !quorum::holds(&entry.conf, is_up) {
             return;
         }
-        let voters = &entry.conf.voters;
-        let voters: Vec<NodeId> = voters.iter().copied().filter(|id| is_up(*id)).collect();
+        let mut voters = Vec::from_iter(entry.conf.voters.iter().copied().filter(|id| is_up(*id)));
+        let best = voters.iter().map(|id| self.rank(group, *id)).max();
+        voters.retain(|id| [best, Some(Rank::Drained)].contains(&Some(self.rank(group, *id))));
         if self.root.catalogue.leader_among(group, &voters) == Some(self.config.node) {
             self.host.step(group, Input::Hurry { ticks: 0 });
         }

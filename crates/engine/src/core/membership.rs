@@ -12,7 +12,7 @@ use crate::cluster::membership::{
     Health, MembershipChange, check_change, check_learners, decode_change, encode_change,
 };
 use crate::multiraft::wire::NodeMessage;
-use crate::types::{ClusterCommand, ConfChange, Error, GroupId, LogIndex, NodeId, RequestId};
+use crate::types::{ClusterCommand, ConfChange, Error, GroupId, LogIndex, NodeId, RequestId, Term};
 use bytes::Bytes;
 use quorate_raft::{Dropped, Input};
 use std::collections::{BTreeSet, VecDeque};
@@ -24,11 +24,18 @@ type WaitingConf = (RequestId, RootChange, u64);
 /// Maximum number of waiting membership changes. More would only time out.
 const WAITING_CONFS_MAX: usize = 64;
 
+/// The member that waits for a change, its request, and the stamp of this attempt.
+#[derive(Clone, Copy, Debug)]
+struct Requester {
+    from: NodeId,
+    id: RequestId,
+    stamp: Term,
+}
+
 /// A request that is validated again once `index` is applied, or at `until_ms`.
 #[derive(Debug)]
 struct Doubtful {
-    from: NodeId,
-    id: RequestId,
+    requester: Requester,
     change: MembershipChange,
     index: LogIndex,
     until_ms: u64,
@@ -78,8 +85,12 @@ impl<M: StateMachine> Core<M> {
         if let Err(error) = self.check_open(GroupId::ROOT) {
             return self.reply(token, Err(error));
         }
-        let kind = RequestKind::Membership { change: Some(change) };
-        let seq = self.begin(Some(token), GroupId::ROOT, kind, None);
+        self.begin_change(Some(token), &change);
+    }
+
+    fn begin_change(&mut self, token: Option<Token>, change: &MembershipChange) {
+        let data = Some(encode_change(change));
+        let seq = self.begin(token, GroupId::ROOT, RequestKind::Membership, data);
         self.dispatch(seq);
     }
 
@@ -97,69 +108,80 @@ impl<M: StateMachine> Core<M> {
             && !self.is_leaving()
             && self.group_ids().all(has_state)
         {
-            let kind = RequestKind::Membership { change: Some(MembershipChange::Promote { id }) };
-            let seq = self.begin(None, GroupId::ROOT, kind, None);
-            self.dispatch(seq);
+            self.begin_change(None, &MembershipChange::Promote { id });
         }
     }
 
     /// Validates and proposes a membership change on the leader. On a follower, forwards it to the
-    /// leader, once.
-    pub(super) fn dispatch_membership(&mut self, seq: u64) {
-        let id = RequestId { origin: self.config.origin, seq };
-        let entry = &self.groups[&GroupId::ROOT];
-        let (leads, leader) = (entry.leads(), entry.soft.leader);
-        let Some(change) = self.requests.take_change(seq) else { return };
-        if leads {
-            self.handle_change(self.config.node, id, change, true);
-        } else {
-            let change = encode_change(&change);
-            self.send(leader, NodeMessage::MembershipRequest { id, change });
+    /// leader.
+    pub(super) fn dispatch_membership(&mut self, seq: u64, stamp: Term, change: Bytes) {
+        let request = NodeMessage::MembershipRequest { id: self.request_id(seq), change };
+        self.send_membership_message(self.groups[&GroupId::ROOT].soft.leader, stamp, request);
+    }
+
+    fn send_membership_message(&mut self, to: NodeId, term: Term, message: NodeMessage) {
+        match term {
+            _ if to == self.config.node => self.on_membership_message(to, term, message),
+            Term::ZERO => self.send(to, message),
+            // Only a cluster of version 4 has stamps, even if this member has yet to apply that.
+            _ => self.outbox.other(to, NodeMessage::InTerm { term, message: Box::new(message) }),
         }
     }
 
-    pub(super) fn membership_request_received(
+    pub(super) fn on_membership_message(
         &mut self,
         from: NodeId,
-        id: RequestId,
-        change: &Bytes,
+        stamp: Term,
+        message: NodeMessage,
     ) {
-        match decode_change(change) {
-            Some(change) => self.handle_change(from, id, change, true),
-            None => self.refuse_change(from, id, Error::BadMemberUrls),
+        match message {
+            NodeMessage::MembershipRequest { id, change } => {
+                let requester = Requester { from, id, stamp };
+                match decode_change(&change) {
+                    Some(change) => self.handle_change(requester, change, true),
+                    None => self.refuse_change(requester, Error::BadMemberUrls),
+                }
+            }
+            // The refusal of an earlier attempt says nothing about the latest.
+            NodeMessage::MembershipRefused { id, error }
+                if id.origin == self.config.origin
+                    && self.requests.is_membership(id.seq, stamp) =>
+            {
+                self.finish(id.seq, Err(error))
+            }
+            _ => {}
         }
     }
 
-    /// Proposes or refuses the change that the member `from` has requested.
+    /// Proposes or refuses a change.
     ///
     /// A follower may have applied and acknowledged a change that this leader has yet to apply, such
     /// as the removal that frees a URL. With `may_wait`, a refusal therefore waits for that.
-    fn handle_change(
-        &mut self,
-        from: NodeId,
-        id: RequestId,
-        change: MembershipChange,
-        may_wait: bool,
-    ) {
-        let Some(root) = self.groups.get(&GroupId::ROOT).filter(|entry| entry.leads()) else {
-            return self.refuse_change(from, id, Error::NotLeader);
-        };
+    fn handle_change(&mut self, requester: Requester, change: MembershipChange, may_wait: bool) {
+        let (root, Requester { id, stamp, .. }) = (&self.groups[&GroupId::ROOT], requester);
+        if stamp != Term::ZERO && !(root.leads() && root.soft.term == stamp) {
+            // The requester resends it to the next leader.
+            return;
+        } else if !root.leads() {
+            return self.refuse_change(requester, Error::NotLeader);
+        }
         let (applied, index) = (root.applied, self.logged(GroupId::ROOT).unwrap_or_default().1);
         let Err(error) = self.propose_change(id, change.clone()) else { return };
         if may_wait && applied < index && self.membership.doubtful.len() < WAITING_CONFS_MAX {
             let until_ms = self.now_ms + self.config.election_ms();
-            self.membership.doubtful.push(Doubtful { from, id, change, index, until_ms });
+            self.membership.doubtful.push(Doubtful { requester, change, index, until_ms });
         } else {
-            self.refuse_change(from, id, error);
+            self.refuse_change(requester, error);
         }
     }
 
-    fn refuse_change(&mut self, from: NodeId, id: RequestId, error: Error) {
-        if from == self.config.node {
-            self.finish(id.seq, Err(error));
-        } else {
-            self.send(from, NodeMessage::MembershipRefused { id, error });
-        }
+    fn refuse_change(&mut self, Requester { from, id, stamp }: Requester, error: Error) {
+        self.send_membership_message(from, stamp, NodeMessage::MembershipRefused { id, error });
+    }
+
+    /// Forgets the waiting changes when a leadership ends. None may enter the log in a later term.
+    pub(super) fn drop_waiting_changes(&mut self) {
+        self.membership.confs_waiting.clear();
     }
 
     fn propose_change(&mut self, id: RequestId, change: MembershipChange) -> Result<(), Error> {
@@ -257,14 +279,13 @@ impl<M: StateMachine> Core<M> {
     }
 
     pub(super) fn retry_confs(&mut self) {
-        let leads = self.groups.get(&GroupId::ROOT).is_some_and(|entry| entry.leads());
         let (now, applied) = (self.now_ms, self.applied_index(GroupId::ROOT));
         let is_due =
             |doubtful: &mut Doubtful| applied >= Some(doubtful.index) || now >= doubtful.until_ms;
         for it in self.membership.doubtful.extract_if(.., is_due).collect::<Vec<_>>() {
-            self.handle_change(it.from, it.id, it.change, false);
+            self.handle_change(it.requester, it.change, false);
         }
-        self.membership.confs_waiting.retain(|(_, _, until)| leads && now < *until);
+        self.membership.confs_waiting.retain(|(_, _, until)| now < *until);
         if let Some((id, change, _)) = self.membership.confs_waiting.pop_front() {
             // Validate this change again. Another change was applied while it waited, and may have
             // made it invalid.

@@ -48,6 +48,7 @@ mod shutdown;
 mod snapshot_backoff;
 mod snapshot_fetch;
 mod store_repair;
+mod succession;
 mod tick;
 mod trim;
 pub mod upgrade;
@@ -89,6 +90,7 @@ use requests::Requests;
 use shutdown::Shutdown;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use succession::Succession;
 use tick::Ticker;
 use trim::Untrimmed;
 use upgrade::Upgrade;
@@ -149,6 +151,7 @@ pub struct Core<M: StateMachine> {
     moves: Moves,
     weights: Weights,
     leaders: Leaders,
+    succession: Succession,
     upgrade: Upgrade,
     repair: Repair,
     positions: WalPositions,
@@ -214,6 +217,7 @@ impl<M: StateMachine> Core<M> {
             moves: Moves::default(),
             weights: Weights::default(),
             leaders: Leaders::default(),
+            succession: Succession::default(),
             upgrade: Upgrade::new(),
             repair: Repair::new(config.origin, damaged),
             positions: WalPositions::default(),
@@ -348,6 +352,8 @@ impl<M: StateMachine> Core<M> {
             }
             Action::SeekPromotion => self.membership.seek_promotion(),
             Action::Stop => self.stop(),
+            Action::HandOver => self.hand_over(),
+            Action::SetLeaderPriority(priority) => self.set_priority(priority),
             Action::LimitWaitingWrites(bytes) => self.config.waiting_bytes_max = bytes,
         }
     }
@@ -355,6 +361,7 @@ impl<M: StateMachine> Core<M> {
     /// Ends the iteration and returns the effects of all actions handled during it, in execution
     /// order.
     pub fn end_iteration(&mut self) -> Vec<Effect<M>> {
+        self.resend_lost();
         // Handling Raft's output can create more input for Raft; for example, a new leader unblocks
         // waiting requests. So repeat until there is no output. This terminates, because a proposal
         // or read that Raft drops is not retried before the next tick or leader change.
@@ -363,10 +370,10 @@ impl<M: StateMachine> Core<M> {
             let Some(output) = self.host.drain() else { break };
             self.handle_raft_output(output);
         }
+        self.finish_stop();
         self.write_batch();
         let mut effects = std::mem::take(&mut self.out);
         self.outbox.drain(|to, message| effects.push(Effect::Send { to, message }));
-        self.finish_stop();
         effects.extend(self.shutdown.take_reason().map(Effect::Stop));
         if !effects.is_empty() || !self.roles.is_empty() {
             let (roles, stepped) = (std::mem::take(&mut self.roles), self.host.take_stepped());

@@ -6,7 +6,7 @@ use super::effect::Effect;
 use crate::StateMachine;
 use crate::extension::CoreHooks;
 use crate::multiraft::wire::{EXTENSION_TAGS, NodeMessage};
-use crate::types::{Incarnation, Message, MessageBody, NodeId};
+use crate::types::{Incarnation, Message, MessageBody, NodeId, Term};
 use bytes::Bytes;
 use quorate_raft::Input;
 use quorate_raft::probes::probe;
@@ -74,12 +74,20 @@ impl<M: StateMachine> Core<M> {
             probe("startup/outdated-copy-ignores-peer");
             return;
         }
-        self.heard_from(from);
+        let is_lost = self.succession.is_lost(from);
+        // A `Candidacy` is too rare to keep a peer present.
+        if !is_lost && !matches!(message, NodeMessage::Candidacy(_)) {
+            self.heard_from(from);
+        }
         match message {
+            NodeMessage::Candidacy(candidacy) => self.on_candidacy(from, candidacy),
             NodeMessage::NodeHeartbeat(heartbeat) => self.on_node_heartbeat(from, heartbeat),
             NodeMessage::Raft(messages) => {
                 for message in messages {
-                    self.raft_message(from, message);
+                    // The last messages of a lost leader must not make it the leader again.
+                    if !(is_lost && asserts_leadership(&message)) {
+                        self.raft_message(from, message);
+                    }
                 }
             }
             NodeMessage::SnapshotFetch(fetch) => self.chunk_requested(from, fetch),
@@ -99,13 +107,11 @@ impl<M: StateMachine> Core<M> {
             NodeMessage::PrepareVersion { version, is_automatic } => {
                 self.prepare_version(version, is_automatic);
             }
-            NodeMessage::MembershipRequest { id, change } => {
-                self.membership_request_received(from, id, &change)
+            NodeMessage::InTerm { term, message } => {
+                self.on_membership_message(from, term, *message)
             }
-            NodeMessage::MembershipRefused { id, error } => {
-                if id.origin == self.config.origin && self.requests.is_membership(id.seq) {
-                    self.finish(id.seq, Err(error));
-                }
+            NodeMessage::MembershipRequest { .. } | NodeMessage::MembershipRefused { .. } => {
+                self.on_membership_message(from, Term::ZERO, message)
             }
         }
     }
@@ -119,14 +125,16 @@ impl<M: StateMachine> Core<M> {
             && self.disk_admits(&mut message)
         {
             match message.body {
-                MessageBody::Propose { data } if self.is_behind() => {
+                MessageBody::Propose { data }
+                    if self.must_queue_forwarded(message.group, message.term) =>
+                {
                     for data in data {
-                        self.throttle_forwarded(message.group, data);
+                        self.throttle_forwarded(message.group, message.term, data);
                     }
+                    self.release_forwarded(message.group);
                 }
-                MessageBody::Propose { data } if self.must_buffer_proposals(message.group) => {
-                    self.buffer_proposals(message.group, data);
-                }
+                // The leader picks another target when it learns that this member stops.
+                MessageBody::TimeoutNow if self.shutdown.hands_over() => {}
                 _ => self.host.receive(message),
             }
         }
@@ -139,8 +147,11 @@ impl<M: StateMachine> Core<M> {
             *entry = Peer { up, since_ms: now };
             if up {
                 self.send_wal_positions(peer);
+                self.on_connected(peer);
                 self.hurry_elections();
                 self.publish_again(peer);
+            } else {
+                self.on_closed(peer);
             }
         }
     }
@@ -168,4 +179,9 @@ impl<M: StateMachine> Core<M> {
         );
         self.send(to, NodeMessage::Extension(message));
     }
+}
+
+fn asserts_leadership(message: &Message) -> bool {
+    use MessageBody::{Append, Heartbeat, Snapshot};
+    matches!(message.body, Append { .. } | Heartbeat { .. } | Snapshot { .. })
 }

@@ -32,8 +32,7 @@ use crate::StateMachine;
 use crate::extension::CoreHooks;
 use crate::multiraft::wire::{NodeHeartbeat, NodeMessage};
 use crate::types::{GroupId, NodeId};
-use quorate_raft::types::prng::Prng;
-use quorate_raft::{Input, quorum};
+use quorate_raft::quorum;
 use std::collections::BTreeSet;
 
 /// Tracks the quiesced groups that must wake soon or that have timers to run.
@@ -77,9 +76,9 @@ impl<M: StateMachine> Core<M> {
 
     /// Wakes up to `QuiescenceConfig::woken_per_tick` of the groups that are queued to wake. If a
     /// peer has just become absent, it first queues the quiesced groups that have lost their leader
-    /// or quorum. Called before each Raft tick.
-    pub(super) fn wake_queued(&mut self) {
-        if self.host.silence.tick() {
+    /// or quorum.
+    pub(super) fn wake_queued(&mut self, has_lost_peer: bool) {
+        if has_lost_peer {
             self.queue_wakes(|core, group| !core.has_leader_or_quorum(group));
             self.quiescence.to_take_over = self
                 .quiescence
@@ -101,8 +100,8 @@ impl<M: StateMachine> Core<M> {
             self.quiescence.to_wake.remove(&group);
             let should_take_over = !self.host.is_awake(group) && self.should_take_over(group);
             self.host.wake(group);
-            if should_take_over && self.config.pre_vote {
-                self.host.step(group, Input::Campaign);
+            if should_take_over {
+                self.replace_leader(group);
             }
         }
     }
@@ -196,19 +195,10 @@ impl<M: StateMachine> Core<M> {
         self.groups.peek(group, has_leader_or_quorum) == Some(true)
     }
 
-    /// Returns whether the group's leader has gone silent and this member should be the first to
-    /// campaign. All voters compute the same first candidate from the group ID. If they relied on
-    /// random election timeouts alone, a few among thousands of groups would have repeated split
-    /// votes.
+    /// Returns whether the group's leader is absent, and this member is the first to campaign.
     fn should_take_over(&self, group: GroupId) -> bool {
-        let Some(entry) = self.groups.get(&group) else { return false };
-        let voters = || entry.conf.voters.iter().copied().filter(|id| self.is_present(*id));
-        // Pick the candidate by a hash of the group ID, not by the ID modulo the number of voters.
-        // Preferred leaders are picked that way, so all groups of the absent leader could end up
-        // with the same successor.
-        let successor = Prng::new(group.0).below(voters().count().max(1) as u64);
-        !self.is_present(entry.soft.leader)
-            && voters().nth(successor as usize) == Some(self.config.node)
+        let Some(leader) = self.soft(group).map(|soft| soft.leader) else { return false };
+        !self.is_present(leader) && self.campaign_delay(group, leader) == 0
     }
 
     pub(super) fn is_present(&self, member: NodeId) -> bool {
@@ -221,6 +211,7 @@ impl<M: StateMachine> Core<M> {
             && self.groups[&group].deposed_ticks == 0
             && self.has_leader_or_quorum(group)
             && !self.is_leaving()
+            && !self.shutdown.hands_over()
             && self.repair.store.quarantined_since_ms(group).is_none()
     }
 

@@ -8,11 +8,26 @@ use crate::StateMachine;
 use crate::core::reads::Reader;
 use crate::extension::CoreHooks;
 use crate::multiraft::output::SoftState;
-use crate::types::{Error, GroupId};
+use crate::types::{ConfState, Error, GroupId, Term};
 use crate::workers::jobs::{ApplyWorkerJob, WalJob};
+use bytes::Bytes;
 use quorate_raft::Note;
 use quorate_raft::{Input, Role};
+
 impl<M: StateMachine> Core<M> {
+    /// Queues a proposal for `flush`.
+    #[inline]
+    pub(super) fn queue_proposal(&mut self, id: GroupId, stamp: Term, data: Bytes) {
+        let group = self.groups.get_mut(&id).expect("this member hosts the group");
+        let term = std::mem::replace(&mut group.outgoing_stamp, stamp);
+        if term != stamp && !group.outgoing.is_empty() {
+            let data = std::mem::take(&mut group.outgoing);
+            self.host.step(id, Input::ProposeInTerm { term, data });
+        }
+        group.outgoing.push(data);
+        self.groups_to_flush.insert(id);
+    }
+
     /// Passes the queued proposals and reads to their Raft groups.
     pub(super) fn flush(&mut self) {
         if self.groups_to_flush.is_empty() {
@@ -23,8 +38,8 @@ impl<M: StateMachine> Core<M> {
             let Some(group) = self.groups.get_mut(&id) else { continue };
             self.host.wake(id);
             if !group.outgoing.is_empty() {
-                let data = std::mem::take(&mut group.outgoing);
-                self.host.step(id, Input::Propose { data });
+                let (term, data) = (group.outgoing_stamp, std::mem::take(&mut group.outgoing));
+                self.host.step(id, Input::ProposeInTerm { term, data });
             }
             self.start_read_round(id);
         }
@@ -53,10 +68,18 @@ impl<M: StateMachine> Core<M> {
             self.out.push(Effect::Report(Event::Raft(group, note)));
         }
         for (group, conf) in output.confs {
-            let commit = self.host.replica(group).expect("every group has a replica").commit();
+            let replica = self.host.replica(group).expect("every group has a replica");
+            let (commit, leader) = (replica.commit(), replica.leader());
+            let votes = |conf: &ConfState| {
+                conf.voters.contains(&leader) || conf.voters_outgoing.contains(&leader)
+            };
+            let is_leader_removed = votes(&self.groups[&group].conf) && !votes(&conf);
             let entry = self.group_mut(group);
             entry.conf = conf;
             entry.commit_at_reconfiguration = commit;
+            if is_leader_removed {
+                self.replace_leader(group);
+            }
         }
         for (group, context, index) in output.reads_ready {
             self.group_mut(group).reads.ready(context, index);
@@ -97,7 +120,7 @@ impl<M: StateMachine> Core<M> {
             soft.role == Role::Leader && (before.role != Role::Leader || before.term != soft.term);
         if began_to_lead {
             group.mover = None;
-            if self.root.catalogue.is_drained(self.config.node) {
+            if self.is_outranked(soft.group) {
                 self.leaders.to_rebalance.insert(soft.group);
             }
             M::Extension::on_leadership(self, soft.group, true);
@@ -105,18 +128,19 @@ impl<M: StateMachine> Core<M> {
             group.sending.clear();
             group.deposed_ticks = election_ticks;
             M::Extension::on_leadership(self, soft.group, false);
+            if soft.group == GroupId::ROOT {
+                self.drop_waiting_changes();
+            }
         }
         self.report_leader(before.leader, soft);
         let group = self.group_mut(soft.group);
         if leader_changed {
             group.reset_hash_comparison();
         }
-        if leader_changed && !soft.leader.is_none() {
+        if (leader_changed || before.term != soft.term) && !soft.leader.is_none() {
             group.led_since_ms = now;
             for waiting in group.reads.leader_changed() {
-                // Non-root groups change leaders in normal operation, so retry client reads with
-                // the new leader instead of failing them.
-                if soft.group != GroupId::ROOT && matches!(waiting.reader, Reader::Client(_)) {
+                if matches!(waiting.reader, Reader::Client(_)) {
                     self.group_mut(soft.group).reads.push(waiting);
                     self.groups_to_flush.insert(soft.group);
                 } else {
@@ -132,7 +156,7 @@ impl<M: StateMachine> Core<M> {
         self.transfers_seen(soft);
         if !soft.leader.is_none() {
             self.retry_parked(soft.group);
-            self.forward_buffered();
+            self.release_forwarded(soft.group);
             self.publish();
         }
         self.roles.push(soft);

@@ -59,6 +59,10 @@ impl Repair {
         }
     }
 
+    pub fn has_damage(&self) -> bool {
+        !self.log.groups().is_empty() || !self.store.groups().is_empty()
+    }
+
     /// Forgets a group that this member no longer hosts.
     pub fn forget(&mut self, group: GroupId) {
         self.log.forget(group);

@@ -3,10 +3,11 @@
 //!
 //! A proposal is validated, encoded once and passed to Raft. Raft appends it, forwards it to the
 //! leader, or reports that it dropped it. A dropped proposal is parked, and retried once a leader
-//! is known. A forwarded proposal is never resent: either it is applied, or it times out with an
-//! unknown outcome.
+//! is known. One that Raft has taken is proposed again only if it is certainly lost (`resend`).
+//! Otherwise it is applied, or times out with an unknown outcome.
 
 mod queries;
+mod resend;
 mod timeouts;
 
 pub use queries::PendingQuery;
@@ -18,17 +19,18 @@ use super::effect::Effect;
 use super::events::Event;
 use crate::StateMachine;
 use crate::apply::{AppliedEntry, Outcome};
-use crate::cluster::membership::MembershipChange;
 use crate::codec::Reader as ByteReader;
 use crate::codec::proposal::{decode_header, encode_cluster_proposal};
 use crate::extension::{ApplyHooks, CoreHooks, ErrorOf, QueryAnswerOf, QueryOf};
 use crate::types::sequence_map::SequenceMap;
 use crate::types::{
     AlarmKind, ClusterCommand, Error, GroupId, Message, MessageBody, NodeId, Payload, RequestId,
+    Term,
 };
 use bytes::Bytes;
 use quorate_raft::{Dropped, quorum};
 use quorate_storage::types::map::Map;
+use resend::Sent;
 use std::collections::VecDeque;
 
 /// A request that has not been answered yet.
@@ -45,6 +47,7 @@ struct Request<M: StateMachine> {
     /// The encoded proposal, while it waits to be passed to Raft. It is put back here if Raft drops
     /// it.
     parked: Option<Bytes>,
+    sent: Option<Sent>,
 }
 
 #[derive(Debug)]
@@ -57,12 +60,10 @@ pub(super) enum RequestKind<M: StateMachine> {
     /// A request that the state machine's extension answers without a Raft log entry.
     Query(QueryOf<M>),
     /// A proposal that has taken the place of a `Query` (`Core::propose_for_query`). The query's
-    /// client gets this answer once the proposal is applied.
-    ForQuery(QueryAnswerOf<M>),
-    /// A membership change. `change` is `None` once it has been forwarded or proposed.
-    Membership {
-        change: Option<MembershipChange>,
-    },
+    /// client gets this answer once the proposal is applied. If it is lost, the query begins again.
+    ForQuery(QueryAnswerOf<M>, Option<Box<QueryOf<M>>>),
+    /// A membership change, which is encoded by `encode_change`.
+    Membership,
     /// An applied compaction request that is waiting for the data to be physically removed. The
     /// core does not time it out; only the client's own deadline applies.
     Compacting,
@@ -81,6 +82,10 @@ pub(super) struct Requests<M: StateMachine> {
     deadlines: VecDeque<(u64, u64)>,
     /// Total size of the proposals that are waiting to be passed to Raft.
     parked_bytes: usize,
+    /// Total size of the proposals that are kept to be resent.
+    sent_bytes: usize,
+    /// Whether a group has applied an entry of a new term since the last `resend_lost`.
+    has_new_term: bool,
     /// Estimated bytes that the pending proposals will add to the store.
     pending_bytes: u64,
     next_seq: u64,
@@ -95,6 +100,8 @@ impl<M: StateMachine> Requests<M> {
             replaced: Map::default(),
             deadlines: VecDeque::new(),
             parked_bytes: 0,
+            sent_bytes: 0,
+            has_new_term: false,
             pending_bytes: 0,
             next_seq: INTERNAL_SEQ,
             log_dropped_at_ms: 0,
@@ -120,16 +127,19 @@ impl<M: StateMachine> Requests<M> {
         (self.pending.get(&seq)?.token == Some(token)).then_some(seq)
     }
 
-    pub fn is_membership(&self, seq: u64) -> bool {
-        self.pending.get(&seq).is_some_and(Request::is_membership)
+    /// Returns whether `seq` is a membership change whose latest attempt has this stamp.
+    pub fn is_membership(&self, seq: u64, stamp: Term) -> bool {
+        self.pending.get(&seq).is_some_and(|request| {
+            let sent = request.sent.as_ref().map_or(Term::ZERO, |sent| sent.stamp);
+            request.is_membership() && sent == stamp
+        })
     }
 
-    /// Takes the change out of a membership request, which is dispatched only once.
-    pub fn take_change(&mut self, seq: u64) -> Option<MembershipChange> {
-        let RequestKind::Membership { change } = &mut self.pending.get_mut(&seq)?.kind else {
-            return None;
-        };
-        change.take()
+    /// Returns the groups in which clients wait for a request that can time out.
+    pub fn awaited_groups(&self) -> impl Iterator<Item = GroupId> {
+        let is_awaited =
+            |it: &&Request<M>| it.token.is_some() && !matches!(it.kind, RequestKind::Compacting);
+        self.pending.values().filter(is_awaited).map(|request| request.group)
     }
 
     /// Returns whether the oldest request is still queued although its deadline has passed.
@@ -143,6 +153,8 @@ impl<M: StateMachine> Requests<M> {
         let requests = || self.pending.values();
         let parked: usize = requests().map(Request::parked_bytes).sum();
         assert_eq!(parked, self.parked_bytes, "bytes of parked proposals");
+        let sent: usize = requests().flat_map(|it| &it.sent).map(|sent| sent.data.len()).sum();
+        assert_eq!(sent, self.sent_bytes, "bytes of proposals that may be resent");
         let growth: u64 = requests().map(|request| request.cost).sum();
         assert_eq!(growth, self.pending_bytes, "bytes that pending proposals will add");
         let mut tokens = self.pending.iter().filter_map(|(seq, it)| Some((it.token?, *seq)));
@@ -157,7 +169,7 @@ impl<M: StateMachine> Requests<M> {
 impl<M: StateMachine> Request<M> {
     /// Returns whether the request is a membership change.
     fn is_membership(&self) -> bool {
-        matches!(self.kind, RequestKind::Membership { .. })
+        matches!(self.kind, RequestKind::Membership)
     }
     /// Returns the size of the proposal while it waits to be passed to Raft, otherwise zero.
     fn parked_bytes(&self) -> usize {
@@ -374,7 +386,7 @@ impl<M: StateMachine> Core<M> {
             assert!(self.requests.seq_of(token).is_none(), "token {token:?} is already in use");
         }
         let start_ms = self.now_ms;
-        let request = Request { token, group, start_ms, cost: 0, kind, parked };
+        let request = Request { token, group, start_ms, cost: 0, kind, parked, sent: None };
         self.requests.parked_bytes += request.parked_bytes();
         self.requests.pending.insert(seq, request);
         self.requests.deadlines.push_back((start_ms + self.config.request_ms(), seq));
@@ -389,32 +401,27 @@ impl<M: StateMachine> Core<M> {
         self.host.wake(group);
         let gated = match &request.kind {
             RequestKind::Query(_) => return M::Extension::dispatch_query(self, seq),
-            RequestKind::Publish | RequestKind::Membership { .. } | RequestKind::Compacting => {
-                false
-            }
-            RequestKind::Proposal | RequestKind::ForQuery(_) => !self.has_published_incarnations(),
+            RequestKind::Publish | RequestKind::Membership | RequestKind::Compacting => false,
+            RequestKind::Proposal | RequestKind::ForQuery(..) => !self.has_published_incarnations(),
         };
         let is_client_write =
             request.token.is_some() && matches!(request.kind, RequestKind::Proposal);
         if is_client_write && self.is_behind() {
             return self.throttle(group, seq);
         }
-        // Do not forward to a disconnected leader. The proposal would be lost and never resent, so
-        // the client would wait until its deadline.
+        // Do not forward to a disconnected leader. The proposal would be lost, and is not resent
+        // unless the leader changes.
         let is_disconnected = self.is_leader_disconnected(group);
         let entry = self.groups.get_mut(&group).expect("a request's group is known to the core");
         if gated || is_disconnected || entry.soft.leader.is_none() {
             entry.parked.push_back(seq);
             return;
         }
-        let request = self.requests.pending.get_mut(&seq).expect("it was just looked up");
-        if request.is_membership() {
-            return self.dispatch_membership(seq);
-        }
-        if let Some(data) = request.parked.take() {
-            self.requests.parked_bytes -= data.len();
-            entry.outgoing.push(data);
-            self.groups_to_flush.insert(group);
+        let is_membership = request.is_membership();
+        let Some((stamp, data)) = self.take_to_send(seq) else { return };
+        match is_membership {
+            true => self.dispatch_membership(seq, stamp, data),
+            false => self.queue_proposal(group, stamp, data),
         }
     }
 
@@ -437,15 +444,17 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Handles proposals that Raft dropped. This member's own proposals are queued for a retry.
-    /// Those forwarded by other members are queued only if the cause is overload, and otherwise
-    /// time out on the member that forwarded them.
+    /// Those forwarded by other members are queued if this member may still append them.
     pub(super) fn proposals_dropped(&mut self, group: GroupId, data: Vec<Bytes>, reason: Dropped) {
         let is_load = reason == Dropped::TooMany;
+        // Raft does not return the stamps. This member has led since before this iteration's inputs,
+        // or was a candidate, so this is the term that any stamp has named.
+        let term = self.groups[&group].soft.term;
         for bytes in data {
             let Ok((_, id)) = decode_header(&mut ByteReader::new(&bytes)) else { continue };
             if id.origin != self.config.origin {
-                if is_load {
-                    self.throttle_forwarded(group, bytes);
+                if is_load || reason == Dropped::Transferring {
+                    self.throttle_forwarded(group, term, bytes);
                 }
             } else if is_load
                 && self.requests.parked_bytes + bytes.len() > self.config.waiting_bytes_max
@@ -454,6 +463,7 @@ impl<M: StateMachine> Core<M> {
             } else if let Some(request) = self.requests.pending.get_mut(&id.seq) {
                 self.requests.parked_bytes += bytes.len();
                 request.parked = Some(bytes);
+                request.take_sent(&mut self.requests.sent_bytes);
                 match is_load {
                     true => self.throttle(group, id.seq),
                     false => self.group_mut(group).parked.push_back(id.seq),
@@ -483,6 +493,7 @@ impl<M: StateMachine> Core<M> {
             return;
         }
         let Some(request) = self.requests.pending.get_mut(&id.seq) else { return };
+        request.take_sent(&mut self.requests.sent_bytes);
         let result = match (&request.kind, result) {
             (_, Ok(Outcome::Compacting | Outcome::AfterCompaction(_))) => {
                 request.kind = RequestKind::Compacting;
@@ -492,7 +503,7 @@ impl<M: StateMachine> Core<M> {
                 self.published(result.is_ok());
                 Err(Error::Stopped.into())
             }
-            (RequestKind::ForQuery(answer), Ok(_)) => Ok(AnswerOf::Extension(answer.clone())),
+            (RequestKind::ForQuery(answer, _), Ok(_)) => Ok(AnswerOf::Extension(answer.clone())),
             (_, Ok(Outcome::Answered)) => {
                 self.forget(id.seq);
                 return;
@@ -527,7 +538,8 @@ impl<M: StateMachine> Core<M> {
     }
 
     fn remove(&mut self, seq: u64) -> Option<Request<M>> {
-        let request = self.requests.pending.remove(&seq)?;
+        let mut request = self.requests.pending.remove(&seq)?;
+        request.take_sent(&mut self.requests.sent_bytes);
         if let Some(token) = request.token.filter(|token| token.0 != seq) {
             self.requests.replaced.remove(&token);
         }

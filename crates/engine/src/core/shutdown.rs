@@ -6,7 +6,7 @@ use super::action::StopReason;
 use super::group::Group;
 use crate::StateMachine;
 use crate::types::{Error, GroupId, NodeId};
-use quorate_raft::quorum;
+use quorate_raft::{Role, quorum};
 use std::collections::BTreeSet;
 /// Maximum time that a removed member keeps running while it waits for its peers to confirm the
 /// removal. The limit exists because the peers may all have shut down too. It does not apply if
@@ -30,6 +30,7 @@ struct Removal {
 pub(super) struct Shutdown {
     /// When a graceful shutdown was requested.
     stopping_since_ms: Option<u64>,
+    hands_over: bool,
     removal: Option<Removal>,
     /// Why and when to stop, if this member has found that its data directory is an outdated copy.
     /// The stop is delayed so that the member can first report this to its groups' leaders.
@@ -42,6 +43,7 @@ impl Shutdown {
     pub fn new(is_removed: bool) -> Shutdown {
         Shutdown {
             stopping_since_ms: None,
+            hands_over: false,
             removal: is_removed.then(Removal::default),
             outdated_copy_stop: None,
             stop_reason: None,
@@ -50,6 +52,11 @@ impl Shutdown {
 
     pub fn is_requested(&self) -> bool {
         self.stopping_since_ms.is_some()
+    }
+
+    /// Returns whether the member gives its groups away, because it is about to stop.
+    pub fn hands_over(&self) -> bool {
+        self.hands_over
     }
 
     pub fn is_removed(&self) -> bool {
@@ -133,27 +140,26 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Starts a graceful shutdown: fails all pending requests, and transfers each group that this
-    /// member leads to its most up-to-date follower.
-    pub(super) fn stop(&mut self) {
-        if self.shutdown.stopping_since_ms.is_some() {
+    /// Transfers each group that this member leads, and tells the peers to give it none.
+    pub(super) fn hand_over(&mut self) {
+        if std::mem::replace(&mut self.shutdown.hands_over, true) {
             return;
         }
-        self.shutdown.stopping_since_ms = Some(self.now_ms);
-        // A deleted file can be restored only while it is open.
-        self.check_files();
-        self.fail_requests(|_| true);
+        self.announce_candidacy();
         for group in self.group_ids().collect::<Vec<_>>() {
-            for waiting in self.group_mut(group).reads.take_all() {
-                self.fail_read(group, waiting, Error::Stopped);
-            }
-            for (token, ..) in std::mem::take(&mut self.group_mut(group).transfers) {
-                self.reply(token, Err(Error::Stopped));
-            }
-            if self.groups[&group].leads() {
+            if self.groups.peek(group, Group::leads) == Some(true) {
                 self.host.wake(group);
+                self.transfer_to_best(group, |_| true);
             }
-            self.transfer_to_best(group, |_| true);
+        }
+    }
+
+    pub(super) fn stop(&mut self) {
+        if self.shutdown.stopping_since_ms.is_none() {
+            self.shutdown.stopping_since_ms = Some(self.now_ms);
+            // A deleted file can be restored only while it is open.
+            self.check_files();
+            self.hand_over();
         }
     }
 
@@ -163,22 +169,42 @@ impl<M: StateMachine> Core<M> {
         {
             self.shutdown.stop_now(reason);
         }
-        if self.shutdown.stopping_since_ms.is_some() {
+        if self.shutdown.hands_over {
             for group in self.host.awake() {
                 self.transfer_to_best(group, |_| true);
             }
         }
     }
 
-    /// Completes a graceful shutdown once this member leads no group that another member could take
-    /// over, or after two election timeouts.
+    /// Completes a graceful shutdown once the groups have their new leaders and the requests are
+    /// answered, or after two election timeouts. It waits for no group that lacks a quorum.
     pub(super) fn finish_stop(&mut self) {
         let Some(since) = self.shutdown.stopping_since_ms else { return };
-        let may_lead = |voter: &NodeId| *voter != self.config.node && !self.peers.is_down(*voter);
-        let others = |entry: &Group<M>| entry.leads() && entry.conf.voters.iter().any(may_lead);
-        let leads = self.group_ids().any(|group| others(&self.groups[&group]));
-        if !leads || self.now_ms >= since + 2 * self.config.election_ms() {
-            self.shutdown.stop_reason.get_or_insert(StopReason::Asked);
+        let is_up = |id| id == self.config.node || self.peers.connected_since(id).is_some();
+        let has_quorum = |group| quorum::holds(&self.groups[&group].conf, is_up);
+        let is_busy = |group: &GroupId| {
+            let entry = &self.groups[group];
+            // The successor may need this member's vote.
+            let is_leading = matches!(entry.soft.role, Role::Leader | Role::Candidate)
+                || entry.soft.leader.is_none() && entry.deposed_ticks > 0;
+            !entry.reads.is_empty()
+                || is_leading && entry.conf.voters.iter().any(|id| self.may_succeed(*group, *id))
+        };
+        let awake = self.host.awake();
+        let busy = awake.iter().copied().filter(is_busy);
+        let must_wait = busy.chain(self.requests.awaited_groups()).any(has_quorum);
+        if must_wait && self.now_ms < since + 2 * self.config.election_ms() {
+            return;
         }
+        self.fail_requests(|_| true);
+        for group in awake {
+            for waiting in self.group_mut(group).reads.take_all() {
+                self.fail_read(group, waiting, Error::Stopped);
+            }
+            for (token, ..) in std::mem::take(&mut self.group_mut(group).transfers) {
+                self.reply(token, Err(Error::Stopped));
+            }
+        }
+        self.shutdown.stop_reason.get_or_insert(StopReason::Asked);
     }
 }

@@ -31,8 +31,11 @@ impl<M: StateMachine> Core<M> {
             self.ticker.ticked_ms = Some(last + due * self.config.tick_ms);
         }
         let due = due.min(TICKS_AT_ONCE_MAX);
+        self.announce_candidacy();
+        self.review_closures();
         for _ in 0..due {
-            self.wake_queued();
+            let has_lost_peer = self.host.silence.tick();
+            self.wake_queued(has_lost_peer);
             self.host.tick();
         }
         self.remove_cancelled();
@@ -82,7 +85,18 @@ impl<M: StateMachine> Core<M> {
     /// Ticks one group. With thousands of groups, the cost is that of the memory that this touches, so
     /// it skips whatever cannot be due. `wanted` is the result of `wanted_conf`.
     fn tick_group(&mut self, group: GroupId, ticks: u64, wanted: &ConfState) {
-        (0..ticks).for_each(|_| self.host.tick_group(group));
+        for _ in 0..ticks {
+            let replica = self.replica(group).filter(|replica| replica.leads_from().is_none());
+            let waited = replica.and_then(|replica| replica.leader_silent_ticks());
+            if waited.is_some_and(|ticks| ticks >= self.config.election_ticks - 1) {
+                self.replace_leader(group);
+                // This tick must not count towards the delay of the campaign.
+                if self.replica(group).is_some_and(|replica| replica.leader().is_none()) {
+                    break;
+                }
+            }
+            self.host.tick_group(group);
+        }
         let entry = &self.groups[&group];
         let is_on_all_members = group != GroupId::ROOT && !self.root.catalogue.has_placed;
         let may_reconfigure = entry.leads() && !(is_on_all_members && entry.conf == *wanted);

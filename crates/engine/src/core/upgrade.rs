@@ -176,7 +176,7 @@ impl<M: StateMachine> Core<M> {
     /// Returns whether the peer `to` is known to be able to decode `message`. The messages that
     /// negotiate an upgrade are sent before the cluster version rises, so they depend on the
     /// version that the peer supports. So do repairs and `Needed`, because damage or a full disk may
-    /// keep a member from applying the cluster version. All
+    /// keep a member from applying the cluster version, and `Candidacy`, which is only a hint. All
     /// other messages depend on the cluster version.
     pub(super) fn may_send(&self, to: NodeId, message: &NodeMessage) -> bool {
         let needed = message.min_version();
@@ -184,7 +184,9 @@ impl<M: StateMachine> Core<M> {
             NodeMessage::VersionReport(_) | NodeMessage::PrepareVersion { .. } => {
                 self.member_version(to).supports(needed)
             }
-            NodeMessage::Repair(_) | NodeMessage::Needed { .. } if needed > self.root.version => {
+            NodeMessage::Repair(_) | NodeMessage::Needed { .. } | NodeMessage::Candidacy(_)
+                if needed > self.root.version =>
+            {
                 self.member_version(to).supports(needed) && needed <= self.config.upgrade.supported
             }
             _ => needed <= self.root.version,
@@ -369,7 +371,7 @@ impl<M: StateMachine> Core<M> {
         self.root.members.keys().copied().filter(|id| *id != self.config.node).collect()
     }
 
-    fn send_if_supported(&mut self, to: NodeId, message: NodeMessage) {
+    pub(super) fn send_if_supported(&mut self, to: NodeId, message: NodeMessage) {
         if self.root.members.contains_key(&to) && self.may_send(to, &message) {
             self.send(to, message);
         }

@@ -28,6 +28,11 @@ impl Liveness {
         self.ticks.insert(peer, 0).is_none()
     }
 
+    /// Counts `peer` as absent until its next message.
+    pub(crate) fn lose(&mut self, peer: NodeId) {
+        self.ticks.remove(&peer);
+    }
+
     /// Advances time by one tick. Returns true if any peer has become absent.
     pub fn tick(&mut self) -> bool {
         let before = self.ticks.len();

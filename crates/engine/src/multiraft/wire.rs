@@ -81,6 +81,22 @@ pub enum NodeMessage {
         /// The group.
         group: GroupId,
     },
+    /// Says how willing the sender is to lead.
+    #[doc(hidden)]
+    Candidacy(Candidacy),
+    /// A `MembershipRequest` or `MembershipRefused` that counts only in this term of the root group.
+    #[doc(hidden)]
+    InTerm { term: Term, message: Box<NodeMessage> },
+}
+
+/// How willing a process is to lead (`core::succession`).
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Candidacy {
+    /// The sender's `CoreConfig::origin`.
+    pub process: u64,
+    pub priority: u8,
+    pub is_stopping: bool,
 }
 
 /// How far the sender has got in an upgrade of the cluster version. It is sent until the upgrade is
@@ -181,6 +197,7 @@ impl NodeMessage {
             }
             NodeMessage::Repair(message) => message.min_version(),
             NodeMessage::Needed { .. } => ClusterVersion::V3,
+            NodeMessage::Candidacy(_) | NodeMessage::InTerm { .. } => ClusterVersion::V4,
         }
     }
 
@@ -266,6 +283,17 @@ impl NodeMessage {
                 out.put_u32_le(version.0);
                 put_bool(out, *is_automatic);
             }
+            NodeMessage::Candidacy(Candidacy { process, priority, is_stopping }) => {
+                out.put_u8(15);
+                out.put_u64_le(*process);
+                out.put_u8(*priority);
+                put_bool(out, *is_stopping);
+            }
+            NodeMessage::InTerm { term, message } => {
+                out.put_u8(16);
+                put_varint(out, term.0);
+                message.encode(out);
+            }
             NodeMessage::Repair(message) => {
                 out.put_u8(13);
                 message.encode(out);
@@ -279,13 +307,13 @@ impl NodeMessage {
             return Ok(NodeMessage::Extension(payload.clone()));
         }
         let mut reader = Reader::new(payload);
-        let message = NodeMessage::read(&mut reader)?;
+        let message = NodeMessage::read(reader.u8("kind of node message")?, &mut reader)?;
         reader.finish()?;
         Ok(message)
     }
 
-    fn read(r: &mut Reader<'_>) -> Result<NodeMessage, DecodeError> {
-        Ok(match r.u8("kind of node message")? {
+    fn read(tag: u8, r: &mut Reader<'_>) -> Result<NodeMessage, DecodeError> {
+        Ok(match tag {
             1 => NodeMessage::Raft(r.list(8, "raft messages", decode_message)?),
             2 => NodeMessage::SnapshotFetch(SnapshotFetch {
                 group: GroupId(r.varint("group")?),
@@ -341,6 +369,17 @@ impl NodeMessage {
             },
             13 => NodeMessage::Repair(Box::new(RepairMessage::read(r)?)),
             14 => NodeMessage::Needed { group: GroupId(r.varint("group")?) },
+            15 => NodeMessage::Candidacy(Candidacy {
+                process: r.u64_le("process")?,
+                priority: r.u8("priority")?,
+                is_stopping: r.bool("stopping flag")?,
+            }),
+            16 => match (Term(r.varint("term")?), r.u8("kind of stamped message")?) {
+                (term, tag @ (7 | 8)) => {
+                    NodeMessage::InTerm { term, message: Box::new(NodeMessage::read(tag, r)?) }
+                }
+                _ => return Err(r.error("kind of stamped message")),
+            },
             _ => return Err(r.error("kind of node message")),
         })
     }

@@ -71,6 +71,9 @@ pub struct Config {
     pub auto_finalize_upgrade: bool,
     /// The maximum number of learners. The leader's setting applies. Default: 8.
     pub learners_max: usize,
+    /// How much this member should lead, from 0 to 100. Leadership moves to the available voters with
+    /// the highest priority. With 0, the member is a tiebreaker, which hands it on at once. Default: 50.
+    pub leader_priority: u8,
     /// The number of threads that apply commands, up to 64. Each group uses one at a time. Default: 0,
     /// which means a quarter of the cores, but 2 to 8.
     pub apply_threads: usize,
@@ -144,6 +147,7 @@ impl Config {
             replace_after: Duration::from_secs(300),
             auto_finalize_upgrade: true,
             learners_max: 8,
+            leader_priority: limits::LEADER_PRIORITY_DEFAULT,
             apply_threads: 0,
             raft_threads: 0,
             context: Context::default(),
@@ -188,6 +192,10 @@ impl Config {
                 "replace_after must be at least election_timeout",
             ),
             (self.apply_threads <= limits::APPLY_THREADS_MAX, "apply_threads must be at most 64"),
+            (
+                self.leader_priority <= limits::LEADER_PRIORITY_MAX,
+                "leader_priority must be at most 100",
+            ),
         ];
         rules.iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, rule)| Err(rule.to_string()))
     }

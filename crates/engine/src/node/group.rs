@@ -24,9 +24,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Number of times that a linearizable read is retried after a leader change, before it fails.
-const READ_RETRIES: usize = 3;
-
 /// A handle to this member's replica of one group, from [`Node::group`](crate::Node::group).
 ///
 /// It is cheap to clone and to keep. It does not keep an idle group in memory: the next request
@@ -212,15 +209,7 @@ impl<M: StateMachine> Group<M> {
         {
             return Ok(());
         }
-        let mut retries = 0;
-        loop {
-            match self.request(|token| Action::Read { group: self.id, token }).await {
-                Err(RequestError::Engine(Error::LeaderChanged)) if retries < READ_RETRIES => {
-                    retries += 1;
-                }
-                result => return result.map(drop),
-            }
-        }
+        self.request(|token| Action::Read { group: self.id, token }).await.map(drop)
     }
 
     /// Waits until this replica has caught up, so that it cannot return an older state than this

@@ -10,6 +10,7 @@ use super::identity;
 use super::{Config, ExitError, StartError};
 use crate::boot::{self, BootConfig, Bootstrap};
 use crate::cluster::state::ClusterState;
+use crate::core::action::Action;
 use crate::core::config::CoreConfig;
 use crate::io::tasks::Threads;
 use crate::io::threads::abort_on_panic;
@@ -214,7 +215,8 @@ async fn open(
     let mut boot = BootConfig { wal, ..config.boot_config(machine_type, core, bootstrap) };
     boot.extension.clock_offset_ms = clock_offset_ms(&*io.clock);
     let frontend = NodeFrontend::new(boot.extension.clock_offset_ms);
-    let engine = boot::boot(io.disk.clone(), boot)?;
+    let mut engine = boot::boot(io.disk.clone(), boot)?;
+    engine.core.handle(Action::SetLeaderPriority(config.leader_priority));
     let peers = PeerConfig {
         listen,
         peer_urls: vec![urls.own.to_string()],
@@ -252,13 +254,5 @@ async fn supervise(running: &Running<NodeFrontend>, signals: &Signals) -> Result
             Some(error) => ExitError::Version(error),
             None => ExitError::Storage(Arc::new(error)),
         }),
-    }
-}
-
-#[cfg(test)]
-impl Handle {
-    /// Returns a handle to a member that has no thread, so that a test can act as its core.
-    pub fn without_thread(shared: Arc<Shared<NodeFrontend>>) -> Handle {
-        Handle::new(shared, &Config::new("test", "", "", [""]), Arc::default())
     }
 }

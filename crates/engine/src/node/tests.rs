@@ -16,8 +16,6 @@ use crate::repair::RepairAction;
 use crate::runtime::shared::Shared;
 use crate::runtime::{Frontend as _, Observation, lock};
 use crate::types::{Entry, EntryKind, Incarnation};
-use futures_util::FutureExt as _;
-use std::pin::pin;
 use std::sync::Mutex;
 use std::time::Duration;
 use tracing::{Level, Metadata, span};
@@ -120,24 +118,6 @@ async fn a_member_that_lacks_a_task_exits_with_the_cause() {
         };
         assert!(error.contains(cause), "{error}");
         std::fs::remove_dir_all(&dir).expect("the data directory");
-    }
-}
-
-#[tokio::test]
-async fn a_read_is_retried_three_times_and_only_after_leader_changes() {
-    let shared = shared();
-    let member = Arc::new(Handle::without_thread(shared.clone()));
-    let group = Group::<Machine>::root_of(member);
-    for (error, attempts) in [(Error::LeaderChanged, 4), (Error::TooManyRequests, 1)] {
-        let mut read = pin!(group.read());
-        for attempt in 0..attempts {
-            assert!(read.as_mut().now_or_never().is_none(), "{error} after {attempt} attempts");
-            let [Action::Read { token, .. }] = actions(&shared)[..] else { panic!("no read") };
-            let (answer, _) = shared.waiters.remove(token).expect("the read is waiting");
-            answer.send(Err(error.clone().into())).expect("the read is waiting");
-        }
-        let result = read.now_or_never();
-        assert!(matches!(result, Some(Err(RequestError::Engine(found))) if found == error));
     }
 }
 

@@ -165,6 +165,9 @@ pub struct Shared<F: Frontend> {
     ended: Mutex<Option<ExitReason>>,
     stopping: AtomicBool,
     on_stop: Notify,
+    /// When any group last lost its leader, as a `Mono`.
+    #[doc(hidden)]
+    pub leader_lost_at: AtomicU64,
 }
 
 impl<F: Frontend> Shared<F> {
@@ -196,6 +199,7 @@ impl<F: Frontend> Shared<F> {
             ended: Mutex::new(None),
             stopping: AtomicBool::new(false),
             on_stop: Notify::new(),
+            leader_lost_at: AtomicU64::new(0),
         }
     }
 

@@ -96,3 +96,9 @@ pub const APPLY_THREADS_MAX: usize = 64;
 pub fn request_timeout_ms(election_ms: u64) -> u64 {
     5_000 + 2 * election_ms
 }
+
+/// A member's default priority for leadership. 0 makes a tiebreaker.
+#[doc(hidden)]
+pub const LEADER_PRIORITY_DEFAULT: u8 = 50;
+#[doc(hidden)]
+pub const LEADER_PRIORITY_MAX: u8 = 100;

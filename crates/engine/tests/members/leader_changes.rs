@@ -39,7 +39,7 @@ fn a_write_that_is_forwarded_during_a_failing_transfer_is_applied_afterwards() {
 }
 
 #[test]
-fn a_forwarded_write_is_dropped_after_two_election_timeouts_without_a_leader() {
+fn a_forwarded_write_is_not_appended_in_a_later_term() {
     let mut cluster = balanced(3);
     let leader = cluster.leader(OTHER).unwrap();
     let others = cluster.others(leader);
@@ -47,7 +47,6 @@ fn a_forwarded_write_is_dropped_after_two_election_timeouts_without_a_leader() {
     others.iter().for_each(|id| cluster.crash(*id));
     cluster.run_until("no leader", 5_000, |cluster| cluster.leader(OTHER).is_none());
     cluster.deliver(from, to, message);
-    cluster.run(2_000);
     others.iter().for_each(|id| cluster.start(*id));
     cluster.settle_at(leader, 2);
     cluster.write(leader, OTHER, "later", "v").unwrap();
@@ -55,8 +54,8 @@ fn a_forwarded_write_is_dropped_after_two_election_timeouts_without_a_leader() {
 }
 
 #[test]
-fn a_read_that_coincides_with_a_leader_change_fails_only_in_the_root_group() {
-    for (group, error) in [(ROOT, Some(Error::LeaderChanged)), (OTHER, None)] {
+fn a_read_that_coincides_with_a_leader_change_succeeds() {
+    for group in [ROOT, OTHER] {
         let mut cluster = balanced(3);
         let leader = cluster.leader(group).unwrap();
         let [reader, to] = cluster.others(leader)[..] else { panic!("three members") };
@@ -66,7 +65,7 @@ fn a_read_that_coincides_with_a_leader_change_fails_only_in_the_root_group() {
         // The read and the new leader's first messages arrive in the same iteration.
         cluster.run(arrival_ms - cluster.now_ms());
         let read = cluster.call(reader, |token| Action::Read { group, token });
-        assert_eq!(read.err(), error, "group {group}");
+        assert_eq!(read.err(), None, "group {group}");
     }
 }
 

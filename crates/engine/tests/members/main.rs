@@ -5,6 +5,7 @@ mod apply_threads;
 mod backpressure;
 mod boots;
 mod damage;
+mod failover;
 mod file_age;
 mod full_disk;
 mod leader_changes;

@@ -260,11 +260,12 @@ fn members_come_as_learners_and_go() {
     assert_eq!(cluster.reconfigure(new, unknown), Err(Error::MemberNotFound));
 }
 
-/// A follower forwards a request only once. So if it knows that the leader is down, it must hold
-/// the request for the next leader.
+/// Before cluster version 4, a follower forwards a request only once. So if it knows that the leader
+/// is down, it must hold the request for the next leader.
 #[test]
 fn a_leader_that_has_died_is_removed_through_another_member_at_once() {
-    let mut cluster = Cluster::settled(3, 1, |_| {});
+    let mut cluster =
+        Cluster::settled(3, 1, |it| it.core.upgrade.supported = quorate_engine::ClusterVersion::V3);
     cluster.run(500);
     let leader = cluster.leader(ROOT).unwrap();
     let follower = cluster.others(leader)[0];

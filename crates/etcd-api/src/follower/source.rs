@@ -1,6 +1,5 @@
 //! The RPCs that read one keyspace from a Quorate or etcd server.
 
-use quorate_raft::buggify;
 use super::DEFAULT;
 use super::connection::Client;
 use crate::proto::etcdserverpb as etcd;
@@ -15,6 +14,7 @@ use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use quorate_kv::auth::AuthState;
 use quorate_kv::types::ApiError;
 use quorate_kv::types::migration::LogPosition;
+use quorate_raft::buggify;
 use quorate_raft::probes;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -6,8 +6,11 @@ use crate::follower::Follower;
 use crate::leader::Leader;
 use crate::probes::probe;
 use crate::quorum::Tally;
-use crate::types::{NodeId, Term};
+use crate::types::{LogIndex, NodeId, Term};
 use crate::{Effect, Effects, Note, Role};
+
+/// Ticks for which a pre-candidate defers to a better one.
+const DEFERRAL_TICKS: u32 = 2;
 
 /// The reason for starting a campaign, which decides whether it begins with a pre-vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +45,7 @@ impl Replica {
     fn switch_role(&mut self, next: State, leader: NodeId, fx: &mut Effects) {
         let me = self.common.id();
         self.common.leader = leader;
+        self.common.lost_leader.take_if(|_| !leader.is_none());
         self.common.campaign_wanted = false;
         match std::mem::replace(&mut self.state, next) {
             State::Leader(old) => {
@@ -85,6 +89,49 @@ impl Replica {
         } else {
             let soon = common.election_elapsed.saturating_add(ticks);
             common.election_timeout = common.election_timeout.min(soon);
+        }
+    }
+
+    pub(super) fn on_leader_lost(&mut self, ticks: u32, fx: &mut Effects) {
+        let State::Follower(follower) = &mut self.state else { return };
+        if self.common.leader.is_none() || !self.common.config.pre_vote {
+            return;
+        }
+        let ignored = follower.ignored.take();
+        self.common.lost_leader = Some(self.common.leader);
+        self.become_follower(self.common.term(), NodeId::NONE, fx);
+        let Some(request) = ignored else { return self.on_hurry(ticks, fx) };
+        probe("raft/ignored-pre-vote-answered");
+        self.on_hurry(ticks.max(DEFERRAL_TICKS), fx);
+        self.on_pre_vote(request.from, request.term, request.last, fx);
+    }
+
+    /// Answers a pre-vote request. After `Input::LeaderLost`, no random timeout separates the voters'
+    /// campaigns, so the request also decides who campaigns: the longer log, and then the lower ID.
+    pub(super) fn on_pre_vote(
+        &mut self,
+        from: NodeId,
+        term: Term,
+        last: (LogIndex, Term),
+        fx: &mut Effects,
+    ) {
+        let common = &self.common;
+        candidate::on_pre_vote(common, from, term, last, fx);
+        if common.lost_leader.is_none() || term <= common.term() {
+            return;
+        }
+        let logs = (last.1, last.0).cmp(&(common.log.last_term(), common.log.last()));
+        match self.state {
+            // A follower that has just voted waits for the result.
+            State::Follower(_) if logs.is_lt() && common.log.last_term() == common.term() => {
+                probe("raft/longer-log-campaigns");
+                self.campaign_soon(fx);
+            }
+            State::PreCandidate(_) if logs.then(common.id().cmp(&from)).is_gt() => {
+                self.become_follower(common.term(), NodeId::NONE, fx);
+                self.on_hurry(DEFERRAL_TICKS, fx);
+            }
+            _ => {}
         }
     }
 
@@ -143,6 +190,7 @@ impl Replica {
         fx: &mut Effects,
     ) {
         let own = self.common.term();
+        self.common.lost_leader.take_if(|lost| *lost == from);
         let State::PreCandidate(candidate) = &mut self.state else { return };
         // A granted pre-vote carries the term that we asked about, which is our next term. A
         // rejection carries our current term. Any other reply is stale.
@@ -163,6 +211,10 @@ impl Replica {
     pub(super) fn on_vote_reply(&mut self, from: NodeId, granted: bool, fx: &mut Effects) {
         let term = self.common.term();
         let State::Candidate(candidate) = &mut self.state else { return };
+        if let Some(lost) = self.common.lost_leader.filter(|_| !granted) {
+            // Otherwise a split vote would wait for the lost leader to decide it.
+            candidate.record(&self.common, lost, false);
+        }
         match candidate.record(&self.common, from, granted) {
             Tally::Won => self.become_leader(fx),
             Tally::Lost => {
@@ -184,6 +236,7 @@ impl Replica {
         fx.push(Effect::Note(Note::Elected { term: common.term(), last: common.log.last() }));
         common.reset_election_timer();
         common.leader = common.id();
+        common.lost_leader = None;
         let leader = Leader::new(common, fx);
         self.state = State::Leader(Box::new(leader));
     }

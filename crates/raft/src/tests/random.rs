@@ -141,7 +141,11 @@ impl Run {
                 self.cluster.step(id, Input::Unreachable(peer));
             }
             28 => {
-                let hurry = Input::Hurry { ticks: self.rng.below(3) as u32 };
+                let ticks = self.rng.below(6) as u32;
+                let hurry = match ticks.checked_sub(3) {
+                    Some(ticks) => Input::LeaderLost { ticks },
+                    None => Input::Hurry { ticks },
+                };
                 let input = if self.rng.chance(1, 2) { Input::Campaign } else { hurry };
                 self.cluster.step(id, input);
             }

@@ -128,6 +128,9 @@ impl Safety {
             let known =
                 self.entries.entry(key).or_insert_with(|| (before, entry.data.clone())).clone();
             assert_eq!(known, (before, entry.data.clone()), "two entries at {key:?}");
+            if let Some((_, stamp)) = String::from_utf8_lossy(&entry.data).split_once('@') {
+                assert_eq!(stamp, entry.term.0.to_string(), "a proposal has outlived its term");
+            }
             before = entry.term;
         }
     }

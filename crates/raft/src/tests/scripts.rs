@@ -11,6 +11,7 @@
 //! > boot 2 term=3 log=1,1,3                   replace the disk of 2: terms of entries 2, 3, ...
 //! > tick 1 10 | campaign 1 | propose 1 a b | change 1 +4 | read 1 77 | transfer 1 2
 //! > hurry 1 2 | unreachable 1 2 | wake 1 | trim 1 5 | checkpoint 1
+//! > stamp 2 a b | lost 2 3                    propose in this term only; give up on the leader
 //! > deliver                                   deliver messages until none is left
 //! > deliver 3 1>2                             deliver at most three, on one link only
 //! > receive 2 1 Vote t2 log 1/1               2 gets a copy of this message from 1
@@ -154,6 +155,14 @@ impl Script {
             "propose" => {
                 let data = args[1..].iter().map(|w| Bytes::from(w.to_string())).collect();
                 self.step(node(), Input::Propose { data });
+            }
+            "stamp" => {
+                let term = self.cluster.nodes[&node()].disk.hard.term;
+                let data = args[1..].iter().map(|w| format!("{w}@{}", term.0).into()).collect();
+                self.step(node(), Input::ProposeInTerm { term, data });
+            }
+            "lost" => {
+                self.step(node(), Input::LeaderLost { ticks: arg(1).map_or(0, number) as u32 })
             }
             "change" => {
                 let change = decode_change(&args[1..].join(" "));

@@ -116,7 +116,8 @@ pub enum MessageBody {
         /// Index of the last entry that the sender still has.
         last: LogIndex,
     },
-    /// Forwards a follower's proposals to the leader.
+    /// Forwards a follower's proposals to the leader. Unless the message's term is 0, they may enter
+    /// the log only in that term.
     Propose {
         /// The encoded proposals.
         data: Vec<Bytes>,

@@ -1,7 +1,6 @@
 //! Verifies that a server continues the backed-up history of a keyspace. Also maintains the anchor,
 //! a stored HashKV result that the next connection uses for this check.
 
-use quorate_kv::types::migration::LogPosition;
 use super::{DETAILS_INTERVAL, Follower, PROBE_INTERVAL};
 use crate::continuous::format::{Anchor, DEFAULT, KeyspaceState};
 use quorate_etcd_api::follower::Stop;
@@ -9,6 +8,7 @@ use quorate_etcd_api::follower::continuity::{Comparison, compare};
 use quorate_etcd_api::follower::revisions;
 use quorate_etcd_api::follower::source::{Known, Probe, Protocol};
 use quorate_etcd_api::follower::watch::Watch;
+use quorate_kv::types::migration::LogPosition;
 use quorate_raft::buggify;
 use quorate_raft::probes;
 use std::convert::Infallible;
@@ -61,7 +61,9 @@ impl Follower<'_> {
         let hash = if is_unhashed { None } else { self.source.hash(anchor.revision).await? };
         match hash {
             // A compaction at the watch's first revision may have removed its deletions.
-            None if is_unhashed && !self.source.is_compact_revision(anchor.revision + 1).await? => {
+            None if is_unhashed
+                && !self.source.is_compact_revision(anchor.revision + 1).await? =>
+            {
                 self.check_without_hash(stored).await?
             }
             Some(found) if found == (anchor.hash, anchor.compact_revision) => {}
@@ -187,9 +189,13 @@ impl Follower<'_> {
                     ) {
                         return true;
                     }
-                    let age_max =
-                        if anchor.is_unhashed { UNHASHED_ANCHOR_REVISIONS } else { ANCHOR_REVISIONS };
-                    progress.position.revision - anchor.revision > if is_unusable { 0 } else { age_max }
+                    let age_max = if anchor.is_unhashed {
+                        UNHASHED_ANCHOR_REVISIONS
+                    } else {
+                        ANCHOR_REVISIONS
+                    };
+                    progress.position.revision - anchor.revision
+                        > if is_unusable { 0 } else { age_max }
                 };
                 let is_due = progress.is_anchor_due || progress.anchor.is_some_and(is_outdated);
                 is_due && progress.position.revision >= progress.position.server_revision
@@ -201,7 +207,11 @@ impl Follower<'_> {
             let is_unhashed = self.source.is_too_large_to_hash().await?;
             let hash = if is_unhashed {
                 let head = self.source.probe(&Known::default()).await?;
-                Some((0, self.source.compact_revision(&head, 0).await?))
+                match self.source.compact_revision(&head, 0).await? {
+                    // The search cannot tell this from no compaction at all.
+                    1 => Some((0, -1)),
+                    compacted => (compacted <= revision).then_some((0, compacted)),
+                }
             } else {
                 // Ignore a failure. Without a stored hash, the next reconnect takes a new base
                 // snapshot, so no data is lost.
@@ -221,7 +231,15 @@ impl Follower<'_> {
                 if let Some((hash, compact_revision)) = hash {
                     progress.compact_revision =
                         if is_compact_revision { revision } else { compact_revision };
-                    progress.anchor = Some(Anchor { revision, compact_revision, hash, digest, is_unhashed, log_term, log_index });
+                    progress.anchor = Some(Anchor {
+                        revision,
+                        compact_revision,
+                        hash,
+                        digest,
+                        is_unhashed,
+                        log_term,
+                        log_index,
+                    });
                 }
                 progress.is_anchor_due = hash.is_none() && !self.shared.options.once;
             });

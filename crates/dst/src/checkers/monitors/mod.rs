@@ -7,6 +7,7 @@
 pub mod discards;
 pub mod fetches;
 pub mod finalization;
+pub mod proposals;
 pub mod scrub_schedule;
 
 /// The monitors of one process.
@@ -15,6 +16,9 @@ pub struct Monitors {
     pub discards: discards::Discards,
     pub fetches: fetches::Fetches,
     pub finalization: finalization::Finalization,
+    pub proposals: proposals::Proposals,
+    /// The priority for leadership that the process has last announced.
+    pub announced_priority: Option<u8>,
     pub scrub: scrub_schedule::ScrubSchedule,
     /// The core's time at the end of its previous iteration.
     pub iteration_began_ms: u64,
@@ -27,5 +31,6 @@ pub fn self_check() {
     discards::self_check();
     fetches::self_check();
     finalization::self_check();
+    proposals::self_check();
     scrub_schedule::self_check();
 }

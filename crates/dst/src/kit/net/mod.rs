@@ -503,6 +503,7 @@ fn is_repeatable(message: &NodeMessage) -> bool {
             !messages.iter().any(|m| matches!(m.body, MessageBody::Propose { .. }))
         }
         NodeMessage::MembershipRequest { .. } => false,
+        NodeMessage::InTerm { message, .. } => is_repeatable(message),
         _ => true,
     }
 }

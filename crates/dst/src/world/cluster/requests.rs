@@ -45,7 +45,7 @@ impl<M: StateMachine, K: KeyValue<Machine = M>> TestCluster<K> {
         });
     }
 
-    /// Also waits until `id` knows the leaders, because proposals forwarded to a dead one are lost.
+    /// Also waits until `id` knows the leaders.
     #[track_caller]
     pub fn settle_at(&mut self, id: NodeId, groups: u64) {
         self.run_until("a leader that lives", 20_000, |it| {

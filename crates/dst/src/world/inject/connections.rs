@@ -22,7 +22,7 @@ impl<A: Application> World<A> {
 
     /// Resets both connections between two members. Both are notified, and messages in flight are
     /// lost.
-    pub(super) fn reset(&mut self, a: usize, b: usize) {
+    pub(in crate::world) fn reset(&mut self, a: usize, b: usize) {
         self.report.faults.fired(Fault::Reset);
         for (from, to) in [(a, b), (b, a)] {
             if self.net.reset(from, to, Fault::Reset) {

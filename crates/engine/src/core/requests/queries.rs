@@ -65,8 +65,14 @@ impl<M: StateMachine> Core<M> {
         query: Option<u64>,
         answer: QueryAnswerOf<M>,
     ) {
-        let seq = self.propose_own(group, command, RequestKind::ForQuery(answer));
-        if let Some(token) = query.and_then(|query| self.remove(query)?.token) {
+        let (token, query) = match query.and_then(|query| self.remove(query)) {
+            Some(Request { token, kind: RequestKind::Query(query), .. }) => {
+                (token, Some(Box::new(query)))
+            }
+            other => (other.and_then(|request| request.token), None),
+        };
+        let seq = self.propose_own(group, command, RequestKind::ForQuery(answer, query));
+        if let Some(token) = token {
             self.requests.replaced.insert(token, seq);
             self.requests.pending.get_mut(&seq).expect("it has just begun").token = Some(token);
         }

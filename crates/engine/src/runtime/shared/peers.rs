@@ -65,6 +65,8 @@ pub struct Streams<F: Frontend> {
     unknown_call: Mutex<Option<Mono>>,
     /// When a second process last called under each peer's ID.
     duplicates: Mutex<BTreeMap<NodeId, Mono>>,
+    /// Whether each peer has announced that it is about to stop.
+    stopping: Mutex<BTreeMap<NodeId, bool>>,
     history_file: Mutex<Option<HistoryFile>>,
     /// The ID of this member's data directory; set by `start`.
     directory: OnceLock<Incarnation>,
@@ -84,6 +86,7 @@ impl<F: Frontend> Streams<F> {
             refusals: Mutex::default(),
             unknown_call: Mutex::default(),
             duplicates: Mutex::default(),
+            stopping: Mutex::default(),
             history_file: Mutex::default(),
             directory: OnceLock::new(),
         })
@@ -256,6 +259,11 @@ impl<F: Frontend> Streams<F> {
         lock(&self.book).release(peer).cloned()
     }
 
+    #[doc(hidden)]
+    pub fn is_stopping(&self, peer: NodeId) -> bool {
+        lock(&self.stopping).get(&peer) == Some(&true)
+    }
+
     /// Returns the transport, or `None` before `start`.
     pub fn peers(&self) -> Option<&Peers> {
         self.peers.get()
@@ -339,6 +347,9 @@ impl<F: Frontend> Streams<F> {
                     PeerFrame::Ping(_) | PeerFrame::Pong { .. } | PeerFrame::DialBack(_) => return,
                 };
                 self.note_received(&message);
+                if let NodeMessage::Candidacy(candidacy) = &message {
+                    lock(&self.stopping).insert(from, candidacy.is_stopping);
+                }
                 let incarnation = self.incarnation(from);
                 let action = Action::Frame { from, incarnation, message };
                 let _ = shared.core.try_send(action, INBOX_MAX);
@@ -346,6 +357,7 @@ impl<F: Frontend> Streams<F> {
             PeerEvent::Up { peer } => {
                 tracing::info!("remote-peer-id" = %peer, "peer became active");
                 lock(&self.book).accepted_by(peer);
+                lock(&self.stopping).remove(&peer);
                 lock(&self.refusals).retain(|(id, _), _| *id != peer);
                 if let Some(release) = self.release(peer) {
                     shared.core.send(Action::PeerSupports { peer, version: release.supported });

@@ -192,6 +192,9 @@ impl<F: Frontend> CoreTask<F> {
     fn publish_roles(&self, roles: &[SoftState], stepped: &BTreeMap<GroupId, Stepped>) {
         let shared = &self.router.shared;
         shared.update_statuses(roles.iter().map(|soft| (soft.group, soft)), |shown, soft| {
+            if soft.leader.is_none() && shown.leader.load(Ordering::Relaxed) != 0 {
+                shared.leader_lost_at.store(shared.io.clock.now().0, Ordering::Release);
+            }
             let before = shown.leader.swap(soft.leader.0, Ordering::AcqRel);
             if before != soft.leader.0 {
                 shown.leader_changes.fetch_add(1, Ordering::Relaxed);

@@ -133,6 +133,17 @@ pub const ALL: &[Scenario] = &[
         reaches: &["ToldToLead", "Elected"],
     },
     Scenario {
+        name: "stamped-proposal",
+        setup: "
+            # The proposal may reach node 1 as the leader, as a follower, and as the leader again.
+            > new 3 quorum=off
+            > campaign 1
+            > deliver",
+        limited: &[("stamp 3 v#", 1, 1), ("lost 2 | crash 1; restart 1; campaign 1", 1, 2)],
+        unlimited: &[],
+        reaches: &["Elected", "Unserved", "Truncated"],
+    },
+    Scenario {
         name: "snapshot",
         setup: "
             # Node 3 lacks an entry that only the leader has trimmed.

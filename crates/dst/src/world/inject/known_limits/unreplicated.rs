@@ -59,9 +59,9 @@ impl<M: StateMachine> Trial<M> {
         self.expect(is_found, "the leader must find the damage")?;
         let world = &mut self.cluster.world;
         world.slow_disk(m, world.plan.tick_us);
-        // The second write waits for the sync of the first.
+        // The second write waits for the sync of the first. Both may be resent, so they keep the value.
         for token in [1 << 32, 1 << 33].map(Token) {
-            world.deliver(m, Action::ProposeCluster { token, command: set_zone(Some(LAST)) });
+            world.deliver(m, Action::ProposeCluster { token, command: set_zone(None) });
         }
         self.expect_value(0..2, FIRST)?;
         self.expect(self.has_discarded(), "the discard must be logged")

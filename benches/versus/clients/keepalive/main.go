@@ -1,6 +1,6 @@
 // Command keepalive keeps leases alive through one member with etcd's Go client, as a user without
 // the root role. Each lease has one key. It prints a line when all leases are granted, and its
-// results as JSON at the end. ../leases.rs runs it on a new cluster.
+// results as JSON at the end. leases.rs runs it on a new cluster.
 package main
 
 import (

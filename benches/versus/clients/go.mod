@@ -1,4 +1,4 @@
-module quorate/benches/keepalive
+module quorate/benches/clients
 
 go 1.26.0
 

@@ -1,0 +1,146 @@
+//! Follows the commands of one process's clients through changes of leader and a graceful stop.
+
+use crate::checkers::invariants::control::control;
+use crate::ensure;
+use crate::kit::raft::Checked;
+use quorate_engine::types::{GroupId, NodeId, Term};
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Attempt {
+    Open,
+    /// Found to be lost in the current iteration.
+    JustLost,
+    /// Lost, or not made yet.
+    Due,
+    /// A snapshot may contain it.
+    Hidden,
+}
+
+#[derive(Debug)]
+struct Proposal {
+    group: GroupId,
+    deadline_ms: u64,
+    stamp: Term,
+    attempt: Attempt,
+}
+
+#[derive(Default)]
+pub struct Proposals {
+    pending: BTreeMap<u64, Proposal>,
+    pub connected: BTreeSet<NodeId>,
+    /// When a graceful stop may give up.
+    pub stop_deadline_ms: Option<u64>,
+}
+
+impl Proposals {
+    pub fn is_empty(&self) -> bool {
+        self.pending.is_empty()
+    }
+
+    pub fn on_request(&mut self, seq: u64, group: GroupId, deadline_ms: u64) {
+        self.pending
+            .insert(seq, Proposal { group, deadline_ms, stamp: Term::ZERO, attempt: Attempt::Due });
+    }
+
+    pub fn on_end(&mut self, seq: u64) {
+        self.pending.remove(&seq);
+    }
+
+    /// Checks a command that is forwarded with this stamp, or written to the log in this term.
+    pub fn on_attempt(&mut self, m: usize, seq: u64, stamp: Term) -> Checked {
+        let Some(proposal) = self.pending.get_mut(&seq) else { return Ok(()) };
+        ensure!(
+            stamp > Term::ZERO,
+            "lost-not-resent",
+            "member {m} forwards call {seq} without a stamp"
+        );
+        if stamp > proposal.stamp {
+            ensure!(
+                matches!(proposal.attempt, Attempt::JustLost | Attempt::Due),
+                "resent-too-early",
+                "call {seq} of member {m} appears in term {stamp}, after {proposal:?}"
+            );
+            (proposal.stamp, proposal.attempt) = (stamp, Attempt::Open);
+        }
+        Ok(())
+    }
+
+    pub fn on_applied(&mut self, group: GroupId, term: Term, is_snapshot: bool) {
+        for it in self.pending.values_mut().filter(|it| it.group == group) {
+            match it.attempt {
+                // The core looks for lost proposals only at the end of the iteration.
+                Attempt::Open | Attempt::JustLost if is_snapshot && it.stamp <= term => {
+                    it.attempt = Attempt::Hidden
+                }
+                Attempt::Open if it.stamp < term => it.attempt = Attempt::JustLost,
+                _ => {}
+            }
+        }
+    }
+
+    /// `leader_of` returns the leader to which the member may forward writes.
+    pub fn end_iteration(
+        &mut self,
+        m: usize,
+        leader_of: impl Fn(GroupId) -> Option<NodeId>,
+    ) -> Checked {
+        for (seq, it) in self.pending.iter_mut().filter(|it| it.1.attempt == Attempt::JustLost) {
+            it.attempt = Attempt::Due;
+            ensure!(
+                !leader_of(it.group).is_some_and(|leader| self.connected.contains(&leader)),
+                "lost-not-resent",
+                "member {m} does not resend call {seq}: {it:?}"
+            );
+        }
+        Ok(())
+    }
+
+    /// Checks a stop, before the answers of its last iteration are recorded.
+    pub fn check_stop(
+        &self,
+        m: usize,
+        now_ms: u64,
+        can_commit: impl Fn(GroupId) -> bool,
+    ) -> Checked {
+        let is_dropped = |it: &&Proposal| {
+            it.attempt == Attempt::Open && now_ms < it.deadline_ms && can_commit(it.group)
+        };
+        let dropped = self.pending.values().find(is_dropped);
+        ensure!(
+            dropped.is_none() || self.stop_deadline_ms.is_none_or(|at| now_ms >= at),
+            "stop-drops-request",
+            "member {m} stops without waiting for {dropped:?}"
+        );
+        Ok(())
+    }
+}
+
+pub(super) fn self_check() {
+    let sent = || {
+        let (connected, stop_deadline_ms) = ([NodeId(2)].into(), Some(20));
+        let mut proposals = Proposals { connected, stop_deadline_ms, ..Default::default() };
+        proposals.on_request(1, GroupId::ROOT, 70);
+        proposals.on_attempt(0, 1, Term(3)).expect("a first attempt");
+        proposals
+    };
+    for (term, is_snapshot) in [(3, false), (4, true)] {
+        control("resent-too-early", |corrupt| {
+            let mut proposals = sent();
+            proposals.on_applied(
+                GroupId::ROOT,
+                Term(if corrupt { term } else { 4 }),
+                corrupt && is_snapshot,
+            );
+            proposals.on_attempt(0, 1, Term(4))
+        });
+    }
+    control("lost-not-resent", |corrupt| {
+        let mut proposals = sent();
+        proposals.on_applied(GroupId::ROOT, Term(4), false);
+        proposals.end_iteration(0, |_| corrupt.then_some(NodeId(2)))
+    });
+    control("stop-drops-request", |corrupt| {
+        sent().check_stop(0, if corrupt { 19 } else { 20 }, |_| true)
+    });
+}

@@ -1,0 +1,151 @@
+//! Checks what members do about changes of leader: their proposals, priorities and reset connections.
+
+use super::live_member::Live;
+use crate::checkers::invariants::is_corrupted;
+use crate::faults::Fault;
+use crate::kit::raft::Checked;
+use crate::plan::MS;
+use crate::rule;
+use crate::world::{Application, World};
+use bytes::Bytes;
+use quorate_engine::StateMachine;
+use quorate_engine::codec::Reader;
+use quorate_engine::codec::proposal::decode_header;
+use quorate_engine::core::action::{Action, StopReason};
+use quorate_engine::core::effect::Effect;
+use quorate_engine::multiraft::NodeMessage;
+use quorate_engine::types::limits::LEADER_PRIORITY_DEFAULT;
+use quorate_engine::types::version::ClusterVersion;
+use quorate_engine::types::{AlarmKind, EntryKind, GroupId, MessageBody, NodeId, Term};
+use quorate_engine::workers::wal::WalJob;
+use quorate_storage::wal::Record;
+
+/// With a smaller budget for waiting writes, a member may be unable to keep a proposal.
+const AMPLE_BYTES: usize = 4 << 20;
+
+impl<M: StateMachine> Live<M> {
+    pub(super) fn follow_proposals(&mut self, action: &Action<M>) {
+        let (core, proposals) = (&self.member.core, &mut self.monitors.proposals);
+        let (now_ms, config) = (core.now_ms(), core.config());
+        match action {
+            Action::Propose { group, token, .. }
+                if core.root().version >= ClusterVersion::V4
+                    && config.waiting_bytes_max >= AMPLE_BYTES =>
+            {
+                proposals.on_request(token.0, *group, now_ms + config.request_ms())
+            }
+            Action::Cancel { token } => proposals.on_end(token.0),
+            Action::Applied { batch } => {
+                batch.results.iter().for_each(|entry| proposals.on_end(entry.id.seq));
+                proposals.on_applied(batch.group, batch.term, batch.replaced.is_some());
+            }
+            Action::PeerUp { peer } => _ = proposals.connected.insert(*peer),
+            Action::PeerDown { peer } => _ = proposals.connected.remove(peer),
+            Action::Stop => {
+                _ = proposals.stop_deadline_ms.get_or_insert(now_ms + 2 * config.election_ms())
+            }
+            _ => {}
+        }
+    }
+
+    pub(super) fn check_proposals(&mut self, m: usize, effects: &[Effect<M>]) -> Checked {
+        let (core, proposals) = (&self.member.core, &mut self.monitors.proposals);
+        if proposals.is_empty() {
+            return Ok(());
+        }
+        let (config, members) = (core.config(), &core.root().members);
+        if effects.iter().any(|it| matches!(it, Effect::Stop(StopReason::Asked))) {
+            let is_up = |id: &NodeId| *id == config.node || proposals.connected.contains(id);
+            let can_commit = |group| {
+                members.contains_key(&config.node)
+                    && core.status(group).is_some_and(|it| it.conf.members().iter().all(is_up))
+            };
+            proposals.check_stop(m, core.now_ms(), can_commit)?;
+        }
+        let mut attempts: Vec<(Term, &Bytes)> = Vec::new();
+        for effect in effects {
+            match effect {
+                Effect::Answer { token, .. } => proposals.on_end(token.0),
+                Effect::Send { message: NodeMessage::Raft(messages), .. } => {
+                    for message in messages {
+                        if let MessageBody::Propose { data } = &message.body {
+                            attempts.extend(data.iter().map(|data| (message.term, data)));
+                        }
+                    }
+                }
+                Effect::Log(WalJob::Write(batch)) => {
+                    for record in &batch.batch.records {
+                        if let Record::Append { entries, .. } = record {
+                            let commands =
+                                entries.iter().filter(|it| it.kind == EntryKind::Command);
+                            attempts.extend(commands.map(|entry| (entry.term, &entry.data)));
+                        }
+                    }
+                }
+                _ => {}
+            }
+        }
+        for (term, data) in attempts {
+            if let Ok((_, id)) = decode_header(&mut Reader::new(data))
+                && id.origin == config.origin
+            {
+                proposals.on_attempt(m, id.seq, term)?;
+            }
+        }
+        proposals.end_iteration(m, |group| {
+            let is_published =
+                |id: &NodeId| members.get(id).is_some_and(|it| it.incarnation.is_some());
+            let may_write = core.pressure().unsaved_bytes / 2 < config.tail_bytes
+                && core.status(GroupId::ROOT)?.conf.members().iter().all(is_published);
+            Some(core.soft(group)?.leader).filter(|_| may_write)
+        })
+    }
+}
+
+impl<A: Application> World<A> {
+    /// Resets all connections, as a proxy might, if the run has that fault.
+    pub(super) fn reset_all_connections(&mut self) -> Checked {
+        if !self.plan.on(Fault::Reset) {
+            return Ok(());
+        }
+        for a in self.up() {
+            (0..a).for_each(|b| self.reset(a, b));
+        }
+        self.run_until(self.now_us + MS)?;
+        self.up().into_iter().try_for_each(|m| self.dial_all(m))
+    }
+
+    fn is_outranked(&self, group: GroupId) -> bool {
+        let Some(leader) = self.leader_of(group).and_then(|m| self.slots[m].live.as_ref()) else {
+            return true;
+        };
+        let core = &leader.member.core;
+        let own = match is_corrupted("leader-outranked") {
+            true => 0,
+            false => self.plan.leader_priority(core.config().origin),
+        };
+        let is_better = |id: &NodeId| {
+            let live = self.index_of(self.cluster, *id).and_then(|m| self.slots[m].live.as_ref());
+            let is_drained = group != GroupId::ROOT && core.root().catalogue.is_drained(*id);
+            live.is_some_and(|it| {
+                it.monitors.announced_priority.unwrap_or(LEADER_PRIORITY_DEFAULT) > own
+            }) && *id != core.config().node
+                && (own == 0 || !is_drained)
+        };
+        leader.supported() >= ClusterVersion::V4
+            && ![AlarmKind::NoSpace, AlarmKind::Corrupt]
+                .iter()
+                .any(|kind| core.has_alarm(group, *kind))
+            && core.status(group).is_some_and(|it| it.conf.voters.iter().any(is_better))
+    }
+
+    pub(super) fn check_priorities(&mut self) -> Checked {
+        let is_settled =
+            |world: &World<A>| !world.groups().iter().any(|it| world.is_outranked(*it));
+        self.wait_for(
+            rule!("leader-outranked"),
+            "the voters of the highest priority to lead",
+            is_settled,
+        )
+    }
+}

@@ -1,0 +1,62 @@
+//! The member's part in changes of leader, as its clients see it: brief elections, planned stops,
+//! and the settings for clusters on several sites.
+
+use super::NodeHandle;
+use quorate_engine::core::action::Action;
+use quorate_engine::io::Mono;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::sync::SetOnce;
+
+#[derive(Default)]
+pub(super) struct Failover {
+    draining: SetOnce<()>,
+    serves_as_learner: AtomicBool,
+}
+
+impl NodeHandle {
+    /// Applies `--leader-priority` and `--learner-serves-clients`.
+    #[doc(hidden)]
+    pub fn configure_site(&self, leader_priority: u8, serves_as_learner: bool) {
+        self.shared.core.send(Action::SetLeaderPriority(leader_priority));
+        self.shared.frontend.failover.serves_as_learner.store(serves_as_learner, Ordering::Relaxed);
+    }
+
+    /// Returns whether this member serves only what a learner of etcd does.
+    pub(crate) fn is_restricted_learner(&self) -> bool {
+        self.is_learner()
+            && !(self.shared.frontend.failover.serves_as_learner.load(Ordering::Relaxed)
+                && self.cluster_state().members.contains_key(&self.shared.node))
+    }
+
+    /// Prepares a stop: transfers leadership, and ends the RPCs that would never end by themselves.
+    /// Other requests are still served.
+    #[doc(hidden)]
+    pub fn drain(&self) {
+        self.shared.core.send(Action::HandOver);
+        _ = self.shared.frontend.failover.draining.set(());
+    }
+
+    pub(crate) fn is_draining(&self) -> bool {
+        self.shared.frontend.failover.draining.initialized()
+    }
+
+    pub(crate) async fn draining(&self) {
+        self.shared.frontend.failover.draining.wait().await;
+    }
+
+    /// Returns whether the keyspace has a leader. If one was lost just now, this first waits for its
+    /// successor, until half an election timeout after the loss.
+    pub(crate) async fn finds_leader(&self) -> bool {
+        let lost_at = Mono(self.shared.leader_lost_at.load(Ordering::Acquire));
+        let limit = Duration::from_millis(self.shared.election_ms.load(Ordering::Relaxed) / 2);
+        while !self.has_leader() {
+            let waited = self.now().since(lost_at);
+            if waited >= limit {
+                return false;
+            }
+            self.sleep_until(self.now() + Duration::from_millis(1) + waited / 4).await;
+        }
+        true
+    }
+}
