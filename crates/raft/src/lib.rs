@@ -178,7 +178,7 @@
 //!   configuration change, and learns the outcome from `Input::ConfApplied`.
 //! - **Retries.** An appended proposal may be lost when the leader changes. That is not reported,
 //!   because the replica cannot know. A proposal that was never appended is returned in
-//!   `ProposalsDropped`.
+//!   `ProposalsDropped`. The engine resends lost proposals, by binding each attempt to one term.
 //!
 //! # Reading order
 //!

@@ -133,9 +133,10 @@ const DAMAGED: &str = "quorate_storage_damaged{kind=\"page\"} 1";
 /// findings, and a part of the expected text.
 const ROWS: &[(&str, Fault, &str, &str)] = &[
     ("A follower crashes", down, "unreachable", "If its process has exited"),
-    ("The leader stops gracefully", |all| all[0].leader = all[0].id, "", "\"notes\":[]"),
+    ("The leader's process crashes", down, "unreachable", "If its process has exited"),
+    ("A member stops gracefully", |all| all[0].leader = all[0].id, "", "\"notes\":[]"),
     (
-        "The leader crashes",
+        "The leader's machine",
         |all| {
             down(all);
             all.iter_mut().for_each(|it| it.leader = 0);

@@ -14,7 +14,10 @@ impl<M: StateMachine> Core<M> {
         let AppliedBatch { group, index, .. } = batch;
 
         self.pressure = batch.pressure;
-        self.release_throttled();
+        // Otherwise each batch would visit the queues of all groups in vain.
+        if !self.is_behind() {
+            self.release_throttled();
+        }
         // The group may have been destroyed since the job ran.
         let Some(entry) = self.groups.get_mut(&group) else { return };
         entry.applied = entry.applied.max(index);
