@@ -4,7 +4,6 @@ use super::live_member::Live;
 use crate::checkers::invariants::is_corrupted;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
-use crate::plan::MS;
 use crate::rule;
 use crate::world::{Application, World};
 use bytes::Bytes;
@@ -111,8 +110,13 @@ impl<A: Application> World<A> {
         for a in self.up() {
             (0..a).for_each(|b| self.reset(a, b));
         }
-        self.run_until(self.now_us + MS)?;
-        self.up().into_iter().try_for_each(|m| self.dial_all(m))
+        // A member of this world dials only in order to send, but the real transport keeps trying.
+        let end_us = self.now_us + self.plan.election_us();
+        while self.now_us < end_us {
+            self.run_until(self.now_us + self.plan.tick_us / 4)?;
+            self.up().into_iter().try_for_each(|m| self.dial_all(m))?;
+        }
+        Ok(())
     }
 
     fn is_outranked(&self, group: GroupId) -> bool {
