@@ -181,10 +181,11 @@ fn run_old_cluster(plan: &Plan, from: From, draws: &mut Prng) -> Result<OldClust
         side_cluster.pass(plan.tick_us).map_err(|it| it.detail)?;
         // The models must have exactly the entries that a backup would have.
         let is_applied = side_cluster.within(1, |it| {
-            groups.iter().all(|group| {
-                it.slots[0].live.as_ref().map(|live| live.applied(*group))
-                    == Some(it.checkers.safety.committed_index(*group))
-            })
+            let Some(live) = &it.slots[0].live else { return false };
+            let committed = |group| it.checkers.safety.committed_index(group);
+            // The applier lacks a group that is lent, as to a compaction.
+            live.member.state.held() == 0
+                && groups.iter().all(|group| live.applied(*group) == committed(*group))
         });
         is_applied.map_err(|it| it.detail)?;
         past.apply_to_models(&mut side_cluster, &mut writer);
