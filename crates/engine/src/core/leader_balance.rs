@@ -38,7 +38,7 @@ impl<M: StateMachine> Core<M> {
             self.review_leaders();
             self.trim_again();
         }
-        if self.now_ms >= self.leaders.review_at_ms && self.succession.has_preferred_peer() {
+        if self.now_ms >= self.leaders.review_at_ms && self.succession.may_have_preferred_peer() {
             // A failed transfer pauses the writes for an election timeout.
             let pause_ms = self.config.healthy_ms.max(5 * self.config.election_ms());
             self.leaders.review_at_ms = self.now_ms + pause_ms;

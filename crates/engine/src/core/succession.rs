@@ -63,8 +63,10 @@ impl Succession {
         self.priority.unwrap_or(LEADER_PRIORITY_DEFAULT)
     }
 
-    pub fn has_preferred_peer(&self) -> bool {
-        self.processes.values().any(|process| process.candidacy.priority > self.priority())
+    /// A member of an earlier release announces nothing, and has the default priority.
+    pub fn may_have_preferred_peer(&self) -> bool {
+        self.priority() < LEADER_PRIORITY_DEFAULT
+            || self.processes.values().any(|process| process.candidacy.priority > self.priority())
     }
 }
 

@@ -168,6 +168,14 @@ fn a_leader_and_its_successor_can_stop_together() {
 }
 
 #[test]
+fn a_tiebreaker_yields_to_members_that_announce_no_priority() {
+    let (mut cluster, tiebreaker, _) =
+        three(1, |it| it.core.upgrade.supported = ClusterVersion::V3);
+    cluster.tell(tiebreaker, Action::SetLeaderPriority(0));
+    cluster.run_until("a transfer", 6_000, |it| it.leader(ROOT).is_some_and(|id| id != tiebreaker));
+}
+
+#[test]
 fn leadership_follows_the_priorities() {
     let (mut cluster, tiebreaker, [second, first]) = three(4, |_| {});
     let leads =
