@@ -11,6 +11,7 @@
 //! total                                    -> the number of non-empty commands applied in all groups
 //! ```
 
+mod counter;
 mod member;
 
 use std::error::Error;
@@ -165,7 +166,7 @@ fn measure(cluster: &mut Cluster, bytes: u64, options: &Options) -> Result<Measu
 
 fn build_dragonboat() -> Result<PathBuf> {
     let program = Path::new(env!("CARGO_TARGET_TMPDIR")).join("dragonboat-member");
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../benches/engine/dragonboat");
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("dragonboat");
     let built = Command::new("go").args(["build", "-o"]).arg(&program).current_dir(source).status();
     match built.is_ok_and(|status| status.success()) {
         true => Ok(program),

@@ -2,9 +2,8 @@
 //! `main.rs` describes the line protocol that controls it.
 
 use crate::Result;
-use quorate_engine::{
-    Config, Error, Group, InMemory, LoadError, MemoryMachine, Node, RequestError,
-};
+use crate::counter::Counter;
+use quorate_engine::{Config, Error, Group, InMemory, Node, RequestError};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
@@ -13,27 +12,6 @@ use tokio::task::JoinSet;
 const SETUP_LIMIT: Duration = Duration::from_secs(300);
 /// Number of tasks that create groups concurrently.
 const SETUP_TASKS: usize = 64;
-
-/// Counts the non-empty commands.
-#[derive(Default)]
-struct Counter(u64);
-
-impl MemoryMachine for Counter {
-    // Serde copies a string at once, but a `Vec<u8>` byte by byte.
-    type Command = String;
-    type Reply = u64;
-
-    fn apply(&mut self, command: String) -> u64 {
-        self.0 += u64::from(!command.is_empty());
-        self.0
-    }
-    fn save(&self) -> Vec<u8> {
-        quorate_engine::encode(&self.0)
-    }
-    fn load(bytes: &[u8]) -> std::result::Result<Counter, LoadError> {
-        quorate_engine::decode(bytes).map(Counter)
-    }
-}
 
 type Groups = Arc<[Group<InMemory<Counter>>]>;
 

@@ -1,0 +1,24 @@
+//! The state machine of the engine's benchmarks.
+
+use quorate_engine::{LoadError, MemoryMachine};
+
+/// Counts the non-empty commands.
+#[derive(Default)]
+pub struct Counter(pub u64);
+
+impl MemoryMachine for Counter {
+    // Serde copies a string at once, but a `Vec<u8>` byte by byte.
+    type Command = String;
+    type Reply = u64;
+
+    fn apply(&mut self, command: String) -> u64 {
+        self.0 += u64::from(!command.is_empty());
+        self.0
+    }
+    fn save(&self) -> Vec<u8> {
+        quorate_engine::encode(&self.0)
+    }
+    fn load(bytes: &[u8]) -> Result<Counter, LoadError> {
+        quorate_engine::decode(bytes).map(Counter)
+    }
+}
