@@ -11,6 +11,8 @@ impl MemoryMachine for Counter {
     type Command = String;
     type Reply = u64;
 
+    const BATCHES: bool = true;
+
     fn apply(&mut self, command: String) -> u64 {
         self.0 += u64::from(!command.is_empty());
         self.0

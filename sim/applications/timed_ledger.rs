@@ -21,6 +21,7 @@ impl<const VERSION: u32> StoreMachine for TimedLedger<VERSION> {
 
     const VERSION: u32 = VERSION;
     const USES_TIME: bool = true;
+    const BATCHES: bool = true;
     const SESSIONS: Sessions<u64> = Sessions::ON;
 
     /// Checks `OpenContext::version`, by which a real store would choose its schema.

@@ -11,19 +11,16 @@
 //! choice. The remaining checks are in `history`, as for the `members` tier.
 
 use crate::checkers::call::{Answer, Call, CallId, is_refusal};
-use crate::checkers::history::History;
+use crate::checkers::history::{History, proposals_of};
 use crate::checkers::model::{Model, Outcome};
 use crate::describe;
 use crate::plan::Plan;
 use crate::workload::ProgramChecker;
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::{convert, errors};
-use quorate::kv::codec::command::decode_proposal;
 use quorate::kv::types::command::Proposal;
 use quorate::kv::types::reply::{RangeReply, Reply, TxnReply};
-use quorate::kv::types::{
-    AnyCommand, ApiError, Command, Entry, EntryKind, GroupId, LogIndex, Term,
-};
+use quorate::kv::types::{AnyCommand, ApiError, Command, Entry, GroupId, LogIndex, Term};
 use quorate_dst::ensure;
 use quorate_dst::kit::difference::contrast;
 use quorate_dst::kit::raft::{Checked, Violation};
@@ -111,10 +108,6 @@ pub struct Checker {
     hashes: BTreeMap<(GroupId, i64, i64), (u32, usize)>,
 }
 
-fn proposal_of(entry: &Entry) -> Option<Proposal> {
-    decode_proposal(&entry.data).ok().filter(|_| entry.kind == EntryKind::Command)
-}
-
 impl Checker {
     pub fn new(plan: &Plan) -> Checker {
         let drift_ppm = plan.drift_ppm();
@@ -158,7 +151,7 @@ impl Checker {
         self.initial.insert(group, initial);
         let mut log = self.logs.get(&group).into_iter().flat_map(Log::values);
         log.try_for_each(|it| {
-            self.history.commit(it.applied_us, group, &it.entry, proposal_of(&it.entry))
+            self.history.commit(it.applied_us, group, &it.entry, proposals_of(&it.entry))
         })
     }
 
@@ -166,11 +159,12 @@ impl Checker {
     pub fn model_at(&self, group: GroupId, index: LogIndex) -> Model {
         let mut model = self.initial[&group].clone();
         for Committed { entry, .. } in self.log(group).take_while(|it| it.entry.index <= index) {
-            if let Some(Proposal { caller, command: AnyCommand::Keyspace(command), .. }) =
-                proposal_of(entry)
-                && !matches!(command, Command::Load(_))
-            {
-                model.apply_for(caller.as_ref(), &command, entry.index, entry.term);
+            for Proposal { caller, command, .. } in proposals_of(entry) {
+                if let AnyCommand::Keyspace(command) = command
+                    && !matches!(command, Command::Load(_))
+                {
+                    model.apply_for(caller.as_ref(), &command, entry.index, entry.term);
+                }
             }
         }
         model
@@ -211,7 +205,7 @@ impl Checker {
         if !self.initial.contains_key(&group) {
             return Ok(());
         }
-        self.history.commit(now_us, group, entry, proposal_of(entry))
+        self.history.commit(now_us, group, entry, proposals_of(entry))
     }
 
     /// Finds the entry of a write (see `History::find_index`). The entry has no caller if the

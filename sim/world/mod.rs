@@ -40,6 +40,7 @@ use crate::checkers::auto_compaction;
 use crate::checkers::auto_compaction::RevisionTimes;
 use crate::checkers::call::{Answer, Call, CallId, is_refusal};
 use crate::checkers::history::History;
+use crate::checkers::history::proposals_of;
 use crate::checkers::watch::WatchCounts;
 use crate::describe;
 use crate::plan::auth::Credential;
@@ -428,10 +429,8 @@ impl Application for Etcd {
     }
 
     fn on_commit(world: &mut World, group: GroupId, entry: &Entry) -> Checked {
-        let proposal =
-            (entry.kind == EntryKind::Command).then(|| decode_proposal(&entry.data).ok());
         let Etcd { history, revision_times, .. } = &mut world.app;
-        history.commit(world.now_us, group, entry, proposal.flatten())?;
+        history.commit(world.now_us, group, entry, proposals_of(entry))?;
         revision_times.committed(world.now_us, group, history.model(group).revision());
         Ok(())
     }

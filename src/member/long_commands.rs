@@ -5,6 +5,7 @@ use super::growth::Refusal;
 use super::keyspace_limits::WRITING_WAIT_MAX;
 use super::long_reads::slice_steps;
 use super::{NodeHandle, Shared};
+use quorate_engine::codec::command_batch;
 use quorate_engine::io::{LogThrottle, Mono, until};
 use quorate_engine::multiraft::output::ApplyJob;
 use quorate_engine::runtime::shared::lock;
@@ -53,7 +54,8 @@ pub(super) fn continues(shared: &Shared, group: GroupId) {
     let mut state = lock(&shared.frontend.long_commands.0);
     let Some(Entry { index, data, .. }) = state.next.take() else { return };
     let Some(running) = state.running.get(&group).filter(|running| running.index == index) else {
-        let Ok(proposal) = decode_proposal(&data) else { return };
+        let first = command_batch::proposals(&data).next().unwrap_or_default();
+        let Ok(proposal) = decode_proposal(&first) else { return };
         let (name, summary) = (proposal.command.name(), summary::command(&proposal.command));
         let log = LogThrottle::new();
         state.running.insert(group, Running { index, name, summary, since: now, log });

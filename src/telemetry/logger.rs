@@ -7,6 +7,7 @@
 use quorate_engine::apply::defragment::Defragmented;
 use quorate_engine::cluster::catalogue::unnamed;
 use quorate_engine::cluster::state::ClusterState;
+use quorate_engine::codec::command_batch;
 use quorate_engine::core::action::HashMismatch;
 use quorate_engine::core::events::Event;
 use quorate_engine::io::{Clock, LogPermit, LogThrottle};
@@ -401,15 +402,17 @@ impl EventLogger {
         }
         if let Some(LogPermit { left_out }) = self.slow_applies.record(self.clock.now()) {
             let commands = job.entries.iter().filter(|entry| entry.kind == EntryKind::Command);
-            let largest = commands.max_by_key(|entry| entry.data.len());
-            let proposal = largest.and_then(|entry| decode_proposal(&entry.data).ok());
+            let proposals = commands.flat_map(|entry| command_batch::proposals(&entry.data));
+            let largest = proposals.max_by_key(|data| data.len());
+            let counts = job.entries.iter().map(|entry| command_batch::count(&entry.data));
+            let proposal = largest.as_ref().and_then(|data| decode_proposal(data).ok());
             tracing::warn!(
                 ?took,
                 "expected-duration" = ?self.expected.apply,
                 prefix = "",
                 request = proposal.map(|proposal| summary::command(&proposal.command)),
-                "request-size" = largest.map(|entry| entry.data.len()),
-                requests = job.entries.len(),
+                "request-size" = largest.map(|data| data.len()),
+                requests = counts.sum::<usize>(),
                 "left-out" = left_out,
                 "apply request took too long"
             );

@@ -9,6 +9,8 @@ pub type Restore = fn(&Context, StoreDir, LogIndex) -> Result<Box<dyn RecordSink
 
 /// The storage behind a state machine.
 pub trait Backing {
+    /// See `ApplyHooks::on_command_batch`.
+    fn on_command_batch(&mut self, _begins: bool) {}
     /// Publishes the changes of the entries up to `index` to readers.
     fn commit(&mut self, index: LogIndex) -> Result<(), StorageError>;
 

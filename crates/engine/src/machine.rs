@@ -11,7 +11,8 @@ use std::fmt::Debug;
 /// The position in the Raft log of the command that is being applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ApplyContext {
-    /// The entry's index, which is unique within the group.
+    /// The entry's index, which is unique within the group. With [`StateMachine::BATCHES`], an entry
+    /// can have several commands.
     pub index: LogIndex,
     /// The entry's term.
     pub term: Term,
@@ -60,6 +61,10 @@ pub trait StateMachine: Debug + Sized + Send + 'static {
 
     /// Set this to [`Sessions::ON`] to allow [`Group::propose_once`](crate::Group::propose_once).
     const SESSIONS: Sessions<Self::Reply> = Sessions::OFF;
+
+    /// Whether commands that one member proposes at the same time may share a log entry, and so an
+    /// index. That is several times faster under load. Each command keeps its own reply and session.
+    const BATCHES: bool = false;
 
     /// Set if the state is in a store of the application's own.
     #[doc(hidden)]

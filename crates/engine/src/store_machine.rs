@@ -38,6 +38,8 @@ pub trait StoreMachine: Sized + Send + 'static {
     const USES_TIME: bool = false;
     /// See [`StateMachine::SESSIONS`].
     const SESSIONS: Sessions<Self::Reply> = Sessions::OFF;
+    /// See [`StateMachine::BATCHES`].
+    const BATCHES: bool = false;
 
     /// Opens the store in `dir`, which is empty for a new group. Returns it with the index of its
     /// last commit, or `LogIndex::ZERO` if it has none.
@@ -142,6 +144,7 @@ impl<T: StoreMachine> StateMachine for InStore<T> {
     const OLDEST_VERSION: u32 = T::OLDEST_VERSION;
     const USES_TIME: bool = T::USES_TIME;
     const SESSIONS: Sessions<T::Reply> = T::SESSIONS;
+    const BATCHES: bool = T::BATCHES;
     const RESTORE: Option<Restore> = Some(|values, dir, index| {
         let dir = dir.for_machine(values)?;
         let restorer = T::restore(values, &dir).map_err(failed("restore"))?;

@@ -18,6 +18,7 @@ use quorate_engine::codec::DecodeError;
 use quorate_engine::extension::{ApplyHooks, Compaction};
 use quorate_engine::types::version::ClusterVersion;
 use quorate_engine::types::{Payload, Proposal};
+use quorate_raft::buggify;
 use quorate_storage::btree::{TreeKind, View};
 use std::path::Path;
 
@@ -86,6 +87,14 @@ impl ApplyHooks<Keyspace> for KvExtension {
         keyspace.is_large(&request.command, budget)
     }
 
+    fn is_large_command_batch(keyspace: &Keyspace, count: usize, budget: usize) -> bool {
+        keyspace.may_fill_cache(count, budget) || buggify::sometimes("large-command-batch", 2)
+    }
+
+    fn on_command_batch(keyspace: &mut Keyspace, begins: bool) {
+        keyspace.set_command_batch(begins);
+    }
+
     fn apply_step(
         keyspace: &mut Keyspace,
         Request { caller, command }: Request,
@@ -116,6 +125,7 @@ impl ApplyHooks<Keyspace> for KvExtension {
         batch.starts_compaction |= may_compact && applied.reply.is_ok();
         batch.hold(match unreported {
             // This ends the batch, because watchers must not get later events before they have caught up.
+            // If its entry has more commands, all watchers catch up from the history.
             Some(_) => usize::MAX,
             None => applied.events.iter().map(event_bytes).sum(),
         });

@@ -4,7 +4,7 @@ use super::action::{KvAction, KvAnswer};
 use super::compactor::Compactor;
 use super::deletions::Deletions;
 use super::leases::{GroupLeases, LeaseQuery, LeaseReader};
-use super::mvcc::{Deletion, Keyspace};
+use super::mvcc::{Deletion, Keyspace, is_simple_write};
 use super::request::Unproposed;
 use super::retention::Retention;
 use super::types::command::{AlarmAction, AlarmRequest};
@@ -124,6 +124,10 @@ impl CoreHooks<Keyspace> for KvExtension {
             None => admission::propose(core, unproposed),
             Some(deletion) => deletions::propose_within_space(core, unproposed, deletion),
         }
+    }
+
+    fn may_batch(&self, request: &Request) -> bool {
+        is_simple_write(&request.command)
     }
 
     fn on_action(core: &mut Core, action: KvAction) {

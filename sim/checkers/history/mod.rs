@@ -22,12 +22,14 @@ use super::call::{Answer, Call, CallId};
 use super::linearizability::{Record, Verdict};
 use super::model::{Model, Outcome, Users};
 use bytes::Bytes;
+use quorate::kv::codec::command::decode_proposal;
 use quorate::kv::types::auth::Caller;
 use quorate::kv::types::command::{AlarmKind, Proposal};
 use quorate::kv::types::reply::Reply;
 use quorate::kv::types::{AnyCommand, Command, Entry, EntryKind, GroupId, LogIndex, RequestId};
 use quorate_dst::ensure;
 use quorate_dst::kit::raft::{Checked, Violation};
+use quorate_engine::codec::command_batch;
 use quorate_engine::multiraft::output::BOOT_INDEX;
 use responses::same_command;
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,16 +71,19 @@ struct LeaseRules {
     pub grace_us: u64,
 }
 
+/// A command's log index, and its position in that entry.
+type Position = (LogIndex, usize);
+
 #[derive(Default)]
 struct Keyspace {
     model: Model,
     next: LogIndex,
-    positions: BTreeMap<LogIndex, Applied>,
+    positions: BTreeMap<Position, Applied>,
     /// The auth state after each successful auth command, by log index.
     users: BTreeMap<LogIndex, Arc<Users>>,
     requests: BTreeMap<RequestId, LogIndex>,
-    /// Log indexes that have already been matched to a response.
-    claimed: BTreeSet<LogIndex>,
+    /// Commands that have already been matched to a response.
+    claimed: BTreeSet<Position>,
     /// Values of puts that were definitely rejected. Each value identifies one put.
     refused: BTreeSet<Bytes>,
     /// Values of committed puts.
@@ -209,7 +214,7 @@ impl History {
         now_us: u64,
         group: GroupId,
         entry: &Entry,
-        proposal: Option<Proposal>,
+        proposals: impl IntoIterator<Item = Proposal>,
     ) -> Checked {
         let keyspace = self.groups.entry(group).or_default();
         ensure!(
@@ -220,15 +225,26 @@ impl History {
             keyspace.next
         );
         keyspace.next = entry.index;
-        let Some(Proposal { id, caller, command }) = proposal else {
-            ensure!(
-                entry.kind != EntryKind::Command,
-                "undecodable",
-                "group {group} index {}: a committed command cannot be decoded",
-                entry.index
-            );
-            return Ok(());
-        };
+        let proposals = Vec::from_iter(proposals);
+        ensure!(
+            entry.kind != EntryKind::Command
+                || proposals.len() == command_batch::count(&entry.data),
+            "undecodable",
+            "group {group} index {}: a committed command cannot be decoded",
+            entry.index
+        );
+        let mut numbered = proposals.into_iter().enumerate();
+        numbered.try_for_each(|proposal| self.commit_command(now_us, group, entry, proposal))
+    }
+
+    fn commit_command(
+        &mut self,
+        now_us: u64,
+        group: GroupId,
+        entry: &Entry,
+        (position, Proposal { id, caller, command }): (usize, Proposal),
+    ) -> Checked {
+        let keyspace = self.groups.entry(group).or_default();
         let old = keyspace.requests.insert(id, entry.index);
         ensure!(
             old.is_none(),
@@ -269,7 +285,7 @@ impl History {
         if let (Command::Auth(_), Ok(_)) = (&command, &outcome.reply) {
             keyspace.users.insert(entry.index, Arc::new(keyspace.model.users().clone()));
         }
-        keyspace.positions.insert(entry.index, Applied { caller, command, outcome });
+        keyspace.positions.insert((entry.index, position), Applied { caller, command, outcome });
         Ok(())
     }
 
@@ -293,14 +309,14 @@ impl History {
         let (Call::Write(sent), Some(keyspace)) = (&open.call, self.groups.get(&open.group)) else {
             return Err(Vec::new());
         };
-        let later = keyspace.positions.range(open.floor.index.next()..);
+        let later = keyspace.positions.range((open.floor.index.next(), 0)..);
         let places = later.filter(|(index, logged)| {
             same_command(sent, &logged.command)
                 && logged.caller.as_ref().map(|caller| caller.user.as_str()) == user
                 && !keyspace.claimed.contains(index)
         });
         let mut near = Vec::new();
-        for (index, Applied { caller, outcome, .. }) in places {
+        for ((index, _), Applied { caller, outcome, .. }) in places {
             if fits(outcome) {
                 open.caller = caller.clone();
                 return Ok((*index, outcome.clone()));
@@ -330,6 +346,13 @@ impl History {
         let keyspace = self.groups.get_mut(&open.group).expect("the group is known");
         keyspace.answered(now_us, &open, answer)
     }
+}
+
+/// Returns those proposals of a log entry that can be decoded.
+pub fn proposals_of(entry: &Entry) -> impl Iterator<Item = Proposal> {
+    let proposals =
+        command_batch::proposals(&entry.data).filter(|_| entry.kind == EntryKind::Command);
+    proposals.filter_map(|data| decode_proposal(&data).ok())
 }
 
 /// Returns the value that identifies a put. Clients never write the same value twice.

@@ -48,7 +48,7 @@ impl Keyspace {
     }
 
     fn revision_at(&self, index: LogIndex) -> i64 {
-        let newest = self.positions.range(..=index).next_back();
+        let newest = self.positions.range(..=(index, usize::MAX)).next_back();
         newest.map_or(1, |(_, done)| done.outcome.revision)
     }
 

@@ -81,7 +81,7 @@ impl Keyspace {
     fn rejected(&mut self, open: &Open, command: &Command, error: &ApiError) -> Checked {
         let found = self
             .positions
-            .range(open.floor.index.next()..)
+            .range((open.floor.index.next(), 0)..)
             .find(|(index, logged)| {
                 logged.outcome.reply.as_ref() == Err(error)
                     && same_command(command, &logged.command)
@@ -89,7 +89,7 @@ impl Keyspace {
                     && !self.claimed.contains(index)
             })
             .map(|(index, _)| *index);
-        let Some(index) = found else {
+        let Some(position) = found else {
             return broken!(
                 "wrong-verdict",
                 format!(
@@ -99,8 +99,8 @@ impl Keyspace {
                 ),
             );
         };
-        self.claimed.insert(index);
-        self.floor.index = self.floor.index.max(index);
+        self.claimed.insert(position);
+        self.floor.index = self.floor.index.max(position.0);
         Ok(())
     }
 
@@ -108,7 +108,19 @@ impl Keyspace {
         let group = open.group;
         match (&open.call, answer) {
             (Call::Write(sent), Answer::Wrote { reply, revision, index }) => {
-                let Some(Applied { caller, command, outcome }) = self.positions.get(&index) else {
+                // A response does not say which of its entry's commands it is for, so take the best match.
+                let best =
+                    self.positions.range((index, 0)..(index.next(), 0)).max_by_key(|(at, it)| {
+                        let has_outcome =
+                            it.outcome.reply == reply && it.outcome.revision == revision;
+                        (
+                            same_command(sent, &it.command),
+                            !self.claimed.contains(at),
+                            it.caller == open.caller,
+                            has_outcome,
+                        )
+                    });
+                let Some((&position, Applied { caller, command, outcome })) = best else {
                     ensure!(
                         false,
                         "acked-not-committed",
@@ -118,7 +130,7 @@ impl Keyspace {
                     return Ok(());
                 };
                 ensure!(
-                    self.claimed.insert(index),
+                    self.claimed.insert(position),
                     "answered-twice",
                     "group {group} index {index}: two calls were acknowledged for this entry; the \
                      second is {sent:?}"

@@ -50,6 +50,7 @@ impl<M: Machine, P: Machine<Reply: Into<M::Reply>>> StateMachine for Adapter<M, 
     const VERSION: u32 = P::VERSION;
     const OLDEST_VERSION: u32 = P::OLDEST_VERSION;
     const USES_TIME: bool = P::USES_TIME;
+    const BATCHES: bool = P::BATCHES;
     const RESTORE: Option<Restore> = P::RESTORE;
 
     fn open_with(context: &OpenContext, trees: Vec<Tree>) -> Result<Self, StorageError> {

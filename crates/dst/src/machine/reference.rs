@@ -2,8 +2,8 @@
 //! replica must reply and contain.
 //!
 //! Two state machines apply every command. The *reference* is never saved, and the *twin* is saved
-//! and reopened after every command. Until a new application version is activated, a third runs the
-//! previous binary, and is handed to the current one and back after every command.
+//! and reopened after every entry. Until a new application version is activated, a third runs the
+//! previous binary, and is handed to the current one and back after every entry.
 //!
 //! When the twin or a replica differs from the reference, the cause is found by replaying the
 //! commands on new state machines that are never saved. If a replay also differs from the
@@ -37,6 +37,9 @@ const SNAPSHOT_INTERVAL: usize = 8;
 /// A committed command, with the reply and the resulting state that every replica must have.
 struct Step {
     at: ApplyContext,
+    token: u64,
+    /// Only between entries is a state ever saved.
+    ends_entry: bool,
     command: Command,
     reply: Value,
     state: Value,
@@ -134,8 +137,10 @@ impl<'a> Reference<'a> {
     /// Applies the next committed command. Returns the states before and after its operation.
     pub fn commit(
         &mut self,
+        token: u64,
         command: Command,
         at: ApplyContext,
+        ends_entry: bool,
     ) -> Result<(Value, Value), Violation> {
         let before = self.apply_stamp(&command, at)?;
         let reply = self.machine.run(&command, at)?;
@@ -147,7 +152,15 @@ impl<'a> Reference<'a> {
             }
             _ => has_reply,
         };
-        self.steps.push(Step { at, command, reply, state: state.clone(), is_applied });
+        self.steps.push(Step {
+            at,
+            token,
+            ends_entry,
+            command,
+            reply,
+            state: state.clone(),
+            is_applied,
+        });
         self.follow_with_twin()?;
         self.follow_with_previous()?;
         self.check_snapshot()?;
@@ -216,11 +229,15 @@ impl<'a> Reference<'a> {
     /// Applies the last command to the twin, and reopens it.
     fn follow_with_twin(&mut self) -> Checked {
         let mut twin = self.twin.take().expect("the twin is open");
-        let Step { at, command, state, .. } = self.last();
+        let Step { at, token, ends_entry, command, state, .. } = self.last();
         let name = "a replica that was reopened from its saved state";
         let reply = twin.apply(command, *at)?;
-        self.check_reply(name, at.index, &reply)?;
+        self.check_reply(name, (at.index, *token), &reply)?;
         self.check_state(name, at.index, &twin.machine.view())?;
+        if !ends_entry {
+            self.twin = Some(twin);
+            return Ok(());
+        }
         let twin = twin.reopen(None)?.map_err(|error| {
             self.not_saved(format!("the state that was just saved cannot be opened: {error}"))
         })?;
@@ -247,9 +264,12 @@ impl<'a> Reference<'a> {
         else {
             return Ok(());
         };
-        let Step { at, command, reply, .. } = self.last();
+        let Step { at, ends_entry, command, reply, .. } = self.last();
         let is_migration = command.stamp.version > previous.machine_type.version;
         if is_migration {
+            if self.steps.iter().rev().nth(1).is_some_and(|step| !step.ends_entry) {
+                return Ok(());
+            }
             instance = self.hand_over(instance, None, self.state_at(at.index.prev()))?;
         }
         let found = instance.apply(command, *at).map_err(|it| self.incompatible(it.detail))?;
@@ -267,7 +287,9 @@ impl<'a> Reference<'a> {
                 )));
             }
         }
-        if !is_migration {
+        if !is_migration && !ends_entry {
+            self.previous = Some(instance);
+        } else if !is_migration {
             let upgraded = self.hand_over(instance, None, &state)?;
             self.previous = Some(self.hand_over(upgraded, Some(previous), &state)?);
         }
@@ -328,16 +350,26 @@ impl<'a> Reference<'a> {
                 )
             );
         }
-        if self.spec.has_own_store() && self.steps.len().is_multiple_of(SNAPSHOT_INTERVAL) {
+        if self.spec.has_own_store()
+            && self.last().ends_entry
+            && self.steps.len().is_multiple_of(SNAPSHOT_INTERVAL)
+        {
             self.snapshot = self.machine.snapshot().map_err(|error| failed("snapshot", &error))?;
         }
         Ok(())
     }
 
-    /// Checks the reply that `replica` gave to the command at `index`.
-    pub fn check_reply(&self, replica: &str, index: LogIndex, reply: &Value) -> Checked {
-        let at = self.steps.binary_search_by_key(&index, |step| step.at.index);
-        let step = &self.steps[at.expect("a command is committed before it is answered")];
+    /// Checks the reply that `replica` gave to the request `token` in the entry at `index`.
+    pub fn check_reply(
+        &self,
+        replica: &str,
+        (index, token): (LogIndex, u64),
+        reply: &Value,
+    ) -> Checked {
+        let mut steps = self.steps.iter().rev().filter(|step| step.at.index == index);
+        // An entry of the engine's own may answer another request.
+        let step = steps.clone().find(|step| step.token == token).or_else(|| steps.next());
+        let step = step.expect("a command is committed before it is answered");
         if *reply == step.reply {
             return Ok(());
         }

@@ -11,11 +11,11 @@ use crate::kit::linearizability::SearchResult;
 use crate::machine::history::Request;
 use crate::value::Value;
 use crate::world::client::CallId;
-use crate::world::{Slot, World, decode};
+use crate::world::{Slot, World, decode_entry};
 use quorate_engine::core::action::{AnswerOf, RequestResult};
 use quorate_engine::extension::ApplyHooks;
-use quorate_engine::managed::{AnyView, Managed, Reply, Services};
-use quorate_engine::types::{Entry, EntryKind, LogIndex, Payload};
+use quorate_engine::managed::{AnyView, Command, Managed, Reply, Services};
+use quorate_engine::types::{Entry, LogIndex, Payload};
 use quorate_engine::{ApplyContext, Error, GroupId, Indexed, RequestError};
 
 /// Returns whether a command that failed with `error` may be in the log.
@@ -30,14 +30,31 @@ impl World<User<'_>> {
     /// and state. Also checks that the engine had not refused the command, and that a retried
     /// command does not take effect twice.
     pub(super) fn check_commit(&mut self, group: GroupId, entry: &Entry) -> Checked {
-        let proposal = (entry.kind == EntryKind::Command).then(|| decode::<User>(&entry.data));
-        let Some(Some((token, Payload::Machine(command)))) = proposal else { return Ok(()) };
+        let mut proposals = decode_entry::<User>(entry).into_iter();
+        while let Some((token, Payload::Machine(command))) = proposals.next() {
+            self.check_command(group, entry, token, command, proposals.len() == 0)?;
+        }
+        Ok(())
+    }
+
+    fn check_command(
+        &mut self,
+        group: GroupId,
+        entry: &Entry,
+        token: CallId,
+        command: Command,
+        ends_entry: bool,
+    ) -> Checked {
         let (time, index) = (self.app.next_time(), entry.index);
         self.check_time(group, command.stamp.time_ms)?;
         let is_call = command.operation.command().is_some();
         let reference = self.app.references.get_mut(&group).expect("every group has a reference");
-        let (before, after) =
-            reference.commit(command, ApplyContext { index, term: entry.term })?;
+        let (before, after) = reference.commit(
+            token,
+            command,
+            ApplyContext { index, term: entry.term },
+            ends_entry,
+        )?;
         if !is_call {
             return Ok(());
         }
@@ -85,7 +102,7 @@ impl World<User<'_>> {
                 let reply = response.map(self.app.spec.reply);
                 reference.check_reply(
                     &member,
-                    index,
+                    (index, id),
                     &Value::new(reply.clone().map_or(Reply::Done, Reply::Applied)),
                 )?;
                 self.answer(id, Ok((reply, index)));

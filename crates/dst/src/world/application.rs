@@ -15,11 +15,12 @@ use crate::world::{Checkers, Slot, World};
 use bytes::Bytes;
 use quorate_engine::apply::AppliedBatch;
 use quorate_engine::boot::BootConfig;
+use quorate_engine::codec::command_batch;
 use quorate_engine::core::action::RequestResult;
 use quorate_engine::core::effect::Effect;
 use quorate_engine::extension::{ApplyHooks as _, ConfigOf, EffectOf};
 use quorate_engine::io::MemDisk;
-use quorate_engine::types::{Entry, GroupId, Payload};
+use quorate_engine::types::{Entry, EntryKind, GroupId, Payload};
 use quorate_engine::{Error, StateMachine, StorageError};
 use quorate_raft::Status;
 use quorate_raft::types::prng::Prng;
@@ -290,8 +291,15 @@ pub trait Application: Sized {
 
 type CommandOf<A> = <<A as Application>::Machine as StateMachine>::Command;
 
-/// Decodes a log entry's data into the token of its request and its command.
+/// Decodes a proposal into the token of its request and its command.
 pub fn decode<A: Application>(data: &Bytes) -> Option<(CallId, Payload<CommandOf<A>>)> {
     let proposal = <A::Machine as StateMachine>::Extension::decode(data).ok()?;
     Some((proposal.id.seq, proposal.payload))
+}
+
+/// Decodes the proposals of a log entry.
+pub fn decode_entry<A: Application>(entry: &Entry) -> Vec<(CallId, Payload<CommandOf<A>>)> {
+    let proposals =
+        command_batch::proposals(&entry.data).filter(|_| entry.kind == EntryKind::Command);
+    proposals.filter_map(|data| decode::<A>(&data)).collect()
 }

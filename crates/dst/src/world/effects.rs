@@ -3,7 +3,7 @@
 use crate::faults::Fault;
 use crate::faults::crash_points::Moment;
 use crate::kit::raft::Checked;
-use crate::world::{Application, Event, World, decode};
+use crate::world::{Application, Event, World, decode_entry};
 use crate::{broken, ensure};
 use quorate_engine::apply::snapshots::InstallStep;
 use quorate_engine::core::action::{Action, AnswerOf};
@@ -170,14 +170,11 @@ impl<A: Application> World<A> {
         let term = raft_state.map_or(Term(u64::MAX), |raft_state| raft_state.term);
         for entry in self.checkers.safety.on_apply(node, job.group, term, &job.entries)? {
             self.report.trace.word(entry.index.0);
-            match (entry.kind == EntryKind::Command).then(|| decode::<A>(&entry.data)).flatten() {
-                Some((_, Payload::Cluster(command))) => {
-                    self.on_cluster_command(entry.index, &command)?
+            for (call, payload) in decode_entry::<A>(entry) {
+                match payload {
+                    Payload::Cluster(command) => self.on_cluster_command(entry.index, &command)?,
+                    Payload::Machine(_) => self.record_probe(job.group, call, (true, false)),
                 }
-                Some((call, Payload::Machine(_))) => {
-                    self.record_probe(job.group, call, (true, false))
-                }
-                None => {}
             }
             let done = A::on_commit(self, job.group, entry);
             self.report.trace.commit(self.now_us, m, job.group, (entry.index, entry.term), || {

@@ -8,8 +8,8 @@ use crate::rule;
 use crate::world::{Application, World};
 use bytes::Bytes;
 use quorate_engine::StateMachine;
-use quorate_engine::codec::Reader;
 use quorate_engine::codec::proposal::decode_header;
+use quorate_engine::codec::{Reader, command_batch};
 use quorate_engine::core::action::{Action, StopReason};
 use quorate_engine::core::effect::Effect;
 use quorate_engine::multiraft::NodeMessage;
@@ -84,8 +84,9 @@ impl<M: StateMachine> Live<M> {
                 _ => {}
             }
         }
-        for (term, data) in attempts {
-            if let Ok((_, id)) = decode_header(&mut Reader::new(data))
+        let split = |(term, data)| command_batch::proposals(data).map(move |data| (term, data));
+        for (term, data) in attempts.into_iter().flat_map(split) {
+            if let Ok((_, id)) = decode_header(&mut Reader::new(&data))
                 && id.origin == config.origin
             {
                 proposals.on_attempt(m, id.seq, term)?;

@@ -33,7 +33,7 @@ mod tracing_hooks;
 pub mod workers;
 
 pub use crate::kit::net::SLOTS_MAX;
-pub use application::{Application, CallKind, Ending, Probe, Stage, decode};
+pub use application::{Application, CallKind, Ending, Probe, Stage, decode, decode_entry};
 pub use event::{Event, Process};
 pub use lifecycle::UPKEEP_US;
 pub use messages::HeldDuplicate;

@@ -1,16 +1,20 @@
-//! Applies one log entry: a state machine's command, a cluster command or a configuration change.
+//! Applies one log entry: a state machine's commands, a cluster command or a configuration change.
 
 use super::large::{Progress, Steps};
 use super::{AppliedEntry, BatchBuilder, GroupState, Membership, Outcome};
 use crate::cluster::change::{RootChange, decode_context};
+use crate::codec::command_batch;
 use crate::codec::raft::decode_conf_change;
-use crate::extension::ApplyHooks;
+use crate::extension::{ApplyHooks, ErrorOf, ResponseOf};
 use crate::types::{
     ConfChange, ConfState, Entry, EntryKind, Error, GroupId, Payload, Proposal, RequestId,
     StorageError,
 };
 use crate::{ApplyContext, StateMachine};
+use bytes::Bytes;
 use quorate_raft::conf_change;
+use quorate_storage::btree::cold_reads;
+use std::ops::Range;
 use std::sync::Arc;
 
 impl<M: StateMachine> GroupState<M> {
@@ -36,6 +40,9 @@ impl<M: StateMachine> GroupState<M> {
         let mut progress = Progress::Applied;
         match entry.kind {
             EntryKind::Empty => {}
+            EntryKind::Command if command_batch::count(&entry.data) > 1 => {
+                progress = self.run_command_batch(entry, origin, batch, steps)?
+            }
             EntryKind::Command => progress = self.command(entry, origin, root, batch, steps)?,
             EntryKind::ConfChange if group == GroupId::ROOT && root.is_none() => {
                 progress = Progress::NeedsMembership
@@ -48,15 +55,50 @@ impl<M: StateMachine> GroupState<M> {
         Ok(progress)
     }
 
-    /// Starts reading the pages that the commands in `entries` will need.
-    pub(super) fn prefetch(&self, entries: &[Entry]) {
-        for entry in entries.iter().filter(|entry| entry.kind == EntryKind::Command) {
-            if let Ok(Payload::Machine(command)) =
-                M::Extension::decode(&entry.data).map(|proposal| proposal.payload)
+    /// Starts reading the pages that `proposals` will need.
+    pub(super) fn prefetch(&self, proposals: impl Iterator<Item = Bytes>) {
+        for data in proposals {
+            if let Ok(Proposal { payload: Payload::Machine(command), .. }) =
+                M::Extension::decode(&data)
             {
                 M::Extension::prefetch(&self.machine, &command);
             }
         }
+    }
+
+    /// Applies the commands at the positions `part` of a command batch.
+    pub(super) fn apply_commands(
+        &mut self,
+        entry: &Entry,
+        part: Range<usize>,
+        origin: u64,
+        batch: &mut BatchBuilder<M>,
+    ) -> Result<(), StorageError> {
+        let from = |position| command_batch::proposals(&entry.data).skip(position);
+        let (at, mut cold_before) =
+            (ApplyContext { index: entry.index, term: entry.term }, Some(cold_reads()));
+        if part.start == 0 {
+            M::Extension::on_command_batch(&mut self.machine, true);
+        }
+        for (position, data) in part.clone().zip(from(part.start)) {
+            let Proposal { id, payload } =
+                M::Extension::decode(&data).map_err(|error| self.unknown_entry(entry, error))?;
+            let Payload::Machine(command) = payload else {
+                return Err(self.unknown_entry(entry, "a batch contains a cluster command"));
+            };
+            let result = M::Extension::collect(self.machine.apply(command, at)?, batch);
+            if id.origin == origin {
+                batch.results.reserve(part.end - position);
+                self.add_result(id, entry, result, batch);
+            }
+            if cold_before.take_if(|before| *before != cold_reads()).is_some() {
+                self.prefetch(from(position + 1));
+            }
+        }
+        if part.end == command_batch::count(&entry.data) {
+            M::Extension::on_command_batch(&mut self.machine, false);
+        }
+        Ok(())
     }
 
     fn command(
@@ -98,21 +140,31 @@ impl<M: StateMachine> GroupState<M> {
             }
         };
         if id.origin == origin {
-            let result = result.map(|outcome| match outcome {
-                Outcome::AfterCompaction(reply) => {
-                    self.deferred.push(AppliedEntry {
-                        id,
-                        index,
-                        term,
-                        result: Ok(Outcome::Reply(reply)),
-                    });
-                    Outcome::Compacting
-                }
-                outcome => outcome,
-            });
-            batch.results.push(AppliedEntry { id, index, term, result });
+            self.add_result(id, entry, result, batch);
         }
         Ok(progress)
+    }
+
+    fn add_result(
+        &mut self,
+        id: RequestId,
+        &Entry { index, term, .. }: &Entry,
+        result: Result<Outcome<ResponseOf<M>>, ErrorOf<M>>,
+        batch: &mut BatchBuilder<M>,
+    ) {
+        let result = result.map(|outcome| match outcome {
+            Outcome::AfterCompaction(reply) => {
+                self.deferred.push(AppliedEntry {
+                    id,
+                    index,
+                    term,
+                    result: Ok(Outcome::Reply(reply)),
+                });
+                Outcome::Compacting
+            }
+            outcome => outcome,
+        });
+        batch.results.push(AppliedEntry { id, index, term, result });
     }
 
     /// Applies a configuration change: decides whether Raft should adopt it, and in the root group

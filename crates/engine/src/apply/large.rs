@@ -3,13 +3,16 @@
 //! Other groups run between the steps, and the changed leaves are spilled to the store file, so the
 //! command needs no more memory than the cache. It is still atomic: until its last step, readers
 //! and checkpoints get the state from before it. After a crash it is applied again from its start.
+//! A command batch that would fill the cache is applied in the same way, one command per step.
 //!
 //! If the disk has no space for the changed leaves and they outgrow the cache, the command waits.
 
 use super::{Applier, BatchBuilder, GroupState, Membership, flushed_trees};
+use crate::codec::command_batch;
 use crate::extension::ApplyHooks;
 use crate::types::{Entry, GroupId, StorageError};
 use crate::{ApplyContext, StateMachine};
+use quorate_raft::probes::probe;
 use quorate_storage::btree::{TreeKind, View};
 
 /// Limits the memory of a large command that is applied in steps. Whenever the command has dirtied
@@ -35,6 +38,9 @@ pub(super) struct Unfinished<M: StateMachine> {
     dirty_bytes: u64,
     /// Whether the command must not continue until its changes have been spilled.
     awaits_space: bool,
+    /// How many commands of a command batch are applied, and their results.
+    commands: usize,
+    results: BatchBuilder<M>,
 }
 
 /// How an entry may be split into steps.
@@ -92,13 +98,7 @@ impl<M: StateMachine> GroupState<M> {
                 if !is_first {
                     return Ok((Progress::NotYet, None));
                 }
-                let trees = flushed_trees(&mut self.machine)?;
-                self.unfinished = Some(Unfinished {
-                    view: self.machine.view(),
-                    trees,
-                    dirty_bytes: 0,
-                    awaits_space: false,
-                });
+                self.begin_steps()?;
                 budget
             }
             _ => {
@@ -112,6 +112,53 @@ impl<M: StateMachine> GroupState<M> {
         }
         self.unfinished = None;
         Ok((Progress::AppliedLarge, reply))
+    }
+
+    /// Applies an entry of several commands, or the next of them if the entry is large.
+    pub(super) fn run_command_batch(
+        &mut self,
+        entry: &Entry,
+        origin: u64,
+        batch: &mut BatchBuilder<M>,
+        steps: Option<Steps>,
+    ) -> Result<Progress, StorageError> {
+        let count = command_batch::count(&entry.data);
+        if let Some(Steps { budget, is_first }) = steps
+            && self.unfinished.is_none()
+        {
+            let is_large = M::Extension::is_large_command_batch(&self.machine, count, budget);
+            if batch.root_changed || is_large && !is_first {
+                return Ok(Progress::NotYet);
+            }
+            if is_large {
+                probe("apply/command-batch-applied-in-steps");
+                self.begin_steps()?;
+            }
+        }
+        let Some(mut unfinished) = self.unfinished.take() else {
+            return self.apply_commands(entry, 0..count, origin, batch).map(|()| Progress::Applied);
+        };
+        let next = unfinished.commands;
+        self.apply_commands(entry, next..next + 1, origin, &mut unfinished.results)?;
+        unfinished.commands += 1;
+        if unfinished.commands < count {
+            self.unfinished = Some(unfinished);
+            return Ok(Progress::NotYet);
+        }
+        *batch = unfinished.results;
+        Ok(Progress::AppliedLarge)
+    }
+
+    fn begin_steps(&mut self) -> Result<(), StorageError> {
+        self.unfinished = Some(Box::new(Unfinished {
+            trees: flushed_trees(&mut self.machine)?,
+            view: self.machine.view(),
+            dirty_bytes: 0,
+            awaits_space: false,
+            commands: 0,
+            results: BatchBuilder::new(Default::default()),
+        }));
+        Ok(())
     }
 
     /// Returns the state as of the applied index, for readers.

@@ -12,6 +12,7 @@ use super::meta::GroupMeta;
 use super::policy::CheckpointPolicy;
 use super::{AppliedBatch, Applier, BatchBuilder, GroupState, Membership, STEP_BYTES, used_bytes};
 use crate::StateMachine;
+use crate::codec::command_batch;
 use crate::extension::ApplyHooks;
 use crate::types::version::ClusterVersion;
 use crate::types::{Entry, EntryKind, GroupId, LogIndex, StorageError};
@@ -37,7 +38,8 @@ pub(crate) struct Loan<M: StateMachine> {
     budget: Option<usize>,
     /// The group's applied index and the store's dirty bytes when the loan began.
     before: (LogIndex, u64),
-    /// The number and size of the entries that have been applied.
+    /// The number and size of the entries that have been applied. Each command of a batch counts, so
+    /// that checkpoints limit the time that a replay takes.
     applied: (u64, u64),
     starts_compaction: bool,
     root_changed: bool,
@@ -110,13 +112,17 @@ impl<M: StateMachine> Loan<M> {
                 break;
             }
             last = Some(entry);
-            self.applied = (self.applied.0 + 1, self.applied.1 + entry.cost() as u64);
+            let commands = command_batch::count(&entry.data) as u64;
+            self.applied = (self.applied.0 + commands, self.applied.1 + entry.cost() as u64);
             if progress == Progress::AppliedLarge || batch.is_full(budget) {
                 break;
             }
             if cold_reads() != cold_before && i >= prefetched_until {
                 prefetched_until = entries.len().min(i + 1 + READ_AHEAD_ENTRIES);
-                state.prefetch(&entries[i + 1..prefetched_until]);
+                let ahead = entries[i + 1..prefetched_until].iter();
+                let commands = ahead.filter(|entry| entry.kind == EntryKind::Command);
+                let proposals = commands.flat_map(|entry| command_batch::proposals(&entry.data));
+                state.prefetch(proposals.take(READ_AHEAD_ENTRIES));
             }
         }
         M::Extension::on_applied(&mut state.machine, state.meta.applied)?;

@@ -90,7 +90,7 @@ struct GroupState<M: StateMachine> {
     is_used: bool,
     /// Whether an entry has been applied since the last checkpoint began.
     is_changed: bool,
-    unfinished: Option<Unfinished<M>>,
+    unfinished: Option<Box<Unfinished<M>>>,
 }
 
 impl<M: StateMachine> GroupState<M> {

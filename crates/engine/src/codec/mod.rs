@@ -17,6 +17,8 @@
 #[cfg(test)]
 pub(crate) mod arbitrary;
 pub mod checksum;
+#[doc(hidden)]
+pub mod command_batch;
 pub mod frame;
 pub mod group;
 pub mod member;

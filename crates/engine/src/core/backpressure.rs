@@ -83,7 +83,7 @@ impl<M: StateMachine> Core<M> {
             self.backpressure.forwarded_bytes -= data.len() + OVERHEAD_BYTES;
             if now < until_ms {
                 self.host.wake(group);
-                self.queue_proposal(group, stamp, data);
+                self.queue_forwarded(group, stamp, data);
             }
         }
         if !queue.is_empty() {

@@ -29,6 +29,7 @@ use super::events::Event;
 use super::tick::SCAN_MS;
 use crate::StateMachine;
 use crate::apply::space::{SpacePolicy, StoreSpace};
+use crate::codec::command_batch;
 use crate::extension::{ApplyHooks, CoreHooks};
 use crate::multiraft::wire::NodeMessage;
 use crate::types::{
@@ -378,7 +379,8 @@ impl<M: StateMachine> Core<M> {
                     && self.is_disk_exhausted()
                     && !self.has_alarm(group, AlarmKind::NoSpace)
                 {
-                    data.retain(|data| !self.adds_data(data));
+                    let proposals = data.iter().flat_map(command_batch::proposals);
+                    *data = proposals.filter(|data| !self.adds_data(data)).collect();
                 }
                 !data.is_empty()
                     && self.reserve_wal_space(data.iter().map(|it| it.len() as u64).sum())
@@ -406,7 +408,9 @@ impl<M: StateMachine> Core<M> {
         // Entries are harmless if they add no data. While NOSPACE is active that is true of all
         // entries, because the state machine then refuses commands that would add data.
         let adds = |entry: &Entry| {
-            entry.index > last && entry.kind == EntryKind::Command && self.adds_data(&entry.data)
+            entry.index > last
+                && entry.kind == EntryKind::Command
+                && command_batch::proposals(&entry.data).any(|data| self.adds_data(&data))
         };
         let is_harmless = self.has_alarm(group, AlarmKind::NoSpace) || !entries.iter().any(adds);
         let is_admitted =

@@ -47,10 +47,6 @@ pub struct Group<M: StateMachine> {
     pub(super) replaced: LogIndex,
     /// Sequence numbers of the requests that are waiting to be dispatched, oldest first.
     pub(super) parked: VecDeque<u64>,
-    /// Encoded proposals to pass to Raft at the end of the iteration.
-    pub(super) outgoing: Vec<bytes::Bytes>,
-    /// The only term in which `outgoing` may enter the log, or 0 for any.
-    pub(super) outgoing_stamp: Term,
     pub(super) fetch: Option<Fetch>,
     pub(super) mover: Option<Box<Mover>>,
     /// Followers that are fetching a snapshot or catching up after one, each with the snapshot's
@@ -128,8 +124,6 @@ impl<M: StateMachine> Group<M> {
             reads: Reads::default(),
             replaced: LogIndex::ZERO,
             parked: VecDeque::new(),
-            outgoing: Vec::new(),
-            outgoing_stamp: Term::ZERO,
             fetch: None,
             mover: None,
             sending: BTreeMap::new(),
@@ -182,7 +176,6 @@ impl<M: StateMachine> Group<M> {
     pub(super) fn has_pending_work(&self) -> bool {
         !(self.reads.is_empty()
             && self.parked.is_empty()
-            && self.outgoing.is_empty()
             && self.transfers.is_empty()
             && self.fetch.is_none())
     }

@@ -133,7 +133,7 @@ pub struct Core<M: StateMachine> {
     out: Vec<Effect<M>>,
     outbox: Outbox,
     roles: Vec<SoftState>,
-    /// Groups with proposals or reads that have not been passed to Raft yet.
+    /// Groups with reads that have not been passed to Raft yet.
     groups_to_flush: BTreeSet<GroupId>,
 
     requests: Requests<M>,
@@ -395,9 +395,8 @@ impl<M: StateMachine> Core<M> {
         self.check_quiesced();
         self.requests.check(|group| self.groups.contains_key(&group));
         for (group, entry) in self.groups.loaded() {
-            let has_queued = !entry.outgoing.is_empty() || entry.reads.is_queued();
             assert!(
-                !has_queued || self.groups_to_flush.contains(group),
+                !entry.reads.is_queued() || self.groups_to_flush.contains(group),
                 "group {group} has requests that nothing will flush"
             );
         }

@@ -8,40 +8,19 @@ use crate::StateMachine;
 use crate::core::reads::Reader;
 use crate::extension::CoreHooks;
 use crate::multiraft::output::SoftState;
-use crate::types::{ConfState, Error, GroupId, Term};
+use crate::types::{ConfState, Error, GroupId};
 use crate::workers::jobs::{ApplyWorkerJob, WalJob};
-use bytes::Bytes;
-use quorate_raft::Note;
-use quorate_raft::{Input, Role};
+use quorate_raft::{Note, Role};
 
 impl<M: StateMachine> Core<M> {
-    /// Queues a proposal for `flush`.
-    #[inline]
-    pub(super) fn queue_proposal(&mut self, id: GroupId, stamp: Term, data: Bytes) {
-        let group = self.groups.get_mut(&id).expect("this member hosts the group");
-        let term = std::mem::replace(&mut group.outgoing_stamp, stamp);
-        if term != stamp && !group.outgoing.is_empty() {
-            let data = std::mem::take(&mut group.outgoing);
-            self.host.step(id, Input::ProposeInTerm { term, data });
-        }
-        group.outgoing.push(data);
-        self.groups_to_flush.insert(id);
-    }
-
     /// Passes the queued proposals and reads to their Raft groups.
     pub(super) fn flush(&mut self) {
-        if self.groups_to_flush.is_empty() {
-            return;
-        }
-        let groups_to_flush = std::mem::take(&mut self.groups_to_flush);
-        for id in groups_to_flush {
-            let Some(group) = self.groups.get_mut(&id) else { continue };
-            self.host.wake(id);
-            if !group.outgoing.is_empty() {
-                let (term, data) = (group.outgoing_stamp, std::mem::take(&mut group.outgoing));
-                self.host.step(id, Input::ProposeInTerm { term, data });
+        self.flush_proposals();
+        for id in std::mem::take(&mut self.groups_to_flush) {
+            if self.groups.contains_key(&id) {
+                self.host.wake(id);
+                self.start_read_round(id);
             }
-            self.start_read_round(id);
         }
     }
 

@@ -6,6 +6,8 @@
 //! is known. One that Raft has taken is proposed again only if it is certainly lost (`resend`).
 //! Otherwise it is applied, or times out with an unknown outcome.
 
+mod forwarded;
+mod outgoing;
 mod queries;
 mod resend;
 mod timeouts;
@@ -15,19 +17,15 @@ pub use queries::PendingQuery;
 use super::Core;
 use super::action::{Answer, AnswerOf, INTERNAL_SEQ, Token};
 use super::admission::Admission;
-use super::effect::Effect;
-use super::events::Event;
 use crate::StateMachine;
 use crate::apply::{AppliedEntry, Outcome};
-use crate::codec::Reader as ByteReader;
 use crate::codec::proposal::{decode_header, encode_cluster_proposal};
+use crate::codec::{Reader as ByteReader, command_batch};
 use crate::extension::{ApplyHooks, CoreHooks, ErrorOf, QueryAnswerOf, QueryOf};
 use crate::types::sequence_map::SequenceMap;
-use crate::types::{
-    AlarmKind, ClusterCommand, Error, GroupId, Message, MessageBody, NodeId, Payload, RequestId,
-    Term,
-};
+use crate::types::{AlarmKind, ClusterCommand, Error, GroupId, RequestId, Term};
 use bytes::Bytes;
+use outgoing::Outgoing;
 use quorate_raft::{Dropped, quorum};
 use quorate_storage::types::map::Map;
 use resend::Sent;
@@ -48,6 +46,8 @@ struct Request<M: StateMachine> {
     /// it.
     parked: Option<Bytes>,
     sent: Option<Sent>,
+    /// Whether it may share its log entry with other commands.
+    may_batch: bool,
 }
 
 #[derive(Debug)]
@@ -73,6 +73,7 @@ pub(super) enum RequestKind<M: StateMachine> {
 #[derive(Debug)]
 pub(super) struct Requests<M: StateMachine> {
     pending: SequenceMap<Request<M>>,
+    outgoing: Vec<Outgoing>,
     /// Maps a client's token to the sequence number of the proposal that has replaced its query
     /// (`Core::propose_for_query`). Other client requests need no such mapping, because their token
     /// is their sequence number.
@@ -97,6 +98,7 @@ impl<M: StateMachine> Requests<M> {
     pub fn new() -> Requests<M> {
         Requests {
             pending: SequenceMap::default(),
+            outgoing: Vec::new(),
             replaced: Map::default(),
             deadlines: VecDeque::new(),
             parked_bytes: 0,
@@ -150,6 +152,7 @@ impl<M: StateMachine> Requests<M> {
     /// Asserts that `parked_bytes`, `pending_bytes` and `replaced` agree with the pending requests,
     /// and that each request's group is hosted here.
     pub fn check(&self, is_hosted: impl Fn(GroupId) -> bool) {
+        assert!(self.outgoing.is_empty(), "a proposal outlasts its iteration");
         let requests = || self.pending.values();
         let parked: usize = requests().map(Request::parked_bytes).sum();
         assert_eq!(parked, self.parked_bytes, "bytes of parked proposals");
@@ -190,7 +193,9 @@ impl<M: StateMachine> Core<M> {
             return self.reply(token, Err(error));
         }
         let data = M::Extension::encode(self.request_id(token.0), command);
-        self.submit(group, token, data, admission);
+        let may_batch =
+            self.root.version >= command_batch::MIN_VERSION && self.extension.may_batch(command);
+        self.submit(group, token, data, admission, may_batch);
     }
 
     pub(super) fn propose_cluster(&mut self, token: Token, command: &ClusterCommand) {
@@ -206,6 +211,7 @@ impl<M: StateMachine> Core<M> {
             token,
             data,
             Admission { adds_metadata, ..Admission::default() },
+            false,
         );
     }
 
@@ -223,6 +229,7 @@ impl<M: StateMachine> Core<M> {
         token: Token,
         data: Bytes,
         admission: Admission<ErrorOf<M>>,
+        may_batch: bool,
     ) {
         let Admission { growth, refusal, adds_metadata, may_be_oversized, is_decodable } =
             admission;
@@ -246,52 +253,12 @@ impl<M: StateMachine> Core<M> {
             return self.reply(token, Err(Error::NoSpace));
         }
         let seq = self.begin(Some(token), group, RequestKind::Proposal, Some(data));
-        self.requests.pending.get_mut(&seq).expect("it has just begun").cost = growth;
+        let request = self.requests.pending.get_mut(&seq).expect("it has just begun");
+        (request.cost, request.may_batch) = (growth, may_batch);
         self.requests.pending_bytes = self.requests.pending_bytes.saturating_add(growth);
         let entry = self.group_mut(group);
         entry.pending_bytes = entry.pending_bytes.saturating_add(growth);
         self.dispatch(seq);
-    }
-
-    /// Drops the forwarded proposals in `message` that cannot be decoded or that need a newer
-    /// cluster version. Committing such a proposal would stop every member. Returns false if no
-    /// proposal is left.
-    pub(super) fn admits_forwarded(&mut self, message: &mut Message) -> bool {
-        let MessageBody::Propose { data } = &mut message.body else { return true };
-        let count = data.len();
-        data.retain(|data| self.admits_proposal(message.from, data));
-        if data.len() < count {
-            self.counters.frames_refused += 1;
-            self.log_dropped_proposal(message.from);
-        }
-        !data.is_empty()
-    }
-
-    fn admits_proposal(&mut self, from: NodeId, data: &Bytes) -> bool {
-        let version = match M::Extension::decode(data).map(|proposal| proposal.payload) {
-            Ok(Payload::Cluster(command)) => {
-                self.membership.note_proposal(&command);
-                command.min_version()
-            }
-            Ok(Payload::Machine(command)) if self.extension.checked_growth(&command).is_some() => {
-                M::Extension::min_version(&command)
-            }
-            _ => {
-                if let Ok((_, id)) = decode_header(&mut ByteReader::new(data)) {
-                    M::Extension::on_undecodable(self, from, id);
-                }
-                return false;
-            }
-        };
-        version <= self.forwarded_version_max()
-    }
-
-    /// Logs a dropped proposal, at most once per election timeout.
-    fn log_dropped_proposal(&mut self, from: NodeId) {
-        if self.now_ms >= self.requests.log_dropped_at_ms {
-            self.requests.log_dropped_at_ms = self.now_ms + self.config.election_ms();
-            self.out.push(Effect::Report(Event::ProposalDropped { from }));
-        }
     }
 
     /// Returns whether any member has an active alarm of this kind in the group.
@@ -386,7 +353,8 @@ impl<M: StateMachine> Core<M> {
             assert!(self.requests.seq_of(token).is_none(), "token {token:?} is already in use");
         }
         let start_ms = self.now_ms;
-        let request = Request { token, group, start_ms, cost: 0, kind, parked, sent: None };
+        let request =
+            Request { token, group, start_ms, cost: 0, kind, parked, sent: None, may_batch: false };
         self.requests.parked_bytes += request.parked_bytes();
         self.requests.pending.insert(seq, request);
         self.requests.deadlines.push_back((start_ms + self.config.request_ms(), seq));
@@ -418,11 +386,13 @@ impl<M: StateMachine> Core<M> {
             return;
         }
         let is_membership = request.is_membership();
-        let Some((stamp, data)) = self.take_to_send(seq) else { return };
-        match is_membership {
-            true => self.dispatch_membership(seq, stamp, data),
-            false => self.queue_proposal(group, stamp, data),
+        let Some(mut proposal) = self.take_to_send(seq) else { return };
+        if !is_membership {
+            return self.requests.outgoing.push(proposal);
         }
+        let data = proposal.data.clone();
+        self.requests.keep_sent(&mut proposal);
+        self.dispatch_membership(seq, proposal.stamp, data);
     }
 
     /// Returns whether the group's leader is another member and the connection to it is down.
@@ -450,7 +420,7 @@ impl<M: StateMachine> Core<M> {
         // Raft does not return the stamps. This member has led since before this iteration's inputs,
         // or was a candidate, so this is the term that any stamp has named.
         let term = self.groups[&group].soft.term;
-        for bytes in data {
+        for bytes in data.iter().flat_map(command_batch::proposals) {
             let Ok((_, id)) = decode_header(&mut ByteReader::new(&bytes)) else { continue };
             if id.origin != self.config.origin {
                 if is_load || reason == Dropped::Transferring {

@@ -108,6 +108,16 @@ pub trait ApplyHooks<M: StateMachine>: Debug + Sized + Send + 'static {
         Ok(false)
     }
 
+    /// Like `is_large`, for an entry of `count` commands. Each of them then takes one step.
+    #[doc(hidden)]
+    fn is_large_command_batch(machine: &M, count: usize, budget: usize) -> bool {
+        false
+    }
+
+    /// Runs before the first command of an entry that has several, and after the last.
+    #[doc(hidden)]
+    fn on_command_batch(machine: &mut M, begins: bool) {}
+
     /// Applies the next part of a large command, changing about `budget` records. The engine
     /// repeats the call with the same command until it returns the reply. Until then, readers and
     /// checkpoints see the state from before the command.

@@ -54,6 +54,13 @@ pub trait CoreHooks<M: StateMachine>: ApplyHooks<M> {
         Some(Self::growth(command))
     }
 
+    /// Returns whether `command` may share its log entry with others. It must be cheap to apply, and must
+    /// not depend on having an index of its own.
+    #[doc(hidden)]
+    fn may_batch(&self, command: &M::Command) -> bool {
+        false
+    }
+
     /// Runs when this member drops a proposal that `from` has forwarded, because it cannot decode it.
     #[doc(hidden)]
     fn on_undecodable(core: &mut Core<M>, from: NodeId, id: RequestId) {}

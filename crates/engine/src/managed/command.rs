@@ -19,13 +19,15 @@ use crate::codec::checksum::crc32;
 use crate::codec::proposal::{
     FORMAT, MACHINE_COMMAND, decode_header, decode_plain_proposal, encode_header,
 };
-use crate::codec::varint::{put_bool, put_varint};
+use crate::codec::varint::{put_bool, put_varint, varint_len};
 use crate::codec::{DecodeError, Reader};
 use crate::types::{Payload, Proposal, RequestId};
 use bytes::{BufMut, Bytes, BytesMut};
 
 /// Enough for what usually precedes the command.
 const PREFIX_BYTES: usize = 40;
+/// The format, the origin and the tag.
+const PLAIN_PREFIX_BYTES: usize = 10;
 const STAMPED: u8 = 128;
 const APPLY: u8 = 0;
 const ADVANCE: u8 = 1;
@@ -75,7 +77,7 @@ impl<C> Operation<C> {
     }
 }
 
-/// The content of one log entry.
+/// The content of one proposal.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Command<C = Bytes> {
     pub stamp: Stamp,
@@ -115,7 +117,10 @@ impl Command {
 
     pub(super) fn encode(&self, id: RequestId) -> Bytes {
         let command = self.operation.command().map_or(&[][..], |command| command);
-        let mut out = BytesMut::with_capacity(PREFIX_BYTES + command.len());
+        // `Bytes` with spare capacity would take a second allocation.
+        let prefix =
+            if self.is_plain() { PLAIN_PREFIX_BYTES + varint_len(id.seq) } else { PREFIX_BYTES };
+        let mut out = BytesMut::with_capacity(prefix + command.len());
         encode_header(FORMAT, id, &mut out);
         match self.is_plain() {
             true => out.put_u8(MACHINE_COMMAND),
@@ -151,10 +156,14 @@ impl Command {
         let r = &mut Reader::new(bytes);
         let (format, id) = decode_header(r)?;
         let unknown = r.error("known command");
-        if (format, r.u8("command tag")?) != (FORMAT, STAMPED) {
-            return decode_plain_proposal(bytes, |command| {
-                Some(Operation::Apply(bytes.slice_ref(command)).into())
-            });
+        let rest = |r: &Reader<'_>| bytes.slice(r.offset()..);
+        match (format, r.u8("command tag")?) {
+            (FORMAT, STAMPED) => {}
+            (FORMAT, MACHINE_COMMAND) => {
+                let command = Operation::Apply(rest(r)).into();
+                return Ok(Proposal { id, payload: Payload::Machine(command) });
+            }
+            _ => return decode_plain_proposal(bytes, |_| None),
         }
         let version =
             u32::try_from(r.varint("application version")?).ok().filter(|version| *version > 0);
@@ -163,7 +172,6 @@ impl Command {
             time_ms: r.varint("time")?,
             reclaims: r.bool("reclaim flag")?,
         };
-        let rest = |r: &Reader<'_>| bytes.slice(r.offset()..);
         let operation = match r.u8("kind of operation")? {
             APPLY => Some(Operation::Apply(rest(r))),
             ADVANCE => r.finish().ok().map(|()| Operation::Advance),

@@ -10,16 +10,24 @@ use std::sync::Arc;
 
 const KEY: &[u8] = b"h";
 const FORMAT: u64 = 1;
-/// Number of skipped entries that are remembered.
+/// Number of skipped commands that are remembered.
 const SKIPPED_MAX: usize = 1024;
 
-/// The latest entries whose command was not applied, because its session refused it or had applied
-/// it before. A stream of applied commands leaves them out.
+/// The latest commands that were not applied, because their session refused them or had applied
+/// them before. A stream of applied commands leaves them out.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Skipped {
     /// The entries up to this index are not listed.
     pub forgotten: LogIndex,
-    pub indexes: VecDeque<LogIndex>,
+    /// Each command's index, and its position in that entry.
+    pub commands: VecDeque<(LogIndex, u8)>,
+}
+
+impl Skipped {
+    /// Returns whether the positions must be stored, which only a command batch can cause.
+    pub fn has_positions(&self) -> bool {
+        self.commands.iter().any(|(_, position)| *position > 0)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,11 +65,11 @@ impl Header {
         self.version.max(self.initial_version)
     }
 
-    pub fn skip(&mut self, index: LogIndex) {
+    pub fn skip(&mut self, command: (LogIndex, u8)) {
         let skipped = Arc::make_mut(self.skipped.get_or_insert_default());
-        skipped.indexes.push_back(index);
-        if skipped.indexes.len() > SKIPPED_MAX {
-            skipped.forgotten = skipped.indexes.pop_front().unwrap_or_default();
+        skipped.commands.push_back(command);
+        if skipped.commands.len() > SKIPPED_MAX {
+            skipped.forgotten = skipped.commands.pop_front().unwrap_or_default().0;
         }
     }
 
@@ -77,12 +85,15 @@ impl Header {
         let (mut out, none) = (BytesMut::new(), Skipped::default());
         let skipped = self.skipped.as_deref().unwrap_or(&none);
         let numbers = [self.version.into(), self.initial_version.into(), self.time_ms];
-        let indexes = [self.stored_index.0, skipped.forgotten.0, skipped.indexes.len() as u64];
-        let listed = skipped.indexes.iter().map(|index| index.0);
+        let indexes = [self.stored_index.0, skipped.forgotten.0, skipped.commands.len() as u64];
+        let listed = skipped.commands.iter().map(|(index, _)| index.0);
         for number in [FORMAT].into_iter().chain(numbers).chain(indexes).chain(listed) {
             put_varint(&mut out, number);
         }
         put_bool(&mut out, self.is_unused);
+        if skipped.has_positions() {
+            out.extend(skipped.commands.iter().map(|(_, position)| position));
+        }
         tree.put(KEY, out.freeze(), true).map(drop)
     }
 
@@ -96,9 +107,12 @@ impl Header {
         let (time_ms, stored_index) = (r.varint("time")?, LogIndex(r.varint("stored index")?));
         let forgotten = LogIndex(r.varint("forgotten index")?);
         let indexes = r.list(1, "skipped entries", |r| r.varint("index").map(LogIndex))?;
-        let skipped =
-            (!indexes.is_empty()).then(|| Arc::new(Skipped { forgotten, indexes: indexes.into() }));
-        let is_unused = r.bool("unused flag")?;
+        let (is_unused, has_positions) = (r.bool("unused flag")?, r.remaining() > 0);
+        let mut commands = VecDeque::new();
+        for index in indexes {
+            commands.push_back((index, if has_positions { r.u8("position")? } else { 0 }));
+        }
+        let skipped = (!commands.is_empty()).then(|| Arc::new(Skipped { forgotten, commands }));
         r.finish()?;
         Ok(Header { version, initial_version, is_unused, time_ms, stored_index, skipped })
     }

@@ -28,6 +28,8 @@ pub struct Managed {
     is_header_dirty: bool,
     sessions: SessionTable,
     applied: LogIndex,
+    /// The index of the latest command, and its position in that entry.
+    latest: (LogIndex, u8),
     /// The index that the application's own store had when it was opened. The entries up to it are
     /// replayed only for the services.
     opened_at: LogIndex,
@@ -68,6 +70,7 @@ impl Managed {
             header,
             sessions,
             applied: context.applied,
+            latest: Default::default(),
             opened_at,
             has_journal,
         })
@@ -140,6 +143,7 @@ impl Managed {
         operation: Operation,
         at: ApplyContext,
     ) -> Result<Reply<AnyReply>, StorageError> {
+        self.latest = (at.index, if self.latest.0 == at.index { self.latest.1 + 1 } else { 0 });
         if self.header.is_unused && !matches!(operation, Operation::Advance) {
             self.header_mut().is_unused = false;
         }
@@ -179,10 +183,10 @@ impl Managed {
         let (Some(tree), Some(codec)) = (&mut self.tree, self.machine_type.sessions) else {
             return Err(self.unsupported());
         };
-        let now_ms = self.header.time_ms;
+        let (now_ms, latest) = (self.header.time_ms, self.latest);
         let Some(mut session) = Session::get(tree, id, now_ms)? else {
             probe("managed/expired-session-refused");
-            self.header_mut().skip(at.index);
+            self.header_mut().skip(latest);
             return Ok(Reply::Refused(RequestError::SessionExpired));
         };
         if sequence > session.sequence {
@@ -194,7 +198,7 @@ impl Managed {
             return Ok(applied_or_lost(reply));
         }
         session.renew(tree, id, now_ms)?;
-        self.header_mut().skip(at.index);
+        self.header_mut().skip(latest);
         if (sequence, digest) != (session.sequence, session.digest) || sequence == 0 {
             return Ok(Reply::Refused(RequestError::SequenceUsed { latest: session.sequence }));
         }
@@ -234,6 +238,9 @@ impl Managed {
 
     /// Returns the oldest cluster version whose releases lose nothing when they open this state.
     pub(super) fn data_version(&self) -> ClusterVersion {
+        if self.header.skipped.as_ref().is_some_and(|skipped| skipped.has_positions()) {
+            return ClusterVersion::V4;
+        }
         let is_plain = self.header.version == 1 && self.header.time_ms == 0 && !self.has_journal;
         if is_plain { ClusterVersion::V1 } else { ClusterVersion::V3 }
     }

@@ -29,6 +29,7 @@ pub struct MachineType {
     pub oldest_version: u32,
     pub version: u32,
     pub uses_time: bool,
+    pub(super) batches: bool,
     pub own_trees: &'static [TreeKind],
     /// `own_trees` and the services tree.
     pub trees: &'static [TreeKind],
@@ -64,6 +65,7 @@ impl MachineType {
             oldest_version: M::OLDEST_VERSION,
             version: M::VERSION,
             uses_time: M::USES_TIME,
+            batches: M::BATCHES,
             own_trees: M::TREES,
             trees: kinds.split_at(*count).0,
             restore: M::RESTORE,

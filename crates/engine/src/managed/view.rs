@@ -2,6 +2,7 @@
 
 use super::header::Skipped;
 use super::{AnyView, Command, RequestError};
+use crate::codec::command_batch;
 use crate::types::{Entry, EntryKind, Error, LogIndex, Payload};
 use bytes::Bytes;
 use std::ops::Deref;
@@ -60,14 +61,16 @@ impl<V> Indexed<V> {
             if entry.index <= skipped.forgotten {
                 return Err(RequestError::LogTrimmed { up_to: skipped.forgotten });
             }
-            let proposal = Command::decode(&entry.data);
-            if let Payload::Machine(logged) =
-                proposal.map_err(|_| Error::UndecodableCommand)?.payload
-                && skipped.indexes.binary_search(&entry.index).is_err()
-            {
-                commands.extend(
-                    logged.operation.command().map(|command| (entry.index, command.clone())),
-                );
+            for (position, data) in (0..).zip(command_batch::proposals(&entry.data)) {
+                let proposal = Command::decode(&data);
+                if let Payload::Machine(logged) =
+                    proposal.map_err(|_| Error::UndecodableCommand)?.payload
+                    && skipped.commands.binary_search(&(entry.index, position)).is_err()
+                {
+                    commands.extend(
+                        logged.operation.command().map(|command| (entry.index, command.clone())),
+                    );
+                }
             }
         }
         Ok(commands)

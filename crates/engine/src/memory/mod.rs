@@ -1,10 +1,12 @@
 //! State machines whose state fits in memory.
 
+mod entry_gate;
 mod image;
 
 use crate::backing::Backing;
 use crate::types::{GroupId, LogIndex, StorageError};
 use crate::{ApplyContext, OpenContext, Sessions, StateMachine};
+use entry_gate::{ClosedGate, EntryGate};
 use image::{ADVANCE, APPLY, Image};
 use quorate_storage::btree::Tree;
 use serde::{Serialize, de::DeserializeOwned};
@@ -36,6 +38,8 @@ pub trait MemoryMachine: Default + Send + Sync + 'static {
     const USES_TIME: bool = false;
     /// See [`StateMachine::SESSIONS`].
     const SESSIONS: Sessions<Self::Reply> = Sessions::OFF;
+    /// See [`StateMachine::BATCHES`].
+    const BATCHES: bool = false;
 
     /// Applies one committed command. It must be deterministic: no clock, no random numbers, no
     /// I/O, and no dependence on the order of a hash map.
@@ -116,26 +120,33 @@ pub struct InMemory<T> {
     state: MemoryView<T>,
     image: Image,
     version: u32,
+    closed: Option<ClosedGate>,
 }
 
 /// Read access to the latest state of a [`MemoryMachine`].
-pub struct MemoryView<T>(Arc<RwLock<(T, LogIndex)>>);
+pub struct MemoryView<T>(Arc<Shared<T>>);
+
+struct Shared<T> {
+    state: RwLock<(T, LogIndex)>,
+    gate: Arc<EntryGate>,
+}
 
 impl<T> MemoryView<T> {
     /// Calls `read` with the state. The member applies no commands until `read` returns.
     pub fn read<R>(&self, read: impl FnOnce(&T) -> R) -> R {
-        self.read_indexed(|state, _| read(state))
+        read(&self.0.state.read().unwrap_or_else(PoisonError::into_inner).0)
     }
 
     /// Like [`read`](Self::read), and also passes a log index. The state includes exactly the
     /// commands up to that index.
     pub fn read_indexed<R>(&self, read: impl FnOnce(&T, LogIndex) -> R) -> R {
-        let (state, index) = &*self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let (state, index) =
+            &*self.0.gate.pass(|| self.0.state.read()).unwrap_or_else(PoisonError::into_inner);
         read(state, *index)
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, (T, LogIndex)> {
-        self.0.write().unwrap_or_else(PoisonError::into_inner)
+        self.0.state.write().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -167,6 +178,7 @@ impl<T: MemoryMachine> StateMachine for InMemory<T> {
     const OLDEST_VERSION: u32 = T::OLDEST_VERSION;
     const USES_TIME: bool = T::USES_TIME;
     const SESSIONS: Sessions<T::Reply> = T::SESSIONS;
+    const BATCHES: bool = T::BATCHES;
 
     fn open(group: GroupId, trees: Vec<Tree>) -> Result<InMemory<T>, StorageError> {
         InMemory::open_with(&OpenContext::detached(group, T::VERSION), trees)
@@ -191,7 +203,8 @@ impl<T: MemoryMachine> StateMachine for InMemory<T> {
         let mut state = loaded.map_err(unreadable)?.unwrap_or_default();
         state.init(context).map_err(StorageError::application)?;
         replay(&mut state, &journal).map_err(unreadable)?;
-        Ok(InMemory { state: MemoryView(Arc::new(RwLock::new((state, applied)))), image, version })
+        let shared = Shared { state: RwLock::new((state, applied)), gate: Arc::default() };
+        Ok(InMemory { state: MemoryView(Arc::new(shared)), image, version, closed: None })
     }
 
     fn apply(&mut self, command: T::Command, at: ApplyContext) -> Result<T::Reply, StorageError> {
@@ -248,6 +261,10 @@ impl<T: MemoryMachine> StateMachine for InMemory<T> {
 }
 
 impl<T: MemoryMachine> Backing for InMemory<T> {
+    fn on_command_batch(&mut self, begins: bool) {
+        self.closed = begins.then(|| self.state.0.gate.close());
+    }
+
     fn commit(&mut self, index: LogIndex) -> Result<(), StorageError> {
         self.state.write().1 = index;
         Ok(())

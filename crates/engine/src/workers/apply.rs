@@ -9,7 +9,7 @@
 //! clients are writing (see the module `compaction`).
 //!
 //! Groups are scheduled round-robin. A group moves behind the other waiting groups after
-//! `ApplyWorkerLimits::turn_entries` consecutive entries, and after each step of a large command
+//! `ApplyWorkerLimits::turn_entries` consecutive commands, and after each step of a large command
 //! that is applied in steps. Several threads can apply groups at once (see the module `sharing`).
 
 mod compacting;
@@ -97,7 +97,7 @@ pub struct ApplyWorkerLimits {
     /// Number of records that one compaction step examines, and that one step of a large command
     /// changes.
     pub compact_entries: usize,
-    /// Maximum number of consecutive entries applied for one group while another group is waiting.
+    /// Number of consecutive commands after which a group yields to a waiting one, once its entry ends.
     pub turn_entries: usize,
 }
 

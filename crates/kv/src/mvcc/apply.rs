@@ -8,7 +8,7 @@ use crate::types::auth::{Caller, TokenChange};
 use crate::types::command::{Command, RequestOp};
 use crate::types::limits::WATCHER_BUFFER_BYTES_MAX;
 use crate::types::reply::{Event, LeaseChange, Reply};
-use crate::types::{ApiError, KeyRange, StorageError};
+use crate::types::{ApiError, KeyRange, LogIndex, StorageError};
 use quorate_engine::ApplyContext;
 
 /// The outcome of one command.
@@ -31,7 +31,27 @@ pub struct Applied {
     pub tokens: Vec<TokenChange>,
 }
 
+/// What the commands of one log entry share.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CommandBatch {
+    /// The keyspace's applied index before the entry.
+    applied: LogIndex,
+    event_bytes_left: Option<usize>,
+}
+
 impl Keyspace {
+    /// Begins or ends a log entry of several commands.
+    pub(crate) fn set_command_batch(&mut self, begins: bool) {
+        let (applied, event_bytes_left) = (self.state.applied, Some(self.event_bytes_max()));
+        self.command_batch = begins.then_some(CommandBatch { applied, event_bytes_left });
+    }
+
+    /// Limits the memory for the events of one log entry. The size limit of the overwrite buffer is
+    /// reused here because it scales with the cache size.
+    fn event_bytes_max(&self) -> usize {
+        self.by_key.buffer_bytes.min(WATCHER_BUFFER_BYTES_MAX as u64) as usize
+    }
+
     /// Applies one committed command. Deterministic: the same commands in the same order give the
     /// same outcomes on every node. The caller applies each entry once, in order.
     ///
@@ -65,8 +85,13 @@ impl Keyspace {
         event_bytes_left: Option<usize>,
     ) -> Result<(Applied, Option<KeyRange>), StorageError> {
         assert!(self.suspended.is_none(), "a large command is finished before the next one");
+        let event_bytes_left =
+            self.command_batch.map_or(event_bytes_left, |batch| batch.event_bytes_left);
         let mut state = WriteState { event_bytes_left, ..WriteState::new(self) };
         let applied = self.run(&mut state, caller, command, at, usize::MAX)?;
+        if let Some(batch) = &mut self.command_batch {
+            batch.event_bytes_left = state.event_bytes_left;
+        }
         Ok((
             applied.expect("an unlimited step budget runs to completion"),
             state.unreported_range(),
@@ -86,10 +111,10 @@ impl Keyspace {
         budget: usize,
     ) -> Result<Option<(Applied, Option<KeyRange>)>, StorageError> {
         let mut state = self.suspended.take().unwrap_or_else(|| {
-            // Limit the memory for this command's events. The size limit of the overwrite buffer is
-            // reused here because it scales with the cache size.
-            let bytes = self.by_key.buffer_bytes.min(WATCHER_BUFFER_BYTES_MAX as u64);
-            Box::new(WriteState { event_bytes_left: Some(bytes as usize), ..WriteState::new(self) })
+            Box::new(WriteState {
+                event_bytes_left: Some(self.event_bytes_max()),
+                ..WriteState::new(self)
+            })
         });
         let Some(applied) = self.run(&mut state, caller, command, at, budget)? else {
             self.suspended = Some(state);
@@ -107,7 +132,7 @@ impl Keyspace {
         budget: usize,
     ) -> Result<Option<Applied>, StorageError> {
         // Not an assertion, because the applied index may have come from a peer's Raft snapshot.
-        if at.index <= self.state.applied {
+        if at.index <= self.command_batch.map_or(self.state.applied, |batch| batch.applied) {
             let expected = format!("a state from before log entry {}", at.index);
             let found = format!("entry {} already applied", self.state.applied);
             return Err(StorageError::corrupt("keyspace", 0, expected, found));

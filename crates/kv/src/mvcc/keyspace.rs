@@ -186,6 +186,7 @@ impl Keyspace {
             changes: 0,
             stored_progress: None,
             suspended: None,
+            command_batch: None,
         };
         keyspace.load()?;
         Ok(keyspace)
@@ -324,7 +325,7 @@ impl Keyspace {
     /// by default. Does not affect replies. Has no effect in the middle of a large command, because
     /// `wants_prev_kv` must describe all of that command's events.
     pub fn want_prev_kv(&mut self, wanted: bool) {
-        if self.suspended.is_none() {
+        if self.suspended.is_none() && self.command_batch.is_none() {
             self.want_prev_kv = wanted;
         }
     }

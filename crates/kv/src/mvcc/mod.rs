@@ -136,7 +136,7 @@ pub use txn::TxnRead;
 pub use txn::complete;
 pub use view::KeyspaceView;
 #[doc(hidden)]
-pub use work::{long_keys, rewritten_keys};
+pub use work::{is_simple_write, long_keys, rewritten_keys};
 
 use super::auth::AuthState;
 use super::types::command::AlarmKind;
@@ -183,4 +183,5 @@ pub struct Keyspace {
     stored_progress: Option<(LogIndex, i64, Revision, Compression)>,
     /// The large command that `apply_step` has begun and not finished.
     suspended: Option<Box<WriteState>>,
+    command_batch: Option<apply::CommandBatch>,
 }

@@ -34,6 +34,9 @@ impl StateHashHistory {
     }
 
     pub fn record(&mut self, index: LogIndex, hash: u64) {
+        // An entry's hash is that after its last command.
+        self.recent.pop_back_if(|last| last.0 == index);
+        self.sampled.pop_back_if(|last| last.0 == index);
         let new_span = self.sampled.back().is_none_or(|last| last.0.0 / SPAN < index.0 / SPAN);
         if new_span {
             push(&mut self.sampled, (index, hash), SPANS_MAX);

@@ -9,7 +9,9 @@ use super::range::{Versions, Walk, WalkStep};
 use super::record::Record;
 use super::units::{read_units, reads_values, units};
 use super::{Keyspace, KeyspaceView};
-use crate::types::command::{Command, KeyWrite, PutRequest, RequestOp, TxnRequest};
+use crate::types::command::{
+    Command, Compare, DeleteRangeRequest, KeyWrite, PutRequest, RequestOp, TxnRequest,
+};
 use crate::types::limits::{SHARED_PREFIX_BYTES_MAX, SMALL_INDEX_BYTES};
 use crate::types::migration::Step;
 use crate::types::{KeyRange, StorageError};
@@ -123,7 +125,7 @@ impl Keyspace {
 
     /// Returns whether this many writes of single keys may dirty a quarter of the cache, which is
     /// twice the size of the overwrite buffer. Each write may change other leaves.
-    fn may_fill_cache(&self, writes: usize, budget: usize) -> bool {
+    pub(crate) fn may_fill_cache(&self, writes: usize, budget: usize) -> bool {
         let units = writes.saturating_mul(units(self.index_entry_bytes()));
         let index_bytes = self.by_key.parts()[0].bytes() + self.lease_keys.bytes();
         let dirty_bytes = index_bytes.min((units as u64).saturating_mul(WRITE_LEAF_BYTES));
@@ -135,6 +137,33 @@ impl Keyspace {
     pub(super) fn index_entry_bytes(&self) -> usize {
         let index = self.by_key.parts()[0];
         (index.bytes() / (index.len() + 1)) as usize
+    }
+}
+
+/// Returns whether `command` writes at most one key, and applying it needs no stored value. The writes
+/// of Kubernetes are of this kind.
+#[doc(hidden)]
+pub fn is_simple_write(command: &Command) -> bool {
+    let is_simple_put = |put: &PutRequest| !put.prev_kv && !put.ignore_value;
+    let is_simple_delete =
+        |delete: &DeleteRangeRequest| delete.range.is_single() && !delete.prev_kv;
+    let is_simple_compare = |compare: &Compare| compare.range.is_single() && !reads_values(compare);
+    let is_simple_branch = |ops: &[RequestOp]| match ops {
+        [] | [RequestOp::Range(_)] => true,
+        [RequestOp::Put(put)] => is_simple_put(put),
+        [RequestOp::DeleteRange(delete)] => is_simple_delete(delete),
+        _ => false,
+    };
+    match command {
+        Command::Put(put) => is_simple_put(put),
+        Command::DeleteRange(delete) => is_simple_delete(delete),
+        Command::Txn(txn) => {
+            txn.compare.len() <= 1
+                && txn.compare.iter().all(is_simple_compare)
+                && is_simple_branch(&txn.success)
+                && is_simple_branch(&txn.failure)
+        }
+        _ => false,
     }
 }
 

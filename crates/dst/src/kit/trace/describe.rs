@@ -2,6 +2,7 @@
 //! format falls back to its `Debug` text, so that new variants still appear.
 
 use bytes::Bytes;
+use quorate_engine::codec::command_batch;
 use quorate_engine::multiraft::NodeMessage;
 use quorate_engine::types::{Entry, EntryKind, LogIndex, Message, MessageBody, NodeId};
 use quorate_storage::wal::Record;
@@ -24,8 +25,13 @@ impl Describer {
             EntryKind::Empty => "(new leader)".to_owned(),
             EntryKind::ConfChange => quorate_engine::codec::raft::decode_conf_change(&entry.data)
                 .map_or_else(|_| "configuration".to_owned(), |c| format!("{c:?}")),
-            EntryKind::Command => (self.proposal)(&entry.data),
+            EntryKind::Command => self.proposals(&entry.data),
         }
+    }
+
+    fn proposals(&self, data: &Bytes) -> String {
+        Vec::from_iter(command_batch::proposals(data).map(|data| (self.proposal)(&data)))
+            .join(" + ")
     }
 
     /// Describes the first few entries, with their indexes and terms.

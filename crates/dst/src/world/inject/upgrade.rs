@@ -18,6 +18,7 @@ use crate::{ensure, rule};
 use bytes::Bytes;
 use quorate_engine::StateMachine;
 use quorate_engine::cluster::state::ClusterState;
+use quorate_engine::codec::command_batch;
 use quorate_engine::core::action::{Action, Token};
 use quorate_engine::extension::ApplyHooks as _;
 use quorate_engine::io::MemDisk;
@@ -299,6 +300,12 @@ impl<A: Application> World<A> {
     pub fn check_entries(&self, m: usize, job: &ApplyJob) -> Checked {
         let Some(old) = self.runs(m).filter(|it| *it < NEW) else { return Ok(()) };
         for entry in job.entries.iter().filter(|entry| entry.kind == EntryKind::Command) {
+            ensure!(
+                command_batch::count(&entry.data) == 1 || command_batch::MIN_VERSION <= old,
+                "version-gate",
+                "member {m} runs a release that is too old for the command batch in entry {}",
+                entry.index
+            );
             let Some((_, command)) = decode::<A>(&entry.data) else { continue };
             let needed = match &command {
                 Payload::Cluster(ClusterCommand::SetClusterVersion { .. }) => continue,

@@ -6,6 +6,7 @@
 //! connection. It fails only if a snapshot has hidden entries from the proposer, which then lets the
 //! request time out.
 
+use super::outgoing::Outgoing;
 use super::{Request, RequestKind, Requests};
 use crate::StateMachine;
 use crate::core::Core;
@@ -30,6 +31,16 @@ impl<M: StateMachine> Request<M> {
 }
 
 impl<M: StateMachine> Requests<M> {
+    /// Moves the data of a proposal that has been sent back to its request.
+    pub(super) fn keep_sent(&mut self, proposal: &mut Outgoing) {
+        let Some(seq) = proposal.keeper else { return };
+        let data = std::mem::take(&mut proposal.data);
+        match self.pending.get_mut(&seq) {
+            Some(request) => request.sent = Some(Sent { stamp: proposal.stamp, data }),
+            None => self.sent_bytes -= data.len(),
+        }
+    }
+
     pub fn on_new_term(&mut self) {
         self.has_new_term = true;
     }
@@ -55,9 +66,9 @@ impl<M: StateMachine> Requests<M> {
 }
 
 impl<M: StateMachine> Core<M> {
-    /// Takes a waiting request's data, and returns it with its stamp, which is 0 if it will not be resent.
+    /// Takes a waiting request's data. Its stamp is 0 if it will not be resent. `keep_sent` must follow.
     #[inline]
-    pub(super) fn take_to_send(&mut self, seq: u64) -> Option<(Term, Bytes)> {
+    pub(super) fn take_to_send(&mut self, seq: u64) -> Option<Outgoing> {
         let request = self.requests.pending.get_mut(&seq)?;
         let data = request.parked.take()?;
         self.requests.parked_bytes -= data.len();
@@ -71,11 +82,9 @@ impl<M: StateMachine> Core<M> {
             RequestKind::Membership => self.groups[&request.group].soft.term,
             _ => self.host.replica(request.group).expect("every group has a replica").term(),
         };
-        if stamp != Term::ZERO {
-            self.requests.sent_bytes += data.len();
-            request.sent = Some(Sent { stamp, data: data.clone() });
-        }
-        Some((stamp, data))
+        let keeper = (stamp != Term::ZERO).then_some(seq);
+        self.requests.sent_bytes += keeper.map_or(0, |_| data.len());
+        Some(Outgoing { group: request.group, stamp, data, keeper, may_batch: request.may_batch })
     }
 
     /// Runs once per iteration, because thousands of groups may change their leaders together.

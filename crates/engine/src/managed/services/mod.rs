@@ -297,6 +297,10 @@ impl CoreHooks<Managed> for Services {
         growth.or((command.stamp.version > self.machine_type.version).then_some(0))
     }
 
+    fn may_batch(&self, command: &Command) -> bool {
+        self.machine_type.batches && command.operation.command().is_some()
+    }
+
     fn on_undecodable(core: &mut Core<Managed>, from: NodeId, id: RequestId) {
         core.send_extension(from, Message::Undecodable(id).encode());
     }
@@ -383,6 +387,12 @@ impl ApplyHooks<Managed> for Services {
 
     fn data_version(machine: &Managed) -> ClusterVersion {
         machine.data_version()
+    }
+
+    fn on_command_batch(machine: &mut Managed, begins: bool) {
+        if let Some(backing) = machine.backing_mut() {
+            backing.on_command_batch(begins);
+        }
     }
 
     fn on_applied(machine: &mut Managed, index: LogIndex) -> Result<(), StorageError> {

@@ -58,13 +58,19 @@ pub struct Commands<M: StateMachine> {
     watch: Watch<M>,
     /// The last entry that was read from the log.
     read: LogIndex,
+    returned: LogIndex,
     ready: VecDeque<(LogIndex, M::Command)>,
 }
 
 impl<M: StateMachine> Commands<M> {
     pub(crate) fn new(group: &Group<M>, after: LogIndex) -> Commands<M> {
         // A group's log begins after `BOOT_INDEX`.
-        Commands { watch: Watch::new(group), read: after.max(BOOT_INDEX), ready: VecDeque::new() }
+        Commands {
+            watch: Watch::new(group),
+            read: after.max(BOOT_INDEX),
+            returned: after,
+            ready: VecDeque::new(),
+        }
     }
 
     /// Returns the next command and its log index, and waits for one if necessary. A retry that a
@@ -75,6 +81,7 @@ impl<M: StateMachine> Commands<M> {
     pub async fn next(&mut self) -> Result<(LogIndex, M::Command), RequestError> {
         loop {
             if let Some(next) = self.ready.pop_front() {
+                self.returned = next.0;
                 return Ok(next);
             }
             if self.watch.group.applied() > self.read {
@@ -83,6 +90,12 @@ impl<M: StateMachine> Commands<M> {
                 self.watch.changed().await?;
             }
         }
+    }
+
+    /// Returns whether the last command from [`next`](Self::next) was the last one with its index, so
+    /// that a stream can be resumed after that index. Without [`StateMachine::BATCHES`] it always is.
+    pub fn is_index_complete(&self) -> bool {
+        self.ready.front().is_none_or(|(index, _)| *index > self.returned)
     }
 
     async fn read_log(&mut self) -> Result<(), RequestError> {

@@ -18,6 +18,7 @@ use super::lent_job::{LentJob, Work};
 use super::{ApplyWorker, ApplyWorkerJob};
 use crate::StateMachine;
 use crate::apply::loan::Loan;
+use crate::codec::command_batch;
 use crate::core::effect::Effect;
 use crate::multiraft::output::ApplyJob;
 use crate::types::{GroupId, StorageError};
@@ -110,10 +111,15 @@ impl<M: StateMachine> ApplyWorker<M> {
         let group = job.group;
         let is_own = |other: &ApplyWorkerJob| other.changes() == Some(group);
         let had = if self.turn.0 == group { self.turn.1 } else { 0 };
-        let left = self.bounds.turn_entries.saturating_sub(had).max(1);
-        let ends_time_slice = job.entries.len() >= left && !self.changes.iter().all(is_own);
-        let count = if ends_time_slice { left } else { job.entries.len() };
-        self.turn = (group, had.saturating_add(count));
+        let mut commands = had;
+        let last = job.entries.iter().position(|entry| {
+            commands = commands.saturating_add(command_batch::count(&entry.data));
+            commands >= self.bounds.turn_entries
+        });
+        let last = last.filter(|_| !self.changes.iter().all(is_own));
+        let (count, ends_time_slice) =
+            (last.map_or(job.entries.len(), |at| at + 1), last.is_some());
+        self.turn = (group, commands);
         let is_exclusive =
             group == GroupId::ROOT && std::mem::take(&mut self.held.is_root_exclusive);
         let budget = Some(self.bounds.compact_entries.max(1));

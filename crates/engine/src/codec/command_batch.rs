@@ -1,0 +1,74 @@
+//! A *command batch*: several proposals of one member in one log entry.
+//!
+//! ```text
+//! | marker 9 | count 1 | length (varint) | proposal | length | proposal | …
+//! ```
+//!
+//! An extension may use any format number, so the marker also fills the place of a proposal's origin.
+//! Raft and the WAL treat a batch like any other entry.
+
+use super::Reader;
+use super::varint::{put_bytes, varint_len};
+use crate::types::version::ClusterVersion;
+use bytes::{BufMut, Bytes, BytesMut};
+
+/// The cluster version from which members propose batches.
+pub const MIN_VERSION: ClusterVersion = ClusterVersion::V4;
+/// An entry is applied as a whole, so a batch must cost no more than a large transaction.
+pub const COMMANDS_MAX: usize = 128;
+const MARKER: &[u8; 9] = b"\x80commands";
+
+/// Joins at least two proposals.
+pub fn encode<'a>(proposals: impl ExactSizeIterator<Item = &'a Bytes> + Clone) -> Bytes {
+    assert!((2..=COMMANDS_MAX).contains(&proposals.len()), "a batch of {}", proposals.len());
+    let sizes = proposals.clone().map(|data| varint_len(data.len() as u64) + data.len());
+    let mut out = BytesMut::with_capacity(MARKER.len() + 1 + sizes.sum::<usize>());
+    out.put_slice(MARKER);
+    out.put_u8(proposals.len() as u8);
+    proposals.for_each(|data| put_bytes(&mut out, data));
+    out.freeze()
+}
+
+/// Returns the number of proposals in an entry's data, which is 1 unless it is a batch.
+#[inline]
+pub fn count(data: &[u8]) -> usize {
+    let count = data.strip_prefix(MARKER).and_then(<[u8]>::first).map(|count| usize::from(*count));
+    count.filter(|count| (2..=COMMANDS_MAX).contains(count)).unwrap_or(1)
+}
+
+/// Returns the proposals in an entry's data. A malformed batch yields some that cannot be decoded.
+#[inline]
+pub fn proposals(data: &Bytes) -> impl Iterator<Item = Bytes> {
+    let (count, mut reader) = (count(data), Reader::new(data));
+    let is_batch = count > 1 && reader.raw(MARKER.len() + 1, "batch header").is_ok();
+    (1..=count).map(move |number| {
+        if !is_batch {
+            return data.clone();
+        }
+        let proposal = reader.bytes("proposal").unwrap_or_default();
+        if number == count && reader.finish().is_err() { Bytes::new() } else { proposal }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_encoding_is_fixed() {
+        let batch = encode([Bytes::from("a"), Bytes::from("bc")].iter());
+        assert_eq!(&batch[..], b"\x80commands\x02\x01a\x02bc");
+    }
+
+    #[test]
+    fn a_batch_of_any_size_is_split_again_unless_it_is_cut_or_extended() {
+        for size in 2..=COMMANDS_MAX {
+            let parts = Vec::from_iter((1..=size).map(|n| Bytes::from(vec![n as u8; n])));
+            let batch = encode(parts.iter());
+            assert_eq!(Vec::from_iter(proposals(&batch)), parts);
+            for wrong in [batch.slice(..batch.len() - 1), [&batch[..], b"x"].concat().into()] {
+                assert_eq!(proposals(&wrong).last(), Some(Bytes::new()));
+            }
+        }
+    }
+}
