@@ -19,13 +19,18 @@ use quorate_engine::multiraft::output::ApplyJob;
 use quorate_engine::repair::RepairEvent;
 use quorate_engine::runtime::shared::lock;
 use quorate_engine::runtime::{Frontend, Observation};
+use quorate_kv::codec::command::decode_proposal;
+use quorate_kv::mvcc::is_simple_write;
 use quorate_kv::mvcc::{Keyspace, KeyspaceView};
 use quorate_kv::types::keyspace::keyspace_id;
-use quorate_kv::types::{Entry, GroupId, KeyspaceInfo, limits};
+use quorate_kv::types::{AnyCommand, Entry, EntryKind, GroupId, KeyspaceInfo, limits};
 use quorate_kv::{Action, Applier, Counting, KvAction, KvEffect};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use tokio::sync::{Notify, Semaphore};
+
+/// Compressing a value of this size takes about as long as waking a thread.
+const QUICK_BYTES_MAX: usize = 16 << 10;
 
 /// A hook that observes a running member. Its methods must not block.
 pub trait Observer: Send + Sync {
@@ -177,6 +182,15 @@ impl Frontend for KvFrontend {
 
     fn release_view(view: &mut KeyspaceView) {
         *view = view.emptied();
+    }
+
+    fn is_quick(job: &ApplyJob) -> bool {
+        let [entry] = &job.entries[..] else { return false };
+        let is_simple =
+            |command| matches!(command, AnyCommand::Keyspace(it) if is_simple_write(&it));
+        entry.kind == EntryKind::Command
+            && entry.data.len() <= QUICK_BYTES_MAX
+            && decode_proposal(&entry.data).is_ok_and(|proposal| is_simple(proposal.command))
     }
 
     fn inspect(shared: &Shared, job: &ApplyJob) {

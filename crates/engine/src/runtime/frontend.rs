@@ -147,6 +147,12 @@ pub trait Frontend: Sized + Send + Sync + 'static {
     /// Runs on the apply worker before it applies a job of the group.
     fn before_apply(shared: &Shared<Self>, applier: &mut Applier<Self::Machine>, group: GroupId) {}
 
+    /// Returns whether the job is so little work that the core's thread may apply it.
+    #[doc(hidden)]
+    fn is_quick(job: &ApplyJob) -> bool {
+        false
+    }
+
     /// Inspects committed entries just before they are applied.
     fn inspect(shared: &Shared<Self>, job: &ApplyJob) {}
 

@@ -123,8 +123,9 @@ pub fn spawn<F: Frontend>(
     };
     let log_ends = LogEnds::default();
     let spawner = &shared.io.tasks;
-    let mut tasks = core_task::spawn(&router, core, log, log_ends.clone());
-    tasks.extend(apply_threads::spawn(&router, state));
+    let (appliers, inline) = apply_threads::spawn(&router, state);
+    let mut tasks = core_task::spawn(&router, core, log, inline, log_ends.clone());
+    tasks.extend(appliers);
     let store = StoreTask { router: router.clone(), worker: store };
     tasks.push(spawner.spawn("store", TaskKind::Dedicated, Box::pin(store.run())));
     tasks.extend(F::spawn_tasks(&shared));

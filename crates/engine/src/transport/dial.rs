@@ -387,7 +387,7 @@ async fn run_stream(
     }
     let why = biased_select! {
         why = read_pongs(ctx, peer, kind, addr, &mut stream.reader) => why,
-        why = write_messages(ctx, peer, kind, framing, &mut *stream.writer) => why,
+        why = write_messages(ctx, peer, kind, framing, stream.writer) => why,
         () = stream_queue.changed.notified() => {
             StreamError::Ended("the peer's address has changed, or its message stream has ended")
         },
@@ -444,7 +444,7 @@ async fn write_messages(
     peer: &Peer,
     kind: StreamKind,
     framing: Framing,
-    writer: &mut dyn WriteHalf,
+    mut writer: Box<dyn WriteHalf>,
 ) -> StreamError {
     let clock = &*ctx.io.clock;
     let outbox: &Outbox = &peer.stream_queue(kind).outbox;
@@ -487,9 +487,16 @@ async fn write_messages(
             next_ping = now + PING_EVERY;
         }
         if buf.is_empty() {
-            biased_select! {
-                () = outbox.wake.notified() => {},
-                () = clock.sleep_until(next_ping) => {},
+            let woken = until(clock, next_ping, outbox.wake.notified());
+            if kind == StreamKind::Bulk {
+                woken.await;
+                continue;
+            }
+            let lent = peer.direct.lend(writer, framing);
+            woken.await;
+            match lent.take_back().await {
+                Ok(returned) => writer = returned,
+                Err(error) => return error.into(),
             }
             continue;
         }

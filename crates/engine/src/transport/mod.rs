@@ -33,6 +33,7 @@ pub mod announce;
 pub mod book;
 mod dial;
 mod dial_back;
+mod direct;
 mod duplicates;
 mod event;
 #[doc(hidden)]

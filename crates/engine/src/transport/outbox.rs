@@ -1,6 +1,6 @@
 //! The bounded send queue for one peer, with two priorities.
 //!
-//! `push` runs on the core's thread and only moves values; the writer task encodes them. While the
+//! `push` runs on the core's thread and only moves values; whoever writes them encodes them. While the
 //! dialer is backing off without a connection, the outbox is closed and drops messages immediately.
 //! They would be stale by the time that it reconnects, and Raft sends newer ones.
 
@@ -36,7 +36,7 @@ impl Item {
 #[derive(Debug)]
 pub struct Outbox {
     queue: Mutex<Queue>,
-    /// Notified whenever a message is queued or dropped.
+    /// Notified when messages are queued or dropped, unless their sender has written them (`direct`).
     pub wake: Notify,
     bytes_max: usize,
 }
@@ -81,8 +81,6 @@ impl Outbox {
             PeerFrame::Ping(_) | PeerFrame::Pong { .. } | PeerFrame::DialBack(_) => return 0,
         }
         queue.lost |= dropped > 0;
-        drop(queue);
-        self.wake.notify_one();
         dropped
     }
 
@@ -108,6 +106,18 @@ impl Outbox {
     pub fn is_empty(&self) -> bool {
         let queue = self.queue();
         queue.urgent.is_empty() && queue.normal.is_empty()
+    }
+
+    /// Moves all messages to `out` and returns true, unless they exceed `bytes_max` or one was dropped.
+    pub fn take_few(&self, bytes_max: usize, out: &mut Vec<Item>) -> bool {
+        let queue = &mut *self.queue();
+        let are_few =
+            !queue.lost && queue.normal_bytes + queue.urgent.len() * size_of::<Item>() <= bytes_max;
+        if are_few {
+            queue.normal_bytes = 0;
+            out.extend(queue.urgent.drain(..).chain(queue.normal.drain(..)));
+        }
+        are_few
     }
 
     /// Moves about `bytes_max` of messages to `out`: the urgent ones first, and then the rest in

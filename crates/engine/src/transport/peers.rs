@@ -189,6 +189,7 @@ impl Peers {
             addrs: Mutex::new(addrs),
             messages: StreamQueue::new(limits::PEER_QUEUE_BYTES_MAX),
             bulk: StreamQueue::new(limits::PEER_BULK_BYTES_MAX),
+            direct: Default::default(),
             counters: Counters::default(),
             up: AtomicBool::new(false),
             incumbent: Mutex::default(),
@@ -248,7 +249,14 @@ impl Peers {
 
     fn queue(&self, to: NodeId, kind: StreamKind, frame: PeerFrame) -> bool {
         let Some(peer) = self.inner.peer(to) else { return false };
-        let dropped = peer.stream_queue(kind).outbox.push(frame);
+        let outbox = &peer.stream_queue(kind).outbox;
+        let dropped = outbox.push(frame);
+        match kind {
+            StreamKind::Messages => {
+                peer.counters.sent_bytes.fetch_add(peer.direct.write(outbox) as u64, Relaxed);
+            }
+            _ => outbox.wake.notify_one(),
+        }
         if dropped > 0 {
             peer.counters.send_failures.fetch_add(dropped, Relaxed);
         }

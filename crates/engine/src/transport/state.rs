@@ -3,6 +3,7 @@
 
 use super::book::PeerBook;
 use super::dial_back::DialBacks;
+use super::direct::DirectWriter;
 use super::event::Sink;
 use super::handshake::{DirectoryMark, Hello, LocalIdentity, StreamKind};
 use super::outbox::Outbox;
@@ -83,6 +84,7 @@ pub(super) struct Peer {
     pub addrs: Mutex<Vec<String>>,
     pub messages: StreamQueue,
     pub bulk: StreamQueue,
+    pub(super) direct: DirectWriter,
     pub counters: Counters,
     pub up: AtomicBool,
     pub incumbent: Mutex<Option<Incumbent>>,

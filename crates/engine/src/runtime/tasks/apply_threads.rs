@@ -4,6 +4,10 @@
 //! CPU's cache. Another is woken when the worker has been busy for a while and a second job can run,
 //! or when the core sees that jobs are waiting and no thread has looked at them.
 
+mod inline;
+
+pub(super) use inline::InlineApply;
+
 use super::Router;
 use crate::core::effect::{Effect, publish};
 use crate::io::{Mono, TaskHandle, TaskKind, biased_select};
@@ -28,6 +32,8 @@ const STALLED: Duration = Duration::from_millis(10);
 #[derive(Default)]
 pub(super) struct IdleThreads {
     wanted: Notify,
+    /// Wakes the thread that waits for the queue, so that it sets its timer again.
+    timer_moved: Notify,
     /// When a thread last looked for a step, and whether it left any jobs.
     looked_at_ns: AtomicU64,
     has_backlog: AtomicBool,
@@ -51,6 +57,8 @@ struct Common<F: Frontend> {
     idle: usize,
     /// Whether an idle thread waits for the worker's queue.
     has_listener: bool,
+    /// When that thread wakes by itself.
+    listens_until: Option<Mono>,
 }
 
 struct ApplyThread<F: Frontend> {
@@ -75,23 +83,29 @@ struct Wait {
 pub(super) fn spawn<F: Frontend>(
     router: &Router<F>,
     worker: ApplyWorker<F::Machine>,
-) -> Vec<TaskHandle> {
+) -> (Vec<TaskHandle>, InlineApply<F>) {
     let tasks = &router.shared.io.tasks;
     let threads = tasks.threads().on(tasks.cores()).apply;
     let shares_load = tasks.cores() >= 4 || tasks.threads().apply > 0;
-    let common = Common { worker, inbox: Vec::new(), threads, idle: 0, has_listener: false };
-    let common = Arc::new(Mutex::new(common));
-    let start = |_| {
-        let thread = ApplyThread {
-            router: router.clone(),
-            shares_load,
-            published: None,
-            busy_since: None,
-            wait: None,
-        };
-        tasks.spawn("state", TaskKind::Dedicated, Box::pin(thread.run(common.clone())))
+    let common = Common {
+        worker,
+        inbox: Vec::new(),
+        threads,
+        idle: 0,
+        has_listener: false,
+        listens_until: None,
     };
-    (0..threads).map(start).collect()
+    let common = Arc::new(Mutex::new(common));
+    let thread = || ApplyThread {
+        router: router.clone(),
+        shares_load,
+        published: None,
+        busy_since: None,
+        wait: None,
+    };
+    let start =
+        |_| tasks.spawn("state", TaskKind::Dedicated, Box::pin(thread().run(common.clone())));
+    ((0..threads).map(start).collect(), InlineApply::new(thread(), common))
 }
 
 impl<F: Frontend> ApplyThread<F> {
@@ -102,6 +116,7 @@ impl<F: Frontend> ApplyThread<F> {
                 let shared = &self.router.shared;
                 biased_select! {
                     () = shared.state.filled(), if listens => {},
+                    () = self.router.idle_threads.timer_moved.notified(), if listens => {},
                     () = self.router.idle_threads.wanted.notified() => {},
                     () = shared.io.clock.sleep_until(until.unwrap_or(Mono(0))), if until.is_some() => {},
                 }
@@ -187,6 +202,9 @@ impl<F: Frontend> ApplyThread<F> {
         let has_timer = self.busy_since.take().is_some() || listens || common.worker.held() > 0;
         let until = Mono(common.worker.wake_again_at_ms(now_ms) * 1_000_000);
         let until = (has_timer && !self.router.shared.is_stopping()).then_some(until);
+        if listens {
+            common.listens_until = until;
+        }
         self.wait = Some(Wait { listens, until });
     }
 

@@ -5,6 +5,7 @@
 //! followers are sent before the write. A leader whose disk stalls stops sending heartbeats, and is
 //! replaced.
 
+use super::apply_threads::InlineApply;
 use super::{LogEnds, Router};
 use crate::core::Core;
 use crate::core::action::Action;
@@ -33,6 +34,7 @@ struct CoreTask<F: Frontend> {
     core: Core<F::Machine>,
     inbox: Vec<Action<F::Machine>>,
     log: WalWorker,
+    apply: InlineApply<F>,
 }
 
 /// Starts the core task.
@@ -40,9 +42,10 @@ pub(super) fn spawn<F: Frontend>(
     router: &Router<F>,
     core: Core<F::Machine>,
     worker: WalWorker,
+    apply: InlineApply<F>,
     log_ends: LogEnds,
 ) -> Vec<TaskHandle> {
-    let task = CoreTask { router: router.clone(), core, inbox: Vec::new(), log: worker };
+    let task = CoreTask { router: router.clone(), core, inbox: Vec::new(), log: worker, apply };
     vec![router.shared.io.tasks.spawn("core", TaskKind::Dedicated, Box::pin(task.run(log_ends)))]
 }
 
@@ -116,7 +119,7 @@ impl<F: Frontend> CoreTask<F> {
         for effect in effects {
             // The apply jobs are consecutive, and wake their thread once.
             if !matches!(effect, Effect::State(ApplyWorkerJob::Apply(_))) && !applies.is_empty() {
-                self.router.shared.state.send_all(std::mem::take(&mut applies));
+                self.apply.run_or_queue(std::mem::take(&mut applies));
             }
             match effect {
                 Effect::State(job @ ApplyWorkerJob::Apply(_)) => applies.push(job),
@@ -137,7 +140,7 @@ impl<F: Frontend> CoreTask<F> {
                 }
             }
         }
-        self.router.shared.state.send_all(applies);
+        self.apply.run_or_queue(applies);
         answered.wake();
         Ok(has_effects)
     }

@@ -71,6 +71,7 @@ fn peer() -> Peer {
         addrs: Mutex::default(),
         messages: StreamQueue::new(1 << 20),
         bulk: StreamQueue::new(1 << 20),
+        direct: Default::default(),
         counters: Counters::default(),
         up: true.into(),
         is_undialable: false.into(),
