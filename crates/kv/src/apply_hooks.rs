@@ -249,6 +249,10 @@ impl ApplyHooks<Keyspace> for KvExtension {
         Ok(keyspace.compaction_pending() || keyspace.is_converting())
     }
 
+    fn warm_records(keyspace: &Keyspace, budget: usize) -> usize {
+        keyspace.warm_records(budget)
+    }
+
     /// Reserves the disk space that expiring all leases would need, because an expiry cannot be
     /// refused when the disk is full.
     fn reserved_bytes(keyspace: &Keyspace) -> u64 {

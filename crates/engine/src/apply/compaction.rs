@@ -7,11 +7,15 @@ use crate::StateMachine;
 use crate::extension::{ApplyHooks, Compaction};
 use crate::types::version::ClusterVersion;
 use crate::types::{GroupId, StorageError};
+use quorate_raft::probes::probe;
 
-/// A step of a lent group's compaction. It reads old pages, and so often waits for the disk.
+/// A step of a lent group's compaction. It reads old pages, which often have to come from the disk.
 #[derive(Debug)]
 pub(crate) struct CompactionStep {
     pub before: Compaction,
+    /// Whether the step ends before a page that is not in memory, and whether it thus did nothing.
+    pub avoids_disk: bool,
+    pub is_stalled: bool,
     /// The step ends early once it has dirtied this much, so that a checkpoint can run.
     dirtied_bytes_max: u64,
     dirtied_bytes: u64,
@@ -24,6 +28,13 @@ impl CompactionStep {
     pub fn run<M: StateMachine>(&mut self, loan: &mut Loan<M>, mut budget: usize, part_max: usize) {
         let machine = &mut loan.state.machine;
         M::Extension::on_cluster_version(machine, loan.version);
+        if self.avoids_disk {
+            budget = M::Extension::warm_records(machine, budget);
+            self.is_stalled = budget == 0;
+            if self.is_stalled {
+                return probe("apply/compaction-waits-for-page");
+            }
+        }
         let dirty_before = loan.store.sizes().dirty_bytes;
         loop {
             let part = budget.min(part_max);
@@ -65,7 +76,14 @@ impl<M: StateMachine> Applier<M> {
         let dirtied_bytes_max =
             self.background_bytes_max().saturating_sub(self.dirtied.background_bytes());
         let before = M::Extension::compaction(&loan.state.machine);
-        let step = CompactionStep { before, dirtied_bytes_max, dirtied_bytes: 0, result: Ok(true) };
+        let step = CompactionStep {
+            before,
+            avoids_disk: false,
+            is_stalled: false,
+            dirtied_bytes_max,
+            dirtied_bytes: 0,
+            result: Ok(true),
+        };
         Ok(Some((loan, step)))
     }
 

@@ -185,6 +185,13 @@ pub trait ApplyHooks<M: StateMachine>: Debug + Sized + Send + 'static {
         Ok(false)
     }
 
+    /// Returns how many of the next `budget` records `compact_step` can examine without waiting for the
+    /// disk, and starts reading the others.
+    #[doc(hidden)]
+    fn warm_records(machine: &M, budget: usize) -> usize {
+        budget
+    }
+
     /// Returns the bytes of disk space that the engine should keep free for this state machine. The
     /// space is for commands that the extension must propose even when the disk is nearly full,
     /// such as those that expire leases.

@@ -4,10 +4,12 @@
 //! |---|---|
 //! | no writes | full size, without pauses |
 //! | writes | small, with pauses that limit them to about 3% of the worker's time |
-//! | a client or a full disk is waiting | full size, alternating with the writes |
+//! | writes, and a client is waiting | the same, with about 12% |
+//! | a defragmentation or a full disk is waiting | full size, alternating with the writes |
 //! | a compaction was requested before the previous one ended | as above, and larger the more was written since the last step |
 //!
-//! The last rule makes compaction keep up with any sustained write rate.
+//! The last rule makes compaction keep up with any sustained write rate. A small step does not wait for
+//! the disk: it starts reading its pages, and is tried again a little later.
 
 use crate::extension::Compaction;
 use crate::types::GroupId;
@@ -16,6 +18,10 @@ use std::collections::BTreeMap;
 /// While clients are writing, compaction pauses after each step for this many times the step's
 /// duration.
 const PAUSE_FACTOR: u64 = 31;
+const AWAITED_PAUSE_FACTOR: u64 = 7;
+/// After this many steps in a row have found their page missing, one waits for it. The system may ignore
+/// the hints to read ahead, or evict the page at once.
+const STALLS_MAX: u32 = 7;
 const PAUSE_MS_MAX: u64 = 200;
 /// The pause between two compaction steps ends early once no entry has been applied for this long.
 const QUIET_MS: u64 = 10;
@@ -50,6 +56,10 @@ pub(super) struct CompactionPacer {
     /// duration.
     step_began_ms: Option<u64>,
     pause_until_ms: u64,
+    /// Whether a client is waiting for the compaction.
+    pub is_awaited: bool,
+    stalls: u32,
+    stalled_until_ms: u64,
     /// The group that ran the last compaction step. The next step goes to the following group, in
     /// round-robin order.
     last: GroupId,
@@ -67,14 +77,35 @@ impl CompactionPacer {
     /// average is right.
     pub fn tick(&mut self, now_ms: u64) {
         if let Some(began_ms) = self.step_began_ms.take() {
-            let pause_ms = now_ms.saturating_sub(began_ms).saturating_mul(PAUSE_FACTOR);
+            let factor = if self.is_awaited { AWAITED_PAUSE_FACTOR } else { PAUSE_FACTOR };
+            let pause_ms = now_ms.saturating_sub(began_ms).saturating_mul(factor);
             self.pause_until_ms = now_ms + pause_ms.min(PAUSE_MS_MAX);
         }
     }
 
     /// Returns the earliest time for the next step of a compaction that is not urgent.
     pub fn resume_at_ms(&self) -> u64 {
-        self.applied_ms.map_or(0, |applied_ms| self.pause_until_ms.min(applied_ms + QUIET_MS))
+        let quiet_at_ms = self.applied_ms.map_or(0, |applied_ms| applied_ms + QUIET_MS);
+        self.pause_until_ms.min(quiet_at_ms).max(self.stalled_until_ms)
+    }
+
+    fn is_writing(&self, now_ms: u64) -> bool {
+        self.applied_ms.is_some_and(|at| now_ms < at + WRITING_MS)
+    }
+
+    fn is_behind(&self, group: GroupId) -> bool {
+        self.running.get(&group).is_some_and(|running| running.is_behind)
+    }
+
+    /// Returns whether a step that is not urgent must leave out the pages that are not in memory.
+    pub fn avoids_disk(&self, group: GroupId, now_ms: u64) -> bool {
+        self.is_writing(now_ms) && !self.is_behind(group) && self.stalls < STALLS_MAX
+    }
+
+    /// Records whether a step has lacked its first page. Each further time doubles the pause.
+    pub fn count_stall(&mut self, is_stalled: bool, now_ms: u64) {
+        self.stalled_until_ms = if is_stalled { now_ms + (1 << self.stalls) } else { 0 };
+        self.stalls = if is_stalled { self.stalls + 1 } else { 0 };
     }
 
     /// Chooses the group that runs the next compaction step, in round-robin order. `candidates`
@@ -86,9 +117,7 @@ impl CompactionPacer {
         now_ms: u64,
     ) -> Option<GroupId> {
         let is_due = is_urgent || now_ms >= self.resume_at_ms();
-        let is_behind =
-            |group: &GroupId| self.running.get(group).is_some_and(|running| running.is_behind);
-        let mut due = candidates.filter(|group| is_due || is_behind(group)).peekable();
+        let mut due = candidates.filter(|group| is_due || self.is_behind(*group)).peekable();
         let first = *due.peek()?;
         due.find(|group| *group > self.last).or(Some(first))
     }
@@ -116,8 +145,7 @@ impl CompactionPacer {
                 return full.saturating_add(usize::try_from(owed).unwrap_or(usize::MAX));
             }
         }
-        let is_writing = self.applied_ms.is_some_and(|at| now_ms < at + WRITING_MS);
-        if is_writing && !is_urgent { full.min(SMALL_STEP_RECORDS) } else { full }
+        if self.is_writing(now_ms) && !is_urgent { full.min(SMALL_STEP_RECORDS) } else { full }
     }
 
     /// Records the result of a step. Returns the group's compaction if the step has finished it.

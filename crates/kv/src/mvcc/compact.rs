@@ -31,7 +31,7 @@ use super::record::Record;
 use super::units::units;
 use crate::types::{ApiError, Revision, StorageError};
 use quorate_raft::buggify;
-use quorate_storage::btree::cold_reads;
+use quorate_storage::btree::{cold_reads, without_disk_waits};
 
 /// Maximum number of obsolete versions that physical compaction collects before it removes them.
 /// Each collected version takes 16 bytes of memory.
@@ -120,10 +120,7 @@ impl Keyspace {
             let cold_before = cold_reads();
             let work = self.remove_version(revision)?;
             if cold_reads() != cold_before {
-                let (view, ahead) = (self.by_rev.view(), round.obsolete.iter().rev());
-                ahead
-                    .take(READ_AHEAD_VERSIONS)
-                    .for_each(|next| view.prefetch(&revision_key(*next)));
+                self.prefetch_versions(&round.obsolete);
             }
             last = Some(revision);
             left = left.saturating_sub(work);
@@ -144,6 +141,66 @@ impl Keyspace {
         self.state.compact_scan = round.next.unwrap_or(Revision::new(target.max(0), 0));
         self.check()?;
         Ok(round.next.is_some())
+    }
+
+    fn prefetch_versions(&self, obsolete: &[Revision]) {
+        let (view, ahead) = (self.by_rev.view(), obsolete.iter().rev().take(READ_AHEAD_VERSIONS));
+        ahead.for_each(|next| view.prefetch(&revision_key(*next)));
+    }
+
+    /// See `ApplyHooks::warm_records`.
+    pub(crate) fn warm_records(&self, budget: usize) -> usize {
+        if !self.compaction_pending() {
+            return budget;
+        }
+        let mut warm = 0;
+        // Any other error is left to the step itself.
+        let read = without_disk_waits(|| match &self.round {
+            Some(round) if !round.is_scanning => {
+                let read = self.load_for_removal(&round.obsolete, budget, &mut warm);
+                read.inspect_err(|_| {
+                    self.prefetch_versions(&round.obsolete[..round.obsolete.len() - warm])
+                })
+            }
+            round => {
+                let next = round.as_ref().and_then(|round| round.next);
+                self.load_for_scan(next.unwrap_or(self.state.compact_scan), budget, &mut warm)
+            }
+        });
+        read.map_or(warm, |_| budget)
+    }
+
+    fn load_for_scan(
+        &self,
+        from: Revision,
+        budget: usize,
+        loaded: &mut usize,
+    ) -> Result<(), StorageError> {
+        let mut cursor = self.by_rev.view().cursor_once();
+        cursor.seek(&revision_key(from))?;
+        // A scan looks one record ahead.
+        cursor.next()?;
+        while *loaded < budget && cursor.next()?.is_some() {
+            *loaded += 1;
+        }
+        Ok(())
+    }
+
+    fn load_for_removal(
+        &self,
+        obsolete: &[Revision],
+        budget: usize,
+        loaded: &mut usize,
+    ) -> Result<(), StorageError> {
+        let (by_rev, by_key) = (self.by_rev.view(), self.by_key.parts()[0].view());
+        for revision in obsolete.iter().rev().take(budget) {
+            let item = by_rev.load_for_removal(&revision_key(*revision))?;
+            if let Some(tombstone) = item.filter(|item| !item.live) {
+                by_key.load_for_removal(Record::decode(tombstone.value)?.key())?;
+            }
+            *loaded += 1;
+        }
+        Ok(())
     }
 
     /// Scans up to `budget` records for obsolete versions, and returns the number scanned.

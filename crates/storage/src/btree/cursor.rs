@@ -193,11 +193,12 @@ impl Cursor {
         ahead: Range<usize>,
     ) -> Result<Arc<Node>, StorageError> {
         let (pager, parent, before) = (self.view.pager(), &self.path[depth].0, cold_reads());
-        let child = pager.child_on_walk(parent, at, &mut self.bytes_left)?;
-        if child.is_leaf() && cold_reads() != before {
+        let child = pager.child_on_walk(parent, at, &mut self.bytes_left);
+        // Also if the read has failed because this thread may not wait.
+        if parent.level == 1 && cold_reads() != before {
             pager.prefetch_children(parent, ahead);
         }
-        Ok(child)
+        child
     }
 
     fn next_leaf(&mut self) -> Result<bool, StorageError> {

@@ -161,6 +161,21 @@ impl View {
 }
 
 impl View {
+    /// Like `get`, but also caches the nodes with which a removal of `key` might merge.
+    #[doc(hidden)]
+    pub fn load_for_removal(&self, key: &[u8]) -> Result<Option<Item>, StorageError> {
+        let Some(mut node) = self.root_node()? else { return Ok(None) };
+        while !node.is_leaf() {
+            let i = node.body.child_for(key);
+            let child = self.pager().child(&node, i)?;
+            if child.body.len() > 1 && node.body.len() > 1 {
+                self.pager().child(&node, if i + 1 < node.body.len() { i + 1 } else { i - 1 })?;
+            }
+            node = child;
+        }
+        lookup::get(self.pager(), &node, key, ValueMode::Slice)
+    }
+
     /// Starts reading the leaf that would hold `key`, without waiting for the read. Errors are
     /// ignored here, because a later lookup of the key reports them.
     pub fn prefetch(&self, key: &[u8]) {

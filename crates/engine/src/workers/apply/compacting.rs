@@ -28,9 +28,7 @@ impl<M: StateMachine> ApplyWorker<M> {
     }
 
     fn is_compaction_urgent(&self) -> bool {
-        self.applier.is_short_of_space()
-            || self.applier.is_asked_to_defragment()
-            || self.applier.is_compaction_awaited()
+        self.applier.is_short_of_space() || self.applier.is_asked_to_defragment()
     }
 
     pub(super) fn lend_to_compact(
@@ -39,12 +37,14 @@ impl<M: StateMachine> ApplyWorker<M> {
         now_ms: u64,
     ) -> Result<Option<LentJob<M>>, StorageError> {
         let is_urgent = self.is_compaction_urgent();
-        let Some((loan, step)) = self.applier.lend_to_compact(group)? else { return Ok(None) };
+        self.pacer.is_awaited = self.applier.is_compaction_awaited();
+        let Some((loan, mut step)) = self.applier.lend_to_compact(group)? else { return Ok(None) };
         let part_max = self.bounds.compact_entries.max(1);
         let mut budget = self.pacer.begin_step(group, step.before, part_max, is_urgent, now_ms);
         if self.applier.is_short_of_space() {
             budget = budget.min(SHORT_COMPACT_ENTRIES);
         }
+        step.avoids_disk = !is_urgent && self.pacer.avoids_disk(group, now_ms);
         self.is_compacting = true;
         Ok(Some(self.hold(Work::Compaction { loan, step, budget, part_max }, now_ms)))
     }
@@ -58,6 +58,7 @@ impl<M: StateMachine> ApplyWorker<M> {
     ) -> Result<(), StorageError> {
         let group = loan.group();
         let before = step.before;
+        self.pacer.count_stall(step.is_stalled, now_ms);
         self.is_compacting = false;
         self.changes_first = self.changes.len();
         let (_, mut answered) = self.applier.end_compaction_step(loan, step)?;
