@@ -8,7 +8,7 @@ use quorate_engine::boot::engine::Engine;
 use quorate_engine::boot::{BootConfig, Bootstrap, boot};
 use quorate_engine::core::action::{Action, Token};
 use quorate_engine::core::config::CoreConfig;
-use quorate_engine::core::effect::{Effect, publish};
+use quorate_engine::core::effect::{Effect, publish_into};
 use quorate_engine::extension::ConfigOf;
 use quorate_engine::multiraft::NodeMessage;
 use quorate_engine::types::{ClusterId, Incarnation, Member};
@@ -125,7 +125,12 @@ impl<M: StateMachine> Cluster<M> {
     #[inline(never)]
     fn apply(&mut self, m: usize) {
         while self.members[m].engine.state.next(self.now_ms).is_some() {
-            let effects = self.members[m].engine.state.step(self.now_ms).expect("no faults");
+            let mut effects = self.members[m].engine.state.step(self.now_ms).expect("no faults");
+            if let Some(Effect::Publish(batch)) =
+                effects.pop_if(|it| matches!(it, Effect::Publish(_)))
+            {
+                publish_into(batch, &mut effects);
+            }
             self.execute(m, effects);
         }
     }
@@ -157,7 +162,6 @@ impl<M: StateMachine> Cluster<M> {
             match effect {
                 Effect::Core(action) => member.inbox.push(action),
                 Effect::Send { to, message } => member.outbox.push((to, message)),
-                Effect::Publish(batch) => self.execute(m, publish(batch)),
                 Effect::View { group, view, .. } => member.views[group.0 as usize] = Some(view),
                 Effect::Answer { answer, .. } => {
                     answer.expect("no faults");

@@ -12,7 +12,7 @@ use quorate_kv::types::command::{Command as KvCommand, PutRequest};
 use quorate_storage::io::MemDisk;
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 use std::alloc::System;
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{Command, ExitCode};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
@@ -125,10 +125,10 @@ fn numbers(line: &str) -> Vec<f64> {
 
 fn output(command: &mut Command) -> Result<String> {
     let name = command.get_program().display().to_string();
-    let output = command.stderr(Stdio::inherit()).output();
+    let output = command.output();
     let output = output.map_err(|error| format!("cannot run {name}: {error}"))?;
     if !output.status.success() {
-        return Err(format!("{name} failed: {}", output.status).into());
+        return Err(format!("{name} failed: {}", String::from_utf8_lossy(&output.stderr)).into());
     }
     Ok(String::from_utf8(output.stdout)?)
 }

@@ -9,6 +9,10 @@ pub type Restore = fn(&Context, StoreDir, LogIndex) -> Result<Box<dyn RecordSink
 
 /// The storage behind a state machine.
 pub trait Backing {
+    /// Returns whether every view shows the latest state, so that one can be reused.
+    fn has_constant_view(&self) -> bool {
+        false
+    }
     /// See `ApplyHooks::on_command_batch`.
     fn on_command_batch(&mut self, _begins: bool) {}
     /// Publishes the changes of the entries up to `index` to readers.

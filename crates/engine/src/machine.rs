@@ -143,6 +143,12 @@ pub trait StateMachine: Debug + Sized + Send + 'static {
         None
     }
 
+    /// Returns the size of the trees. An implementation can save the allocation that `trees` makes.
+    #[doc(hidden)]
+    fn used_bytes(&mut self) -> u64 {
+        self.trees().iter().map(|tree| tree.bytes()).sum()
+    }
+
     /// Returns the storage behind `InMemory` or `InStore`.
     #[doc(hidden)]
     fn backing(&mut self) -> Option<&mut dyn Backing> {

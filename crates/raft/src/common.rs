@@ -186,8 +186,8 @@ impl Common {
     pub fn append(&mut self, entries: Vec<Entry>, fx: &mut Effects) {
         debug_assert!(self.installing.is_none(), "the log changes while a snapshot is installed");
         if !entries.is_empty() {
-            fx.push(Effect::Append(entries.clone()));
-            self.log.append(entries);
+            self.log.append(&entries);
+            fx.push(Effect::Append(entries));
         }
     }
 

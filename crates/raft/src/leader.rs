@@ -240,6 +240,15 @@ impl Leader {
         Leadership::Continues
     }
 
+    /// See `Replica::uneventful_ticks`.
+    pub fn uneventful_ticks(&self, common: &Common) -> u32 {
+        if self.transfer.is_some() || common.conf.auto_leave || !self.is_streaming(common) {
+            return 0;
+        }
+        let to_check = common.config.election_ticks.saturating_sub(common.election_elapsed + 1);
+        to_check.min(common.config.heartbeat_ticks.saturating_sub(self.heartbeat_elapsed + 1))
+    }
+
     fn is_quorum_active(&self, common: &Common) -> bool {
         let me = common.id();
         quorum::holds(&common.conf, |id| {

@@ -156,7 +156,7 @@ impl Log {
         assert_eq!(tail.last().map_or(last, |entry| entry.index), last, "the tail ends the log");
         let changes = tail.iter().filter(|entry| entry.kind == EntryKind::ConfChange);
         log.conf_changes.extend(changes.map(|entry| entry.index));
-        log.cache_all(tail);
+        log.cache_all(&tail);
         log.evict(log.cache_bytes_max);
         log
     }
@@ -273,9 +273,10 @@ impl Log {
     }
 
     /// Appends `entries` to the end of the log.
-    pub fn append(&mut self, entries: Vec<Entry>) {
+    pub fn append(&mut self, entries: impl AsRef<[Entry]>) {
+        let entries = entries.as_ref();
         let mut previous = (self.last, self.last_term());
-        for entry in &entries {
+        for entry in entries {
             assert_eq!(entry.index, previous.0.next(), "the log has no gaps");
             assert!(entry.term >= previous.1, "terms never decrease along the log");
             if self.runs.is_empty() || entry.term > previous.1 {
@@ -473,6 +474,9 @@ impl Log {
     }
 
     pub fn first_damaged_after(&self, index: LogIndex) -> Option<LogIndex> {
+        if self.damaged.is_empty() {
+            return None;
+        }
         self.damaged_from(index.next()).next().map(|(index, _)| index)
     }
 
@@ -488,9 +492,9 @@ impl Log {
         self.conf_changes.shrink_to_fit();
     }
 
-    fn cache_all(&mut self, entries: Vec<Entry>) {
+    fn cache_all(&mut self, entries: &[Entry]) {
         self.cache_bytes += entries.iter().map(Entry::cost).sum::<usize>();
-        self.cache.extend(entries);
+        self.cache.extend(entries.iter().cloned());
     }
 
     /// Evicts all persisted entries from the cache, to save memory while the replica is quiesced.
@@ -498,6 +502,13 @@ impl Log {
         self.evict(0);
         self.cache.shrink_to_fit();
         self.writes.shrink_to_fit();
+    }
+
+    /// Evicts the persisted entries up to `index` from the cache.
+    pub fn evict_through(&mut self, index: LogIndex) {
+        while self.cache.front().is_some_and(|entry| entry.index <= index.min(self.persisted)) {
+            self.pop_oldest();
+        }
     }
 
     fn evict(&mut self, bytes_max: usize) {

@@ -263,7 +263,7 @@ impl<M: StateMachine> Applier<M> {
         assert!(self.running.is_none(), "one checkpoint runs at a time");
         self.assert_nothing_is_lent();
         let (mut trees, mut failed) = (Vec::new(), Vec::new());
-        for (&group, state) in &mut self.groups {
+        for (&group, state) in self.groups.iter_mut() {
             match state.checkpoint_trees() {
                 Ok(views) => {
                     trees.extend(views.into_iter().map(|(kind, view)| (group, kind, view)))
@@ -312,7 +312,7 @@ impl<M: StateMachine> Applier<M> {
             pending_snapshots: self.pending_snapshots.len(),
         });
         self.checkpoint_wanted = false;
-        self.groups.values_mut().for_each(|state| state.is_changed = false);
+        self.groups.iter_mut().for_each(|(_, state)| state.is_changed = false);
         self.changed_groups = 0;
         self.eviction.rounds = 0;
         self.quarantines.has_unsaved_groups = false;
@@ -334,7 +334,7 @@ impl<M: StateMachine> Applier<M> {
     ) -> Result<CheckpointOutcome, StorageError> {
         self.assert_nothing_is_lent();
         let running = self.running.take().expect("a checkpoint is finished once");
-        for state in self.groups.values_mut() {
+        for (_, state) in self.groups.iter_mut() {
             adopt_checkpoint(&mut state.machine, done);
         }
         self.root_tree.adopt(done);

@@ -100,6 +100,7 @@ impl<M: StateMachine> Applier<M> {
         self.loans -= 1;
         let Some(more) = self.guard(group, applied, result)? else { return Ok((true, answered)) };
         if !more {
+            self.awaited.remove(&group);
             self.compacting.remove(&group);
         }
         let background_steps = u64::from(before.is_pending() || before.is_converting);
@@ -134,7 +135,7 @@ impl<M: StateMachine> Applier<M> {
 
     /// Returns whether a client is waiting for a compaction to finish.
     pub(crate) fn is_compaction_awaited(&self) -> bool {
-        self.compacting
+        self.awaited
             .iter()
             .filter_map(|group| self.groups.get(group))
             .any(|state| !state.deferred.is_empty())

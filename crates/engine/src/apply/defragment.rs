@@ -266,7 +266,7 @@ impl<M: StateMachine> Applier<M> {
     /// Returns the group whose pages the next step moves, if it moves any.
     pub(crate) fn group_to_relocate(&self) -> Option<GroupId> {
         let Phase::Moving { group, .. } = self.defragmentation.as_ref()?.phase else { return None };
-        let loaded = self.groups.range(group..).next().map(|(loaded, _)| loaded);
+        let loaded = self.groups.iter_from(group).next().map(|(loaded, _)| loaded);
         let evicted = self.eviction.evicted.range(group..).next();
         loaded.into_iter().chain(evicted).min().copied().filter(|_| !self.is_checkpoint_postponed())
     }

@@ -10,7 +10,7 @@
 use super::large::{Progress, Steps};
 use super::meta::GroupMeta;
 use super::policy::CheckpointPolicy;
-use super::{AppliedBatch, Applier, BatchBuilder, GroupState, Membership, STEP_BYTES, used_bytes};
+use super::{AppliedBatch, Applier, BatchBuilder, GroupState, Membership, STEP_BYTES};
 use crate::StateMachine;
 use crate::codec::command_batch;
 use crate::extension::ApplyHooks;
@@ -45,7 +45,7 @@ pub(crate) struct Loan<M: StateMachine> {
     root_changed: bool,
     needs_membership: bool,
     /// `Ok(None)` until at least one entry is done.
-    result: Result<Option<AppliedBatch<M>>, StorageError>,
+    result: Result<Option<Box<AppliedBatch<M>>>, StorageError>,
 }
 
 impl<M: StateMachine> Loan<M> {
@@ -81,7 +81,7 @@ impl<M: StateMachine> Loan<M> {
         &mut self,
         entries: &[Entry],
         mut root: Option<Membership>,
-    ) -> Result<Option<AppliedBatch<M>>, StorageError> {
+    ) -> Result<Option<Box<AppliedBatch<M>>>, StorageError> {
         assert!(!entries.is_empty(), "an apply job has entries");
         let (state, budget) = (&mut *self.state, self.budget);
         state.is_used = true;
@@ -126,12 +126,13 @@ impl<M: StateMachine> Loan<M> {
             }
         }
         M::Extension::on_applied(&mut state.machine, state.meta.applied)?;
-        state.used_bytes = used_bytes(&mut state.machine);
+        state.used_bytes = state.machine.used_bytes();
         self.starts_compaction = batch.starts_compaction;
         self.root_changed = batch.root_changed;
         Ok(last.map(|last| {
-            let applied = state.batch(batch, self.before.0);
-            AppliedBatch { index: last.index, term: last.term, ..applied }
+            let mut applied = Box::new(state.batch(batch, self.before.0));
+            (applied.index, applied.term) = (last.index, last.term);
+            applied
         }))
     }
 }
@@ -194,7 +195,7 @@ impl<M: StateMachine> Applier<M> {
     pub(crate) fn take_back(
         &mut self,
         loan: Loan<M>,
-    ) -> Result<Option<AppliedBatch<M>>, StorageError> {
+    ) -> Result<Option<Box<AppliedBatch<M>>>, StorageError> {
         let Loan { mut state, before: (before, dirty), applied: (entries, bytes), result, .. } =
             loan;
         let group = state.group;
@@ -208,6 +209,9 @@ impl<M: StateMachine> Applier<M> {
         if result.is_ok() {
             self.space.set_reserved_bytes(group, M::Extension::reserved_bytes(&state.machine));
             is_converting = M::Extension::compaction(&state.machine).is_converting;
+        }
+        if !state.deferred.is_empty() {
+            self.awaited.insert(group);
         }
         self.groups.insert(group, state);
         self.loans -= 1;

@@ -54,6 +54,7 @@ use quarantine::Quarantines;
 use quorate_raft::probes::probe;
 use quorate_raft::types::message::SnapshotMeta;
 use quorate_storage::btree::{CheckpointDone, Store, Tree, TreeKind, View};
+use quorate_storage::types::group_map::GroupMap;
 use reports::Causes;
 use snapshot_steps::{InstallReady, Pin};
 use space::Space;
@@ -95,7 +96,7 @@ struct GroupState<M: StateMachine> {
 
 impl<M: StateMachine> GroupState<M> {
     fn new(group: GroupId, mut machine: M, meta: GroupMeta) -> Box<GroupState<M>> {
-        let used_bytes = used_bytes(&mut machine);
+        let used_bytes = machine.used_bytes();
         Box::new(GroupState {
             group,
             machine,
@@ -130,10 +131,6 @@ impl<M: StateMachine> GroupState<M> {
         M::Extension::end_batch(&self.machine, before, &mut batch);
         batch
     }
-}
-
-fn used_bytes<M: StateMachine>(machine: &mut M) -> u64 {
-    machine.trees().iter().map(|tree| tree.bytes()).sum()
 }
 
 /// Opens a group's state machine as of the store's latest checkpoint.
@@ -185,7 +182,7 @@ pub struct Applier<M: StateMachine> {
     opener: Arc<dyn Opener<M>>,
     origin: u64,
     /// The groups that are loaded in memory, as opposed to evicted.
-    groups: BTreeMap<GroupId, Box<GroupState<M>>>,
+    groups: GroupMap<Box<GroupState<M>>>,
     /// The number of groups that are lent, and so are missing from `groups`.
     loans: usize,
     eviction: Eviction,
@@ -224,6 +221,8 @@ pub struct Applier<M: StateMachine> {
     pending_snapshots: Vec<(GroupId, SnapshotMeta)>,
     /// Groups whose background compaction may have something to remove.
     compacting: BTreeSet<GroupId>,
+    /// Groups in which a client may be waiting for that.
+    awaited: BTreeSet<GroupId>,
     /// Groups that may be in the middle of a large command.
     unfinished: BTreeSet<GroupId>,
     opened: Vec<(GroupId, LogIndex, M::View)>,
@@ -271,8 +270,9 @@ impl<M: StateMachine> Applier<M> {
             opener,
             origin,
             compacting: BTreeSet::new(),
+            awaited: BTreeSet::new(),
             unfinished: BTreeSet::new(),
-            groups: BTreeMap::new(),
+            groups: GroupMap::default(),
             loans: 0,
             eviction: Eviction::default(),
             quarantines: Quarantines::new(quarantines),
@@ -408,7 +408,7 @@ impl<M: StateMachine> Applier<M> {
     ) -> Result<Option<AppliedBatch<M>>, StorageError> {
         let Some(mut loan) = self.lend(group, budget)? else { return Ok(None) };
         self.apply_alone(&mut loan, entries);
-        self.take_back(loan)
+        Ok(self.take_back(loan)?.map(|batch| *batch))
     }
 
     /// Returns the group's state. If damage kept the state from being opened at startup, returns an
@@ -450,6 +450,7 @@ impl<M: StateMachine> Applier<M> {
             self.space.set_reserved_bytes(group, 0);
             self.eviction.left.insert(group);
             self.compacting.remove(&group);
+            self.awaited.remove(&group);
             self.forget_pending_snapshot(group);
             // Count the removal as a change, so that a checkpoint runs. That checkpoint omits the
             // group and thereby frees its pages.

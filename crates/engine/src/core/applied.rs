@@ -12,7 +12,6 @@ use crate::types::AlarmKind;
 impl<M: StateMachine> Core<M> {
     pub(super) fn applied(&mut self, batch: AppliedBatch<M>) {
         let AppliedBatch { group, index, .. } = batch;
-
         self.pressure = batch.pressure;
         // Otherwise each batch would visit the queues of all groups in vain.
         if !self.is_behind() {
@@ -54,6 +53,7 @@ impl<M: StateMachine> Core<M> {
             let reports = reports.chain(events::of_moves(&self.root, &root));
             self.out.extend(reports.map(Effect::Report));
             self.root = root.clone();
+            self.requests.on_membership_change();
             self.out.push(Effect::Root(root));
         }
         // Respond before calling `root_changed`, which fails all pending requests if this member

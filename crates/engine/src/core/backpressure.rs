@@ -94,6 +94,9 @@ impl<M: StateMachine> Core<M> {
     /// Retries the writes that were queued because of back-pressure. They stay queued while
     /// checkpoints still lag far behind the WAL (`is_behind`).
     pub(super) fn release_throttled(&mut self) {
+        if self.backpressure.forwarded.is_empty() && self.backpressure.groups.is_empty() {
+            return;
+        }
         for group in Vec::from_iter(self.backpressure.forwarded.keys().copied()) {
             self.release_forwarded(group);
         }

@@ -136,17 +136,25 @@ impl<M: StateMachine> Effect<M> {
 ///
 /// `Effect::Wake` comes last, because waking thousands of watchers is slow and must not delay the
 /// answers.
-pub fn publish<M: StateMachine>(mut batch: Box<AppliedBatch<M>>) -> Vec<Effect<M>> {
-    let (group, applied) = (batch.group, batch.index);
+pub fn publish<M: StateMachine>(batch: Box<AppliedBatch<M>>) -> Vec<Effect<M>> {
     let mut effects = Vec::with_capacity(6 + batch.results.len());
-    effects.extend([
-        Effect::View { group, applied, view: batch.view.clone() },
-        Effect::Pressure(batch.pressure),
-    ]);
-    M::Extension::publish(&mut batch, &mut effects);
-    answer(&mut batch.results, &mut effects);
-    effects.extend([Effect::Core(Action::Applied { batch }), Effect::Wake(group)]);
+    publish_into(batch, &mut effects);
     effects
+}
+
+/// Like `publish`, with a list that the caller reuses.
+#[doc(hidden)]
+pub fn publish_into<M: StateMachine>(
+    mut batch: Box<AppliedBatch<M>>,
+    effects: &mut Vec<Effect<M>>,
+) {
+    let (group, applied) = (batch.group, batch.index);
+    effects.push(Effect::View { group, applied, view: batch.view.clone() });
+    effects.push(Effect::Pressure(batch.pressure));
+    M::Extension::publish(&mut batch, effects);
+    answer(&mut batch.results, effects);
+    effects.push(Effect::Core(Action::Applied { batch }));
+    effects.push(Effect::Wake(group));
 }
 
 /// Adds an answer to `effects` for each of the applied `entries` that a client is waiting for. The

@@ -161,9 +161,8 @@ impl<M: StateMachine> Group<M> {
     }
 
     /// Adds the `sampled` hashes and the current state hash to the hash history.
-    pub(super) fn follow_hash(&mut self, mut sampled: Vec<(LogIndex, u64)>) {
-        sampled.push(self.state_hash);
-        self.hash_history.extend(sampled);
+    pub(super) fn follow_hash(&mut self, sampled: Vec<(LogIndex, u64)>) {
+        self.hash_history.add(sampled, self.state_hash);
     }
 
     /// Discards the hashes exchanged with other replicas, which may be stale.

@@ -51,8 +51,12 @@ impl HashHistory {
     /// hash, and the others must be hashes at sampled log indexes.
     pub fn extend(&mut self, mut hashes: Vec<(LogIndex, u64)>) {
         let Some(newest) = hashes.pop() else { return };
+        self.add(hashes, newest);
+    }
+
+    pub(super) fn add(&mut self, sampled: Vec<(LogIndex, u64)>, newest: (LogIndex, u64)) {
         self.newest = newest;
-        for pair in hashes {
+        for pair in sampled {
             if self.sampled.back().is_none_or(|last| last.0 < pair.0) {
                 self.sampled.push_back(pair);
             }
@@ -150,6 +154,14 @@ impl PeerHashes {
 }
 
 impl<M: StateMachine> Core<M> {
+    /// Returns for how many ticks a non-root group's follower is sure to send no hashes.
+    pub(super) fn ticks_until_hashes(&self, group: GroupId) -> u32 {
+        let (entry, tick_ms) = (&self.groups[&group], self.config.tick_ms);
+        let gap_ms = RESEND_MS.min(u64::from(self.config.quiescence.after_ticks) * tick_ms);
+        let left_ms = (entry.hashes_sent.1 + gap_ms).saturating_sub(self.now_ms + 1);
+        if entry.leads() { u32::MAX } else { (left_ms / tick_ms) as u32 }
+    }
+
     /// On a follower, sends the replica's hashes to the leader. On the leader, compares the hashes
     /// and raises CORRUPT on a mismatch.
     pub(super) fn compare_replicas(&mut self, group: GroupId) {

@@ -135,6 +135,22 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
+    /// Returns how many of the next ticks need neither `review_quiescence` nor a new leader.
+    pub(super) fn ticks_until_review(&self, group: GroupId) -> u32 {
+        let (entry, config) = (&self.groups[&group], &self.config);
+        match self.replica(group).and_then(|replica| replica.leader_silent_ticks()) {
+            _ if entry.deposed_ticks > 0 => 0,
+            _ if entry.leads() => {
+                config.quiescence.after_ticks.saturating_sub(self.host.idle_ticks(group))
+            }
+            Some(silent) => {
+                let limit = (config.non_root_heartbeat_ticks() + 1).min(config.election_ticks - 1);
+                limit.saturating_sub(silent)
+            }
+            None => 0,
+        }
+    }
+
     pub(super) fn send_node_heartbeat(&mut self, heartbeat: &NodeHeartbeat) {
         for to in self.other_members() {
             self.send(to, NodeMessage::NodeHeartbeat(heartbeat.clone()));

@@ -24,10 +24,11 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    pub(super) fn handle_raft_output(&mut self, output: crate::multiraft::output::HostOutput) {
-        for message in output.messages {
-            self.outbox.raft(message);
-        }
+    pub(super) fn handle_raft_output(&mut self, mut output: crate::multiraft::output::HostOutput) {
+        self.outbox.raft_all(output.messages.drain(..));
+        self.host.reuse(output.messages);
+        // The iteration's other effects are few.
+        self.out.reserve(output.applies.len() + 6);
         let applies = output.applies.into_iter().map(ApplyWorkerJob::Apply);
         self.out.extend(applies.map(Effect::State));
         let reads = output.log_reads.into_iter().map(WalJob::Read);
@@ -56,6 +57,7 @@ impl<M: StateMachine> Core<M> {
             let entry = self.group_mut(group);
             entry.conf = conf;
             entry.commit_at_reconfiguration = commit;
+            self.requests.on_membership_change();
             if is_leader_removed {
                 self.replace_leader(group);
             }

@@ -198,8 +198,11 @@ impl<M: StateMachine> Core<M> {
     /// replica and later get a new one. This returns false for a message that may have been sent to
     /// or by the discarded replica.
     pub(super) fn is_for_current_replica(&self, message: &Message) -> bool {
-        let group = message.group;
-        let Some(placement) = self.root.catalogue.placement(group) else { return true };
+        let (group, catalogue) = (message.group, &self.root.catalogue);
+        let Some(placement) = catalogue.has_placed.then(|| catalogue.placement(group)).flatten()
+        else {
+            return true;
+        };
         let Some(replica) = self.host.replica(group) else { return false };
         if replica.last() == LogIndex::ZERO {
             // This replica is new and empty, so the message may be meant for an earlier replica

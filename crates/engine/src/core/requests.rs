@@ -89,6 +89,8 @@ pub(super) struct Requests<M: StateMachine> {
     has_new_term: bool,
     /// Estimated bytes that the pending proposals will add to the store.
     pending_bytes: u64,
+    /// Whether `Core::has_published_incarnations` is known to be true.
+    is_published: bool,
     next_seq: u64,
     /// Rate limit for log output: no dropped proposal is reported before this time.
     log_dropped_at_ms: u64,
@@ -105,6 +107,7 @@ impl<M: StateMachine> Requests<M> {
             sent_bytes: 0,
             has_new_term: false,
             pending_bytes: 0,
+            is_published: false,
             next_seq: INTERNAL_SEQ,
             log_dropped_at_ms: 0,
         }
@@ -112,6 +115,10 @@ impl<M: StateMachine> Requests<M> {
 
     pub fn len(&self) -> usize {
         self.pending.len()
+    }
+
+    pub fn on_membership_change(&mut self) {
+        self.is_published = false;
     }
 
     pub fn pending_bytes(&self) -> u64 {
@@ -370,7 +377,12 @@ impl<M: StateMachine> Core<M> {
         let gated = match &request.kind {
             RequestKind::Query(_) => return M::Extension::dispatch_query(self, seq),
             RequestKind::Publish | RequestKind::Membership | RequestKind::Compacting => false,
-            RequestKind::Proposal | RequestKind::ForQuery(..) => !self.has_published_incarnations(),
+            RequestKind::Proposal | RequestKind::ForQuery(..) => {
+                self.requests.is_published =
+                    self.requests.is_published || self.has_published_incarnations();
+                debug_assert_eq!(self.requests.is_published, self.has_published_incarnations());
+                !self.requests.is_published
+            }
         };
         let is_client_write =
             request.token.is_some() && matches!(request.kind, RequestKind::Proposal);

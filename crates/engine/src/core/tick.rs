@@ -40,17 +40,18 @@ impl<M: StateMachine> Core<M> {
         }
         self.remove_cancelled();
         self.time_out_requests();
-        let groups = self.host.awake();
+        let scanned = (now >= self.ticker.scanned_ms + SCAN_MS).then(|| self.host.awake());
         let mut heartbeat = (due > 0 && self.sends_node_heartbeats()).then(NodeHeartbeat::default);
         // Review quiescence and tick each group in the same loop. With thousands of groups, a
         // second loop would no longer find their state in the CPU cache.
         let wanted = self.wanted_conf();
-        for &group in &groups {
+        for (group, ticks) in self.host.due(due) {
+            self.host.catch_up(group);
             if let Some(heartbeat) = heartbeat.as_mut().filter(|_| group != GroupId::ROOT) {
                 self.review_quiescence(group, heartbeat);
             }
             if self.host.is_awake(group) {
-                self.tick_group(group, due, &wanted);
+                self.tick_group(group, ticks, &wanted);
             }
         }
         if let Some(heartbeat) = heartbeat {
@@ -58,7 +59,7 @@ impl<M: StateMachine> Core<M> {
         }
         M::Extension::on_tick(self);
         self.retry_confs();
-        if now >= self.ticker.scanned_ms + SCAN_MS {
+        if let Some(groups) = scanned {
             self.ticker.scanned_ms = now;
             self.scan_disk();
             self.measure_wal_position();
@@ -100,7 +101,8 @@ impl<M: StateMachine> Core<M> {
         let entry = &self.groups[&group];
         let is_on_all_members = group != GroupId::ROOT && !self.root.catalogue.has_placed;
         let may_reconfigure = entry.leads() && !(is_on_all_members && entry.conf == *wanted);
-        if entry.has_pending_work() || entry.soft.leader.is_none() {
+        let is_waiting = entry.has_pending_work() || entry.soft.leader.is_none();
+        if is_waiting {
             self.time_out_transfers(group);
             self.time_out_reads(group);
             self.hurry_first_election(group);
@@ -111,6 +113,10 @@ impl<M: StateMachine> Core<M> {
         self.compare_replicas(group);
         if may_reconfigure {
             self.lead_membership(group);
+        }
+        if group != GroupId::ROOT && !is_waiting && !(may_reconfigure && self.is_changing(group)) {
+            let ticks = self.ticks_until_review(group).min(self.ticks_until_hashes(group));
+            self.host.defer_ticks(group, ticks);
         }
     }
 

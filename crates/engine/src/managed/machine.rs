@@ -19,6 +19,7 @@ use quorate_storage::btree::{Tree, TreeKind};
 #[derive(Debug)]
 pub struct Managed {
     machine: Box<dyn AnyMachine>,
+    constant_view: Option<AnyView>,
     group: GroupId,
     pub(super) machine_type: &'static MachineType,
     /// `None` if the machine uses the ID of the services tree itself, as programs written before that ID was
@@ -61,7 +62,9 @@ impl Managed {
             machine.backing().map(|backing| (backing.stored_index(), backing.has_journal()));
         let (opened_at, has_journal) = backing.unwrap_or_default();
         check_store(&context, source, header.stored_index, opened_at)?;
+        let is_constant = machine.backing().is_some_and(|backing| backing.has_constant_view());
         Ok(Managed {
+            constant_view: is_constant.then(|| machine.view()),
             machine,
             group,
             machine_type,
@@ -303,14 +306,17 @@ impl StateMachine for Managed {
         Command { stamp, operation }: Self::Command,
         at: ApplyContext,
     ) -> Result<Self::Reply, StorageError> {
-        self.migrate_to(stamp, at)?;
-        self.advance_to(stamp, at)?;
+        if stamp != Stamp::NONE || self.header.initial_version > 1 || self.machine_type.uses_time {
+            self.migrate_to(stamp, at)?;
+            self.advance_to(stamp, at)?;
+        }
         self.run(operation, at)
     }
 
     fn view(&self) -> Self::View {
         let Header { version, time_ms, is_unused, .. } = self.header;
-        let (view, skipped) = (self.machine.view(), self.header.skipped.clone());
+        let view = self.constant_view.clone().unwrap_or_else(|| self.machine.view());
+        let skipped = self.header.skipped.clone();
         Indexed { view, index: self.applied, time_ms, version, is_unused, skipped }
     }
 
@@ -318,6 +324,10 @@ impl StateMachine for Managed {
         let mut trees = self.machine.trees();
         trees.extend(&mut self.tree);
         trees
+    }
+
+    fn used_bytes(&mut self) -> u64 {
+        self.machine.used_bytes() + self.tree.as_ref().map_or(0, Tree::bytes)
     }
 
     fn flush(&mut self) -> Result<(), StorageError> {

@@ -145,6 +145,7 @@ pub(super) trait AnyMachine: Debug + Send {
     -> Option<Result<AnyReply, StorageError>>;
     fn view(&self) -> AnyView;
     fn trees(&mut self) -> Vec<&mut Tree>;
+    fn used_bytes(&mut self) -> u64;
     fn flush(&mut self) -> Result<(), StorageError>;
     fn state_hash(&self) -> u64;
     fn migrate(&mut self, version: u32) -> Result<(), StorageError>;
@@ -169,6 +170,9 @@ impl<M: StateMachine<Command: DeserializeOwned>> AnyMachine for Erased<M> {
     }
     fn trees(&mut self) -> Vec<&mut Tree> {
         self.0.trees()
+    }
+    fn used_bytes(&mut self) -> u64 {
+        self.0.used_bytes()
     }
     fn flush(&mut self) -> Result<(), StorageError> {
         self.0.flush()

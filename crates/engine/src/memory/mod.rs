@@ -222,6 +222,10 @@ impl<T: MemoryMachine> StateMachine for InMemory<T> {
         vec![&mut self.image.tree]
     }
 
+    fn used_bytes(&mut self) -> u64 {
+        self.image.tree.bytes()
+    }
+
     fn frees_space(command: &T::Command) -> bool {
         T::frees_space(command)
     }
@@ -268,6 +272,10 @@ impl<T: MemoryMachine> Backing for InMemory<T> {
     fn commit(&mut self, index: LogIndex) -> Result<(), StorageError> {
         self.state.write().1 = index;
         Ok(())
+    }
+
+    fn has_constant_view(&self) -> bool {
+        true
     }
 
     fn allow_journal(&mut self) {

@@ -5,7 +5,7 @@
 //! (loads) the full value. Iteration is always in ascending order of group ID.
 
 use crate::types::GroupId;
-use quorate_storage::types::map::Map;
+use quorate_storage::types::group_map::GroupMap;
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -45,14 +45,18 @@ impl<T: Evictable> Entry<T> {
 /// A map from groups to values, which evicts values to a compact form and loads them on access.
 #[derive(Debug)]
 pub struct EvictingMap<T: Evictable> {
-    entries: Map<GroupId, Entry<T>>,
+    entries: GroupMap<Entry<T>>,
     ascending: Vec<GroupId>,
     loaded: RefCell<BTreeSet<GroupId>>,
 }
 
 impl<T: Evictable> Default for EvictingMap<T> {
     fn default() -> EvictingMap<T> {
-        EvictingMap { entries: Map::default(), ascending: Vec::new(), loaded: RefCell::default() }
+        EvictingMap {
+            entries: GroupMap::default(),
+            ascending: Vec::new(),
+            loaded: RefCell::default(),
+        }
     }
 }
 
@@ -132,6 +136,7 @@ impl<T: Evictable> EvictingMap<T> {
 
 impl<T: Evictable> Index<&GroupId> for EvictingMap<T> {
     type Output = T;
+    #[inline]
     fn index(&self, group: &GroupId) -> &T {
         self.get(group).expect("a group of this member")
     }

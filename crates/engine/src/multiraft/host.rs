@@ -21,19 +21,21 @@
 mod batch;
 mod slot;
 mod step;
+mod ticks;
 
 use super::evicting_map::EvictingMap;
 use super::liveness::Liveness;
 use super::output::{BatchId, HostOutput, Stepped};
 use super::trim::LogSizes;
+use crate::types::limits::QUEUE_CAPACITY_KEPT;
 use crate::types::{ConfChange, GroupId, LogIndex, Message, NodeId};
 use batch::{Forming, InFlight};
 use quorate_raft::probes::probe;
 use quorate_raft::{Config, Effects, Input, Replica};
-use quorate_storage::types::map::Set;
+use quorate_storage::types::map::Map;
 use quorate_storage::wal::Record;
 use slot::{EvictedSlot, Slot};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// How much of a Raft log to keep after its entries are checkpointed.
@@ -54,12 +56,14 @@ pub struct TrimPolicy {
 pub struct Host {
     node: NodeId,
     slots: EvictingMap<Slot>,
-    /// The groups that are not quiesced.
-    awake: Set<GroupId>,
+    /// The groups that are not quiesced, each with the number of the next tick that must visit it.
+    awake: Map<GroupId, u64>,
+    /// The number of the latest tick.
+    ticks: u64,
     /// The groups that were stepped since the last `take_stepped`.
     stepped: Vec<(GroupId, Stepped)>,
     /// The groups with committed entries that are not yet handed out for applying.
-    waiting: BTreeSet<GroupId>,
+    waiting: Vec<GroupId>,
     /// Empty between steps, and kept for its capacity.
     effects: Effects,
     output: HostOutput,
@@ -82,9 +86,10 @@ impl Host {
         Host {
             node,
             slots: EvictingMap::default(),
-            awake: Set::default(),
+            awake: Map::default(),
+            ticks: 0,
             stepped: Vec::new(),
-            waiting: BTreeSet::new(),
+            waiting: Vec::new(),
             effects: Effects::new(),
             output: HostOutput::default(),
             forming: Forming::default(),
@@ -105,7 +110,7 @@ impl Host {
         for entry in &boot.tail {
             sizes.append(entry.index, entry.cost() as u64);
         }
-        self.awake.insert(group);
+        self.awake.insert(group, 0);
         let slot = Slot::new(boot.hard, Replica::new(config, boot), sizes);
         let mut slot = Slot { idle_ticks: Some(0), ..slot };
         slot.note_step(group, &mut self.stepped);
@@ -127,7 +132,7 @@ impl Host {
         if self.slots.remove(&group).is_some() {
             self.output.forget(group);
             self.awake.remove(&group);
-            self.waiting.remove(&group);
+            self.waiting.retain(|other| *other != group);
             self.forget_batches(group);
         }
     }
@@ -165,7 +170,7 @@ impl Host {
 
     /// Returns the groups that are not quiesced, in ascending order.
     pub fn awake(&self) -> Vec<GroupId> {
-        sorted(self.awake.iter())
+        sorted(self.awake.keys())
     }
 
     /// Returns the number of groups that are not quiesced.
@@ -175,7 +180,7 @@ impl Host {
 
     /// Returns whether the group has a replica on this node and is not quiesced.
     pub fn is_awake(&self, group: GroupId) -> bool {
-        self.awake.contains(&group)
+        self.awake.contains_key(&group)
     }
 
     /// Returns for how many ticks a group has had no work except heartbeats. The group must be
@@ -196,7 +201,7 @@ impl Host {
         assert!(self.is_quiet(group), "group {group} quiesces with work in progress");
         self.step(group, Input::Rest);
         let slot = self.slot(group);
-        slot.waiting.shrink_to_fit();
+        slot.deferred_ticks = 0..0;
         slot.idle_ticks = None;
         self.awake.remove(&group);
     }
@@ -223,19 +228,12 @@ impl Host {
     /// replica.
     pub fn wake(&mut self, group: GroupId) {
         let Some(slot) = self.slots.get_mut(&group) else { return };
+        slot.catch_up(self.ticks);
         if slot.idle_ticks.replace(0).is_none() {
             let silent_ticks = self.silence.ticks(slot.replica.leader());
-            self.awake.insert(group);
+            self.awake.insert(group, 0);
             self.step(group, Input::Wake { silent_ticks });
         }
-    }
-
-    /// Ticks one group, which must be awake.
-    pub fn tick_group(&mut self, group: GroupId) {
-        let idle_ticks = self.slots.get_mut(&group).and_then(|slot| slot.idle_ticks.as_mut());
-        let idle_ticks = idle_ticks.expect("a quiesced group gets no ticks");
-        *idle_ticks = idle_ticks.saturating_add(1);
-        self.step(group, Input::Tick);
     }
 
     /// Steps a message from another node. The caller must have verified the sender.
@@ -281,6 +279,10 @@ impl Host {
         // Raft is already past `index` if a snapshot was installed while the entries were applied.
         if self.replica(group).is_some_and(|replica| replica.applied() < index) {
             self.step(group, Input::Applied { index });
+            // There may be thousands of the other groups.
+            if group != GroupId::ROOT {
+                self.slot(group).replica.evict_applied_entries();
+            }
         }
     }
 
@@ -318,9 +320,15 @@ impl Host {
     pub fn drain(&mut self) -> Option<HostOutput> {
         self.hand_out_committed();
         self.check();
-        let output = std::mem::take(&mut self.output);
-        self.messages_out += output.messages.len() as u64;
-        (!output.is_empty()).then_some(output)
+        self.messages_out += self.output.messages.len() as u64;
+        (!self.output.is_empty()).then(|| std::mem::take(&mut self.output))
+    }
+
+    /// Takes back the emptied list of messages from `drain`, before any further step.
+    pub(crate) fn reuse(&mut self, mut messages: Vec<Message>) {
+        debug_assert!(messages.is_empty() && self.output.messages.is_empty());
+        messages.shrink_to(QUEUE_CAPACITY_KEPT + 2 * self.awake.len());
+        self.output.messages = messages;
     }
 }
 

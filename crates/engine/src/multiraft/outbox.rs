@@ -28,6 +28,19 @@ pub struct Outbox {
 impl Outbox {
     /// Queues a Raft message, adding it to the recipient's current Raft frame if it fits.
     pub fn raft(&mut self, message: Message) {
+        self.raft_with_capacity(message, 1);
+    }
+
+    pub(crate) fn raft_all(&mut self, mut messages: impl ExactSizeIterator<Item = Message>) {
+        let peers = self.peers.len().max(2);
+        while let Some(message) = messages.next() {
+            // With a margin, because growing a list copies it.
+            self.raft_with_capacity(message, 1 + messages.len() * 5 / (4 * peers));
+        }
+    }
+
+    #[inline]
+    fn raft_with_capacity(&mut self, message: Message, capacity: usize) {
         let bytes = size(&message);
         let (frames, open) = self.of(message.to);
         if let Some(NodeMessage::Raft(messages)) = frames.last_mut()
@@ -37,7 +50,9 @@ impl Outbox {
             *open += bytes;
             return;
         }
-        frames.push(NodeMessage::Raft(vec![message]));
+        let mut messages = Vec::with_capacity(capacity);
+        messages.push(message);
+        frames.push(NodeMessage::Raft(messages));
         *open = bytes;
     }
 

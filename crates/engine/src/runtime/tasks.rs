@@ -191,7 +191,7 @@ impl<F: Frontend> Clone for Router<F> {
 }
 
 impl<F: Frontend> Router<F> {
-    fn execute_all(&self, effects: Vec<Effect<F::Machine>>) {
+    fn execute_all(&self, effects: impl IntoIterator<Item = Effect<F::Machine>>) {
         let mut answered = WakeBatch::default();
         effects.into_iter().for_each(|effect| self.execute(effect, &mut answered));
         answered.wake();

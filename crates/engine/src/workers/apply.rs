@@ -302,6 +302,9 @@ impl<M: StateMachine> ApplyWorker<M> {
             lent.run();
             let ended = self.end_step(lent, now_ms);
             self.release(group, now_ms);
+            if effects.is_empty() {
+                return ended;
+            }
             effects.extend(ended?);
         }
         Ok(effects)
@@ -435,11 +438,11 @@ impl<M: StateMachine> ApplyWorker<M> {
     /// effects. A client that created a group then finds it as soon as the response arrives, and the
     /// group's watchers miss no events.
     fn publish_opened(&mut self, effects: &mut Vec<Effect<M>>) {
-        let opened = self.applier.take_opened().into_iter();
-        effects.splice(
-            ..0,
-            opened.map(|(group, applied, view)| Effect::View { group, applied, view }),
-        );
+        let opened = self.applier.take_opened();
+        if !opened.is_empty() {
+            let view = |(group, applied, view)| Effect::View { group, applied, view };
+            effects.splice(..0, opened.into_iter().map(view));
+        }
     }
 
     /// Updates the pacing of compactions and checkpoints, as `step` does first. That can change the
@@ -517,7 +520,7 @@ impl<M: StateMachine> ApplyWorker<M> {
                         // installed snapshot already includes their entries.
                         self.parked.retain(|job| job.changes() != Some(group));
                         effects.push(Effect::Report(Event::SnapshotInstalled { group, meta }));
-                        self.publish(batch, effects);
+                        self.publish(Box::new(batch), effects);
                     }
                     None => effects.push(Effect::Core(Action::SnapshotRefused { group, meta })),
                 }
@@ -594,12 +597,12 @@ impl<M: StateMachine> ApplyWorker<M> {
             }
             ApplyWorkerJob::Repair(ApplyRepairJob::Reopen(group)) => {
                 if let Some(batch) = self.applier.reopen(group, &[])? {
-                    self.publish(batch, effects);
+                    self.publish(Box::new(batch), effects);
                 }
             }
             ApplyWorkerJob::Repair(ApplyRepairJob::Replay(group, entries)) => {
                 if let Some(batch) = self.applier.reopen(group, &entries)? {
-                    self.publish(batch, effects);
+                    self.publish(Box::new(batch), effects);
                 }
             }
             ApplyWorkerJob::Stop => {
@@ -618,14 +621,17 @@ impl<M: StateMachine> ApplyWorker<M> {
     /// replica's.
     fn end_time_slice(&mut self, group: GroupId) {
         let is_own = |job: &ApplyWorkerJob| job.changes() == Some(group);
+        if !self.changes.iter().any(is_own) {
+            return;
+        }
         let (mut own, others) = self.changes.drain(..).partition(is_own);
         self.changes = others;
         self.changes.append(&mut own);
     }
 
-    fn publish(&mut self, batch: AppliedBatch<M>, effects: &mut Vec<Effect<M>>) {
+    fn publish(&mut self, batch: Box<AppliedBatch<M>>, effects: &mut Vec<Effect<M>>) {
         self.reported_pressure = batch.pressure;
-        effects.push(Effect::Publish(Box::new(batch)));
+        effects.push(Effect::Publish(batch));
     }
 
     /// Publishes a new read-only view of the group's state. That drops the previous view, which may

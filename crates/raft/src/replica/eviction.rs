@@ -27,6 +27,17 @@ pub struct EvictedReplica {
 }
 
 impl Replica {
+    /// Drops the cached entries that are applied, and sent to all followers. The WAL still has them.
+    #[doc(hidden)]
+    pub fn evict_applied_entries(&mut self) {
+        let mut through = self.common.apply.applied();
+        if let State::Leader(leader) = &self.state {
+            let active = leader.peers.values().filter(|peer| peer.active);
+            through = active.map(|peer| peer.next.prev()).fold(through, Ord::min);
+        }
+        self.common.log.evict_through(through);
+    }
+
     /// Returns the compact form that replaces this replica when it is evicted from memory, or
     /// `None` if the replica has state that this form cannot hold. After loading the replica again,
     /// the host must send `Input::Wake` before the first tick.

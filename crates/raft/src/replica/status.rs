@@ -93,6 +93,22 @@ impl Replica {
         (!self.common.leader.is_none()).then_some(self.common.election_elapsed)
     }
 
+    /// Returns how many of the next ticks would only advance timers. The host may put them off until the
+    /// next other input.
+    #[doc(hidden)]
+    pub fn uneventful_ticks(&self) -> u32 {
+        let common = &self.common;
+        match &self.state {
+            State::Leader(leader) => leader.uneventful_ticks(common),
+            State::Follower(follower)
+                if follower.forwarded.len() == 0 && !common.leader.is_none() =>
+            {
+                common.election_timeout.saturating_sub(common.election_elapsed).saturating_sub(1)
+            }
+            _ => 0,
+        }
+    }
+
     /// Returns true if the replica has no work in progress, so that the host may quiesce it (stop
     /// ticking it). A leader does not wait for members to catch up if `is_present` is false for
     /// them. The host must send `Input::Wake` before it resumes ticking.

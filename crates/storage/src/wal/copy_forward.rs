@@ -93,7 +93,7 @@ impl Wal {
     fn begin_copying(&self, sequence: u64) -> CopyJob {
         probe("recovery/wal-copy-forward-begun");
         let mut left = VecDeque::new();
-        for (group, index) in &self.groups {
+        for (group, index) in self.groups.iter() {
             let ranges = index.ranges_in(sequence, &self.live);
             left.extend(ranges.into_iter().map(|(first, last)| (*group, first, last)));
         }

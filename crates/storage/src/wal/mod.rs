@@ -184,6 +184,7 @@ pub use space::WalSpace;
 pub use tail::TornTail;
 
 use crate::io::{Disk, OpenMode};
+use crate::types::group_map::GroupMap;
 use crate::types::{
     ClusterId, Entry, GroupId, HardState, Incarnation, LogIndex, NodeId, StorageError, Term,
 };
@@ -308,7 +309,7 @@ pub struct Wal {
     /// For each of `segments`, the number and size of its entries that are still part of a Raft
     /// log.
     live: LiveCounts,
-    groups: BTreeMap<GroupId, GroupIndex>,
+    groups: GroupMap<GroupIndex>,
     next_batch: u64,
     /// `Some` while the last written batch is not yet synced. The value is the sequence number of
     /// the oldest segment that the WAL needs as of that batch. The segments before it can be

@@ -16,6 +16,7 @@ use super::segment::{
 use super::torn;
 use super::{Batch, Record, Wal, WalIdentity, WalOptions};
 use crate::io::{Disk, OpenMode, SECTOR_BYTES};
+use crate::types::group_map::GroupMap;
 use crate::types::{Entry, GroupId, LogIndex, StorageError};
 use quorate_raft::buggify;
 use quorate_raft::probes::probe;
@@ -125,7 +126,7 @@ pub(super) fn create(
         options,
         segments: VecDeque::from([segment]),
         live: LiveCounts::new(1, 1),
-        groups: BTreeMap::new(),
+        groups: GroupMap::default(),
         next_batch: 1,
         unsynced: None,
         spares,
@@ -403,7 +404,7 @@ fn same_run(a: &Entry, b: &Entry) -> bool {
 /// replaying those records would.
 struct Sink<'a> {
     out: BatchWriter,
-    groups: &'a mut BTreeMap<GroupId, GroupIndex>,
+    groups: &'a mut GroupMap<GroupIndex>,
     live: &'a mut LiveCounts,
 }
 
@@ -412,13 +413,13 @@ impl Sink<'_> {
         match record {
             Record::HardState { group, hard } => {
                 self.out.put(Kind::HardState, *group, &[hard.term.0, hard.vote.0, hard.commit.0]);
-                self.groups.entry(*group).or_default().hard = *hard;
+                self.groups.get_or_default(*group).hard = *hard;
             }
             Record::Append { group, entries } => self.put_entries(*group, entries),
             Record::LogStart { group, index, term } => {
                 assert!(index.0 <= INDEX_MAX, "a log that begins after {index}");
                 self.out.put(Kind::LogStart, *group, &[index.0, term.0]);
-                self.groups.entry(*group).or_default().restart(*index, *term, self.live);
+                self.groups.get_or_default(*group).restart(*index, *term, self.live);
             }
             Record::Trim { group, index, term } => {
                 let Some(known) = self.groups.get_mut(group) else {
@@ -449,7 +450,7 @@ impl Sink<'_> {
     fn put_entries(&mut self, group: GroupId, entries: &[Entry]) {
         let Some(first) = entries.first().map(|e| e.index) else { return };
         self.put_truncation(group, first);
-        let log = self.groups.entry(group).or_default();
+        let log = self.groups.get_or_default(group);
         for run in entries.chunk_by(same_run) {
             let first = run[0].index;
             assert!(first.0 + run.len() as u64 <= INDEX_MAX, "group {group}: an index of {first}");

@@ -52,6 +52,7 @@ pub struct InFlight {
 impl Host {
     /// Ticks the timer that flushes non-urgent WAL records, which all groups share.
     pub fn tick(&mut self) {
+        self.ticks += 1;
         if !self.forming.records.is_empty() {
             self.lazy_ticks = self.lazy_ticks.saturating_add(1);
         }
@@ -67,6 +68,8 @@ impl Host {
         let Forming { records, held, parts, .. } = std::mem::take(&mut self.forming);
         // The next batch is likely to be as large as this one.
         self.forming.parts.reserve(parts.len());
+        self.forming.records.reserve(records.len() + records.len() / 4);
+        self.forming.held.reserve(held.len() + held.len() / 4);
         let mut parts = Vec::from_iter(parts);
         parts.sort_unstable_by_key(|(group, _)| *group);
         for (group, _) in &parts {

@@ -5,7 +5,7 @@ use crate::multiraft::output::Stepped;
 use crate::multiraft::trim::LogSizes;
 use crate::types::{Entry, GroupId, HardState, LogIndex};
 use quorate_raft::{Config, EvictedReplica, Replica};
-use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 
 #[derive(Debug)]
@@ -13,7 +13,7 @@ pub(super) struct Slot {
     pub replica: Replica,
     /// Committed entries, in log order, that are not yet handed out for applying because they are
     /// not yet durable on this node.
-    pub waiting: VecDeque<Entry>,
+    pub waiting: Vec<Entry>,
     /// All entries up to this index are synced in the WAL. It decreases when the log's suffix is
     /// replaced.
     pub durable: LogIndex,
@@ -38,6 +38,8 @@ pub(super) struct Slot {
     pub sizes: LogSizes,
     /// The number of ticks since the group last had work, or `None` while it is quiesced.
     pub idle_ticks: Option<u32>,
+    /// The numbers of the ticks that the replica has yet to get from `catch_up`.
+    pub deferred_ticks: Range<u64>,
     /// The group's position in `Host::stepped`, unless that has another group there.
     pub stepped_at: usize,
 }
@@ -67,7 +69,7 @@ impl Slot {
         Slot {
             durable: replica.last(),
             replica,
-            waiting: VecDeque::new(),
+            waiting: Vec::new(),
             durable_commit: hard.commit,
             cut: None,
             forming: false,
@@ -77,6 +79,7 @@ impl Slot {
             hard,
             sizes,
             idle_ticks: None,
+            deferred_ticks: 0..0,
             stepped_at: usize::MAX,
         }
     }

@@ -20,7 +20,11 @@ impl Host {
         }
         let may_be_routine = matches!(input, Input::Tick | Input::Message(_));
         let mut effects = std::mem::take(&mut self.effects);
+        slot.catch_up(self.ticks);
         slot.replica.step(input, &mut effects);
+        if slot.review_deferred_ticks() {
+            self.awake.insert(group, self.ticks + 1);
+        }
         if !may_be_routine || effects.iter().any(|effect| !matches!(effect, Effect::Send(_))) {
             slot.note_step(group, &mut self.stepped);
         }
@@ -42,6 +46,9 @@ impl Host {
         let mut effects = Effects::new();
         let slot = self.slots.get_mut(&group).expect("this node has a replica of the group");
         let result = call(&mut slot.replica, &mut effects);
+        if slot.review_deferred_ticks() {
+            self.awake.insert(group, self.ticks + 1);
+        }
         slot.note_step(group, &mut self.stepped);
         effects.drain().for_each(|effect| self.perform(group, effect));
         result
@@ -49,6 +56,8 @@ impl Host {
 
     /// Hands out the committed entries that may now be applied.
     pub(super) fn hand_out_committed(&mut self) {
+        self.waiting.sort_unstable();
+        self.waiting.dedup();
         self.waiting.retain(|&group| {
             let slot = self.slots.get_mut(&group).expect("a removed group has no waiting entries");
             let mut ready = slot.waiting.partition_point(|entry| entry.index <= slot.durable);
@@ -65,13 +74,13 @@ impl Host {
             }
             if ready > 0 {
                 debug_assert!(
-                    slot.waiting.range(..ready).all(|entry| entry.index <= slot.durable_commit
+                    slot.waiting[..ready].iter().all(|entry| entry.index <= slot.durable_commit
                         || entry.kind != EntryKind::ConfChange),
                     "group {group}: a configuration change is applied before its commit is durable"
                 );
-                self.output
-                    .applies
-                    .push(ApplyJob { group, entries: slot.waiting.drain(..ready).collect() });
+                let rest = slot.waiting.split_off(ready);
+                let entries = std::mem::replace(&mut slot.waiting, rest);
+                self.output.applies.push(ApplyJob { group, entries });
             }
             !slot.waiting.is_empty()
         });
@@ -98,7 +107,7 @@ impl Host {
                 "group {group} waits for no batch"
             );
             assert!(!slot.forming || self.forming.urgent, "group {group} waits for a lazy batch");
-            let (Some(first), Some(last)) = (slot.waiting.front(), slot.waiting.back()) else {
+            let (Some(first), Some(last)) = (slot.waiting.first(), slot.waiting.last()) else {
                 continue;
             };
             assert!(first.index > replica.applied(), "group {group}: applied, and still waiting");
@@ -108,6 +117,7 @@ impl Host {
         }
     }
 
+    #[inline(always)]
     fn perform(&mut self, group: GroupId, effect: Effect) {
         match effect {
             Effect::SaveHardState(hard) => self.save_hard_state(group, hard),
@@ -122,8 +132,11 @@ impl Host {
                 self.output.log_reads.push(LogRead { group, purpose, from, to, bytes_max });
             }
             Effect::Apply(entries) => {
-                self.waiting.insert(group);
-                self.slot(group).waiting.extend(entries);
+                self.waiting.push(group);
+                match &mut self.slot(group).waiting {
+                    waiting if waiting.is_empty() => *waiting = entries,
+                    waiting => waiting.extend(entries),
+                }
             }
             Effect::ReadReady { context, index } => {
                 self.output.reads_ready.push((group, context, index));
@@ -146,7 +159,7 @@ impl Host {
                 // quiesced here, because a heartbeat reply does not wake a group but can carry a
                 // newer term.
                 self.slot(group).idle_ticks = Some(0);
-                self.awake.insert(group);
+                self.awake.entry(group).or_default();
                 self.output.soft.push(SoftState { group, leader, role, term });
             }
             Effect::Conf(conf) => self.output.confs.push((group, conf)),

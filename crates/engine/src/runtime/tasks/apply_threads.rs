@@ -9,7 +9,7 @@ mod inline;
 pub(super) use inline::InlineApply;
 
 use super::Router;
-use crate::core::effect::{Effect, publish};
+use crate::core::effect::{Effect, publish_into};
 use crate::io::{Mono, TaskHandle, TaskKind, biased_select};
 use crate::runtime::shared::{ExitReason, Shared, lock};
 use crate::runtime::{Frontend, Observation};
@@ -283,10 +283,11 @@ impl<F: Frontend> ApplyThread<F> {
         // Only a held group's batch is sure to stay in order without the lock.
         let is_held = self.published.is_some();
         let batch = effects.pop_if(|effect| is_held && matches!(effect, Effect::Publish(_)));
-        self.router.execute_all(effects);
+        self.router.execute_all(effects.drain(..));
         drop(common);
         if let Some(Effect::Publish(batch)) = batch {
-            self.router.execute_all(publish(batch));
+            publish_into(batch, &mut effects);
+            self.router.execute_all(effects);
         }
         if let Some(job) = job {
             F::observe(shared, Observation::Published(&job, self.now() - began));

@@ -155,7 +155,8 @@ impl<M: StateMachine> ApplyWorker<M> {
         lent: LentJob<M>,
         now_ms: u64,
     ) -> Result<Vec<Effect<M>>, StorageError> {
-        let mut effects = Vec::new();
+        // The caller reuses the list for the effects of publishing.
+        let mut effects = Vec::with_capacity(6);
         self.newest = None;
         match lent.0 {
             Work::Entries { loan, job, ends_time_slice, .. } => {
