@@ -54,8 +54,15 @@ async fn measure(cluster: &Cluster, keys: u64, seconds: f64) -> Figures {
         (begun.get() - before) as f64 / since.elapsed().as_secs_f64()
     };
     let before = rate().await;
-    compact(&connection, revision(&connection).await, false).await;
+    // A compaction for which a client waits takes the larger share of the time.
+    let revision = revision(&connection).await;
+    let compaction =
+        tokio::task::spawn_local(async move { compact(&connection, revision, true).await });
     let during = rate().await;
+    if compaction.is_finished() {
+        eprintln!("  the compaction ended within the measured time; give it more data");
+    }
+    compaction.abort();
     let mut figures = Figures::default();
     figures.add("puts/s before the compaction", before);
     figures.add("puts/s during it", during);

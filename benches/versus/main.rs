@@ -64,7 +64,7 @@ struct Options {
     #[arg(long, value_delimiter = ',', default_value = "1,100,1000")]
     clients: Vec<usize>,
     /// Duration of each case in each round, in seconds.
-    #[arg(long, default_value_t = 4.0, value_parser = positive)]
+    #[arg(long, default_value_t = 10.0, value_parser = positive)]
     seconds: f64,
     /// How often each case is measured, in the benchmarks that alternate between servers.
     #[arg(long, default_value_t = 3, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
@@ -92,8 +92,8 @@ struct Options {
     /// about twice that much disk space.
     #[arg(long, group = "mode", value_parser = positive)]
     kubernetes: Option<f64>,
-    /// Only run the load of a Kubernetes cluster with this many nodes. With FIRST,LAST, the cluster
-    /// grows until the server is too slow for it.
+    /// Only run the load of a Kubernetes cluster with this many nodes. With FIRST,LAST, finds the
+    /// server's limit in that range by bisection.
     #[arg(long, value_delimiter = ',', value_name = "FIRST,LAST", group = "mode")]
     nodes: Vec<std::num::NonZeroUsize>,
     /// Only measure each thread's CPU time per put, with each of these values of --apply-threads.

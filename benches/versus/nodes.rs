@@ -8,10 +8,11 @@
 //!
 //! Each write is a conditional txn, sent on schedule whether or not earlier ones have completed. Three
 //! API servers share the writes. Each watches all keys with `prev_kv`, and asks for progress every
-//! 100 ms. In the middle of a trial, the history of the previous trial is compacted.
+//! 100 ms. Each trial starts a new cluster, and runs the load twice. The second run is measured, and
+//! compacts the history of the first in its middle.
 //!
 //! A trial passes if no request fails, the p99 latency is below 100 ms, and no watcher falls a second
-//! behind. The cluster grows by a quarter after each trial, until one fails.
+//! behind. The limit is found by bisection, to within a tenth.
 
 use crate::cluster::{Cluster, Kind, Usage};
 use crate::grpc::{Connection, Outcome};
@@ -82,71 +83,85 @@ pub async fn run(options: &Options, first: usize, last: usize) {
     for &members in &options.members {
         let mut most = Vec::new();
         for (kind, binary) in kinds(options) {
-            let cluster = Cluster::start(kind, &binary, members, false);
-            wait_ready(&cluster).await;
-            most.push((kind, most_nodes(&cluster, first, last, options.seconds).await));
+            let passes = async |nodes| {
+                let cluster = Cluster::start(kind, &binary, members, false);
+                wait_ready(&cluster).await;
+                sustains(&cluster, nodes, Duration::from_secs_f64(options.seconds)).await
+            };
+            most.push((kind, most_nodes(first, last, passes).await));
         }
-        let each = most.iter().map(|(kind, nodes)| format!("{} {nodes}", kind.name()));
+        let each = most.iter().map(|&(kind, nodes)| match nodes {
+            0 => format!("{} fewer than {first}", kind.name()),
+            _ if nodes == last => format!("{} at least {last}", kind.name()),
+            _ => format!("{} {nodes}", kind.name()),
+        });
         let mut line =
             format!("{members} member(s), nodes sustained: {}", Vec::from_iter(each).join(", "));
-        if let [(Kind::Etcd, theirs @ 1..), (_, ours)] = most[..] {
-            line += &format!(", ratio {:.2}", ours as f64 / theirs as f64);
+        if let [(Kind::Etcd, theirs @ 1..), (_, ours @ 1..)] = most[..]
+            && theirs.max(ours) < last
+        {
+            line += &format!(", ratio {:.1}", ours as f64 / theirs as f64);
         }
         summary.push(line);
     }
     println!("\n{}", summary.join("\n"));
 }
 
-/// Returns the nodes of the last trial that passed, or 0 if the first one failed.
-async fn most_nodes(cluster: &Cluster, first: usize, last: usize, seconds: f64) -> usize {
+/// Returns the most nodes that have passed, or 0 if even `first` fails.
+async fn most_nodes(first: usize, last: usize, passes: impl AsyncFn(usize) -> bool) -> usize {
+    let (mut low, mut high) = (first, last);
+    while high > low + low.div_ceil(10) {
+        let middle = (low * high).isqrt().max(low + 1);
+        if passes(middle).await { low = middle } else { high = middle }
+    }
+    // The ends of the range have not been tried.
+    if high == last && last > low && passes(last).await {
+        return last;
+    }
+    if low > first || passes(first).await { low } else { 0 }
+}
+
+async fn sustains(cluster: &Cluster, nodes: usize, length: Duration) -> bool {
     let mut control = Control::default();
     for address in cluster.addresses().iter().cycle().take(API_SERVERS) {
         control
             .connections
             .push(Connection::open(address).await.expect("the server accepts connections"));
     }
-    let (control, mut nodes, mut passed, mut compact_at) = (Rc::new(control), first, 0, 0);
-    while passed < last {
-        control.grow(nodes).await;
-        let history_ends =
-            std::mem::replace(&mut compact_at, revision(&control.connections[0]).await);
-        let used = || (cluster.cpu_seconds(), Usage::of(std::process::id()).cpu_seconds);
-        let (began, before) = (Instant::now(), used());
-        let trial = control.trial(Duration::from_secs_f64(seconds), history_ends).await;
-        let (took, after) = (began.elapsed().as_secs_f64(), used());
-        println!(
-            "| {} | {} | {nodes} | {:.0} | {} | {} | {:.2}, {:.2} | {} |",
-            cluster.kind.name(),
-            cluster.members().len(),
-            trial.writes_per_second,
-            trial.p99.as_millis(),
-            trial.lag.as_millis(),
-            (after.0 - before.0) / took,
-            (after.1 - before.1) / took,
-            trial.failure.as_deref().unwrap_or(if trial.has_passed() {
-                "passed"
-            } else {
-                "too slow"
-            }),
-        );
-        if !trial.has_passed() {
-            break;
-        }
-        (passed, nodes) = (nodes, (nodes + nodes.div_ceil(4)).min(last));
+    let control = Rc::new(control);
+    control.register(nodes).await;
+    // Every trial compacts the same stretch of its own load, without the registrations.
+    compact(&control.connections[0], revision(&control.connections[0]).await, true).await;
+    let used = || (cluster.cpu_seconds(), Usage::of(std::process::id()).cpu_seconds);
+    let (mut began, mut before) = (Instant::now(), used());
+    let mut trial = control.trial(length, 0).await;
+    if trial.failure.is_none() {
+        (began, before) = (Instant::now(), used());
+        trial = control.trial(length, revision(&control.connections[0]).await).await;
     }
-    passed
+    let (took, after) = (began.elapsed().as_secs_f64(), used());
+    println!(
+        "| {} | {} | {nodes} | {:.0} | {} | {} | {:.2}, {:.2} | {} |",
+        cluster.kind.name(),
+        cluster.members().len(),
+        trial.writes_per_second,
+        trial.p99.as_millis(),
+        trial.lag.as_millis(),
+        (after.0 - before.0) / took,
+        (after.1 - before.1) / took,
+        trial.failure.as_deref().unwrap_or(if trial.has_passed() { "passed" } else { "too slow" }),
+    );
+    trial.has_passed()
 }
 
 impl Control {
-    /// Registers new nodes until there are `nodes`.
-    async fn grow(self: &Rc<Control>, nodes: usize) {
-        let before = self.seen.borrow().len();
+    async fn register(self: &Rc<Control>, nodes: usize) {
         self.seen.borrow_mut().resize(nodes, Default::default());
         let mut clients = JoinSet::new();
         for client in 0..FILLING_CLIENTS {
             let me = self.clone();
             clients.spawn_local(async move {
-                for node in (before + client..nodes).step_by(FILLING_CLIENTS) {
+                for node in (client..nodes).step_by(FILLING_CLIENTS) {
                     for object in [Object::Node, Object::Lease] {
                         me.update(object, node, Instant::now())
                             .await

@@ -12,9 +12,10 @@ use super::process::SimProcess;
 use quorate::kv::types::StorageError;
 use quorate_engine::io::{Disk, DiskLock, File, MemDisk, OpenMode};
 use quorate_storage::io::{CachedRead, Link};
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 /// Operation codes, which are mixed into the trace hash.
 #[derive(Clone, Copy)]
@@ -78,7 +79,7 @@ impl Disk for SimDisk {
         self.alive("open", path)?;
         let file = Disk::open(&self.disk, path, mode);
         self.done(Op::Open, path, 0);
-        Ok(Arc::new(SimFile { file: file?, disk: self.clone() }))
+        Ok(Arc::new(SimFile { file: file?, disk: self.clone(), requested: Mutex::default() }))
     }
     fn exists(&self, path: &Path) -> Result<bool, StorageError> {
         self.alive("stat", path)?;
@@ -130,6 +131,8 @@ impl Disk for SimDisk {
 struct SimFile {
     file: Arc<dyn File>,
     disk: SimDisk,
+    /// The offsets that a miss has brought into the page cache, for one read.
+    requested: Mutex<BTreeSet<u64>>,
 }
 
 impl std::fmt::Debug for SimFile {
@@ -156,7 +159,12 @@ impl File for SimFile {
     }
     /// Simulates page cache misses, by reporting a miss for every third page of the file.
     fn read_cached(&self, _: &mut [u8], offset: u64) -> CachedRead {
-        if (offset >> 12).is_multiple_of(3) { CachedRead::Miss } else { CachedRead::Unknown }
+        let mut requested = self.requested.lock().expect("no holder panics");
+        if !(offset >> 12).is_multiple_of(3) || requested.remove(&offset) {
+            return CachedRead::Unknown;
+        }
+        requested.insert(offset);
+        CachedRead::Miss
     }
     fn write_at(&self, bufs: &[&[u8]], offset: u64) -> Result<(), StorageError> {
         self.disk.alive("write", self.path())?;

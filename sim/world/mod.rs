@@ -52,14 +52,13 @@ use crate::world::methods::*;
 use crate::world::sampled_checks::HashKvs;
 use crate::world::watches::{Watchers, Watching};
 use bytes::Bytes;
-use quorate::kv::codec::command::decode_proposal;
 use quorate::kv::lease_messages::LeaseMessage;
 use quorate::kv::mvcc::Keyspace;
 use quorate::kv::types::command::{
     AlarmKind, CompactRequest, DeleteRangeRequest, PutRequest, RangeRequest,
 };
 use quorate::kv::types::reply::Reply;
-use quorate::kv::types::{ApiError, ClusterCommand, Command, Entry, EntryKind, GroupId, KeyRange};
+use quorate::kv::types::{ApiError, ClusterCommand, Command, Entry, GroupId, KeyRange};
 use quorate::kv::{Answer as CoreAnswer, AppliedBatch, BootConfig, Effect, KvEffect};
 use quorate_dst::ensure;
 use quorate_dst::faults::{Act, Fault};

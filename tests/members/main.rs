@@ -2,6 +2,7 @@
 //! crates/engine/tests/members.
 
 mod backups;
+mod command_batches;
 mod divergence;
 mod eviction;
 mod full_disk;

@@ -288,7 +288,7 @@ mod tests {
         let hard = HardState { term: Term(3), ..HardState::default() };
         let mut common = Common::new(config, Boot { hard, conf, ..Boot::default() });
         common.leader = NodeId(2);
-        common.log.append(terms.iter().zip(1..).map(|(t, i)| entry(i, *t)).collect());
+        common.log.append(terms.iter().zip(1..).map(|(t, i)| entry(i, *t)).collect::<Vec<_>>());
         (common, Effects::new())
     }
 

@@ -316,7 +316,7 @@ mod tests {
         let conf = ConfState::of_voters(vec![NodeId(1), NodeId(2)]);
         let hard = HardState { term: Term(1), ..HardState::default() };
         let mut common = Common::new(config, Boot { hard, conf, ..Boot::default() });
-        common.log.append((1..=3).map(|index| entry(index, 1)).collect());
+        common.log.append((1..=3).map(|index| entry(index, 1)).collect::<Vec<_>>());
         let mut peer = Progress::new(LogIndex::ZERO, true);
         peer.replicate();
         let mut append_lengths = |empty| {

@@ -2,6 +2,7 @@
 //! these tests are in one binary, because each additional binary would compile the engine's generic
 //! code again.
 
+mod batches;
 mod compat;
 mod errors;
 mod groups;

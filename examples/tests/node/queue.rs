@@ -37,6 +37,8 @@ pub mod v1 {
 
         const SESSIONS: Sessions<Reply> = Sessions::ON;
 
+        const BATCHES: bool = true;
+
         const USES_TIME: bool = true;
 
         fn advance(&mut self, now_ms: u64) {

@@ -34,6 +34,7 @@ impl<const VERSION: u32> MemoryMachine for Journal<VERSION> {
 
     const VERSION: u32 = VERSION;
     const USES_TIME: bool = true;
+    const BATCHES: bool = true;
     const SESSIONS: Sessions<Record> = Sessions::ON;
 
     fn apply(&mut self, command: Command) -> Record {

@@ -6,7 +6,7 @@ use super::effect::Effect;
 use crate::StateMachine;
 use crate::extension::CoreHooks;
 use crate::multiraft::wire::{EXTENSION_TAGS, NodeMessage};
-use crate::types::{Incarnation, Message, MessageBody, NodeId, Term};
+use crate::types::{GroupId, Incarnation, Message, MessageBody, NodeId, Term};
 use bytes::Bytes;
 use quorate_raft::Input;
 use quorate_raft::probes::probe;
@@ -133,11 +133,21 @@ impl<M: StateMachine> Core<M> {
                     }
                     self.release_forwarded(message.group);
                 }
+                // They then share one append, and one round of replies, with this member's own.
+                MessageBody::Propose { data } if self.leads_in(message.group, message.term) => {
+                    for data in data {
+                        self.queue_forwarded(message.group, message.term, data);
+                    }
+                }
                 // The leader picks another target when it learns that this member stops.
                 MessageBody::TimeoutNow if self.shutdown.hands_over() => {}
                 _ => self.host.receive(message),
             }
         }
+    }
+
+    fn leads_in(&self, group: GroupId, term: Term) -> bool {
+        self.host.replica(group).is_some_and(|it| it.leads_from().is_some() && it.term() == term)
     }
 
     pub(super) fn peer(&mut self, peer: NodeId, up: bool) {

@@ -133,7 +133,8 @@ mod tests {
     fn a_header_is_stored_only_if_it_says_something() {
         let mut tree = Store::in_memory().tree(GroupId::ROOT, TreeKind(1));
         let mut header = Header { version: 3, time_ms: 9, is_unused: true, ..Header::default() };
-        (1..=SKIPPED_MAX as u64 + 2).for_each(|index| header.skip(LogIndex(index)));
+        (1..=SKIPPED_MAX as u64 + 2)
+            .for_each(|index| header.skip((LogIndex(index), index as u8 % 3)));
         assert_eq!(header.skipped.as_ref().map(|it| it.forgotten), Some(LogIndex(2)));
         header.store(&mut tree).unwrap();
         assert_eq!(Header::load(&tree).unwrap(), Some(header));

@@ -10,17 +10,27 @@
 use crate::types::limits::QUEUE_CAPACITY_KEPT;
 use quorate_raft::buggify;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use tokio::sync::Notify;
+
+/// Under load, large and small batches alternate. So the queue shrinks only after this many small ones.
+const SHRINK_AFTER_BATCHES: u32 = 16;
 
 /// A multi-producer queue that a single consumer drains in batches.
 pub struct Mailbox<T> {
     queue: Mutex<Vec<T>>,
     filled: Notify,
+    /// The number of batches since the last large one.
+    small_batches: AtomicU32,
 }
 
 impl<T> Default for Mailbox<T> {
     fn default() -> Mailbox<T> {
-        Mailbox { queue: Mutex::new(Vec::new()), filled: Notify::new() }
+        Mailbox {
+            queue: Mutex::new(Vec::new()),
+            filled: Notify::new(),
+            small_batches: AtomicU32::new(0),
+        }
     }
 }
 
@@ -70,8 +80,13 @@ impl<T> Mailbox<T> {
     /// reused for the queue.
     pub fn take(&self, into: &mut Vec<T>) {
         debug_assert!(into.is_empty(), "a batch was not finished");
-        into.shrink_to(QUEUE_CAPACITY_KEPT);
+        if self.small_batches.fetch_add(1, Relaxed) >= SHRINK_AFTER_BATCHES {
+            into.shrink_to(QUEUE_CAPACITY_KEPT);
+        }
         std::mem::swap(&mut *self.lock(), into);
+        if into.len() > QUEUE_CAPACITY_KEPT {
+            self.small_batches.store(0, Relaxed);
+        }
     }
 
     /// Returns whether the queue is empty.

@@ -20,7 +20,7 @@ pub fn entry(index: u64, term: u64) -> Entry {
 /// Returns a log whose entries, from index 1 on, have the given terms.
 pub fn log_of(terms: &[u64]) -> Log {
     let mut log = Log::new((at(0), Term(0)), at(0), &[], Vec::new(), 1 << 20);
-    log.append(terms.iter().zip(1..).map(|(t, i)| entry(i, *t)).collect());
+    log.append(terms.iter().zip(1..).map(|(t, i)| entry(i, *t)).collect::<Vec<_>>());
     log
 }
 
@@ -144,7 +144,7 @@ fn a_report_from_before_a_snapshot_does_not_count_after_it() {
 #[test]
 fn only_persisted_entries_leave_memory() {
     let mut log = Log::new((at(0), Term(0)), at(0), &[], Vec::new(), 250);
-    log.append((1..=5).map(|i| entry(i, 1)).collect());
+    log.append((1..=5).map(|i| entry(i, 1)).collect::<Vec<_>>());
     assert_eq!(log.cache_bytes(), 500);
     assert!(log.persist(Term(1), at(4)));
     log.check();

@@ -284,17 +284,17 @@ impl Slotted {
 
     /// Returns the position of `key`, or as an error the position at which it would be inserted.
     pub fn search(&self, key: &[u8]) -> Result<usize, usize> {
-        let buf = &self.buf[..];
-        let end = buf.len();
-        let key_at = |i: usize| {
+        #[inline(always)]
+        fn key_at(buf: &[u8], i: usize) -> &[u8] {
             let slot = u32_at(buf, HEADER_BYTES + SLOT_BYTES * i);
-            let (len, at) = get_len(buf, end - (slot & !LIVE) as usize);
+            let (len, at) = get_len(buf, buf.len() - (slot & !LIVE) as usize);
             &buf[at..at + len]
-        };
+        }
+        let buf = &self.buf[..];
         let (mut low, mut high) = (0, self.count);
         // Most writes append a key greater than all others, so check the last key first.
         if high > 0 {
-            match key.cmp(key_at(high - 1)) {
+            match key.cmp(key_at(buf, high - 1)) {
                 Ordering::Greater => return Err(high),
                 Ordering::Equal => return Ok(high - 1),
                 Ordering::Less => high -= 1,
@@ -302,7 +302,7 @@ impl Slotted {
         }
         while low < high {
             let middle = low + (high - low) / 2;
-            match key.cmp(key_at(middle)) {
+            match key.cmp(key_at(buf, middle)) {
                 Ordering::Greater => low = middle + 1,
                 Ordering::Less => high = middle,
                 Ordering::Equal => return Ok(middle),

@@ -8,10 +8,13 @@ use crate::kit::seed;
 use crate::plan::pick;
 use crate::world::client::Open;
 use crate::world::live_member::Work;
-use crate::world::{Application, CallKind, Event, World};
+use crate::world::{Application, CallKind, Event, Probe, World};
+use quorate_engine::codec::command_batch::COMMANDS_MAX;
 use quorate_engine::types::GroupId;
 use quorate_raft::types::prng::Prng;
 
+/// Longer than a call takes to reach its member.
+const FLOOD_US: u64 = 1_000;
 const HELD_WORK: &[Work] =
     &[Work::Log, Work::State, Work::Store, Work::Apply, Work::Publish, Work::Release];
 
@@ -29,6 +32,23 @@ impl<A: Application> World<A> {
         self.start_racing_call(c as usize, through, group, kind, own);
         if calls > 1 {
             self.after(gap_us, Event::Act { act: Act::Burst { member, draw, calls: calls - 1 } });
+        } else if shared.chance(1, 4) && self.is_member(member) {
+            self.flood(c as usize, member, group, shared);
+        }
+    }
+
+    /// Sends writes that one iteration of the core receives together, to get command batches of any size.
+    fn flood(&mut self, c: usize, m: usize, group: GroupId, mut rng: Prng) {
+        let paused_until_us = &mut self.slots[m].paused_until_us;
+        *paused_until_us = (self.now_us + FLOOD_US).max(*paused_until_us);
+        let most = pick(&mut rng, &[4, 4, 8, 8, 16, 32, 2 * COMMANDS_MAX as u64]);
+        let are_mixed = rng.chance(1, 2);
+        for _ in 0..rng.between(2, most) {
+            let call = match are_mixed {
+                true => A::racing_call(self, c, group, CallKind::Write, Prng::new(rng.next_u64())),
+                false => A::probe(self, group, Probe::Write("service")),
+            };
+            self.start_extra_call(c, m, group, call);
         }
     }
 

@@ -352,6 +352,7 @@ impl ApplyHooks<Managed> for Services {
         command.encode(id)
     }
 
+    #[inline]
     fn decode(bytes: &Bytes) -> Result<Proposal<Command>, DecodeError> {
         Command::decode(bytes)
     }

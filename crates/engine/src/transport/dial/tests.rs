@@ -31,14 +31,14 @@ impl Clock for ManualClock {
     }
 }
 
-/// A stream that keeps the buffer of each write.
+/// A stream that keeps the buffer of each write. Writes stay incomplete while the flag is set.
 #[derive(Clone, Default)]
-struct Writes(Arc<Mutex<Vec<Bytes>>>);
+struct Writes(Arc<Mutex<Vec<Bytes>>>, Arc<Mutex<bool>>);
 
 impl WriteHalf for Writes {
     fn write_all(&mut self, bytes: Bytes) -> BoxFutureRef<'_, io::Result<()>> {
         lock(&self.0).push(bytes);
-        Box::pin(ready(Ok(())))
+        Box::pin(poll_fn(|_| if *lock(&self.1) { Poll::Pending } else { Poll::Ready(Ok(())) }))
     }
     fn shutdown(&mut self) -> BoxFutureRef<'_, io::Result<()>> {
         Box::pin(ready(Ok(())))
@@ -99,9 +99,9 @@ async fn the_memory_of_a_burst_is_released_at_the_next_ping() {
     let (clock, writes) = (ManualClock::default(), Writes::default());
     let peer = peer();
     peer.messages.outbox.open();
-    let (ctx, mut writer) = (context(clock.clone()), writes.clone());
+    let (ctx, writer) = (context(clock.clone()), Box::new(writes.clone()));
     let mut writing =
-        pin!(write_messages(&ctx, &peer, StreamKind::Messages, Framing::Guarded, &mut writer));
+        pin!(write_messages(&ctx, &peer, StreamKind::Messages, Framing::Guarded, writer));
     let mut next_write = || {
         assert!(writing.as_mut().now_or_never().is_none(), "the stream stays open");
         lock(&writes.0).pop()
@@ -112,6 +112,7 @@ async fn the_memory_of_a_burst_is_released_at_the_next_ping() {
     for len in [100_000, 1_000] {
         peer.messages.outbox.push(PeerFrame::Node(vec![7; len].into()));
     }
+    assert_eq!(peer.direct.write(&peer.messages.outbox), 0, "that much is left to the task");
     let burst = next_write().expect("the frames are written");
     assert!(burst.len() > 101_000);
     assert_eq!(next_write(), None);
@@ -119,4 +120,31 @@ async fn the_memory_of_a_burst_is_released_at_the_next_ping() {
     *lock(&clock.0) = Mono(0) + PING_EVERY;
     assert_eq!(next_write().map(|bytes| bytes.len() < 2 * ping.len()), Some(true), "a ping");
     assert!(burst.is_unique(), "the idle stream still holds the buffer of the burst");
+}
+
+#[tokio::test]
+async fn a_sender_writes_to_an_idle_stream_and_leaves_a_full_one_to_the_task() {
+    let (ctx, peer, writes) = (context(ManualClock::default()), peer(), Writes::default());
+    let (outbox, writer) = (&peer.messages.outbox, Box::new(writes.clone()));
+    outbox.open();
+    let mut task =
+        Box::pin(write_messages(&ctx, &peer, StreamKind::Messages, Framing::Guarded, writer));
+    let mut poll = || assert!(task.as_mut().now_or_never().is_none());
+    let is_direct = |len| {
+        outbox.push(PeerFrame::Node(vec![7; len].into()));
+        peer.direct.write(outbox) > 0
+    };
+    let hundreds = || Vec::from_iter(lock(&writes.0).iter().map(|bytes| bytes.len() / 100));
+    poll();
+    assert!(is_direct(100));
+    *lock(&writes.1) = true;
+    assert!(is_direct(200) && !is_direct(300));
+    poll();
+    assert_eq!(hundreds(), [0, 1, 2], "nothing overtakes the incomplete write");
+    *lock(&writes.1) = false;
+    poll();
+    assert!(is_direct(400));
+    assert_eq!(hundreds(), [0, 1, 2, 3, 4]);
+    drop(task);
+    assert_eq!(Arc::strong_count(&writes.0), 1, "the stream is closed with its task");
 }

@@ -127,3 +127,12 @@ fn scans_read_ahead_in_both_directions() {
         assert!((1..LEAVES / 10).contains(&cold), "{cold} cold reads");
     }
 }
+
+#[test]
+fn a_removal_needs_no_page_beyond_those_that_were_loaded_for_it() {
+    let mut tree = cold_tree();
+    for key in (0..LEAVES).map(u64::to_be_bytes) {
+        assert!(tree.view().load_for_removal(&key).unwrap().is_some());
+        assert!(without_disk_waits(|| tree.remove(&key)).is_some(), "{key:?}");
+    }
+}
