@@ -184,7 +184,9 @@ impl Application for Etcd {
         let range = KeyRange::single(key.clone());
         match probe {
             Probe::Write(label) => {
-                let value = format!("{label}-{}", world.now_us).into();
+                // A value identifies its put, also among the calls of one moment.
+                let open: usize = world.clients.iter().map(|client| client.open.len()).sum();
+                let value = format!("{label}-{}-{open}", world.now_us).into();
                 Call::Write(Command::Put(PutRequest { key, value, ..PutRequest::default() }))
             }
             Probe::Free => {
