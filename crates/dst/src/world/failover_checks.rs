@@ -15,7 +15,7 @@ use quorate_engine::core::effect::Effect;
 use quorate_engine::multiraft::NodeMessage;
 use quorate_engine::types::limits::LEADER_PRIORITY_DEFAULT;
 use quorate_engine::types::version::ClusterVersion;
-use quorate_engine::types::{AlarmKind, EntryKind, GroupId, MessageBody, NodeId, Term};
+use quorate_engine::types::{AlarmKind, EntryKind, Error, GroupId, MessageBody, NodeId, Term};
 use quorate_engine::workers::wal::WalJob;
 use quorate_storage::wal::Record;
 
@@ -64,7 +64,13 @@ impl<M: StateMachine> Live<M> {
         let mut attempts: Vec<(Term, &Bytes)> = Vec::new();
         for effect in effects {
             match effect {
-                Effect::Answer { token, .. } => proposals.on_end(token.0),
+                Effect::Answer { token, answer } => {
+                    if answer.as_ref().is_err_and(|error| *error == Error::TimeoutLeaderFail.into())
+                    {
+                        proposals.check_given_up(m, token.0, core.now_ms())?;
+                    }
+                    proposals.on_end(token.0)
+                }
                 Effect::Send { message: NodeMessage::Raft(messages), .. } => {
                     for message in messages {
                         if let MessageBody::Propose { data } = &message.body {

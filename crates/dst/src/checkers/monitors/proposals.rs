@@ -47,6 +47,13 @@ impl Proposals {
         self.pending.remove(&seq);
     }
 
+    /// Checks a request that fails because the leader has changed.
+    pub fn check_given_up(&self, m: usize, seq: u64, now_ms: u64) -> Checked {
+        let early = self.pending.get(&seq).filter(|proposal| now_ms < proposal.deadline_ms);
+        ensure!(early.is_none(), "lost-not-resent", "member {m} gives up on call {seq}: {early:?}");
+        Ok(())
+    }
+
     /// Checks a command that is forwarded with this stamp, or written to the log in this term.
     pub fn on_attempt(&mut self, m: usize, seq: u64, stamp: Term) -> Checked {
         let Some(proposal) = self.pending.get_mut(&seq) else { return Ok(()) };
@@ -139,6 +146,9 @@ pub(super) fn self_check() {
         let mut proposals = sent();
         proposals.on_applied(GroupId::ROOT, Term(4), false);
         proposals.end_iteration(0, |_| corrupt.then_some(NodeId(2)))
+    });
+    control("lost-not-resent", |corrupt| {
+        sent().check_given_up(0, 1, if corrupt { 69 } else { 70 })
     });
     control("stop-drops-request", |corrupt| {
         sent().check_stop(0, if corrupt { 19 } else { 20 }, |_| true)

@@ -188,7 +188,8 @@ fn leader_of(core: &Core<Managed>, group: GroupId) -> NodeId {
 }
 
 /// Fails the commands in sessions whose leader has been replaced. They are probably lost, and their
-/// clients can retry safely, so they need not wait for the timeout.
+/// clients can retry safely, so they need not wait for the timeout. From cluster version 4, the core
+/// resends them instead.
 fn fail_orphaned_commands(core: &mut Core<Managed>) {
     let mut commands = std::mem::take(&mut core.extension.in_sessions);
     commands.retain_mut(|(token, group, sent_to)| {
@@ -265,7 +266,7 @@ impl CoreHooks<Managed> for Services {
     fn submit(core: &mut Core<Managed>, group: GroupId, token: Token, mut command: Command) {
         match admit(core, group, &mut command) {
             Ok(growth) => {
-                if command.operation.uses_session() {
+                if command.operation.uses_session() && core.root().version < ClusterVersion::V4 {
                     let leader = leader_of(core, group);
                     core.extension.in_sessions.push((token, group, leader));
                 }
