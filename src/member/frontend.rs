@@ -25,6 +25,7 @@ use quorate_kv::mvcc::{Keyspace, KeyspaceView};
 use quorate_kv::types::keyspace::keyspace_id;
 use quorate_kv::types::{AnyCommand, Entry, EntryKind, GroupId, KeyspaceInfo, limits};
 use quorate_kv::{Action, Applier, Counting, KvAction, KvEffect};
+use quorate_raft::buggify;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use tokio::sync::{Notify, Semaphore};
@@ -184,13 +185,17 @@ impl Frontend for KvFrontend {
         *view = view.emptied();
     }
 
-    fn is_quick(job: &ApplyJob) -> bool {
+    /// One keyspace's watchers or cold pages must not hold up the others, so there must be none.
+    fn is_quick(shared: &Shared, job: &ApplyJob) -> bool {
         let [entry] = &job.entries[..] else { return false };
         let is_simple =
             |command| matches!(command, AnyCommand::Keyspace(it) if is_simple_write(&it));
-        entry.kind == EntryKind::Command
+        let is_only_keyspace = lock(&shared.root).catalogue.groups.is_empty();
+        (is_only_keyspace || buggify::sometimes("apply-on-core", 1))
+            && entry.kind == EntryKind::Command
             && entry.data.len() <= QUICK_BYTES_MAX
             && decode_proposal(&entry.data).is_ok_and(|proposal| is_simple(proposal.command))
+            && shared.slot(job.group).is_some_and(|slot| slot.frontend.watches.try_lock().is_ok())
     }
 
     fn inspect(shared: &Shared, job: &ApplyJob) {

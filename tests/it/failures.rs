@@ -184,7 +184,19 @@ fn a_member_far_behind_catches_up_by_snapshot_while_writes_go_on() {
                 tasks.push(tokio::task::spawn_local(async move {
                     for n in 0..100 {
                         let key = format!("small/{round}/{writer}/{n}");
-                        client.put(&key, "x").await.expect("a put");
+                        // A put with `prev_kv` shares its entry with no other.
+                        let put = pb::PutRequest {
+                            key: key.into(),
+                            value: "x".into(),
+                            prev_kv: true,
+                            ..Default::default()
+                        };
+                        let request = Some(pb::request_op::Request::RequestPut(put));
+                        let success = vec![pb::RequestOp { request }];
+                        client
+                            .txn(pb::TxnRequest { success, ..Default::default() })
+                            .await
+                            .expect("a put");
                     }
                 }));
             }

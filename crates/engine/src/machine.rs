@@ -144,9 +144,10 @@ pub trait StateMachine: Debug + Sized + Send + 'static {
     }
 
     /// Returns the size of the trees. An implementation can save the allocation that `trees` makes.
+    /// As a method, it could hide one of the application's.
     #[doc(hidden)]
-    fn used_bytes(&mut self) -> u64 {
-        self.trees().iter().map(|tree| tree.bytes()).sum()
+    fn bytes_in_trees(machine: &mut Self) -> u64 {
+        machine.trees().iter().map(|tree| tree.bytes()).sum()
     }
 
     /// Returns the storage behind `InMemory` or `InStore`.

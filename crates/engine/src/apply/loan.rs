@@ -126,7 +126,7 @@ impl<M: StateMachine> Loan<M> {
             }
         }
         M::Extension::on_applied(&mut state.machine, state.meta.applied)?;
-        state.used_bytes = state.machine.used_bytes();
+        state.used_bytes = M::bytes_in_trees(&mut state.machine);
         self.starts_compaction = batch.starts_compaction;
         self.root_changed = batch.root_changed;
         Ok(last.map(|last| {

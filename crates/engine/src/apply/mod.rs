@@ -96,7 +96,7 @@ struct GroupState<M: StateMachine> {
 
 impl<M: StateMachine> GroupState<M> {
     fn new(group: GroupId, mut machine: M, meta: GroupMeta) -> Box<GroupState<M>> {
-        let used_bytes = machine.used_bytes();
+        let used_bytes = M::bytes_in_trees(&mut machine);
         Box::new(GroupState {
             group,
             machine,

@@ -285,7 +285,7 @@ impl<M: StateMachine> Applier<M> {
             self.root_tree = tree;
         }
         state.deferred = self.quarantines.end(group).unwrap_or_default();
-        state.used_bytes = state.machine.used_bytes();
+        state.used_bytes = M::bytes_in_trees(&mut state.machine);
         self.space.set_reserved_bytes(group, M::Extension::reserved_bytes(&state.machine));
         let GroupMeta { term, conf, .. } = state.meta.clone();
         if changes.is_none() {

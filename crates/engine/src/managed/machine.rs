@@ -328,8 +328,8 @@ impl StateMachine for Managed {
         trees
     }
 
-    fn used_bytes(&mut self) -> u64 {
-        self.machine.used_bytes() + self.tree.as_ref().map_or(0, Tree::bytes)
+    fn bytes_in_trees(Managed { machine, tree, .. }: &mut Self) -> u64 {
+        machine.used_bytes() + tree.as_ref().map_or(0, Tree::bytes)
     }
 
     fn flush(&mut self) -> Result<(), StorageError> {

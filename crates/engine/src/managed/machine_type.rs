@@ -172,7 +172,7 @@ impl<M: StateMachine<Command: DeserializeOwned>> AnyMachine for Erased<M> {
         self.0.trees()
     }
     fn used_bytes(&mut self) -> u64 {
-        self.0.used_bytes()
+        M::bytes_in_trees(&mut self.0)
     }
     fn flush(&mut self) -> Result<(), StorageError> {
         self.0.flush()

@@ -222,8 +222,8 @@ impl<T: MemoryMachine> StateMachine for InMemory<T> {
         vec![&mut self.image.tree]
     }
 
-    fn used_bytes(&mut self) -> u64 {
-        self.image.tree.bytes()
+    fn bytes_in_trees(machine: &mut Self) -> u64 {
+        machine.image.tree.bytes()
     }
 
     fn frees_space(command: &T::Command) -> bool {

@@ -149,7 +149,7 @@ pub trait Frontend: Sized + Send + Sync + 'static {
 
     /// Returns whether the job is so little work that the core's thread may apply it.
     #[doc(hidden)]
-    fn is_quick(job: &ApplyJob) -> bool {
+    fn is_quick(shared: &Shared<Self>, job: &ApplyJob) -> bool {
         false
     }
 

@@ -62,6 +62,9 @@ impl<M: StateMachine> Core<M> {
                     [alone] => alone.data.clone(),
                     _ => {
                         probe("raft/commands-batched");
+                        if shared.len() == COMMANDS_MAX {
+                            probe("raft/command-batch-filled");
+                        }
                         command_batch::encode(shared.iter().map(|proposal| &proposal.data))
                     }
                 });

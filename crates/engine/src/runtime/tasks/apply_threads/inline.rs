@@ -31,7 +31,7 @@ impl<F: Frontend> InlineApply<F> {
     pub fn run_or_queue(&mut self, mut jobs: Vec<ApplyWorkerJob>) {
         let shared = &self.thread.router.shared;
         if let [ApplyWorkerJob::Apply(job)] = &jobs[..]
-            && F::is_quick(job)
+            && F::is_quick(shared, job)
             && let began = self.thread.now()
             && began >= self.paused_until
             && let Ok(mut common) = self.common.try_lock()
