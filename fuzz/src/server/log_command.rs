@@ -12,13 +12,15 @@ use quorate::kv::types::command::AnyCommand;
 use quorate_engine::cluster::change::{decode_context, encode_context};
 use quorate_engine::cluster::membership::{decode_change, encode_change};
 use quorate_engine::cluster::state::{ClusterState, ROOT_TREE};
+use quorate_engine::codec::command_batch;
 use quorate_engine::codec::raft::{decode_conf_change, encode_conf_change};
 use quorate_engine::io::MemDisk;
 use quorate_engine::{GroupId, LogIndex, Member, NodeId, TreeKind};
 
 pub fn run(data: &[u8]) -> bool {
     let (mut proposals, mut is_accepted) = (Vec::new(), false);
-    for entry in parts(data).into_iter().map(Bytes::copy_from_slice) {
+    let entries = Vec::from_iter(parts(data).into_iter().map(Bytes::copy_from_slice));
+    for entry in entries.iter().flat_map(command_batch::proposals) {
         is_accepted |= check_membership_codecs(&entry);
         if let Ok(proposal) = decode_proposal(&entry) {
             // The bytes may differ, because a set of members is encoded sorted and without repeats.
