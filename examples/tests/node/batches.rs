@@ -79,7 +79,7 @@ async fn entries<const BATCHES: bool>(name: &str) -> u64 {
             seen
         }
     });
-    let written = write(&nodes[0].default_group()).await;
+    let written = write(nodes[0].default_group()).await;
     is_done.store(true, Relaxed);
     stop_all(nodes).await;
 

@@ -62,7 +62,8 @@ fn a_correct_queue_passes() {
             "managed/activation-refused",
             "managed/idle-group-advanced",
             "managed/retry-recognized",
-            "managed/orphaned-command-failed",
+            "raft/lost-proposal-resent",
+            "raft/commands-batched",
             "managed/expired-session-refused",
         ],
     );
