@@ -519,7 +519,6 @@ impl<M: StateMachine> Core<M> {
         self.remove(seq)?.token
     }
 
-    #[inline(always)]
     fn remove(&mut self, seq: u64) -> Option<Request<M>> {
         let mut request = self.requests.pending.remove(&seq)?;
         request.take_sent(&mut self.requests.sent_bytes);

@@ -152,7 +152,6 @@ impl Command {
     }
 
     /// Decodes a proposal, but not the application's command in it.
-    #[inline]
     pub(super) fn decode(bytes: &Bytes) -> Result<Proposal<Command>, DecodeError> {
         let r = &mut Reader::new(bytes);
         let (format, id) = decode_header(r)?;

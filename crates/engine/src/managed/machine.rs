@@ -141,7 +141,6 @@ impl Managed {
     }
 
     /// The last part of `apply`: runs the operation.
-    #[inline]
     pub fn run(
         &mut self,
         operation: Operation,
@@ -178,7 +177,6 @@ impl Managed {
         applied.map(Some)
     }
 
-    #[inline(never)]
     fn apply_once(
         &mut self,
         (id, sequence, digest): (SessionId, u64, u32),

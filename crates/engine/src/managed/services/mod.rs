@@ -353,7 +353,6 @@ impl ApplyHooks<Managed> for Services {
         command.encode(id)
     }
 
-    #[inline]
     fn decode(bytes: &Bytes) -> Result<Proposal<Command>, DecodeError> {
         Command::decode(bytes)
     }
