@@ -63,7 +63,7 @@ pub trait StateMachine: Debug + Sized + Send + 'static {
     const SESSIONS: Sessions<Self::Reply> = Sessions::OFF;
 
     /// Whether commands that one member proposes at the same time may share a log entry, and so an
-    /// index. That is several times faster under load. Each command keeps its own reply and session.
+    /// index. That is faster under load. Each command keeps its own reply and session.
     const BATCHES: bool = false;
 
     /// Set if the state is in a store of the application's own.
