@@ -64,6 +64,7 @@ use super::key::revision_key;
 use crate::types::reply::KeyValue;
 use crate::types::{LeaseId, Revision, StorageError};
 use bytes::Bytes;
+use quorate_engine::codec::varint::varint_len;
 
 const TOMBSTONE: u8 = 1;
 const VALUE_APART: u8 = 2;
@@ -132,13 +133,15 @@ impl NewRecord<'_> {
     pub(super) fn put(&self, parent: Option<&Record>, compact: i64, out: &mut Vec<u8>) -> Parts {
         assert!(out.is_empty(), "record offsets assume an empty buffer");
         let parent = parent.filter(|p| !(p.tombstone() && p.revision.main < compact));
-        let (depth, inherited) = match parent {
-            None => (1, Vec::new()),
-            Some(p) if p.revision.main <= compact => (2, Vec::new()),
-            Some(p) => (p.parts.depth.saturating_add(1), p.inherited(compact)),
+        let (depth, retained) = match parent {
+            None => (1, None),
+            Some(p) if p.revision.main <= compact => (2, None),
+            Some(p) => (p.parts.depth.saturating_add(1), parent),
         };
+        let inherited = retained.into_iter().flat_map(|p| p.inherited(compact));
         let value = self.value.unwrap_or_default();
-        out.reserve(48 + 6 * inherited.len() + self.key.len() + value.len());
+        let count_max = retained.map_or(0, |p| p.parts.ancestors.1);
+        out.reserve(48 + 6 * count_max + self.key.len() + value.len());
         out.push(self.flags());
         put_varint(out, self.revision.main as u64);
         put_varint(out, self.revision.sub as u64);
@@ -150,14 +153,16 @@ impl NewRecord<'_> {
             }
         }
         put_varint(out, depth);
-        let count = usize::from(parent.is_some()) + inherited.len();
-        put_varint(out, count as u64);
-        let ancestors = (out.len(), count);
-        for ancestor in parent.map(|p| p.revision).iter().chain(&inherited) {
-            assert!(*ancestor < self.revision, "a version replaces an older one");
+        // The count, a varint of one byte.
+        out.push(0);
+        let mut ancestors = (out.len(), 0);
+        for ancestor in parent.map(|p| p.revision).into_iter().chain(inherited) {
+            assert!(ancestor < self.revision, "a version replaces an older one");
+            ancestors.1 += 1;
             put_varint(out, (self.revision.main - ancestor.main) as u64);
             put_varint(out, ancestor.sub as u64);
         }
+        out[ancestors.0 - 1] = ancestors.1 as u8;
         let metadata_end = out.len();
         put_varint(out, self.key.len() as u64);
         out.extend_from_slice(self.key);
@@ -221,9 +226,9 @@ impl Record {
 
     /// Returns the pointers to older versions that the key's next version copies from this record
     /// (see "Ancestors" in the module documentation).
-    fn inherited(&self, compact: i64) -> Vec<Revision> {
+    fn inherited(&self, compact: i64) -> impl Iterator<Item = Revision> {
         let skip = self.parts.depth.trailing_zeros() as usize;
-        self.ancestors().skip(skip).take_while(|a| a.main > compact).collect()
+        self.ancestors().skip(skip).take_while(move |a| a.main > compact)
     }
 
     /// Decodes a record from the by-revision tree.
@@ -368,7 +373,10 @@ impl Record {
     }
     /// Returns the by-key index entry for this full, uncompressed record.
     pub fn index_entry(&self) -> Bytes {
-        let mut out = Vec::with_capacity(self.parts.metadata_end + INLINE_VALUE_MAX);
+        // `Bytes` with spare capacity would take a second allocation.
+        let value = self.raw.len() - self.parts.value_at;
+        let tail = if value > INLINE_VALUE_MAX { varint_len(value as u64) } else { value };
+        let mut out = Vec::with_capacity(self.parts.metadata_end + tail);
         self.parts.put_index_entry(&self.raw, &mut out);
         Bytes::from(out)
     }

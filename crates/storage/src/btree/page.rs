@@ -356,7 +356,13 @@ impl Slotted {
     /// have left.
     fn rebuild(&mut self, bytes: usize) {
         let mut fresh = vec![0; bytes];
-        self.heap = self.pack_into(&mut fresh);
+        if self.dead == 0 {
+            let slots_end = HEADER_BYTES + SLOT_BYTES * self.count;
+            fresh[..slots_end].copy_from_slice(&self.buf[..slots_end]);
+            fresh[bytes - self.heap..].copy_from_slice(&self.buf[self.buf.len() - self.heap..]);
+        } else {
+            self.heap = self.pack_into(&mut fresh);
+        }
         // The vector's length equals its capacity. Only then can a later edit turn the `Bytes` back
         // into a mutable buffer without allocating.
         self.buf = Bytes::from(fresh);
