@@ -13,11 +13,17 @@ fn grant(offset: i64) -> Command {
     Command::LeaseGrant { id: LeaseId(i64::from_be_bytes(LEASE_KEY) + offset), ttl_seconds: 600 }
 }
 
+/// Returns enough commands that the trees of keys and leases get pages of their own.
+fn filling() -> impl Iterator<Item = quorate::kv::Request> {
+    (10..30).flat_map(|n| [grant(n).into(), Etcd::put(&format!("filling-{n}"), "v")])
+}
+
 #[test]
 fn a_reopened_group_replays_exactly_what_its_readers_have_seen() {
     let (mut cluster, id) = Cluster::idle_member(|_| {});
     let disk = cluster.disk(id);
     let applier = cluster.applier_mut(id);
+    filling().for_each(|command| drop(apply(applier, command)));
     let mut log = vec![apply(applier, grant(0)), apply(applier, Etcd::put("a", "saved"))];
     evict(applier);
     let repair = damage(&disk, &LEASE_KEY);
@@ -36,7 +42,9 @@ fn a_reopened_group_replays_exactly_what_its_readers_have_seen() {
 #[test]
 fn a_group_that_was_damaged_at_startup_is_published_when_a_later_reopening_succeeds() {
     let (mut cluster, id) = Cluster::idle_member(|_| {});
-    cluster.execute(id, GROUP, grant(0)).unwrap();
+    for n in 0..20 {
+        cluster.execute(id, GROUP, grant(n)).unwrap();
+    }
     cluster.run(3_000);
     cluster.crash(id);
     let repair = damage(&cluster.disk_to_damage(id), &LEASE_KEY);
@@ -47,7 +55,7 @@ fn a_group_that_was_damaged_at_startup_is_published_when_a_later_reopening_succe
     repair();
     let batch = applier.reopen(GROUP, &[]).unwrap().expect("the state replaces the placeholder");
     assert!(batch.replaced.is_some() && !applier.is_quarantined(GROUP));
-    assert_eq!(batch.view.leases().unwrap().len(), 1);
+    assert_eq!(batch.view.leases().unwrap().len(), 20);
 }
 
 #[test]
@@ -55,6 +63,7 @@ fn a_group_that_loses_an_unsaved_snapshot_needs_another() {
     let (mut cluster, id) = Cluster::idle_member(|_| {});
     let disk = cluster.disk(id);
     let applier = cluster.applier_mut(id);
+    filling().for_each(|command| drop(apply(applier, command)));
     apply(applier, Etcd::put("a-damaged-key", "saved"));
     let meta = applier.pin(GROUP).unwrap().unwrap().meta;
     evict(applier);

@@ -28,7 +28,7 @@ use std::sync::Arc;
 /// A checkpoint counts as cheap if it writes at most this many bytes plus twice the size of the
 /// entries that it covers (`is_checkpoint_cheap`).
 const CHEAP_BYTES: u64 = 1 << 20;
-/// What flushing a changed group adds to a checkpoint, at least: one page.
+/// What flushing a changed group is assumed to cost, in time if not in bytes: one page.
 const FLUSH_BYTES: u64 = 4 << 10;
 /// While the disk is short of space, a checkpoint is due once this many entry bytes are applied but
 /// not yet checkpointed. The usual threshold is `CheckpointPolicy::tail_bytes`.

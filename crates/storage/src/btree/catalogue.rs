@@ -1,10 +1,12 @@
 //! The store's directory of trees and group metadata. It is a tree itself, so a checkpoint writes
 //! only the parts that changed.
 //!
-//! The key `T` + group + kind maps to a tree's root reference, entry counts and size. The key `G` +
-//! group maps to the group's metadata. Numbers in keys are big-endian. The whole catalogue is also
-//! kept in memory, since it grows with the number of groups and not with their data.
+//! The key `T` + group + kind maps to a tree's root reference, entry counts and size, or to a
+//! page number of 0 and the tree's entries (`inline`). The key `G` + group maps to the group's
+//! metadata. Numbers in keys are big-endian. The whole catalogue is also kept in memory, since it grows
+//! with the number of groups and not with their data.
 
+use super::inline;
 use super::meta::Meta;
 use super::node::{Node, Root, stored_root};
 use super::page::{LEVEL_MAX, PageRef, u64_at};
@@ -69,6 +71,7 @@ impl Catalogue {
     }
 }
 
+const NO_PAGE: [u8; 8] = [0; 8];
 const ROOT_BYTES: usize = PageRef::BYTES + 24;
 /// Upper limit on a tree's stored page count (4 PiB), so that sums of tree sizes in bytes cannot
 /// overflow. The count is only an estimate, so a larger one is lowered instead of refused.
@@ -82,7 +85,15 @@ pub(super) fn meta_key(group: GroupId) -> Vec<u8> {
     [&b"G"[..], &group.0.to_be_bytes()].concat()
 }
 
-pub(super) fn encode_root(page: PageRef, root: &Root) -> Vec<u8> {
+/// Encodes the root of a tree that is inline or written.
+pub(super) fn encode_tree(root: &Root) -> Vec<u8> {
+    match root.inline() {
+        Some(entries) => [&NO_PAGE[..], entries].concat(),
+        None => encode_root(root.page().expect("a listed tree is written"), root),
+    }
+}
+
+fn encode_root(page: PageRef, root: &Root) -> Vec<u8> {
     let mut out = vec![0; ROOT_BYTES];
     page.encode(&mut out);
     out[24..32].copy_from_slice(&root.entries.to_le_bytes());
@@ -95,6 +106,9 @@ pub(super) fn encode_root(page: PageRef, root: &Root) -> Vec<u8> {
 }
 
 fn decode_root(bytes: &[u8]) -> Option<Root> {
+    if let Some(entries) = bytes.strip_prefix(&NO_PAGE) {
+        return inline::root(entries);
+    }
     if bytes.len() != ROOT_BYTES {
         return None;
     }

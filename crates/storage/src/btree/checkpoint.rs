@@ -23,18 +23,20 @@
 //! the nodes that it has written would reference pages that no durable state owns.
 
 use super::catalogue::{self, Catalogue, TreeKind};
+use super::checkpoint_tree::{Diff, Walk};
 use super::delete;
+use super::inline;
 use super::insert;
 use super::loose::LoosePages;
 use super::meta::Meta;
-use super::node::{Node, Root, stored_root};
+use super::node::{Child, Root, stored_root};
 use super::page::{PAGE_BYTES, PageRef};
 use super::pager::unless_damaged;
 use super::reclaim;
 use super::relocate;
 use super::store::{Store, StoreInner};
 use super::view::View;
-use super::writer::{RunWriter, written_record};
+use super::writer::RunWriter;
 use crate::types::map::Set;
 use crate::types::{GroupId, StorageError};
 use bytes::Bytes;
@@ -337,7 +339,7 @@ impl CheckpointJob {
                 }
                 let page = changed.root.page().expect("the walk has written the root");
                 let Changed { key, root, old } = changed;
-                let value = catalogue::encode_root(page, &root);
+                let value = catalogue::encode_tree(&root);
                 self.put(store, &catalogue::tree_key(key.0, key.1), &value)?;
                 let root = stored_root(page, root.level, (root.entries, root.live), root.pages);
                 self.catalogue.trees.insert(key, root);
@@ -420,6 +422,9 @@ impl CheckpointJob {
 
     fn next_tree(&mut self, store: &StoreInner) -> Result<Phase, StorageError> {
         if let Some(changed) = self.waiting.pop_front() {
+            if let Some(entries) = inline::entries_of(changed.key.0, &changed.root, self.format) {
+                return self.put_inline(store, changed, entries);
+            }
             let walk = Walk::new(&changed.root);
             return Ok(Phase::Tree(changed, walk));
         }
@@ -466,6 +471,22 @@ impl CheckpointJob {
         ))
     }
 
+    fn put_inline(
+        &mut self,
+        store: &StoreInner,
+        Changed { key, root, old }: Changed,
+        entries: Arc<[u8]>,
+    ) -> Result<Phase, StorageError> {
+        if self.catalogue.trees.get(&key).and_then(Root::inline) != Some(&entries) {
+            probe("recovery/tree-stored-inline");
+            let root = Root { child: Some(Child::Inline(entries)), pages: 1, ..root };
+            self.put(store, &catalogue::tree_key(key.0, key.1), &catalogue::encode_tree(&root))?;
+            self.catalogue.trees.insert(key, root);
+        }
+        let diff = Diff { old, kept: Set::default(), new: None };
+        Ok(Phase::Freeing { then_catalogue: false, diff })
+    }
+
     fn put(&mut self, store: &StoreInner, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
         let put = insert::put(&store.pager, &mut self.catalogue.root, key, value, false);
         self.note_damage(store, put)
@@ -504,8 +525,7 @@ impl CheckpointJob {
             self.put(store, &catalogue::meta_key(*group), meta)?;
         }
         for (&(group, kind), root) in &whole.trees {
-            let value =
-                catalogue::encode_root(root.page().expect("a listed tree is written"), root);
+            let value = catalogue::encode_tree(root);
             self.put(store, &catalogue::tree_key(group, kind), &value)?;
         }
         Ok(())
@@ -601,143 +621,5 @@ impl Drop for CheckpointJob {
             self.store.0.poisoned.store(true, Ordering::Release);
             self.store.0.busy.store(false, Ordering::Release);
         }
-    }
-}
-
-/// Writes the dirty nodes of one tree, children before parents.
-#[derive(Debug)]
-struct Walk {
-    stack: Vec<(Arc<Node>, usize)>,
-    /// The root page of each unchanged subtree that a newly written node references. These subtrees
-    /// must not be freed.
-    kept: Set<u64>,
-    /// Whether written leaves are cached. False for the catalogue, which is in memory anyway.
-    caches_leaves: bool,
-}
-
-impl Walk {
-    fn new(root: &Root) -> Walk {
-        let mut walk = Walk { stack: Vec::new(), kept: Set::default(), caches_leaves: true };
-        if let Some(super::node::Child::Mem(node)) = &root.child
-            && node.written().is_none()
-        {
-            walk.stack.push((Arc::clone(node), 0));
-        }
-        walk
-    }
-
-    /// Finds the tree's next dirty node, children before parents, and writes it. Returns true when
-    /// the whole tree is written.
-    fn advance(
-        &mut self,
-        store: &StoreInner,
-        writer: &mut RunWriter,
-    ) -> Result<bool, StorageError> {
-        loop {
-            let Some((node, next)) = self.stack.last_mut() else { return Ok(true) };
-            if node.is_leaf() || *next == node.body.len() {
-                let (node, _) = self.stack.pop().expect("the top was just there");
-                write_node(store, writer, &node, self.caches_leaves)?;
-                return Ok(self.stack.is_empty());
-            }
-            let i = *next;
-            *next += 1;
-            let page = match node.child_in_memory(i) {
-                Some(child) => match child.written() {
-                    Some(page) => page,
-                    None => {
-                        let child = Arc::clone(child);
-                        self.stack.push((child, 0));
-                        continue;
-                    }
-                },
-                None => node.body.record(i).page,
-            };
-            self.kept.insert(page.page);
-        }
-    }
-}
-
-fn write_node(
-    store: &StoreInner,
-    writer: &mut RunWriter,
-    node: &Arc<Node>,
-    caches_leaves: bool,
-) -> Result<(), StorageError> {
-    let record = |i| written_record(node, i);
-    let at = writer.node(store, node.level, &node.body, record)?;
-    node.set_written(at);
-    if !node.is_leaf() {
-        // Cache a copy of the inner node that refers to its children only by page. `node` itself
-        // points to its children in memory, and a cached node must not keep them alive.
-        let mut body = node.body.unshared();
-        for (i, record) in (0..body.len()).filter_map(|i| Some((i, record(i)?))).collect::<Vec<_>>()
-        {
-            body.set_record(i, &record);
-        }
-        let clean = Node::clean(node.level, body, at, &store.pager.counters);
-        store.pager.cache_node(at, Arc::new(clean));
-    } else if caches_leaves {
-        store.pager.cache_node(at, Arc::clone(node));
-    }
-    Ok(())
-}
-
-/// Compares a tree's new version with its old one, and frees the pages that only the old one uses.
-/// The old version consists of the tree in the previous checkpoint and of any loose pages.
-#[derive(Debug)]
-struct Diff {
-    /// The root and level of each subtree of the old tree that remains to be compared with the new
-    /// tree.
-    old: Vec<(PageRef, u8)>,
-    kept: Set<u64>,
-    /// Root of the new tree.
-    new: Option<PageRef>,
-}
-
-impl Diff {
-    /// Examines the next node of the old tree, and frees its pages unless the new tree uses the
-    /// same node. Returns `None` if no node is left. Otherwise the flag tells whether the call may
-    /// have read from the disk.
-    fn advance(
-        &mut self,
-        store: &StoreInner,
-        checkpoint: u64,
-    ) -> Result<Option<bool>, StorageError> {
-        let Some((at, level)) = self.old.pop() else { return Ok(None) };
-        if self.keeps(&at) {
-            return Ok(Some(false));
-        }
-        let mut freed = vec![at];
-        let inner = (level > 0).then(|| unless_damaged(store.pager.load_once(&at, level)));
-        let inner = inner.transpose()?;
-        if let Some(Some(node)) = &inner {
-            for i in 0..node.body.len() {
-                let child = node.body.record(i).page;
-                if level > 1 {
-                    self.old.push((child, level - 1));
-                } else if !self.keeps(&child) {
-                    freed.push(child);
-                }
-            }
-        }
-        // Evict the freed nodes from the cache. They are unlikely to be read again, since only read
-        // snapshots from before this checkpoint can reach them.
-        freed.iter().for_each(|at| store.pager.cache.remove(at));
-        let mut space = store.space();
-        space.ensure_read(&store.pager)?;
-        if matches!(inner, Some(None)) {
-            probe("repair/children-of-damaged-node-kept");
-        }
-        // The children of a damaged node are unknown, so they cannot be freed here.
-        space.has_leaks |= matches!(inner, Some(None));
-        for page in freed {
-            space.defer(checkpoint, page.into());
-        }
-        Ok(Some(level > 0))
-    }
-
-    fn keeps(&self, at: &PageRef) -> bool {
-        self.new.is_some_and(|new| new.page == at.page) || self.kept.contains(&at.page)
     }
 }

@@ -97,9 +97,9 @@
 //! - Nodes: `page` (their bytes) and `node` (their form in memory).
 //! - Loading nodes: `cache`, `pager` and `cold`.
 //! - The algorithms on one tree: `lookup`, `insert`, `delete`, `pack` and `relocate`.
-//! - The file: `meta`, `catalogue`, `allocator`, `epoch` and `store` (the entry point).
+//! - The file: `meta`, `catalogue`, `inline`, `allocator`, `epoch` and `store` (the entry point).
 //! - Reading: `view`, `finder` and `cursor`.
-//! - Writing: `tree`, `writer` and `checkpoint`.
+//! - Writing: `tree`, `writer`, `checkpoint` and `checkpoint_tree`.
 //! - Then `bulk`, `spill`, `loose`, `buffered`, `reserve` and `verify`.
 //! - Damage: `damage`, `repair`, `orphans`, `copies`, `reclaim` and `scrub`.
 //!
@@ -121,6 +121,7 @@ mod bulk;
 mod cache;
 mod catalogue;
 mod checkpoint;
+mod checkpoint_tree;
 mod cold;
 mod copies;
 mod copies_file;
@@ -132,6 +133,7 @@ mod epoch;
 mod finder;
 #[cfg(any(test, feature = "inside"))]
 mod harness;
+mod inline;
 mod insert;
 mod lookup;
 mod loose;

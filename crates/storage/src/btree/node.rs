@@ -90,6 +90,12 @@ impl Node {
         }
     }
 
+    /// Returns a leaf that is stored, but has no page. It counts as dirty only once it changes.
+    pub fn inline(body: Slotted, counters: &Arc<Counters>) -> Node {
+        let (written, counters) = (OnceLock::new(), Arc::clone(counters));
+        Node { level: 0, body, children: Vec::new(), written, charged: 0, counters }
+    }
+
     /// Returns a modifiable copy of this node, marked as not yet written. The children are not
     /// copied.
     fn copy(&self) -> Node {
@@ -179,6 +185,8 @@ pub(super) fn make_mut(slot: &mut Arc<Node>) -> &mut Node {
 pub(super) enum Child {
     Mem(Arc<Node>),
     Page(PageRef),
+    /// A whole tree, as the catalogue stores it (`inline`).
+    Inline(Arc<[u8]>),
 }
 
 /// The root and the totals of one version of a tree. `child` is `None` exactly when the tree is
@@ -198,12 +206,19 @@ pub(super) struct Root {
 
 impl Root {
     /// Returns the root's location in the file, or `None` if the root is dirty or the tree is
-    /// empty.
+    /// inline or empty.
     pub fn page(&self) -> Option<PageRef> {
         match &self.child {
             Some(Child::Mem(node)) => node.written(),
             Some(Child::Page(page)) => Some(*page),
-            None => None,
+            Some(Child::Inline(_)) | None => None,
+        }
+    }
+
+    pub fn inline(&self) -> Option<&Arc<[u8]>> {
+        match &self.child {
+            Some(Child::Inline(entries)) => Some(entries),
+            _ => None,
         }
     }
 }

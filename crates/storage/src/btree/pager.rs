@@ -4,6 +4,7 @@ use super::cache::Cache;
 use super::cold;
 use super::copies_file::Images;
 use super::damage::DamageList;
+use super::inline;
 use super::node::{Child, Counters, Node, Root, Shape, make_mut};
 use super::page::{LEVEL_MAX, PAGE_BYTES, PageRef, Slotted};
 use crate::io::File;
@@ -147,6 +148,7 @@ impl Pager {
         match &root.child {
             None => Ok(None),
             Some(Child::Mem(node)) => Ok(Some(Arc::clone(node))),
+            Some(Child::Inline(entries)) => Ok(Some(inline::node(entries, &self.counters).into())),
             Some(Child::Page(at)) => self.load(at, root.level).map(Some),
         }
     }

@@ -15,6 +15,7 @@
 
 use super::allocator::chunk_pages;
 use super::catalogue::TreeKind;
+use super::inline;
 use super::meta::META_PAGES;
 use super::node::{Child, Node};
 use super::page::PAGE_BYTES;
@@ -30,7 +31,7 @@ const PAGE: u64 = PAGE_BYTES as u64;
 const NODE_PAGES: u32 = 2;
 /// Average number of entries in a node of the catalogue tree. The estimate is low on purpose, so
 /// that enough disk space is reserved for that tree.
-const CATALOGUE_ENTRIES_PER_NODE: u64 = 48;
+const CATALOGUE_ENTRIES_PER_NODE: u64 = 24;
 /// Maximum number of catalogue nodes that one checkpoint rewrites in order to shrink the file. This
 /// includes both the nodes that it moves away from the end of the file and their ancestors.
 const CATALOGUE_NODES_MOVED: u64 = 272;
@@ -64,9 +65,12 @@ impl Store {
         is_short: bool,
     ) -> Result<u64, StorageError> {
         let (mut extents, mut changed) = (Vec::new(), groups as u64);
-        for (_, _, view) in trees {
+        let format = self.format();
+        for (group, _, view) in trees {
             if let Some(Child::Mem(root)) = &view.root().child {
-                dirty_extents(root, &mut extents);
+                if inline::entries_of(*group, view.root(), format).is_none() {
+                    dirty_extents(root, &mut extents);
+                }
                 changed += 1;
             }
         }

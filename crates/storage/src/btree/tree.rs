@@ -8,7 +8,7 @@ use super::node::{Child, Item, Node, Root, make_mut};
 use super::page::PAGE_BYTES;
 use super::store::Store;
 use super::view::View;
-use super::{delete, insert, pack, relocate, spill};
+use super::{delete, inline, insert, pack, relocate, spill};
 use crate::types::{GroupId, StorageError};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -103,8 +103,8 @@ impl Tree {
         match &self.root.child {
             None => Ok(None),
             Some(Child::Mem(node)) => lookup::get(self.store.pager(), node, key, ValueMode::Copy),
-            Some(Child::Page(_)) => {
-                let node = self.store.pager().root(&self.root)?.expect("a root with a page");
+            Some(Child::Page(_) | Child::Inline(_)) => {
+                let node = self.store.pager().root(&self.root)?.expect("the tree is not empty");
                 lookup::get(self.store.pager(), &node, key, ValueMode::Copy)
             }
         }
@@ -201,10 +201,14 @@ impl Tree {
     #[doc(hidden)]
     pub fn is_stored(&self) -> bool {
         let state = self.store.0.state();
-        let stored = state.catalogue.trees.get(&(self.group, self.kind)).and_then(Root::page);
-        self.loose.is_empty()
-            && stored == self.root.page()
-            && stored.is_some() == self.root.child.is_some()
+        let stored = state.catalogue.trees.get(&(self.group, self.kind));
+        let is_same = |stored: &Root| match stored.inline() {
+            Some(entries) => {
+                inline::entries_of(self.group, &self.root, state.format).as_ref() == Some(entries)
+            }
+            None => stored.page() == self.root.page(),
+        };
+        self.loose.is_empty() && stored.map_or(self.root.child.is_none(), is_same)
     }
 
     /// Evicts the root node, which for a small tree is the whole tree, from the cache. Call this
@@ -227,7 +231,11 @@ impl Tree {
         match node.written() {
             Some(page) if page.checkpoint <= upto => self.root.child = Some(Child::Page(page)),
             Some(_) => {}
-            None => adopt_below(node, upto),
+            None if !node.is_leaf() => adopt_below(node, upto),
+            None if self.is_stored() => {
+                self.root = self.store.0.state().catalogue.trees[&(self.group, self.kind)].clone()
+            }
+            None => {}
         }
     }
 }

@@ -117,11 +117,13 @@ fn verify(store: &StoreInner) -> Result<VerifyReport, StorageError> {
             );
         }
         for root in listed.trees.values() {
-            let Some(at) = root.page() else { continue };
             verifier.report.trees += 1;
-            let (entries, live) = verifier.node(&at, root.level, b"", None)?;
-            verifier.compare(&at, "entries", root.entries, entries);
-            verifier.compare(&at, "live entries", root.live, live);
+            let (mut entries, mut live) = (root.entries, root.live);
+            if let Some(at) = root.page() {
+                (entries, live) = verifier.node(&at, root.level, b"", None)?;
+                verifier.compare(&at, "entries", root.entries, entries);
+                verifier.compare(&at, "live entries", root.live, live);
+            }
             verifier.report.entries += entries;
             verifier.report.live += live;
         }

@@ -92,9 +92,9 @@ impl View {
         match &self.0.root.child {
             None => Ok(None),
             Some(Child::Mem(node)) => Ok(Some(node)),
-            Some(Child::Page(_)) => {
+            Some(Child::Page(_) | Child::Inline(_)) => {
                 if self.0.node.get().is_none() {
-                    let node = self.pager().root(&self.0.root)?.expect("a root with a page");
+                    let node = self.pager().root(&self.0.root)?.expect("the tree is not empty");
                     // Ignore the result: another thread may have loaded and stored the root node
                     // first.
                     let _ = self.0.node.set(node);

@@ -3,6 +3,7 @@
 mod buffered;
 mod cold;
 mod crash;
+mod inline;
 mod layout;
 mod model;
 mod real_disks;
