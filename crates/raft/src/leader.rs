@@ -34,7 +34,8 @@ struct Transfer {
 #[cfg_attr(test, derive(Clone, Hash))]
 pub struct Leader {
     /// The replication progress of every other member, learners included.
-    pub(super) peers: BTreeMap<NodeId, Progress>,
+    // Boxed, because a node of the map has space for eleven.
+    pub(super) peers: BTreeMap<NodeId, Box<Progress>>,
     /// Index of the empty entry that began this term.
     pub(super) first: LogIndex,
     /// Index of the newest entry that is, or may be, a configuration change. No further change is
@@ -64,7 +65,7 @@ impl Leader {
         let me = common.id();
         let others = common.conf.members().into_iter().filter(|id| *id != me);
         Leader {
-            peers: others.map(|id| (id, progress())).collect(),
+            peers: others.map(|id| (id, Box::new(progress()))).collect(),
             first: last.next(),
             // Any existing entry may be a configuration change proposed by an earlier leader.
             pending_conf: last,
@@ -103,7 +104,7 @@ impl Leader {
     fn is_streaming(&self, common: &Common) -> bool {
         let has_all =
             |peer: &Progress| peer.mode == Mode::Replicate && peer.next > common.log.last();
-        self.reads.is_empty() && self.peers.values().all(has_all)
+        self.reads.is_empty() && self.peers.values().all(|peer| has_all(peer))
     }
 
     pub fn propose(&mut self, common: &mut Common, data: Vec<Bytes>, fx: &mut Effects) {
@@ -186,7 +187,7 @@ impl Leader {
             if id != common.id() && !self.peers.contains_key(&id) {
                 // A new member starts as active, because it may have no time to reply before the
                 // next quorum check.
-                self.peers.insert(id, Progress::new(common.log.last(), true));
+                self.peers.insert(id, Progress::new(common.log.last(), true).into());
             }
         }
         if self.transfer.as_ref().is_some_and(|transfer| !common.is_voter(transfer.to)) {
@@ -448,7 +449,7 @@ impl Leader {
     /// Returns true if every follower for which `is_present` holds has the whole log, and no read,
     /// transfer or commit is pending.
     pub fn is_quiet(&self, common: &Common, is_present: impl Fn(NodeId) -> bool) -> bool {
-        let is_served = |(&id, peer): (&NodeId, &Progress)| match is_present(id) {
+        let is_served = |id: NodeId, peer: &Progress| match is_present(id) {
             true => peer.is_caught_up(common.log.last()),
             // The host may have pinned a snapshot for this unreachable follower. Only a tick
             // releases that snapshot, so the leader must not quiesce while the follower is in
@@ -460,7 +461,7 @@ impl Leader {
             && !common.conf.auto_leave
             && common.commit() == common.log.last()
             && common.log.persisted() == common.log.last()
-            && self.peers.iter().all(is_served)
+            && self.peers.iter().all(|(id, peer)| is_served(*id, peer))
     }
 
     /// Returns what an idle leader must keep when its replica is evicted from memory: the index of
@@ -469,7 +470,7 @@ impl Leader {
     pub fn evicted_state(&self) -> Option<(LogIndex, u64)> {
         let is_plain =
             |peer: &Progress| !peer.is_suspect && !peer.has_lost_log && peer.reading.is_none();
-        self.peers.values().all(is_plain).then(|| (self.first, self.reads.newest()))
+        self.peers.values().all(|peer| is_plain(peer)).then(|| (self.first, self.reads.newest()))
     }
 
     pub fn from_evicted_state(common: &Common, (first, newest_round): (LogIndex, u64)) -> Leader {
@@ -484,7 +485,7 @@ impl Leader {
     }
 
     pub fn status(&self, common: &Common) -> Vec<PeerStatus> {
-        let status = |(&id, peer): (&NodeId, &Progress)| PeerStatus {
+        let status = |id: NodeId, peer: &Progress| PeerStatus {
             id,
             learner: !common.is_voter(id),
             state: peer.state(),
@@ -493,6 +494,6 @@ impl Leader {
             inflight: peer.window.len(),
             active: peer.active,
         };
-        self.peers.iter().map(status).collect()
+        self.peers.iter().map(|(id, peer)| status(*id, peer)).collect()
     }
 }
