@@ -26,7 +26,13 @@ pub async fn run(options: &crate::Options) {
         let mut all = vec![Vec::new(); clusters.len()];
         for round in 0..options.rounds {
             for at in order(clusters.len(), round) {
-                all[at].push(fan_out(&clusters[at], streams, writers, puts).await);
+                let (mut events, mut seconds, mut cpu_seconds) = (0.0, 0.0, 0.0);
+                while seconds < options.seconds {
+                    let took = fan_out(&clusters[at], streams, writers, puts).await;
+                    events += (puts * WATCHERS) as f64;
+                    (seconds, cpu_seconds) = (seconds + took.0, cpu_seconds + took.1);
+                }
+                all[at].push((events / seconds, cpu_seconds * 1e6 / events));
             }
         }
         print!("{streams:>7} {writers:>7} |");
@@ -45,7 +51,7 @@ pub async fn run(options: &crate::Options) {
     }
 }
 
-/// Returns the delivered events per second, and the server's CPU time per event in microseconds.
+/// Returns the duration and the server's CPU time, in seconds.
 async fn fan_out(cluster: &Cluster, streams: usize, writers: usize, puts: usize) -> (f64, f64) {
     let address = &cluster.addresses()[0];
     let mut connections = Vec::new();
@@ -88,9 +94,7 @@ async fn fan_out(cluster: &Cluster, streams: usize, writers: usize, puts: usize)
     for task in readers {
         task.await.expect("no panic").expect("every event arrives");
     }
-    let events = (puts * WATCHERS) as f64;
-    let used = cluster.cpu_seconds() - cpu;
-    (events / begun.elapsed().as_secs_f64(), used * 1e6 / events)
+    (begun.elapsed().as_secs_f64(), cluster.cpu_seconds() - cpu)
 }
 
 async fn read(mut responses: ResponseStream, expected: usize) -> Outcome<()> {
