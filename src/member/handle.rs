@@ -22,6 +22,7 @@ use quorate_engine::runtime::shared::lock;
 use quorate_engine::runtime::wake_queue;
 use quorate_engine::transport::book::Release;
 use quorate_engine::transport::{Peers, Tunnel};
+use quorate_engine::types::RequestId;
 use quorate_kv::auth::AuthState;
 use quorate_kv::mvcc::watch::HubCounts;
 use quorate_kv::mvcc::{KeyspaceView, ReadError};
@@ -343,8 +344,9 @@ impl NodeHandle {
     ) -> Result<Response, ApiError> {
         let permits = self.admit(caller.is_some(), &command).await?;
         let group = self.slot.group;
-        let action =
-            move |token| Action::Propose { group, token, command: Request { caller, command } };
+        let origin = self.shared.origin.load(Ordering::Relaxed);
+        let request = Request { caller, command };
+        let action = move |Token(seq)| request.into_action(group, RequestId { origin, seq });
         let answer = match permits {
             Some(permits) => self.request_holding(permits, action).await,
             None => self.request(action).await,

@@ -69,6 +69,31 @@ fn a_lost_batch_is_resent_without_its_cancelled_command_and_an_error_stays_with_
 }
 
 #[test]
+fn a_batch_outlives_its_first_command_and_times_out_for_all_the_others() {
+    let (mut cluster, leader) = Cluster::led(3, 1, |_| {});
+    cluster.run(2_000);
+    let tokens = puts(&mut cluster, leader, 2);
+    cluster.tell(leader, Action::Cancel { token: tokens[0] });
+    assert_eq!(places(&mut cluster, &tokens[1..])[0].1, 2);
+    assert_eq!(cluster.value(leader, ROOT, "k0"), None);
+
+    for id in cluster.ids().into_iter().filter(|id| *id != leader) {
+        cluster.crash(id);
+    }
+    let tokens = puts(&mut cluster, leader, 4);
+    cluster.run(10);
+    for _ in 0..2 {
+        cluster.tell(leader, Action::Cancel { token: tokens[0] });
+    }
+    cluster.run(10);
+    assert_eq!(cluster.member(leader).core.pending(), 3);
+    for token in &tokens[1..] {
+        assert_eq!(cluster.wait(*token).unwrap_err(), ApiError::Timeout);
+    }
+    assert_eq!(cluster.member(leader).core.pending(), 0);
+}
+
+#[test]
 fn a_leader_drops_only_the_bad_commands_of_a_forwarded_batch() {
     let (mut cluster, to) = Cluster::led(3, 1, |_| {});
     cluster.run(2_000);

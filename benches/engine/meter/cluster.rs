@@ -6,12 +6,12 @@ use crate::ALLOCATOR;
 use bytes::{Bytes, BytesMut};
 use quorate_engine::boot::engine::Engine;
 use quorate_engine::boot::{BootConfig, Bootstrap, boot};
-use quorate_engine::core::action::{Action, Token};
+use quorate_engine::core::action::Action;
 use quorate_engine::core::config::CoreConfig;
 use quorate_engine::core::effect::{Effect, publish_into};
 use quorate_engine::extension::ConfigOf;
 use quorate_engine::multiraft::NodeMessage;
-use quorate_engine::types::{ClusterId, Incarnation, Member};
+use quorate_engine::types::{ClusterId, Incarnation, Member, RequestId};
 use quorate_engine::{ClusterVersion, GroupId, NodeId, StateMachine};
 use quorate_storage::io::MemDisk;
 use std::sync::Arc;
@@ -26,8 +26,8 @@ pub struct Load<M: StateMachine> {
     pub clients: usize,
     /// The simulated time between two rounds, which decides the share of ticks and checkpoints.
     pub round_ms: u64,
-    /// Makes a command from a random number.
-    pub command: fn(u64) -> M::Command,
+    /// Makes a proposal from a random number.
+    pub propose: fn(GroupId, RequestId, u64) -> Action<M>,
 }
 
 struct Process<M: StateMachine> {
@@ -99,9 +99,10 @@ impl<M: StateMachine> Cluster<M> {
         for _ in 0..std::mem::take(&mut self.members[m].idle_clients) {
             self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             self.tokens += 1;
-            let (number, token) = (self.random >> 33, Token(self.tokens));
-            let (group, command) = (GroupId(1 + number % self.load.groups), self.load.command);
-            self.members[m].inbox.push(Action::Propose { group, token, command: command(number) });
+            let origin = self.members[m].engine.core.config().origin;
+            let (number, id) = (self.random >> 33, RequestId { origin, seq: self.tokens });
+            let group = GroupId(1 + number % self.load.groups);
+            self.members[m].inbox.push((self.load.propose)(group, id, number));
         }
     }
 

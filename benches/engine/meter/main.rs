@@ -5,6 +5,7 @@ mod cluster;
 mod counter;
 
 use cluster::{Cluster, LAYERS, Load};
+use quorate_engine::core::action::{Action, Token};
 use quorate_engine::managed::{MachineType, Managed, Operation, Settings};
 use quorate_engine::{InMemory, StateMachine};
 use quorate_kv::mvcc::Keyspace;
@@ -40,12 +41,13 @@ fn main() -> ExitCode {
 
 fn measure(load: &str) -> Result<()> {
     if load == "put" {
-        let command = |number| {
+        let propose = |group, id, number| {
             let (key, value) = (format!("{:016}", number % 30_000).into(), vec![7; 256].into());
-            KvCommand::Put(PutRequest { key, value, ..PutRequest::default() }).into()
+            let put = KvCommand::Put(PutRequest { key, value, ..PutRequest::default() });
+            quorate_kv::Request::from(put).into_action(group, id)
         };
         let extension = Default::default();
-        count(Load::<Keyspace> { extension, groups: 1, clients: 34, round_ms: 5, command });
+        count(Load::<Keyspace> { extension, groups: 1, clients: 34, round_ms: 5, propose });
         return Ok(());
     }
     let machine_type = MachineType::of::<InMemory<counter::Counter>>();
@@ -54,7 +56,10 @@ fn measure(load: &str) -> Result<()> {
         groups: load.parse().ok().filter(|groups| (1..=16_384).contains(groups)).ok_or(USAGE)?,
         clients: 1024,
         round_ms: 50,
-        command: |_| Operation::Apply(b"\x10sixteen bytes...".to_vec().into()).into(),
+        propose: |group, id, _| {
+            let command = Operation::Apply(b"\x10sixteen bytes...".to_vec().into()).into();
+            Action::Propose { group, token: Token(id.seq), command }
+        },
     });
     Ok(())
 }

@@ -10,6 +10,9 @@ use std::sync::Arc;
 /// The inputs that the etcd layer adds to the core's `Action`.
 #[derive(Debug)]
 pub enum KvAction {
+    /// A write from `Request::into_action`.
+    #[doc(hidden)]
+    Propose(Unproposed),
     /// A client's keepalive for a lease or, if `renew` is false, its query for the remaining TTL.
     Lease { group: GroupId, token: Token, lease: LeaseId, renew: bool },
     /// An alarm with which a standby fences this keyspace. Unlike a client's alarm, it is also proposed

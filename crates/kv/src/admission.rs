@@ -14,7 +14,8 @@ use quorate_engine::types::AlarmKind;
 
 /// Proposes a client's command. If the command deletes keys, the caller must have checked that the
 /// disk has space for the tombstones.
-pub(super) fn propose(core: &mut Core, Unproposed { group, token, request }: Unproposed) {
+pub(super) fn propose(core: &mut Core, unproposed: Unproposed) {
+    let Unproposed { group, token, request, encoded } = unproposed;
     let command = &request.command;
     let admission = Admission {
         growth: quota_cost(command),
@@ -28,7 +29,10 @@ pub(super) fn propose(core: &mut Core, Unproposed { group, token, request }: Unp
         // enforces limits. No such limit applies to a put, so a put skips the test.
         is_decodable: matches!(command, Command::Put(_)),
     };
-    core.propose(group, token, &request, admission);
+    match encoded {
+        Some(data) => core.propose_encoded(group, token, &request, data, admission),
+        None => core.propose(group, token, &request, admission),
+    }
 }
 
 /// Proposes a standby's fence. A suspended keyspace needs one too, because it may be resumed.
@@ -36,7 +40,10 @@ pub(super) fn fence(core: &mut Core, group: GroupId, token: Token, alarm: AlarmR
     let is_suspended =
         core.root().catalogue.phase(group) == Phase::Suspended && core.group(group).is_some();
     match core.check_open(if is_suspended { GroupId::ROOT } else { group }) {
-        Ok(()) => propose(core, Unproposed { group, token, request: Command::Alarm(alarm).into() }),
+        Ok(()) => propose(
+            core,
+            Unproposed { group, token, request: Command::Alarm(alarm).into(), encoded: None },
+        ),
         Err(error) => core.respond(token, Err(error.into())),
     }
 }

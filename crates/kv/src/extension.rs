@@ -12,10 +12,11 @@ use super::types::{Command, GroupId, LogIndex, NodeId};
 use super::{Changes, Core, Effect, KvEffect, Request, admission, compactor, deletions, leases};
 use crate::types::limits;
 use bytes::Bytes;
-use quorate_engine::core::action::Token;
+use quorate_engine::core::action::{Action, Token};
 use quorate_engine::core::config::CoreConfig;
-use quorate_engine::extension::CoreHooks;
+use quorate_engine::extension::{ApplyHooks, CoreHooks};
 use quorate_engine::types::AlarmKind;
+use quorate_engine::types::{Payload, RequestId};
 use quorate_raft::types::prng::Prng;
 
 /// The settings of the core's etcd-specific extension.
@@ -79,6 +80,43 @@ pub struct EvictedKvGroup {
     compactor: Option<Box<Compactor>>,
 }
 
+/// A put with more bytes than this is not kept beside its encoding.
+const SMALL_PUT_BYTES: usize = 1 << 10;
+
+impl Request {
+    /// Returns the action that proposes this request. The usual writes are encoded here, to spare the
+    /// core's thread, which all keyspaces share.
+    #[doc(hidden)]
+    pub fn into_action(mut self, group: GroupId, id: RequestId) -> Action<Keyspace> {
+        let token = Token(id.seq);
+        if !matches!(self.command, Command::Put(_) | Command::Txn(_) | Command::DeleteRange(_)) {
+            return Action::Propose { group, token, command: self };
+        }
+        let data = KvExtension::encode(id, &self);
+        if !matches!(self.command, Command::Put(_)) || data.len() > SMALL_PUT_BYTES {
+            match KvExtension::decode(&data).map(|proposal| proposal.payload) {
+                // Its keys and values are slices of `data`.
+                Ok(Payload::Machine(request)) => self = request,
+                // The core refuses it, with its errors in their usual order.
+                _ => return Action::Propose { group, token, command: self },
+            }
+        }
+        let unproposed = Unproposed { group, token, request: self, encoded: Some(data) };
+        Action::Extension(KvAction::Propose(unproposed))
+    }
+}
+
+fn submit(core: &mut Core, mut unproposed: Unproposed) {
+    let command = &mut unproposed.request.command;
+    if let Err(error) = admission::prepare_proposal(core, unproposed.group, command) {
+        return core.respond(unproposed.token, Err(error));
+    }
+    match Deletion::of(command) {
+        None => admission::propose(core, unproposed),
+        Some(deletion) => deletions::propose_within_space(core, unproposed, deletion),
+    }
+}
+
 impl CoreHooks<Keyspace> for KvExtension {
     type Config = KvConfig;
     type Action = KvAction;
@@ -115,15 +153,8 @@ impl CoreHooks<Keyspace> for KvExtension {
         }
     }
 
-    fn submit(core: &mut Core, group: GroupId, token: Token, mut request: Request) {
-        if let Err(error) = admission::prepare_proposal(core, group, &mut request.command) {
-            return core.respond(token, Err(error));
-        }
-        let unproposed = Unproposed { group, token, request };
-        match Deletion::of(&unproposed.request.command) {
-            None => admission::propose(core, unproposed),
-            Some(deletion) => deletions::propose_within_space(core, unproposed, deletion),
-        }
+    fn submit(core: &mut Core, group: GroupId, token: Token, request: Request) {
+        submit(core, Unproposed { group, token, request, encoded: None });
     }
 
     fn may_batch(&self, request: &Request) -> bool {
@@ -138,6 +169,7 @@ impl CoreHooks<Keyspace> for KvExtension {
             KvAction::Renew { group, token, leases } => {
                 core.begin_query(group, token, LeaseQuery::new(leases, true))
             }
+            KvAction::Propose(unproposed) => submit(core, unproposed),
             KvAction::Fence { group, token, alarm } => admission::fence(core, group, token, alarm),
             KvAction::DeletionCounted(counting) => deletions::counted(core, *counting),
         }

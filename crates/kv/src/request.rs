@@ -11,6 +11,7 @@ use super::mvcc::{Applied, DeferredRange};
 use super::types::auth::Caller;
 use super::types::reply::Reply;
 use super::types::{Command, GroupId, KeyRange};
+use bytes::Bytes;
 use quorate_engine::core::action::Token;
 
 /// A keyspace's command, with the user on whose behalf it runs.
@@ -44,6 +45,8 @@ pub struct Unproposed {
     pub(super) group: GroupId,
     pub(super) token: Token,
     pub(super) request: Request,
+    /// The proposal, if the caller has encoded it and knows that it decodes.
+    pub(super) encoded: Option<Bytes>,
 }
 
 /// What the client gets for a command that this member has applied.

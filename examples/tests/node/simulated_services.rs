@@ -63,10 +63,15 @@ fn a_correct_queue_passes() {
             "managed/idle-group-advanced",
             "managed/retry-recognized",
             "raft/lost-proposal-resent",
-            "raft/commands-batched",
             "managed/expired-session-refused",
         ],
     );
+}
+
+/// Only a search sends bursts, in which commands arrive together.
+#[test]
+fn a_correct_queue_passes_with_command_batches() {
+    assert_reached(&queue().search(20).run(), &["raft/commands-batched"]);
 }
 
 #[test]

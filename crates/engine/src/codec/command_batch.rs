@@ -8,7 +8,7 @@
 //! Raft and the WAL treat a batch like any other entry.
 
 use super::Reader;
-use super::varint::{put_bytes, varint_len};
+use super::varint::put_bytes;
 use crate::types::version::ClusterVersion;
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -18,15 +18,41 @@ pub const MIN_VERSION: ClusterVersion = ClusterVersion::V4;
 pub const COMMANDS_MAX: usize = 128;
 const MARKER: &[u8; 9] = b"\x80commands";
 
+/// A batch that is being encoded.
+#[derive(Debug)]
+pub(crate) struct Builder(BytesMut);
+
+impl Builder {
+    pub fn new(capacity: usize) -> Builder {
+        let mut out = BytesMut::with_capacity(capacity);
+        out.put_slice(MARKER);
+        out.put_u8(0);
+        Builder(out)
+    }
+
+    #[inline]
+    pub fn push(&mut self, proposal: &[u8]) {
+        self.0[MARKER.len()] += 1;
+        put_bytes(&mut self.0, proposal);
+    }
+
+    #[inline]
+    pub fn bytes(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Copies the batch, because the log's limit on memory does not count spare capacity.
+    pub fn finish(self) -> Bytes {
+        assert!(count(&self.0) > 1, "a batch of {}", self.0[MARKER.len()]);
+        Bytes::copy_from_slice(&self.0)
+    }
+}
+
 /// Joins at least two proposals.
-pub fn encode<'a>(proposals: impl ExactSizeIterator<Item = &'a Bytes> + Clone) -> Bytes {
-    assert!((2..=COMMANDS_MAX).contains(&proposals.len()), "a batch of {}", proposals.len());
-    let sizes = proposals.clone().map(|data| varint_len(data.len() as u64) + data.len());
-    let mut out = BytesMut::with_capacity(MARKER.len() + 1 + sizes.sum::<usize>());
-    out.put_slice(MARKER);
-    out.put_u8(proposals.len() as u8);
-    proposals.for_each(|data| put_bytes(&mut out, data));
-    out.freeze()
+pub fn encode<'a>(proposals: impl Iterator<Item = &'a Bytes>) -> Bytes {
+    let mut builder = Builder::new(0);
+    proposals.for_each(|data| builder.push(data));
+    builder.finish()
 }
 
 /// Returns the number of proposals in an entry's data, which is 1 unless it is a batch.

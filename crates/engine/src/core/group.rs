@@ -47,7 +47,9 @@ pub struct Group<M: StateMachine> {
     pub(super) replaced: LogIndex,
     /// Sequence numbers of the requests that are waiting to be dispatched, oldest first.
     pub(super) parked: VecDeque<u64>,
-    pub(super) fetch: Option<Fetch>,
+    /// The request that the commands of this iteration join.
+    pub(super) open_batch: Option<u64>,
+    pub(super) fetch: Option<Box<Fetch>>,
     pub(super) mover: Option<Box<Mover>>,
     /// Followers that are fetching a snapshot or catching up after one, each with the snapshot's
     /// index and a deadline. Until the deadline, the entries that the follower needs are retained.
@@ -124,6 +126,7 @@ impl<M: StateMachine> Group<M> {
             reads: Reads::default(),
             replaced: LogIndex::ZERO,
             parked: VecDeque::new(),
+            open_batch: None,
             fetch: None,
             mover: None,
             sending: BTreeMap::new(),
@@ -175,6 +178,7 @@ impl<M: StateMachine> Group<M> {
     pub(super) fn has_pending_work(&self) -> bool {
         !(self.reads.is_empty()
             && self.parked.is_empty()
+            && self.open_batch.is_none()
             && self.transfers.is_empty()
             && self.fetch.is_none())
     }

@@ -57,6 +57,7 @@ mod weights;
 use crate::workers::jobs::ApplyWorkerJob;
 pub use admission::Admission;
 pub use group::Group;
+pub(crate) use requests::BATCH_BYTES_MAX;
 pub use requests::PendingQuery;
 pub use tick::SCAN_MS;
 

@@ -6,24 +6,27 @@
 //! is known. One that Raft has taken is proposed again only if it is certainly lost (`resend`).
 //! Otherwise it is applied, or times out with an unknown outcome.
 
+mod batches;
 mod forwarded;
 mod outgoing;
 mod queries;
 mod resend;
+mod submit;
 mod timeouts;
 
+pub(crate) use batches::BATCH_BYTES_MAX;
 pub use queries::PendingQuery;
 
 use super::Core;
 use super::action::{Answer, AnswerOf, INTERNAL_SEQ, Token};
-use super::admission::Admission;
 use crate::StateMachine;
 use crate::apply::{AppliedEntry, Outcome};
 use crate::codec::proposal::{decode_header, encode_cluster_proposal};
 use crate::codec::{Reader as ByteReader, command_batch};
-use crate::extension::{ApplyHooks, CoreHooks, ErrorOf, QueryAnswerOf, QueryOf};
+use crate::extension::{ApplyHooks, CoreHooks, QueryAnswerOf, QueryOf};
 use crate::types::sequence_map::SequenceMap;
 use crate::types::{AlarmKind, ClusterCommand, Error, GroupId, RequestId, Term};
+use batches::Batch;
 use bytes::Bytes;
 use outgoing::Outgoing;
 use quorate_raft::{Dropped, quorum};
@@ -46,8 +49,8 @@ struct Request<M: StateMachine> {
     /// it.
     parked: Option<Bytes>,
     sent: Option<Sent>,
-    /// Whether it may share its log entry with other commands.
-    may_batch: bool,
+    /// Set once other commands have joined this one.
+    batch: Option<Box<Batch>>,
 }
 
 #[derive(Debug)]
@@ -73,6 +76,12 @@ pub(super) enum RequestKind<M: StateMachine> {
 #[derive(Debug)]
 pub(super) struct Requests<M: StateMachine> {
     pending: SequenceMap<Request<M>>,
+    /// Maps each pending command of a batch to the batch's request.
+    batched: SequenceMap<u64>,
+    /// How many of the pending requests are batches.
+    batches: usize,
+    /// The groups that may have a `Group::open_batch`.
+    open_batches: Vec<GroupId>,
     outgoing: Vec<Outgoing>,
     /// Maps a client's token to the sequence number of the proposal that has replaced its query
     /// (`Core::propose_for_query`). Other client requests need no such mapping, because their token
@@ -100,6 +109,9 @@ impl<M: StateMachine> Requests<M> {
     pub fn new() -> Requests<M> {
         Requests {
             pending: SequenceMap::default(),
+            batched: SequenceMap::default(),
+            batches: 0,
+            open_batches: Vec::new(),
             outgoing: Vec::new(),
             replaced: Map::default(),
             deadlines: VecDeque::new(),
@@ -113,8 +125,9 @@ impl<M: StateMachine> Requests<M> {
         }
     }
 
+    /// Counts each command of a batch.
     pub fn len(&self) -> usize {
-        self.pending.len()
+        self.pending.len() - self.batches + self.batched.len()
     }
 
     pub fn on_membership_change(&mut self) {
@@ -161,6 +174,8 @@ impl<M: StateMachine> Requests<M> {
     pub fn check(&self, is_hosted: impl Fn(GroupId) -> bool) {
         assert!(self.outgoing.is_empty(), "a proposal outlasts its iteration");
         let requests = || self.pending.values();
+        let batched: usize = requests().flat_map(|it| &it.batch).map(|batch| batch.waiting).sum();
+        assert_eq!(batched, self.batched.len(), "commands in batches");
         let parked: usize = requests().map(Request::parked_bytes).sum();
         assert_eq!(parked, self.parked_bytes, "bytes of parked proposals");
         let sent: usize = requests().flat_map(|it| &it.sent).map(|sent| sent.data.len()).sum();
@@ -183,91 +198,12 @@ impl<M: StateMachine> Request<M> {
     }
     /// Returns the size of the proposal while it waits to be passed to Raft, otherwise zero.
     fn parked_bytes(&self) -> usize {
-        self.parked.as_ref().map_or(0, Bytes::len)
+        let builder = self.batch.as_ref().and_then(|batch| batch.builder.as_ref());
+        self.parked.as_ref().map_or(0, Bytes::len) + builder.map_or(0, |builder| builder.bytes())
     }
 }
 
 impl<M: StateMachine> Core<M> {
-    /// Proposes a client's command, or answers `token` with an error. Call `check_open` first.
-    pub fn propose(
-        &mut self,
-        group: GroupId,
-        token: Token,
-        command: &M::Command,
-        admission: Admission<ErrorOf<M>>,
-    ) {
-        if let Err(error) = self.check_version(M::Extension::min_version(command)) {
-            return self.reply(token, Err(error));
-        }
-        let data = M::Extension::encode(self.request_id(token.0), command);
-        let may_batch =
-            self.root.version >= command_batch::MIN_VERSION && self.extension.may_batch(command);
-        self.submit(group, token, data, admission, may_batch);
-    }
-
-    pub(super) fn propose_cluster(&mut self, token: Token, command: &ClusterCommand) {
-        let checked = self.check_open(GroupId::ROOT);
-        if let Err(error) = checked.and_then(|()| self.check_version(command.min_version())) {
-            return self.reply(token, Err(error));
-        }
-        self.membership.note_proposal(command);
-        let adds_metadata = command.creates_group();
-        let data = encode_cluster_proposal(self.request_id(token.0), command);
-        self.submit(
-            GroupId::ROOT,
-            token,
-            data,
-            Admission { adds_metadata, ..Admission::default() },
-            false,
-        );
-    }
-
-    /// Returns the ID under which other members know this member's request `seq`.
-    pub fn request_id(&self, seq: u64) -> RequestId {
-        RequestId { origin: self.config.origin, seq }
-    }
-
-    /// Registers and dispatches a client's encoded proposal. It answers with an error instead if
-    /// the proposal is too large or does not decode, `admission` refuses it, too many bytes are
-    /// already waiting, or the disk is full.
-    fn submit(
-        &mut self,
-        group: GroupId,
-        token: Token,
-        data: Bytes,
-        admission: Admission<ErrorOf<M>>,
-        may_batch: bool,
-    ) {
-        let Admission { growth, refusal, adds_metadata, may_be_oversized, is_decodable } =
-            admission;
-        if data.len() > self.config.request_bytes_max && !may_be_oversized {
-            return self.reply(token, Err(Error::RequestTooLarge));
-        }
-        // Check that the encoded command decodes, because a committed entry that does not would
-        // stop every member. Decoding can fail if the command exceeds the decoder's limits, or if
-        // the encoding cannot represent the command's type.
-        if !is_decodable && M::Extension::decode(&data).is_err() {
-            return self.reply(token, Err(Error::UndecodableCommand));
-        }
-        if let Some(error) = refusal {
-            return self.respond(token, Err(error));
-        }
-        if self.requests.parked_bytes + data.len() > self.config.waiting_bytes_max {
-            return self.reply(token, Err(Error::TooManyRequests));
-        }
-        let is_refused = adds_metadata && self.is_disk_exhausted() || self.is_left_behind(group);
-        if is_refused || !self.reserve_wal_space(data.len() as u64) {
-            return self.reply(token, Err(Error::NoSpace));
-        }
-        let seq = self.begin(Some(token), group, RequestKind::Proposal, Some(data));
-        let request = self.requests.pending.get_mut(&seq).expect("it has just begun");
-        (request.cost, request.may_batch) = (growth, may_batch);
-        self.requests.pending_bytes = self.requests.pending_bytes.saturating_add(growth);
-        let entry = self.group_mut(group);
-        entry.pending_bytes = entry.pending_bytes.saturating_add(growth);
-        self.dispatch(seq);
-    }
-
     /// Returns whether any member has an active alarm of this kind in the group.
     pub fn has_alarm(&self, group: GroupId, kind: AlarmKind) -> bool {
         self.groups[&group].alarms.iter().any(|(_, active)| *active == kind)
@@ -286,7 +222,7 @@ impl<M: StateMachine> Core<M> {
         if quarantined_ms.is_some_and(|since| self.now_ms >= since + self.config.election_ms()) {
             return Err(Error::Damaged);
         }
-        if self.requests.pending.len() >= self.config.pending_max {
+        if self.requests.len() >= self.config.pending_max {
             return Err(Error::TooManyRequests);
         }
         Ok(())
@@ -361,7 +297,7 @@ impl<M: StateMachine> Core<M> {
         }
         let start_ms = self.now_ms;
         let request =
-            Request { token, group, start_ms, cost: 0, kind, parked, sent: None, may_batch: false };
+            Request { token, group, start_ms, cost: 0, kind, parked, sent: None, batch: None };
         self.requests.parked_bytes += request.parked_bytes();
         self.requests.pending.insert(seq, request);
         self.requests.deadlines.push_back((start_ms + self.config.request_ms(), seq));
@@ -398,13 +334,11 @@ impl<M: StateMachine> Core<M> {
             return;
         }
         let is_membership = request.is_membership();
-        let Some(mut proposal) = self.take_to_send(seq) else { return };
+        let Some(proposal) = self.take_to_send(seq) else { return };
         if !is_membership {
             return self.requests.outgoing.push(proposal);
         }
-        let data = proposal.data.clone();
-        self.requests.keep_sent(&mut proposal);
-        self.dispatch_membership(seq, proposal.stamp, data);
+        self.dispatch_membership(seq, proposal.stamp, proposal.data);
     }
 
     /// Returns whether the group's leader is another member and the connection to it is down.
@@ -432,24 +366,29 @@ impl<M: StateMachine> Core<M> {
         // Raft does not return the stamps. This member has led since before this iteration's inputs,
         // or was a candidate, so this is the term that any stamp has named.
         let term = self.groups[&group].soft.term;
-        for bytes in data.iter().flat_map(command_batch::proposals) {
-            let Ok((_, id)) = decode_header(&mut ByteReader::new(&bytes)) else { continue };
-            if id.origin != self.config.origin {
+        for bytes in data {
+            let id = |data: Bytes| decode_header(&mut ByteReader::new(&data)).ok().map(|it| it.1);
+            let ids: Vec<RequestId> = command_batch::proposals(&bytes).filter_map(id).collect();
+            if ids.iter().any(|id| id.origin != self.config.origin) {
                 if is_load || reason == Dropped::Transferring {
                     self.throttle_forwarded(group, term, bytes);
                 }
-            } else if is_load
-                && self.requests.parked_bytes + bytes.len() > self.config.waiting_bytes_max
-            {
-                self.finish(id.seq, Err(Error::TooManyRequests));
-            } else if let Some(request) = self.requests.pending.get_mut(&id.seq) {
-                self.requests.parked_bytes += bytes.len();
-                request.parked = Some(bytes);
-                request.take_sent(&mut self.requests.sent_bytes);
-                match is_load {
-                    true => self.throttle(group, id.seq),
-                    false => self.group_mut(group).parked.push_back(id.seq),
-                }
+                continue;
+            }
+            let Some(seq) = ids.iter().find_map(|id| self.requests.request_of(id.seq)) else {
+                continue;
+            };
+            if is_load && self.requests.parked_bytes + bytes.len() > self.config.waiting_bytes_max {
+                ids.iter().for_each(|id| self.finish(id.seq, Err(Error::TooManyRequests)));
+                continue;
+            }
+            let request = self.requests.pending.get_mut(&seq).expect("it was just found");
+            self.requests.parked_bytes += bytes.len();
+            self.requests.parked_bytes -= request.parked.replace(bytes).map_or(0, |old| old.len());
+            request.take_sent(&mut self.requests.sent_bytes);
+            match is_load {
+                true => self.throttle(group, seq),
+                false => self.group_mut(group).parked.push_back(seq),
             }
         }
     }
@@ -474,7 +413,11 @@ impl<M: StateMachine> Core<M> {
         if id.origin != self.config.origin {
             return;
         }
-        let Some(request) = self.requests.pending.get_mut(&id.seq) else { return };
+        if matches!(result, Ok(Outcome::Answered)) && self.leave_batch(id.seq) {
+            return;
+        }
+        let Some(seq) = self.requests.request_of(id.seq) else { return };
+        let request = self.requests.pending.get_mut(&seq).expect("it was just found");
         request.take_sent(&mut self.requests.sent_bytes);
         let result = match (&request.kind, result) {
             (_, Ok(Outcome::Compacting | Outcome::AfterCompaction(_))) => {
@@ -516,7 +459,10 @@ impl<M: StateMachine> Core<M> {
 
     /// Removes a request and returns its client's token, if it has one.
     pub(crate) fn forget(&mut self, seq: u64) -> Option<Token> {
-        self.remove(seq)?.token
+        if self.leave_batch(seq) {
+            return Some(Token(seq));
+        }
+        self.remove(self.requests.request_of(seq)?)?.token
     }
 
     fn remove(&mut self, seq: u64) -> Option<Request<M>> {
@@ -526,7 +472,9 @@ impl<M: StateMachine> Core<M> {
             self.requests.replaced.remove(&token);
         }
         self.requests.parked_bytes -= request.parked_bytes();
-        self.extension.on_request_ended(seq);
+        if request.batch.is_none() {
+            self.extension.on_request_ended(seq);
+        }
         self.requests.pending_bytes = self.requests.pending_bytes.saturating_sub(request.cost);
         if let Some(entry) = self.groups.get_mut(&request.group) {
             entry.pending_bytes = entry.pending_bytes.saturating_sub(request.cost);
@@ -535,8 +483,11 @@ impl<M: StateMachine> Core<M> {
     }
 
     pub(super) fn cancel(&mut self, token: Token) {
+        if self.leave_batch(token.0) {
+            return;
+        }
         if let Some(seq) = self.requests.seq_of(token) {
-            self.remove(seq);
+            self.forget(seq);
             return;
         }
         self.upgrade.cancel(token);
@@ -553,12 +504,12 @@ impl<M: StateMachine> Core<M> {
         let mut affected: Vec<u64> = affected.map(|(seq, _)| *seq).collect();
         affected.sort_unstable();
         for seq in affected {
-            self.finish(seq, Err(Error::Stopped));
+            self.fail(seq, Error::Stopped);
         }
     }
 
     /// Returns whether the request `seq` has not ended yet.
     pub fn is_pending(&self, seq: u64) -> bool {
-        self.requests.pending.contains_key(&seq)
+        self.requests.request_of(seq).is_some()
     }
 }

@@ -72,7 +72,7 @@ impl<M: StateMachine> Core<M> {
             asked_ms: now,
             progress_ms: now,
         };
-        self.group_mut(group).fetch = Some(fetch);
+        self.group_mut(group).fetch = Some(Box::new(fetch));
         self.start_fetches();
     }
 

@@ -121,13 +121,17 @@ impl Command {
         let prefix =
             if self.is_plain() { PLAIN_PREFIX_BYTES + varint_len(id.seq) } else { PREFIX_BYTES };
         let mut out = BytesMut::with_capacity(prefix + command.len());
-        encode_header(FORMAT, id, &mut out);
+        self.encode_into(id, &mut out);
+        out.freeze()
+    }
+
+    pub(super) fn encode_into(&self, id: RequestId, out: &mut BytesMut) {
+        encode_header(FORMAT, id, out);
         match self.is_plain() {
             true => out.put_u8(MACHINE_COMMAND),
-            false => self.encode_stamped(&mut out),
+            false => self.encode_stamped(out),
         }
-        out.put_slice(command);
-        out.freeze()
+        out.put_slice(self.operation.command().map_or(&[][..], |command| command));
     }
 
     fn encode_stamped(&self, out: &mut BytesMut) {

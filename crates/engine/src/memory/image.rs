@@ -76,8 +76,10 @@ impl Image {
         let is_large = self.image_bytes >= buggify::limit("large-image", LARGE_BYTES, 1);
         let bytes_max = buggify::limit("large-image", self.image_bytes / 4, 256);
         let mut calls = std::mem::take(&mut self.unflushed);
-        calls.push(kind);
-        let calls = (self.may_journal && is_large).then(|| postcard::to_extend(argument, calls));
+        let calls = (self.may_journal && is_large).then(|| {
+            calls.push(kind);
+            postcard::to_extend(argument, calls)
+        });
         match calls {
             Some(Ok(calls)) if self.journal_bytes + calls.len() <= bytes_max => {
                 self.unflushed = calls

@@ -158,6 +158,9 @@ pub struct Shared<F: Frontend> {
     pub streams: OnceLock<Arc<Streams<F>>>,
     /// The configured election timeout; set when the tasks start.
     pub election_ms: AtomicU64,
+    /// The `RequestId::origin` of this process; set when the tasks start.
+    #[doc(hidden)]
+    pub origin: AtomicU64,
     /// Number of iterations of the core's loop. It grows at least once per tick unless the core is
     /// stuck.
     pub iterations: AtomicU64,
@@ -195,6 +198,7 @@ impl<F: Frontend> Shared<F> {
             pressure: Mutex::new(pressure),
             streams: OnceLock::new(),
             election_ms: AtomicU64::new(1_000),
+            origin: AtomicU64::new(0),
             iterations: AtomicU64::new(0),
             ended: Mutex::new(None),
             stopping: AtomicBool::new(false),

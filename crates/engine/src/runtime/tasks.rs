@@ -113,6 +113,7 @@ pub fn spawn<F: Frontend>(
     streams: Arc<Streams<F>>,
 ) -> Running<F> {
     let Engine { core, log, state, store, lock } = member;
+    shared.origin.store(core.config().origin, Ordering::Relaxed);
     shared.election_ms.store(core.config().election_ms(), Ordering::Relaxed);
     let router = Router {
         shared: shared.clone(),

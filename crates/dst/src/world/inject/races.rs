@@ -41,9 +41,12 @@ impl<A: Application> World<A> {
     fn flood(&mut self, c: usize, m: usize, group: GroupId, mut rng: Prng) {
         let paused_until_us = &mut self.slots[m].paused_until_us;
         *paused_until_us = (self.now_us + FLOOD_US).max(*paused_until_us);
-        let most = pick(&mut rng, &[4, 4, 8, 8, 16, 32, 2 * COMMANDS_MAX as u64]);
-        let are_mixed = rng.chance(1, 2);
-        for _ in 0..rng.between(2, most) {
+        let full = COMMANDS_MAX as u64;
+        let sizes = [(2, 4), (2, 4), (2, 8), (2, 8), (2, 32), (32, full), (full, full + 8)];
+        let (least, most) = pick(&mut rng, &sizes);
+        // A write that needs its own entry would end the batch.
+        let are_mixed = rng.chance(1, 2) && least < full;
+        for _ in 0..rng.between(least, most) {
             let call = match are_mixed {
                 true => A::racing_call(self, c, group, CallKind::Write, Prng::new(rng.next_u64())),
                 false => A::probe(self, group, Probe::Write("service")),

@@ -31,16 +31,6 @@ impl<M: StateMachine> Request<M> {
 }
 
 impl<M: StateMachine> Requests<M> {
-    /// Moves the data of a proposal that has been sent back to its request.
-    pub(super) fn keep_sent(&mut self, proposal: &mut Outgoing) {
-        let Some(seq) = proposal.keeper else { return };
-        let data = std::mem::take(&mut proposal.data);
-        match self.pending.get_mut(&seq) {
-            Some(request) => request.sent = Some(Sent { stamp: proposal.stamp, data }),
-            None => self.sent_bytes -= data.len(),
-        }
-    }
-
     pub fn on_new_term(&mut self) {
         self.has_new_term = true;
     }
@@ -66,12 +56,16 @@ impl<M: StateMachine> Requests<M> {
 }
 
 impl<M: StateMachine> Core<M> {
-    /// Takes a waiting request's data. Its stamp is 0 if it will not be resent. `keep_sent` must follow.
+    /// Takes a waiting request's data. Its stamp is 0 if it will not be resent.
     #[inline]
     pub(super) fn take_to_send(&mut self, seq: u64) -> Option<Outgoing> {
-        let request = self.requests.pending.get_mut(&seq)?;
-        let data = request.parked.take()?;
+        let mut request = self.requests.pending.get_mut(&seq)?;
+        let mut data = request.parked.take()?;
         self.requests.parked_bytes -= data.len();
+        if request.batch.as_ref().is_some_and(|batch| batch.has_ended_commands()) {
+            data = self.requests.without_ended(&data)?;
+            request = self.requests.pending.get_mut(&seq)?;
+        }
         let stamp = match request.kind {
             // An earlier release ignores the stamp.
             _ if self.root.version < ClusterVersion::V4 => Term::ZERO,
@@ -82,9 +76,11 @@ impl<M: StateMachine> Core<M> {
             RequestKind::Membership => self.groups[&request.group].soft.term,
             _ => self.host.replica(request.group).expect("every group has a replica").term(),
         };
-        let keeper = (stamp != Term::ZERO).then_some(seq);
-        self.requests.sent_bytes += keeper.map_or(0, |_| data.len());
-        Some(Outgoing { group: request.group, stamp, data, keeper, may_batch: request.may_batch })
+        if stamp != Term::ZERO {
+            self.requests.sent_bytes += data.len();
+            request.sent = Some(Sent { stamp, data: data.clone() });
+        }
+        Some(Outgoing { group: request.group, stamp, data })
     }
 
     /// Runs once per iteration, because thousands of groups may change their leaders together.

@@ -32,8 +32,9 @@ impl<M: StateMachine> Core<M> {
                 _ => self.timeout_kind(request.group, request.start_ms),
             };
             self.membership.publication_ended(seq);
-            self.finish(seq, Err(error));
+            self.fail(seq, error);
         }
+        self.requests.batched.shrink_if_empty(QUEUE_CAPACITY_KEPT);
         self.requests.pending.shrink_if_empty(QUEUE_CAPACITY_KEPT);
     }
 

@@ -17,7 +17,7 @@ use crate::codec::{DecodeError, Reader};
 use crate::core::action::{AnswerOf, Token};
 use crate::core::config::CoreConfig;
 use crate::core::effect::Effect;
-use crate::core::{Admission, Core};
+use crate::core::{Admission, BATCH_BYTES_MAX, Core};
 use crate::extension::opener::{Opener, RecordSource};
 use crate::extension::{ApplyHooks, CoreHooks};
 use crate::io::Disk;
@@ -101,6 +101,8 @@ pub struct Services {
     clock: Clock,
     timers: Timers,
     is_paused: bool,
+    /// Holds a small proposal on its way into a batch, which saves an allocation.
+    buffer: BytesMut,
 }
 
 impl Services {
@@ -183,6 +185,18 @@ fn admit(
     Ok(growth)
 }
 
+fn propose(core: &mut Core<Managed>, group: GroupId, token: Token, command: &Command, growth: u64) {
+    let admission = Admission { growth, is_decodable: true, ..Admission::default() };
+    if command.operation.command().is_some_and(|command| command.len() > BATCH_BYTES_MAX) {
+        return core.propose(group, token, command, admission);
+    }
+    let mut buffer = std::mem::take(&mut core.extension.buffer);
+    buffer.clear();
+    command.encode_into(core.request_id(token.0), &mut buffer);
+    core.propose_encoded(group, token, command, &buffer[..], admission);
+    core.extension.buffer = buffer;
+}
+
 fn leader_of(core: &Core<Managed>, group: GroupId) -> NodeId {
     core.soft(group).map_or(NodeId::NONE, |soft| soft.leader)
 }
@@ -246,6 +260,7 @@ impl CoreHooks<Managed> for Services {
             clock: Clock::new(settings.clock_offset_ms),
             timers: Timers::default(),
             is_paused: false,
+            buffer: BytesMut::new(),
         }
     }
 
@@ -270,12 +285,7 @@ impl CoreHooks<Managed> for Services {
                     let leader = leader_of(core, group);
                     core.extension.in_sessions.push((token, group, leader));
                 }
-                core.propose(
-                    group,
-                    token,
-                    &command,
-                    Admission { growth, is_decodable: true, ..Admission::default() },
-                )
+                propose(core, group, token, &command, growth)
             }
             Err(error) => core.respond(token, Err(error)),
         }
