@@ -233,12 +233,20 @@ impl Operator {
         }
         let (exposure, lead_us) = (self.exposure.clone(), self.client.draw(SECOND));
         self.backup.end_coverage();
+        let earlier_files = self.files.len();
         exposure.begin(lead_us, true);
         self.world.pause_us(lead_us).await;
         Box::pin(self.step(step)).await?;
         self.backup.cancel_coverage();
         exposure.end().await;
         self.files.append(&mut lock(&exposure.saved));
+        // The faults may have cut off all replicas of a keyspace that only some members have.
+        if self.with_history(|it| it.keyspaces.iter().any(|it| it.replicas > 0)) {
+            let saved = self.files.iter_mut().skip(earlier_files);
+            for file in saved.filter(|file| file.kind == files::Kind::Snapshot) {
+                file.kind = files::Kind::SnapshotWithMemberDown;
+            }
+        }
         self.recover("faults").await
     }
 
