@@ -163,6 +163,10 @@ impl Application {
         config.cache_bytes = 1 << 20;
         config.evict_after = Duration::from_millis(100 << (2 * client.draw(4)));
         let started = Node::start_on(io.clone(), config, SEGMENT_BYTES).await;
+        // A power failure inside a write kills the process, but its task runs until it next waits.
+        if world.with(host, |machine| machine.process.is_none()) {
+            return Ok(());
+        }
         ensure!(started.is_ok(), "boot", "the application on machine {host}: {started:?}");
         let Ok(node) = started else { return Ok(()) };
         world.recorder.name(node.id(), host);
