@@ -241,8 +241,15 @@ impl Scenario<'_> {
         for _ in 0..2 {
             self.restart(&[0]);
             world.pause_us(REACHED_US / 2).await;
+            // A leader that has received the intact member's hashes raises CORRUPT.
+            let put = |channel| async move {
+                match self.try_put(channel, "other").await {
+                    Err(status) if status.code() == tonic::Code::DataLoss => Ok(()),
+                    written => written,
+                }
+            };
             for _ in 0..30 {
-                self.put(reverted, "other").await;
+                self.client.retry("put", reverted, put).await;
             }
             world.pause_us(REMEMBERED_US).await;
             self.check_running(&[0])?;
@@ -329,19 +336,19 @@ impl Scenario<'_> {
         Ok(response.into_inner().count > 0)
     }
 
-    /// Writes `key`, and creates the keyspace if the cluster lacks it.
     async fn put(&self, hosts: &[usize], key: &'static str) {
-        let put = |channel: Channel| async move {
-            let request = pb::PutRequest { key: key.into(), ..Default::default() };
-            let written = KvClient::new(channel.clone().within(self.keyspace)).put(request).await;
-            if written.is_err() && self.keyspace != DEFAULT_KEYSPACE {
-                let create =
-                    KeyspaceCreateRequest { name: self.keyspace.into(), ..Default::default() };
-                KeyspacesClient::new(channel).create(create).await?;
-            }
-            written
-        };
-        self.client.retry("put", hosts, put).await;
+        self.client.retry("put", hosts, |channel| self.try_put(channel, key)).await;
+    }
+
+    /// Writes `key`, and creates the keyspace if the cluster lacks it.
+    async fn try_put(&self, channel: Channel, key: &'static str) -> Result<(), Status> {
+        let request = pb::PutRequest { key: key.into(), ..Default::default() };
+        let written = KvClient::new(channel.clone().within(self.keyspace)).put(request).await;
+        if written.is_err() && self.keyspace != DEFAULT_KEYSPACE {
+            let create = KeyspaceCreateRequest { name: self.keyspace.into(), ..Default::default() };
+            KeyspacesClient::new(channel).create(create).await?;
+        }
+        written.map(drop)
     }
 
     /// Copies the disk of `host` to its spare machine, and returns that machine.
