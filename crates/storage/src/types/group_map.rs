@@ -1,6 +1,6 @@
 //! An ordered map from Raft groups to values, in which a lookup is two array accesses.
 //!
-//! Group IDs are assigned in sequence, so their low bits seldom collide. A removed key keeps its place
+//! Group IDs are assigned in sequence, so their low bits rarely collide. A removed key keeps its place
 //! for a while, which makes it cheap to take a value out and put it back.
 
 use super::GroupId;
