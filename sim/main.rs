@@ -11,7 +11,6 @@ mod applications;
 mod checkers;
 mod commit;
 
-mod findings;
 mod isolation;
 
 mod plan;
@@ -85,7 +84,7 @@ fn main() -> ExitCode {
         space: Space::of(Fault::ALL),
         share: 2,
         has_tapes: true,
-        findings: findings::OF_APPLICATIONS,
+        findings: &[],
     };
     let threads = Tier {
         name: "threads",

@@ -2005,6 +2005,7 @@ mod wrappers {
             NewEffect::Report(event) => Effect::Tell(match event {
                 EngineEvent::DiskChanged(_)
                 | EngineEvent::SnapshotTooLarge(_)
+                | EngineEvent::TransferFailed(..)
                 | EngineEvent::ClusterVersionRaised(_)
                 | EngineEvent::ProposalDropped { .. } => return None,
                 EngineEvent::Raft(group, note) => Told::Note(group, note),

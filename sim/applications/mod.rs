@@ -66,6 +66,7 @@ fn queue() -> Simulation<InMemory<Queue>, Jobs, (), u64> {
     Simulation::new(workload.retry(Retry::InSession), |view| {
         view.read(|new| jobs(&new.queue, new.finished))
     })
+    .with_time_jumps()
 }
 
 fn numbers(view: &ledger::Numbers) -> Vec<u64> {
@@ -75,5 +76,5 @@ fn numbers(view: &ledger::Numbers) -> Vec<u64> {
 fn ledger<const VERSION: u32>() -> Simulation<InStore<TimedLedger<VERSION>>, Vec<u64>, (), usize> {
     let workload = Workload::<InStore<TimedLedger<VERSION>>>::new(|client| client.between(0, 2));
     let workload = workload.reads(|_| (), |view, ()| numbers(view).len());
-    Simulation::new(workload.retry(Retry::InSession), numbers)
+    Simulation::new(workload.retry(Retry::InSession), numbers).with_time_jumps()
 }

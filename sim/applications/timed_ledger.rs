@@ -59,6 +59,10 @@ impl<const VERSION: u32> StoreMachine for TimedLedger<VERSION> {
         self.ledger.sync()
     }
 
+    fn state_hash(&self) -> u64 {
+        self.ledger.state_hash()
+    }
+
     fn view(&self) -> Numbers {
         self.ledger.view()
     }

@@ -182,6 +182,8 @@ impl EventLogger {
                 "updated member"
             ),
             Event::MemberPublished(member) => self.published(member),
+            // A keyspace has no store of its own.
+            Event::TransferFailed(..) => {}
             // These events are logged elsewhere, by `observer::report_event`.
             Event::Raft(..)
             | Event::HashMismatch(..)

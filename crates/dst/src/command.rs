@@ -58,6 +58,7 @@ pub fn shown(command: &Command) -> impl Debug {
             Operation::ApplyOnce { id, sequence, digest, command: show(command) }
         }
         Operation::OpenSession { id, ttl_ms } => Operation::OpenSession { id, ttl_ms },
+        Operation::CloseSession { id } => Operation::CloseSession { id },
         Operation::Advance => Operation::Advance,
     };
     Command { stamp: command.stamp, operation }

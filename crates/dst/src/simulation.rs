@@ -54,6 +54,7 @@ where
             seeds: runner::Seeds::Range(0..20),
             shrink_for: Duration::from_secs(10),
             values: Default::default(),
+            has_time_jumps: false,
             previous: None,
         };
         Simulation { spec, types: PhantomData }
@@ -202,6 +203,13 @@ where
     /// it reads no environment variables and writes no files.
     pub fn check(&self) -> Result<Summary, Box<Failure>> {
         runs::check(&self.spec, None)
+    }
+
+    /// Lets all clocks jump ahead, after which the operator sets the replicated time back.
+    #[doc(hidden)]
+    pub fn with_time_jumps(mut self) -> Self {
+        self.spec.has_time_jumps = true;
+        self
     }
 
     /// Runs a seed, and returns its tape.

@@ -4,8 +4,9 @@ use crate::context::{Context, StoreDir};
 use crate::extension::opener::{RecordSink, RecordSource};
 use crate::types::{LogIndex, StorageError};
 
-/// Starts building the state at a log index in an empty directory.
-pub type Restore = fn(&Context, StoreDir, LogIndex) -> Result<Box<dyn RecordSink>, StorageError>;
+/// Starts building the state at a log index and an application version, in an empty directory.
+pub type Restore =
+    fn(&Context, StoreDir, LogIndex, u32) -> Result<Box<dyn RecordSink>, StorageError>;
 
 /// The storage behind a state machine.
 pub trait Backing {
@@ -21,6 +22,11 @@ pub trait Backing {
     /// Returns the last index that was committed to a store of the application's own.
     fn stored_index(&self) -> LogIndex {
         LogIndex::ZERO
+    }
+
+    /// Returns whether that store has commits that are not durable.
+    fn needs_sync(&self) -> bool {
+        false
     }
 
     /// Returns the content of that store.

@@ -56,6 +56,8 @@ pub struct OpenContext {
     /// The application's own values.
     pub values: Context,
     pub(crate) applied: LogIndex,
+    /// The replica's name in the label of its store.
+    pub(crate) owner: String,
     pub(crate) dir: Option<StoreDir>,
 }
 
@@ -63,7 +65,8 @@ impl OpenContext {
     /// Returns the context for a state machine that is opened outside a member.
     pub(crate) fn detached(group: GroupId, version: u32) -> OpenContext {
         let (name, member, values) = (String::new(), NodeId::NONE, Context::default());
-        OpenContext { group, name, member, version, values, applied: LogIndex::ZERO, dir: None }
+        let (applied, owner) = (LogIndex::ZERO, String::new());
+        OpenContext { group, name, member, version, values, applied, owner, dir: None }
     }
 }
 
@@ -85,7 +88,8 @@ pub struct WorkingCopies(pub CreateCopy);
 type CreateCopy = fn(Arc<dyn Disk>, &Path) -> Result<Arc<dyn WorkingCopy>, StorageError>;
 
 /// The directory in which one replica of a [`StoreMachine`](crate::StoreMachine) keeps its files.
-/// The engine creates it, and deletes it once the replica no longer needs it.
+/// The engine creates it, and deletes it once the replica no longer needs it. Files whose names begin
+/// with `.quorate` belong to the engine.
 ///
 /// Use either [`path`](Self::path) or the other methods. The simulator can tear a commit
 /// only in files that were opened with [`open`](Self::open).
@@ -112,6 +116,14 @@ impl StoreDir {
     /// Returns the directory's path on the member's disk.
     pub(crate) fn location(&self) -> &Path {
         &self.path
+    }
+
+    pub(crate) fn disk(&self) -> &dyn Disk {
+        &*self.disk
+    }
+
+    pub(crate) fn remove_if_exists(&self, name: &str) -> Result<(), StorageError> {
+        if self.disk.exists(&self.path.join(name))? { self.remove(name) } else { Ok(()) }
     }
 
     /// Called when the application has synced its files.

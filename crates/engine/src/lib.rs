@@ -117,7 +117,8 @@ pub use managed::{
 };
 pub use memory::{InMemory, LoadError, MemoryMachine, MemoryView, decode, encode};
 pub use node::{
-    Commands, Config, Damage, ExitError, Group, Node, PeerTls, StartError, Status, Watch,
+    Commands, Config, Connections, Damage, ExitError, Group, Node, PeerTls, StartError, Status,
+    Watch,
 };
 #[doc(inline)]
 pub use quorate_raft::probes::probe;

@@ -102,7 +102,7 @@ pub trait StateMachine: Debug + Sized + Send + 'static {
     }
 
     /// Returns a hash of the state. A group's leader compares its replicas' hashes at the same log
-    /// index, and logs an error if they differ. The default implementation disables the comparison.
+    /// index, and reports a difference in its log, status and metrics. The default implementation disables the comparison.
     fn state_hash(&self) -> u64 {
         0
     }
@@ -132,7 +132,8 @@ pub trait StateMachine: Debug + Sized + Send + 'static {
 
     /// Gives the state machine the time, in milliseconds since the Unix epoch. If `USES_TIME` is set,
     /// the engine calls this before each `apply`, and after the [`deadline`](Self::deadline). The
-    /// time is the same on all replicas, and never decreases.
+    /// time is the same on all replicas, and decreases only after
+    /// [`Node::reset_time`](crate::Node::reset_time).
     fn advance(&mut self, _now_ms: u64) -> Result<(), StorageError> {
         Ok(())
     }

@@ -2,17 +2,17 @@
 
 use crate::backing::{Backing, Restore};
 use crate::context::{Context, OpenContext, StoreDir};
-use crate::extension::opener::{RecordSink, RecordSource};
+use crate::extension::opener::{RecordSink, RecordSource, TransferError};
 use crate::types::{LogIndex, StorageError};
 use crate::{ApplyContext, Sessions, StateMachine};
 use quorate_storage::btree::{Tree, TreeKind};
 use serde::{Serialize, de::DeserializeOwned};
 use std::fmt::{self, Debug};
 
-/// Why a store has failed. It stops the member.
+/// Why a store has failed. It stops the member, unless it ends only the transfer of a snapshot.
 pub type StoreError = Box<dyn std::error::Error + Send + Sync>;
 
-/// A snapshot of a store: a sequence of records of up to 16 MiB each, in any format.
+/// A snapshot of a store: a sequence of records of up to 1 GiB each, in any format.
 pub type Records = Box<dyn Iterator<Item = Result<Vec<u8>, StoreError>> + Send>;
 
 /// A replicated state in the application's own store. Run it as [`InStore<T>`].
@@ -43,18 +43,33 @@ pub trait StoreMachine: Sized + Send + 'static {
 
     /// Opens the store in `dir`, which is empty for a new group. Returns it with the index of its
     /// last commit, or `LogIndex::ZERO` if it has none.
+    ///
+    /// After a crash during the commit of a migration, the engine tries the old
+    /// [`version`](OpenContext::version) first. If that fails or the index shows the commit, it opens
+    /// the store again with the new one. So do not change an existing store here to fit the version.
     fn open(context: &OpenContext, dir: &StoreDir) -> Result<(Self, LogIndex), StoreError>;
 
     /// Applies one committed command. It must be deterministic. To refuse a command, return a reply
-    /// that says so.
-    fn apply(&mut self, command: Self::Command) -> Result<Self::Reply, StoreError>;
+    /// that says so. Implement either this method or [`apply_with`](Self::apply_with).
+    fn apply(&mut self, _command: Self::Command) -> Result<Self::Reply, StoreError> {
+        Err("the state machine implements no `apply` or `apply_with`".into())
+    }
+
+    /// Like [`apply`](Self::apply), with the command's position in the log.
+    fn apply_with(
+        &mut self,
+        command: Self::Command,
+        _at: ApplyContext,
+    ) -> Result<Self::Reply, StoreError> {
+        self.apply(command)
+    }
 
     /// Stores the changes since the last commit together with `index`, atomically, and shows them
     /// to readers. They need not be durable yet.
     fn commit(&mut self, index: LogIndex) -> Result<(), StoreError>;
 
-    /// Makes every commit durable, including those that `open` found. The engine calls this about
-    /// once a second while commands arrive, and then trims its log.
+    /// Makes every commit durable, including those that `open` found. The engine calls this every
+    /// [`Config::sync_interval`](crate::Config::sync_interval) while commands arrive, and then trims its log.
     fn sync(&mut self) -> Result<(), StoreError>;
 
     /// Returns a view of the committed state.
@@ -92,10 +107,21 @@ pub trait StoreMachine: Sized + Send + 'static {
     fn frees_space(_command: &Self::Command) -> bool {
         false
     }
+
+    /// See [`StateMachine::state_hash`]. It must cover every applied command, committed or not. It is
+    /// called after each batch, so keep a running hash.
+    fn state_hash(&self) -> u64 {
+        0
+    }
 }
 
 /// Builds a store from the records of [`StoreMachine::snapshot`].
 pub trait Restorer: Send {
+    /// Runs first, with the application version of the store that the records come from.
+    fn begin(&mut self, _version: u32) -> Result<(), StoreError> {
+        Ok(())
+    }
+
     /// Adds the next record.
     fn push(&mut self, record: &[u8]) -> Result<(), StoreError>;
 
@@ -126,6 +152,14 @@ fn failed(method: &'static str) -> impl Fn(StoreError) -> StorageError {
     }
 }
 
+/// Like `failed`, for a method whose error ends only the transfer of a snapshot.
+fn aborted(method: &'static str) -> impl Fn(StoreError) -> StorageError {
+    move |error| match failed(method)(error) {
+        StorageError::Application(cause) => TransferError::wrap(cause),
+        error => error,
+    }
+}
+
 impl<T: StoreMachine> InStore<T> {
     fn change(&mut self) -> &mut T {
         self.has_uncommitted = true;
@@ -145,9 +179,10 @@ impl<T: StoreMachine> StateMachine for InStore<T> {
     const USES_TIME: bool = T::USES_TIME;
     const SESSIONS: Sessions<T::Reply> = T::SESSIONS;
     const BATCHES: bool = T::BATCHES;
-    const RESTORE: Option<Restore> = Some(|values, dir, index| {
+    const RESTORE: Option<Restore> = Some(|values, dir, index, version| {
         let dir = dir.for_machine(values)?;
-        let restorer = T::restore(values, &dir).map_err(failed("restore"))?;
+        let mut restorer = T::restore(values, &dir).map_err(aborted("restore"))?;
+        restorer.begin(version).map_err(aborted("begin"))?;
         Ok(Box::new(Sink { restorer, dir, index }))
     });
 
@@ -161,8 +196,8 @@ impl<T: StoreMachine> StateMachine for InStore<T> {
         Ok(InStore { store, dir, committed, has_uncommitted: false, is_synced })
     }
 
-    fn apply(&mut self, command: T::Command, _: ApplyContext) -> Result<T::Reply, StorageError> {
-        self.change().apply(command).map_err(failed("apply"))
+    fn apply(&mut self, command: T::Command, at: ApplyContext) -> Result<T::Reply, StorageError> {
+        self.change().apply_with(command, at).map_err(failed("apply"))
     }
 
     fn view(&self) -> T::View {
@@ -181,6 +216,10 @@ impl<T: StoreMachine> StateMachine for InStore<T> {
             self.is_synced = true;
         }
         Ok(())
+    }
+
+    fn state_hash(&self) -> u64 {
+        self.store.state_hash()
     }
 
     fn frees_space(command: &T::Command) -> bool {
@@ -223,9 +262,13 @@ impl<T: StoreMachine> Backing for InStore<T> {
         self.committed
     }
 
+    fn needs_sync(&self) -> bool {
+        !self.is_synced
+    }
+
     fn records(&mut self) -> Result<Option<RecordSource>, StorageError> {
-        let records = self.store.snapshot().map_err(failed("snapshot"))?;
-        Ok(Some(Box::new(records.map(|record| record.map_err(failed("snapshot"))))))
+        let records = self.store.snapshot().map_err(aborted("snapshot"))?;
+        Ok(Some(Box::new(records.map(|record| record.map_err(aborted("snapshot"))))))
     }
 }
 
@@ -237,11 +280,11 @@ struct Sink {
 
 impl RecordSink for Sink {
     fn push(&mut self, record: &[u8]) -> Result<(), StorageError> {
-        self.restorer.push(record).map_err(failed("push"))
+        self.restorer.push(record).map_err(aborted("push"))
     }
 
     fn finish(self: Box<Self>) -> Result<(), StorageError> {
-        self.restorer.finish(self.index).map_err(failed("finish"))?;
+        self.restorer.finish(self.index).map_err(aborted("finish"))?;
         self.dir.synced()
     }
 }

@@ -17,6 +17,7 @@ pub enum Bug {
     SyncsOnlyItsIndex,
     SnapshotSeesLaterCommits,
     RestoreIsNotSynced,
+    CommitsIndexFirst,
 }
 
 /// The committed numbers.
@@ -91,10 +92,15 @@ impl StoreMachine for Ledger {
     }
 
     fn commit(&mut self, index: LogIndex) -> Result<(), StoreError> {
-        let body = encode(&(index.0, &self.uncommitted));
-        self.file
-            .write_at(&[&(body.len() as u32).to_le_bytes(), &body, &checksum(&body)], self.end)?;
-        self.end += body.len() as u64 + 12;
+        let early = (self.bug == Bug::CommitsIndexFirst).then_some(&[][..]);
+        for numbers in early.into_iter().chain([&self.uncommitted[..]]) {
+            let body = encode(&(index.0, numbers));
+            self.file.write_at(
+                &[&(body.len() as u32).to_le_bytes(), &body, &checksum(&body)],
+                self.end,
+            )?;
+            self.end += body.len() as u64 + 12;
+        }
         if self.bug == Bug::SyncsOnlyItsIndex {
             self.index_file.write_at(&[&index.0.to_le_bytes()], 0)?;
         }
@@ -108,6 +114,11 @@ impl StoreMachine for Ledger {
             Bug::SyncsOnlyItsIndex => Ok(self.index_file.sync_data()?),
             _ => Ok(self.file.sync_data()?),
         }
+    }
+
+    fn state_hash(&self) -> u64 {
+        let numbers = self.numbers.lock().unwrap();
+        numbers.iter().chain(&self.uncommitted).fold(1, |hash, it| hash.rotate_left(7) ^ it)
     }
 
     fn view(&self) -> Numbers {

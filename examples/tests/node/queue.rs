@@ -98,6 +98,8 @@ pub mod v2 {
         pub finished: Option<u64>,
         #[serde(skip)]
         bug: Bug,
+        #[serde(skip)]
+        member: u64,
     }
 
     impl MemoryMachine for Queue {
@@ -130,6 +132,7 @@ pub mod v2 {
 
         fn init(&mut self, context: &OpenContext) -> Result<(), LoadError> {
             self.bug = context.values.get().copied().unwrap_or_default();
+            self.member = context.member.0;
             Ok(())
         }
 
@@ -179,6 +182,7 @@ pub mod v2 {
         #[default]
         None,
         MigrationDropsClaimedJobs,
+        MigrationDiffersByMember,
         ChangesEarly,
         ReadsClock,
         LatestDeadline,
@@ -188,6 +192,9 @@ pub mod v2 {
     impl Queue {
         fn count_finished(&mut self) -> u64 {
             let finished = self.queue.pushed - self.queue.jobs.len() as u64;
+            if self.bug == Bug::MigrationDiffersByMember {
+                self.queue.apply(v1::Command::Push(self.member.to_string()));
+            }
             if self.bug == Bug::MigrationDropsClaimedJobs {
                 self.queue.jobs.retain(|id, _| !self.queue.leases.contains_key(id));
             }

@@ -93,6 +93,7 @@ fn a_correct_store_passes() {
 fn bugs_in_a_migration_and_in_the_use_of_time_are_found() {
     for (bug, invariant, phrase) in [
         (Bug::MigrationDropsClaimedJobs, "invariant", "migrates to version 2"),
+        (Bug::MigrationDiffersByMember, "nondeterministic-apply", "`OpenContext::member`"),
         (Bug::ChangesEarly, "incompatible-versions", "gives different states"),
         (Bug::ReadsClock, "nondeterministic-apply", "a clock"),
         (Bug::LatestDeadline, "wrong-deadline", "changed the state"),
@@ -109,6 +110,7 @@ fn bugs_in_a_store_are_found() {
     for (bug, invariant, phrase) in [
         (ledger::Bug::SyncDoesNothing, "store-not-durable", "but had synced index"),
         (ledger::Bug::SyncsOnlyItsIndex, "store-not-durable", "reopening changes the state"),
+        (ledger::Bug::CommitsIndexFirst, "store-not-durable", "and their index atomically"),
         (ledger::Bug::SnapshotSeesLaterCommits, "incomplete-snapshot", "has another state"),
         (ledger::Bug::RestoreIsNotSynced, "incomplete-snapshot", "after it was restored"),
     ] {

@@ -14,7 +14,7 @@ use quorate_engine::multiraft::output::BOOT_INDEX;
 use quorate_engine::{
     ApplyContext, GroupId, LogIndex, NodeId, StateMachine, StorageError, Term, Tree,
 };
-use quorate_storage::btree::Store;
+use quorate_storage::btree::{Store, StoreIdentity};
 use quorate_storage::io::mem_disk::{CrashMode, CrashPlan};
 use std::path::Path;
 use std::sync::Arc;
@@ -24,6 +24,7 @@ use std::sync::Arc;
 pub struct Place<'a> {
     pub spec: &'a Spec,
     pub group: GroupId,
+    pub member: NodeId,
     /// This store is never checkpointed.
     pub store: Store,
 }
@@ -83,7 +84,7 @@ impl<'a> Instance<'a> {
         let replica = Replica {
             group,
             name: &name,
-            member: NodeId(1),
+            member: StoreIdentity { node: place.member, ..StoreIdentity::default() },
             applied: meta.applied,
             installed: meta.installed.0,
             source,
@@ -150,6 +151,7 @@ impl<'a> Instance<'a> {
         previous: Option<&Previous>,
     ) -> Result<Result<Instance<'a>, StorageError>, Violation> {
         self.machine.flush().map_err(|error| failed("flush", &error))?;
+        self.machine.sync().map_err(|error| failed("sync", &error))?;
         let Instance { mut machine, place, disk, applied } = self;
         let take =
             |tree: &mut Tree| std::mem::replace(tree, place.store.tree(place.group, tree.kind()));
@@ -171,11 +173,30 @@ impl<'a> Instance<'a> {
         }))
     }
 
+    /// Syncs the store, commits `command`, cuts the power during that commit, and opens the store again.
+    pub fn tear(
+        mut self,
+        command: &Command,
+        at: ApplyContext,
+    ) -> Result<Instance<'a>, StorageError> {
+        self.machine.sync()?;
+        let trees = self.copy_trees()?;
+        self.machine.apply(command.clone(), at)?;
+        self.machine.end_batch(at.index)?;
+        self.disk.reseed(at.index.0);
+        let disk = self.disk.fork_crashed(CrashPlan { mode: CrashMode::Prefix, torn: false });
+        let opener = opener(self.place.spec, &disk, None)?;
+        Instance::open(&self.place, disk, &opener, (self.applied, Source::Store), trees)
+    }
+
+    fn copy_trees(&mut self) -> Result<Vec<Tree>, StorageError> {
+        self.machine.flush()?;
+        self.machine.trees().into_iter().map(|tree| self.place.store.copy(tree)).collect()
+    }
+
     /// Begins a snapshot of a store of the application's own.
     pub fn snapshot(&mut self) -> Result<Option<Snapshot>, StorageError> {
-        self.machine.flush()?;
-        let trees = self.machine.trees().into_iter().map(|tree| self.place.store.copy(tree));
-        let (trees, index) = (trees.collect::<Result<_, _>>()?, self.applied);
+        let (trees, index) = (self.copy_trees()?, self.applied);
         let records = Services::snapshot_records(&mut self.machine)?;
         Ok(records.map(|records| Snapshot { index, trees, records }))
     }
@@ -185,6 +206,10 @@ impl<'a> Instance<'a> {
         let (Snapshot { index, trees, mut records }, disk) = (snapshot, MemDisk::new(1));
         let opener = opener(place.spec, &disk, None)?;
         let mut sink = opener.receive(place.group, index)?.expect("the machine has a store");
+        for row in trees.iter().flat_map(|services| services.view().range("a".."z")) {
+            let (key, value) = row?;
+            sink.inspect(&key, &value)?;
+        }
         records.try_for_each(|record| sink.push(&record?))?;
         sink.finish()?;
         disk.crash_with(CrashPlan { mode: CrashMode::None, torn: false });

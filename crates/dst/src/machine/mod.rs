@@ -5,6 +5,8 @@
 
 mod backups;
 pub mod binaries;
+mod clocks;
+mod foreign_stores;
 pub mod history;
 mod instance;
 mod operator;
@@ -34,9 +36,10 @@ use plan::Plan;
 use quorate_engine::apply::AppliedBatch;
 use quorate_engine::boot::BootConfig;
 use quorate_engine::core::action::{Action, RequestResult, Token};
+use quorate_engine::io::MemDisk;
 use quorate_engine::managed::{Command, Managed, Operation, Settings};
 use quorate_engine::types::{Entry, GroupId, LogIndex};
-use quorate_engine::{Error, RequestError, SessionId, StorageError};
+use quorate_engine::{Error, NodeId, RequestError, SessionId, StorageError};
 use quorate_raft::types::prng::Prng;
 use quorate_storage::btree::Store;
 use reference::Reference;
@@ -53,11 +56,16 @@ const SESSION_TTLS_MS: [u64; 3] = [700, 3_000, 3_600_000];
 /// Number of commands that a check draws, until it has one that the active version allows.
 const PROBE_DRAWS_MAX: u64 = 100;
 
+const CLOSES: u64 = u64::MAX;
+/// One in this many calls of a client closes its session, which the client then tries to use.
+const CLOSE_INTERVAL: u64 = 32;
+
 #[derive(Clone)]
 pub struct Attempt {
     /// The position in `User::calls`, or `None` for a mere read barrier or the opening of a session.
     call: Option<usize>,
-    /// The session and the sequence number in it, which is 0 when the attempt opens the session.
+    /// The session and the sequence number in it, which is 0 when the attempt opens the session, and
+    /// `CLOSES` when it closes it.
     session: Option<(SessionId, u64)>,
     kind: CallKind,
     /// The newest acknowledged index when the attempt began.
@@ -87,6 +95,9 @@ pub struct User<'a> {
     /// Each client's open session in each group.
     sessions: BTreeMap<(usize, GroupId), SessionId>,
     operator: Operator,
+    clocks: clocks::Clocks,
+    /// The first member's disk before the first command.
+    early_disk: Option<MemDisk>,
     /// The log index and call number of each group's newest acknowledged command.
     acknowledged: BTreeMap<GroupId, (LogIndex, usize)>,
     /// A logical clock, which orders the beginnings, commits and ends of all calls.
@@ -107,6 +118,8 @@ pub fn run(spec: &Spec, plan: Plan, job: &Job) -> Outcome {
         replies: BTreeMap::new(),
         sessions: BTreeMap::new(),
         operator: Operator::new(&plan, spec.previous.is_some()),
+        clocks: clocks::Clocks::new(&plan),
+        early_disk: None,
         acknowledged: BTreeMap::new(),
         time: 0,
     };
@@ -237,6 +250,13 @@ impl Application for User<'_> {
         if world.app.uses_sessions() && !world.app.sessions.contains_key(&(c, group)) {
             return (group, world.app.open_session(group));
         }
+        if let Some(id) = world.app.sessions.get(&(c, group))
+            && world.chaos.is_on
+            && nth.is_multiple_of(CLOSE_INTERVAL)
+        {
+            let (session, description) = (Some((*id, CLOSES)), format!("close session {id}"));
+            return (group, Attempt { session, description, ..world.app.open_session(group) });
+        }
         let now_ms = world.wall_ms();
         (
             group,
@@ -346,6 +366,7 @@ impl Application for User<'_> {
             (Some(Request::Command(command)), Some((id, sequence))) => {
                 Operation::ApplyOnce { id, sequence, digest: 0, command: command.encoded.clone()? }
             }
+            (None, Some((id, CLOSES))) => Operation::CloseSession { id },
             (None, Some((id, _))) => {
                 let ttl_ms = pick(&mut world.plan.stream("session-ttl"), &SESSION_TTLS_MS);
                 Operation::OpenSession { id, ttl_ms }
@@ -373,7 +394,7 @@ impl Application for User<'_> {
     ) -> Checked {
         let (number, value, index) = match (open.call.call, open.call.session, response) {
             (Some(number), _, Ok((Some(value), index))) => (number, value, index),
-            (None, Some((id, _)), Ok(_)) => {
+            (None, Some((id, 0)), Ok(_)) => {
                 world.app.sessions.insert((c, open.group), id);
                 return Ok(());
             }
@@ -424,7 +445,12 @@ impl Application for User<'_> {
     }
 
     fn add_group(&mut self, group: GroupId) -> Checked {
-        let place = Place { spec: self.spec, group, store: self.reference_store.clone() };
+        let place = Place {
+            spec: self.spec,
+            group,
+            member: NodeId(1),
+            store: self.reference_store.clone(),
+        };
         self.references.insert(group, Reference::new(self.spec, place)?);
         Ok(())
     }
@@ -439,6 +465,11 @@ impl Application for User<'_> {
         batch: &AppliedBatch<Managed>,
         _: bool,
     ) -> Checked {
+        world.app.clocks.had_one_voter |=
+            batch.root.as_ref().is_some_and(|root| root.voters().count() == 1);
+        world.app.operator.has_seen_damage |= world.slots[m].damaged.is_some();
+        let member = world.slots[m].node;
+        world.app.references.entry(batch.group).and_modify(|it| _ = it.members.insert(member));
         match world.slots[m].damaged {
             Some(_) => Ok(()),
             None => Self::compare_replica(world, m, batch.group),
@@ -461,10 +492,20 @@ impl Application for User<'_> {
             Stage::BeforeStart => {
                 (1..=world.plan.groups).try_for_each(|it| world.app.add_group(GroupId(it)))
             }
-            Stage::Started => world.begin_operating(),
+            Stage::Started => {
+                world.app.early_disk =
+                    world.app.spec.has_own_store().then(|| world.slots[0].disk.fork());
+                world.begin_operating()
+            }
+            Stage::NewCluster => {
+                world.app.clocks.had_one_voter = true;
+                Ok(())
+            }
             Stage::Healed if world.app.spec.previous.is_some() => world.finish_upgrade(),
-            Stage::Settled if world.app.spec.needs_services() => world.check_deadlines(),
-            Stage::Compared => world.check_backup(),
+            Stage::Settled if world.app.spec.needs_services() => {
+                world.check_reset().and_then(|()| world.check_deadlines())
+            }
+            Stage::Compared => world.check_foreign_stores().and_then(|()| world.check_backup()),
             Stage::DisksFull => world.probe_and_wait(GroupId::ROOT, Probe::Free),
             Stage::SpaceFreed => world.check_accepts_writes(),
             Stage::End => world.check_histories(),

@@ -1,10 +1,10 @@
 //! What an application's operator does during a run, and the checks of those actions: upgrading and
-//! rolling back binaries, activating a version, setting clocks, and following the applied commands.
+//! rolling back binaries, activating a version, and following the applied commands.
 
 use super::User;
 use crate::faults::Fault;
 use crate::kit::invariants::Checked;
-use crate::plan::{MS, Plan, SECOND};
+use crate::plan::{MS, Plan, pick};
 use crate::world::{Event, World};
 use crate::{ensure, rule};
 use quorate_engine::core::action::{Action, AnswerOf, RequestResult, Token};
@@ -14,11 +14,7 @@ use quorate_engine::{GroupId, LogIndex, RequestError, StorageError, VersionError
 use quorate_raft::types::prng::Prng;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The true time at which a run begins, in milliseconds since the Unix epoch. It is far from the real
-/// time, so that a machine that mixes the two behaves oddly.
-const EPOCH_MS: u64 = 1_000_000_000_000;
-/// The most that a wall clock is ahead or behind.
-const SKEW_MS: u64 = 2_000;
+const RETENTION_MS: u64 = 1_000;
 /// The first token of the operator's requests.
 const TOKENS: u64 = 1 << 50;
 /// The final check waits for the deadlines that are at most this far away.
@@ -30,10 +26,11 @@ pub struct Operator {
     previous: BTreeSet<usize>,
     /// The members whose process runs the previous binary.
     running_previous: BTreeSet<usize>,
-    /// How far each member's wall clock is ahead.
-    skews_ms: BTreeMap<usize, i64>,
     /// The group and first index of each read of the log, by token.
     reads: BTreeMap<u64, (GroupId, LogIndex)>,
+    retains_logs: bool,
+    committed_us: BTreeMap<(GroupId, LogIndex), u64>,
+    pub has_seen_damage: bool,
     next_token: u64,
     are_deadlines_paused: bool,
 }
@@ -44,14 +41,16 @@ impl Operator {
             rng: plan.stream("operator"),
             previous: (0..plan.members).filter(|_| has_previous).collect(),
             running_previous: BTreeSet::new(),
-            skews_ms: BTreeMap::new(),
+            retains_logs: plan.stream("retention").chance(1, 3),
+            committed_us: BTreeMap::new(),
+            has_seen_damage: false,
             reads: BTreeMap::new(),
             next_token: TOKENS,
             are_deadlines_paused: false,
         }
     }
 
-    fn token(&mut self) -> Token {
+    pub fn token(&mut self) -> Token {
         self.next_token += 1;
         Token(self.next_token)
     }
@@ -73,18 +72,6 @@ impl User<'_> {
 }
 
 impl World<User<'_>> {
-    /// Returns the true time, in milliseconds since the Unix epoch.
-    pub(super) fn wall_ms(&self) -> u64 {
-        EPOCH_MS + self.now_us / MS
-    }
-
-    fn set_clock(&mut self, m: usize) {
-        let skew_ms = self.app.operator.skews_ms.get(&m).copied().unwrap_or(0);
-        let core_ms = self.slots[m].now_ms(self.now_us);
-        let offset_ms = self.wall_ms() as i64 + skew_ms - core_ms as i64;
-        self.live(m).member.core.handle(Action::Extension(Request::SetClock(offset_ms)));
-    }
-
     /// Completes the start of a member's process.
     pub(super) fn on_member_start(&mut self, m: usize) {
         let Operator { previous, running_previous, are_deadlines_paused, .. } =
@@ -97,19 +84,17 @@ impl World<User<'_>> {
         let is_paused = *are_deadlines_paused;
         self.live(m).member.core.extension.pause_deadlines(is_paused);
         self.set_clock(m);
-    }
-
-    /// Checks that a group's time is no further ahead than the members' clocks can be.
-    pub(super) fn check_time(&self, group: GroupId, time_ms: u64) -> Checked {
-        // A clock that has followed a fast one keeps running, and may drift by this much more.
-        let drift_ms = self.now_us / MS * self.plan.drift_ppm() / 1_000_000;
-        let limit_ms = self.wall_ms() + SKEW_MS + drift_ms + self.now_us / SECOND + 100;
-        ensure!(
-            time_ms <= limit_ms,
-            "time-runs-ahead",
-            "group {group} is at time {time_ms}, but no member's clock is beyond {limit_ms}"
-        );
-        Ok(())
+        if self.app.operator.retains_logs {
+            self.live(m)
+                .member
+                .core
+                .handle(Action::RetainLogs { ms: RETENTION_MS, bytes: u64::MAX });
+        }
+        let interval_ms =
+            pick(&mut self.plan.stream("sync-interval"), &[None, None, Some(200), Some(700)]);
+        if let Some(ms) = interval_ms.filter(|_| self.app.spec.has_own_store()) {
+            self.live(m).member.state.set_sync_interval(ms);
+        }
     }
 
     /// Brings a new cluster to the versions that `Node` waits for before its first request. The
@@ -169,12 +154,9 @@ impl World<User<'_>> {
 
     fn operate(&mut self, any: usize, what: u64, draw: u64, down_us: u64) -> Checked {
         let up = self.up();
-        self.read_log(any, draw >> 8);
-        if self.plan.on(Fault::ClockOffset) && self.app.spec.needs_services() && what < 3 {
-            let skew_ms = (draw >> 16) as i64 % (2 * SKEW_MS as i64) - SKEW_MS as i64;
-            self.note(|| format!("{any}'s wall clock is set to the true time {skew_ms:+} ms"));
-            self.app.operator.skews_ms.insert(any, skew_ms);
-            self.set_clock(any);
+        self.read_log(any, draw >> 8)?;
+        if self.plan.on(Fault::ClockOffset) && self.app.spec.needs_services() {
+            self.disturb_clocks(any, what, draw);
         }
         let is_calm = self.service.phase.is_some() || self.chaos.frozen_until_us > self.now_us;
         if self.app.spec.previous.is_none() || is_calm {
@@ -276,7 +258,7 @@ impl World<User<'_>> {
                 continue;
             };
             // A clock may be slow, or have stood still while its machine was suspended.
-            self.app.operator.skews_ms.clear();
+            self.app.clocks.skews_ms.clear();
             self.run_until(self.now_us + due_ms.saturating_sub(self.wall_ms()) * MS)?;
             self.up().into_iter().for_each(|m| self.set_clock(m));
             let goal = format!("an entry in group {group} after its deadline {due_ms}");
@@ -295,13 +277,42 @@ impl World<User<'_>> {
     }
 
     /// Asks a member for some of the applied entries of one of its groups.
-    fn read_log(&mut self, m: usize, draw: u64) {
+    fn read_log(&mut self, m: usize, draw: u64) -> Checked {
         let groups = self.live(m).group_ids();
         let group = groups[draw as usize % groups.len()];
         let from = LogIndex(self.live(m).applied(group).0.saturating_sub((draw >> 8) % 12).max(1));
         let token = self.app.operator.token();
         self.app.operator.reads.insert(token.0, (group, from));
         self.deliver_after(1, m, Action::ReadApplied { token, group, from });
+        self.check_retention(m, group)
+    }
+
+    pub(super) fn note_commit(&mut self, group: GroupId, index: LogIndex) {
+        if self.app.operator.retains_logs {
+            self.app.operator.committed_us.insert((group, index), self.now_us);
+        }
+    }
+
+    /// Checks the age of the last trimmed entry. A snapshot, damage or a full disk ends the retention.
+    fn check_retention(&mut self, m: usize, group: GroupId) -> Checked {
+        let live = self.live(m);
+        let installed = live.applier().meta(group).map(|meta| meta.installed.0);
+        let trimmed = live.status(group).zip(installed).filter(|(raft, at)| raft.start > *at);
+        let Some(index) = trimmed.map(|(raft, _)| raft.start) else { return Ok(()) };
+        let Operator { committed_us, has_seen_damage, .. } = &self.app.operator;
+        let may_lack_space =
+            [Fault::NoSpace, Fault::SharedBlocks, Fault::DiskQuota].map(|it| self.plan.on(it));
+        if *has_seen_damage || self.slots[m].damaged.is_some() || may_lack_space.contains(&true) {
+            return Ok(());
+        }
+        let Some(at_us) = committed_us.get(&(group, index)) else { return Ok(()) };
+        let age_us = self.now_us - at_us;
+        ensure!(
+            age_us + MS >= self.slots[m].clock.true_us(RETENTION_MS * MS),
+            "log-retention",
+            "member {m} group {group} has trimmed index {index}, which is only {age_us} us old"
+        );
+        Ok(())
     }
 
     /// Checks the answer to a request of the operator.

@@ -1,4 +1,4 @@
-//! The plan of a run of a `Simulation`. Its load is light, because users run it unoptimised.
+//! The plan of a run of a `Simulation`. Its load is light, because users run it in every `cargo test`.
 
 use crate::faults::Fault;
 use crate::job::Job;

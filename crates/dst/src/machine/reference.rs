@@ -4,11 +4,8 @@
 //! Two state machines apply every command. The *reference* is never saved, and the *twin* is saved
 //! and reopened after every entry. Until a new application version is activated, a third runs the
 //! previous binary, and is handed to the current one and back after every entry.
-//!
-//! When the twin or a replica differs from the reference, the cause is found by replaying the
-//! commands on new state machines that are never saved. If a replay also differs from the
-//! reference, `apply` is not deterministic. If all replays agree with the reference, saving and
-//! reopening must have lost some state.
+
+mod diagnosis;
 
 use super::binaries::Previous;
 use super::instance::{Instance, Place, Snapshot, failed};
@@ -18,16 +15,13 @@ use crate::kit::invariants::{Checked, Violation};
 use crate::machine::spec::Spec;
 use crate::value::Value;
 use crate::{broken, ensure};
-use quorate_engine::managed::{AnyView, Command, Operation, Reply};
+use quorate_engine::extension::ApplyHooks;
+use quorate_engine::managed::{AnyView, Command, Operation, Reply, Services};
 use quorate_engine::types::LogIndex;
-use quorate_engine::{ApplyContext, Bytes, GroupId, SessionId, StateMachine};
-use std::collections::BTreeMap;
+use quorate_engine::{ApplyContext, Bytes, GroupId, NodeId, SessionId, StateMachine};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-/// Number of times that the committed commands must be replayed with the same results before
-/// `apply` counts as deterministic. Many replays are needed, because an `apply` that iterates over
-/// a hash map with two keys still gives the same results half of the time.
-const DIAGNOSIS_REPLAYS: usize = 24;
 /// Number of earlier commands that a report shows for the part of the state that is wrong.
 const SHOWN_COMMANDS_MAX: usize = 5;
 
@@ -61,6 +55,9 @@ pub struct Reference<'a> {
     snapshot: Option<Snapshot>,
     /// The highest sequence number that each session has applied.
     sequences: BTreeMap<SessionId, u64>,
+    closed: BTreeSet<SessionId>,
+    /// The members whose replicas have been compared.
+    pub members: BTreeSet<NodeId>,
     initial: Value,
     steps: Vec<Step>,
 }
@@ -79,6 +76,8 @@ impl<'a> Reference<'a> {
             previous: previous.transpose()?,
             snapshot: None,
             sequences: BTreeMap::new(),
+            closed: BTreeSet::new(),
+            members: BTreeSet::new(),
             steps: Vec::new(),
         })
     }
@@ -148,7 +147,18 @@ impl<'a> Reference<'a> {
         let has_reply = matches!(reply.get::<Reply<Value>>(), Reply::Applied(_));
         let is_applied = match command.operation {
             Operation::ApplyOnce { id, sequence, .. } => {
+                ensure!(
+                    !has_reply || !self.closed.contains(&id),
+                    "session-reply",
+                    "group {}: session {id} replies at index {}, after it was closed",
+                    self.group,
+                    at.index
+                );
                 has_reply && self.sequences.insert(id, sequence) < Some(sequence)
+            }
+            Operation::CloseSession { id } => {
+                self.closed.insert(id);
+                false
             }
             _ => has_reply,
         };
@@ -330,10 +340,12 @@ impl<'a> Reference<'a> {
     fn check_snapshot(&mut self) -> Checked {
         if let Some(snapshot) = self.snapshot.take() {
             let index = snapshot.index;
-            let found = Instance::restore(&self.place, snapshot).map(|it| self.observe(&it));
+            let found = Instance::restore(&self.place, snapshot).map(|it| (self.observe(&it), it));
             let problem = match found {
-                Ok(found) if found == *self.state_at(index) => return Ok(()),
-                Ok(found) => {
+                Ok((found, restored)) if found == *self.state_at(index) => {
+                    return self.check_torn_commit(restored);
+                }
+                Ok((found, _)) => {
                     let difference =
                         contrast(("expected", self.state_at(index)), ("restored", &found));
                     format!("has another state{difference}")
@@ -357,6 +369,16 @@ impl<'a> Reference<'a> {
             self.snapshot = self.machine.snapshot().map_err(|error| failed("snapshot", &error))?;
         }
         Ok(())
+    }
+
+    /// Cuts the power while `store` commits the last command. Its data must then fit its index.
+    fn check_torn_commit(&self, store: Instance<'a>) -> Checked {
+        let Step { at, command, .. } = self.last();
+        let name = "a store that has lost power during a commit";
+        let torn = store
+            .tear(command, *at)
+            .map_err(|error| self.not_saved(format!("{name} cannot be opened: {error}")))?;
+        self.check_state(name, Services::stored_index(&torn.machine), &torn.machine.view())
     }
 
     /// Checks the reply that `replica` gave to the request `token` in the entry at `index`.
@@ -443,72 +465,5 @@ impl<'a> Reference<'a> {
             }
         }
         Ok(expected)
-    }
-
-    /// Applies all committed commands to a new state machine, and checks that it gives the same
-    /// replies and states as the first time.
-    pub fn replay(&self) -> Checked {
-        let mut machine = Instance::new(&self.place, None)?;
-        let initial = self.observe(&machine);
-        ensure!(
-            initial == self.initial,
-            "nondeterministic-apply",
-            "group {}: the initial state is not deterministic{}",
-            self.group,
-            contrast(("first time", &self.initial), ("second time", &initial))
-        );
-        for step in &self.steps {
-            let method = match step.command.operation {
-                _ if step.command.stamp.version > machine.machine.view().version() => "`migrate`",
-                Operation::Advance => "`advance`",
-                _ if self.spec.machine_type.uses_time => "`apply` or `advance`",
-                _ => "`apply`",
-            };
-            let reply = machine.apply(&step.command, step.at)?;
-            let state = self.observe(&machine);
-            for (what, first, second) in
-                [("replies", &step.reply, &reply), ("states", &step.state, &state)]
-            {
-                ensure!(
-                    first == second,
-                    "nondeterministic-apply",
-                    "group {}: {method} is not deterministic. The command {} at index {} gave \
-                     different {what} after the same earlier commands{}\n  Look for a clock, a \
-                     random number, a global variable, or iteration over a HashMap or HashSet.",
-                    self.group,
-                    describe(&step.command),
-                    step.at.index,
-                    contrast(("first time", first), ("second time", second))
-                );
-            }
-        }
-        Ok(())
-    }
-
-    /// Decides whether an unexpected reply or state, which `symptom` describes, comes from a
-    /// nondeterministic `apply` or from an incomplete snapshot.
-    fn diagnose(&self, symptom: String) -> Violation {
-        self.nondeterminism().unwrap_or_else(|| self.not_saved(symptom))
-    }
-
-    fn nondeterminism(&self) -> Option<Violation> {
-        (0..DIAGNOSIS_REPLAYS).find_map(|_| self.replay().err())
-    }
-
-    fn not_saved(&self, symptom: String) -> Violation {
-        let group = self.group;
-        if self.spec.has_own_store() {
-            let detail = format!(
-                "group {group}: the store claims more than is durable: {symptom}\n  `commit` must store \
-                 the changes and their index atomically, `sync` must make them durable, and `open` \
-                 must return that index."
-            );
-            return Violation { rule: "store-not-durable", detail };
-        }
-        let detail = format!(
-            "group {group}: the snapshot omits state: {symptom}\n  Replicas that are never reopened \
-             agree. Check that `save` and `load` (or `flush` and `open`) cover every field."
-        );
-        Violation { rule: "incomplete-snapshot", detail }
     }
 }

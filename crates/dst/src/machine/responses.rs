@@ -30,6 +30,7 @@ impl World<User<'_>> {
     /// and state. Also checks that the engine had not refused the command, and that a retried
     /// command does not take effect twice.
     pub(super) fn check_commit(&mut self, group: GroupId, entry: &Entry) -> Checked {
+        self.note_commit(group, entry.index);
         let mut proposals = decode_entry::<User>(entry).into_iter();
         while let Some((token, Payload::Machine(command))) = proposals.next() {
             self.check_command(group, entry, token, command, proposals.len() == 0)?;
@@ -120,7 +121,16 @@ impl World<User<'_>> {
             Ok(other) => unreachable!("a client's request is answered with {other:?}"),
             Err(error) => {
                 attempt.refusal = Some(error.clone()).filter(|error| !is_outcome_unknown(error));
-                // Only a store of the application's own can have run a command without the engine.
+                // A session's file need not keep a reply that its client has moved past.
+                let is_answered = attempt.call.is_some_and(|it| self.app.calls[it].end.is_some());
+                ensure!(
+                    error != RequestError::ReplyLost
+                        || !self.app.spec.has_own_store()
+                        || is_answered,
+                    "session-reply",
+                    "group {group}: member {m} has lost the reply to {attempt:?}. Check that the reply \
+                     survives postcard"
+                );
                 ensure!(
                     error != RequestError::ReplyLost || self.app.spec.has_own_store(),
                     "command-encoding",

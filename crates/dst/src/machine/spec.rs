@@ -32,6 +32,7 @@ pub(crate) struct Spec {
     pub seeds: Seeds,
     pub shrink_for: Duration,
     pub values: Context,
+    pub has_time_jumps: bool,
     pub previous: Option<Previous>,
 }
 

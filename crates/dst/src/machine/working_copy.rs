@@ -3,7 +3,8 @@
 //! The store works in a temporary directory on the real file system. Whenever it has synced, the
 //! directory's files are packed into one file on the simulated disk, from which the next process
 //! starts. Each commit appends its changes to that file without a sync. A crash therefore leaves the
-//! store's files as they were at the last sync, or after any commit since.
+//! store's files as they were at the last sync, or after any commit since. If a commit only appends to one
+//! file, as to SQLite's WAL, a crash can also keep a part of that.
 
 #![allow(clippy::disallowed_methods, reason = "the application's store needs real files")]
 
@@ -13,6 +14,7 @@ use quorate_engine::context::WorkingCopy;
 use quorate_engine::io::{Disk, OpenMode};
 use quorate_engine::runtime::lock;
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -33,6 +35,8 @@ struct Unpacked {
     /// The files after the last record of the packed file.
     packed: Mutex<Files>,
     real: OnceLock<PathBuf>,
+    /// The inode that each real file had at that record.
+    inodes: Mutex<BTreeMap<String, u64>>,
 }
 
 pub fn create(disk: Arc<dyn Disk>, dir: &Path) -> Result<Arc<dyn WorkingCopy>, StorageError> {
@@ -52,7 +56,13 @@ pub fn create(disk: Arc<dyn Disk>, dir: &Path) -> Result<Arc<dyn WorkingCopy>, S
             file.sync_data()?;
         }
     }
-    Ok(Arc::new(Unpacked { disk, dir: dir.into(), packed: files.into(), real: OnceLock::new() }))
+    Ok(Arc::new(Unpacked {
+        disk,
+        dir: dir.into(),
+        packed: files.into(),
+        real: OnceLock::new(),
+        inodes: Mutex::default(),
+    }))
 }
 
 /// Returns the first record unless it is torn, and the bytes after it.
@@ -124,6 +134,24 @@ impl Unpacked {
         collect(real, "", &mut files).map_err(|error| StorageError::io("read", real, error))?;
         Ok(Some(files))
     }
+
+    /// Returns whether no file has been created, removed or replaced since the last call.
+    fn note_inodes(&self, files: &Files) -> bool {
+        let inode =
+            |name: &String| Some((name.clone(), self.path().join(name).metadata().ok()?.ino()));
+        let mut inodes = lock(&self.inodes);
+        std::mem::replace(&mut *inodes, files.keys().filter_map(inode).collect()) == *inodes
+    }
+
+    /// Returns the file that has grown in place, if no other has changed. The order of changes to several
+    /// files is unknown. SQLite rebuilds its `-shm` file after a crash.
+    fn appended<'a>(&self, old: &Files, new: &'a Files) -> Option<&'a String> {
+        let are_same_files = self.note_inodes(new);
+        let is_changed =
+            |name: &&String| !name.ends_with("-shm") && old.get(*name) != new.get(*name);
+        let [name] = new.keys().filter(is_changed).collect::<Vec<_>>()[..] else { return None };
+        (are_same_files && new[name].starts_with(old.get(name)?)).then_some(name)
+    }
 }
 
 impl WorkingCopy for Unpacked {
@@ -138,6 +166,18 @@ impl WorkingCopy for Unpacked {
         let (path, mut packed) = (self.dir.join(PACKED), lock(&self.packed));
         let mode = if self.disk.exists(&path)? { OpenMode::ReadWrite } else { OpenMode::CreateNew };
         let file = self.disk.open(&path, mode)?;
+        if let Some(name) = self.appended(&packed, &files) {
+            let (from, content) = (packed[name].len(), &files[name]);
+            for quarter in 1..4 {
+                let mut torn = packed.clone();
+                torn.insert(
+                    name.clone(),
+                    content[..from + (content.len() - from) * quarter / 4].into(),
+                );
+                file.write_at(&[&record(&packed, &torn)], file.len()?)?;
+                *packed = torn;
+            }
+        }
         file.write_at(&[&record(&packed, &files)], file.len()?)?;
         *packed = files;
         Ok(())
@@ -146,6 +186,7 @@ impl WorkingCopy for Unpacked {
     fn save(&self) -> Result<(), StorageError> {
         let Some(files) = self.read()? else { return Ok(()) };
         let bytes = record(&Files::new(), &files);
+        self.note_inodes(&files);
         *lock(&self.packed) = files;
         let temporary = self.dir.join(".packing");
         if self.disk.exists(&temporary)? {

@@ -8,7 +8,7 @@ use crate::kit::raft::{Checked, Violation};
 use crate::plan::MS;
 use crate::world::{Application, Event, UPKEEP_US, World};
 use crate::{broken, ensure};
-use quorate_engine::apply::AppliedBatch;
+use quorate_engine::apply::{AppliedBatch, UNKNOWN_HASH};
 use quorate_engine::core::action::Action;
 use quorate_engine::core::effect::{Effect, publish};
 use quorate_engine::core::events::Event as EngineEvent;
@@ -394,7 +394,9 @@ impl<A: Application> World<A> {
             return broken!("state-equality", format!("{node} has no state for group {group}"));
         };
         self.report.trace.word(hash);
-        self.checkers.safety.on_state(node, group, index, hash)?;
+        if hash != UNKNOWN_HASH {
+            self.checkers.safety.on_state(node, group, index, hash)?;
+        }
         if let Some(root) = &batch.root {
             self.on_root(m, batch.index, root)?;
         }
@@ -449,6 +451,10 @@ impl<A: Application> World<A> {
             EngineEvent::DiskChanged(report) => self.disk_reported(m, report),
             EngineEvent::SnapshotTooLarge(group) => {
                 self.note(|| format!("{m} has no free space for group {group}"))
+            }
+            EngineEvent::TransferFailed(group, cause) => {
+                self.report.coverage.reached("managed/transfer-failed");
+                self.note(|| format!("{m} group {group}: a snapshot fails: {cause}"));
             }
             EngineEvent::Repair(event) => self.on_repair_event(m, event)?,
             EngineEvent::Raft(group, note) => self.on_raft_event(m, *group, note)?,

@@ -9,6 +9,11 @@ use crate::types::{
 };
 use quorate_raft::types::message::SnapshotMeta;
 use std::sync::Arc;
+
+/// The `state_hash` of a machine whose state is ahead of its applied index. It is never compared.
+#[doc(hidden)]
+pub const UNKNOWN_HASH: u64 = 0x9e37_79b9_7f4a_7c15;
+
 /// The result of applying one entry, for the request that is waiting for it.
 #[derive(Debug)]
 pub struct AppliedEntry<M: StateMachine> {

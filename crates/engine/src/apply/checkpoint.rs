@@ -50,6 +50,7 @@ pub(super) struct Running {
     /// The groups that were evicted or destroyed between the start of the previous checkpoint and
     /// the start of this one.
     left: BTreeSet<GroupId>,
+    has_unsaved_groups: bool,
 }
 
 /// The result of a finished checkpoint, to be reported to the core.
@@ -230,6 +231,7 @@ impl<M: StateMachine> Applier<M> {
     /// Freezes the current state and returns the job that writes it, which may run on any thread.
     /// Unlike `try_begin_checkpoint`, it reserves no disk space.
     pub fn begin_checkpoint(&mut self) -> Result<CheckpointJob, StorageError> {
+        self.groups.iter_mut().try_for_each(|(_, state)| M::Extension::sync(&mut state.machine))?;
         let trees = self.checkpoint_trees()?;
         Ok(self.begin_checkpoint_with(trees))
     }
@@ -306,13 +308,17 @@ impl<M: StateMachine> Applier<M> {
         self.running = Some(Running {
             dirty,
             left,
+            has_unsaved_groups: self.quarantines.has_unsaved_groups,
             bytes: self.unsaved_bytes,
             entries: self.unsaved_entries,
             background_steps: self.pending_background_steps,
             pending_snapshots: self.pending_snapshots.len(),
         });
         self.checkpoint_wanted = false;
-        self.groups.iter_mut().for_each(|(_, state)| state.is_changed = false);
+        for (&group, state) in self.groups.iter_mut() {
+            state.is_changed = false;
+            self.syncs.groups.extend(M::Extension::needs_sync(&mut state.machine).then_some(group));
+        }
         self.changed_groups = 0;
         self.eviction.rounds = 0;
         self.quarantines.has_unsaved_groups = false;
@@ -327,12 +333,27 @@ impl<M: StateMachine> Applier<M> {
         self.store.begin_checkpoint_of(part, trees, metas)
     }
 
+    /// Turns a checkpoint that still waits for syncs into an empty one, and asks for another. A machine
+    /// that has failed in the middle of a batch can no longer be synced.
+    pub(super) fn cancel_unsynced_checkpoint(&mut self) {
+        let Some(job) = self.syncs.job.take_if(|_| !self.syncs.groups.is_empty()) else { return };
+        probe("managed/checkpoint-cancelled");
+        self.syncs.groups.clear();
+        self.await_syncs(job.without_trees());
+        let cancelled =
+            self.running.replace(Running::default()).expect("the job has its checkpoint");
+        self.eviction.left.extend(cancelled.left);
+        self.quarantines.has_unsaved_groups |= cancelled.has_unsaved_groups;
+        self.checkpoint_wanted = true;
+    }
+
     /// Completes a checkpoint after its job has made the frozen state durable.
     pub fn finish_checkpoint(
         &mut self,
         done: &CheckpointDone,
     ) -> Result<CheckpointOutcome, StorageError> {
         self.assert_nothing_is_lent();
+        assert!(self.syncs.groups.is_empty(), "a checkpoint is ahead of a store");
         let running = self.running.take().expect("a checkpoint is finished once");
         for (_, state) in self.groups.iter_mut() {
             adopt_checkpoint(&mut state.machine, done);
@@ -424,11 +445,13 @@ impl<M: StateMachine> Applier<M> {
     ) -> Result<Vec<(GroupId, LogIndex, Term)>, StorageError> {
         assert!(self.root.members.contains_key(&node), "the remaining node must be a member");
         assert!(self.eviction.evicted.is_empty(), "a stopped member has no evicted groups");
-        self.check_none_ahead()?;
+        self.groups
+            .values()
+            .try_for_each(|state| self.check_not_ahead(state.group, state.meta.applied))?;
         Arc::make_mut(&mut self.root).keep_only(&mut self.root_tree, node)?;
         let has = |group| self.groups.get(&group).is_some_and(|state| !state.meta.is_empty());
         Arc::make_mut(&mut self.root).keep_only_on(&mut self.root_tree, node, has)?;
-        self.follow_catalogue()?;
+        self.follow_catalogue(BTreeMap::new())?;
         self.unsaved_entries += 1;
         let alone = |(&group, state): (&GroupId, &mut Box<GroupState<M>>)| {
             let meta = &mut state.meta;

@@ -90,16 +90,16 @@ impl<M: StateMachine> Applier<M> {
     /// Takes back the loan, and returns what `compact_step` does.
     pub(crate) fn end_compaction_step(
         &mut self,
-        Loan { mut state, .. }: Loan<M>,
+        Loan { mut state, version, .. }: Loan<M>,
         CompactionStep { before, dirtied_bytes, result, .. }: CompactionStep,
     ) -> Result<(bool, Vec<AppliedEntry<M>>), StorageError> {
         let (group, applied) = (state.group, state.meta.applied);
         let is_compacted = result.is_ok() && !M::Extension::compaction(&state.machine).is_pending();
         let answered = if is_compacted { std::mem::take(&mut state.deferred) } else { Vec::new() };
-        self.groups.insert(group, state);
-        self.loans -= 1;
+        self.put_back(state);
         let Some(more) = self.guard(group, applied, result)? else { return Ok((true, answered)) };
-        if !more {
+        // A new cluster version may have given the group data to convert.
+        if !more && version == self.root.version {
             self.awaited.remove(&group);
             self.compacting.remove(&group);
         }
@@ -180,7 +180,8 @@ impl<M: StateMachine> Applier<M> {
     pub(super) fn follow_version(&mut self, before: ClusterVersion) {
         self.prepare_version(self.root.version);
         if self.root.version > before {
-            self.compacting.extend(self.groups.keys().chain(&self.eviction.evicted));
+            self.compacting
+                .extend(self.groups.keys().chain(&self.lent).chain(&self.eviction.evicted));
         }
     }
 }

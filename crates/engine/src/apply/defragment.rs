@@ -302,8 +302,7 @@ impl<M: StateMachine> Applier<M> {
         Relocation { offset, dirty_before, next, .. }: Relocation,
     ) -> Result<(), StorageError> {
         let group = state.group;
-        self.groups.insert(group, state);
-        self.loans -= 1;
+        self.put_back(state);
         // A damaged page leaves the tree usable, so only the rest of the group's pages are skipped.
         let phase = match self.unless_damaged(next)?.flatten() {
             Some(from) => Phase::Moving { offset, group, from },

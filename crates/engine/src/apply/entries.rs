@@ -114,7 +114,7 @@ impl<M: StateMachine> GroupState<M> {
         let (index, term) = (entry.index, entry.term);
         let mut progress = Progress::Applied;
         let result = match payload {
-            // A batch with the cluster's state holds up all groups, so leave the command to the next.
+            // The groups that this batch removes wait for it, so leave the command to the next.
             Payload::Machine(_) if steps.is_some() && batch.root_changed => {
                 return Ok(Progress::NotYet);
             }

@@ -105,7 +105,10 @@ impl<M: StateMachine> Applier<M> {
         for group in step {
             let Some(state) = self.groups.get_mut(&group) else { continue };
             let is_busy = self.compacting.contains(&group) || state.unfinished.is_some();
-            if std::mem::take(&mut state.is_used) || is_busy {
+            if std::mem::take(&mut state.is_used)
+                || is_busy
+                || !M::Extension::may_evict(&state.machine)
+            {
                 continue;
             }
             let (newest, older) = self.store.metas_of(group);
@@ -114,7 +117,7 @@ impl<M: StateMachine> Applier<M> {
                 && state.machine.trees().iter().all(|tree| tree.is_stored());
             self.checkpoint_wanted |=
                 !is_stored && self.eviction.rounds > ROUNDS_WITHOUT_CHECKPOINT_MAX;
-            if is_stored && M::Extension::may_evict(&state.machine) && try_release(group) {
+            if is_stored && try_release(group) {
                 state.machine.trees().iter().for_each(|tree| tree.evict_from_cache());
                 self.groups.remove(&group);
                 self.eviction.evicted.insert(group);
@@ -143,7 +146,7 @@ impl<M: StateMachine> Applier<M> {
     pub(crate) fn begin_load(&mut self, group: GroupId) -> Result<Load<M>, StorageError> {
         let meta = self.store.metas_of(group).0.expect("an evicted group is in the store");
         let meta = GroupMeta::decode(&meta, &self.path)?;
-        self.loans += 1;
+        self.lent.push(group);
         let (root, store, opener) = (self.root.clone(), self.store.clone(), self.opener.clone());
         Ok(Load { group, meta, root, store, opener, result: None })
     }
@@ -151,7 +154,7 @@ impl<M: StateMachine> Applier<M> {
     pub(crate) fn end_load(&mut self, load: Load<M>) -> Result<(), StorageError> {
         let Load { group, meta, result, .. } = load;
         assert!(self.eviction.evicted.remove(&group), "a group is loaded twice");
-        self.loans -= 1;
+        self.lent.retain(|other| *other != group);
         if let Some(machine) = self.guard(group, meta.applied, result.expect("the load has run"))? {
             self.add_group(group, machine, meta);
         }

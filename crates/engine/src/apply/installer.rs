@@ -1,10 +1,11 @@
 //! Builds a group's state from the chunks of a Raft snapshot. `snapshots` describes the procedure.
 
-use super::records::RECORDS;
+use super::known_trees::SERVICES_TREE;
+use super::records::{RECORD_BYTES_MAX, RECORDS, oversized};
 use super::snapshot_steps::{ChunkInstalled, InstallReady, InstallStep, checksum};
 use crate::StateMachine;
 use crate::extension::ApplyHooks;
-use crate::extension::opener::{FromTrees, Opener, RecordSink};
+use crate::extension::opener::{FromTrees, Opener, RecordSink, TransferError};
 use crate::multiraft::wire::{SnapshotChunk, SnapshotItem};
 use crate::types::{GroupId, LogIndex, StorageError};
 use bytes::Bytes;
@@ -50,6 +51,8 @@ pub(crate) struct Loading {
     open: Option<(TreeKind, BulkLoader)>,
     /// The mutex only makes the type `Sync`.
     sink: Mutex<Option<Box<dyn RecordSink>>>,
+    /// The parts so far of a record that was split.
+    record: Vec<u8>,
     cursor: Option<(u8, Bytes)>,
 }
 
@@ -108,6 +111,11 @@ impl Installer {
         self.store.reserve_load(items.map(|item| (item.key.len(), item.value.len())))
     }
 
+    /// Returns the index of the snapshot that is being loaded for the group.
+    pub(crate) fn index_of(&self, group: GroupId) -> LogIndex {
+        self.loading.get(&group).map_or(LogIndex::ZERO, |loading| loading.meta.index)
+    }
+
     /// Runs one step of loading a snapshot.
     pub fn step(&mut self, step: InstallStep) -> Result<InstallOutcome, StorageError> {
         let outcome = self.run(step);
@@ -161,9 +169,15 @@ impl Installer {
     }
 
     fn finish(&mut self, group: GroupId) -> Result<InstallOutcome, StorageError> {
-        let Some(loading) = self.loading.remove(&group) else {
+        let Some(loading) = self.loading.get_mut(&group) else {
             return Ok(InstallOutcome::Nothing);
         };
+        if loading.sink().is_some() && buggify::sometimes("restore-fails", 8) {
+            return Err(TransferError::wrap("an injected failure"));
+        }
+        // If this fails, `Abort` must still find what to delete.
+        loading.finish_records()?;
+        let loading = self.loading.remove(&group).expect("it was just looked up");
         let root_tree =
             (group == GroupId::ROOT).then_some(TreeKind(crate::cluster::state::ROOT_TREE));
         let kinds = self.trees.iter().copied().chain(root_tree);
@@ -178,11 +192,22 @@ impl Loading {
         meta: SnapshotMeta,
     ) -> Result<Loading, StorageError> {
         let sink = Mutex::new(opener.receive(group, meta.index)?);
-        Ok(Loading { meta, trees: BTreeMap::new(), open: None, sink, cursor: None })
+        Ok(Loading {
+            meta,
+            trees: BTreeMap::new(),
+            open: None,
+            sink,
+            record: Vec::new(),
+            cursor: None,
+        })
     }
 
     fn sink(&mut self) -> &mut Option<Box<dyn RecordSink>> {
         self.sink.get_mut().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn finish_records(&mut self) -> Result<(), StorageError> {
+        self.sink().take().map_or(Ok(()), RecordSink::finish)
     }
 
     /// Completes the state, which must have the trees `kinds`.
@@ -193,7 +218,7 @@ impl Loading {
         kinds: impl Iterator<Item = TreeKind>,
     ) -> Result<InstallReady, StorageError> {
         self.close()?;
-        self.sink().take().map_or(Ok(()), RecordSink::finish)?;
+        self.finish_records()?;
         // A tree that is empty on the sender contributes no items to the snapshot, so it does not
         // exist here yet. Create each missing tree as an empty tree.
         for kind in kinds {
@@ -211,10 +236,20 @@ impl Loading {
         group: GroupId,
         item: SnapshotItem,
     ) -> Result<(), StorageError> {
-        if let Some(sink) = self.sink().as_mut().filter(|_| item.kind == RECORDS) {
-            sink.push(&item.value)?;
-            self.cursor = Some((item.kind, item.key));
-            return Ok(());
+        match self.sink.get_mut().unwrap_or_else(PoisonError::into_inner) {
+            Some(sink) if item.kind == RECORDS => {
+                self.record.extend_from_slice(&item.value);
+                if self.record.len() > RECORD_BYTES_MAX {
+                    return Err(oversized(self.record.len()));
+                }
+                if item.live {
+                    sink.push(&std::mem::take(&mut self.record))?;
+                }
+                self.cursor = Some((item.kind, item.key));
+                return Ok(());
+            }
+            Some(sink) if item.kind == SERVICES_TREE.0 => sink.inspect(&item.key, &item.value)?,
+            _ => {}
         }
         let kind = TreeKind(item.kind);
         if self.open.as_ref().is_none_or(|(open, _)| *open != kind) {

@@ -4,9 +4,10 @@
 //! trees, so its result does not depend on the other loans. Until it is taken back, the applier
 //! lacks the group, and must do nothing that concerns all groups, such as a checkpoint.
 //!
-//! A loan has no access to the cluster's state. In the root group, it therefore stops before a
-//! cluster command or a configuration change.
+//! A loan of the root group stops before a cluster command or a configuration change, unless it has the
+//! cluster's state (`catalogue`).
 
+use super::catalogue::LentCluster;
 use super::large::{Progress, Steps};
 use super::meta::GroupMeta;
 use super::policy::CheckpointPolicy;
@@ -29,6 +30,7 @@ const READ_AHEAD_ENTRIES: usize = 64;
 pub(crate) struct Loan<M: StateMachine> {
     pub(super) state: Box<GroupState<M>>,
     pub(super) store: Store,
+    cluster: Option<Box<LentCluster<M>>>,
     origin: u64,
     pub(super) version: ClusterVersion,
     policy: CheckpointPolicy,
@@ -67,6 +69,10 @@ impl<M: StateMachine> Loan<M> {
         self.state.view()
     }
 
+    pub fn has_cluster_state(&self) -> bool {
+        self.cluster.is_some()
+    }
+
     /// Returns whether the batch has ended before an entry that needs the cluster's state.
     pub fn needs_membership(&self) -> bool {
         self.needs_membership
@@ -74,7 +80,14 @@ impl<M: StateMachine> Loan<M> {
 
     /// Applies `entries`, or as many as fit in one batch. `Applier::take_back` returns the result.
     pub fn apply(&mut self, entries: &[Entry]) {
-        self.result = self.apply_with(entries, None);
+        let mut cluster = self.cluster.take();
+        let root =
+            cluster.as_deref_mut().map(|LentCluster { root, tree, .. }| Membership { root, tree });
+        self.result = self.apply_with(entries, root);
+        if let Some(cluster) = cluster.as_mut().filter(|_| self.root_changed) {
+            cluster.open_new_replicas(&self.store);
+        }
+        self.cluster = cluster;
     }
 
     fn apply_with(
@@ -157,12 +170,13 @@ impl<M: StateMachine> Applier<M> {
     ) -> Result<Option<Loan<M>>, StorageError> {
         self.load(group)?;
         let Some(state) = self.groups.remove(&group) else { return Ok(None) };
-        self.loans += 1;
+        self.lent.push(group);
         let least_bytes = buggify::limit("apply-step", STEP_BYTES, 4 << 10);
         Ok(Some(Loan {
             before: (state.meta.applied, self.store.sizes().dirty_bytes),
             state,
             store: self.store.clone(),
+            cluster: None,
             origin: self.origin,
             version: self.root.version,
             policy: self.policy,
@@ -176,18 +190,15 @@ impl<M: StateMachine> Applier<M> {
         }))
     }
 
-    /// Like `Loan::apply`, but the root group gets the cluster's state. No other group may be lent.
-    pub(crate) fn apply_alone(&mut self, loan: &mut Loan<M>, entries: &[Entry]) {
-        assert_eq!(self.loans, 1, "the list of groups changes while a group is lent");
-        if loan.state.group != GroupId::ROOT {
-            return loan.apply(entries);
-        }
-        let before = self.root.clone();
-        let root = Membership { root: &mut self.root, tree: &mut self.root_tree };
-        loan.result = loan.apply_with(entries, Some(root));
-        if loan.result.is_err() {
-            self.root = before;
-        }
+    /// Lets a loan of the root group change the cluster's state. None of the `removable_groups` may be lent
+    /// when it is taken back.
+    pub(crate) fn lend_cluster_state(&mut self, loan: &mut Loan<M>) {
+        loan.cluster = Some(Box::new(self.take_cluster_state()));
+    }
+
+    pub(super) fn put_back(&mut self, state: Box<GroupState<M>>) {
+        self.lent.retain(|group| *group != state.group);
+        self.groups.insert(state.group, state);
     }
 
     /// Ends a loan, and returns its batch. There is none if the group has met a damaged page, or if
@@ -213,8 +224,14 @@ impl<M: StateMachine> Applier<M> {
         if !state.deferred.is_empty() {
             self.awaited.insert(group);
         }
-        self.groups.insert(group, state);
-        self.loans -= 1;
+        self.put_back(state);
+        let created = loan.cluster.map(|cluster| {
+            self.root_tree = cluster.tree;
+            if result.is_ok() {
+                self.root = cluster.root;
+            }
+            cluster.created
+        });
         let mut batch = match self.guard(group, before, result)? {
             Some(Some(batch)) => batch,
             Some(None) if !loan.needs_membership => {
@@ -228,7 +245,7 @@ impl<M: StateMachine> Applier<M> {
         }
         if loan.root_changed {
             self.follow_version(loan.version);
-            self.follow_catalogue()?;
+            self.follow_catalogue(created.unwrap_or_default())?;
             batch.root = Some(self.root.clone());
         }
         self.store.enforce_cache_limit();
@@ -241,6 +258,6 @@ impl<M: StateMachine> Applier<M> {
     }
 
     pub(super) fn assert_nothing_is_lent(&self) {
-        assert_eq!(self.loans, 0, "a step that concerns all groups runs while one is lent");
+        assert!(self.lent.is_empty(), "a step that concerns all groups runs while one is lent");
     }
 }

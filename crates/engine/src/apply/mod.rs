@@ -13,6 +13,7 @@
 //! any other entry.
 
 mod batch;
+pub(crate) mod catalogue;
 pub mod checkpoint;
 pub(crate) mod compaction;
 pub mod defragment;
@@ -32,8 +33,9 @@ pub mod reports;
 pub mod snapshot_steps;
 pub mod snapshots;
 pub mod space;
+mod syncs;
 
-pub use batch::{AppliedBatch, AppliedEntry, BatchBuilder, Outcome};
+pub use batch::{AppliedBatch, AppliedEntry, BatchBuilder, Outcome, UNKNOWN_HASH};
 pub use known_trees::check_stored_trees;
 pub use quarantine::QuarantineChange;
 pub use reports::Pressure;
@@ -135,7 +137,7 @@ impl<M: StateMachine> GroupState<M> {
 
 /// Opens a group's state machine as of the store's latest checkpoint.
 pub fn open_machine<M: StateMachine>(group: GroupId, store: &Store) -> Result<M, StorageError> {
-    let (meta, member) = (&GroupMeta::default(), store.identity().node);
+    let (meta, member) = (&GroupMeta::default(), store.identity());
     let replica = Replica {
         group,
         name: "",
@@ -156,7 +158,7 @@ fn replica<'a>(
 ) -> Replica<'a> {
     let listed = root.catalogue.groups.get(&group);
     let name = listed.map_or(ROOT_GROUP_NAME, |entry| &entry.keyspace.name);
-    let member = store.identity().node;
+    let member = store.identity();
     Replica { group, name, member, applied: meta.applied, installed: meta.installed.0, source }
 }
 
@@ -183,8 +185,9 @@ pub struct Applier<M: StateMachine> {
     origin: u64,
     /// The groups that are loaded in memory, as opposed to evicted.
     groups: GroupMap<Box<GroupState<M>>>,
-    /// The number of groups that are lent, and so are missing from `groups`.
-    loans: usize,
+    /// The groups that are lent, and so are missing from `groups`.
+    lent: Vec<GroupId>,
+    syncs: syncs::Syncs,
     eviction: Eviction,
     quarantines: Quarantines<M>,
     root: Arc<ClusterState>,
@@ -273,7 +276,8 @@ impl<M: StateMachine> Applier<M> {
             awaited: BTreeSet::new(),
             unfinished: BTreeSet::new(),
             groups: GroupMap::default(),
-            loans: 0,
+            lent: Vec::new(),
+            syncs: Default::default(),
             eviction: Eviction::default(),
             quarantines: Quarantines::new(quarantines),
             root,
@@ -407,7 +411,10 @@ impl<M: StateMachine> Applier<M> {
         budget: Option<usize>,
     ) -> Result<Option<AppliedBatch<M>>, StorageError> {
         let Some(mut loan) = self.lend(group, budget)? else { return Ok(None) };
-        self.apply_alone(&mut loan, entries);
+        if group == GroupId::ROOT {
+            self.lend_cluster_state(&mut loan);
+        }
+        loan.apply(entries);
         Ok(self.take_back(loan)?.map(|batch| *batch))
     }
 
@@ -428,50 +435,6 @@ impl<M: StateMachine> Applier<M> {
 }
 
 impl<M: StateMachine> Applier<M> {
-    /// Creates and removes this member's replicas, to match the cluster's replicated list of groups
-    /// (the catalogue).
-    fn follow_catalogue(&mut self) -> Result<(), StorageError> {
-        self.assert_nothing_is_lent();
-        let node = self.store.identity().node;
-        let root = self.root.clone();
-        let gone: Vec<GroupId> = self
-            .groups
-            .keys()
-            .chain(&self.eviction.evicted)
-            .chain(self.quarantines.groups())
-            .copied()
-            .filter(|group| !root.catalogue.is_on(*group, node))
-            .collect();
-        for group in gone {
-            self.groups.remove(&group);
-            self.eviction.evicted.remove(&group);
-            self.quarantines.end(group);
-            self.quarantines.has_unsaved_groups = true;
-            self.space.set_reserved_bytes(group, 0);
-            self.eviction.left.insert(group);
-            self.compacting.remove(&group);
-            self.awaited.remove(&group);
-            self.forget_pending_snapshot(group);
-            // Count the removal as a change, so that a checkpoint runs. That checkpoint omits the
-            // group and thereby frees its pages.
-            self.unsaved_entries += 1;
-        }
-        for (&group, listed) in &root.catalogue.groups {
-            let exists = self.groups.contains_key(&group)
-                || self.is_evicted(group)
-                || self.is_quarantined(group);
-            if exists || !listed.is_on(node) {
-                continue;
-            }
-            self.quarantines.has_unsaved_groups = true;
-            let meta = GroupMeta::born(listed, node);
-            self.add_group(group, self.open_stored(group, &meta)?, meta);
-            self.unsaved_entries += 1;
-        }
-        self.checkpoint_if_replica_left();
-        Ok(())
-    }
-
     /// Takes the groups that were created or loaded since the last call, each with its applied
     /// index and view at that time.
     pub fn take_opened(&mut self) -> Vec<(GroupId, LogIndex, M::View)> {
@@ -486,7 +449,7 @@ impl<M: StateMachine> Applier<M> {
         })?;
         self.root = Arc::new(ClusterState::load(&tree)?);
         self.root_tree = tree;
-        self.follow_catalogue()
+        self.follow_catalogue(BTreeMap::new())
     }
 
     /// Installs a fetched Raft snapshot, unless the group's current state is newer than the
@@ -514,6 +477,7 @@ impl<M: StateMachine> Applier<M> {
             "a snapshot takes group {group} back"
         );
         probe("raft/snapshot-installation-begun");
+        self.sync_if_awaited(group)?;
         if self.is_quarantined(group) {
             probe("repair/snapshot-ends-quarantine");
         }

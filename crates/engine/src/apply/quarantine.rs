@@ -192,6 +192,7 @@ impl<M: StateMachine> Applier<M> {
         published: LogIndex,
         placeholder: Option<Box<GroupState<M>>>,
     ) {
+        self.cancel_unsynced_checkpoint();
         let mut deferred =
             self.groups.remove(&group).map(|state| state.deferred).unwrap_or_default();
         deferred.retain(|entry| entry.index <= published);

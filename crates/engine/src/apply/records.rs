@@ -1,30 +1,39 @@
 //! The applier's side of state that is kept outside the trees.
 //!
 //! In a snapshot such state follows the trees as items of the kind `RECORDS`, keyed by their
-//! position. Unlike a tree, it can be read only once and in order.
+//! position. Unlike a tree, it can be read only once and in order. A large record takes several items, of
+//! which only the last is `live`.
 
 use super::meta::GroupMeta;
 use super::{Applier, GroupState};
 use crate::StateMachine;
 use crate::extension::ApplyHooks;
-use crate::extension::opener::RecordSource;
+use crate::extension::opener::{RecordSource, TransferError};
 use crate::multiraft::wire::SnapshotItem;
 use crate::types::LogIndex;
+use crate::types::version::ClusterVersion;
 use crate::types::{GroupId, StorageError};
 use bytes::Bytes;
+use quorate_raft::buggify;
 use std::fmt;
 use std::sync::{Mutex, PoisonError};
 
 /// The kind of the snapshot items that hold records. It sorts after every tree.
 pub(crate) const RECORDS: u8 = u8::MAX;
-/// The largest record. A chunk that ends with it still fits in a peer frame.
-const RECORD_BYTES_MAX: usize = 16 << 20;
+/// The largest record that is not split. A chunk that ends with it still fits in a peer frame.
+const ITEM_BYTES_MAX: usize = 16 << 20;
+const PART_BYTES: usize = 1 << 20;
+pub(super) const RECORD_BYTES_MAX: usize = 1 << 30;
 
 /// The records of one snapshot that are still to be read.
 pub struct RecordStream {
     /// `None` after the last record. The mutex only makes the type `Sync`.
     source: Mutex<Option<RecordSource>>,
     read: u64,
+    /// What remains of a record that is being split.
+    rest: Bytes,
+    /// Releases before cluster version 4 would take each part for a record.
+    pub(crate) may_split: bool,
 }
 
 impl fmt::Debug for RecordStream {
@@ -49,17 +58,10 @@ impl RecordStream {
         items: &mut Vec<SnapshotItem>,
         bytes_max: usize,
     ) -> Result<bool, StorageError> {
-        let source = self.source.get_mut().unwrap_or_else(PoisonError::into_inner);
         let mut bytes: usize = items.iter().map(SnapshotItem::cost).sum();
-        while let Some(record) = source.as_mut().and_then(Iterator::next).transpose()? {
-            if record.len() > RECORD_BYTES_MAX {
-                return Err(StorageError::application(format!(
-                    "a record of a snapshot has {} bytes, but the limit is {RECORD_BYTES_MAX}",
-                    record.len()
-                )));
-            }
+        while let Some(value) = self.next_part()? {
             let key = Bytes::copy_from_slice(&self.read.to_be_bytes());
-            let item = SnapshotItem { kind: RECORDS, key, value: record.into(), live: true };
+            let item = SnapshotItem { kind: RECORDS, key, value, live: self.rest.is_empty() };
             self.read += 1;
             bytes += item.cost();
             items.push(item);
@@ -67,10 +69,40 @@ impl RecordStream {
                 return Ok(false);
             }
         }
-        // The source may hold a transaction open.
-        *source = None;
         Ok(true)
     }
+
+    fn next_part(&mut self) -> Result<Option<Bytes>, StorageError> {
+        let (item_bytes_max, part_bytes) = match self.may_split {
+            true => buggify::limit("record-parts", (ITEM_BYTES_MAX, PART_BYTES), (4, 4)),
+            false => (ITEM_BYTES_MAX, PART_BYTES),
+        };
+        if self.rest.is_empty() {
+            let source = self.source.get_mut().unwrap_or_else(PoisonError::into_inner);
+            let Some(record) = source.as_mut().and_then(Iterator::next).transpose()? else {
+                // The source may hold a transaction open.
+                *source = None;
+                return Ok(None);
+            };
+            if record.len() <= item_bytes_max {
+                return Ok(Some(record.into()));
+            }
+            if !self.may_split || record.len() > RECORD_BYTES_MAX {
+                return Err(oversized(record.len()));
+            }
+            self.rest = record.into();
+        }
+        // The second term keeps a simulation's tiny parts few.
+        let bytes = part_bytes.max(PART_BYTES.min(self.rest.len() / 2));
+        Ok(Some(self.rest.split_to(bytes.min(self.rest.len()))))
+    }
+}
+
+pub(super) fn oversized(bytes: usize) -> StorageError {
+    TransferError::wrap(format!(
+        "a record of the snapshot has {bytes} bytes, but the limit is 1 GiB, or 16 MiB before cluster \
+         version 4"
+    ))
 }
 
 impl<M: StateMachine> GroupState<M> {
@@ -82,15 +114,21 @@ impl<M: StateMachine> GroupState<M> {
 
 impl<M: StateMachine> Applier<M> {
     /// Returns the last entry that a loaded group's state outside the trees had when it was opened.
-    pub(crate) fn stored_index(&self, group: GroupId) -> Option<LogIndex> {
-        Some(M::Extension::stored_index(&self.groups.get(&group)?.machine))
+    pub(crate) fn stored_index(&self, group: GroupId) -> LogIndex {
+        self.machine(group).map_or(LogIndex::ZERO, M::Extension::stored_index)
     }
 
     /// Returns the records that belong to the snapshot that `pin` has just returned.
     pub(crate) fn records(&mut self, group: GroupId) -> Result<Option<RecordStream>, StorageError> {
         let state = self.groups.get_mut(&group).expect("a pinned group is loaded");
         let source = M::Extension::snapshot_records(&mut state.machine)?;
-        Ok(source.map(|source| RecordStream { source: Mutex::new(Some(source)), read: 0 }))
+        let may_split = self.root.version >= ClusterVersion::V4;
+        Ok(source.map(|source| RecordStream {
+            source: Mutex::new(Some(source)),
+            read: 0,
+            rest: Bytes::new(),
+            may_split,
+        }))
     }
 
     /// Lets the opener delete the state that neither a replica nor a checkpoint refers to.
@@ -106,17 +144,22 @@ impl<M: StateMachine> Applier<M> {
         })
     }
 
-    /// Fails if a group's state includes entries that its log lacks. A forced cluster would put
-    /// other entries at their indexes, and then skip them.
-    pub(super) fn check_none_ahead(&self) -> Result<(), StorageError> {
-        let Some(state) = self.groups.values().find(|state| state.is_ahead()) else {
+    /// Fails if the group's state includes entries after `last`, where its log ends. Other entries could
+    /// get their indexes, and would then be skipped.
+    pub(crate) fn check_not_ahead(
+        &self,
+        group: GroupId,
+        last: LogIndex,
+    ) -> Result<(), StorageError> {
+        let stored = self.stored_index(group);
+        if stored <= last {
             return Ok(());
-        };
+        }
         Err(StorageError::application(format!(
-            "the application's store of Raft group {} has applied entry {}, but the log ends at {}",
-            state.group,
-            M::Extension::stored_index(&state.machine),
-            state.meta.applied
+            "the store of group {:?} is ahead of the log: it reports index {stored}, but the log ends at \
+             {last}. Its files come from another replica, or the WAL is an older copy. Put the original \
+             files back, or replace this member",
+            self.root.catalogue.name_of(group)
         )))
     }
 }

@@ -35,9 +35,11 @@ pub use super::installer::{InstallOutcome, Installer};
 use super::ranges::read_range;
 use super::records::RecordStream;
 pub use super::snapshot_steps::{ChunkInstalled, InstallReady, InstallStep, Pin, checksum};
+use crate::extension::opener::TransferError;
 use crate::multiraft::wire::{NodeMessage, SnapshotChunk, SnapshotFetch, SnapshotItem};
 use crate::types::{NodeId, StorageError};
 use bytes::Bytes;
+use quorate_raft::buggify;
 use quorate_raft::probes::probe;
 use std::collections::BTreeMap;
 
@@ -166,7 +168,19 @@ impl SnapshotServer {
             read => read?,
         };
         if let Some(streamed) = offered.streamed.as_mut().filter(|_| last) {
-            last = streamed.records.fill(&mut items, self.chunk_bytes)?;
+            let mut filled = streamed.records.fill(&mut items, self.chunk_bytes);
+            if matches!(filled, Ok(true)) && buggify::sometimes("snapshot-fails", 8) {
+                filled = Err(TransferError::wrap("an injected failure"));
+            }
+            match filled {
+                Ok(is_last) => last = is_last,
+                Err(error) => {
+                    // Another request would continue behind the missing record.
+                    let id = offered.pin.id;
+                    self.offered.remove(&id);
+                    return Err(error);
+                }
+            }
         }
         let (id, after, crc) = (offered.pin.id, fetch.cursor.clone(), checksum(&items));
         let chunk = SnapshotChunk { group, id, meta_index, after, crc, items, last };

@@ -109,7 +109,7 @@ pub(super) fn run<M: StateMachine>(
         let replica = Replica {
             group,
             name,
-            member: node,
+            member: identity,
             applied: meta.applied,
             installed: meta.installed.0,
             source: Source::Bootstrap,

@@ -193,10 +193,8 @@ impl Recovery {
             let state = applier.boot_batch_or_placeholder(group)?;
             // What an application's own store has applied is committed too. The group has no snapshot
             // before it has replayed that far, and its quorum may need one.
-            if let Some(stored) = applier.stored_index(group).filter(|stored| *stored <= boot.last)
-            {
-                boot.hard.commit = boot.hard.commit.max(stored);
-            }
+            applier.check_not_ahead(group, boot.last)?;
+            boot.hard.commit = boot.hard.commit.max(applier.stored_index(group));
             starts.push(GroupStart { group, boot, state });
         }
         if let Some(tail) = wal.torn_tail() {

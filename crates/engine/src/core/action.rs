@@ -256,6 +256,12 @@ pub enum Action<M: StateMachine> {
     /// Sets `CoreConfig::waiting_bytes_max`. Writes that are already waiting stay queued.
     #[doc(hidden)]
     LimitWaitingWrites(usize),
+    /// The application's store has failed to produce a snapshot, or to restore the one at `fetched`.
+    #[doc(hidden)]
+    TransferFailed { group: GroupId, fetched: Option<LogIndex>, cause: String },
+    /// Keeps the applied entries of each log for `ms`, unless `bytes` of entries follow them.
+    #[doc(hidden)]
+    RetainLogs { ms: u64, bytes: u64 },
     /// Asks for applied entries, starting at `from`. Answered with `AnswerOf::Entries`.
     #[doc(hidden)]
     ReadApplied { token: Token, group: GroupId, from: LogIndex },

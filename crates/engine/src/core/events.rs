@@ -143,6 +143,9 @@ pub enum Event {
         /// The duration in milliseconds.
         took_ms: u64,
     },
+    /// The application's store has failed to produce or restore a snapshot. It is tried again later.
+    #[doc(hidden)]
+    TransferFailed(GroupId, String),
 }
 
 impl Event {
@@ -170,6 +173,7 @@ impl Event {
             Event::SpaceRecovered { .. } => "SpaceRecovered",
             Event::DiskChanged { .. } => "DiskChanged",
             Event::SnapshotTooLarge { .. } => "SnapshotTooLarge",
+            Event::TransferFailed(..) => "TransferFailed",
             Event::SnapshotOffered { .. } => "SnapshotOffered",
             Event::SnapshotInstalled { .. } => "SnapshotInstalled",
             Event::Checkpointed { .. } => "Checkpointed",

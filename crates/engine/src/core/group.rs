@@ -165,7 +165,9 @@ impl<M: StateMachine> Group<M> {
 
     /// Adds the `sampled` hashes and the current state hash to the hash history.
     pub(super) fn follow_hash(&mut self, sampled: Vec<(LogIndex, u64)>) {
-        self.hash_history.add(sampled, self.state_hash);
+        if self.state_hash.1 != crate::apply::UNKNOWN_HASH {
+            self.hash_history.add(sampled, self.state_hash);
+        }
     }
 
     /// Discards the hashes exchanged with other replicas, which may be stale.
@@ -187,6 +189,11 @@ impl<M: StateMachine> Group<M> {
     /// disarm, or a timer of the state machine's extension.
     pub(super) fn has_timed_work(&self) -> bool {
         !self.alarms.is_empty() || M::Extension::has_timers(&self.extension, self.leads())
+    }
+
+    /// Returns the replicas whose hash this leader has found to differ.
+    pub(crate) fn diverged(&self) -> &[NodeId] {
+        if self.leads() { &self.peer_hashes.diverged } else { &[] }
     }
 
     /// Returns the group's leader and term, and this member's role.

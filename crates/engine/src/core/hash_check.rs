@@ -22,6 +22,7 @@ use super::effect::Effect;
 use super::events::Event;
 use super::events::HashMismatch;
 use crate::StateMachine;
+use crate::extension::CoreHooks;
 use crate::multiraft::wire::NodeMessage;
 use crate::types::{AlarmKind, GroupId, LogIndex, NodeId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -96,6 +97,8 @@ pub struct PeerHashes {
     undecided_since_ms: Option<u64>,
     /// Whether all of `others` have been found to match, so that only a new report can differ.
     are_matched: bool,
+    /// The replicas that differ from the majority, or all that were compared if there is none.
+    pub(super) diverged: Box<[NodeId]>,
 }
 
 impl PeerHashes {
@@ -187,9 +190,31 @@ impl<M: StateMachine> Core<M> {
         if entry.peer_hashes.are_matched {
             return;
         }
-        let members = entry.conf.members();
+        // A learner without any state must not keep a majority from forming.
+        let has_state = |id: &NodeId| {
+            entry.peer_hashes.others.get(id).is_some_and(|it| it.newest.0 > LogIndex::ZERO)
+        };
+        let mut members = entry.conf.members();
+        members.retain(|id| !entry.conf.learners.contains(id) || has_state(id));
         let found = entry.peer_hashes.find_mismatch(me, &entry.hash_history, &members, now);
-        let Some(difference) = found else { return };
+        let Some(difference) = found else {
+            // A suspect that has no index in common with this replica stays one.
+            let PeerHashes { others, diverged, .. } = &mut entry.peer_hashes;
+            let agrees =
+                |other| entry.hash_history.compare(other).is_some_and(|(_, is_equal)| is_equal);
+            let is_cleared = |id: &NodeId| match *id == me {
+                true => others.values().all(agrees),
+                false => others.get(id).is_none_or(agrees),
+            };
+            let (cleared, suspects): (Vec<_>, Vec<_>) =
+                diverged.iter().copied().partition(is_cleared);
+            *diverged = suspects.into();
+            cleared.into_iter().for_each(|id| M::Extension::on_compared(self, group, id, false));
+            return;
+        };
+        let is_suspect = |id: &NodeId| difference.wrong.is_empty() || difference.wrong.contains(id);
+        entry.peer_hashes.diverged =
+            difference.hashes.iter().map(|(id, _)| *id).filter(is_suspect).collect();
         let wrong = match difference.wrong.is_empty() {
             true => vec![NodeId::NONE],
             false => difference.wrong.iter().copied().collect(),
@@ -205,8 +230,11 @@ impl<M: StateMachine> Core<M> {
         for member in unalarmed {
             self.propose_alarm(group, member, AlarmKind::Corrupt, true);
         }
+        for (id, _) in difference.hashes.iter().filter(|_| !difference.wrong.is_empty()) {
+            M::Extension::on_compared(self, group, *id, difference.wrong.contains(id));
+        }
         // This member's own data is corrupt, so let a healthy member lead.
-        if difference.wrong.contains(&me) {
+        if difference.wrong.contains(&me) || self.extension.is_diverged(group) {
             self.transfer_to_best(group, |id| !difference.wrong.contains(&id));
         }
         self.out.push(Effect::Report(Event::HashMismatch(group, difference)));

@@ -164,6 +164,7 @@ impl<M: StateMachine> Core<M> {
         self.lifecycle.orphans.insert(group, quorate_raft::Boot::default());
         self.quiescence.forget(group);
         self.untrimmed.forget(group);
+        self.retention.forget(group);
         self.repair.forget(group);
         for waiting in self.group_mut(group).reads.take_all() {
             self.fail_read(group, waiting, Error::Stopped);
@@ -309,6 +310,28 @@ impl<M: StateMachine> Core<M> {
             list.push(member.id);
         }
         conf
+    }
+
+    /// Returns the started voters that do not vote in every group yet, each with one such group. Placed
+    /// groups do not follow the membership.
+    pub(crate) fn unfinished_promotions(&self) -> BTreeMap<NodeId, GroupId> {
+        let (mut voters, mut unfinished) = (self.wanted_conf().voters, BTreeMap::new());
+        voters.retain(|id| self.root.members[id].incarnation.is_some());
+        let is_everywhere = |group: &GroupId| {
+            *group != GroupId::ROOT && self.root.catalogue.placement(*group).is_none()
+        };
+        for group in self.group_ids().filter(is_everywhere) {
+            let conf = self.groups.peek(group, |entry| entry.conf.clone()).unwrap_or_default();
+            let votes = |id: &NodeId| match conf.is_joint() {
+                true => conf.voters_outgoing.contains(id),
+                // A replica without a snapshot knows nothing of the others.
+                false => {
+                    conf.voters.contains(id) || conf.voters.is_empty() && *id != self.config.node
+                }
+            };
+            unfinished.extend(voters.extract_if(.., |id| !votes(id)).map(|id| (id, group)));
+        }
+        unfinished
     }
 
     fn finish_departure(&mut self) {

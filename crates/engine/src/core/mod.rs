@@ -43,6 +43,7 @@ mod repair;
 mod replica_moves;
 mod requests;
 mod resync;
+mod retention;
 mod scrub;
 mod shutdown;
 mod snapshot_backoff;
@@ -146,6 +147,7 @@ pub struct Core<M: StateMachine> {
     peers: Peers,
     ticker: Ticker,
     untrimmed: Untrimmed,
+    retention: retention::Retention,
     disk: DiskState,
     /// The request that is waiting for the running defragmentation.
     defragmenting: Option<Token>,
@@ -213,6 +215,7 @@ impl<M: StateMachine> Core<M> {
             peers: Peers::default(),
             ticker: Ticker::default(),
             untrimmed: Untrimmed::default(),
+            retention: Default::default(),
             disk: DiskState::default(),
             defragmenting: None,
             moves: Moves::default(),
@@ -352,6 +355,10 @@ impl<M: StateMachine> Core<M> {
                 self.answer_entries(token, group, entries)
             }
             Action::SeekPromotion => self.membership.seek_promotion(),
+            Action::TransferFailed { group, fetched, cause } => {
+                self.transfer_failed(group, fetched, cause)
+            }
+            Action::RetainLogs { ms, bytes } => self.retention.set(ms, bytes),
             Action::Stop => self.stop(),
             Action::HandOver => self.hand_over(),
             Action::SetLeaderPriority(priority) => self.set_priority(priority),

@@ -75,8 +75,8 @@ impl<M: StateMachine> Core<M> {
             return;
         }
         let is_lost = self.succession.is_lost(from);
-        // A `Candidacy` is too rare to keep a peer present.
-        if !is_lost && !matches!(message, NodeMessage::Candidacy(_)) {
+        // These messages are too rare to keep a peer present.
+        if !is_lost && !matches!(message, NodeMessage::Candidacy(_) | NodeMessage::Extension(_)) {
             self.heard_from(from);
         }
         match message {

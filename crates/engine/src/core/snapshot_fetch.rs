@@ -6,8 +6,9 @@ use super::effect::Effect;
 use super::events::Event;
 use crate::StateMachine;
 use crate::apply::snapshots::{ChunkInstalled, InstallStep};
+use crate::extension::CoreHooks;
 use crate::multiraft::output::InstallWanted;
-use crate::multiraft::wire::{SnapshotChunk, SnapshotFetch};
+use crate::multiraft::wire::{NodeMessage, SnapshotChunk, SnapshotFetch};
 use crate::types::{GroupId, LogIndex, NodeId};
 use crate::workers::jobs::StoreJob;
 use bytes::Bytes;
@@ -88,7 +89,8 @@ impl<M: StateMachine> Core<M> {
         let fetches = self.groups.loaded().filter_map(|(group, entry)| {
             Some((*group, entry.fetch.as_ref()?.state == State::Queued))
         });
-        let (queued, busy): (Vec<_>, Vec<_>) = fetches.partition(|(_, is_queued)| *is_queued);
+        let (mut queued, busy): (Vec<_>, Vec<_>) = fetches.partition(|(_, is_queued)| *is_queued);
+        queued.retain(|(group, _)| !self.repair.backoffs.paused.contains_key(group));
         // The other groups' fetches may be unable to finish until the root group is repaired. So a
         // damaged root group may start its fetch even if `FETCHES_MAX` fetches are running. The
         // root group comes first in `queued`.
@@ -279,6 +281,15 @@ impl<M: StateMachine> Core<M> {
     /// Passes a peer's request for a chunk to the store worker, and extends the time for which log
     /// entries are retained for that peer.
     pub(super) fn chunk_requested(&mut self, from: NodeId, fetch: SnapshotFetch) {
+        if self.extension.is_diverged(fetch.group) {
+            let SnapshotFetch { group, id, meta_index, .. } = fetch;
+            self.send(from, NodeMessage::SnapshotGone { group, id, meta_index });
+            return self.transfer_failed(
+                group,
+                None,
+                "this replica differs from the others".into(),
+            );
+        }
         // Raft knows nothing of a snapshot for a repair, but its recipient falls behind just the same.
         // If this replica turns out to be damaged too, only the log lets the recipient catch up.
         if let Some(group) = self.groups.get_mut(&fetch.group)

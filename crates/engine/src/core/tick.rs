@@ -62,6 +62,8 @@ impl<M: StateMachine> Core<M> {
         if let Some(groups) = scanned {
             self.ticker.scanned_ms = now;
             self.scan_disk();
+            let expired = self.retention.due(now);
+            self.trim(expired);
             self.measure_wal_position();
             // A group that has quiesced since the last scan counts as timed until `run_timers`. This
             // order thus spares it for one scan, in which a group with a light load often wakes.

@@ -30,6 +30,8 @@ impl<M: StateMachine> Core<M> {
             // When disk space is short, keep no extra entries: slow followers can be sent a
             // snapshot instead.
             let is_short = !self.has_spare_disk();
+            let for_readers = self.limit_for_readers(group, held);
+            let index = if is_short { index } else { index.min(for_readers) };
             let keeps_nothing = is_short || self.is_quiesced_everywhere(group);
             let keeps_all = !is_short && self.keeps_log_for_repair(group);
             if keeps_all {
@@ -38,12 +40,26 @@ impl<M: StateMachine> Core<M> {
             if !keeps_all {
                 self.host.trim(group, index, keeps_nothing);
             }
-            if keeps_nothing && !keeps_all && self.groups[&group].sending.is_empty() {
+            if keeps_nothing
+                && !keeps_all
+                && index == held
+                && self.groups[&group].sending.is_empty()
+            {
                 self.untrimmed.0.remove(&group);
             } else if group != GroupId::ROOT {
                 self.untrimmed.0.insert(group, held);
             }
         }
+    }
+
+    /// Returns how far the retention lets the log be trimmed. It keeps no damaged entry, which the peers
+    /// may be unable to supply.
+    fn limit_for_readers(&mut self, group: GroupId, held: LogIndex) -> LogIndex {
+        let replica = self.host.replica(group).expect("every group has a replica");
+        let damaged = replica.damaged_from(LogIndex::ZERO).map(|damage| damage.index);
+        let by_size = self.host.index_with_at_most(group, self.retention.bytes);
+        let limit = self.retention.expired(group, held, self.now_ms).max(by_size);
+        damaged.take_while(|index| *index <= held).fold(limit, LogIndex::max)
     }
 
     /// Returns whether the log must stay because this replica is too damaged to send a snapshot.

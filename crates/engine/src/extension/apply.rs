@@ -147,6 +147,18 @@ pub trait ApplyHooks<M: StateMachine>: Debug + Sized + Send + 'static {
         LogIndex::ZERO
     }
 
+    /// Returns whether the state outside the trees has changes that are not durable.
+    #[doc(hidden)]
+    fn needs_sync(machine: &mut M) -> bool {
+        false
+    }
+
+    /// Makes those changes durable.
+    #[doc(hidden)]
+    fn sync(machine: &mut M) -> Result<(), StorageError> {
+        Ok(())
+    }
+
     /// Returns the state outside the trees, to be sent in a Raft snapshot after them.
     #[doc(hidden)]
     fn snapshot_records(machine: &mut M) -> Result<Option<RecordSource>, StorageError> {

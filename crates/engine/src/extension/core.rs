@@ -65,6 +65,16 @@ pub trait CoreHooks<M: StateMachine>: ApplyHooks<M> {
     #[doc(hidden)]
     fn on_undecodable(core: &mut Core<M>, from: NodeId, id: RequestId) {}
 
+    /// Runs on a leader that has found whether `member`'s state differs from that of a majority.
+    #[doc(hidden)]
+    fn on_compared(core: &mut Core<M>, group: GroupId, member: NodeId, is_diverged: bool) {}
+
+    /// Returns whether this member's replica is known to differ. It then sends no snapshot.
+    #[doc(hidden)]
+    fn is_diverged(&self, group: GroupId) -> bool {
+        false
+    }
+
     /// Called before the core evicts a quiesced group from memory. Returns a compact form of the
     /// extension's state for that group, or `None` to prevent the eviction.
     fn evict_group(group: &Self::Group) -> Option<Self::EvictedGroup>;

@@ -1,8 +1,9 @@
 //! How state machines are opened, and the hooks for state that is not in their trees.
 
 use crate::StateMachine;
-use crate::types::{GroupId, LogIndex, NodeId, StorageError};
-use quorate_storage::btree::{Tree, TreeKind};
+use crate::types::{GroupId, LogIndex, StorageError};
+use bytes::Bytes;
+use quorate_storage::btree::{StoreIdentity, Tree, TreeKind};
 use std::fmt::Debug;
 
 /// The state that a state machine keeps outside its trees, as a sequence of opaque records.
@@ -10,10 +11,33 @@ pub type RecordSource = Box<dyn Iterator<Item = Result<Vec<u8>, StorageError>> +
 
 /// Builds state from the records of a `RecordSource`.
 pub trait RecordSink: Send {
+    /// Sees a row of the services tree, which precedes the records.
+    fn inspect(&mut self, _key: &[u8], _value: &Bytes) -> Result<(), StorageError> {
+        Ok(())
+    }
     /// Adds the next record.
     fn push(&mut self, record: &[u8]) -> Result<(), StorageError>;
     /// Makes the state durable, and ready for `Opener::open`.
     fn finish(self: Box<Self>) -> Result<(), StorageError>;
+}
+
+/// Why records could not be read or restored. It ends only that transfer.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct TransferError(String);
+
+impl TransferError {
+    pub fn wrap(cause: impl ToString) -> StorageError {
+        StorageError::application(TransferError(cause.to_string()))
+    }
+
+    /// Returns the text of a `TransferError`, and passes any other error on.
+    pub fn cause(error: StorageError) -> Result<String, StorageError> {
+        match error {
+            StorageError::Application(cause) if cause.is::<Self>() => Ok(cause.to_string()),
+            error => Err(error),
+        }
+    }
 }
 
 /// Where the state of a replica comes from.
@@ -35,7 +59,7 @@ pub struct Replica<'a> {
     /// The group's name.
     pub name: &'a str,
     /// The member that holds the replica.
-    pub member: NodeId,
+    pub member: StoreIdentity,
     /// The last entry that the state includes.
     pub applied: LogIndex,
     /// The index of the replica's last snapshot.

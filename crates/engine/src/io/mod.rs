@@ -15,6 +15,7 @@
 pub mod clock;
 pub mod descriptors;
 pub mod entropy;
+pub(crate) mod file_sizes;
 mod happy_eyeballs;
 pub mod log_limiter;
 pub mod log_throttle;

@@ -1,14 +1,14 @@
 //! The commands of a `Managed` machine, and their encoding.
 //!
 //! ```text
-//! | proposal header | tag 128 | version | time | reclaims | kind | fields of the kind | command |
+//! | proposal header | tag 128 | version | time | flags | [epoch - 1] | kind | fields of the kind | command |
 //! ```
 //!
 //! An application's command without a stamp has the engine's plain encoding instead (tag 0).
 //!
 //! # Why do versions and time travel in the commands?
 //!
-//! The proposing member stamps a command with the active application version and its clock. A group
+//! The proposing member stamps a command with the active application version and the time (`clock`). A group
 //! migrates when it applies the first entry with a higher version, and its time is the maximum of
 //! its stamps. Both are therefore functions of the group's own log, and need no order between
 //! groups. The leader of an idle group proposes an empty entry when one is due. A machine that uses
@@ -19,7 +19,7 @@ use crate::codec::checksum::crc32;
 use crate::codec::proposal::{
     FORMAT, MACHINE_COMMAND, decode_header, decode_plain_proposal, encode_header,
 };
-use crate::codec::varint::{put_bool, put_varint, varint_len};
+use crate::codec::varint::{put_varint, varint_len};
 use crate::codec::{DecodeError, Reader};
 use crate::types::{Payload, Proposal, RequestId};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -33,20 +33,25 @@ const APPLY: u8 = 0;
 const ADVANCE: u8 = 1;
 const OPEN_SESSION: u8 = 2;
 const APPLY_ONCE: u8 = 3;
+const CLOSE_SESSION: u8 = 4;
+const RECLAIMS: u8 = 1;
+const HAS_EPOCH: u8 = 2;
 
 /// What the proposing member adds to a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stamp {
     /// The active application version, to which the group migrates first.
     pub version: u32,
-    /// Milliseconds since the Unix epoch, or 0 if the command carries no time.
+    /// How often the time has been reset. A group ignores the time of an earlier epoch.
+    pub epoch: u64,
+    /// Milliseconds since 1970, or 0 if the command carries no time.
     pub time_ms: u64,
     /// Whether the member is short of space, and the command frees some.
     pub reclaims: bool,
 }
 
 impl Stamp {
-    pub const NONE: Stamp = Stamp { version: 1, time_ms: 0, reclaims: false };
+    pub const NONE: Stamp = Stamp { version: 1, epoch: 0, time_ms: 0, reclaims: false };
 }
 
 /// What a log entry does, after its stamp has taken effect.
@@ -58,6 +63,8 @@ pub enum Operation<C = Bytes> {
     Advance,
     /// Opens a session that expires after `ttl_ms` without a command.
     OpenSession { id: SessionId, ttl_ms: u64 },
+    /// Removes a session.
+    CloseSession { id: SessionId },
     /// Applies a command, unless the session has done so. `digest` is the checksum of the encoded
     /// command, which decoding fills in.
     ApplyOnce { id: SessionId, sequence: u64, digest: u32, command: C },
@@ -73,7 +80,7 @@ impl<C> Operation<C> {
     }
 
     pub fn uses_session(&self) -> bool {
-        matches!(self, Operation::OpenSession { .. } | Operation::ApplyOnce { .. })
+        !matches!(self, Operation::Apply(_) | Operation::Advance)
     }
 }
 
@@ -138,7 +145,11 @@ impl Command {
         out.put_u8(STAMPED);
         put_varint(out, self.stamp.version.into());
         put_varint(out, self.stamp.time_ms);
-        put_bool(out, self.stamp.reclaims);
+        let has_epoch = self.stamp.epoch > 0;
+        out.put_u8(RECLAIMS * u8::from(self.stamp.reclaims) + HAS_EPOCH * u8::from(has_epoch));
+        if has_epoch {
+            put_varint(out, self.stamp.epoch - 1);
+        }
         match &self.operation {
             Operation::Apply(_) => out.put_u8(APPLY),
             Operation::Advance => out.put_u8(ADVANCE),
@@ -146,6 +157,10 @@ impl Command {
                 out.put_u8(OPEN_SESSION);
                 out.put_u64_le(id.0);
                 put_varint(out, *ttl_ms);
+            }
+            Operation::CloseSession { id } => {
+                out.put_u8(CLOSE_SESSION);
+                out.put_u64_le(id.0);
             }
             Operation::ApplyOnce { id, sequence, .. } => {
                 out.put_u8(APPLY_ONCE);
@@ -171,17 +186,24 @@ impl Command {
         }
         let version =
             u32::try_from(r.varint("application version")?).ok().filter(|version| *version > 0);
-        let stamp = Stamp {
-            version: version.ok_or(r.error("an application version"))?,
-            time_ms: r.varint("time")?,
-            reclaims: r.bool("reclaim flag")?,
+        let (time_ms, flags) = (r.varint("time")?, r.u8("flags")?);
+        let epoch = match flags & !RECLAIMS {
+            0 => 0,
+            HAS_EPOCH => r.varint("epoch")?.saturating_add(1),
+            _ => return Err(r.error("known flags")),
         };
+        let version = version.ok_or(r.error("an application version"))?;
+        let stamp = Stamp { version, epoch, time_ms, reclaims: flags & RECLAIMS != 0 };
         let operation = match r.u8("kind of operation")? {
             APPLY => Some(Operation::Apply(rest(r))),
             ADVANCE => r.finish().ok().map(|()| Operation::Advance),
             OPEN_SESSION => {
                 let (id, ttl_ms) = (SessionId(r.u64_le("session")?), r.varint("session's TTL")?);
                 r.finish().ok().map(|()| Operation::OpenSession { id, ttl_ms })
+            }
+            CLOSE_SESSION => {
+                let id = SessionId(r.u64_le("session")?);
+                r.finish().ok().map(|()| Operation::CloseSession { id })
             }
             APPLY_ONCE => {
                 let (id, sequence) = (SessionId(r.u64_le("session")?), r.varint("sequence")?);
@@ -220,13 +242,15 @@ mod tests {
 
     #[test]
     fn stamped_commands_keep_their_bytes() {
-        let (stamp, id) = (Stamp { version: 2, time_ms: 300, reclaims: true }, SessionId(7));
+        let (stamp, id) =
+            (Stamp { version: 2, epoch: 0, time_ms: 300, reclaims: true }, SessionId(7));
         let once =
             Operation::ApplyOnce { id, sequence: 9, digest: crc32(&[0]), command: EMPTY_LIST };
-        let cases: [(_, &[u8]); 4] = [
+        let cases: [(_, &[u8]); 5] = [
             (Operation::Apply(EMPTY_LIST), &[0, 0]),
             (Operation::Advance, &[1]),
             (Operation::OpenSession { id, ttl_ms: 5 }, &[2, 7, 0, 0, 0, 0, 0, 0, 0, 5]),
+            (Operation::CloseSession { id }, &[4, 7, 0, 0, 0, 0, 0, 0, 0]),
             (once, &[3, 7, 0, 0, 0, 0, 0, 0, 0, 9, 0]),
         ];
         for (operation, tail) in cases {

@@ -88,6 +88,12 @@ pub enum RequestError {
         /// The last entry that is gone.
         up_to: LogIndex,
     },
+    /// This member's replica has another `state_hash` than the others, so it is not backed up.
+    #[error("this member's replica differs from the others; use another member")]
+    Diverged,
+    /// The time was not reset, because the wall clocks of a majority of the voters do not agree.
+    #[error("no majority of the voters has the same time; set their clocks first")]
+    ClocksDisagree,
 }
 
 impl RequestError {

@@ -10,6 +10,8 @@ use std::sync::Arc;
 
 const KEY: &[u8] = b"h";
 const FORMAT: u64 = 1;
+/// The format in which the epoch comes first. It is written only if that is above 0.
+const EPOCH_FORMAT: u64 = 2;
 /// Number of skipped commands that are remembered.
 const SKIPPED_MAX: usize = 1024;
 
@@ -39,7 +41,8 @@ pub(super) struct Header {
     pub initial_version: u32,
     /// Whether this is the root group of a new cluster, and has applied no command yet.
     pub is_unused: bool,
-    /// The highest time in the group's log.
+    /// The highest epoch in the group's log, and the highest time of that epoch.
+    pub epoch: u64,
     pub time_ms: u64,
     /// The index that the application's own store must have reached.
     pub stored_index: LogIndex,
@@ -52,6 +55,7 @@ impl Default for Header {
             version: 1,
             initial_version: 1,
             is_unused: false,
+            epoch: 0,
             time_ms: 0,
             stored_index: LogIndex::ZERO,
             skipped: None,
@@ -74,8 +78,13 @@ impl Header {
     }
 
     pub fn load(tree: &Tree) -> Result<Option<Header>, StorageError> {
-        let decode = |item: quorate_storage::btree::Item| Header::decode(&item.value);
-        tree.get(KEY)?.map(decode).transpose().map_err(|error| unreadable("header", &error))
+        tree.get(KEY)?.map_or(Ok(None), |item| Header::of_row(KEY, &item.value))
+    }
+
+    /// Returns `None` for any other row of the services tree.
+    pub fn of_row(key: &[u8], value: &Bytes) -> Result<Option<Header>, StorageError> {
+        let decoded = (key == KEY).then(|| Header::decode(value));
+        decoded.transpose().map_err(|error| unreadable("header", &error))
     }
 
     pub fn store(&self, tree: &mut Tree) -> Result<(), StorageError> {
@@ -87,7 +96,8 @@ impl Header {
         let numbers = [self.version.into(), self.initial_version.into(), self.time_ms];
         let indexes = [self.stored_index.0, skipped.forgotten.0, skipped.commands.len() as u64];
         let listed = skipped.commands.iter().map(|(index, _)| index.0);
-        for number in [FORMAT].into_iter().chain(numbers).chain(indexes).chain(listed) {
+        let head = if self.epoch == 0 { &[FORMAT][..] } else { &[EPOCH_FORMAT, self.epoch] };
+        for number in head.iter().copied().chain(numbers).chain(indexes).chain(listed) {
             put_varint(&mut out, number);
         }
         put_bool(&mut out, self.is_unused);
@@ -99,9 +109,11 @@ impl Header {
 
     fn decode(bytes: &Bytes) -> Result<Header, DecodeError> {
         let r = &mut Reader::new(bytes);
-        if r.varint("format")? != FORMAT {
-            return Err(r.error("a known format"));
-        }
+        let epoch = match r.varint("format")? {
+            FORMAT => 0,
+            EPOCH_FORMAT => r.varint("epoch")?,
+            _ => return Err(r.error("a known format")),
+        };
         let mut version = || u32::try_from(r.varint("version")?).map_err(|_| r.error("version"));
         let (version, initial_version) = (version()?, version()?);
         let (time_ms, stored_index) = (r.varint("time")?, LogIndex(r.varint("stored index")?));
@@ -114,7 +126,7 @@ impl Header {
         }
         let skipped = (!commands.is_empty()).then(|| Arc::new(Skipped { forgotten, commands }));
         r.finish()?;
-        Ok(Header { version, initial_version, is_unused, time_ms, stored_index, skipped })
+        Ok(Header { version, initial_version, is_unused, epoch, time_ms, stored_index, skipped })
     }
 }
 
@@ -132,7 +144,8 @@ mod tests {
     #[test]
     fn a_header_is_stored_only_if_it_says_something() {
         let mut tree = Store::in_memory().tree(GroupId::ROOT, TreeKind(1));
-        let mut header = Header { version: 3, time_ms: 9, is_unused: true, ..Header::default() };
+        let mut header =
+            Header { version: 3, epoch: 2, time_ms: 9, is_unused: true, ..Header::default() };
         (1..=SKIPPED_MAX as u64 + 2)
             .for_each(|index| header.skip((LogIndex(index), index as u8 % 3)));
         assert_eq!(header.skipped.as_ref().map(|it| it.forgotten), Some(LogIndex(2)));

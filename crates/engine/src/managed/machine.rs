@@ -2,9 +2,11 @@
 
 use super::header::Header;
 use super::machine_type::{AnyMachine, AnyReply, AnyView, MachineType};
+use super::own_store::OwnStore;
 use super::sessions::{Session, SessionTable};
 use super::timers::Summary;
 use super::{Command, Indexed, Operation, Reply, RequestError, Services, Stamp};
+use crate::apply::UNKNOWN_HASH;
 use crate::backing::Backing;
 use crate::context::OpenContext;
 use crate::extension::opener::Source;
@@ -14,6 +16,10 @@ use crate::{ApplyContext, SessionId, StateMachine};
 use bytes::Bytes;
 use quorate_raft::probes::probe;
 use quorate_storage::btree::{Tree, TreeKind};
+use std::sync::Arc;
+
+/// The hash is sampled at the multiples of this index, because busy replicas are rarely at the same one.
+const HASH_INTERVAL: u64 = 64;
 
 /// An application's state machine, with its version, its time and its sessions.
 #[derive(Debug)]
@@ -34,7 +40,12 @@ pub struct Managed {
     /// The index that the application's own store had when it was opened. The entries up to it are
     /// replayed only for the services.
     opened_at: LogIndex,
+    own_store: Option<Box<OwnStore>>,
     has_journal: bool,
+    /// The latest sample of the hash.
+    pub(super) sampled_hash: (LogIndex, u64),
+    /// Views refer to this weakly, to tell whether the machine still exists.
+    attachment: Arc<()>,
 }
 
 impl Managed {
@@ -57,11 +68,14 @@ impl Managed {
         context.version = header.state_version();
         machine_type.check(group, context.version).map_err(StorageError::application)?;
         let sessions = tree.as_ref().map(SessionTable::load).transpose()?.unwrap_or_default();
-        let mut machine = (machine_type.open)(&context, trees)?;
+        let (own_store, mut machine) = match context.dir.clone() {
+            Some(dir) => OwnStore::open(&context, dir, machine_type, (source, header.stored_index))
+                .map(|(store, machine)| (Some(Box::new(store)), machine))?,
+            None => (None, (machine_type.open)(&context, trees)?),
+        };
         let backing =
             machine.backing().map(|backing| (backing.stored_index(), backing.has_journal()));
         let (opened_at, has_journal) = backing.unwrap_or_default();
-        check_store(&context, source, header.stored_index, opened_at)?;
         let is_constant = machine.backing().is_some_and(|backing| backing.has_constant_view());
         Ok(Managed {
             constant_view: is_constant.then(|| machine.view()),
@@ -75,7 +89,10 @@ impl Managed {
             applied: context.applied,
             latest: Default::default(),
             opened_at,
+            own_store,
             has_journal,
+            sampled_hash: Default::default(),
+            attachment: Arc::default(),
         })
     }
 
@@ -128,9 +145,15 @@ impl Managed {
     /// The second part of `apply`: advances the time.
     pub fn advance_to(&mut self, stamp: Stamp, at: ApplyContext) -> Result<(), StorageError> {
         if stamp != Stamp::NONE {
-            let now_ms = self.header.time_ms.max(stamp.time_ms);
-            self.header_mut().time_ms = now_ms;
+            let (before_ms, header) = (self.header.time_ms, self.header_mut());
+            (header.epoch, header.time_ms) =
+                (header.epoch, before_ms).max((stamp.epoch, stamp.time_ms));
+            let now_ms = header.time_ms;
             let Some(tree) = &mut self.tree else { return Err(self.unsupported()) };
+            if now_ms < before_ms {
+                probe("managed/time-rewound");
+                self.sessions.rewind(tree, before_ms, now_ms)?;
+            }
             self.sessions.expire(tree, now_ms)?;
             if let Some(backing) = self.machine.backing().filter(|_| stamp.reclaims) {
                 backing.reclaim();
@@ -156,6 +179,10 @@ impl Managed {
             Operation::OpenSession { id, ttl_ms } => {
                 let Some(tree) = &mut self.tree else { return Err(self.unsupported()) };
                 self.sessions.open(tree, id, ttl_ms, self.header.time_ms).map(|()| Reply::Done)
+            }
+            Operation::CloseSession { id } => {
+                let Some(tree) = &mut self.tree else { return Err(self.unsupported()) };
+                SessionTable::close(tree, id).map(|()| Reply::Done)
             }
             Operation::ApplyOnce { id, sequence, digest, command } => {
                 self.apply_once((id, sequence, digest), command, at)
@@ -197,6 +224,11 @@ impl Managed {
             session.sequence = sequence;
             session.digest = digest;
             session.reply = reply.as_ref().and_then(codec.encode).map(Into::into);
+            match &mut self.own_store {
+                Some(store) if reply.is_some() => store.replies.add(id, &session),
+                Some(store) => session.reply = store.replies.recover(id, sequence),
+                None => {}
+            }
             session.renew(self.tree.as_mut().expect("it has the session"), id, now_ms)?;
             return Ok(applied_or_lost(reply));
         }
@@ -217,14 +249,25 @@ impl Managed {
             let cause = "the state machine has a deadline, but does not set `USES_TIME`";
             return Err(StorageError::application(cause));
         }
+        if let (Some(store), Some(tree)) = (&mut self.own_store, &self.tree) {
+            store.replies.save(tree)?;
+            store.commit(&mut *self.machine, index, self.header.state_version())?;
+        }
         let Some(backing) = self.machine.backing() else { return Ok(()) };
-        backing.commit(index)?;
+        if self.own_store.is_none() {
+            backing.commit(index)?;
+        }
         self.has_journal = backing.has_journal();
         let stored_index = backing.stored_index().min(index);
         if stored_index > self.header.stored_index {
             self.header_mut().stored_index = stored_index;
         }
         Ok(())
+    }
+
+    /// Makes the commits of the application's own store durable.
+    pub fn sync(&mut self) -> Result<(), StorageError> {
+        self.own_store.as_mut().map_or(Ok(()), |store| store.sync(&mut *self.machine))
     }
 
     pub(super) fn backing_mut(&mut self) -> Option<&mut dyn Backing> {
@@ -241,7 +284,9 @@ impl Managed {
 
     /// Returns the oldest cluster version whose releases lose nothing when they open this state.
     pub(super) fn data_version(&self) -> ClusterVersion {
-        if self.header.skipped.as_ref().is_some_and(|skipped| skipped.has_positions()) {
+        if self.header.epoch > 0
+            || self.header.skipped.as_ref().is_some_and(|skipped| skipped.has_positions())
+        {
             return ClusterVersion::V4;
         }
         let is_plain = self.header.version == 1 && self.header.time_ms == 0 && !self.has_journal;
@@ -256,6 +301,7 @@ impl Managed {
     pub(super) fn summary(&self) -> Summary {
         Summary {
             version: self.header.version,
+            epoch: self.header.epoch,
             time_ms: self.header.time_ms,
             due_ms: self.due_ms(),
         }
@@ -264,32 +310,6 @@ impl Managed {
 
 fn applied_or_lost(reply: Option<AnyReply>) -> Reply<AnyReply> {
     reply.map_or(Reply::Refused(RequestError::ReplyLost), Reply::Applied)
-}
-
-/// Checks the index `found` in the application's own store against the index that it had synced.
-fn check_store(
-    context: &OpenContext,
-    source: Source,
-    synced: LogIndex,
-    found: LogIndex,
-) -> Result<(), StorageError> {
-    let OpenContext { name, dir: Some(dir), .. } = context else { return Ok(()) };
-    let problem = if source == Source::Snapshot && found < context.applied {
-        format!(
-            "reports index {found} after it was restored at index {}. `Restorer::finish` must store \
-             its index durably",
-            context.applied
-        )
-    } else if found < synced {
-        format!(
-            "reports index {found}, but had synced index {synced}. Either its files were deleted or \
-             replaced, or its `sync` does not make them durable. Replace this member"
-        )
-    } else {
-        return Ok(());
-    };
-    let dir = dir.location().display();
-    Err(StorageError::application(format!("the store of group {name:?} in {dir} {problem}")))
 }
 
 impl StateMachine for Managed {
@@ -306,6 +326,9 @@ impl StateMachine for Managed {
         Command { stamp, operation }: Self::Command,
         at: ApplyContext,
     ) -> Result<Self::Reply, StorageError> {
+        if at.index.0 % HASH_INTERVAL == 1 && at.index > self.latest.0.max(self.opened_at) {
+            self.sampled_hash = (at.index.prev(), self.machine.state_hash());
+        }
         if stamp != Stamp::NONE || self.header.initial_version > 1 || self.machine_type.uses_time {
             self.migrate_to(stamp, at)?;
             self.advance_to(stamp, at)?;
@@ -317,7 +340,8 @@ impl StateMachine for Managed {
         let Header { version, time_ms, is_unused, .. } = self.header;
         let view = self.constant_view.clone().unwrap_or_else(|| self.machine.view());
         let skipped = self.header.skipped.clone();
-        Indexed { view, index: self.applied, time_ms, version, is_unused, skipped }
+        let attachment = Arc::downgrade(&self.attachment);
+        Indexed { view, index: self.applied, time_ms, version, is_unused, skipped, attachment }
     }
 
     fn trees(&mut self) -> Vec<&mut Tree> {
@@ -331,7 +355,9 @@ impl StateMachine for Managed {
     }
 
     fn flush(&mut self) -> Result<(), StorageError> {
-        self.machine.flush()?;
+        if self.own_store.is_none() {
+            self.machine.flush()?;
+        }
         if let Some(tree) = self.tree.as_mut().filter(|_| self.is_header_dirty) {
             self.header.store(tree)?;
         }
@@ -340,7 +366,7 @@ impl StateMachine for Managed {
     }
 
     fn state_hash(&self) -> u64 {
-        self.machine.state_hash()
+        if self.opened_at > self.applied { UNKNOWN_HASH } else { self.machine.state_hash() }
     }
 }
 

@@ -94,6 +94,11 @@ impl MachineType {
         self.uses_time || self.restore.is_some()
     }
 
+    /// Returns whether any command may need the time.
+    pub fn may_stamp(&self) -> bool {
+        self.always_stamps() || self.sessions.is_some() || self.version > 1
+    }
+
     /// Returns the application version from which sessions may be used.
     pub fn sessions_version(&self) -> u32 {
         self.sessions.map_or(1, |codec| codec.since)

@@ -9,6 +9,7 @@
 //! All of this is synchronous, and the simulator runs it.
 
 pub mod backup;
+mod clock;
 mod command;
 mod directories;
 mod error;
@@ -16,6 +17,8 @@ mod header;
 mod machine;
 mod machine_type;
 mod opener;
+mod own_store;
+mod reply_log;
 mod services;
 mod sessions;
 mod status;

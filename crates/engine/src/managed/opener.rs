@@ -1,11 +1,15 @@
 //! Opens `Managed` machines with the application's context and directories.
 
 use super::directories::Directories;
+use super::header::Header;
+use super::own_store::{self, LABEL_FILE};
+use super::reply_log::REPLIES_FILE;
 use super::{MachineType, Managed};
-use crate::context::{Context, OpenContext};
+use crate::context::{Context, OpenContext, StoreDir};
 use crate::extension::opener::{InUse, Opener, RecordSink, Replica};
 use crate::io::Disk;
 use crate::types::{GroupId, LogIndex, StorageError};
+use bytes::Bytes;
 use quorate_storage::btree::{Tree, TreeKind};
 use std::path::Path;
 use std::sync::Arc;
@@ -63,7 +67,8 @@ impl Opener<Managed> for ManagedOpener {
     fn open(&self, replica: Replica<'_>, trees: Vec<Tree>) -> Result<Managed, StorageError> {
         let context = OpenContext {
             name: replica.name.to_string(),
-            member: replica.member,
+            member: replica.member.node,
+            owner: own_store::owner(replica),
             values: self.values.clone(),
             applied: replica.applied,
             dir: self
@@ -81,11 +86,15 @@ impl Opener<Managed> for ManagedOpener {
         group: GroupId,
         index: LogIndex,
     ) -> Result<Option<Box<dyn RecordSink>>, StorageError> {
-        let (Some(directories), Some(restore)) = (&self.directories, self.machine_type.restore)
-        else {
-            return Ok(None);
-        };
-        restore(&self.values, directories.stage(group, index)?, index).map(Some)
+        let Some(directories) = &self.directories else { return Ok(None) };
+        Ok(Some(Box::new(Receiver {
+            settings: Settings::new(self.machine_type, self.values.clone()),
+            dir: directories.stage(group, index)?,
+            group,
+            index,
+            version: self.machine_type.oldest_version,
+            sink: None,
+        })))
     }
 
     fn discard(&self, group: GroupId, index: LogIndex) -> Result<(), StorageError> {
@@ -94,5 +103,48 @@ impl Opener<Managed> for ManagedOpener {
 
     fn retain(&self, in_use: InUse<'_>) -> Result<(), StorageError> {
         self.directories.as_ref().map_or(Ok(()), |directories| directories.retain(in_use))
+    }
+}
+
+/// Begins to restore a store once the snapshot's trees have told its version.
+struct Receiver {
+    settings: Settings,
+    dir: StoreDir,
+    group: GroupId,
+    index: LogIndex,
+    version: u32,
+    sink: Option<Box<dyn RecordSink>>,
+}
+
+impl Receiver {
+    fn take_sink(&mut self) -> Result<Box<dyn RecordSink>, StorageError> {
+        if let Some(sink) = self.sink.take() {
+            return Ok(sink);
+        }
+        let machine_type = self.settings.machine_type();
+        machine_type.check(self.group, self.version).map_err(StorageError::application)?;
+        let restore = machine_type.restore.expect("the machine has a store");
+        restore(&self.settings.values, self.dir.clone(), self.index, self.version)
+    }
+}
+
+impl RecordSink for Receiver {
+    fn inspect(&mut self, key: &[u8], value: &Bytes) -> Result<(), StorageError> {
+        if let Some(header) = Header::of_row(key, value)? {
+            self.version = header.state_version();
+        }
+        Ok(())
+    }
+
+    fn push(&mut self, record: &[u8]) -> Result<(), StorageError> {
+        let sink = self.take_sink()?;
+        self.sink.insert(sink).push(record)
+    }
+
+    fn finish(mut self: Box<Self>) -> Result<(), StorageError> {
+        self.take_sink()?.finish()?;
+        // A snapshot may consist of all files in the sender's directory.
+        [LABEL_FILE, REPLIES_FILE].iter().try_for_each(|name| self.dir.remove_if_exists(name))?;
+        self.dir.disk().sync_dir(self.dir.location())
     }
 }

@@ -16,7 +16,7 @@ use crate::codec::{DecodeError, Reader};
 use crate::types::StorageError;
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_raft::buggify;
-use quorate_storage::btree::Tree;
+use quorate_storage::btree::{Tree, View};
 use std::fmt;
 
 /// Number of sessions that one log entry examines for expiry.
@@ -46,8 +46,8 @@ impl<R: fmt::Debug> fmt::Debug for Reply<R> {
 pub(super) struct Session {
     ttl_ms: u64,
     expires_ms: u64,
-    /// The number, checksum and reply of the latest command. The reply is missing if this replica
-    /// did not run the command, because its store already had the result.
+    /// The number, checksum and reply of the latest command. The reply is missing if it cannot be
+    /// encoded, or was not in the `ReplyLog` after a crash.
     pub sequence: u64,
     pub digest: u32,
     pub reply: Option<Bytes>,
@@ -75,7 +75,11 @@ fn first_expiry(tree: &Tree) -> Result<Option<(u64, SessionId)>, StorageError> {
     let Some((key, _)) = tree.view().range("e".."f").next().transpose()? else { return Ok(None) };
     let number = |at: usize| key.get(at..at + 8)?.try_into().ok().map(u64::from_be_bytes);
     let found = number(1).zip(number(9).map(SessionId));
-    found.map(Some).ok_or_else(|| unreadable("session", &Reader::new(&key).error("a short key")))
+    found.map(Some).ok_or_else(|| short_key(&key))
+}
+
+fn short_key(key: &Bytes) -> StorageError {
+    unreadable("session", &Reader::new(key).error("a short key"))
 }
 
 impl SessionTable {
@@ -95,6 +99,39 @@ impl SessionTable {
             return Ok(());
         }
         let session = Session { ttl_ms, expires_ms: 0, sequence: 0, digest: 0, reply: None };
+        self.start(tree, id, &session, now_ms)
+    }
+
+    /// Removes a session. Its `e` row stays until it is due.
+    pub fn close(tree: &mut Tree, id: SessionId) -> Result<(), StorageError> {
+        tree.remove(&session_key(id)).map(drop)
+    }
+
+    /// Gives every session that was alive at `before_ms` its whole TTL from the earlier time `now_ms`.
+    pub fn rewind(
+        &mut self,
+        tree: &mut Tree,
+        before_ms: u64,
+        now_ms: u64,
+    ) -> Result<(), StorageError> {
+        let view = tree.view();
+        for row in view.range("e".."f") {
+            tree.remove(&row?.0)?;
+        }
+        self.due_ms = None;
+        Session::for_each(&view, |id, session| match session.expires_ms > before_ms {
+            true => self.start(tree, id, &session, now_ms),
+            false => SessionTable::close(tree, id),
+        })
+    }
+
+    fn start(
+        &mut self,
+        tree: &mut Tree,
+        id: SessionId,
+        session: &Session,
+        now_ms: u64,
+    ) -> Result<(), StorageError> {
         let expires_ms = session.renew(tree, id, now_ms)?;
         self.due_ms = Some(self.due_ms.map_or(expires_ms, |due_ms| due_ms.min(expires_ms)));
         tree.put(&expiry_key(expires_ms, id), Bytes::new(), true).map(drop)
@@ -128,8 +165,23 @@ impl Session {
     }
 
     fn read(tree: &Tree, id: SessionId) -> Result<Option<Session>, StorageError> {
-        let decode = |bytes: Bytes| {
-            let r = &mut Reader::new(&bytes);
+        tree.get(&session_key(id))?.map(|item| Session::decode(&item.value)).transpose()
+    }
+
+    pub fn for_each(
+        view: &View,
+        mut visit: impl FnMut(SessionId, Session) -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
+        for row in view.range("s".."t") {
+            let (key, value) = row?;
+            let id = key[1..].try_into().map_err(|_| short_key(&key))?;
+            visit(SessionId(u64::from_be_bytes(id)), Session::decode(&value)?)?;
+        }
+        Ok(())
+    }
+
+    fn decode(bytes: &Bytes) -> Result<Session, StorageError> {
+        let decode = |r: &mut Reader<'_>| {
             Ok::<_, DecodeError>(Session {
                 ttl_ms: r.varint("TTL")?,
                 expires_ms: r.varint("expiry")?,
@@ -138,8 +190,7 @@ impl Session {
                 reply: r.option("reply flag", |r| r.raw(r.remaining(), "reply"))?,
             })
         };
-        let found = tree.get(&session_key(id))?.map(|item| decode(item.value)).transpose();
-        found.map_err(|error| unreadable("session", &error))
+        decode(&mut Reader::new(bytes)).map_err(|error| unreadable("session", &error))
     }
 
     /// Stores the session with a new expiry, which it returns.

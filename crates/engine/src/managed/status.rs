@@ -2,6 +2,7 @@
 
 use super::Managed;
 use crate::core::Core;
+use crate::extension::CoreHooks;
 use crate::types::{GroupId, LogIndex, NodeId, Term};
 
 /// The state of this member's replica of one group.
@@ -26,10 +27,17 @@ pub struct GroupStatus {
     pub last: LogIndex,
     /// The size of the group's trees. It does not include a store of the application's own.
     pub bytes: u64,
+    /// The size of the files of the application's own store, with any other copies that snapshots have made.
+    pub store_bytes: u64,
     /// The application version to which the group has been migrated.
     pub version: u32,
     /// The progress of the other replicas. It is empty unless this member is the leader.
     pub peers: Vec<PeerProgress>,
+    /// The members that vote in this group.
+    pub voters: Vec<NodeId>,
+    /// The members whose `state_hash` differs from the majority's, or all that were compared if there is
+    /// no majority. Only the leader knows them all, and a member that differs lists itself.
+    pub diverged: Vec<NodeId>,
 }
 
 /// How far a follower has got, as its leader knows it.
@@ -62,6 +70,12 @@ pub(super) fn of_groups(core: &Core<Managed>) -> Vec<GroupStatus> {
             committed: raft.commit,
             last: raft.last,
             bytes: group.used_bytes,
+            store_bytes: 0,
+            voters: raft.conf.voters.clone(),
+            diverged: match core.extension.is_diverged(id) {
+                true => vec![core.config().node],
+                false => group.diverged().to_vec(),
+            },
             version: core.extension.version(id, raft.applied),
             peers: raft.progress.iter().map(progress).collect(),
         })

@@ -6,7 +6,7 @@ use crate::codec::command_batch;
 use crate::types::{Entry, EntryKind, Error, LogIndex, Payload};
 use bytes::Bytes;
 use std::ops::Deref;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 /// A state machine's view, which it dereferences to, and the position of that view in the log.
 ///
@@ -20,6 +20,7 @@ pub struct Indexed<V> {
     pub(super) version: u32,
     pub(crate) is_unused: bool,
     pub(super) skipped: Option<Arc<Skipped>>,
+    pub(super) attachment: Weak<()>,
 }
 
 impl<V> Indexed<V> {
@@ -37,6 +38,12 @@ impl<V> Indexed<V> {
     /// Returns the application version to which the group has been migrated.
     pub fn version(&self) -> u32 {
         self.version
+    }
+
+    /// Returns whether the state machine behind this view was closed, for example by a snapshot. The
+    /// view then sees no further commands, so get a new one.
+    pub fn is_detached(&self) -> bool {
+        self.attachment.strong_count() == 0
     }
 
     /// Returns the state machine's view.
@@ -79,9 +86,9 @@ impl<V> Indexed<V> {
 
 impl Indexed<AnyView> {
     pub(crate) fn typed<V: Clone + 'static>(self) -> Indexed<V> {
-        let Indexed { view, index, time_ms, version, is_unused, skipped } = self;
+        let Indexed { view, index, time_ms, version, is_unused, skipped, attachment } = self;
         let view = view.downcast_ref::<V>().expect("a member has one state machine").clone();
-        Indexed { view, index, time_ms, version, is_unused, skipped }
+        Indexed { view, index, time_ms, version, is_unused, skipped, attachment }
     }
 }
 

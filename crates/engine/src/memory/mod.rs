@@ -11,7 +11,7 @@ use image::{ADVANCE, APPLY, Image};
 use quorate_storage::btree::Tree;
 use serde::{Serialize, de::DeserializeOwned};
 use std::fmt::{self, Debug};
-use std::sync::{Arc, PoisonError, RwLock, RwLockWriteGuard};
+use std::sync::{Arc, PoisonError, RwLock, RwLockWriteGuard, Weak};
 
 /// Why saved bytes could not be loaded.
 pub type LoadError = Box<dyn std::error::Error + Send + Sync>;
@@ -121,14 +121,16 @@ pub struct InMemory<T> {
     image: Image,
     version: u32,
     closed: Option<ClosedGate>,
+    _attachment: Arc<()>,
 }
 
-/// Read access to the latest state of a [`MemoryMachine`].
+/// Read access to the latest state of a [`MemoryMachine`], until it [is detached](Self::is_detached).
 pub struct MemoryView<T>(Arc<Shared<T>>);
 
 struct Shared<T> {
     state: RwLock<(T, LogIndex)>,
     gate: Arc<EntryGate>,
+    attachment: Weak<()>,
 }
 
 impl<T> MemoryView<T> {
@@ -143,6 +145,12 @@ impl<T> MemoryView<T> {
         let (state, index) =
             &*self.0.gate.pass(|| self.0.state.read()).unwrap_or_else(PoisonError::into_inner);
         read(state, *index)
+    }
+
+    /// Returns whether the state machine behind this view was closed, for example by an eviction or a
+    /// snapshot. The view then sees no further commands, so get a new one.
+    pub fn is_detached(&self) -> bool {
+        self.0.attachment.strong_count() == 0
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, (T, LogIndex)> {
@@ -203,8 +211,10 @@ impl<T: MemoryMachine> StateMachine for InMemory<T> {
         let mut state = loaded.map_err(unreadable)?.unwrap_or_default();
         state.init(context).map_err(StorageError::application)?;
         replay(&mut state, &journal).map_err(unreadable)?;
-        let shared = Shared { state: RwLock::new((state, applied)), gate: Arc::default() };
-        Ok(InMemory { state: MemoryView(Arc::new(shared)), image, version, closed: None })
+        let (state, owner) = (RwLock::new((state, applied)), Arc::new(()));
+        let shared = Shared { state, gate: Arc::default(), attachment: Arc::downgrade(&owner) };
+        let state = MemoryView(Arc::new(shared));
+        Ok(InMemory { state, image, version, closed: None, _attachment: owner })
     }
 
     fn apply(&mut self, command: T::Command, at: ApplyContext) -> Result<T::Reply, StorageError> {

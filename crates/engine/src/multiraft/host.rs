@@ -286,6 +286,11 @@ impl Host {
         }
     }
 
+    /// See `LogSizes::index_with_at_most`.
+    pub(crate) fn index_with_at_most(&self, group: GroupId, bytes: u64) -> LogIndex {
+        self.slots[&group].sizes.index_with_at_most(bytes)
+    }
+
     /// Trims the group's Raft log up to `held`, the highest index that both of the store's
     /// checkpoints cover. Recent entries are kept for slow followers, as `TrimPolicy` specifies,
     /// unless `is_short` is set (for example, because disk space is short).

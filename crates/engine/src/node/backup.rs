@@ -38,6 +38,10 @@ where
 
     /// Runs the backup on a thread of its own, because it waits for the disk.
     async fn save(&self, path: PathBuf, needs_all: bool) -> Result<Vec<String>, BackupError> {
+        let status = self.status().await.map_err(|error| self.root.failed(error))?;
+        if let Some(group) = status.groups.into_iter().find(|group| group.diverged == [status.id]) {
+            return Err(BackupError::Request { group: group.name, error: RequestError::Diverged });
+        }
         let (root, (mut sender, receiver)) = (self.root.clone(), oneshot::channel());
         let task = async move {
             let result = biased_select! {

@@ -1,6 +1,6 @@
 //! A member's settings, their validation, and their translation for `boot`.
 
-use super::StartError;
+use super::{Connections, StartError};
 use crate::Context;
 use crate::boot::{BootConfig, Bootstrap};
 use crate::core::config::CoreConfig;
@@ -46,6 +46,9 @@ pub struct Config {
     /// Mutual TLS between the members. Default: none, so traffic is neither encrypted nor
     /// authenticated.
     pub tls: Option<PeerTls>,
+    /// The application's own connections between the members. The engine then opens no socket, so `listen`
+    /// and `tls` must not be set. Default: none.
+    pub connections: Option<Connections>,
     /// The interval between a leader's heartbeats. Default: 100 ms.
     pub heartbeat_interval: Duration,
     /// How long a follower waits for a leader before it campaigns: at least five heartbeat
@@ -56,9 +59,17 @@ pub struct Config {
     /// The memory for caching B+tree pages, shared by all groups; at least 1 MiB. Default: 256 MiB.
     pub cache_bytes: usize,
     /// The store size in bytes at which this member starts refusing commands with
-    /// [`Error::NoSpace`](crate::Error::NoSpace). Commands for which [`StateMachine::frees_space`]
-    /// returns true are still accepted. Default: no quota.
+    /// [`Error::NoSpace`](crate::Error::NoSpace). Commands for which
+    /// [`frees_space`](crate::StateMachine::frees_space) returns true are still accepted. Default: no quota.
     pub quota_bytes: Option<u64>,
+    /// The time between two calls of [`StoreMachine::sync`](crate::StoreMachine::sync) while commands
+    /// arrive; at least 10 ms. A snapshot or a long log causes earlier calls. Default: 1 s.
+    pub sync_interval: Duration,
+    /// How long applied commands stay in the log for [`Group::commands_after`](crate::Group::commands_after).
+    /// Default: 10 minutes.
+    pub log_retention: Duration,
+    /// How many bytes of each group's log `log_retention` may keep. Default: 1 MiB.
+    pub log_retention_bytes: u64,
     /// The idle time after which a named group's state is evicted from memory. Default: 5 s.
     pub evict_after: Duration,
     /// How long a member may be unreachable before its replicas are recreated on other members.
@@ -75,7 +86,8 @@ pub struct Config {
     /// the highest priority. With 0, the member is a tiebreaker, which hands it on at once. Default: 50.
     pub leader_priority: u8,
     /// The number of threads that apply commands, up to 64. Each group uses one at a time. Default: 0,
-    /// which means a quarter of the cores, but 2 to 8.
+    /// which means a quarter of the cores, but 2 to 8. For a [`StoreMachine`](crate::StoreMachine) it means
+    /// 8, and up to three quarters of them sync stores at once.
     pub apply_threads: usize,
     /// Has no effect, because one thread runs Raft for all groups.
     pub raft_threads: usize,
@@ -138,6 +150,10 @@ impl Config {
             listen: None,
             client_urls: Vec::new(),
             tls: None,
+            connections: None,
+            sync_interval: Duration::from_secs(1),
+            log_retention: Duration::from_secs(600),
+            log_retention_bytes: 1 << 20,
             heartbeat_interval: Duration::from_millis(100),
             election_timeout: Duration::from_secs(1),
             command_bytes_max: limits::REQUEST_BYTES_DEFAULT,
@@ -186,6 +202,11 @@ impl Config {
             ),
             (self.cache_bytes >= CACHE_BYTES_MIN, "cache_bytes must be at least 1 MiB"),
             (self.quota_bytes != Some(0), "quota_bytes must not be 0; use None for no quota"),
+            (
+                self.connections.is_none() || self.tls.is_none() && self.listen.is_none(),
+                "connections cannot be combined with tls or listen",
+            ),
+            (self.sync_interval.as_millis() >= 10, "sync_interval must be at least 10 ms"),
             (self.evict_after.as_millis() > 0, "evict_after must be at least 1 ms"),
             (
                 self.replace_after >= self.election_timeout,
@@ -276,9 +297,6 @@ impl Config {
         mut core: CoreConfig,
         bootstrap: Bootstrap,
     ) -> BootConfig<Managed> {
-        // Cap the durations, because the core adds them to timestamps and `Duration::MAX` would
-        // overflow.
-        let ms = |duration: Duration| duration.as_millis().min(1 << 42) as u64;
         core.name = self.url.trim().to_string();
         core.client_urls = self.client_urls.clone();
         core.tick_ms = ms(self.heartbeat_interval);
@@ -296,6 +314,11 @@ impl Config {
         boot.checkpoint.fold_ms = ms(self.evict_after);
         boot
     }
+}
+
+/// Caps the duration, because the core adds it to timestamps and `Duration::MAX` would overflow.
+pub(super) fn ms(duration: Duration) -> u64 {
+    duration.as_millis().min(1 << 42) as u64
 }
 
 /// Checks that other members could dial `url`.

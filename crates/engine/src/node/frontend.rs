@@ -115,7 +115,7 @@ impl Frontend for NodeFrontend {
             }
             Observation::ApplyEnded(group) => frontend.log.end_apply(group),
             Observation::GroupChanged(group) => frontend.wake(group),
-            other => frontend.log.observe(other, &name),
+            other => frontend.log.observe(other, clock, &name),
         }
     }
 

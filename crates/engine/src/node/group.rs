@@ -87,6 +87,11 @@ impl<M: StateMachine> Group<M> {
         self.submit(Operation::OpenSession { id, ttl_ms }, 1).await.map(|_| id)
     }
 
+    /// Ends a session before it expires, and frees its reply. Does nothing if it has ended.
+    pub async fn close_session(&self, session: SessionId) -> Result<(), RequestError> {
+        self.submit(Operation::CloseSession { id: session }, 1).await.map(drop)
+    }
+
     /// Like [`propose`](Self::propose), but any number of calls with the same `session`, `sequence`
     /// and command apply it at most once, and return the same reply.
     ///

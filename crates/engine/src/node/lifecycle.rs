@@ -4,17 +4,18 @@
 //! heartbeats, and dropping the runtime closes every socket, so that the port is free once the
 //! member has exited.
 
-use super::config::Urls;
+use super::config::{Urls, ms};
 use super::frontend::{NodeFrontend, clock_offset_ms};
 use super::identity;
 use super::{Config, ExitError, StartError};
+use crate::boot::state_dir::STATE_DIR;
 use crate::boot::{self, BootConfig, Bootstrap};
 use crate::cluster::state::ClusterState;
 use crate::core::action::Action;
 use crate::core::config::CoreConfig;
 use crate::io::tasks::Threads;
 use crate::io::threads::abort_on_panic;
-use crate::io::{Io, TaskKind, biased_select, tokio_backend};
+use crate::io::{Io, Net, TaskKind, biased_select, tokio_backend};
 use crate::managed::{MachineType, VersionError};
 use crate::runtime::shared::{ExitReason, Shared, lock};
 use crate::runtime::startup::Decision;
@@ -24,10 +25,14 @@ use crate::tls::PeerNet;
 use crate::transport::first_contact::FirstContact;
 use crate::types::{Error, Incarnation, Url};
 use quorate_storage::wal::WalOptions;
+use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Mutex, Notify, oneshot};
+
+/// The default number of apply threads for stores of the application's own, which wait for the disk.
+const STORE_THREADS: usize = 8;
 
 /// The connection to a running member, shared by its `Node` and `Group` values. Dropping it stops
 /// the member.
@@ -35,6 +40,8 @@ pub(super) struct Handle {
     pub shared: Arc<Shared<NodeFrontend>>,
     pub uses_tls: bool,
     pub cluster_name: String,
+    /// Where the application's own stores are, if it has any on a real disk.
+    pub stores: Option<PathBuf>,
     pub heartbeat: Duration,
     pub auto_finalize_upgrade: bool,
     /// Whether the cluster is known to be at cluster version 3 or later.
@@ -72,6 +79,7 @@ impl Handle {
             shared,
             uses_tls: config.tls.is_some(),
             cluster_name: config.cluster_name.clone(),
+            stores: None,
             heartbeat: config.heartbeat_interval,
             auto_finalize_upgrade: config.auto_finalize_upgrade,
             has_services: false.into(),
@@ -168,13 +176,17 @@ fn run(machine_type: &'static MachineType, config: &Config, started: Started) {
     };
     let opening = async {
         let urls = config.validate()?;
-        let net = Arc::new(PeerNet::new(config.tls_context()?, None));
+        let net: Arc<dyn Net> = match config.connections.clone() {
+            Some(connections) => Arc::new(connections),
+            None => Arc::new(PeerNet::new(config.tls_context()?, None)),
+        };
+        let apply = match config.apply_threads {
+            0 if machine_type.restore.is_some() => STORE_THREADS,
+            threads => threads,
+        };
         let io = Io {
             net,
-            ..tokio_backend::io_with_threads(
-                runtime.handle().clone(),
-                Threads { apply: config.apply_threads },
-            )
+            ..tokio_backend::io_with_threads(runtime.handle().clone(), Threads { apply })
         };
         open(machine_type, io, config, &urls, WalOptions::default()).await
     };
@@ -186,7 +198,8 @@ fn run(machine_type: &'static MachineType, config: &Config, started: Started) {
         }
     };
     let (shared, signals) = (running.shared.clone(), Arc::new(Signals::default()));
-    let handle = Handle::new(shared, config, signals.clone());
+    let mut handle = Handle::new(shared, config, signals.clone());
+    handle.stores = machine_type.restore.map(|_| config.data_dir.join(STATE_DIR));
     // If the caller has gone away, this drops the handle, which stops the member.
     drop(started.send(Ok(handle)));
     let exit = abort_on_panic("peers", || runtime.block_on(supervise(&running, &signals)));
@@ -217,6 +230,11 @@ async fn open(
     let frontend = NodeFrontend::new(boot.extension.clock_offset_ms);
     let mut engine = boot::boot(io.disk.clone(), boot)?;
     engine.core.handle(Action::SetLeaderPriority(config.leader_priority));
+    let (retention_ms, bytes) = (ms(config.log_retention), config.log_retention_bytes);
+    engine.core.handle(Action::RetainLogs { ms: retention_ms, bytes });
+    if machine_type.restore.is_some() {
+        engine.state.set_sync_interval(ms(config.sync_interval));
+    }
     let peers = PeerConfig {
         listen,
         peer_urls: vec![urls.own.to_string()],

@@ -1,8 +1,9 @@
 //! What a `Node` logs through `tracing`. An idle member logs nothing above the debug level.
 
 use crate::core::events::Event;
-use crate::io::Mono;
+use crate::io::{Clock, LogPermit, LogThrottle, Mono};
 use crate::multiraft::output::ApplyJob;
+use crate::runtime::readiness::Cause;
 use crate::runtime::{Observation, lock};
 use crate::types::Member;
 use crate::{GroupId, LogIndex, StateMachine};
@@ -11,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tracing::{debug, error, info, warn};
 
-/// A WAL sync that takes longer than this is logged.
+/// A sync that takes longer than this is logged.
 const SLOW_SYNC: Duration = Duration::from_secs(1);
 /// A batch of entries that takes longer than this to apply is logged.
 const SLOW_APPLY: Duration = Duration::from_secs(1);
@@ -21,6 +22,10 @@ pub(super) struct Log {
     /// The group and first index of each batch that is being applied, and when it began.
     applying: Mutex<Vec<(GroupId, LogIndex, Mono)>>,
     is_disk_full: AtomicBool,
+    /// One failed member can leave thousands of groups without a leader.
+    leaderless: LogThrottle,
+    /// A mismatch is reported once a second for as long as it lasts.
+    mismatches: LogThrottle,
 }
 
 impl Log {
@@ -44,6 +49,7 @@ impl Log {
     pub fn observe<M: StateMachine>(
         &self,
         observation: Observation<'_, M>,
+        clock: &dyn Clock,
         name: &dyn Fn(GroupId) -> String,
     ) {
         match observation {
@@ -60,6 +66,22 @@ impl Log {
                     _ => debug!(?report, "the disk's free space has changed"),
                 }
             }
+            Observation::Event(Event::NoLeader { group, for_ms, unreachable, .. })
+                if group != GroupId::ROOT && !unreachable.is_empty() =>
+            {
+                if let Some(LogPermit { left_out }) = self.leaderless.record(clock.now()) {
+                    let (group, unreachable) = (name(group), list(unreachable));
+                    warn!(
+                        group,
+                        for_ms, unreachable, left_out, "a group has no leader, and lacks voters"
+                    );
+                }
+            }
+            Observation::StoreSynced(group, took) if took > SLOW_SYNC => {
+                warn!(group = name(group), ?took, "a slow `sync` has ended");
+            }
+            Observation::Event(Event::HashMismatch(..))
+                if self.mismatches.record(clock.now()).is_none() => {}
             Observation::Event(event) => log_event(&event, name),
             Observation::WalSynced(took) if took > SLOW_SYNC => {
                 warn!(?took, "slow WAL fsync; the disk may be overloaded");
@@ -68,6 +90,11 @@ impl Log {
                 let last = entries.last().map(|entry| entry.index.0);
                 let entries = entries.len();
                 warn!(group = name(*group), last, entries, ?took, "a slow `apply` has ended");
+            }
+            Observation::CatchingUp { count, names, first }
+                if first.cause == Cause::NewReplica && first.has_leader =>
+            {
+                info!(count, groups = names.join(", "), "new replicas are catching up");
             }
             Observation::CatchingUp { count, names, first } => warn!(
                 count,
@@ -78,6 +105,10 @@ impl Log {
             _ => {}
         }
     }
+}
+
+fn list(items: impl IntoIterator<Item: ToString>) -> String {
+    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(",")
 }
 
 /// Logs an event. `name` returns a group's name, and is called only if the line is enabled.
@@ -96,15 +127,14 @@ fn log_event(event: &Event, name: &dyn Fn(GroupId) -> String) {
             debug!(group = name(*group), %term, %leader, "the leader has changed");
         }
         Event::NoLeader { group: GroupId::ROOT, for_ms, unreachable, .. } => {
-            let unreachable: Vec<String> = unreachable.iter().map(ToString::to_string).collect();
-            warn!(for_ms, unreachable = unreachable.join(","), "the default group has no leader");
+            warn!(for_ms, unreachable = list(unreachable), "the default group has no leader");
         }
         Event::NoLeader { group, for_ms, .. } => {
             debug!(group = name(*group), for_ms, "the group has no leader");
         }
         Event::MemberAdded(member) => changed(member, "added a member"),
         Event::MemberRemoved(member) => changed(member, "removed a member"),
-        Event::MemberPromoted(member) => changed(member, "promoted a learner"),
+        Event::MemberPromoted(member) => changed(member, "promoted a learner in the default group"),
         Event::MemberDemoted(member) => changed(member, "demoted a voter"),
         Event::MemberUrlsChanged(member) => changed(member, "a member's URL has changed"),
         Event::MemberPublished(member) => changed(member, "a member has registered"),
@@ -124,13 +154,16 @@ fn log_event(event: &Event, name: &dyn Fn(GroupId) -> String) {
         Event::HashMismatch(group, found) => error!(
             group = name(*group),
             index = found.index.0,
-            hashes = ?found.hashes,
-            diverged = ?found.wrong,
+            hashes = list(found.hashes.iter().map(|(id, hash)| format!("{id}={hash:x}"))),
+            diverged = if found.wrong.is_empty() { "unknown".into() } else { list(&found.wrong) },
             "replicas have different state hashes: the state machine is not deterministic, or a \
              member's data is damaged"
         ),
         Event::SnapshotTooLarge(group) => {
             warn!(group = name(*group), "the disk has no space for a snapshot; retrying later");
+        }
+        Event::TransferFailed(group, cause) => {
+            warn!(group = name(*group), cause, "a snapshot has failed; retrying later");
         }
         Event::SnapshotOffered { group, to, .. } => {
             info!(group = name(*group), %to, "sending a snapshot");

@@ -3,23 +3,53 @@
 use super::Node;
 use crate::cluster::membership::MembershipChange;
 use crate::core::action::{Action, AnswerOf};
+use crate::managed::{Answer, Request};
 use crate::types::version::ClusterVersion;
 use crate::types::{ClusterCommand, Member, Url};
-use crate::{Error, NodeId, RequestError, StateMachine};
+use crate::{Error, GroupId, NodeId, RequestError, StateMachine};
 use serde::{Serialize, de::DeserializeOwned};
+use std::collections::BTreeMap;
 
 impl<M> Node<M>
 where
     M: StateMachine<Extension = (), Command: Serialize + DeserializeOwned>,
 {
-    /// Returns the members, ordered by ID. The list is linearizable.
+    /// Returns the members, ordered by ID. The list is linearizable. A promoted member is listed as a learner
+    /// until it votes in every group that is on all members.
     ///
     /// A member's `name` is its peer URL, or empty if it has not started yet. Its `incarnation`
     /// (the ID of its data directory) is always `None` here, because it is a secret with which
     /// members authenticate each other.
     pub async fn members(&self) -> Result<Vec<Member>, RequestError> {
         self.root.barrier().await?;
-        Ok(self.root.member.cluster_state().members.values().map(without_secret).collect())
+        let (state, unfinished) =
+            (self.root.member.cluster_state(), self.unfinished_promotions().await?);
+        let listed = |member: &Member| Member {
+            is_learner: member.is_learner || unfinished.contains_key(&member.id),
+            ..without_secret(member)
+        };
+        Ok(state.members.values().map(listed).collect())
+    }
+
+    async fn unfinished_promotions(&self) -> Result<BTreeMap<NodeId, GroupId>, RequestError> {
+        let mut confirmed = BTreeMap::new();
+        loop {
+            let ask = |token| Action::Extension(Request::Promotions { token });
+            let AnswerOf::Extension(Answer::Promotions(found)) = self.root.request(ask).await?
+            else {
+                unreachable!("a request for the promotions has one answer")
+            };
+            if found.is_empty() || found == confirmed {
+                return Ok(found);
+            }
+            // This member may just be behind in those groups. If it cannot catch up, its state stands.
+            for group in found.values().map(|id| self.root.sibling(*id, "")) {
+                if group.leader().is_some() && self.root.shared().is_current(group.id()) {
+                    let _ = group.barrier().await;
+                }
+            }
+            confirmed = found;
+        }
     }
 
     /// Adds a learner, which replicates but does not vote, and returns its ID. Then start a process
@@ -37,10 +67,20 @@ where
         self.add(url, false).await
     }
 
-    /// Makes a learner a voter. Fails with [`Error::LearnerNotReady`] until the learner has caught
-    /// up in the default group.
+    /// Makes a learner a voter, and waits until it votes in every group that is on all members. Fails
+    /// with [`Error::LearnerNotReady`] until the learner has caught up in the default group.
     pub async fn promote(&self, id: NodeId) -> Result<(), RequestError> {
-        self.change_membership(MembershipChange::Promote { id }).await.map(drop)
+        // An earlier call may have timed out while it waited.
+        if !self.unfinished_promotions().await?.contains_key(&id) {
+            self.change_membership(MembershipChange::Promote { id }).await?;
+        }
+        let mut backoff = self.root.backoff();
+        while self.unfinished_promotions().await?.contains_key(&id) {
+            if !backoff.wait().await? {
+                return Err(Error::Timeout.into());
+            }
+        }
+        Ok(())
     }
 
     /// Has a learner promoted as soon as it has caught up in every group. The request is replicated,

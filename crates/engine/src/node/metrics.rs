@@ -13,6 +13,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 pub(super) struct Counters {
     wal_syncs: Histogram,
     applies: Histogram,
+    store_syncs: Histogram,
+    snapshots_failed: AtomicU64,
     wal_bytes: AtomicU64,
     applied_entries: AtomicU64,
     leader_changes: AtomicU64,
@@ -27,6 +29,8 @@ impl Counters {
         Counters {
             wal_syncs: Histogram::new(0.000_25, 16),
             applies: Histogram::new(0.000_25, 16),
+            store_syncs: Histogram::new(0.000_25, 16),
+            snapshots_failed: 0.into(),
             wal_bytes: 0.into(),
             applied_entries: 0.into(),
             leader_changes: 0.into(),
@@ -45,6 +49,7 @@ impl Counters {
         let add = |counter: &AtomicU64, amount| _ = counter.fetch_add(amount, Relaxed);
         match observation {
             Observation::WalSynced(took) => self.wal_syncs.observe(*took),
+            Observation::StoreSynced(_, took) => self.store_syncs.observe(*took),
             Observation::WalWritten(_, bytes) => add(&self.wal_bytes, *bytes),
             Observation::Published(job, took) => {
                 self.applies.observe(*took);
@@ -55,6 +60,7 @@ impl Counters {
                     add(&self.leader_changes, 1)
                 }
                 Event::SnapshotInstalled { .. } => add(&self.snapshots_installed, 1),
+                Event::TransferFailed(..) => add(&self.snapshots_failed, 1),
                 Event::HashMismatch(..) => add(&self.hash_mismatches, 1),
                 Event::DiskChanged(report) => self.is_disk_full.store(report.is_full(), Relaxed),
                 _ => {}
@@ -74,6 +80,7 @@ impl Counters {
                 "Times that replicas' state hashes differed.",
                 &self.hash_mismatches,
             ),
+            ("snapshots_failed", "Snapshots that a store has failed.", &self.snapshots_failed),
             ("wal_written_bytes", "Bytes written to the WAL.", &self.wal_bytes),
         ] {
             page.one(
@@ -85,6 +92,11 @@ impl Counters {
         }
         for (name, help, histogram) in [
             ("quorate_engine_wal_sync_seconds", "Duration of a sync of the WAL.", &self.wal_syncs),
+            (
+                "quorate_engine_own_store_sync_seconds",
+                "Duration of a sync of a store of the application's own.",
+                &self.store_syncs,
+            ),
             (
                 "quorate_engine_apply_seconds",
                 "Time taken to apply a batch of entries.",
@@ -116,6 +128,16 @@ fn write_status(page: &mut Page, status: &Status, binary_version: u32) {
             "Groups below the active version.",
             sum(&|status| (status.version < active).into()),
         ),
+        (
+            "groups_diverged",
+            "Groups in which this member knows of a replica that differs.",
+            sum(&|status| (!status.diverged.is_empty()).into()),
+        ),
+        (
+            "own_store_bytes",
+            "Size of the application's own stores.",
+            sum(&|status| status.store_bytes),
+        ),
         ("unapplied_entries", "Committed log entries that are not applied yet.", unapplied),
         ("store_file_bytes", "Size of the store file.", status.file_bytes),
         ("store_used_bytes", "Size of the data in the store file.", status.used_bytes),
@@ -138,6 +160,11 @@ fn write_status(page: &mut Page, status: &Status, binary_version: u32) {
         page.one(&format!("quorate_engine_{name}"), Type::Gauge, help, value);
     }
     page.one("quorate_engine_repairs_total", Type::Counter, "Completed repairs.", damage.repaired);
+    let name = "quorate_engine_clock_offset_seconds";
+    page.family(name, Type::Gauge, "How far the member's clock is ahead of the replicated time.");
+    for (id, offset_ms) in &status.clock_offsets_ms {
+        page.value(name, &[("member", &id.to_string())], *offset_ms as f64 / 1000.0);
+    }
     let name = "quorate_engine_peer_connected";
     page.family(name, Type::Gauge, "1 while the peer is connected.");
     for (id, is_connected) in &status.peers {

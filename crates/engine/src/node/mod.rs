@@ -6,6 +6,7 @@
 
 mod backup;
 mod config;
+mod connections;
 mod error;
 mod frontend;
 mod group;
@@ -14,18 +15,19 @@ mod lifecycle;
 mod log;
 mod membership;
 mod metrics;
+mod placement;
 mod status;
 
 pub use crate::node::group::watch::{Commands, Watch};
 pub use config::{Config, PeerTls};
+pub use connections::Connections;
 pub use error::{ExitError, StartError};
 pub use group::Group;
 pub use status::{Damage, Status};
 
 use crate::core::action::{Action, AnswerOf};
-use crate::managed::MachineType;
+use crate::managed::{MachineType, Request};
 use crate::types::group::ROOT_GROUP_NAME;
-use crate::types::placement::PlaceCommand;
 use crate::types::{ClusterCommand, ClusterId, Member};
 use crate::{Error, GroupId, NodeId, RequestError, StateMachine};
 use lifecycle::Handle;
@@ -127,19 +129,6 @@ where
         self.propose_cluster(ClusterCommand::CreateGroup { name, quota_bytes: 0 }).await
     }
 
-    /// Like [`create_group`](Self::create_group), but the group has replicas on only `replicas`
-    /// members. The engine chooses those members, and moves the replicas when members are added,
-    /// removed or lost.
-    pub async fn create_placed_group(&self, name: &str, replicas: u64) -> Result<(), RequestError> {
-        let (name, shared) = (unreserved(name)?.to_string(), &self.root.member.shared);
-        self.root.settle_new_cluster().await?;
-        let peers = shared.streams.get().map(|streams| streams.now()).unwrap_or_default();
-        let away = peers.into_iter().filter(|(_, peer)| !peer.is_up).map(|(id, _)| id).collect();
-        let create =
-            PlaceCommand::Create { name, quota_bytes: 0, load: None, copies: replicas, away };
-        self.propose_cluster(ClusterCommand::Place(create)).await
-    }
-
     /// Returns a handle to the group with this name, and loads the group if it was evicted from
     /// memory. Fails with [`RequestError::NotHosted`] if the group's replicas are on other members.
     ///
@@ -178,6 +167,16 @@ where
     pub async fn delete_group(&self, name: &str) -> Result<(), RequestError> {
         let group = self.find_group(unreserved(name)?).await?;
         self.propose_cluster(ClusterCommand::DestroyGroup { group, only_in: None }).await
+    }
+
+    /// Sets the replicated time of all groups back to that of the members' wall clocks, after most of
+    /// those were ahead. Sessions get their whole TTL again. Deadlines in the state machine stay as they are.
+    pub async fn reset_time(&self) -> Result<(), RequestError> {
+        self.root.barrier().await?;
+        if MachineType::of::<M>().may_stamp() {
+            self.root.request(|token| Action::Extension(Request::ResetTime { token })).await?;
+        }
+        Ok(())
     }
 
     /// Shuts the member down gracefully: transfers its leaderships, fails pending requests, and

@@ -2,12 +2,15 @@
 
 use super::Node;
 use crate::core::action::{Action, AnswerOf};
+use crate::io::file_sizes;
+use crate::io::threads::run_blocking;
 use crate::managed::{Answer, GroupStatus, Request, RequestError};
 use crate::runtime::lock;
 use crate::types::version::ClusterVersion;
-use crate::{GroupId, NodeId, StateMachine};
+use crate::{Error, GroupId, NodeId, StateMachine};
 use serde::{Serialize, de::DeserializeOwned};
 use std::collections::BTreeMap;
+use std::path::Path;
 
 /// The state of one member, from [`Node::status`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,6 +22,9 @@ pub struct Status {
     pub cluster_version: ClusterVersion,
     /// The other members, each with whether it is connected.
     pub peers: BTreeMap<NodeId, bool>,
+    /// How many milliseconds each member's wall clock is ahead of the replicated time. It is empty for a
+    /// state machine that never needs the time.
+    pub clock_offsets_ms: BTreeMap<NodeId, i64>,
     /// This member's replicas. The first is that of the default group.
     pub groups: Vec<GroupStatus>,
     /// The size of the store file.
@@ -56,9 +62,18 @@ where
     pub async fn status(&self) -> Result<Status, RequestError> {
         let shared = self.root.shared();
         let ask = |token| Action::Extension(Request::Status { token });
-        let AnswerOf::Extension(Answer::Status(groups)) = self.root.request(ask).await? else {
+        let AnswerOf::Extension(Answer::Status(mut groups, clock_offsets_ms)) =
+            self.root.request(ask).await?
+        else {
             unreachable!("a request for the status has one answer")
         };
+        if let Some(stores) = self.root.member.stores.clone() {
+            let sizes = run_blocking("sizes", move || store_sizes(&stores)).await;
+            let sizes = sizes.map_err(|_| Error::TooManyRequests)?;
+            groups
+                .iter_mut()
+                .for_each(|group| group.store_bytes = *sizes.get(&group.id).unwrap_or(&0));
+        }
         let (root, pressure) = (self.root.member.cluster_state(), *lock(&shared.pressure));
         let streams = shared.streams.get().map(|streams| streams.now()).unwrap_or_default();
         let peers = root.members.keys().filter(|id| **id != shared.node);
@@ -66,6 +81,7 @@ where
             id: shared.node,
             cluster_version: root.version,
             peers: peers.map(|id| (*id, streams.get(id).is_some_and(|peer| peer.is_up))).collect(),
+            clock_offsets_ms,
             groups,
             file_bytes: pressure.file_bytes,
             used_bytes: pressure.in_use_bytes,
@@ -96,4 +112,15 @@ where
             repaired: repaired + it.snapshots_installed,
         }
     }
+}
+
+/// Returns the size of each group's directories in `stores`.
+fn store_sizes(stores: &Path) -> BTreeMap<GroupId, u64> {
+    let mut sizes = BTreeMap::new();
+    for (name, bytes) in file_sizes::below(stores) {
+        if let Some(group) = name.split_once('-').and_then(|(group, _)| group.parse().ok()) {
+            *sizes.entry(GroupId(group)).or_default() += bytes;
+        }
+    }
+    sizes
 }

@@ -68,6 +68,9 @@ pub enum Observation<'a, M: StateMachine> {
     ApplyEnded(GroupId),
     /// The leader or the placement of this group, or else of any group, may have changed.
     GroupChanged(Option<GroupId>),
+    /// A store of the application's own was synced, which took this long.
+    #[doc(hidden)]
+    StoreSynced(GroupId, Duration),
     /// An idle group was evicted from memory.
     Evicted,
     /// The connection to this peer was lost.

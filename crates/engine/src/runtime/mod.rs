@@ -3,7 +3,7 @@
 //!
 //! This code reaches the operating system only through the traits in [`crate::io`], so it can run
 //! in a simulator too. Most applications use it through [`crate::Node`]. An application that needs
-//! its own per-group state or metrics implements [`Frontend`], and calls [`start`].
+//! its own per-group state or metrics implements [`Frontend`], and calls `start`.
 //!
 //! `Shared<F>` calls the frontend's hooks, and the hooks receive `Shared<F>`.
 

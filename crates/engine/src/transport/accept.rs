@@ -265,7 +265,12 @@ async fn run_handshake(
             Refusal::ClusterIdMismatch { .. } => "cluster ID mismatch".to_owned(),
             ref other => other.to_string(),
         };
-        if let Some(left_out) = ctx.rejection_log_limit.take(clock.now(), rate_limit::host(addr)) {
+        let is_joining =
+            matches!(refusal, Refusal::UnknownMember { .. }) && ctx.book().roster().is_empty();
+        if !is_joining
+            && let Some(left_out) =
+                ctx.rejection_log_limit.take(clock.now(), rate_limit::host(addr))
+        {
             tracing::warn!(
                 "remote-peer-id" = %hello.from,
                 "remote-peer-addr" = addr,

@@ -158,6 +158,11 @@ impl PeerBook {
         &self.roster
     }
 
+    pub(super) fn is_new_learner(&self, id: NodeId) -> bool {
+        self.published(id).is_none()
+            && self.roster().iter().any(|member| member.id == id && member.is_learner)
+    }
+
     /// Returns whether `cluster` had one initial member. Its ID is a hash of those members' IDs.
     pub(super) fn began_with_one_member(&self, cluster: ClusterId) -> bool {
         self.known.keys().chain(&self.removed).any(|id| cluster_id([*id]) == cluster)

@@ -24,6 +24,8 @@ use std::time::Duration;
 /// The redial backoff is reset only after a stream has stayed connected for this long.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 const WARN_UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
+/// A learner is added before its process is started, and no quorum needs it.
+const WARN_UNSTARTED_AFTER: Duration = Duration::from_secs(60);
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// Maximum backoff while nothing listens at a peer's address, in a cluster that was grown from one
@@ -72,9 +74,11 @@ struct UnreachableWarning {
 }
 
 impl UnreachableWarning {
-    fn log(&self, peer: &Peer, addr: &str, error: &StreamError, now: Mono) {
+    fn log(&self, ctx: &Context, peer: &Peer, addr: &str, error: &StreamError) {
+        let now = ctx.io.clock.now();
         let down = now.since(self.since);
-        if down >= WARN_UNREACHABLE_AFTER
+        let is_awaited = is_absent(error) && ctx.book().is_new_learner(peer.id);
+        if down >= if is_awaited { WARN_UNSTARTED_AFTER } else { WARN_UNREACHABLE_AFTER }
             && let Some(LogPermit { left_out }) = self.throttle.record(now)
         {
             tracing::warn!(
@@ -144,7 +148,7 @@ pub async fn run(ctx: Arc<Context>, peer: Arc<Peer>, kind: StreamKind) {
             Err(DialError::Refused) => {}
             // Log only for the message stream, because the bulk stream would report the same error.
             Err(DialError::Stream(error)) if kind == StreamKind::Messages => {
-                warning.log(&peer, addr, &error, ctx.io.clock.now());
+                warning.log(&ctx, &peer, addr, &error);
                 if is_absent(&error) && ctx.book().began_with_one_member(ctx.local.cluster) {
                     backoff.next = ABSENT_BACKOFF_MAX;
                 }
@@ -336,14 +340,17 @@ async fn run_handshake(
         Refusal::ClusterIdMismatch { .. } => "cluster ID mismatch".to_owned(),
         ref other => other.to_string(),
     };
-    tracing::warn!(
-        "remote-peer-id" = %peer.id,
-        "remote-peer-cluster-id" = %reply.hello.cluster,
-        "local-member-id" = %ctx.local.node,
-        "local-member-cluster-id" = %ctx.local.cluster,
-        error,
-        "{message}"
-    );
+    // A joining member knows no peers at first.
+    if !(matches!(refusal, Refusal::UnknownMember { .. }) && ctx.book().is_new_learner(peer.id)) {
+        tracing::warn!(
+            "remote-peer-id" = %peer.id,
+            "remote-peer-cluster-id" = %reply.hello.cluster,
+            "local-member-id" = %ctx.local.node,
+            "local-member-cluster-id" = %ctx.local.cluster,
+            error,
+            "{message}"
+        );
+    }
     (ctx.sink)(PeerEvent::Refused {
         peer: peer.id,
         remote_cluster: reply.hello.cluster,

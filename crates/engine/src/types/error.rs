@@ -37,14 +37,14 @@ pub enum Error {
     /// The leader changed while the read was waiting.
     #[error("the leader changed while the read was waiting")]
     LeaderChanged,
-    /// The request timed out; it may still take effect.
-    #[error("the request timed out; it may still take effect")]
+    /// The request timed out; the outcome of a write is unknown.
+    #[error("the request timed out; the outcome of a write is unknown")]
     Timeout,
-    /// The request timed out during a leader election; it may still take effect.
-    #[error("the request timed out during a leader election; it may still take effect")]
+    /// The request timed out during a leader election; the outcome of a write is unknown.
+    #[error("the request timed out during a leader election; the outcome of a write is unknown")]
     TimeoutLeaderFail,
-    /// The request timed out after a lost connection; it may still take effect.
-    #[error("the request timed out after a lost connection; it may still take effect")]
+    /// The request timed out after a lost connection; the outcome of a write is unknown.
+    #[error("the request timed out after a lost connection; the outcome of a write is unknown")]
     TimeoutConnectionLost,
     /// The leadership transfer timed out.
     #[error("the leadership transfer timed out")]
@@ -117,7 +117,8 @@ pub enum Error {
     /// The request needs a newer cluster version.
     #[error(
         "the request needs cluster version {needed}, but the cluster is still at an older version. \
-         The upgrade is held back by: {held_back_by}"
+         The upgrade is held back by: {}",
+        if held_back_by.is_empty() { "no member, but it is not finalized yet" } else { held_back_by }
     )]
     ClusterVersionTooLow {
         /// The version that the request needs.

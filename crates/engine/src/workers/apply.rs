@@ -14,6 +14,7 @@
 
 mod compacting;
 mod lent_job;
+mod locked_jobs;
 mod schedule;
 mod sharing;
 
@@ -31,9 +32,8 @@ use crate::apply::{AppliedBatch, Applier, Pressure, QuarantineChange};
 use crate::core::action::Action;
 use crate::core::effect::Effect;
 use crate::core::events::Event;
-use crate::extension::ApplyHooks;
 use crate::multiraft::output::ApplyJob;
-use crate::repair::{ApplyRepairJob, RepairAction};
+use crate::repair::RepairAction;
 use crate::types::version::ClusterVersion;
 use crate::types::{GroupId, LogIndex, StorageError};
 use lent_job::Work;
@@ -54,7 +54,7 @@ const SHRINK_DELAY_IDLE_PERIODS: u64 = 900;
 pub enum ApplyWorkerStep<'a> {
     /// Run a queued job.
     Job(&'a ApplyWorkerJob),
-    /// Begin a checkpoint.
+    /// Begin a checkpoint, or sync a store of the application's own for it.
     Save,
     /// Remove a batch of records that a compaction has made obsolete.
     Compact(GroupId),
@@ -70,6 +70,7 @@ pub(crate) enum Choice {
     Other,
     Change(usize),
     Save,
+    Sync(GroupId),
     Compact(GroupId),
     Defragment,
     Idle,
@@ -140,6 +141,11 @@ pub struct ApplyWorker<M: StateMachine> {
     /// No automatic defragmentation begins before this time.
     shrink_after_ms: u64,
     checkpoint_ended_ms: Option<u64>,
+    /// How many stores may be synced at once.
+    pub(crate) syncs_max: usize,
+    sync_interval_ms: u64,
+    /// Until this time, a checkpoint begins only if something needs it.
+    sync_at_ms: u64,
     age: FileAge,
     copies: CopyWindow,
     /// No checkpoint is attempted before this time.
@@ -177,6 +183,9 @@ impl<M: StateMachine> ApplyWorker<M> {
             is_compacting: false,
             shrink_after_ms: 0,
             checkpoint_ended_ms: None,
+            syncs_max: 2,
+            sync_interval_ms: 0,
+            sync_at_ms: 0,
             age: FileAge::default(),
             copies: CopyWindow::default(),
             retry_ms: 0,
@@ -189,6 +198,13 @@ impl<M: StateMachine> ApplyWorker<M> {
             is_stopping: false,
             is_abandoned: false,
         }
+    }
+
+    /// Sets the usual time between the beginnings of two checkpoints.
+    #[doc(hidden)]
+    pub fn set_sync_interval(&mut self, ms: u64) {
+        self.sync_interval_ms = ms;
+        self.bounds.idle_ms = self.bounds.idle_ms.min(ms);
     }
 
     /// Queues a job.
@@ -338,7 +354,7 @@ impl<M: StateMachine> ApplyWorker<M> {
             Choice::Other => self.held.is_exclusive(&self.others[0]),
             Choice::Change(at) => self.held.is_exclusive(&self.changes[at]),
             Choice::Save | Choice::Defragment | Choice::Idle => true,
-            Choice::Compact(_) => false,
+            Choice::Compact(_) | Choice::Sync(_) => false,
         };
         if is_exclusive {
             self.held.exclude();
@@ -350,6 +366,11 @@ impl<M: StateMachine> ApplyWorker<M> {
                 self.job(job, now_ms, &mut effects)?;
             }
             Choice::Save => self.start_checkpoint(now_ms, &mut effects)?,
+            Choice::Sync(group) => {
+                let loan = self.applier.lend_to_sync(group)?;
+                self.held.syncs += 1;
+                lent = Some(self.hold(Work::Sync { loan, result: Ok(()) }, now_ms));
+            }
             Choice::Compact(group) => lent = self.lend_to_compact(group, now_ms)?,
             Choice::Defragment => lent = self.defragment(now_ms, &mut effects)?,
             Choice::Idle => self.do_housekeeping(now_ms, &mut effects)?,
@@ -380,7 +401,7 @@ impl<M: StateMachine> ApplyWorker<M> {
         self.changes_first = self.changes_first.saturating_sub(1);
         let job = self.changes.remove(at).expect("this job was just chosen");
         if let ApplyWorkerJob::Apply(job) = job {
-            return self.lend(job, now_ms, effects);
+            return self.lend(job, now_ms);
         }
         let unsaved = self.applier.unsaved_entries();
         self.job(job, now_ms, effects)?;
@@ -395,7 +416,9 @@ impl<M: StateMachine> ApplyWorker<M> {
         effects: &mut Vec<Effect<M>>,
     ) -> Result<(), StorageError> {
         self.changes.shrink_to_fit();
-        self.applier.request_checkpoint();
+        if now_ms >= self.sync_at_ms {
+            self.applier.request_checkpoint();
+        }
         // Check here too whether the store file needs defragmenting. The usual check is at
         // the end of each checkpoint, and a member that gets no writes after startup may
         // never run one.
@@ -418,6 +441,9 @@ impl<M: StateMachine> ApplyWorker<M> {
         // Request another one for them, or the store would lack writes that clients have seen.
         if self.is_stopping && self.changes.is_empty() && !self.applier.is_checkpoint_running() {
             self.applier.request_checkpoint();
+        }
+        if let Some(job) = self.applier.take_synced_checkpoint() {
+            effects.insert(0, Effect::Store(StoreJob::Checkpoint(job)));
         }
         self.follow_quarantines(effects);
         self.retry_spills(now_ms)?;
@@ -486,7 +512,8 @@ impl<M: StateMachine> ApplyWorker<M> {
         match attempt {
             CheckpointAttempt::Begun(job) => {
                 self.age.checkpoint_began(now_ms);
-                effects.push(Effect::Store(StoreJob::Checkpoint(Box::new(job))));
+                self.sync_at_ms = now_ms + self.sync_interval_ms;
+                self.applier.await_syncs(job);
             }
             CheckpointAttempt::Releasing(job) => {
                 effects.push(Effect::Store(StoreJob::Checkpoint(Box::new(job))))
@@ -494,124 +521,6 @@ impl<M: StateMachine> ApplyWorker<M> {
             CheckpointAttempt::HeldBack => self.retry_ms = now_ms + RETRY_MS,
         }
         self.report_pressure(effects);
-        Ok(())
-    }
-
-    fn job(
-        &mut self,
-        job: ApplyWorkerJob,
-        now_ms: u64,
-        effects: &mut Vec<Effect<M>>,
-    ) -> Result<(), StorageError> {
-        match job {
-            ApplyWorkerJob::Install(ready) => {
-                let (group, meta) = (ready.group, ready.meta.clone());
-                match self.applier.install(*ready)? {
-                    Some(batch) => {
-                        debug_assert!(
-                            !self.parked.iter().any(|job| match job {
-                                ApplyWorkerJob::Apply(job) if job.group == group =>
-                                    job.entries.iter().any(|entry| entry.index > meta.index),
-                                _ => false,
-                            }),
-                            "entries after the snapshot are dropped"
-                        );
-                        // Drop the group's jobs that were waiting for its repair, because the
-                        // installed snapshot already includes their entries.
-                        self.parked.retain(|job| job.changes() != Some(group));
-                        effects.push(Effect::Report(Event::SnapshotInstalled { group, meta }));
-                        self.publish(Box::new(batch), effects);
-                    }
-                    None => effects.push(Effect::Core(Action::SnapshotRefused { group, meta })),
-                }
-            }
-            ApplyWorkerJob::Pin { group, to } if self.applier.is_first_peer_unsaved(group) => {
-                self.applier.request_checkpoint();
-                effects.push(Effect::Core(Action::SnapshotFailed { group, to }));
-            }
-            ApplyWorkerJob::Pin { group, to } => match self.applier.pin(group)? {
-                Some(pin) => {
-                    let meta = pin.meta.clone();
-                    let event = Event::SnapshotOffered { group, to, meta: meta.clone() };
-                    effects.push(Effect::Report(event));
-                    // Register the snapshot with the store worker before the follower can learn of
-                    // it.
-                    effects.push(Effect::Store(match self.applier.records(group)? {
-                        Some(records) => StoreJob::OfferStreamed(pin, records),
-                        None => StoreJob::Offer(pin),
-                    }));
-                    effects.push(Effect::Core(Action::SnapshotReady { group, to, meta }));
-                }
-                None => effects.push(Effect::Core(Action::SnapshotFailed { group, to })),
-            },
-            // `begin` has loaded the group.
-            ApplyWorkerJob::Unfold(_) => {}
-            ApplyWorkerJob::Saved(done) => {
-                self.review_shrinking(now_ms);
-                let outcome = self.applier.finish_checkpoint(&done)?;
-                self.checkpoint_ended_ms = Some(now_ms);
-                self.age.checkpoint_ended(now_ms);
-                self.applier.refill_reserve_file()?;
-                self.copies.add(now_ms, self.applier.store().hold_pages(), done.written_bytes);
-                effects.push(Effect::Report(Event::Checkpointed(outcome.written)));
-                let groups: Vec<GroupId> = self.applier.groups().collect();
-                groups.into_iter().for_each(|group| self.publish_view(group, effects));
-                for (group, meta) in outcome.durable {
-                    effects.push(Effect::Core(Action::SnapshotDurable { group, meta }));
-                }
-                self.report_pressure(effects);
-                effects.push(Effect::Core(Action::CheckpointDone { held: outcome.held }));
-                let version = self.applier.prepared_version();
-                if std::mem::replace(&mut self.reported_version, version) != version {
-                    effects.push(Effect::Core(Action::VersionPrepared { version }));
-                }
-            }
-            ApplyWorkerJob::Defragment => {
-                self.retry_ms = 0;
-                if self.applier.defragment() {
-                    self.defragment_began_ms = Some(now_ms);
-                    let store = self.applier.store();
-                    let (path, sizes) = (store.path().to_path_buf(), store.sizes());
-                    effects.push(Effect::Report(Event::DefragmentationStarted { path, sizes }));
-                }
-            }
-            ApplyWorkerJob::Extension(job) => effects.push(M::Extension::run_job(
-                &mut self.applier,
-                *job.downcast().expect("the core has the same state machine"),
-            )?),
-            ApplyWorkerJob::ResizeCache(bytes) => self.applier.resize_cache(bytes),
-            ApplyWorkerJob::SpacePolicy(policy) => {
-                self.applier.set_space_policy(policy);
-                self.applier.refill_reserve_file()?;
-            }
-            ApplyWorkerJob::PrepareVersion(version) => self.applier.prepare_version(version),
-            ApplyWorkerJob::Repair(ApplyRepairJob::Checkpoint(group)) => {
-                self.applier.force_checkpoint(group)?
-            }
-            ApplyWorkerJob::Repair(ApplyRepairJob::PinRanges(group)) => {
-                if let Some((pin, offer)) = self.applier.pin_ranges(group)? {
-                    effects.push(Effect::Store(StoreJob::Offer(pin)));
-                    let pinned = RepairAction::RangesPinned(Box::new(offer));
-                    effects.push(Effect::Core(Action::Repair(pinned)));
-                }
-            }
-            ApplyWorkerJob::Repair(ApplyRepairJob::Reopen(group)) => {
-                if let Some(batch) = self.applier.reopen(group, &[])? {
-                    self.publish(Box::new(batch), effects);
-                }
-            }
-            ApplyWorkerJob::Repair(ApplyRepairJob::Replay(group, entries)) => {
-                if let Some(batch) = self.applier.reopen(group, &entries)? {
-                    self.publish(Box::new(batch), effects);
-                }
-            }
-            ApplyWorkerJob::Stop => {
-                self.retry_ms = 0;
-                self.is_stopping = true;
-                self.applier.request_checkpoint();
-            }
-            ApplyWorkerJob::Apply(_) | ApplyWorkerJob::Abandon => unreachable!("handled earlier"),
-        }
         Ok(())
     }
 

@@ -7,7 +7,8 @@ use crate::StateMachine;
 use crate::apply::snapshots::{InstallOutcome, InstallStep, Installer, SnapshotServer};
 use crate::core::action::Action;
 use crate::core::effect::Effect;
-use crate::multiraft::wire::{NodeMessage, SnapshotFetch};
+use crate::extension::opener::TransferError;
+use crate::multiraft::wire::{NodeMessage, SnapshotChunk, SnapshotFetch};
 use crate::repair::{RangeFetch, RepairAction, RepairMessage, StoreRepairJob};
 use crate::types::StorageError;
 use quorate_storage::btree::{CheckpointJob, Step, StoreScrub, StoreScrubStep};
@@ -132,9 +133,17 @@ impl StoreWorker {
                     self.server.offer_with(pin, Some(records));
                     None
                 }
-                Some(StoreJob::Serve { to, fetch }) => {
-                    Some(Effect::SendChunk { to, message: self.server.serve_at(to, &fetch, None)? })
-                }
+                Some(StoreJob::Serve { to, fetch }) => match self.server.serve_at(to, &fetch, None)
+                {
+                    Ok(message) => Some(Effect::SendChunk { to, message }),
+                    Err(error) => {
+                        let SnapshotFetch { group, id, meta_index, .. } = fetch;
+                        let cause = TransferError::cause(error)?;
+                        let failed = Action::TransferFailed { group, fetched: None, cause };
+                        let message = NodeMessage::SnapshotGone { group, id, meta_index };
+                        return Ok(vec![Effect::Core(failed), Effect::SendChunk { to, message }]);
+                    }
+                },
                 Some(StoreJob::Install(step)) => self.install(step)?,
                 Some(StoreJob::Repair(job)) => self.repair(job)?,
             }
@@ -197,10 +206,19 @@ impl StoreWorker {
             let (group, index) = (chunk.group, chunk.meta_index);
             return Ok(Some(Effect::Core(Action::SnapshotTooLarge { group, index })));
         }
-        Ok(match self.installer.step(step)? {
-            InstallOutcome::Nothing => None,
-            InstallOutcome::Taken(taken) => Some(Effect::Core(Action::ChunkInstalled(taken))),
-            InstallOutcome::Ready(ready) => Some(Effect::State(ApplyWorkerJob::Install(ready))),
+        let (InstallStep::Begin { group, .. }
+        | InstallStep::Chunk(SnapshotChunk { group, .. })
+        | InstallStep::Finish { group }
+        | InstallStep::Abort { group }) = step;
+        Ok(match self.installer.step(step) {
+            Ok(InstallOutcome::Nothing) => None,
+            Ok(InstallOutcome::Taken(taken)) => Some(Effect::Core(Action::ChunkInstalled(taken))),
+            Ok(InstallOutcome::Ready(ready)) => Some(Effect::State(ApplyWorkerJob::Install(ready))),
+            Err(error) => {
+                let (fetched, cause) =
+                    (Some(self.installer.index_of(group)), TransferError::cause(error)?);
+                Some(Effect::Core(Action::TransferFailed { group, fetched, cause }))
+            }
         })
     }
 }

@@ -118,7 +118,7 @@ fn a_group_that_was_slow_once_does_not_wait_for_a_blocked_one() {
 }
 
 #[test]
-fn a_cluster_command_waits_until_no_group_is_held() {
+fn a_cluster_command_waits_only_for_the_group_that_it_removes() {
     with_threads(|it| {
         let destroy = ClusterCommand::DestroyGroup { group: A, only_in: None };
         it.queue(&[A]);
@@ -130,10 +130,14 @@ fn a_cluster_command_waits_until_no_group_is_held() {
         assert!(it.next().is_none());
         it.now_ms += 100;
         let b = it.begin(B);
-        [a, b].into_iter().for_each(|job| it.end(job));
+        it.end(a);
+        let root = it.begin(ROOT);
+        it.queue(&[A, C]);
+        let c = it.begin(C);
         assert!(it.worker.applier.meta(A).is_some());
-        assert!(it.worker.begin_step(it.now_ms).unwrap().1.is_none());
+        [root, b, c].into_iter().for_each(|job| it.end(job));
         assert!(it.worker.applier.meta(A).is_none());
+        assert_eq!(it.worker.applier.meta(B).unwrap().applied, it.queued[&B].index);
     });
 }
 

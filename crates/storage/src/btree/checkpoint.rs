@@ -213,6 +213,16 @@ impl CheckpointJob {
         }
     }
 
+    /// Makes a job that has taken no step write none of its trees. It must still be run.
+    #[doc(hidden)]
+    pub fn without_trees(mut self) -> CheckpointJob {
+        assert!(matches!(self.phase, Phase::Compare), "the checkpoint has taken a step");
+        self.store.0.state().part = Some(BTreeSet::new());
+        self.trees.clear();
+        self.metas.clear();
+        self.into_empty()
+    }
+
     /// Turns this job into an empty checkpoint, which only writes a copy of the newest meta page
     /// under the next checkpoint number.
     fn into_empty(mut self) -> CheckpointJob {

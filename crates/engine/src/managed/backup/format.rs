@@ -1,7 +1,7 @@
 //! The file format of a backup.
 //!
 //! ```text
-//! file:   "quorate backup\n" | format 1 | manifest | (group | items*)* | end
+//! file:   "quorate backup\n" | format | manifest | (group | items*)* | end
 //! frame:  length 4 | kind 1 | body | checksum 4
 //! ```
 //!
@@ -12,13 +12,16 @@ use crate::codec::varint::{put_bool, put_bytes, put_varint};
 use crate::codec::{DecodeError, Reader};
 use crate::io::{Disk, File, OpenMode};
 use crate::multiraft::wire::SnapshotItem;
+use crate::types::version::ClusterVersion;
 use crate::types::{ClusterId, GroupId, LogIndex, StorageError, Term, limits};
 use bytes::{BufMut, Bytes, BytesMut};
 use std::path::Path;
 use std::sync::Arc;
 
 const MAGIC: &[u8] = b"quorate backup\n";
-const FORMAT: u8 = 1;
+/// The cluster version that each format needs. Format 2 may split records, and has newer rows in the
+/// services tree.
+const FORMATS: [(u8, ClusterVersion); 2] = [(1, ClusterVersion::V3), (2, ClusterVersion::V4)];
 
 /// What a backup is a backup of.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -107,16 +110,22 @@ impl Frame {
 #[derive(Clone, Debug)]
 pub(super) struct Frames {
     pub file: Arc<dyn File>,
+    pub version: ClusterVersion,
     offset: u64,
     crc: crc32fast::Hasher,
 }
 
 impl Frames {
-    /// Creates a backup file without frames.
-    pub fn create(disk: &dyn Disk, path: &Path) -> Result<Frames, StorageError> {
+    /// Creates a backup file without frames, for a cluster at `version`.
+    pub fn create(
+        disk: &dyn Disk,
+        path: &Path,
+        version: ClusterVersion,
+    ) -> Result<Frames, StorageError> {
+        let (format, version) = FORMATS[usize::from(version >= ClusterVersion::V4)];
         let file = disk.open(path, OpenMode::CreateNew)?;
-        file.write_at(&[MAGIC, &[FORMAT]], 0)?;
-        Ok(Frames { file, offset: MAGIC.len() as u64 + 1, crc: crc32fast::Hasher::new() })
+        file.write_at(&[MAGIC, &[format]], 0)?;
+        Ok(Frames { file, version, offset: MAGIC.len() as u64 + 1, crc: crc32fast::Hasher::new() })
     }
 
     pub fn write(&mut self, frame: &Frame) -> Result<(), StorageError> {
@@ -149,14 +158,14 @@ impl Frames {
     pub fn open(disk: &dyn Disk, path: &Path) -> Result<Frames, BackupError> {
         let (file, mut head) = (disk.open(path, OpenMode::Read)?, [0; MAGIC.len() + 1]);
         file.read_at(&mut head, 0)?;
-        let frames = Frames { file, offset: head.len() as u64, crc: crc32fast::Hasher::new() };
-        match head.strip_prefix(MAGIC) {
-            Some([FORMAT]) => Ok(frames),
-            Some([format]) => {
-                Err(frames.invalid(format!("this release cannot read format {format}")))
-            }
-            _ => Err(frames.invalid("it was not written by `Node::backup`")),
-        }
+        let invalid = |reason| BackupError::Invalid { path: path.into(), reason };
+        let Some([format]) = head.strip_prefix(MAGIC) else {
+            return Err(invalid("it was not written by `Node::backup`".into()));
+        };
+        let Some(&(_, version)) = FORMATS.iter().find(|(known, _)| known == format) else {
+            return Err(invalid(format!("this release cannot read format {format}")));
+        };
+        Ok(Frames { file, version, offset: head.len() as u64, crc: crc32fast::Hasher::new() })
     }
 
     pub fn invalid(&self, reason: impl Into<String>) -> BackupError {

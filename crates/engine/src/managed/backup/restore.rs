@@ -158,7 +158,10 @@ fn build(
         (config.core.cluster, config.core.node, config.core.incarnation);
     let identity = StoreIdentity { cluster, node, incarnation };
     let store = Store::create(disk.clone(), path, identity, config.store)?;
-    store.raise_format(ClusterVersion::V3.store_format());
+    // Every release that reads the files has this version, so a quorum need not wait for the others.
+    let version =
+        backups.parts.values().fold(ClusterVersion::V3, |all, part| all.max(part.frames.version));
+    store.raise_format(version.store_format());
     while store.is_raising_format() {
         store.begin_empty_checkpoint().run()?;
     }
@@ -174,11 +177,9 @@ fn build(
     for (&group, part) in &backups.parts {
         let name = listed.get(&group).map_or(ROOT_GROUP_NAME, |group| &group.name);
         let replica =
-            Replica { group, name, member: node, applied, installed, source: Source::Snapshot };
+            Replica { group, name, member: identity, applied, installed, source: Source::Snapshot };
         machines.push((group, load(&store, &*opener, replica, part.frames.clone())?));
     }
-    // Every release that reads a backup has this version, so a quorum need not wait for the others.
-    let version = ClusterVersion::V3;
     init_store_at(version, &store, &mut machines, start, members.clone(), &listed, &replicas)?;
     let identity = WalIdentity { cluster, node, incarnation };
     let mut wal = Wal::create(disk.clone(), &config.wal_path(), identity, config.wal)?;
@@ -203,5 +204,7 @@ fn load(
         let reason = format!("this state machine has no place for its data of kind {}", kind.0);
         return Err(frames.invalid(reason));
     }
-    Ok(known_trees::open(opener, frames.file.path(), replica, known)?)
+    let mut machine = known_trees::open(opener, frames.file.path(), replica, known)?;
+    machine.sync()?;
+    Ok(machine)
 }

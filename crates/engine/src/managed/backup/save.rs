@@ -7,6 +7,7 @@ use crate::apply::snapshots::{Pin, read_chunk};
 use crate::cluster::state::{ClusterState, ROOT_TREE};
 use crate::io::Disk;
 use crate::managed::Managed;
+use crate::types::version::ClusterVersion;
 use crate::types::{ClusterId, GroupId, StorageError, limits};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,7 +16,8 @@ use std::sync::Arc;
 #[derive(Debug)]
 pub struct Pinned {
     pin: Pin,
-    records: Option<RecordStream>,
+    /// An error here fails only the backup.
+    records: Result<Option<RecordStream>, StorageError>,
     version: u32,
 }
 
@@ -30,7 +32,7 @@ impl Pinned {
         // The membership holds the secrets with which members authenticate each other.
         pin.trees.retain(|(kind, _)| (group, kind.0) != (GroupId::ROOT, ROOT_TREE));
         let version = applier.machine(group).map_or(1, Managed::state_version);
-        Ok(Some(Pinned { pin, records: applier.records(group)?, version }))
+        Ok(Some(Pinned { pin, records: applier.records(group), version }))
     }
 }
 
@@ -78,7 +80,7 @@ impl BackupWriter {
             .filter(|path| !path.as_os_str().is_empty())
             .map_or(Ok(()), |path| disk.sync_dir(path))?;
         let temporary = path.with_added_extension(format!("{nonce:016x}.partial"));
-        let frames = Frames::create(&*disk, &temporary)?;
+        let frames = Frames::create(&*disk, &temporary, root.version)?;
         let mut writer =
             BackupWriter { disk, path: path.into(), temporary: Some(temporary), frames };
         let groups = root.catalogue.groups.iter().map(|(group, listed)| {
@@ -102,7 +104,8 @@ impl BackupWriter {
             self.frames.write(&Frame::Items(items))?;
         }
         drop(pin);
-        let Some(mut records) = records else { return Ok(()) };
+        let Some(mut records) = records? else { return Ok(()) };
+        records.may_split = self.frames.version >= ClusterVersion::V4;
         loop {
             let mut items = Vec::new();
             let is_last = records.fill(&mut items, limits::SNAPSHOT_CHUNK_BYTES)?;

@@ -1,32 +1,29 @@
-//! The extension of a `Managed` machine: it stamps and checks commands in the core, and connects the
-//! machine to the applier.
+//! The extension of a `Managed` machine: it stamps and checks commands in the core.
 
+mod apply;
+mod message;
+mod time;
 mod versions;
 
 pub use versions::Versions;
 
-use super::backup::PinJob;
+use super::clock::Clock;
 use super::opener::{ManagedOpener, Settings};
-use super::timers::{Clock, Summary, Timers};
-use super::{
-    AnyReply, Command, GroupStatus, MachineType, Managed, Operation, Reply, RequestError, Stamp,
-    status,
-};
-use crate::apply::{AppliedBatch, Applier, BatchBuilder, Outcome};
-use crate::codec::{DecodeError, Reader};
+use super::timers::{Summary, Timers};
+use super::{Command, GroupStatus, MachineType, Managed, Operation, RequestError, status};
 use crate::core::action::{AnswerOf, Token};
 use crate::core::config::CoreConfig;
-use crate::core::effect::Effect;
 use crate::core::{Admission, BATCH_BYTES_MAX, Core};
-use crate::extension::opener::{Opener, RecordSource};
-use crate::extension::{ApplyHooks, CoreHooks};
+use crate::extension::CoreHooks;
+use crate::extension::opener::Opener;
 use crate::io::Disk;
 use crate::multiraft::output::BOOT_INDEX;
-use crate::multiraft::wire::{EXTENSION_TAGS, put_request, read_request};
 use crate::types::version::ClusterVersion;
-use crate::types::{Error, GroupId, LogIndex, NodeId, Phase, Proposal, RequestId, StorageError};
-use bytes::{BufMut, Bytes, BytesMut};
+use crate::types::{Error, GroupId, LogIndex, NodeId, Phase, RequestId, StorageError};
+use bytes::{Bytes, BytesMut};
+use message::Message;
 use quorate_raft::probes::probe;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Arc;
@@ -44,6 +41,10 @@ pub enum Request {
     Versions { token: Token, activate: Option<u32> },
     /// Asks for the state of all replicas.
     Status { token: Token },
+    /// Sets the time back to that of the wall clocks.
+    ResetTime { token: Token },
+    /// Asks for `Core::unfinished_promotions`.
+    Promotions { token: Token },
 }
 
 /// The answer to a `Request`.
@@ -51,41 +52,9 @@ pub enum Request {
 pub enum Answer {
     Done,
     Versions(Versions),
-    Status(Vec<GroupStatus>),
-}
-
-/// A message between the services of two members. Releases without them ignore it.
-enum Message {
-    AskVersion(RequestId),
-    Version(RequestId, u32),
-    /// The sender has dropped this forwarded proposal, because it cannot decode it.
-    Undecodable(RequestId),
-}
-
-impl Message {
-    pub fn encode(&self) -> Bytes {
-        let (kind, id, version) = match *self {
-            Message::AskVersion(id) => (0, id, 0),
-            Message::Version(id, version) => (1, id, version),
-            Message::Undecodable(id) => (2, id, 0),
-        };
-        let mut out = BytesMut::from(&[EXTENSION_TAGS[0], kind][..]);
-        put_request(&mut out, id);
-        out.put_u32_le(version);
-        out.freeze()
-    }
-
-    fn decode(bytes: &Bytes) -> Option<Message> {
-        let r = &mut Reader::new(bytes);
-        let (tag, kind) = (r.u8("tag").ok()?, r.u8("kind").ok()?);
-        let (id, version) = (read_request(r).ok()?, r.u32_le("version").ok()?);
-        match (tag == EXTENSION_TAGS[0], kind) {
-            (true, 0) => Some(Message::AskVersion(id)),
-            (true, 1) => Some(Message::Version(id, version)),
-            (true, 2) => Some(Message::Undecodable(id)),
-            _ => None,
-        }
-    }
+    /// The replicas, and the offsets of the members' clocks.
+    Status(Vec<GroupStatus>, BTreeMap<NodeId, i64>),
+    Promotions(BTreeMap<NodeId, GroupId>),
 }
 
 /// The state of the services in the core.
@@ -98,7 +67,10 @@ pub struct Services {
     /// The commands in sessions that may be pending: each one's token, its group, and the leader that
     /// it went to.
     in_sessions: Vec<(Token, GroupId, NodeId)>,
+    /// The groups in which a leader has found this member's replica to differ.
+    diverged: BTreeSet<GroupId>,
     clock: Clock,
+    schedule: time::Schedule,
     timers: Timers,
     is_paused: bool,
     /// Holds a small proposal on its way into a batch, which saves an allocation.
@@ -106,11 +78,6 @@ pub struct Services {
 }
 
 impl Services {
-    /// Returns the time that a command would get when the core's clock reads `core_ms`.
-    pub fn now_ms(&mut self, core_ms: u64) -> u64 {
-        self.clock.now_ms(core_ms)
-    }
-
     /// Stops or resumes proposing entries for deadlines, so that a simulated cluster can be idle.
     #[cfg(feature = "inside")]
     pub fn pause_deadlines(&mut self, is_paused: bool) {
@@ -128,7 +95,8 @@ impl Services {
     /// or `None` if this binary cannot decode it.
     fn inspect(&self, operation: &Operation) -> Option<(u32, u64)> {
         let Some(command) = operation.command() else {
-            return Some((1, if operation.uses_session() { SESSION_BYTES } else { 0 }));
+            let opens = matches!(operation, Operation::OpenSession { .. });
+            return Some((1, if opens { SESSION_BYTES } else { 0 }));
         };
         let info = (self.machine_type.inspect)(command)?;
         Some((info.version, if info.frees_space { 0 } else { command.len().max(1) as u64 }))
@@ -154,13 +122,6 @@ impl Needs {
     }
 }
 
-/// Returns the stamp for a command that is proposed now.
-fn stamp(core: &mut Core<Managed>, has_time: bool) -> Stamp {
-    let core_ms = core.now_ms();
-    let time_ms = if has_time { core.extension.now_ms(core_ms) } else { 0 };
-    Stamp { version: core.extension.active, time_ms, reclaims: false }
-}
-
 /// Checks and stamps a client's command. Returns the bytes that it adds to the store.
 fn admit(
     core: &mut Core<Managed>,
@@ -179,7 +140,7 @@ fn admit(
         return Err(RequestError::VersionNotActive { needed, active: *active });
     }
     core.check_space(group, growth)?;
-    command.stamp = stamp(core, has_time);
+    command.stamp = time::stamp(core, has_time);
     command.stamp.reclaims =
         growth == 0 && core.root().version >= ClusterVersion::V3 && !core.is_roomy();
     Ok(growth)
@@ -223,12 +184,16 @@ fn fail_orphaned_commands(core: &mut Core<Managed>) {
 
 /// Proposes an entry in each group that this member leads and that needs one.
 fn advance_due_groups(core: &mut Core<Managed>) {
-    if core.root().version < ClusterVersion::V3 || core.is_leaving() {
+    let needed =
+        if core.extension.clock.epoch > 0 { ClusterVersion::V4 } else { ClusterVersion::V3 };
+    if core.root().version < needed || core.is_leaving() || !core.extension.machine_type.may_stamp()
+    {
         return;
     }
-    let stamp = stamp(core, true);
+    let stamp = time::stamp(core, true);
     let Services { timers, is_paused, .. } = &mut core.extension;
-    for group in timers.due(if *is_paused { 0 } else { stamp.time_ms }, stamp.version) {
+    for group in timers.due(if *is_paused { 0 } else { stamp.time_ms }, stamp.version, stamp.epoch)
+    {
         match core.group(group).map(|entry| entry.leads()) {
             None => core.extension.timers.remove(group),
             Some(true) if core.root().catalogue.phase(group) == Phase::Serving => {
@@ -245,7 +210,8 @@ fn advance_due_groups(core: &mut Core<Managed>) {
 impl CoreHooks<Managed> for Services {
     type Config = Settings;
     type Action = Request;
-    type Query = Infallible;
+    /// A command that waits until the time is known.
+    type Query = Command;
     type Answer = Answer;
     type Reader = Infallible;
     type Group = ();
@@ -255,9 +221,11 @@ impl CoreHooks<Managed> for Services {
         Services {
             machine_type: settings.machine_type(),
             active: 1,
+            diverged: BTreeSet::new(),
             rounds: Vec::new(),
             in_sessions: Vec::new(),
             clock: Clock::new(settings.clock_offset_ms),
+            schedule: Default::default(),
             timers: Timers::default(),
             is_paused: false,
             buffer: BytesMut::new(),
@@ -280,6 +248,10 @@ impl CoreHooks<Managed> for Services {
 
     fn submit(core: &mut Core<Managed>, group: GroupId, token: Token, mut command: Command) {
         match admit(core, group, &mut command) {
+            Ok(_) if command.stamp.time_ms > 0 && !time::is_known(core, group) => {
+                probe("managed/command-waits-for-clocks");
+                core.begin_query(group, token, command)
+            }
             Ok(growth) => {
                 if command.operation.uses_session() && core.root().version < ClusterVersion::V4 {
                     let leader = leader_of(core, group);
@@ -291,12 +263,30 @@ impl CoreHooks<Managed> for Services {
         }
     }
 
+    fn dispatch_query(core: &mut Core<Managed>, seq: u64) {
+        let Some(waiting) = core.query_mut(seq) else { return };
+        let (group, command) = (waiting.group, waiting.query.clone());
+        if !time::is_known(core, group) {
+            core.park_query(group, seq);
+        } else if let Some(token) = core.forget(seq) {
+            Services::submit(core, group, token, command);
+        }
+    }
+
     fn on_action(core: &mut Core<Managed>, request: Request) {
         match request {
-            Request::SetClock(offset_ms) => core.extension.clock.wall_offset_ms = offset_ms,
+            Request::SetClock(offset_ms) => {
+                core.extension.clock.wall_offset_ms = offset_ms;
+                core.extension.clock.agreed_offset_ms = None;
+            }
+            Request::ResetTime { token } => time::reset(core, token),
+            Request::Promotions { token } => {
+                let promotions = Answer::Promotions(core.unfinished_promotions());
+                core.respond(token, Ok(AnswerOf::Extension(promotions)));
+            }
             Request::Versions { token, activate } => versions::begin(core, token, activate),
             Request::Status { token } => {
-                let groups = Answer::Status(status::of_groups(core));
+                let groups = Answer::Status(status::of_groups(core), time::offsets_ms(core));
                 core.respond(token, Ok(AnswerOf::Extension(groups)));
             }
         }
@@ -316,6 +306,20 @@ impl CoreHooks<Managed> for Services {
         core.send_extension(from, Message::Undecodable(id).encode());
     }
 
+    fn on_compared(core: &mut Core<Managed>, group: GroupId, member: NodeId, is_diverged: bool) {
+        if member != core.config().node {
+            core.send_extension(member, Message::Compared(group, is_diverged).encode());
+        } else if is_diverged && core.soft(group).is_some() {
+            core.extension.diverged.insert(group);
+        } else {
+            core.extension.diverged.remove(&group);
+        }
+    }
+
+    fn is_diverged(&self, group: GroupId) -> bool {
+        self.diverged.contains(&group)
+    }
+
     fn on_message(core: &mut Core<Managed>, from: NodeId, message: &Bytes) {
         match Message::decode(message) {
             Some(Message::AskVersion(id)) => {
@@ -324,6 +328,16 @@ impl CoreHooks<Managed> for Services {
             }
             Some(Message::Version(id, version)) if id == core.request_id(id.seq) => {
                 versions::answered(core, from, id.seq, version);
+            }
+            Some(Message::Compared(group, is_diverged)) => {
+                Services::on_compared(core, group, core.config().node, is_diverged)
+            }
+            Some(Message::AskClock(id)) => {
+                let reading = time::read(core);
+                core.send_extension(from, Message::Clock(id, reading).encode());
+            }
+            Some(Message::Clock(id, reading)) if id == core.request_id(id.seq) => {
+                time::answered(core, from, id.seq, reading);
             }
             Some(Message::Undecodable(id)) if id == core.request_id(id.seq) => {
                 if let Some(token) = core.forget(id.seq) {
@@ -335,99 +349,24 @@ impl CoreHooks<Managed> for Services {
     }
 
     fn on_tick(core: &mut Core<Managed>) {
+        time::tick(core);
         versions::review(core, true);
         fail_orphaned_commands(core);
         advance_due_groups(core);
     }
 
-    fn on_changes(core: &mut Core<Managed>, group: GroupId, summary: Summary, _: bool) {
+    fn on_changes(core: &mut Core<Managed>, group: GroupId, summary: Summary, is_snapshot: bool) {
+        if is_snapshot {
+            core.extension.diverged.remove(&group);
+        }
         let Services { machine_type, active, clock, timers, .. } = &mut core.extension;
-        clock.observe(summary.time_ms);
+        if clock.observe(summary.epoch, summary.time_ms) {
+            timers.review();
+        }
         timers.update(group, summary, machine_type.version);
         if group == GroupId::ROOT && summary.version > *active {
             *active = summary.version;
             timers.review();
         }
-    }
-}
-
-impl ApplyHooks<Managed> for Services {
-    /// `None` for an operation without a command of the application.
-    type Response = Option<AnyReply>;
-    type Error = RequestError;
-    type Changes = Summary;
-    type Job = PinJob;
-    type Effect = Infallible;
-
-    fn encode(id: RequestId, command: &Command) -> Bytes {
-        command.encode(id)
-    }
-
-    fn decode(bytes: &Bytes) -> Result<Proposal<Command>, DecodeError> {
-        Command::decode(bytes)
-    }
-
-    fn collect(
-        reply: Reply<AnyReply>,
-        _: &mut BatchBuilder<Managed>,
-    ) -> Result<Outcome<Self::Response>, RequestError> {
-        match reply {
-            Reply::Applied(reply) => Ok(Outcome::Reply(Some(reply))),
-            // The entry may activate a version, which the client's next command may need.
-            Reply::Done => Ok(Outcome::Followed(None)),
-            Reply::Refused(error) => Err(error),
-        }
-    }
-
-    fn run_job(
-        applier: &mut Applier<Managed>,
-        job: PinJob,
-    ) -> Result<Effect<Managed>, StorageError> {
-        job.run(applier).map(Effect::Wake)
-    }
-
-    fn min_version(command: &Command) -> ClusterVersion {
-        if command.is_plain() { ClusterVersion::V1 } else { ClusterVersion::V3 }
-    }
-
-    fn on_cluster_version(machine: &mut Managed, version: ClusterVersion) {
-        if let Some(backing) = machine.backing_mut().filter(|_| version >= ClusterVersion::V3) {
-            backing.allow_journal();
-        }
-    }
-
-    fn data_version(machine: &Managed) -> ClusterVersion {
-        machine.data_version()
-    }
-
-    fn on_command_batch(machine: &mut Managed, begins: bool) {
-        if let Some(backing) = machine.backing_mut() {
-            backing.on_command_batch(begins);
-        }
-    }
-
-    fn on_applied(machine: &mut Managed, index: LogIndex) -> Result<(), StorageError> {
-        machine.end_batch(index)
-    }
-
-    fn stored_index(machine: &Managed) -> LogIndex {
-        machine.opened_at()
-    }
-
-    fn snapshot_records(machine: &mut Managed) -> Result<Option<RecordSource>, StorageError> {
-        machine.backing_mut().map_or(Ok(None), |backing| backing.records())
-    }
-
-    fn end_batch(machine: &Managed, _: LogIndex, batch: &mut AppliedBatch<Managed>) {
-        batch.changes = machine.summary();
-    }
-
-    fn is_flushed(machine: &Managed) -> bool {
-        machine.is_flushed()
-    }
-
-    /// A store stays open, because views that the application still holds may keep it locked.
-    fn may_evict(machine: &Managed) -> bool {
-        machine.machine_type.restore.is_none()
     }
 }

@@ -4,7 +4,8 @@
 //! back earlier is never mistaken for an upgraded one. One that is rolled back between its answer
 //! and the activation stops at the log entry, with `VersionError::BinaryTooOld`.
 
-use super::{Answer, Message};
+use super::Answer;
+use super::message::Message;
 use crate::core::action::{AnswerOf, Token};
 use crate::core::{Admission, Core};
 use crate::managed::{Command, Managed, Operation, RequestError, Stamp};
@@ -119,7 +120,7 @@ fn activate(core: &mut Core<Managed>, token: Token, version: u32, found: &Versio
     } else if let Err(error) = core.check_version(ClusterVersion::V3) {
         Err(error.into())
     } else {
-        let stamp = Stamp { version, ..super::stamp(core, true) };
+        let stamp = Stamp { version, ..super::time::stamp(core, true) };
         let command = Command { stamp, operation: Operation::Advance };
         return core.propose(GroupId::ROOT, token, &command, Admission::default());
     };

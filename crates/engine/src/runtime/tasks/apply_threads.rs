@@ -2,7 +2,7 @@
 //!
 //! Only one idle thread waits for the worker's queue, so a light load stays on one thread and its
 //! CPU's cache. Another is woken when the worker has been busy for a while and a second job can run,
-//! or when the core sees that jobs are waiting and no thread has looked at them.
+//! when a thread begins to open or sync a state machine, or when the core sees that jobs are waiting and no thread has looked at them.
 
 mod inline;
 
@@ -82,10 +82,11 @@ struct Wait {
 /// Starts the threads.
 pub(super) fn spawn<F: Frontend>(
     router: &Router<F>,
-    worker: ApplyWorker<F::Machine>,
+    mut worker: ApplyWorker<F::Machine>,
 ) -> (Vec<TaskHandle>, InlineApply<F>) {
     let tasks = &router.shared.io.tasks;
     let threads = tasks.threads().on(tasks.cores()).apply;
+    worker.syncs_max = (threads * 3 / 4).max(1);
     let shares_load = tasks.cores() >= 4 || tasks.threads().apply > 0;
     let common = Common {
         worker,
@@ -147,9 +148,18 @@ impl<F: Frontend> ApplyThread<F> {
         let (mut effects, lent) = self.begin(&mut common.worker, choice, applying, began)?;
         if let Some(mut lent) = lent {
             self.offer_backlog(&common, busy_for, began);
+            if lent.may_block() {
+                self.router.idle_threads.wanted.notify_one();
+            }
             self.router.execute_all(effects);
             drop(common);
             self.run_lent(&mut lent);
+            if lent.is_sync() {
+                F::observe(
+                    &self.router.shared,
+                    Observation::StoreSynced(lent.group(), self.now() - began),
+                );
+            }
             common = lock_unless_poisoned(mutex)?;
             self.published = Some(lent.group());
             let ended = common.worker.end_step(lent, millis(self.now()));

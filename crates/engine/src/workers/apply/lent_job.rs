@@ -6,7 +6,7 @@ use crate::apply::defragment::Relocation;
 use crate::apply::eviction::Load;
 use crate::apply::loan::Loan;
 use crate::multiraft::output::ApplyJob;
-use crate::types::{GroupId, LogIndex};
+use crate::types::{GroupId, LogIndex, StorageError};
 
 /// Work on one group, together with all that it needs.
 #[doc(hidden)]
@@ -19,6 +19,7 @@ pub(super) enum Work<M: StateMachine> {
     Entries { loan: Loan<M>, job: ApplyJob, count: usize, ends_time_slice: bool },
     Compaction { loan: Loan<M>, step: CompactionStep, budget: usize, part_max: usize },
     Relocation { loan: Loan<M>, step: Relocation },
+    Sync { loan: Loan<M>, result: Result<(), StorageError> },
     Load(Box<Load<M>>),
 }
 
@@ -28,6 +29,7 @@ impl<M: StateMachine> LentJob<M> {
             Work::Entries { loan, job, count, .. } => loan.apply(&job.entries[..*count]),
             Work::Compaction { loan, step, budget, part_max } => step.run(loan, *budget, *part_max),
             Work::Relocation { loan, step } => step.run(loan),
+            Work::Sync { loan, result } => *result = loan.sync(),
             Work::Load(load) => load.run(),
         }
     }
@@ -37,6 +39,7 @@ impl<M: StateMachine> LentJob<M> {
         match &self.0 {
             Work::Entries { loan, .. }
             | Work::Compaction { loan, .. }
+            | Work::Sync { loan, .. }
             | Work::Relocation { loan, .. } => Ok(loan),
             Work::Load(load) => Err(load),
         }
@@ -48,6 +51,15 @@ impl<M: StateMachine> LentJob<M> {
 
     pub fn applied(&self) -> LogIndex {
         self.loan().map_or_else(|load| &load.meta, Loan::meta).applied
+    }
+
+    pub(crate) fn is_sync(&self) -> bool {
+        matches!(self.0, Work::Sync { .. })
+    }
+
+    /// Returns whether the job opens or syncs a state machine, which may take long.
+    pub(crate) fn may_block(&self) -> bool {
+        self.is_sync() || self.loan().map_or(true, Loan::has_cluster_state)
     }
 
     pub fn applies_entries(&self) -> bool {

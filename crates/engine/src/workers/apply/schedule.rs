@@ -14,7 +14,7 @@ impl<M: StateMachine> ApplyWorker<M> {
         match choice {
             Choice::Other => ApplyWorkerStep::Job(&self.others[0]),
             Choice::Change(at) => ApplyWorkerStep::Job(&self.changes[at]),
-            Choice::Save => ApplyWorkerStep::Save,
+            Choice::Save | Choice::Sync(_) => ApplyWorkerStep::Save,
             Choice::Compact(group) => ApplyWorkerStep::Compact(group),
             Choice::Defragment => ApplyWorkerStep::Defragment,
             Choice::Idle => ApplyWorkerStep::Idle,
@@ -34,6 +34,11 @@ impl<M: StateMachine> ApplyWorker<M> {
         }
         if !is_alone && self.is_exclusive_step_due(now_ms) {
             return self.change_beside_slow_group(now_ms);
+        }
+        if self.held.syncs < self.syncs_max
+            && let Some(group) = self.applier.unsynced().find(|group| !self.held.contains(*group))
+        {
+            return Some(Choice::Sync(group));
         }
         // Background work alternates with the jobs that were queued during its last step.
         let change = self.first_change(|_| true);
@@ -109,14 +114,17 @@ impl<M: StateMachine> ApplyWorker<M> {
     }
 
     fn is_too_old(&self, now_ms: u64) -> bool {
-        self.age.begin_at_ms(self.bounds.idle_ms).is_some_and(|at| now_ms >= at)
+        self.age
+            .begin_at_ms(self.bounds.idle_ms)
+            .is_some_and(|at| now_ms >= at.max(self.sync_at_ms))
             && !self.applier.is_checkpoint_running()
     }
 
     fn is_entry_count_due(&self, now_ms: u64) -> bool {
         let ApplyWorkerLimits { save_entries, save_gap_ms, .. } = self.bounds;
         let may = self.checkpoint_ended_ms.is_none_or(|ended| now_ms >= ended + save_gap_ms);
-        may && self.applier.unsaved_entries() >= save_entries
+        may && now_ms >= self.sync_at_ms
+            && self.applier.unsaved_entries() >= save_entries
             && !self.applier.is_checkpoint_running()
             && self.applier.is_checkpoint_cheap()
     }
@@ -127,7 +135,9 @@ impl<M: StateMachine> ApplyWorker<M> {
         // This must agree with `should_checkpoint`, or the worker would wake up and find no work.
         let begin_at_ms = match self.applier.is_checkpoint_due() {
             true => Some(self.retry_ms),
-            false => self.age.begin_at_ms(base_ms).map(|at| at.max(self.retry_ms)),
+            false => {
+                self.age.begin_at_ms(base_ms).map(|at| at.max(self.retry_ms).max(self.sync_at_ms))
+            }
         };
         let begin_at_ms = begin_at_ms
             .filter(|_| !self.applier.is_checkpoint_running() && !self.applier.is_frozen());

@@ -13,15 +13,17 @@
 //! A step that concerns all groups, such as beginning a checkpoint, is *exclusive*: it runs only
 //! while no group is held. No job is lent while such a step waits, unless a held group is slow. The
 //! step is then postponed, and the groups that have been much faster continue while memory allows.
+//! A cluster command is exclusive only while a group that it may remove is held.
 
 use super::lent_job::{LentJob, Work};
 use super::{ApplyWorker, ApplyWorkerJob};
 use crate::StateMachine;
+use crate::apply::catalogue::removable_groups;
 use crate::apply::loan::Loan;
 use crate::codec::command_batch;
 use crate::core::effect::Effect;
 use crate::multiraft::output::ApplyJob;
-use crate::types::{GroupId, StorageError};
+use crate::types::{GroupId, LogIndex, StorageError};
 use quorate_raft::buggify;
 use quorate_raft::probes::probe;
 use std::collections::BTreeMap;
@@ -36,8 +38,13 @@ pub(super) struct Held {
     groups: Vec<(GroupId, u64)>,
     /// The groups that were slow since the last exclusive step, each with its longest job in ms.
     slow: BTreeMap<GroupId, u64>,
-    /// Whether the root group's next entry needs the cluster's state.
-    is_root_exclusive: bool,
+    /// If the root group's next job needs the cluster's state: its last index, and the groups that it may
+    /// remove.
+    cluster_job: Option<(LogIndex, Vec<GroupId>)>,
+    /// Those groups, while that job runs. They count as held.
+    reserved: Vec<GroupId>,
+    /// The number of groups that are held for a sync.
+    pub syncs: usize,
 }
 
 impl Held {
@@ -50,7 +57,13 @@ impl Held {
     }
 
     pub fn contains(&self, group: GroupId) -> bool {
-        self.groups.iter().any(|(held, _)| *held == group)
+        self.groups.iter().any(|(held, _)| *held == group) || self.reserved.contains(&group)
+    }
+
+    /// Returns the groups that `job` may remove, if it needs the cluster's state.
+    fn removable_by(&self, job: &ApplyJob) -> Option<&[GroupId]> {
+        let (last, groups) = self.cluster_job.as_ref()?;
+        (job.group == GroupId::ROOT && job.entries.last()?.index == *last).then_some(groups)
     }
 
     /// Returns the time before which a group that was slow must not postpone an exclusive step, as two
@@ -74,7 +87,9 @@ impl Held {
     /// Returns whether `job` may run only while no group is held.
     pub fn is_exclusive(&self, job: &ApplyWorkerJob) -> bool {
         match job {
-            ApplyWorkerJob::Apply(job) => job.group == GroupId::ROOT && self.is_root_exclusive,
+            ApplyWorkerJob::Apply(job) => {
+                self.removable_by(job).unwrap_or_default().iter().any(|group| self.contains(*group))
+            }
             ApplyWorkerJob::Install(ready) => ready.group == GroupId::ROOT,
             ApplyWorkerJob::Saved(_)
             | ApplyWorkerJob::Defragment
@@ -106,7 +121,6 @@ impl<M: StateMachine> ApplyWorker<M> {
         &mut self,
         job: ApplyJob,
         now_ms: u64,
-        effects: &mut Vec<Effect<M>>,
     ) -> Result<Option<LentJob<M>>, StorageError> {
         let group = job.group;
         let is_own = |other: &ApplyWorkerJob| other.changes() == Some(group);
@@ -120,8 +134,6 @@ impl<M: StateMachine> ApplyWorker<M> {
         let (count, ends_time_slice) =
             (last.map_or(job.entries.len(), |at| at + 1), last.is_some());
         self.turn = (group, commands);
-        let is_exclusive =
-            group == GroupId::ROOT && std::mem::take(&mut self.held.is_root_exclusive);
         let budget = Some(self.bounds.compact_entries.max(1));
         let Some(mut loan) = self.applier.lend(group, budget)? else {
             // Loading has met a damaged page, or the group was destroyed while the job was queued.
@@ -131,9 +143,9 @@ impl<M: StateMachine> ApplyWorker<M> {
             }
             return Ok(None);
         };
-        if is_exclusive {
-            self.applier.apply_alone(&mut loan, &job.entries[..count]);
-            return self.take_back(loan, job, ends_time_slice, now_ms, effects).map(|()| None);
+        if let Some(groups) = self.held.removable_by(&job) {
+            (self.held.reserved, self.held.cluster_job) = (groups.to_vec(), None);
+            self.applier.lend_cluster_state(&mut loan);
         }
         Ok(Some(self.hold(Work::Entries { loan, job, count, ends_time_slice }, now_ms)))
     }
@@ -169,6 +181,11 @@ impl<M: StateMachine> ApplyWorker<M> {
                 self.changes_first = self.changes.len();
                 self.applier.end_relocation(loan, step)?
             }
+            Work::Sync { loan, result } => {
+                result?;
+                self.held.syncs -= 1;
+                self.applier.end_sync(loan);
+            }
             Work::Load(load) => self.applier.end_load(*load)?,
         }
         self.finish_step(now_ms, &mut effects)?;
@@ -184,7 +201,14 @@ impl<M: StateMachine> ApplyWorker<M> {
         effects: &mut Vec<Effect<M>>,
     ) -> Result<(), StorageError> {
         let (group, unsaved) = (job.group, self.applier.unsaved_entries());
-        self.held.is_root_exclusive |= loan.needs_membership();
+        if group == GroupId::ROOT {
+            self.held.reserved.clear();
+        }
+        if let Some(last) = job.entries.last().filter(|_| loan.needs_membership()) {
+            let applied = job.entries.partition_point(|entry| entry.index <= loan.meta().applied);
+            self.held.cluster_job =
+                Some((last.index, removable_groups::<M>(&job.entries[applied..])));
+        }
         if let Some(batch) = self.applier.take_back(loan)? {
             let done = job.entries.partition_point(|entry| entry.index <= batch.index);
             let entries = job.entries.split_off(done);

@@ -1,0 +1,122 @@
+//! The members' wall clocks, and the checks of the replicated time.
+
+use super::User;
+use crate::kit::invariants::Checked;
+use crate::plan::{MS, Plan, SECOND};
+use crate::world::World;
+use crate::{ensure, rule};
+use quorate_engine::GroupId;
+use quorate_engine::core::action::Action;
+use quorate_engine::managed::Request;
+use std::collections::BTreeMap;
+
+/// The true time at which a run begins, in milliseconds since the Unix epoch. It is far from the real
+/// time, so that a machine that mixes the two behaves oddly.
+const EPOCH_MS: u64 = 1_000_000_000_000;
+/// The most that a sound wall clock is ahead or behind.
+const SKEW_MS: u64 = 2_000;
+const YEAR_MS: i64 = 365 * 24 * 3_600_000;
+
+#[derive(Default)]
+pub struct Clocks {
+    /// How far each member's wall clock is ahead.
+    pub skews_ms: BTreeMap<usize, i64>,
+    /// The only member whose clock is ever far off by itself.
+    wrong: Option<usize>,
+    pub had_one_voter: bool,
+    have_all_jumped: bool,
+}
+
+impl Clocks {
+    pub fn new(plan: &Plan) -> Clocks {
+        Clocks { had_one_voter: plan.members == 1, ..Clocks::default() }
+    }
+
+    fn was_majority_wrong(&self) -> bool {
+        self.have_all_jumped || self.had_one_voter && self.wrong.is_some()
+    }
+}
+
+impl World<User<'_>> {
+    /// Returns the true time, in milliseconds since the Unix epoch.
+    pub(super) fn wall_ms(&self) -> u64 {
+        EPOCH_MS + self.now_us / MS
+    }
+
+    pub(super) fn set_clock(&mut self, m: usize) {
+        let skew_ms = self.app.clocks.skews_ms.get(&m).copied().unwrap_or(0);
+        let core_ms = self.slots[m].now_ms(self.now_us);
+        let offset_ms = self.wall_ms() as i64 + skew_ms - core_ms as i64;
+        self.live(m).member.core.handle(Action::Extension(Request::SetClock(offset_ms)));
+    }
+
+    fn skew(&mut self, m: usize, skew_ms: i64) {
+        self.note(|| format!("{m}'s wall clock is set to the true time {skew_ms:+} ms"));
+        self.app.clocks.skews_ms.insert(m, skew_ms);
+        self.set_clock(m);
+    }
+
+    /// Takes step `what` of the operator on member `m`, if that concerns the clocks.
+    pub(super) fn disturb_clocks(&mut self, m: usize, what: u64, draw: u64) {
+        let (clocks, draw) = (&mut self.app.clocks, draw >> 16);
+        match what {
+            0..3 => self.skew(m, (draw % (2 * SKEW_MS)) as i64 - SKEW_MS as i64),
+            3 | 4 if !clocks.had_one_voter && *clocks.wrong.get_or_insert(m) == m => {
+                self.skew(m, if what == 3 { YEAR_MS } else { -YEAR_MS })
+            }
+            5 if self.app.spec.has_time_jumps && draw.is_multiple_of(4) => {
+                clocks.have_all_jumped = true;
+                self.up().into_iter().for_each(|m| self.skew(m, YEAR_MS));
+            }
+            6 | 7 if clocks.have_all_jumped => self.reset_time(m),
+            _ => {}
+        }
+    }
+
+    fn reset_time(&mut self, m: usize) {
+        self.app.clocks.skews_ms.clear();
+        self.up().into_iter().for_each(|m| self.set_clock(m));
+        self.note(|| format!("all wall clocks are set, and {m} is asked to reset the time"));
+        let token = self.app.operator.token();
+        self.deliver_after(1, m, Action::Extension(Request::ResetTime { token }));
+    }
+
+    /// Returns the latest time that a sound clock can show.
+    fn latest_time_ms(&self) -> u64 {
+        // A clock that has followed a fast one keeps running, and may drift by this much more.
+        let drift_ms = self.now_us / MS * self.plan.drift_ppm() / 1_000_000;
+        self.wall_ms() + SKEW_MS + drift_ms + self.now_us / SECOND + 100
+    }
+
+    pub(super) fn check_time(&self, group: GroupId, time_ms: u64) -> Checked {
+        let limit_ms = self.latest_time_ms();
+        ensure!(
+            time_ms <= limit_ms || self.app.clocks.was_majority_wrong(),
+            "time-runs-ahead",
+            "group {group} is at time {time_ms}, but at most one member's clock is beyond {limit_ms}"
+        );
+        Ok(())
+    }
+
+    /// Checks that the time of the root group, and of every group with a deadline, can be set back.
+    pub(super) fn check_reset(&mut self) -> Checked {
+        if !self.app.spec.has_time_jumps || !self.app.clocks.was_majority_wrong() {
+            return Ok(());
+        }
+        let waited = self.wait(None, &mut |w, progress| {
+            let is_ahead = |group: &GroupId| {
+                let reference = &w.app.references[group];
+                reference.time_ms() > w.latest_time_ms()
+                    && (*group == GroupId::ROOT || reference.due_ms().is_some())
+            };
+            let is_done = !w.chaos.roster.served().iter().any(is_ahead);
+            if let Some(m) =
+                w.leader_of(GroupId::ROOT).filter(|_| !is_done && progress.is_new_round())
+            {
+                w.reset_time(m);
+            }
+            Ok(is_done)
+        })?;
+        waited.or_fail(rule!("time-runs-ahead"), "the time to be reset")
+    }
+}

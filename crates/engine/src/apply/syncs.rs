@@ -1,0 +1,59 @@
+//! Syncs the application's own stores for a checkpoint.
+//!
+//! A checkpoint promises that each store has the entries that it covers. It is therefore frozen first,
+//! and written once every store has been synced. A store may be ahead of it, so all groups keep applying
+//! meanwhile, and each pauses only for its own sync.
+
+use super::Applier;
+use super::loan::Loan;
+use crate::StateMachine;
+use crate::extension::ApplyHooks;
+use crate::types::{GroupId, StorageError};
+use quorate_storage::btree::CheckpointJob;
+use std::collections::BTreeSet;
+
+#[derive(Debug, Default)]
+pub(super) struct Syncs {
+    /// The groups that the running checkpoint waits for.
+    pub groups: BTreeSet<GroupId>,
+    pub job: Option<Box<CheckpointJob>>,
+}
+
+impl<M: StateMachine> Loan<M> {
+    pub fn sync(&mut self) -> Result<(), StorageError> {
+        M::Extension::sync(&mut self.state.machine)
+    }
+}
+
+impl<M: StateMachine> Applier<M> {
+    /// Keeps the job of the checkpoint that has just begun, until its stores are synced.
+    pub(crate) fn await_syncs(&mut self, job: CheckpointJob) {
+        self.syncs.job = Some(Box::new(job));
+    }
+
+    pub(crate) fn take_synced_checkpoint(&mut self) -> Option<Box<CheckpointJob>> {
+        self.syncs.job.take_if(|_| self.syncs.groups.is_empty())
+    }
+
+    pub(crate) fn unsynced(&self) -> impl Iterator<Item = GroupId> {
+        self.syncs.groups.iter().copied()
+    }
+
+    pub(crate) fn lend_to_sync(&mut self, group: GroupId) -> Result<Loan<M>, StorageError> {
+        Ok(self.take_out(group, None)?.expect("a group stays until it is synced"))
+    }
+
+    pub(crate) fn end_sync(&mut self, loan: Loan<M>) {
+        self.syncs.groups.remove(&loan.group());
+        self.put_back(loan.state);
+    }
+
+    /// Syncs the group now if the checkpoint waits for it. Call this before its machine is dropped.
+    pub(super) fn sync_if_awaited(&mut self, group: GroupId) -> Result<(), StorageError> {
+        if self.syncs.groups.contains(&group) {
+            M::Extension::sync(self.machine_mut(group).expect("the group is not lent"))?;
+            self.syncs.groups.remove(&group);
+        }
+        Ok(())
+    }
+}

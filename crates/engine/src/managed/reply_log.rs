@@ -1,0 +1,105 @@
+//! The replies of sessions, in a file beside a store of the application's own.
+//!
+//! ```text
+//! record:  length 4 | checksum 4 | session 8 | sequence 8 | reply
+//! ```
+//!
+//! After a crash, the store may be ahead of the checkpoint that holds the sessions. The commands in
+//! between cannot run again, so their replies are made durable here before the store commits.
+
+use super::sessions::Session;
+use crate::SessionId;
+use crate::codec::Reader;
+use crate::codec::checksum::crc32;
+use crate::context::StoreDir;
+use crate::io::File;
+use crate::types::StorageError;
+use bytes::{BufMut, Bytes};
+use quorate_raft::buggify;
+use quorate_storage::btree::Tree;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+pub(super) const REPLIES_FILE: &str = ".quorate-replies";
+const TEMPORARY_FILE: &str = ".quorate-replies.tmp";
+/// The file is rewritten once it has doubled, and grown by this much more.
+const SLACK_BYTES: u64 = 1 << 20;
+
+#[derive(Debug)]
+pub(super) struct ReplyLog {
+    dir: StoreDir,
+    /// Each process starts a new file, so that it never appends to a torn record.
+    file: Option<Arc<dyn File>>,
+    end: u64,
+    end_max: u64,
+    unsaved: Vec<u8>,
+    recovered: BTreeMap<(SessionId, u64), Bytes>,
+}
+
+impl ReplyLog {
+    /// Reads the file if the store `is_ahead` of the sessions.
+    pub fn open(dir: StoreDir, is_ahead: bool) -> Result<ReplyLog, StorageError> {
+        let mut recovered = BTreeMap::new();
+        if is_ahead && dir.disk().exists(&dir.location().join(REPLIES_FILE))? {
+            let file = dir.open(REPLIES_FILE)?;
+            let mut bytes = vec![0; file.len()? as usize];
+            file.read_exact_at(&mut bytes, 0)?;
+            let bytes = Bytes::from(bytes);
+            let mut reader = Reader::new(&bytes);
+            recovered.extend(std::iter::from_fn(|| read_record(&mut reader)));
+        }
+        Ok(ReplyLog { dir, file: None, end: 0, end_max: 0, unsaved: Vec::new(), recovered })
+    }
+
+    /// Returns the reply to a command that the store had applied when it was opened.
+    pub fn recover(&mut self, id: SessionId, sequence: u64) -> Option<Bytes> {
+        self.recovered.remove(&(id, sequence)).map(|reply| Bytes::copy_from_slice(&reply))
+    }
+
+    /// Adds the session's latest reply.
+    pub fn add(&mut self, id: SessionId, session: &Session) {
+        let Some(reply) = &session.reply else { return };
+        let body = [&id.0.to_le_bytes()[..], &session.sequence.to_le_bytes(), reply].concat();
+        self.unsaved.put_u32_le(body.len() as u32);
+        self.unsaved.put_u32_le(crc32(&body));
+        self.unsaved.extend(body);
+    }
+
+    /// Makes the added replies durable. `sessions` is the services tree, which has them too.
+    pub fn save(&mut self, sessions: &Tree) -> Result<(), StorageError> {
+        if self.unsaved.is_empty() {
+            return Ok(());
+        }
+        if self.end < self.end_max {
+            return self.append();
+        }
+        self.recovered.clear();
+        self.unsaved.clear();
+        Session::for_each(&sessions.view(), |id, session| {
+            self.add(id, &session);
+            Ok(())
+        })?;
+        self.dir.remove_if_exists(TEMPORARY_FILE)?;
+        (self.file, self.end) = (Some(self.dir.open(TEMPORARY_FILE)?), 0);
+        self.append()?;
+        self.end_max = 2 * self.end + buggify::limit("reply-log", SLACK_BYTES, 64);
+        self.dir.rename(TEMPORARY_FILE, REPLIES_FILE)
+    }
+
+    fn append(&mut self) -> Result<(), StorageError> {
+        let file = self.file.as_ref().expect("the first save creates the file");
+        let records = std::mem::take(&mut self.unsaved);
+        file.write_at(&[&records], self.end)?;
+        self.end += records.len() as u64;
+        file.sync_data()
+    }
+}
+
+/// Returns `None` at the end of the file, and at a torn record.
+fn read_record(reader: &mut Reader<'_>) -> Option<((SessionId, u64), Bytes)> {
+    let (length, checksum) = (reader.u32_le("length").ok()?, reader.u32_le("checksum").ok()?);
+    let body = reader.raw(length as usize, "record").ok().filter(|body| crc32(body) == checksum)?;
+    let fields = &mut Reader::new(&body);
+    let key = (SessionId(fields.u64_le("session").ok()?), fields.u64_le("sequence").ok()?);
+    Some((key, body.slice(fields.offset()..)))
+}

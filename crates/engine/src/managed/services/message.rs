@@ -1,0 +1,62 @@
+//! The messages between the services of two members. A release ignores those that it does not know.
+
+use crate::codec::Reader;
+use crate::managed::clock::Reading;
+use crate::multiraft::wire::{EXTENSION_TAGS, put_request, read_request};
+use crate::types::{GroupId, RequestId};
+use bytes::{BufMut, Bytes, BytesMut};
+
+pub(super) enum Message {
+    AskVersion(RequestId),
+    Version(RequestId, u32),
+    /// The sender has dropped this forwarded proposal, because it cannot decode it.
+    Undecodable(RequestId),
+    /// The ID's sequence number is the time of the sender's core.
+    AskClock(RequestId),
+    Clock(RequestId, Reading),
+    /// Whether the recipient's replica differs from a majority.
+    Compared(GroupId, bool),
+}
+
+impl Message {
+    pub fn encode(&self) -> Bytes {
+        let (kind, id, value) = match *self {
+            Message::AskVersion(id) => (0, id, 0),
+            Message::Version(id, value) => (1, id, value),
+            Message::Undecodable(id) => (2, id, 0),
+            Message::AskClock(id) => (3, id, 0),
+            Message::Clock(id, _) => (4, id, 0),
+            Message::Compared(group, differs) => {
+                (5, RequestId { origin: 0, seq: group.0 }, differs.into())
+            }
+        };
+        let mut out = BytesMut::from(&[EXTENSION_TAGS[0], kind][..]);
+        put_request(&mut out, id);
+        out.put_u32_le(value);
+        if let Message::Clock(_, reading) = self {
+            out.put_u64_le(reading.epoch);
+            out.put_i64_le(reading.wall_ms);
+            out.put_i64_le(reading.vote_ms);
+        }
+        out.freeze()
+    }
+
+    pub fn decode(bytes: &Bytes) -> Option<Message> {
+        let r = &mut Reader::new(bytes);
+        let (tag, kind) = (r.u8("tag").ok()?, r.u8("kind").ok()?);
+        let (id, value) = (read_request(r).ok()?, r.u32_le("value").ok()?);
+        match (tag == EXTENSION_TAGS[0], kind) {
+            (true, 0) => Some(Message::AskVersion(id)),
+            (true, 1) => Some(Message::Version(id, value)),
+            (true, 2) => Some(Message::Undecodable(id)),
+            (true, 3) => Some(Message::AskClock(id)),
+            (true, 4) => {
+                let mut number = || r.u64_le("reading").ok();
+                let (epoch, wall_ms, vote_ms) = (number()?, number()? as i64, number()? as i64);
+                Some(Message::Clock(id, Reading { epoch, wall_ms, vote_ms }))
+            }
+            (true, 5) => Some(Message::Compared(GroupId(id.seq), value != 0)),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! The jobs that run under the apply worker's lock.
+
+use super::{ApplyWorker, ApplyWorkerJob};
+use crate::StateMachine;
+use crate::core::action::Action;
+use crate::core::effect::Effect;
+use crate::core::events::Event;
+use crate::extension::ApplyHooks;
+use crate::extension::opener::TransferError;
+use crate::repair::{ApplyRepairJob, RepairAction};
+use crate::types::{GroupId, NodeId, StorageError};
+use crate::workers::jobs::StoreJob;
+use quorate_raft::types::message::SnapshotMeta;
+
+impl<M: StateMachine> ApplyWorker<M> {
+    pub(super) fn job(
+        &mut self,
+        job: ApplyWorkerJob,
+        now_ms: u64,
+        effects: &mut Vec<Effect<M>>,
+    ) -> Result<(), StorageError> {
+        match job {
+            ApplyWorkerJob::Install(ready) => {
+                let (group, meta) = (ready.group, ready.meta.clone());
+                match self.applier.install(*ready)? {
+                    Some(batch) => {
+                        debug_assert!(
+                            !self.parked.iter().any(|job| match job {
+                                ApplyWorkerJob::Apply(job) if job.group == group =>
+                                    job.entries.iter().any(|entry| entry.index > meta.index),
+                                _ => false,
+                            }),
+                            "entries after the snapshot are dropped"
+                        );
+                        // Drop the group's jobs that were waiting for its repair, because the
+                        // installed snapshot already includes their entries.
+                        self.parked.retain(|job| job.changes() != Some(group));
+                        effects.push(Effect::Report(Event::SnapshotInstalled { group, meta }));
+                        self.publish(Box::new(batch), effects);
+                    }
+                    None => effects.push(Effect::Core(Action::SnapshotRefused { group, meta })),
+                }
+            }
+            ApplyWorkerJob::Pin { group, to } => {
+                let action = match self.offer_snapshot(group, to, effects)? {
+                    Some(meta) => Action::SnapshotReady { group, to, meta },
+                    None => Action::SnapshotFailed { group, to },
+                };
+                effects.push(Effect::Core(action));
+            }
+            // `begin` has loaded the group.
+            ApplyWorkerJob::Unfold(_) => {}
+            ApplyWorkerJob::Saved(done) => {
+                self.review_shrinking(now_ms);
+                let outcome = self.applier.finish_checkpoint(&done)?;
+                self.checkpoint_ended_ms = Some(now_ms);
+                self.age.checkpoint_ended(now_ms);
+                self.applier.refill_reserve_file()?;
+                self.copies.add(now_ms, self.applier.store().hold_pages(), done.written_bytes);
+                effects.push(Effect::Report(Event::Checkpointed(outcome.written)));
+                let groups: Vec<GroupId> = self.applier.groups().collect();
+                groups.into_iter().for_each(|group| self.publish_view(group, effects));
+                for (group, meta) in outcome.durable {
+                    effects.push(Effect::Core(Action::SnapshotDurable { group, meta }));
+                }
+                self.report_pressure(effects);
+                effects.push(Effect::Core(Action::CheckpointDone { held: outcome.held }));
+                let version = self.applier.prepared_version();
+                if std::mem::replace(&mut self.reported_version, version) != version {
+                    effects.push(Effect::Core(Action::VersionPrepared { version }));
+                }
+            }
+            ApplyWorkerJob::Defragment => {
+                self.retry_ms = 0;
+                if self.applier.defragment() {
+                    self.defragment_began_ms = Some(now_ms);
+                    let store = self.applier.store();
+                    let (path, sizes) = (store.path().to_path_buf(), store.sizes());
+                    effects.push(Effect::Report(Event::DefragmentationStarted { path, sizes }));
+                }
+            }
+            ApplyWorkerJob::Extension(job) => effects.push(M::Extension::run_job(
+                &mut self.applier,
+                *job.downcast().expect("the core has the same state machine"),
+            )?),
+            ApplyWorkerJob::ResizeCache(bytes) => self.applier.resize_cache(bytes),
+            ApplyWorkerJob::SpacePolicy(policy) => {
+                self.applier.set_space_policy(policy);
+                self.applier.refill_reserve_file()?;
+            }
+            ApplyWorkerJob::PrepareVersion(version) => self.applier.prepare_version(version),
+            ApplyWorkerJob::Repair(ApplyRepairJob::Checkpoint(group)) => {
+                self.applier.force_checkpoint(group)?
+            }
+            ApplyWorkerJob::Repair(ApplyRepairJob::PinRanges(group)) => {
+                if let Some((pin, offer)) = self.applier.pin_ranges(group)? {
+                    effects.push(Effect::Store(StoreJob::Offer(pin)));
+                    let pinned = RepairAction::RangesPinned(Box::new(offer));
+                    effects.push(Effect::Core(Action::Repair(pinned)));
+                }
+            }
+            ApplyWorkerJob::Repair(ApplyRepairJob::Reopen(group)) => {
+                if let Some(batch) = self.applier.reopen(group, &[])? {
+                    self.publish(Box::new(batch), effects);
+                }
+            }
+            ApplyWorkerJob::Repair(ApplyRepairJob::Replay(group, entries)) => {
+                if let Some(batch) = self.applier.reopen(group, &entries)? {
+                    self.publish(Box::new(batch), effects);
+                }
+            }
+            ApplyWorkerJob::Stop => {
+                self.retry_ms = 0;
+                self.is_stopping = true;
+                self.applier.request_checkpoint();
+            }
+            ApplyWorkerJob::Apply(_) | ApplyWorkerJob::Abandon => unreachable!("handled earlier"),
+        }
+        Ok(())
+    }
+
+    /// Pins a snapshot, and registers it with the store worker before the follower can learn of it.
+    fn offer_snapshot(
+        &mut self,
+        group: GroupId,
+        to: NodeId,
+        effects: &mut Vec<Effect<M>>,
+    ) -> Result<Option<SnapshotMeta>, StorageError> {
+        if self.applier.is_first_peer_unsaved(group) {
+            self.applier.request_checkpoint();
+            return Ok(None);
+        }
+        let Some(pin) = self.applier.pin(group)? else { return Ok(None) };
+        let meta = pin.meta.clone();
+        let job = match self.applier.records(group) {
+            Ok(Some(records)) => StoreJob::OfferStreamed(pin, records),
+            Ok(None) => StoreJob::Offer(pin),
+            Err(error) => {
+                let cause = TransferError::cause(error)?;
+                effects.push(Effect::Core(Action::TransferFailed { group, fetched: None, cause }));
+                return Ok(None);
+            }
+        };
+        effects.push(Effect::Report(Event::SnapshotOffered { group, to, meta: meta.clone() }));
+        effects.push(Effect::Store(job));
+        Ok(Some(meta))
+    }
+}
