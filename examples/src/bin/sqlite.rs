@@ -10,15 +10,19 @@ use rusqlite::{Connection, OptionalExtension};
 use serde::{Deserialize, Serialize};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
 const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS documents (key TEXT PRIMARY KEY, text TEXT NOT NULL);
     CREATE TABLE IF NOT EXISTS raft (id INTEGER PRIMARY KEY, applied INTEGER, syncs INTEGER);
-    INSERT OR IGNORE INTO raft VALUES (0, 0, 0);";
-/// The longest document, so that each fits in a record of a snapshot.
+    INSERT OR IGNORE INTO raft VALUES (0, 0, 0);
+    CREATE TABLE IF NOT EXISTS summary (id INTEGER PRIMARY KEY, hash INTEGER NOT NULL);";
+/// The length up to which a document can be appended to.
 const TEXT_BYTES_MAX: usize = 4 << 20;
+/// SQLite cannot reuse its WAL file while a snapshot reads an old version. At this size, the snapshots
+/// switch to private copies.
+pub const WAL_BYTES_MAX: u64 = 64 << 20;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Command {
@@ -31,6 +35,69 @@ pub struct Database {
     path: PathBuf,
     writer: Connection,
     reader: Reader,
+    /// The sum of `checksum` over all documents.
+    hash: i64,
+    snapshots: Vec<Weak<Mutex<Snapshot>>>,
+}
+
+/// A connection that sees one version of the documents, or why it no longer does.
+type Snapshot = Result<Connection, String>;
+
+/// Unlike `DefaultHasher`, this gives the same result in every release of Rust.
+fn checksum(key: &str, text: Option<&str>) -> i64 {
+    text.map_or(0, |text| crc32fast::hash(format!("{key} {text}").as_bytes()).into())
+}
+
+fn get(connection: &Connection, key: &str) -> rusqlite::Result<Option<String>> {
+    let sql = "SELECT text FROM documents WHERE key = ?";
+    connection.query_row(sql, [key], |row| row.get(0)).optional()
+}
+
+/// Returns the stored hash, or computes it if there is none yet.
+fn load_hash(connection: &Connection) -> rusqlite::Result<i64> {
+    if let Some(hash) =
+        connection.query_row("SELECT hash FROM summary", [], |row| row.get(0)).optional()?
+    {
+        return Ok(hash);
+    }
+    let mut statement = connection.prepare("SELECT key, text FROM documents")?;
+    let rows = statement.query_map([], |row| <(String, String)>::try_from(row))?;
+    rows.map(|row| row.map(|(key, text)| checksum(&key, Some(&text)))).sum()
+}
+
+fn begin(connection: &Connection) -> rusqlite::Result<()> {
+    if connection.is_autocommit() { connection.execute_batch("BEGIN") } else { Ok(()) }
+}
+
+/// Commits the changes, their hash and their index in one transaction.
+fn commit(connection: &Connection, hash: i64, index: LogIndex) -> Result<(), StoreError> {
+    begin(connection)?;
+    connection.execute("INSERT OR REPLACE INTO summary VALUES (0, ?)", [hash])?;
+    connection.execute("UPDATE raft SET applied = ?", [i64::try_from(index.0)?])?;
+    Ok(connection.execute_batch("COMMIT")?)
+}
+
+impl Database {
+    fn limit_wal(&mut self) -> std::io::Result<()> {
+        self.snapshots.retain(|snapshot| snapshot.strong_count() > 0);
+        let wal = self.path.with_extension("db-wal");
+        if self.snapshots.is_empty() || wal.metadata()?.len() < WAL_BYTES_MAX {
+            return Ok(());
+        }
+        // The temporary table hides the real one from the snapshot's queries.
+        let copy = "CREATE TEMP TABLE documents (key, text);
+            INSERT INTO temp.documents (rowid, key, text) SELECT rowid, key, text FROM main.documents;
+            COMMIT";
+        for snapshot in self.snapshots.drain(..).filter_map(|snapshot| snapshot.upgrade()) {
+            let mut snapshot = snapshot.lock().unwrap();
+            if let Ok(Err(error)) =
+                snapshot.as_ref().map(|connection| connection.execute_batch(copy))
+            {
+                *snapshot = Err(format!("cannot copy the documents: {error}"));
+            }
+        }
+        Ok(())
+    }
 }
 
 /// A second connection, which sees only committed transactions.
@@ -39,8 +106,7 @@ pub struct Reader(Arc<Mutex<Connection>>);
 
 impl Reader {
     pub fn get(&self, key: &str) -> rusqlite::Result<Option<String>> {
-        let sql = "SELECT text FROM documents WHERE key = ?";
-        self.0.lock().unwrap().query_row(sql, [key], |row| row.get(0)).optional()
+        get(&self.0.lock().unwrap(), key)
     }
 
     /// Returns the number of documents and a hash of them.
@@ -64,40 +130,53 @@ impl StoreMachine for Database {
     fn open(_: &OpenContext, dir: &StoreDir) -> Result<(Database, LogIndex), StoreError> {
         let path = dir.path().join("documents.db");
         let writer = Connection::open(&path)?;
-        // In this mode a commit is atomic, but does not wait for the disk.
-        writer.execute_batch("PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL")?;
+        // In WAL mode, readers do not block the writer, and a commit is atomic without waiting for the disk.
+        // If SQLite cannot change the mode, it returns the old one instead of an error.
+        let mode: String = writer.query_row("PRAGMA journal_mode = WAL", [], |row| row.get(0))?;
+        if mode != "wal" {
+            return Err(format!("{} does not support SQLite's WAL mode", path.display()).into());
+        }
+        writer.pragma_update(None, "synchronous", "NORMAL")?;
+        writer.pragma_update(None, "journal_size_limit", WAL_BYTES_MAX as i64 / 4)?;
         writer.execute_batch(SCHEMA)?;
         let applied: i64 = writer.query_row("SELECT applied FROM raft", [], |row| row.get(0))?;
         let reader = Reader(Arc::new(Mutex::new(Connection::open(&path)?)));
-        Ok((Database { path, writer, reader }, LogIndex(applied.try_into()?)))
+        let (hash, snapshots) = (load_hash(&writer)?, Vec::new());
+        Ok((Database { path, writer, reader, hash, snapshots }, LogIndex(applied.try_into()?)))
     }
 
     fn apply(&mut self, command: Command) -> Result<bool, StoreError> {
-        if self.writer.is_autocommit() {
-            self.writer.execute_batch("BEGIN")?;
-        }
-        let changed = match command {
-            Command::Put { key, text } => {
-                self.writer.execute("INSERT OR REPLACE INTO documents VALUES (?, ?)", [key, text])
+        begin(&self.writer)?;
+        let (Command::Put { key, .. } | Command::Append { key, .. } | Command::Delete { key }) =
+            &command;
+        let old = get(&self.writer, key)?;
+        let new = match (&command, &old) {
+            (Command::Put { text, .. }, _) => Some(text.clone()),
+            (Command::Append { text, .. }, Some(old))
+                if old.len() + text.len() <= TEXT_BYTES_MAX =>
+            {
+                Some(format!("{old}{text}"))
             }
-            Command::Append { key, text } => self.writer.execute(
-                "UPDATE documents SET text = text || ?2
-                 WHERE key = ?1 AND octet_length(text || ?2) <= ?3",
-                (key, text, TEXT_BYTES_MAX as i64),
-            ),
-            Command::Delete { key } => {
-                self.writer.execute("DELETE FROM documents WHERE key = ?", [key])
-            }
+            (Command::Delete { .. }, Some(_)) => None,
+            _ => return Ok(false),
         };
-        Ok(changed? > 0)
+        match &new {
+            Some(text) => {
+                self.writer.execute("REPLACE INTO documents VALUES (?, ?)", [key, text])?
+            }
+            None => self.writer.execute("DELETE FROM documents WHERE key = ?", [key])?,
+        };
+        self.hash += checksum(key, new.as_deref()) - checksum(key, old.as_deref());
+        Ok(true)
+    }
+
+    fn state_hash(&self) -> u64 {
+        self.hash.cast_unsigned()
     }
 
     fn commit(&mut self, index: LogIndex) -> Result<(), StoreError> {
-        self.writer.execute("UPDATE raft SET applied = ?", [i64::try_from(index.0)?])?;
-        if !self.writer.is_autocommit() {
-            self.writer.execute_batch("COMMIT")?;
-        }
-        Ok(())
+        commit(&self.writer, self.hash, index)?;
+        Ok(self.limit_wal()?)
     }
 
     fn sync(&mut self) -> Result<(), StoreError> {
@@ -116,8 +195,11 @@ impl StoreMachine for Database {
         // The transaction sees the database as of its first read.
         connection.execute_batch("BEGIN")?;
         connection.query_row("SELECT applied FROM raft", [], |_| Ok(()))?;
-        let mut after = 0_i64;
+        let (snapshot, mut after) = (Arc::new(Mutex::new(Ok(connection))), 0_i64);
+        self.snapshots.push(Arc::downgrade(&snapshot));
         let mut next = move || {
+            let snapshot = snapshot.lock().unwrap();
+            let connection = snapshot.as_ref().map_err(String::clone)?;
             let sql =
                 "SELECT rowid, key, text FROM documents WHERE rowid > ? ORDER BY rowid LIMIT 1";
             let row = connection.query_row(sql, [after], |row| row.try_into()).optional()?;
@@ -134,21 +216,24 @@ impl StoreMachine for Database {
         // The engine discards an unfinished restore, so it needs no journal.
         connection.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = FULL; BEGIN")?;
         connection.execute_batch(SCHEMA)?;
-        Ok(Box::new(Loader(connection)))
+        Ok(Box::new(Loader { connection, hash: 0 }))
     }
 }
 
-struct Loader(Connection);
+struct Loader {
+    connection: Connection,
+    hash: i64,
+}
 
 impl Restorer for Loader {
     fn push(&mut self, record: &[u8]) -> Result<(), StoreError> {
         let row: (String, String) = quorate_engine::decode(record)?;
-        Ok(self.0.execute("INSERT INTO documents VALUES (?, ?)", row).map(drop)?)
+        self.hash += checksum(&row.0, Some(&row.1));
+        Ok(self.connection.execute("INSERT INTO documents VALUES (?, ?)", row).map(drop)?)
     }
 
     fn finish(self: Box<Self>, index: LogIndex) -> Result<(), StoreError> {
-        self.0.execute("UPDATE raft SET applied = ?", [i64::try_from(index.0)?])?;
-        Ok(self.0.execute_batch("COMMIT")?)
+        commit(&self.connection, self.hash, index)
     }
 }
 
@@ -195,6 +280,7 @@ async fn main() -> Result<(), String> {
     let [_, dir, address, url, all @ ..] = &std::env::args().collect::<Vec<_>>()[..] else {
         return Err("usage: sqlite DATA_DIR CLIENT_ADDRESS OWN_URL PEER_URL...".into());
     };
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let node =
         Node::start(Config::new("sqlite", dir, url, all)).await.map_err(|e| e.to_string())?;
     tokio::select! {

@@ -7,22 +7,24 @@ use quorate_engine::{Config, Node, PeerTls, RequestError};
 
 const GUIDE: &str = include_str!("../../../docs/engine/README.md");
 const BANK: &str = include_str!("../../src/bin/bank.rs");
-const PAGES: [&str; 8] = [
+const PAGES: [&str; 9] = [
     GUIDE,
     include_str!("../../../docs/engine/cluster.md"),
     include_str!("../../../docs/engine/operations.md"),
     include_str!("../../../docs/engine/sessions.md"),
     include_str!("../../../docs/engine/simulator-features.md"),
     include_str!("../../../docs/engine/state.md"),
+    include_str!("../../../docs/engine/own-store.md"),
     include_str!("../../../docs/engine/upgrades.md"),
     include_str!("../../../docs/engine/waiting.md"),
 ];
-const SOURCES: [&str; 9] = [
+const SOURCES: [&str; 10] = [
     BANK,
     include_str!("../../src/bin/sharded_kv.rs"),
     include_str!("../../src/bin/sqlite.rs"),
     include_str!("guide.rs"),
     include_str!("operations.rs"),
+    include_str!("own_connections.rs"),
     include_str!("queue.rs"),
     include_str!("simulated_services.rs"),
     include_str!("versions.rs"),

@@ -6,29 +6,44 @@ use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, Command};
 use std::time::Instant;
 
+/// Returns the command that runs a member with these arguments.
+type Launch = Box<dyn Fn(&[String]) -> Command>;
+
 pub struct Service {
-    program: &'static str,
+    launch: Launch,
     pub addresses: Vec<SocketAddr>,
     urls: Vec<String>,
     children: Vec<Option<Child>>,
-    dir: TempDir,
+    pub dir: TempDir,
 }
 
 impl Service {
     pub fn start(name: &str, program: &'static str) -> Service {
+        Service::start_with(name, move |arguments| {
+            let mut command = Command::new(program);
+            command.args(arguments);
+            command
+        })
+    }
+
+    pub fn start_with(name: &str, launch: impl Fn(&[String]) -> Command + 'static) -> Service {
         let (addresses, urls) =
             ([(); 3].map(|()| free_address()).into(), [(); 3].map(|()| free_url()).into());
         let (children, dir) = (vec![None, None, None], TempDir::new(name));
-        let mut service = Service { program, addresses, urls, children, dir };
+        let mut service = Service { launch: Box::new(launch), addresses, urls, children, dir };
         (0..3).for_each(|member| service.spawn(member));
         service
     }
 
     pub fn spawn(&mut self, member: usize) {
-        let mut command = Command::new(self.program);
-        command.arg(self.dir.0.join(member.to_string())).arg(self.addresses[member].to_string());
+        let dir = self.dir.0.join(member.to_string()).display().to_string();
+        let own = [dir, self.addresses[member].to_string(), self.urls[member].clone()];
         self.children[member] =
-            Some(command.arg(&self.urls[member]).args(&self.urls[..3]).spawn().unwrap());
+            Some((self.launch)(&[&own, &self.urls[..3]].concat()).spawn().unwrap());
+    }
+
+    pub fn has_exited(&mut self, member: usize) -> bool {
+        self.children[member].as_mut().is_none_or(|child| child.try_wait().unwrap().is_some())
     }
 
     pub fn kill(&mut self, member: usize) {
@@ -39,7 +54,6 @@ impl Service {
     }
 
     /// Adds a member with the request `add-member`, starts it, and returns its number.
-    #[allow(dead_code, reason = "only the SQLite example has that request")]
     pub fn add_member(&mut self) -> usize {
         let (member, url) = (self.urls.len(), free_url());
         let reply = self.ask(0, &format!("add-member {url}"));
@@ -47,6 +61,8 @@ impl Service {
         self.urls.push(url);
         self.addresses.push(free_address());
         self.children.push(None);
+        // An operator takes a while.
+        std::thread::sleep(30 * POLL_INTERVAL);
         self.spawn(member);
         member
     }

@@ -127,3 +127,27 @@ async fn a_watch_sees_commands_timeouts_and_the_end_of_an_evicted_group() {
     tokio::join!(ended, node.shutdown()).1.unwrap();
     assert_eq!(watch.changed().await, Err(Error::Stopped.into()));
 }
+
+#[tokio::test]
+async fn a_kept_view_says_when_it_is_detached_and_the_retained_log_has_a_size() {
+    let (dir, urls) = (TempDir::new("kept"), [free_url()]);
+    let mut configs = dir.configs(&urls);
+    configs[0].evict_after = Duration::from_millis(500);
+    configs[0].log_retention_bytes = 100_000;
+    let node = start_all_of::<InMemory<Queue>>(&configs).await.remove(0);
+    settle(async || node.create_group("jobs").await).await.unwrap();
+    let jobs = settle(async || node.group("jobs").await).await.unwrap();
+    let job = push(&"x".repeat(20_000));
+    for _ in 0..20 {
+        settle(async || jobs.propose(job.clone()).await).await.unwrap();
+    }
+    let kept = settle(async || jobs.read().await).await.unwrap();
+    assert!(!node.stale_read().await.unwrap().is_detached());
+    eventually("the group is evicted", async || kept.is_detached().then_some(())).await;
+    let last = kept.read_indexed(|_, index| index.0);
+    let is_trimmed =
+        async || (node.status().await.ok()?.groups[1].trimmed.0 >= last - 5).then_some(());
+    eventually("the log is trimmed", is_trimmed).await;
+    assert_eq!(jobs.commands_after(LogIndex(last - 3)).next().await.unwrap().1, job);
+    stop_all([node]).await;
+}

@@ -1,22 +1,26 @@
 //! Tests the SQLite example, in the simulator and as real processes.
 
+#[expect(dead_code, reason = "the other tests use the rest")]
 #[path = "../node/service.rs"]
 mod service;
 #[expect(dead_code, reason = "the simulation uses only the example's state machine")]
 #[path = "../../src/bin/sqlite.rs"]
 mod sqlite;
-#[expect(dead_code, reason = "the other tests use the rest")]
 #[path = "../node/temporary.rs"]
 mod temporary;
 
 use quorate_dst::{Simulation, Workload};
-use quorate_engine::InStore;
+use quorate_engine::{
+    Context, InStore, LogIndex, Node, OpenContext, Records, Restorer, StoreDir, StoreError,
+    StoreMachine,
+};
 use service::Service;
 use sqlite::{Command, Database};
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::time::Instant;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 const TEXT_BYTES: u64 = 16 << 10;
 
@@ -72,7 +76,7 @@ fn a_member_joins_and_the_leader_is_killed_under_writes() {
     println!("stored {megabytes} MB after {:.0?}", began.elapsed());
 
     // An append that is lost or applied twice shows in the text.
-    let (is_done, acknowledged) = (AtomicBool::new(false), std::sync::Mutex::new(Vec::new()));
+    let (is_done, acknowledged) = (AtomicBool::new(false), Mutex::new(Vec::new()));
     let append = || {
         std::thread::sleep(temporary::POLL_INTERVAL / 5);
         (!is_done.load(Relaxed)).then(|| format!("append log {},", next.fetch_add(1, Relaxed)))
@@ -113,4 +117,88 @@ impl Drop for Raise<'_> {
     fn drop(&mut self) {
         self.0.store(true, Relaxed);
     }
+}
+
+/// The example's database, with a snapshot that no follower reads, or with two transactions per commit.
+struct Misused {
+    database: Database,
+    misuse: Misuse,
+    postponed: Vec<Command>,
+}
+
+#[derive(Clone)]
+enum Misuse {
+    KeepsSnapshot(Arc<Mutex<Option<Records>>>),
+    CommitsIndexFirst,
+}
+
+impl StoreMachine for Misused {
+    type Command = Command;
+    type Reply = ();
+    type View = sqlite::Reader;
+
+    fn open(context: &OpenContext, dir: &StoreDir) -> Result<(Misused, LogIndex), StoreError> {
+        let ((database, index), misuse) =
+            (Database::open(context, dir)?, context.values.get().cloned()?);
+        Ok((Misused { database, misuse, postponed: Vec::new() }, index))
+    }
+    fn apply(&mut self, command: Command) -> Result<(), StoreError> {
+        self.postponed.push(command);
+        Ok(())
+    }
+    fn commit(&mut self, index: LogIndex) -> Result<(), StoreError> {
+        if matches!(self.misuse, Misuse::CommitsIndexFirst) {
+            self.database.commit(index)?;
+        }
+        self.postponed.drain(..).try_for_each(|command| self.database.apply(command).map(drop))?;
+        self.database.commit(index)?;
+        if let Misuse::KeepsSnapshot(kept) = &self.misuse {
+            kept.lock().unwrap().get_or_insert_with(|| self.database.snapshot().unwrap());
+        }
+        Ok(())
+    }
+    fn sync(&mut self) -> Result<(), StoreError> {
+        self.database.sync()
+    }
+    fn view(&self) -> sqlite::Reader {
+        self.database.view()
+    }
+    fn snapshot(&mut self) -> Result<Records, StoreError> {
+        self.database.snapshot()
+    }
+    fn restore(values: &Context, dir: &StoreDir) -> Result<Box<dyn Restorer>, StoreError> {
+        Database::restore(values, dir)
+    }
+}
+
+#[test]
+fn the_simulator_finds_an_index_that_is_committed_before_its_data() {
+    let workload = Workload::<InStore<Misused>>::new(|client| Command::Put {
+        key: format!("{}/{}", client.id(), client.sequence()),
+        text: String::new(),
+    });
+    let simulation = Simulation::new(workload, |view| view.digest().unwrap());
+    let failure = simulation
+        .context(Misuse::CommitsIndexFirst)
+        .shrink_for(Duration::ZERO)
+        .check()
+        .unwrap_err();
+    assert_eq!(failure.invariant, "store-not-durable", "{failure}");
+}
+
+#[tokio::test]
+async fn a_snapshot_that_is_not_read_keeps_its_content_but_not_the_wal() {
+    let (dir, urls) = (temporary::TempDir::new("sqlite-wal"), [temporary::free_url()]);
+    let (mut config, kept) = (dir.configs(&urls).remove(0), Arc::default());
+    config.context.insert(Misuse::KeepsSnapshot(Arc::clone(&kept)));
+    let node = Node::<InStore<Misused>>::start(config).await.unwrap();
+    let text = |number: u64| format!("{number:08}").repeat(1 << 17);
+    for number in 0..2 * (sqlite::WAL_BYTES_MAX >> 20) {
+        while node.propose(Command::Put { key: "k".into(), text: text(number) }).await.is_err() {}
+        let bytes = node.status().await.unwrap().groups[0].store_bytes;
+        assert!((1 << 20..sqlite::WAL_BYTES_MAX * 5 / 4).contains(&bytes), "{bytes}");
+    }
+    let records: Vec<_> = kept.lock().unwrap().take().unwrap().map(Result::unwrap).collect();
+    assert!(records == [quorate_engine::encode(&("k", text(0)))]);
+    node.shutdown().await.unwrap();
 }

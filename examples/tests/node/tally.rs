@@ -1,0 +1,259 @@
+//! A sharded service with a store of its own, which the tests run as processes of this binary.
+//!
+//! A test injects a fault by creating a file: `N.NAME` beside the data directory of member `N`.
+
+use quorate_engine::{
+    ApplyContext, Config, Context, InStore, LogIndex, Node, NodeId, OpenContext, Records, Restorer,
+    SessionId, Sessions, StoreDir, StoreError, StoreMachine, decode, encode,
+};
+use serde::{Deserialize, Serialize};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+
+pub const ARGUMENTS: &str = "QUORATE_TALLY";
+const LARGE_BYTES: usize = 17 << 20;
+
+#[derive(Clone)]
+struct Switches(PathBuf);
+
+impl Switches {
+    fn has(&self, name: &str) -> bool {
+        self.0.with_extension(name).exists()
+    }
+
+    fn check(&self, name: &str) -> Result<(), StoreError> {
+        if self.has(name) { Err(name.into()) } else { Ok(()) }
+    }
+
+    fn hang(&self, name: &str) {
+        while self.has(name) {
+            eprintln!("at {name}");
+            std::thread::sleep(Duration::from_millis(200));
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+struct State {
+    index: u64,
+    migrations: u32,
+    sum: u64,
+    last_command: u64,
+}
+
+struct Tally<const VERSION: u32> {
+    file: PathBuf,
+    name: String,
+    /// A command counts this many times.
+    version: u32,
+    state: State,
+    switches: Switches,
+}
+
+impl<const VERSION: u32> Tally<VERSION> {
+    fn load(values: &Context, dir: &StoreDir) -> Result<Self, StoreError> {
+        let (file, switches) = (dir.path().join("tally"), values.get().cloned()?);
+        let state = std::fs::read(&file).map_or(Ok(State::default()), |bytes| decode(&bytes))?;
+        Ok(Tally { file, name: String::new(), version: 0, state, switches })
+    }
+}
+
+impl<const VERSION: u32> StoreMachine for Tally<VERSION> {
+    type Command = u64;
+    type Reply = u64;
+    type View = State;
+
+    const VERSION: u32 = VERSION;
+    const SESSIONS: Sessions<u64> = Sessions::ON;
+
+    fn open(context: &OpenContext, dir: &StoreDir) -> Result<(Self, LogIndex), StoreError> {
+        let (name, version) = (context.name.clone(), context.version);
+        let tally = Tally { name, version, ..Self::load(&context.values, dir)? };
+        tally.switches.hang(&format!("open-{}", tally.name));
+        let index = LogIndex(tally.state.index);
+        Ok((tally, index))
+    }
+
+    fn apply_with(&mut self, amount: u64, at: ApplyContext) -> Result<u64, StoreError> {
+        self.switches.hang(&format!("apply-{}", self.name));
+        self.state.sum +=
+            amount * u64::from(self.version) + u64::from(self.switches.has("miscounts"));
+        self.state.last_command = at.index.0;
+        Ok(self.state.sum)
+    }
+
+    fn migrate(&mut self, version: u32) -> Result<(), StoreError> {
+        self.version = version;
+        self.state.migrations += 1;
+        Ok(())
+    }
+
+    fn commit(&mut self, index: LogIndex) -> Result<(), StoreError> {
+        self.switches.hang("before-commit");
+        self.state.index = index.0;
+        std::fs::write(self.file.with_extension("new"), encode(&self.state))?;
+        std::fs::rename(self.file.with_extension("new"), &self.file)?;
+        self.switches.hang("after-commit");
+        Ok(())
+    }
+
+    /// The tests kill only processes, so the page cache is durable enough.
+    fn sync(&mut self) -> Result<(), StoreError> {
+        self.switches.hang(&format!("sync-{}", self.name));
+        eprintln!("synced {}", self.name);
+        if self.switches.has("slow-sync") {
+            std::thread::sleep(Duration::from_millis(50));
+        }
+        Ok(())
+    }
+
+    fn view(&self) -> State {
+        self.state
+    }
+
+    fn state_hash(&self) -> u64 {
+        self.state.sum
+    }
+
+    fn snapshot(&mut self) -> Result<Records, StoreError> {
+        self.switches.check("snapshot-fails")?;
+        let large = self.switches.has("large").then(|| Ok(vec![7; LARGE_BYTES]));
+        let state = self.switches.check("record-fails").map(|()| encode(&self.state));
+        Ok(Box::new(large.into_iter().chain([state])))
+    }
+
+    fn restore(values: &Context, dir: &StoreDir) -> Result<Box<dyn Restorer>, StoreError> {
+        Ok(Box::new(Self::load(values, dir)?))
+    }
+}
+
+impl<const VERSION: u32> Restorer for Tally<VERSION> {
+    fn begin(&mut self, version: u32) -> Result<(), StoreError> {
+        self.version = version;
+        Ok(())
+    }
+
+    fn push(&mut self, record: &[u8]) -> Result<(), StoreError> {
+        self.switches.check("push-fails")?;
+        if record != vec![7; LARGE_BYTES] {
+            self.state = decode(record)?;
+        }
+        Ok(())
+    }
+
+    fn finish(mut self: Box<Self>, index: LogIndex) -> Result<(), StoreError> {
+        assert_eq!(self.version, self.state.migrations + 1);
+        self.switches.check("finish-fails")?;
+        self.commit(index)
+    }
+}
+
+async fn answer<const V: u32>(
+    node: &Node<InStore<Tally<V>>>,
+    line: &str,
+) -> Result<String, StoreError> {
+    let words: Vec<&str> = line.split(' ').collect();
+    let number = |at: usize| words[at].parse::<u64>();
+    let (group, done) = (|| node.group(words[1]), |()| "ok".to_owned());
+    Ok(match words[0] {
+        "create" => done(node.create_group(words[1]).await?),
+        "add" => group().await?.propose(number(2)?).await?.to_string(),
+        "get" => group().await?.read().await?.sum.to_string(),
+        "last" => group().await?.read().await?.last_command.to_string(),
+        "time" => group().await?.read_indexed().await?.time_ms().to_string(),
+        "open" => group().await?.open_session(Duration::from_secs(3_600)).await?.to_string(),
+        "once" => {
+            group().await?.propose_once(SessionId(number(2)?), number(3)?, 1).await?.to_string()
+        }
+        "close" => done(group().await?.close_session(SessionId(number(2)?)).await?),
+        "first" => group().await?.commands_after(LogIndex::ZERO).next().await?.0.to_string(),
+        "activate" => done(node.activate_version(V).await?),
+        "reset-time" => done(node.reset_time().await?),
+        "backup" => done(node.backup(words[1]).await?),
+        "add-member" => done(node.promote_when_ready(node.add_learner(words[1]).await?).await?),
+        "lead" => {
+            let to = NodeId(u64::from_str_radix(words[2], 16)?);
+            group().await?.transfer_leadership(to).await.is_ok().to_string()
+        }
+        "id" => node.id().to_string(),
+        "voters" => {
+            let listed = node.members().await?.iter().filter(|it| !it.is_learner).count();
+            let fewest = node.status().await?.groups.iter().map(|it| it.voters.len()).min();
+            format!("{listed} {}", fewest.unwrap())
+        }
+        "diverged" => node
+            .status()
+            .await?
+            .groups
+            .iter()
+            .flat_map(|it| &it.diverged)
+            .map(ToString::to_string)
+            .collect(),
+        "metric" => {
+            let (page, name) = (node.metrics().await?, format!("quorate_engine_{} ", words[1]));
+            page.lines().find_map(|line| line.strip_prefix(&name)).unwrap_or("NaN").to_owned()
+        }
+        "median" => median_write(node, number(1)?).await?.as_micros().to_string(),
+        _ => return Err("unknown request".into()),
+    })
+}
+
+/// Begins 200 writes a second for 10 s, whether or not earlier ones have ended.
+async fn median_write<const V: u32>(
+    node: &Node<InStore<Tally<V>>>,
+    groups: u64,
+) -> Result<Duration, StoreError> {
+    let (mut ticks, mut writes) =
+        (tokio::time::interval(Duration::from_millis(5)), tokio::task::JoinSet::new());
+    for number in 0..2_000 {
+        ticks.tick().await;
+        let (group, began) = (node.group(&format!("g{}", number % groups)).await?, Instant::now());
+        writes.spawn(async move { group.propose(1).await.map(|_| began.elapsed()) });
+    }
+    let mut times = writes.join_all().await.into_iter().collect::<Result<Vec<_>, _>>()?;
+    times.sort();
+    Ok(times[times.len() / 2])
+}
+
+async fn serve<const V: u32>(config: Config, address: &str) -> Result<(), StoreError> {
+    let node = Node::<InStore<Tally<V>>>::start(config).await?;
+    let listener = tokio::net::TcpListener::bind(address).await?;
+    loop {
+        let (reader, mut writer) = tokio::select! {
+            exit = node.exited() => return Ok(exit?),
+            accepted = listener.accept() => accepted?.0.into_split(),
+        };
+        let node = node.clone();
+        tokio::spawn(async move {
+            let line = BufReader::new(reader).lines().next_line().await?.unwrap_or_default();
+            let reply = answer(&node, &line).await.unwrap_or_else(|it| format!("error: {it}"));
+            writer.write_all((reply + "\n").as_bytes()).await
+        });
+    }
+}
+
+/// Becomes a member and never returns, if this process was started as one.
+pub fn run_if_member() {
+    let Ok(arguments) = std::env::var(ARGUMENTS) else { return };
+    let [dir, address, url, peers @ ..] = &arguments.lines().collect::<Vec<_>>()[..] else {
+        panic!("{arguments}")
+    };
+    tracing_subscriber::fmt().with_ansi(false).with_writer(std::io::stderr).init();
+    let (mut config, switches) =
+        (Config::new("tally", dir, *url, peers.to_vec()), Switches(Path::new(dir).into()));
+    config.context.insert(switches.clone());
+    if switches.has("rare-syncs") {
+        config.sync_interval = Duration::MAX;
+    }
+    if switches.has("brief-log") {
+        config.log_retention = Duration::from_secs(1);
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let ended = match switches.has("upgraded") {
+        true => runtime.block_on(serve::<2>(config, address)),
+        false => runtime.block_on(serve::<1>(config, address)),
+    };
+    eprintln!("{}", ended.unwrap_err());
+    std::process::exit(1);
+}
