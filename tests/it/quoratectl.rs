@@ -195,22 +195,26 @@ fn a_watch_goes_on_at_another_member() {
     let mut watch = Command::new(&ctl);
     let mut watch =
         watch.args([&endpoints, "watch", "w", "--rev=1"]).stdout(file).spawn().expect("runs");
-    for down in 0..3 {
-        cluster.members[down].kill();
-        let put = Command::new(&ctl).args([&endpoints, "put", "w", &format!("v{down}")]).status();
+    let put_and_await = |value: &str| {
+        let put = Command::new(&ctl).args([&endpoints, "put", "w", value]).status();
         assert!(put.expect("it runs").success());
-        let seen = || std::fs::read_to_string(&out).is_ok_and(|t| t.contains(&format!("v{down}")));
         for attempt in 0.. {
-            if seen() {
+            if std::fs::read_to_string(&out).is_ok_and(|text| text.contains(value)) {
                 break;
             }
-            assert!(attempt < 200, "event {down} has not come");
+            assert!(attempt < 200, "event {value} has not come");
             std::thread::sleep(Duration::from_millis(100));
         }
+    };
+    // The tool retries only once its first stream has been opened.
+    put_and_await("first");
+    for down in 0..3 {
+        cluster.members[down].kill();
+        put_and_await(&format!("v{down}"));
         cluster.members[down].start();
         cluster.wait_ready();
     }
     let text = std::fs::read_to_string(&out).expect("read");
-    assert_eq!(text, "PUT\nw\nv0\nPUT\nw\nv1\nPUT\nw\nv2\n", "each once");
+    assert_eq!(text, "PUT\nw\nfirst\nPUT\nw\nv0\nPUT\nw\nv1\nPUT\nw\nv2\n", "each once");
     watch.kill().and_then(|()| watch.wait()).expect("it ends");
 }
