@@ -197,11 +197,32 @@ where
 {
     for pause_ms in [10, 40, 160] {
         match call().await {
-            Err(status) if status.message() == "etcdserver: too many requests" => {}
+            Err(status) if is_overload(&status) => {}
             outcome => return outcome,
         }
         clock.sleep_until(clock.now() + Duration::from_millis(pause_ms)).await;
     }
+    call().await
+}
+
+fn is_overload(status: &Status) -> bool {
+    status.message() == "etcdserver: too many requests"
+}
+
+/// Makes one of many concurrent calls. They retry at the same moments and can crowd each other out
+/// every time, so those that remain refused are repeated one at a time, by holding `turn`.
+pub(super) async fn serially_if_refused<T, F>(
+    turn: Arc<tokio::sync::Mutex<()>>,
+    call: impl Fn() -> F,
+) -> Result<T, Status>
+where
+    F: Future<Output = Result<T, Status>>,
+{
+    match call().await {
+        Err(status) if is_overload(&status) => {}
+        outcome => return outcome,
+    }
+    let _turn = turn.lock().await;
     call().await
 }
 
@@ -224,7 +245,7 @@ mod tests {
     use quorate_kv::types::ApiError;
 
     #[tokio::test]
-    async fn a_source_that_admits_two_calls_at_once_answers_five() {
+    async fn a_source_that_admits_two_calls_at_once_answers_many() {
         let clock = tokio_backend::io(tokio::runtime::Handle::current()).clock;
         let places = tokio::sync::Semaphore::new(2);
         let call = async || {
@@ -233,6 +254,10 @@ mod tests {
             Ok(())
         };
         let calls = (0..5).map(|_| until_admitted(&*clock, call));
+        assert!(futures_util::future::try_join_all(calls).await.is_ok());
+        let turn = Arc::default();
+        let calls = (0..20)
+            .map(|_| serially_if_refused(Arc::clone(&turn), || until_admitted(&*clock, call)));
         assert!(futures_util::future::try_join_all(calls).await.is_ok());
         places.close();
         assert_eq!(

@@ -1,7 +1,7 @@
 //! The RPCs that read one keyspace from a Quorate or etcd server.
 
 use super::DEFAULT;
-use super::connection::Client;
+use super::connection::{Client, serially_if_refused};
 use crate::proto::etcdserverpb as etcd;
 use crate::proto::etcdserverpb::kv_client::KvClient;
 use crate::proto::etcdserverpb::lease_client::LeaseClient;
@@ -321,9 +321,12 @@ impl Source {
         &self,
         ids: Vec<i64>,
     ) -> impl Stream<Item = Result<etcd::LeaseTimeToLiveResponse, Status>> + Send {
-        let calls = stream::iter(ids).map(|id| {
+        let turn = Arc::default();
+        let calls = stream::iter(ids).map(move |id| {
             let request = etcd::LeaseTimeToLiveRequest { id, keys: false };
-            rpc!(self.client, self.timeout, LeaseClient.lease_time_to_live(request))
+            serially_if_refused(Arc::clone(&turn), move || {
+                rpc!(self.client, self.timeout, LeaseClient.lease_time_to_live(request))
+            })
         });
         calls.buffered(CALLS_MAX)
     }

@@ -1,5 +1,6 @@
 //! Reads users and roles through etcd's API, which cannot watch them and does not reveal passwords.
 
+use super::connection::serially_if_refused;
 use super::link::is;
 use super::source::{CALLS_MAX, Source, rpc};
 use crate::proto::etcdserverpb as etcd;
@@ -7,6 +8,7 @@ use crate::proto::etcdserverpb::auth_client::AuthClient;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
 use quorate_kv::types::ApiError;
+use std::sync::Arc;
 use tonic::{Code, Status};
 
 /// Set in the version of the users of etcd 3.4, whose passwords can change unnoticed.
@@ -25,8 +27,10 @@ async fn get_all<T, F: Future<Output = Result<T, Status>>>(
     deleted: &ApiError,
     get: impl Fn(String) -> F,
 ) -> Result<Vec<(String, T)>, Status> {
+    let (turn, get) = (Arc::default(), &get);
     let calls = stream::iter(names).map(|name| {
-        let call = get(name.clone());
+        let asked = name.clone();
+        let call = serially_if_refused(Arc::clone(&turn), move || get(asked.clone()));
         async move {
             match call.await {
                 Err(status) if is(&status, deleted) => Ok(Vec::new()),
