@@ -15,7 +15,7 @@ use http::HeaderValue;
 use quorate_engine::io::until;
 use quorate_engine::runtime::shared::lock;
 use quorate_etcd_api::KEYSPACE_HEADER;
-use quorate_etcd_api::follower::connection::{Connection, needs_new_token};
+use quorate_etcd_api::follower::connection::{Connection, needs_new_token, serially_if_refused};
 use quorate_etcd_api::follower::link::{Link, TIMEOUT};
 use quorate_etcd_api::follower::source::{CALLS_MAX, Protocol, rpc};
 use quorate_etcd_api::proto::etcdserverpb as etcd;
@@ -225,12 +225,14 @@ async fn owner(
     control().await?;
     names.extend(users.users().map(|(name, _)| name.clone()));
     names.retain(|name| users.user(name).is_some_and(|user| !user.has_role(ROOT)));
-    let (mut rest, mut count) = (&names[..], 1);
+    let (mut rest, mut count, turn) = (&names[..], 1, Arc::default());
     while !rest.is_empty() {
         let batch;
         (batch, rest) = rest.split_at(rest.len().min(count));
-        let found =
-            try_join_all(batch.iter().map(|name| is_user(bearer.clone(), users, name))).await?;
+        let calls = batch.iter().map(|name| {
+            serially_if_refused(Arc::clone(&turn), || is_user(bearer.clone(), users, name))
+        });
+        let found = try_join_all(calls).await?;
         if let Some(at) = found.iter().position(|is_user| *is_user) {
             control().await?;
             return Ok((false, batch[at].clone()));

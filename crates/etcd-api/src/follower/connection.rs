@@ -211,7 +211,8 @@ fn is_overload(status: &Status) -> bool {
 
 /// Makes one of many concurrent calls. They retry at the same moments and can crowd each other out
 /// every time, so those that remain refused are repeated one at a time, by holding `turn`.
-pub(super) async fn serially_if_refused<T, F>(
+#[doc(hidden)]
+pub async fn serially_if_refused<T, F>(
     turn: Arc<tokio::sync::Mutex<()>>,
     call: impl Fn() -> F,
 ) -> Result<T, Status>
