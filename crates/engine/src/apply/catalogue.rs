@@ -84,7 +84,9 @@ impl<M: StateMachine> Applier<M> {
             .collect();
         for group in gone {
             self.sync_if_awaited(group)?;
-            self.groups.remove(&group);
+            if let Some(state) = self.groups.remove(&group) {
+                self.opener.retire(group, state.machine);
+            }
             self.eviction.evicted.remove(&group);
             self.quarantines.end(group);
             self.quarantines.has_unsaved_groups = true;

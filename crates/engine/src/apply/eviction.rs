@@ -16,7 +16,7 @@ use crate::extension::ApplyHooks;
 use crate::extension::opener::{Opener, Source};
 use crate::types::{GroupId, StorageError};
 use quorate_raft::buggify;
-use quorate_storage::btree::Store;
+use quorate_storage::btree::{Store, Tree};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -42,11 +42,13 @@ pub(super) struct Eviction {
     pub rounds: u32,
 }
 
-/// The loading of an evicted group. It waits for the disk, and so runs without the applier.
+/// The opening of an evicted group or of a snapshot. It waits for the disk, and so runs without the applier.
 #[derive(Debug)]
 pub(crate) struct Load<M> {
     pub group: GroupId,
     pub meta: GroupMeta,
+    source: Source,
+    trees: Vec<Tree>,
     root: Arc<ClusterState>,
     store: Store,
     opener: Arc<dyn Opener<M>>,
@@ -55,9 +57,9 @@ pub(crate) struct Load<M> {
 
 impl<M: StateMachine> Load<M> {
     pub fn run(&mut self) {
-        let Load { group, meta, root, store, opener, .. } = &*self;
-        let replica = super::replica(root, store, *group, meta, Source::Store);
-        let trees = stored_trees(opener.trees(), *group, store);
+        let trees = std::mem::take(&mut self.trees);
+        let Load { group, meta, root, store, opener, source, .. } = &*self;
+        let replica = super::replica(root, store, *group, meta, *source);
         self.result = Some(known_trees::open(&**opener, store.path(), replica, trees));
     }
 }
@@ -146,16 +148,36 @@ impl<M: StateMachine> Applier<M> {
     pub(crate) fn begin_load(&mut self, group: GroupId) -> Result<Load<M>, StorageError> {
         let meta = self.store.metas_of(group).0.expect("an evicted group is in the store");
         let meta = GroupMeta::decode(&meta, &self.path)?;
+        Ok(self.new_load(
+            group,
+            meta,
+            Source::Store,
+            stored_trees(self.trees(), group, &self.store),
+        ))
+    }
+
+    pub(super) fn new_load(
+        &mut self,
+        group: GroupId,
+        meta: GroupMeta,
+        source: Source,
+        trees: Vec<Tree>,
+    ) -> Load<M> {
         self.lent.push(group);
         let (root, store, opener) = (self.root.clone(), self.store.clone(), self.opener.clone());
-        Ok(Load { group, meta, root, store, opener, result: None })
+        Load { group, meta, source, trees, root, store, opener, result: None }
     }
 
     pub(crate) fn end_load(&mut self, load: Load<M>) -> Result<(), StorageError> {
-        let Load { group, meta, result, .. } = load;
-        assert!(self.eviction.evicted.remove(&group), "a group is loaded twice");
+        let Load { group, meta, source, result, .. } = load;
+        let result = result.expect("the load has run");
         self.lent.retain(|other| *other != group);
-        if let Some(machine) = self.guard(group, meta.applied, result.expect("the load has run"))? {
+        if source == Source::Snapshot {
+            self.opened_snapshots.insert(group, (meta.applied, result?));
+            return Ok(());
+        }
+        assert!(self.eviction.evicted.remove(&group), "a group is loaded twice");
+        if let Some(machine) = self.guard(group, meta.applied, result)? {
             self.add_group(group, machine, meta);
         }
         Ok(())

@@ -33,6 +33,7 @@ pub enum InstallOutcome {
 trait Receiver: Debug + Send + Sync {
     fn begin(&self, group: GroupId, meta: SnapshotMeta) -> Result<Loading, StorageError>;
     fn abandon(&self, group: GroupId, index: LogIndex) -> Result<(), StorageError>;
+    fn clean_up(&self) -> Result<(), StorageError>;
 }
 
 impl<M: StateMachine> Receiver for Arc<dyn Opener<M>> {
@@ -41,6 +42,9 @@ impl<M: StateMachine> Receiver for Arc<dyn Opener<M>> {
     }
     fn abandon(&self, group: GroupId, index: LogIndex) -> Result<(), StorageError> {
         self.discard(group, index)
+    }
+    fn clean_up(&self) -> Result<(), StorageError> {
+        Opener::clean_up(&**self)
     }
 }
 
@@ -114,6 +118,10 @@ impl Installer {
     /// Returns the index of the snapshot that is being loaded for the group.
     pub(crate) fn index_of(&self, group: GroupId) -> LogIndex {
         self.loading.get(&group).map_or(LogIndex::ZERO, |loading| loading.meta.index)
+    }
+
+    pub(crate) fn clean_up(&self) -> Result<(), StorageError> {
+        self.receiver.clean_up()
     }
 
     /// Runs one step of loading a snapshot.

@@ -19,6 +19,7 @@ pub(crate) mod compaction;
 pub mod defragment;
 mod entries;
 pub(crate) mod eviction;
+mod install;
 pub(crate) mod installer;
 pub(crate) mod known_trees;
 mod large;
@@ -53,12 +54,11 @@ use large::Unfinished;
 use meta::GroupMeta;
 use policy::CheckpointPolicy;
 use quarantine::Quarantines;
-use quorate_raft::probes::probe;
 use quorate_raft::types::message::SnapshotMeta;
 use quorate_storage::btree::{CheckpointDone, Store, Tree, TreeKind, View};
 use quorate_storage::types::group_map::GroupMap;
 use reports::Causes;
-use snapshot_steps::{InstallReady, Pin};
+use snapshot_steps::Pin;
 use space::Space;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -220,6 +220,8 @@ pub struct Applier<M: StateMachine> {
     /// The value of `applied_bytes` at the last `measure_disk`, used to schedule the next one.
     free_checked_at_bytes: u64,
     applied_bytes: u64,
+    /// The index and the machine of each snapshot that has been opened, but not installed yet.
+    opened_snapshots: BTreeMap<GroupId, (LogIndex, M)>,
     /// Installed Raft snapshots that are not yet checkpointed.
     pending_snapshots: Vec<(GroupId, SnapshotMeta)>,
     /// Groups whose background compaction may have something to remove.
@@ -298,6 +300,7 @@ impl<M: StateMachine> Applier<M> {
             space,
             free_checked_at_bytes: 0,
             applied_bytes: 0,
+            opened_snapshots: BTreeMap::new(),
             pending_snapshots: Vec::new(),
             opened: Vec::new(),
             root_checkpointed: LogIndex::ZERO,
@@ -317,7 +320,10 @@ impl<M: StateMachine> Applier<M> {
         }
         applier.measure_disk();
         applier.checkpoint_if_replica_left();
+        // What an earlier process has left goes first, because its names are used again.
+        applier.opener.clean_up()?;
         applier.delete_unused_records()?;
+        applier.opener.clean_up()?;
         Ok(applier)
     }
 
@@ -439,84 +445,6 @@ impl<M: StateMachine> Applier<M> {
     /// index and view at that time.
     pub fn take_opened(&mut self) -> Vec<(GroupId, LogIndex, M::View)> {
         std::mem::take(&mut self.opened)
-    }
-
-    /// Replaces the cluster's membership and catalogue with those in a Raft snapshot of the root
-    /// group.
-    fn replace_root(&mut self, trees: &mut BTreeMap<TreeKind, Tree>) -> Result<(), StorageError> {
-        let tree = trees.remove(&TreeKind(ROOT_TREE)).ok_or_else(|| {
-            StorageError::corrupt(&self.path, 0, "the membership tree", "no such tree")
-        })?;
-        self.root = Arc::new(ClusterState::load(&tree)?);
-        self.root_tree = tree;
-        self.follow_catalogue(BTreeMap::new())
-    }
-
-    /// Installs a fetched Raft snapshot, unless the group's current state is newer than the
-    /// snapshot. Also requests a checkpoint. Only once that checkpoint is durable may the Raft log
-    /// discard its entries and restart at the snapshot's index.
-    pub fn install(
-        &mut self,
-        ready: InstallReady,
-    ) -> Result<Option<AppliedBatch<M>>, StorageError> {
-        let InstallReady { group, meta, mut trees } = ready;
-        self.load(group)?;
-        // Skip the snapshot if the group was destroyed during the fetch, or has applied entries
-        // beyond the snapshot's index. A snapshot at exactly the applied index is installed,
-        // because that is how a group's damaged trees are replaced.
-        let applied = self.groups.get(&group).map(|state| state.meta.applied);
-        if applied.or(self.quarantines.published(group)).is_none_or(|applied| meta.index < applied)
-        {
-            probe("raft/snapshot-refused-by-applier");
-            self.opener.discard(group, meta.index)?;
-            return Ok(None);
-        }
-        debug_assert!(
-            self.meta(group).map(|meta| meta.applied).max(self.quarantines.published(group))
-                <= Some(meta.index),
-            "a snapshot takes group {group} back"
-        );
-        probe("raft/snapshot-installation-begun");
-        self.sync_if_awaited(group)?;
-        if self.is_quarantined(group) {
-            probe("repair/snapshot-ends-quarantine");
-        }
-        for kind in trees.keys() {
-            known_trees::check_tree(self.trees(), &self.path, group, *kind, "a peer's snapshot")?;
-        }
-        if group == GroupId::ROOT {
-            let version = self.root.version;
-            self.replace_root(&mut trees)?;
-            self.follow_version(version);
-        }
-        let take = |kind: &TreeKind| {
-            trees.remove(kind).ok_or_else(|| {
-                StorageError::corrupt(&self.path, 0, format!("tree {}", kind.0), "no such tree")
-            })
-        };
-        let trees = self.trees().iter().map(take).collect::<Result<_, _>>()?;
-        let installed = (meta.index, meta.term);
-        let conf = meta.conf.clone();
-        let known = GroupMeta { applied: meta.index, term: meta.term, conf, installed };
-        let machine = self.open_from(group, &known, Source::Snapshot, trees)?;
-        // The snapshot's data may be in the format of a cluster version that this member has not
-        // applied yet. Raise the store's format to cover that data.
-        self.prepare_version(M::Extension::data_version(&machine));
-        self.space.set_reserved_bytes(group, M::Extension::reserved_bytes(&machine));
-        // Some replies may be waiting for the group's background compaction to finish. Move them
-        // from the group's old state to its new state, so that they are still sent.
-        let before = self.groups.remove(&group).map(|state| state.deferred);
-        let mut state = GroupState::new(group, machine, known);
-        state.deferred = before.or_else(|| self.quarantines.end(group)).unwrap_or_default();
-        self.compacting.insert(group);
-        self.groups.insert(group, state);
-        self.unsaved_entries += 1;
-        self.forget_pending_snapshot(group);
-        self.pending_snapshots.push((group, meta.clone()));
-        self.checkpoint_wanted = true;
-        let mut batch = self.describe(group, true)?;
-        batch.replaced = Some(meta);
-        Ok(Some(batch))
     }
 
     /// Returns a batch that describes the group's whole state. At startup, the core initializes its

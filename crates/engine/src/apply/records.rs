@@ -131,6 +131,10 @@ impl<M: StateMachine> Applier<M> {
         }))
     }
 
+    pub(crate) fn needs_clean_up(&self) -> bool {
+        self.opener.needs_clean_up()
+    }
+
     /// Lets the opener delete the state that neither a replica nor a checkpoint refers to.
     pub(super) fn delete_unused_records(&self) -> Result<(), StorageError> {
         let (groups, quarantined) = (&self.groups, |group| self.is_quarantined(group));
@@ -140,7 +144,8 @@ impl<M: StateMachine> Applier<M> {
             let stored = stored.map(|stored| GroupMeta::decode(&stored, &self.path).ok());
             let loaded = groups.get(&group).map(|state| Some(state.meta.clone()));
             let installed = stored.chain(loaded).map(|meta| Some(meta?.installed.0));
-            installed.collect::<Option<_>>().filter(|_| !quarantined(group))
+            let opened = self.opened_snapshots.get(&group).map(|(index, _)| Some(*index));
+            installed.chain(opened).collect::<Option<_>>().filter(|_| !quarantined(group))
         })
     }
 

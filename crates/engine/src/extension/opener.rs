@@ -96,9 +96,27 @@ pub trait Opener<M>: Debug + Send + Sync {
         Ok(())
     }
 
-    /// Deletes the state outside the trees that is no longer in use. Called at startup and after
+    /// Returns whether `open` runs code of the application, which may take long.
+    fn may_block(&self) -> bool {
+        false
+    }
+
+    /// Takes a machine that is no longer used. It may stay open until `clean_up`, or the group's next `open`.
+    fn retire(&self, group: GroupId, machine: M) {}
+
+    /// Sets aside the state outside the trees that is no longer in use. Called at startup and after
     /// each checkpoint.
     fn retain(&self, in_use: InUse<'_>) -> Result<(), StorageError> {
+        Ok(())
+    }
+
+    /// Returns whether `retire` or `retain` has left work for `clean_up`.
+    fn needs_clean_up(&self) -> bool {
+        false
+    }
+
+    /// Closes and deletes unused stores. That may take long, so the store worker does it.
+    fn clean_up(&self) -> Result<(), StorageError> {
         Ok(())
     }
 }

@@ -3,13 +3,14 @@
 //! ```text
 //! member/state/GROUP-INDEX              the store that began with the snapshot at INDEX
 //! member/state/GROUP-INDEX.N.partial    a snapshot that is being received
-//! member/state/GROUP-INDEX.old          a store that is being deleted
+//! member/state/GROUP-INDEX.N.old        a store that is being deleted
 //! ```
 //!
 //! A snapshot never overwrites a store. Each checkpoint names its directory through
 //! `GroupMeta::installed`, so a snapshot takes effect atomically with the checkpoint that follows
 //! it. A directory is deleted once neither checkpoint names it.
 
+use super::machine_type::AnyMachine;
 use crate::boot::state_dir::{STATE_DIR, remove_all};
 use crate::context::StoreDir;
 use crate::extension::opener::{InUse, Replica, Source};
@@ -22,6 +23,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 type Name = (GroupId, LogIndex);
+/// A store that is yet to be closed. The thread that closes it holds the lock meanwhile.
+type Retired = Arc<Mutex<Option<Box<dyn AnyMachine>>>>;
 
 #[derive(Debug)]
 pub(super) struct Directories {
@@ -35,9 +38,11 @@ struct Listing {
     complete: BTreeSet<Name>,
     /// The snapshots that are being received or are waiting to be installed, oldest first.
     staged: Vec<(Name, PathBuf)>,
-    staged_count: u64,
-    /// What an earlier process has left unfinished.
+    /// The last `N` that a name was given.
+    serial: u64,
+    /// The directories to delete.
     leftovers: Vec<PathBuf>,
+    retired: Vec<(GroupId, Retired)>,
 }
 
 impl Listing {
@@ -78,6 +83,7 @@ impl Directories {
 
     /// Returns the replica's directory, which is created if necessary.
     pub fn open(&self, replica: Replica<'_>) -> Result<StoreDir, StorageError> {
+        self.close(|group| group == replica.group);
         let (mut name, mut listing) = ((replica.group, replica.installed), lock(&self.listing));
         match (replica.source == Source::Snapshot).then(|| listing.take_staged(name)).flatten() {
             // The replica has installed this snapshot before, and its store may be open.
@@ -97,8 +103,8 @@ impl Directories {
     /// Creates an empty directory for the snapshot at `index`.
     pub fn stage(&self, group: GroupId, index: LogIndex) -> Result<StoreDir, StorageError> {
         let mut listing = lock(&self.listing);
-        listing.staged_count += 1;
-        let path = self.path((group, index), &format!(".{}.partial", listing.staged_count));
+        listing.serial += 1;
+        let path = self.path((group, index), &format!(".{}.partial", listing.serial));
         self.disk.create_dir_all(&path)?;
         listing.staged.push(((group, index), path.clone()));
         Ok(StoreDir::new(self.disk.clone(), path))
@@ -109,7 +115,7 @@ impl Directories {
         staged.map_or(Ok(()), |path| remove_all(&*self.disk, &path))
     }
 
-    /// Deletes the directories that are not in use.
+    /// Renames the directories that are not in use, for `clean_up` to delete.
     pub fn retain(&self, in_use: InUse<'_>) -> Result<(), StorageError> {
         let mut listing = lock(&self.listing);
         let is_unused = |name: &Name| {
@@ -119,16 +125,41 @@ impl Directories {
         };
         let unused: Vec<Name> = listing.complete.iter().copied().filter(is_unused).collect();
         listing.complete.retain(|name| !unused.contains(name));
-        let leftovers = std::mem::take(&mut listing.leftovers);
+        listing.serial += 1;
+        let suffix = format!(".{}.old", listing.serial);
         drop(listing);
-        leftovers.iter().try_for_each(|path| remove_all(&*self.disk, path))?;
         for name in unused {
             probe("managed/store-deleted");
+            self.close(|group| group == name.0);
             // Rename first, so that a crash cannot leave part of a store under a valid name.
-            self.disk.rename(&self.path(name, ""), &self.path(name, ".old"))?;
+            self.disk.rename(&self.path(name, ""), &self.path(name, &suffix))?;
             self.disk.sync_dir(&self.root)?;
-            remove_all(&*self.disk, &self.path(name, ".old"))?;
+            lock(&self.listing).leftovers.push(self.path(name, &suffix));
         }
         Ok(())
+    }
+
+    pub fn retire(&self, group: GroupId, machine: Box<dyn AnyMachine>) {
+        lock(&self.listing).retired.push((group, Arc::new(Mutex::new(Some(machine)))));
+    }
+
+    /// Closes the retired stores of the chosen groups, or waits until another thread has.
+    fn close(&self, is_chosen: impl Fn(GroupId) -> bool) {
+        let next = || lock(&self.listing).retired.iter().find(|it| is_chosen(it.0)).cloned();
+        while let Some((_, store)) = next() {
+            *lock(&store) = None;
+            lock(&self.listing).retired.retain(|(_, other)| !Arc::ptr_eq(other, &store));
+        }
+    }
+
+    pub fn needs_clean_up(&self) -> bool {
+        let listing = lock(&self.listing);
+        !listing.retired.is_empty() || !listing.leftovers.is_empty()
+    }
+
+    pub fn clean_up(&self) -> Result<(), StorageError> {
+        self.close(|_| true);
+        let leftovers = std::mem::take(&mut lock(&self.listing).leftovers);
+        leftovers.iter().try_for_each(|path| remove_all(&*self.disk, path))
     }
 }

@@ -270,6 +270,10 @@ impl Managed {
         self.own_store.as_mut().map_or(Ok(()), |store| store.sync(&mut *self.machine))
     }
 
+    pub(super) fn into_application(self) -> Box<dyn AnyMachine> {
+        self.machine
+    }
+
     pub(super) fn backing_mut(&mut self) -> Option<&mut dyn Backing> {
         self.machine.backing()
     }

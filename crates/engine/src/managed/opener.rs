@@ -104,6 +104,24 @@ impl Opener<Managed> for ManagedOpener {
     fn retain(&self, in_use: InUse<'_>) -> Result<(), StorageError> {
         self.directories.as_ref().map_or(Ok(()), |directories| directories.retain(in_use))
     }
+
+    fn may_block(&self) -> bool {
+        true
+    }
+
+    fn retire(&self, group: GroupId, machine: Managed) {
+        if let Some(directories) = &self.directories {
+            directories.retire(group, machine.into_application());
+        }
+    }
+
+    fn needs_clean_up(&self) -> bool {
+        self.directories.as_ref().is_some_and(Directories::needs_clean_up)
+    }
+
+    fn clean_up(&self) -> Result<(), StorageError> {
+        self.directories.as_ref().map_or(Ok(()), Directories::clean_up)
+    }
 }
 
 /// Begins to restore a store once the snapshot's trees have told its version.

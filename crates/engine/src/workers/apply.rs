@@ -350,6 +350,12 @@ impl<M: StateMachine> ApplyWorker<M> {
             let load = Work::Load(Box::new(self.applier.begin_load(group)?));
             return Ok((effects, Some(self.hold(load, now_ms))));
         }
+        if let Choice::Change(at) = choice
+            && let ApplyWorkerJob::Install(ready) = &mut self.changes[at]
+            && let Some(load) = self.applier.begin_open(ready)?
+        {
+            return Ok((effects, Some(self.hold(Work::Load(Box::new(load)), now_ms))));
+        }
         let is_exclusive = match choice {
             Choice::Other => self.held.is_exclusive(&self.others[0]),
             Choice::Change(at) => self.held.is_exclusive(&self.changes[at]),

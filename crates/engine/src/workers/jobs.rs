@@ -113,6 +113,9 @@ pub enum StoreJob {
     Install(InstallStep),
     /// A job that finds or repairs damaged pages of the store, on this member or for a peer.
     Repair(StoreRepairJob),
+    /// Closes and deletes the application's own stores that are no longer used.
+    #[doc(hidden)]
+    CleanUp,
     /// Stops the worker. Sent once the apply worker has exited.
     Stop,
 }

@@ -144,6 +144,7 @@ impl StoreWorker {
                         return Ok(vec![Effect::Core(failed), Effect::SendChunk { to, message }]);
                     }
                 },
+                Some(StoreJob::CleanUp) => self.installer.clean_up().map(|()| None)?,
                 Some(StoreJob::Install(step)) => self.install(step)?,
                 Some(StoreJob::Repair(job)) => self.repair(job)?,
             }

@@ -63,6 +63,9 @@ impl<M: StateMachine> ApplyWorker<M> {
                 for (group, meta) in outcome.durable {
                     effects.push(Effect::Core(Action::SnapshotDurable { group, meta }));
                 }
+                if self.applier.needs_clean_up() {
+                    effects.push(Effect::Store(StoreJob::CleanUp));
+                }
                 self.report_pressure(effects);
                 effects.push(Effect::Core(Action::CheckpointDone { held: outcome.held }));
                 let version = self.applier.prepared_version();

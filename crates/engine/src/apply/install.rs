@@ -1,0 +1,139 @@
+//! Replaces a group's state with a fetched Raft snapshot. `snapshots` describes the procedure.
+
+use super::eviction::Load;
+use super::meta::GroupMeta;
+use super::snapshot_steps::InstallReady;
+use super::{AppliedBatch, Applier, GroupState, known_trees};
+use crate::StateMachine;
+use crate::cluster::state::{ClusterState, ROOT_TREE};
+use crate::extension::ApplyHooks;
+use crate::extension::opener::Source;
+use crate::types::{GroupId, StorageError};
+use quorate_raft::probes::probe;
+use quorate_raft::types::message::SnapshotMeta;
+use quorate_storage::btree::{Tree, TreeKind};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+fn meta_after(SnapshotMeta { index, term, conf }: &SnapshotMeta) -> GroupMeta {
+    GroupMeta { applied: *index, term: *term, conf: conf.clone(), installed: (*index, *term) }
+}
+
+impl<M: StateMachine> Applier<M> {
+    /// Returns the job that opens the snapshot's machine ahead of `install`, if that may take long. A
+    /// snapshot at the applied index is left to `install`, because it may reuse the open store's directory.
+    pub(crate) fn begin_open(
+        &mut self,
+        ready: &mut InstallReady,
+    ) -> Result<Option<Load<M>>, StorageError> {
+        let is_newer = self.meta(ready.group).is_some_and(|meta| meta.applied < ready.meta.index);
+        if !is_newer || !self.opener.may_block() || self.opened_snapshots.contains_key(&ready.group)
+        {
+            return Ok(None);
+        }
+        let trees = self.take_machine_trees(&mut ready.trees)?;
+        Ok(Some(self.new_load(ready.group, meta_after(&ready.meta), Source::Snapshot, trees)))
+    }
+
+    fn take_machine_trees(
+        &self,
+        trees: &mut BTreeMap<TreeKind, Tree>,
+    ) -> Result<Vec<Tree>, StorageError> {
+        let take = |kind: &TreeKind| {
+            trees.remove(kind).ok_or_else(|| {
+                StorageError::corrupt(&self.path, 0, format!("tree {}", kind.0), "no such tree")
+            })
+        };
+        self.trees().iter().map(take).collect()
+    }
+
+    /// Replaces the cluster's membership and catalogue with those in a Raft snapshot of the root
+    /// group.
+    fn replace_root(&mut self, trees: &mut BTreeMap<TreeKind, Tree>) -> Result<(), StorageError> {
+        let tree = trees.remove(&TreeKind(ROOT_TREE)).ok_or_else(|| {
+            StorageError::corrupt(&self.path, 0, "the membership tree", "no such tree")
+        })?;
+        self.root = Arc::new(ClusterState::load(&tree)?);
+        self.root_tree = tree;
+        self.follow_catalogue(BTreeMap::new())
+    }
+
+    /// Installs a fetched Raft snapshot, unless the group's current state is newer than the
+    /// snapshot. Also requests a checkpoint. Only once that checkpoint is durable may the Raft log
+    /// discard its entries and restart at the snapshot's index.
+    pub fn install(
+        &mut self,
+        ready: InstallReady,
+    ) -> Result<Option<AppliedBatch<M>>, StorageError> {
+        let InstallReady { group, meta, mut trees } = ready;
+        self.load(group)?;
+        let opened = self.opened_snapshots.remove(&group).map(|(index, machine)| {
+            assert_eq!(index, meta.index, "a group's snapshots are installed in order");
+            machine
+        });
+        // Skip the snapshot if the group was destroyed during the fetch, or has applied entries
+        // beyond the snapshot's index. A snapshot at exactly the applied index is installed,
+        // because that is how a group's damaged trees are replaced.
+        let applied = self.groups.get(&group).map(|state| state.meta.applied);
+        if applied.or(self.quarantines.published(group)).is_none_or(|applied| meta.index < applied)
+        {
+            probe("raft/snapshot-refused-by-applier");
+            match opened {
+                Some(machine) => self.opener.retire(group, machine),
+                None => self.opener.discard(group, meta.index)?,
+            }
+            return Ok(None);
+        }
+        debug_assert!(
+            self.meta(group).map(|meta| meta.applied).max(self.quarantines.published(group))
+                <= Some(meta.index),
+            "a snapshot takes group {group} back"
+        );
+        probe("raft/snapshot-installation-begun");
+        self.sync_if_awaited(group)?;
+        if self.is_quarantined(group) {
+            probe("repair/snapshot-ends-quarantine");
+        }
+        for kind in trees.keys() {
+            known_trees::check_tree(self.trees(), &self.path, group, *kind, "a peer's snapshot")?;
+        }
+        if group == GroupId::ROOT {
+            let version = self.root.version;
+            self.replace_root(&mut trees)?;
+            self.follow_version(version);
+        }
+        let known = meta_after(&meta);
+        let machine = match opened {
+            Some(machine) => machine,
+            None => self.open_from(
+                group,
+                &known,
+                Source::Snapshot,
+                self.take_machine_trees(&mut trees)?,
+            )?,
+        };
+        // The snapshot's data may be in the format of a cluster version that this member has not
+        // applied yet. Raise the store's format to cover that data.
+        self.prepare_version(M::Extension::data_version(&machine));
+        self.space.set_reserved_bytes(group, M::Extension::reserved_bytes(&machine));
+        // Some replies may be waiting for the group's background compaction to finish. Move them
+        // from the group's old state to its new state, so that they are still sent.
+        let before = self.groups.remove(&group).map(|state| {
+            if state.meta.applied < meta.index {
+                self.opener.retire(group, state.machine);
+            }
+            state.deferred
+        });
+        let mut state = GroupState::new(group, machine, known);
+        state.deferred = before.or_else(|| self.quarantines.end(group)).unwrap_or_default();
+        self.compacting.insert(group);
+        self.groups.insert(group, state);
+        self.unsaved_entries += 1;
+        self.forget_pending_snapshot(group);
+        self.pending_snapshots.push((group, meta.clone()));
+        self.checkpoint_wanted = true;
+        let mut batch = self.describe(group, true)?;
+        batch.replaced = Some(meta);
+        Ok(Some(batch))
+    }
+}
