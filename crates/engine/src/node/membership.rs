@@ -70,6 +70,13 @@ where
     /// Makes a learner a voter, and waits until it votes in every group that is on all members. Fails
     /// with [`Error::LearnerNotReady`] until the learner has caught up in the default group.
     pub async fn promote(&self, id: NodeId) -> Result<(), RequestError> {
+        self.root.barrier().await?;
+        // Until it has registered, a promoted learner would be listed as a voter at once, like one that
+        // `add_voter` has added.
+        let is_unregistered = |member: &Member| member.is_learner && member.incarnation.is_none();
+        if self.root.member.cluster_state().members.get(&id).is_some_and(is_unregistered) {
+            return Err(Error::LearnerNotReady.into());
+        }
         // An earlier call may have timed out while it waited.
         if !self.unfinished_promotions().await?.contains_key(&id) {
             self.change_membership(MembershipChange::Promote { id }).await?;
