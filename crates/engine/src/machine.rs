@@ -102,7 +102,8 @@ pub trait StateMachine: Debug + Sized + Send + 'static {
     }
 
     /// Returns a hash of the state. A group's leader compares its replicas' hashes at the same log
-    /// index, and reports a difference in its log, status and metrics. The default implementation disables the comparison.
+    /// index, and reports a difference in its log, status and metrics. A replica that differs from the
+    /// majority refuses reads and writes. A hash of 0, the default, is not compared.
     fn state_hash(&self) -> u64 {
         0
     }

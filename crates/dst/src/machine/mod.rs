@@ -21,7 +21,7 @@ use crate::command;
 use crate::faults::Act;
 use crate::job::{Job, Outcome};
 use crate::kit::difference::brief;
-use crate::kit::raft::Checked;
+use crate::kit::raft::{Checked, Violation};
 use crate::kit::tape::Decision;
 use crate::kit::trace::{CallRequest, CallResult};
 use crate::plan::pick;
@@ -36,6 +36,7 @@ use plan::Plan;
 use quorate_engine::apply::AppliedBatch;
 use quorate_engine::boot::BootConfig;
 use quorate_engine::core::action::{Action, RequestResult, Token};
+use quorate_engine::core::effect::Effect;
 use quorate_engine::io::MemDisk;
 use quorate_engine::managed::{Command, Managed, Operation, Settings};
 use quorate_engine::types::{Entry, GroupId, LogIndex};
@@ -301,6 +302,20 @@ impl Application for User<'_> {
             Act::Operate { member, draw } => world.operate_on(member, draw),
             _ => Ok(()),
         }
+    }
+
+    fn on_effect(
+        _: &mut World<Self>,
+        m: usize,
+        effect: Effect<Managed>,
+    ) -> Result<Option<Effect<Managed>>, Violation> {
+        if let Effect::Extension(groups) = effect {
+            return crate::broken!(
+                "state-equality",
+                format!("member {m} differs by its state hash: {groups:?}")
+            );
+        }
+        Ok(Some(effect))
     }
 
     fn failure(error: Error) -> Response {

@@ -394,7 +394,7 @@ impl<A: Application> World<A> {
             return broken!("state-equality", format!("{node} has no state for group {group}"));
         };
         self.report.trace.word(hash);
-        if hash != UNKNOWN_HASH {
+        if hash != UNKNOWN_HASH && hash != 0 {
             self.checkers.safety.on_state(node, group, index, hash)?;
         }
         if let Some(root) = &batch.root {

@@ -5,16 +5,17 @@ use crate::io::{Disk, OpenMode};
 use crate::types::StorageError;
 use std::path::Path;
 
-/// Maximum size of one of these one-line files: enough to hold any path.
-const BYTES_MAX: usize = 8 << 10;
+/// Maximum size of one of these one-line files: enough to list all groups.
+const BYTES_MAX: u64 = 4 << 20;
 
 /// The line in the file; `None` if the file is missing or does not end with a newline.
 pub fn read(disk: &dyn Disk, path: &Path) -> Result<Option<String>, StorageError> {
     if !disk.exists(path)? {
         return Ok(None);
     }
-    let mut bytes = vec![0; BYTES_MAX];
-    let length = disk.open(path, OpenMode::Read)?.read_at(&mut bytes, 0)?;
+    let file = disk.open(path, OpenMode::Read)?;
+    let mut bytes = vec![0; file.len()?.min(BYTES_MAX) as usize];
+    let length = file.read_at(&mut bytes, 0)?;
     let text = std::str::from_utf8(&bytes[..length]).ok();
     Ok(text.and_then(|text| text.strip_suffix('\n')).map(str::to_string))
 }

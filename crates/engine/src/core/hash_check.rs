@@ -81,6 +81,11 @@ impl HashHistory {
         Some(self.sampled[at].1)
     }
 
+    /// Returns whether the histories match at `since` or later. An earlier match does not refute a difference.
+    fn matches_since(&self, other: &HashHistory, since: LogIndex) -> bool {
+        self.compare(other).is_some_and(|(index, is_equal)| is_equal && index >= since)
+    }
+
     /// Returns the newest index in both histories, and whether their hashes match there.
     fn compare(&self, other: &HashHistory) -> Option<(LogIndex, bool)> {
         let newest_first = [self.newest].into_iter().chain(self.sampled.iter().rev().copied());
@@ -99,6 +104,7 @@ pub struct PeerHashes {
     are_matched: bool,
     /// The replicas that differ from the majority, or all that were compared if there is none.
     pub(super) diverged: Box<[NodeId]>,
+    diverged_at: LogIndex,
 }
 
 impl PeerHashes {
@@ -134,6 +140,11 @@ impl PeerHashes {
             let mut hashes: Vec<(NodeId, u64)> =
                 own.at(index).map(|hash| (me, hash)).into_iter().collect();
             hashes.extend(theirs);
+            // Zero is the hash of a binary that computes none, as during the upgrade that adds one.
+            hashes.retain(|(_, hash)| *hash != 0);
+            if hashes.iter().all(|(_, hash)| *hash == hashes[0].1) {
+                continue;
+            }
             let count = |hash: u64| hashes.iter().filter(|(_, other)| *other == hash).count();
             let right = hashes.iter().map(|(_, hash)| *hash).find(|hash| count(*hash) >= majority);
             if let Some(right) = right {
@@ -163,6 +174,23 @@ impl<M: StateMachine> Core<M> {
         let gap_ms = RESEND_MS.min(u64::from(self.config.quiescence.after_ticks) * tick_ms);
         let left_ms = (entry.hashes_sent.1 + gap_ms).saturating_sub(self.now_ms + 1);
         if entry.leads() { u32::MAX } else { (left_ms / tick_ms) as u32 }
+    }
+
+    /// Returns whether this member leads the group, and has seen `member` match a majority of the voters at
+    /// `since` or later.
+    pub(crate) fn matches_majority(&self, group: GroupId, member: NodeId, since: LogIndex) -> bool {
+        let Some(entry) = self.groups.get(&group).filter(|entry| entry.leads()) else {
+            return false;
+        };
+        let matches = |id: NodeId| {
+            let other = entry.peer_hashes.others.get(&id);
+            id == self.config.node
+                || other.is_some_and(|it| entry.hash_history.matches_since(it, since))
+        };
+        let voters = &entry.conf.voters;
+        matches(member)
+            && !entry.diverged().contains(&member)
+            && 2 * voters.iter().filter(|id| matches(**id)).count() > voters.len()
     }
 
     /// On a follower, sends the replica's hashes to the leader. On the leader, compares the hashes
@@ -198,21 +226,17 @@ impl<M: StateMachine> Core<M> {
         members.retain(|id| !entry.conf.learners.contains(id) || has_state(id));
         let found = entry.peer_hashes.find_mismatch(me, &entry.hash_history, &members, now);
         let Some(difference) = found else {
-            // A suspect that has no index in common with this replica stays one.
-            let PeerHashes { others, diverged, .. } = &mut entry.peer_hashes;
-            let agrees =
-                |other| entry.hash_history.compare(other).is_some_and(|(_, is_equal)| is_equal);
+            let PeerHashes { others, diverged, diverged_at, .. } = &mut entry.peer_hashes;
+            let agrees = |other| entry.hash_history.matches_since(other, *diverged_at);
             let is_cleared = |id: &NodeId| match *id == me {
                 true => others.values().all(agrees),
                 false => others.get(id).is_none_or(agrees),
             };
-            let (cleared, suspects): (Vec<_>, Vec<_>) =
-                diverged.iter().copied().partition(is_cleared);
-            *diverged = suspects.into();
-            cleared.into_iter().for_each(|id| M::Extension::on_compared(self, group, id, false));
+            *diverged = diverged.iter().copied().filter(|id| !is_cleared(id)).collect();
             return;
         };
         let is_suspect = |id: &NodeId| difference.wrong.is_empty() || difference.wrong.contains(id);
+        entry.peer_hashes.diverged_at = difference.index;
         entry.peer_hashes.diverged =
             difference.hashes.iter().map(|(id, _)| *id).filter(is_suspect).collect();
         let wrong = match difference.wrong.is_empty() {
@@ -230,8 +254,8 @@ impl<M: StateMachine> Core<M> {
         for member in unalarmed {
             self.propose_alarm(group, member, AlarmKind::Corrupt, true);
         }
-        for (id, _) in difference.hashes.iter().filter(|_| !difference.wrong.is_empty()) {
-            M::Extension::on_compared(self, group, *id, difference.wrong.contains(id));
+        for id in &difference.wrong {
+            M::Extension::on_diverged(self, group, *id, difference.index);
         }
         // This member's own data is corrupt, so let a healthy member lead.
         if difference.wrong.contains(&me) || self.extension.is_diverged(group) {
@@ -274,6 +298,8 @@ mod tests {
         let mut behind = HashHistory::default();
         behind.extend(vec![(LogIndex(64), 1), (LogIndex(75), 9)]);
         assert_eq!(history.compare(&behind), Some((LogIndex(64), true)));
+        assert!(history.matches_since(&behind, LogIndex(64)));
+        assert!(!history.matches_since(&behind, LogIndex(70)));
         behind.extend(vec![(LogIndex(80), 9)]);
         assert_eq!(history.compare(&behind), Some((LogIndex(80), false)));
         for span in 2..500 {
@@ -296,6 +322,8 @@ mod tests {
             wrong(peer_hashes.find_mismatch(ME, &own, &members(count), now_ms))
         };
         assert_eq!(find_mismatch(&[(2, 5), (3, 5)], 3, 0), None);
+        assert_eq!(find_mismatch(&[(2, 0), (3, 0)], 3, 0), None, "the others have no hash");
+        assert_eq!(find_mismatch(&[(2, 5), (3, 0)], 3, 0), None);
         assert_eq!(find_mismatch(&[(2, 5), (3, 6)], 3, 0), Some(vec![3]));
         assert_eq!(find_mismatch(&[(2, 6), (3, 6)], 3, 0), Some(vec![1]), "the leader itself");
         assert_eq!(find_mismatch(&[(2, 6), (3, 7)], 3, 0), None, "all three differ");

@@ -7,7 +7,7 @@ use crate::core::action::Token;
 use crate::core::config::CoreConfig;
 use crate::core::{Admission, Core};
 use crate::io::Disk;
-use crate::types::{AlarmKind, GroupId, NodeId, RequestId, StorageError};
+use crate::types::{AlarmKind, GroupId, LogIndex, NodeId, RequestId, StorageError};
 use bytes::Bytes;
 use std::fmt::Debug;
 use std::path::Path;
@@ -65,9 +65,9 @@ pub trait CoreHooks<M: StateMachine>: ApplyHooks<M> {
     #[doc(hidden)]
     fn on_undecodable(core: &mut Core<M>, from: NodeId, id: RequestId) {}
 
-    /// Runs on a leader that has found whether `member`'s state differs from that of a majority.
+    /// Runs on a leader that has found `member`'s state at `index` to differ from that of a majority.
     #[doc(hidden)]
-    fn on_compared(core: &mut Core<M>, group: GroupId, member: NodeId, is_diverged: bool) {}
+    fn on_diverged(core: &mut Core<M>, group: GroupId, member: NodeId, index: LogIndex) {}
 
     /// Returns whether this member's replica is known to differ. It then sends no snapshot.
     #[doc(hidden)]

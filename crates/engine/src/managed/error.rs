@@ -88,7 +88,7 @@ pub enum RequestError {
         /// The last entry that is gone.
         up_to: LogIndex,
     },
-    /// This member's replica has another `state_hash` than the others, so it is not backed up.
+    /// This member's replica has another `state_hash` than the others, so it serves no read, write or backup.
     #[error("this member's replica differs from the others; use another member")]
     Diverged,
     /// The time was not reset, because the wall clocks of a majority of the voters do not agree.

@@ -36,4 +36,4 @@ pub use status::{GroupStatus, PeerProgress};
 pub use view::Indexed;
 
 pub(crate) use error::urls;
-pub(crate) use services::Needs;
+pub(crate) use services::{Diverged, Needs};

@@ -1,14 +1,15 @@
 //! The runtime's `Frontend` for a `Node`. It logs, counts, wakes the tasks that wait for changes, and
 //! gives the core the wall clock.
 
+use super::diverged::DivergedGroups;
 use super::log::Log;
 use super::metrics::Counters;
 use crate::GroupId;
 use crate::core::action::Action;
 use crate::io::Clock;
-use crate::managed::{AnyView, Indexed, Managed, Request};
+use crate::managed::{AnyView, Diverged, Indexed, Managed, Request};
 use crate::multiraft::output::ApplyJob;
-use crate::runtime::shared::{Shared, lock};
+use crate::runtime::shared::{ExitReason, Shared, lock};
 use crate::runtime::slots::GroupSlot;
 use crate::runtime::{Frontend, Observation};
 use quorate_storage::types::map::Map;
@@ -21,6 +22,7 @@ const CLOCK_STEP_MS: u64 = 5;
 
 pub(super) struct NodeFrontend {
     pub counters: Counters,
+    pub diverged: DivergedGroups,
     log: Log,
     clock_offset_ms: AtomicI64,
     /// The active application version, for the log.
@@ -37,9 +39,10 @@ pub(super) fn clock_offset_ms(clock: &dyn Clock) -> i64 {
 
 impl NodeFrontend {
     /// Creates the frontend of a core that starts with this `clock_offset_ms`.
-    pub fn new(clock_offset_ms: i64) -> NodeFrontend {
+    pub fn new(clock_offset_ms: i64, diverged: DivergedGroups) -> NodeFrontend {
         NodeFrontend {
             counters: Counters::new(),
+            diverged,
             log: Log::default(),
             clock_offset_ms: clock_offset_ms.into(),
             version: 1.into(),
@@ -116,6 +119,23 @@ impl Frontend for NodeFrontend {
             Observation::ApplyEnded(group) => frontend.log.end_apply(group),
             Observation::GroupChanged(group) => frontend.wake(group),
             other => frontend.log.observe(other, clock, &name),
+        }
+    }
+
+    fn execute(shared: &Shared<Self>, diverged: Diverged) {
+        let before = shared.frontend.diverged.all();
+        let name = |group: &GroupId| lock(&shared.root).catalogue.name_of(*group);
+        for group in diverged.keys().filter(|group| !before.contains_key(group)).map(name) {
+            tracing::error!(
+                group,
+                "this member's replica differs from the majority's, and refuses requests"
+            );
+        }
+        for group in before.keys().filter(|group| !diverged.contains_key(group)).map(name) {
+            tracing::info!(group, "this member's replica matches the majority's again");
+        }
+        if let Err(error) = shared.frontend.diverged.save(&*shared.io.disk, diverged) {
+            shared.end(ExitReason::Storage(error));
         }
     }
 

@@ -111,6 +111,7 @@ impl<M: StateMachine> Group<M> {
         command: M::Command,
         operation: impl FnOnce(Bytes) -> Operation,
     ) -> Result<M::Reply, RequestError> {
+        self.check_matches()?;
         let encoded = (self.encode)(&command).ok_or(Error::UndecodableCommand)?;
         let version = M::command_version(&command);
         drop(command);
@@ -148,6 +149,7 @@ impl<M: StateMachine> Group<M> {
 
     /// Like [`read`](Self::read), but the view also tells its log index, time and version.
     pub async fn read_indexed(&self) -> Result<Indexed<M::View>, RequestError> {
+        self.check_matches()?;
         if M::VERSION > 1 {
             Box::pin(self.settle_new_cluster()).await?;
         }
@@ -171,6 +173,7 @@ impl<M: StateMachine> Group<M> {
 
     /// Like [`stale_read`](Self::stale_read), but the view also tells its log index, time and version.
     pub async fn stale_read_indexed(&self) -> Result<Indexed<M::View>, RequestError> {
+        self.check_matches()?;
         self.wait_current().await?;
         Ok(self.load().await?.view().typed())
     }
@@ -291,6 +294,14 @@ impl<M: StateMachine> Group<M> {
             Some(_) => Err(self.not_hosted(&state)),
             None => Err(Error::GroupNotFound.into()),
         }
+    }
+
+    /// Fails if this replica is known to differ from the majority's.
+    fn check_matches(&self) -> Result<(), RequestError> {
+        if !self.shared().frontend.diverged.contains(self.id) {
+            return Ok(());
+        }
+        self.check_hosted().and(Err(RequestError::Diverged))
     }
 
     fn not_hosted(&self, state: &ClusterState) -> RequestError {

@@ -5,6 +5,7 @@
 //! member has exited.
 
 use super::config::{Urls, ms};
+use super::diverged::DivergedGroups;
 use super::frontend::{NodeFrontend, clock_offset_ms};
 use super::identity;
 use super::{Config, ExitError, StartError};
@@ -15,7 +16,7 @@ use crate::core::action::Action;
 use crate::core::config::CoreConfig;
 use crate::io::tasks::Threads;
 use crate::io::threads::abort_on_panic;
-use crate::io::{Io, Net, TaskKind, biased_select, tokio_backend};
+use crate::io::{Io, TaskKind, biased_select, tokio_backend};
 use crate::managed::{MachineType, VersionError};
 use crate::runtime::shared::{ExitReason, Shared, lock};
 use crate::runtime::startup::Decision;
@@ -176,10 +177,7 @@ fn run(machine_type: &'static MachineType, config: &Config, started: Started) {
     };
     let opening = async {
         let urls = config.validate()?;
-        let net: Arc<dyn Net> = match config.connections.clone() {
-            Some(connections) => Arc::new(connections),
-            None => Arc::new(PeerNet::new(config.tls_context()?, None)),
-        };
+        let net = Arc::new(PeerNet::new(config.tls_context()?, None));
         let apply = match config.apply_threads {
             0 if machine_type.restore.is_some() => STORE_THREADS,
             threads => threads,
@@ -215,6 +213,9 @@ async fn open(
     urls: &Urls,
     wal: WalOptions,
 ) -> Result<Running<NodeFrontend>, StartError> {
+    if let Some(connections) = config.connections.clone() {
+        io.net = Arc::new(connections);
+    }
     let Decision { cluster, node, bootstrap, ask, .. } =
         identity::identify(&mut io, config, urls).await?;
     // Bind the port before the member is created, so that a wrong address leaves no data behind.
@@ -227,8 +228,11 @@ async fn open(
     let core = CoreConfig::new(cluster, node, Incarnation(nonzero()), nonzero());
     let mut boot = BootConfig { wal, ..config.boot_config(machine_type, core, bootstrap) };
     boot.extension.clock_offset_ms = clock_offset_ms(&*io.clock);
-    let frontend = NodeFrontend::new(boot.extension.clock_offset_ms);
+    let diverged =
+        DivergedGroups::load(&*io.disk, &config.data_dir).map_err(boot::BootError::from)?;
+    let frontend = NodeFrontend::new(boot.extension.clock_offset_ms, diverged);
     let mut engine = boot::boot(io.disk.clone(), boot)?;
+    engine.core.extension.set_diverged(frontend.diverged.all());
     engine.core.handle(Action::SetLeaderPriority(config.leader_priority));
     let (retention_ms, bytes) = (ms(config.log_retention), config.log_retention_bytes);
     engine.core.handle(Action::RetainLogs { ms: retention_ms, bytes });

@@ -7,6 +7,7 @@
 mod backup;
 mod config;
 mod connections;
+mod diverged;
 mod error;
 mod frontend;
 mod group;

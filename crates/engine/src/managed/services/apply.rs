@@ -1,6 +1,6 @@
 //! Connects a `Managed` machine to the applier.
 
-use super::Services;
+use super::{Diverged, Services};
 use crate::apply::{AppliedBatch, Applier, BatchBuilder, Outcome};
 use crate::codec::DecodeError;
 use crate::core::effect::Effect;
@@ -12,7 +12,6 @@ use crate::managed::{AnyReply, Command, Managed, Operation, Reply, RequestError}
 use crate::types::version::ClusterVersion;
 use crate::types::{LogIndex, Proposal, RequestId, StorageError};
 use bytes::Bytes;
-use std::convert::Infallible;
 
 impl ApplyHooks<Managed> for Services {
     /// `None` for an operation without a command of the application.
@@ -20,7 +19,7 @@ impl ApplyHooks<Managed> for Services {
     type Error = RequestError;
     type Changes = Summary;
     type Job = PinJob;
-    type Effect = Infallible;
+    type Effect = Diverged;
 
     fn encode(id: RequestId, command: &Command) -> Bytes {
         command.encode(id)

@@ -3,7 +3,7 @@
 use crate::codec::Reader;
 use crate::managed::clock::Reading;
 use crate::multiraft::wire::{EXTENSION_TAGS, put_request, read_request};
-use crate::types::{GroupId, RequestId};
+use crate::types::{GroupId, LogIndex, RequestId};
 use bytes::{BufMut, Bytes, BytesMut};
 
 pub(super) enum Message {
@@ -14,8 +14,10 @@ pub(super) enum Message {
     /// The ID's sequence number is the time of the sender's core.
     AskClock(RequestId),
     Clock(RequestId, Reading),
-    /// Whether the recipient's replica differs from a majority.
-    Compared(GroupId, bool),
+    /// Whether the recipient's replica differs from a majority at the index, or has matched one since.
+    Compared(GroupId, LogIndex, bool),
+    /// Asks the leader whether the sender's replica has matched a majority since the index.
+    AskCompared(GroupId, LogIndex),
 }
 
 impl Message {
@@ -26,8 +28,11 @@ impl Message {
             Message::Undecodable(id) => (2, id, 0),
             Message::AskClock(id) => (3, id, 0),
             Message::Clock(id, _) => (4, id, 0),
-            Message::Compared(group, differs) => {
-                (5, RequestId { origin: 0, seq: group.0 }, differs.into())
+            Message::Compared(group, index, differs) => {
+                (5, RequestId { origin: index.0, seq: group.0 }, differs.into())
+            }
+            Message::AskCompared(group, index) => {
+                (6, RequestId { origin: index.0, seq: group.0 }, 0)
             }
         };
         let mut out = BytesMut::from(&[EXTENSION_TAGS[0], kind][..]);
@@ -55,7 +60,8 @@ impl Message {
                 let (epoch, wall_ms, vote_ms) = (number()?, number()? as i64, number()? as i64);
                 Some(Message::Clock(id, Reading { epoch, wall_ms, vote_ms }))
             }
-            (true, 5) => Some(Message::Compared(GroupId(id.seq), value != 0)),
+            (true, 5) => Some(Message::Compared(GroupId(id.seq), LogIndex(id.origin), value != 0)),
+            (true, 6) => Some(Message::AskCompared(GroupId(id.seq), LogIndex(id.origin))),
             _ => None,
         }
     }

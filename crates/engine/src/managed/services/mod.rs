@@ -1,10 +1,12 @@
 //! The extension of a `Managed` machine: it stamps and checks commands in the core.
 
 mod apply;
+mod divergence;
 mod message;
 mod time;
 mod versions;
 
+pub(crate) use divergence::Diverged;
 pub use versions::Versions;
 
 use super::clock::Clock;
@@ -23,7 +25,7 @@ use crate::types::{Error, GroupId, LogIndex, NodeId, Phase, RequestId, StorageEr
 use bytes::{Bytes, BytesMut};
 use message::Message;
 use quorate_raft::probes::probe;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Arc;
@@ -67,8 +69,7 @@ pub struct Services {
     /// The commands in sessions that may be pending: each one's token, its group, and the leader that
     /// it went to.
     in_sessions: Vec<(Token, GroupId, NodeId)>,
-    /// The groups in which a leader has found this member's replica to differ.
-    diverged: BTreeSet<GroupId>,
+    divergence: divergence::Divergence,
     clock: Clock,
     schedule: time::Schedule,
     timers: Timers,
@@ -83,6 +84,11 @@ impl Services {
     pub fn pause_deadlines(&mut self, is_paused: bool) {
         self.is_paused = is_paused;
         self.timers.review();
+    }
+
+    /// Takes over the findings of an earlier process.
+    pub(crate) fn set_diverged(&mut self, groups: Diverged) {
+        self.divergence.groups = groups;
     }
 
     /// Returns the version of a group that has applied the entry `applied`.
@@ -158,6 +164,14 @@ fn propose(core: &mut Core<Managed>, group: GroupId, token: Token, command: &Com
     core.extension.buffer = buffer;
 }
 
+/// Sends a message to a member, which may be this one.
+fn send(core: &mut Core<Managed>, to: NodeId, message: Message) {
+    match to == core.config().node {
+        true => Services::on_message(core, to, &message.encode()),
+        false => core.send_extension(to, message.encode()),
+    }
+}
+
 fn leader_of(core: &Core<Managed>, group: GroupId) -> NodeId {
     core.soft(group).map_or(NodeId::NONE, |soft| soft.leader)
 }
@@ -221,7 +235,7 @@ impl CoreHooks<Managed> for Services {
         Services {
             machine_type: settings.machine_type(),
             active: 1,
-            diverged: BTreeSet::new(),
+            divergence: Default::default(),
             rounds: Vec::new(),
             in_sessions: Vec::new(),
             clock: Clock::new(settings.clock_offset_ms),
@@ -306,18 +320,12 @@ impl CoreHooks<Managed> for Services {
         core.send_extension(from, Message::Undecodable(id).encode());
     }
 
-    fn on_compared(core: &mut Core<Managed>, group: GroupId, member: NodeId, is_diverged: bool) {
-        if member != core.config().node {
-            core.send_extension(member, Message::Compared(group, is_diverged).encode());
-        } else if is_diverged && core.soft(group).is_some() {
-            core.extension.diverged.insert(group);
-        } else {
-            core.extension.diverged.remove(&group);
-        }
+    fn on_diverged(core: &mut Core<Managed>, group: GroupId, member: NodeId, index: LogIndex) {
+        send(core, member, Message::Compared(group, index, true));
     }
 
     fn is_diverged(&self, group: GroupId) -> bool {
-        self.diverged.contains(&group)
+        self.divergence.groups.contains_key(&group)
     }
 
     fn on_message(core: &mut Core<Managed>, from: NodeId, message: &Bytes) {
@@ -329,8 +337,11 @@ impl CoreHooks<Managed> for Services {
             Some(Message::Version(id, version)) if id == core.request_id(id.seq) => {
                 versions::answered(core, from, id.seq, version);
             }
-            Some(Message::Compared(group, is_diverged)) => {
-                Services::on_compared(core, group, core.config().node, is_diverged)
+            Some(Message::Compared(group, index, differs)) => {
+                core.extension.divergence.compared(group, index, differs)
+            }
+            Some(Message::AskCompared(group, since)) => {
+                divergence::answer(core, from, group, since)
             }
             Some(Message::AskClock(id)) => {
                 let reading = time::read(core);
@@ -350,15 +361,13 @@ impl CoreHooks<Managed> for Services {
 
     fn on_tick(core: &mut Core<Managed>) {
         time::tick(core);
+        divergence::tick(core);
         versions::review(core, true);
         fail_orphaned_commands(core);
         advance_due_groups(core);
     }
 
-    fn on_changes(core: &mut Core<Managed>, group: GroupId, summary: Summary, is_snapshot: bool) {
-        if is_snapshot {
-            core.extension.diverged.remove(&group);
-        }
+    fn on_changes(core: &mut Core<Managed>, group: GroupId, summary: Summary, _: bool) {
         let Services { machine_type, active, clock, timers, .. } = &mut core.extension;
         if clock.observe(summary.epoch, summary.time_ms) {
             timers.review();

@@ -1,0 +1,61 @@
+//! Tracks the replicas of this member that a leader has found to differ from the majority.
+//!
+//! A finding stands until a leader sees the replica match again. A new leader knows of no finding, so
+//! the member keeps asking.
+
+use super::message::Message;
+use super::{leader_of, send};
+use crate::core::Core;
+use crate::core::effect::Effect;
+use crate::managed::Managed;
+use crate::types::{GroupId, LogIndex, NodeId};
+use std::collections::BTreeMap;
+
+const ASK_INTERVAL_MS: u64 = 500;
+
+/// For each replica that differs, the index at which that was first seen.
+pub type Diverged = BTreeMap<GroupId, LogIndex>;
+
+#[derive(Debug, Default)]
+pub(super) struct Divergence {
+    pub groups: Diverged,
+    is_changed: bool,
+    ask_at_ms: u64,
+}
+
+impl Divergence {
+    pub fn compared(&mut self, group: GroupId, index: LogIndex, differs: bool) {
+        match self.groups.get(&group) {
+            None if differs => self.groups.insert(group, index),
+            Some(since) if !differs && index >= *since => self.groups.remove(&group),
+            _ => return,
+        };
+        self.is_changed = true;
+    }
+}
+
+pub(super) fn answer(core: &mut Core<Managed>, member: NodeId, group: GroupId, since: LogIndex) {
+    if core.matches_majority(group, member, since) {
+        send(core, member, Message::Compared(group, since, false));
+    } else if core.soft(group).is_some() {
+        // A quiesced group exchanges no hashes.
+        core.wake(group);
+    }
+}
+
+pub(super) fn tick(core: &mut Core<Managed>) {
+    // Once per tick, because each effect writes a file, and all groups may differ at once.
+    if std::mem::take(&mut core.extension.divergence.is_changed) {
+        core.emit(Effect::Extension(core.extension.divergence.groups.clone()));
+    }
+    if core.now_ms() < core.extension.divergence.ask_at_ms {
+        return;
+    }
+    core.extension.divergence.ask_at_ms = core.now_ms() + ASK_INTERVAL_MS;
+    for (group, since) in core.extension.divergence.groups.clone() {
+        let leader = leader_of(core, group);
+        if !leader.is_none() {
+            send(core, leader, Message::AskCompared(group, since));
+        }
+    }
+}
