@@ -2,7 +2,8 @@
 //!
 //! The scenario has a cluster of its own, which begins with one to three members and grows to three.
 //! Then one loses its disk, and must be refused until it has been replaced.
-//! Every member must have each acknowledged deposit exactly once.
+//! Every member must have each acknowledged deposit exactly once, and must vote in every group once its
+//! promotion is reported.
 //! Before all that, members may be started with configurations that contradict each other.
 
 #[allow(dead_code, reason = "only the example's state machine runs here")]
@@ -13,6 +14,7 @@ mod bank;
 use super::launch::peer_url;
 use super::lost_disk::REACHED_US;
 use super::operator::is_refused;
+use super::own_connections;
 use super::process::{Costs, SimProcess};
 use super::process_io::io;
 use super::retry::Client;
@@ -131,6 +133,10 @@ impl Scenario<'_> {
     }
 
     async fn join(&self, host: usize) -> Checked {
+        for number in 0..self.client.draw(4) {
+            let name = &format!("branch-{host}-{number}");
+            self.attempt(None, |node| async move { node.create_group(name).await }).await;
+        }
         while self.member(host).await.is_none() {
             self.attempt(None, |node| async move { node.add_learner(&peer_url(host)).await }).await;
         }
@@ -138,9 +144,29 @@ impl Scenario<'_> {
         self.check_balances().await?;
         self.start(host).await?;
         let id = self.node(host).id();
-        while self.member(host).await.is_none_or(|it| it.is_learner) {
-            self.attempt(None, |node| async move { node.promote(id).await }).await;
-        }
+        let is_automatic = self.client.draw(2) == 0;
+        let promote = |node: Node| async move {
+            if is_automatic {
+                // This fails if an earlier attempt has succeeded.
+                let _ = node.promote_when_ready(id).await;
+            } else if node.promote(id).await.is_ok() {
+                return node.status().await;
+            }
+            while node.members().await?.iter().any(|it| it.id == id && it.is_learner) {
+                self.world.sleep_us(5 * MS).await;
+            }
+            node.status().await
+        };
+        let status = self.retry(None, promote).await;
+        // A replica that waits for its first snapshot knows no voters.
+        let lacking =
+            status.groups.iter().find(|it| !it.voters.is_empty() && !it.voters.contains(&id));
+        ensure!(
+            lacking.is_none(),
+            "told-too-early",
+            "{} reports {id} as a voter, but has {lacking:?}",
+            status.id
+        );
         Ok(())
     }
 
@@ -255,7 +281,11 @@ impl Scenario<'_> {
             Config::new(name, "/data", peer_url(host), peers.iter().copied().map(peer_url));
         config.cache_bytes = 1 << 20;
         let (sender, started) = oneshot::channel();
+        let has_own_connections = self.client.draw(3) == 0;
         process.spawn(async move {
+            if has_own_connections {
+                config.connections = Some(own_connections::listen(&io, host, 1 << 10).await);
+            }
             drop(sender.send(Node::start_on(io, config, SEGMENT_BYTES).await));
         });
         let started = started.await.expect("no process is killed while it starts");

@@ -39,6 +39,7 @@ mod migration;
 mod nemesis;
 mod net;
 mod operator;
+mod own_connections;
 mod plan;
 mod process;
 mod process_io;

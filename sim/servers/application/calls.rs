@@ -27,6 +27,10 @@ pub struct Known {
     pub active: u32,
     /// By machine and group, the position that its stream of commands has reached.
     pub streamed: BTreeMap<(usize, &'static str), usize>,
+    /// The machine whose replica of the default group has been damaged.
+    pub damaged: Option<usize>,
+    /// Whether that replica's last answer to a stale read was `Diverged`.
+    pub is_refusing: bool,
     commands: u64,
 }
 
@@ -170,9 +174,19 @@ impl<const VERSION: u32> Caller<VERSION> {
         })
     }
 
-    async fn read_stale(&self, group: &Group<VERSION>) -> Checked {
+    pub async fn read_stale(&self, group: &Group<VERSION>) -> Checked {
         let served = self.history(group.name(), |history| history.served.get(&self.host).copied());
-        let Ok(view) = group.stale_read().await else { return Ok(()) };
+        let result = group.stale_read().await;
+        let is_refused = matches!(result, Err(RequestError::Diverged));
+        if is_refused || result.is_ok() {
+            let mut known = lock(&self.known);
+            let is_damaged = known.damaged == Some(self.host) && group.name() == GROUPS[0];
+            ensure!(!is_refused || is_damaged, "false-damage", "{group:?} is said to differ");
+            if is_damaged {
+                known.is_refusing = is_refused;
+            }
+        }
+        let Ok(view) = result else { return Ok(()) };
         view.read(|journal| {
             let length = journal.records.len();
             ensure!(Some(length) >= served, "served-stale", "{group:?}: {length} after {served:?}");

@@ -5,6 +5,7 @@ use quorate_dst::kit::raft::Checked;
 use quorate_engine::{LoadError, MemoryMachine, SessionId, Sessions, decode, encode};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Command {
@@ -26,6 +27,9 @@ pub struct Journal<const VERSION: u32> {
     pub records: Vec<Record>,
     pub migrations: u32,
     now_ms: u64,
+    /// Makes the hash differ until the process ends.
+    #[serde(skip)]
+    pub damage: AtomicU64,
 }
 
 impl<const VERSION: u32> MemoryMachine for Journal<VERSION> {
@@ -56,6 +60,11 @@ impl<const VERSION: u32> MemoryMachine for Journal<VERSION> {
     fn advance(&mut self, now_ms: u64) {
         assert!(now_ms >= self.now_ms, "a group's time never decreases");
         self.now_ms = now_ms;
+    }
+
+    /// The second binary adds the hash.
+    fn state_hash(&self) -> u64 {
+        if VERSION == 1 { 0 } else { self.records.len() as u64 + self.damage.load(Relaxed) }
     }
 
     fn save(&self) -> Vec<u8> {

@@ -11,7 +11,7 @@ use super::machine_faults::POLL_US;
 use super::retry::Client;
 use super::select::{First, race};
 use super::world::{Program, Role, World};
-use super::{lost_disk, nemesis, tasks};
+use super::{lost_disk, nemesis, own_connections, tasks};
 use crate::isolation::lock;
 use crate::plan::{MS, Plan, SECOND};
 use calls::{Caller, GROUPS, Known};
@@ -20,7 +20,7 @@ use quorate_dst::kit::raft::Checked;
 use quorate_dst::{ensure, rule};
 use quorate_engine::io::{BoxFuture, Io, TaskKind};
 use quorate_engine::{Config, Node};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -43,6 +43,7 @@ enum Order {
     Call(&'static str),
     Transfer { group: &'static str, to: usize },
     Activate,
+    Damage,
 }
 
 #[derive(Default)]
@@ -78,7 +79,8 @@ pub async fn run(world: &Arc<World>) -> Checked {
         };
         world.hosts().all(|host| GROUPS.into_iter().all(|name| is_at_end(host, name)))
     };
-    world.wait_for(rule!("no-service"), "the streams of commands", has_streamed_all).await
+    world.wait_for(rule!("no-service"), "the streams of commands", has_streamed_all).await?;
+    world.run_scenario("a replica that differs", Box::pin(application.diverge(&client))).await
 }
 
 fn any_group(draw: u64) -> &'static str {
@@ -156,12 +158,41 @@ impl Application {
         Ok(())
     }
 
+    /// Damages a replica, which must refuse reads. A restart repairs it, and it must then serve again.
+    async fn diverge(&self, client: &Client) -> Checked {
+        let (world, host) = (&client.world, client.any_host());
+        if lock(&self.known).binaries.values().any(|version| *version == 1) {
+            return Ok(());
+        }
+        lock(&self.known).damaged = Some(host);
+        while !lock(&self.known).is_refusing {
+            self.order(host, Order::Damage);
+            self.order(client.any_host(), Order::Call(GROUPS[0]));
+            world.sleep_us(100 * MS).await;
+        }
+        world.liveness.step_done();
+        // The other may be the leader, which then forgets its finding.
+        for host in BTreeSet::from([host, client.any_host()]) {
+            world.kill(host, client.draw(2) == 0);
+            world.start(host, Role::Operated);
+        }
+        while lock(&self.known).is_refusing {
+            self.order(host, Order::Call(GROUPS[0]));
+            world.sleep_us(20 * MS).await;
+        }
+        Ok(())
+    }
+
     async fn serve<const VERSION: u32>(&self, client: Client, host: usize, io: Io) -> Checked {
         let world = client.world.clone();
         let mut config =
             Config::new("journal", "/data", peer_url(host), world.hosts().map(peer_url));
         config.cache_bytes = 1 << 20;
         config.evict_after = Duration::from_millis(100 << (2 * client.draw(4)));
+        if client.draw(3) == 0 {
+            config.connections =
+                Some(own_connections::listen(&io, host, 64 << client.draw(10)).await);
+        }
         let started = Node::start_on(io.clone(), config, SEGMENT_BYTES).await;
         // A power failure inside a write kills the process, but its task runs until it next waits.
         if world.with(host, |machine| machine.process.is_none()) {
@@ -214,6 +245,12 @@ async fn obey<const VERSION: u32>(caller: Caller<VERSION>, order: Order) -> Chec
     match order {
         Order::Call(name) => caller.call(name).await,
         Order::Activate => caller.activate().await,
+        Order::Damage => {
+            if let Ok(view) = caller.node.stale_read().await {
+                view.read(|journal| journal.damage.store(1 << 32, Relaxed));
+            }
+            caller.read_stale(caller.node.default_group()).await
+        }
         Order::Transfer { group, to } => {
             if let Some(to) = caller.client.world.with(to, |machine| machine.member)
                 && let Ok(group) = caller.node.group(group).await
