@@ -8,6 +8,7 @@ mod errors;
 mod groups;
 mod guide;
 mod harness;
+mod kept_views;
 mod ledger;
 mod machine;
 mod membership;

@@ -15,8 +15,16 @@ const DAY_MS: u64 = 86_400_000;
 /// Starts three processes that run the calling test up to here, and creates the groups.
 fn start(groups: &[&str]) -> Service {
     tally::run_if_member();
+    let service = start_processes();
+    until("the cluster takes writes", || service.ask(0, "add default 0") == "0");
+    groups.iter().for_each(|name| assert_eq!(service.ask(0, &format!("create {name}")), "ok"));
+    service
+}
+
+/// Runs the calling test in three more processes, with `tally::ARGUMENTS` set.
+pub fn start_processes() -> Service {
     let test = std::thread::current().name().unwrap().to_owned();
-    let service = Service::start_with(&test.replace(':', ""), move |arguments| {
+    Service::start_with(&test.replace(':', ""), move |arguments| {
         let file = |name| Path::new(&arguments[0]).with_extension(name);
         let mut command = Command::new(std::env::current_exe().unwrap());
         command
@@ -30,14 +38,11 @@ fn start(groups: &[&str]) -> Service {
             command.env("FAKETIME", shift).env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
         }
         command
-    });
-    until("the cluster takes writes", || service.ask(0, "add default 0") == "0");
-    groups.iter().for_each(|name| assert_eq!(service.ask(0, &format!("create {name}")), "ok"));
-    service
+    })
 }
 
 #[track_caller]
-fn until(what: &str, mut holds: impl FnMut() -> bool) {
+pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + PATIENCE;
     while !holds() {
         assert!(Instant::now() < deadline, "timed out waiting until {what}");
@@ -214,9 +219,12 @@ fn a_store_that_differs_is_named_and_is_not_copied() {
     let backup = it.ask(1, &format!("backup {}", it.dir.0.join("backup").display()));
     assert!(backup.contains("differs from the others"), "{backup}");
     let id = it.ask(1, "id");
+    until("it refuses reads", || it.ask(1, "get a").contains("differs"));
+    assert!(it.ask(1, "add a 1").contains("differs"));
+    assert_eq!(it.number(1, "get default"), 0);
     // While the others hang, it has no hashes to compare, and so keeps a leadership.
     it.set(&[0, 2], "apply-a");
-    it.number(1, "add a 1");
+    assert_eq!(it.ask(0, "begin-add a"), "ok");
     it.add_member();
     until("it refuses a snapshot", || {
         [0, 2].into_iter().for_each(|member| _ = it.ask(member, &format!("lead a {id}")));
@@ -224,6 +232,56 @@ fn a_store_that_differs_is_named_and_is_not_copied() {
     });
     it.clear(&[0, 2], "apply-a");
     assert_eq!(it.number(3, "get a"), it.number(0, "get a"));
+}
+
+#[test]
+fn a_store_that_differs_stays_refused_until_it_matches() {
+    let mut it = start(&["a"]);
+    let reads = ["stale", "get a"];
+    it.set(&[1], "other-hash");
+    let sums = ["add default 1", "add a 1"].map(|line| it.ask(0, line));
+    until("it refuses reads", || reads.iter().all(|line| it.ask(1, line).contains("differs")));
+    ALL.into_iter().for_each(|member| it.kill(member));
+    it.clear(&[1], "other-hash");
+    it.spawn(1);
+    assert!(it.ask(1, "stale").contains("differs"));
+    it.restart(&[0, 2]);
+    until("it serves again", || reads.map(|line| it.ask(1, line)) == sums);
+    assert!(!it.dir.0.join("1/member/diverged-groups").exists());
+}
+
+#[test]
+fn an_upgrade_can_add_a_hash() {
+    let it = start(&["a"]);
+    it.set(&[0, 1], "no-hash");
+    it.number(0, "add a 1");
+    it.await_checkpoint();
+    assert_eq!(it.total("hash_mismatches_total"), 0);
+}
+
+#[test]
+fn a_store_that_is_slow_to_close_or_to_open_holds_up_no_other_group() {
+    let mut it = start(&["a", "b"]);
+    it.number(0, "add b 1");
+    it.await_checkpoint();
+    it.set(&[0], "close-a");
+    assert_eq!(it.ask(1, "delete a"), "ok");
+    it.await_log(&[0], "at close-a");
+    assert!(it.number(0, "add b 1") >= 2);
+    it.clear(&[0], "close-a");
+    let stores = || fs::read_dir(it.dir.0.join("0/member/state")).unwrap().count();
+    until("the store is deleted", || it.number(0, "add b 1") > 0 && stores() == 2);
+
+    // The new member can serve the default group before it gets a snapshot of the other.
+    it.set(&ALL, "snapshot-fails-b");
+    it.set(&[3], "open-filled-b");
+    it.add_member();
+    it.number(3, "add default 1");
+    it.clear(&ALL, "snapshot-fails-b");
+    it.await_log(&[3], "at open-filled-b");
+    assert!(it.number(3, "add default 1") >= 2);
+    it.clear(&[3], "open-filled-b");
+    assert_eq!(it.number(3, "get b"), it.number(0, "get b"));
 }
 
 #[test]

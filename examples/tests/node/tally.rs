@@ -59,6 +59,12 @@ impl<const VERSION: u32> Tally<VERSION> {
     }
 }
 
+impl<const VERSION: u32> Drop for Tally<VERSION> {
+    fn drop(&mut self) {
+        self.switches.hang(&format!("close-{}", self.name));
+    }
+}
+
 impl<const VERSION: u32> StoreMachine for Tally<VERSION> {
     type Command = u64;
     type Reply = u64;
@@ -68,8 +74,11 @@ impl<const VERSION: u32> StoreMachine for Tally<VERSION> {
     const SESSIONS: Sessions<u64> = Sessions::ON;
 
     fn open(context: &OpenContext, dir: &StoreDir) -> Result<(Self, LogIndex), StoreError> {
-        let (name, version) = (context.name.clone(), context.version);
-        let tally = Tally { name, version, ..Self::load(&context.values, dir)? };
+        let mut tally = Self::load(&context.values, dir)?;
+        (tally.name, tally.version) = (context.name.clone(), context.version);
+        if tally.state.index > 0 {
+            tally.switches.hang(&format!("open-filled-{}", tally.name));
+        }
         tally.switches.hang(&format!("open-{}", tally.name));
         let index = LogIndex(tally.state.index);
         Ok((tally, index))
@@ -113,11 +122,16 @@ impl<const VERSION: u32> StoreMachine for Tally<VERSION> {
     }
 
     fn state_hash(&self) -> u64 {
-        self.state.sum
+        match (self.switches.has("no-hash"), self.switches.has("other-hash")) {
+            (true, _) => 0,
+            (_, true) => !self.state.sum,
+            _ => self.state.sum,
+        }
     }
 
     fn snapshot(&mut self) -> Result<Records, StoreError> {
         self.switches.check("snapshot-fails")?;
+        self.switches.check(&format!("snapshot-fails-{}", self.name))?;
         let large = self.switches.has("large").then(|| Ok(vec![7; LARGE_BYTES]));
         let state = self.switches.check("record-fails").map(|()| encode(&self.state));
         Ok(Box::new(large.into_iter().chain([state])))
@@ -158,8 +172,15 @@ async fn answer<const V: u32>(
     let (group, done) = (|| node.group(words[1]), |()| "ok".to_owned());
     Ok(match words[0] {
         "create" => done(node.create_group(words[1]).await?),
+        "delete" => done(node.delete_group(words[1]).await?),
         "add" => group().await?.propose(number(2)?).await?.to_string(),
+        "begin-add" => {
+            let group = group().await?;
+            tokio::spawn(async move { group.propose(1).await });
+            done(())
+        }
         "get" => group().await?.read().await?.sum.to_string(),
+        "stale" => node.stale_read().await?.sum.to_string(),
         "last" => group().await?.read().await?.last_command.to_string(),
         "time" => group().await?.read_indexed().await?.time_ms().to_string(),
         "open" => group().await?.open_session(Duration::from_secs(3_600)).await?.to_string(),

@@ -110,6 +110,49 @@ fn a_member_joins_and_the_leader_is_killed_under_writes() {
     }
 }
 
+#[test]
+fn a_member_that_dies_during_its_snapshot_does_not_make_the_senders_wal_grow() {
+    let mut service = Service::start("sqlite-stalled", env!("CARGO_BIN_EXE_sqlite"));
+    let put = |service: &Service, number: u64| {
+        let text = format!("{number:08}").repeat(1 << 17);
+        assert_eq!(service.ask(0, &format!("put {} {text}", number % 32)), "true");
+    };
+    (0..32).for_each(|number| put(&service, number));
+    let (joined, dir) = (service.add_member(), service.dir.0.clone());
+    let largest = |member: usize, name: &str| {
+        let stores = std::fs::read_dir(dir.join(format!("{member}/member/state")));
+        let files =
+            stores.into_iter().flatten().flatten().flat_map(|it| it.path().join(name).metadata());
+        files.map(|file| file.len()).max().unwrap_or(0)
+    };
+    let deadline = Instant::now() + temporary::PATIENCE;
+    while largest(joined, "documents.db") < 1 << 20 {
+        assert!(Instant::now() < deadline, "no snapshot arrives");
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    service.kill(joined);
+    for number in 32..32 + 2 * (sqlite::WAL_BYTES_MAX >> 20) {
+        put(&service, number);
+        let sizes = [0, 1, 2].map(|member| largest(member, "documents.db-wal"));
+        assert!(sizes.iter().all(|bytes| *bytes < sqlite::WAL_BYTES_MAX * 3 / 2), "{sizes:?}");
+    }
+    service.spawn(joined);
+    assert_eq!(service.ask(joined, "digest"), service.ask(0, "digest"));
+}
+
+#[test]
+fn a_database_without_wal_mode_is_refused() {
+    let (dir, url) = (temporary::TempDir::new("sqlite-mode"), temporary::free_url());
+    std::fs::create_dir_all(&dir.0).unwrap();
+    // SQLite reads this path as a URI, and has no WAL mode without locks. The client address is invalid, so
+    // that the process also ends if it accepts the database.
+    let arguments = ["file:db?nolock=1&rest=", "nowhere", &url, &url];
+    let mut member = std::process::Command::new(env!("CARGO_BIN_EXE_sqlite"));
+    let log = member.current_dir(&dir.0).args(arguments).output().unwrap().stderr;
+    let log = String::from_utf8_lossy(&log);
+    assert!(log.contains("does not support SQLite's WAL mode"), "{log}");
+}
+
 /// Sets a flag when it is dropped, so that a failed assertion stops the writers too.
 struct Raise<'a>(&'a AtomicBool);
 
