@@ -144,18 +144,22 @@ impl<'a> Planner<'a> {
                 return Some((target, reason));
             }
         }
-        if placement.is_moving() {
-            return None;
-        }
+        // Pins on current replicas cancel a move, whose snapshot may never arrive.
+        let cancels = placement.pins.is_subset(&placement.homes)
+            && placement.pins.is_disjoint(self.unreachable);
         let holds_or_is_eligible = |id: &NodeId| match placement.target.contains(id) {
             true => self.reason_to_leave(*id).is_none(),
             false => self.is_eligible(placement, *id),
         };
         if !placement.pins.is_empty()
             && placement.pins != placement.target
+            && (cancels || !placement.is_moving())
             && placement.pins.iter().all(holds_or_is_eligible)
         {
             return Some((placement.pins.clone(), Reason::Pinned));
+        }
+        if placement.is_moving() {
+            return None;
         }
         let mut target = placement.target.clone();
         if (target.len() as u64) < placement.copies {
