@@ -234,6 +234,7 @@ async fn a_snapshot_that_is_not_read_keeps_its_content_but_not_the_wal() {
     let (dir, urls) = (temporary::TempDir::new("sqlite-wal"), [temporary::free_url()]);
     let (mut config, kept) = (dir.configs(&urls).remove(0), Arc::default());
     config.context.insert(Misuse::KeepsSnapshot(Arc::clone(&kept)));
+    let store = config.data_dir.join("member/state/1-1");
     let node = Node::<InStore<Misused>>::start(config).await.unwrap();
     let text = |number: u64| format!("{number:08}").repeat(1 << 17);
     for number in 0..2 * (sqlite::WAL_BYTES_MAX >> 20) {
@@ -244,4 +245,6 @@ async fn a_snapshot_that_is_not_read_keeps_its_content_but_not_the_wal() {
     let records: Vec<_> = kept.lock().unwrap().take().unwrap().map(Result::unwrap).collect();
     assert!(records == [quorate_engine::encode(&("k", text(0)))]);
     node.shutdown().await.unwrap();
+    // SQLite deletes the file with its last connection, which the handle must not keep.
+    assert!(store.join("documents.db").exists() && !store.join("documents.db-wal").exists());
 }

@@ -266,6 +266,8 @@ async fn supervise(running: &Running<NodeFrontend>, signals: &Signals) -> Result
     // `close` may return while a slow final checkpoint is still running. Wait for every task,
     // because the data directory must stay locked until that checkpoint ends.
     let last = running.ended().await;
+    // A view may keep the application's store locked, and the application may keep its handles.
+    shared.drop_slots();
     match if matches!(first, ExitReason::Asked) { last } else { first } {
         ExitReason::Asked => Ok(()),
         ExitReason::Duplicate => Err(ExitError::Duplicate),

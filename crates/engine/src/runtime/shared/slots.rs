@@ -258,6 +258,11 @@ impl<F: Frontend> Shared<F> {
         is_free
     }
 
+    /// Drops the views of a member that has stopped.
+    pub(crate) fn drop_slots(&self) {
+        let _slots = std::mem::take(&mut *self.slots.write());
+    }
+
     /// Publishes a new view to the group's readers. The first view creates the group's slot.
     pub fn publish_view(&self, group: GroupId, applied: LogIndex, view: ViewOf<F>) {
         let Some(slot) = self.slot(group) else { return self.begin(group, applied, view) };
