@@ -171,7 +171,8 @@ impl StoreMachine for Database {
     }
 
     fn state_hash(&self) -> u64 {
-        self.hash.cast_unsigned()
+        // The engine does not compare 0, which would hide a database that has been emptied.
+        self.hash.cast_unsigned() + 1
     }
 
     fn commit(&mut self, index: LogIndex) -> Result<(), StoreError> {

@@ -251,6 +251,43 @@ fn a_store_that_differs_stays_refused_until_it_matches() {
 }
 
 #[test]
+fn neither_of_two_stores_that_differ_is_copied_until_one_is_removed() {
+    let it = start(&[]);
+    assert_eq!(it.ask(0, "place a 2"), "ok");
+    let mut members = ALL;
+    members.sort_by_cached_key(|member| it.ask(*member, "get a") != "0");
+    let ([right, wrong, new], ids) = (members, members.map(|member| it.ask(member, "id")));
+    it.set(&[wrong], "miscounts");
+    let sum = it.ask(right, "add a 1");
+    until("the difference is seen", || it.total("groups_diverged") > 0);
+    it.clear(&[wrong], "miscounts");
+    assert_eq!(it.ask(0, &format!("pin a {}", ids.join(" "))), "ok");
+    for (from, to) in [(right, &ids[1]), (wrong, &ids[0])] {
+        it.ask(from, &format!("lead a {to}"));
+        it.await_checkpoint();
+        assert_eq!(it.number(new, "applied a"), 0);
+    }
+    assert_eq!(it.ask(0, &format!("pin a {}", ids[0])), "ok");
+    until("the wrong store has gone", || it.number(wrong, "applied a") == 0);
+    assert_eq!(it.ask(0, &format!("pin a {}", ids.join(" "))), "ok");
+    until("all have the right one", || ALL.iter().all(|member| it.ask(*member, "get a") == sum));
+}
+
+#[test]
+fn the_status_shows_a_snapshot_before_its_checkpoint() {
+    let mut it = start(&["a"]);
+    it.number(0, "add a 1");
+    it.set(&ALL, "snapshot-fails-a");
+    it.add_member();
+    it.number(3, "add default 1");
+    it.set(&[3], "sync-default");
+    it.number(0, "add default 1");
+    it.await_log(&[3], "at sync-default");
+    it.clear(&ALL, "snapshot-fails-a");
+    until("the status has it", || it.number(3, "applied a") > 0);
+}
+
+#[test]
 fn an_upgrade_can_add_a_hash() {
     let it = start(&["a"]);
     it.set(&[0, 1], "no-hash");

@@ -172,6 +172,15 @@ async fn answer<const V: u32>(
     let (group, done) = (|| node.group(words[1]), |()| "ok".to_owned());
     Ok(match words[0] {
         "create" => done(node.create_group(words[1]).await?),
+        "place" => done(node.create_placed_group(words[1], number(2)?).await?),
+        "pin" => {
+            let id = |word: &&str| NodeId(u64::from_str_radix(word, 16).unwrap());
+            done(node.pin_group(words[1], &Vec::from_iter(words[2..].iter().map(id))).await?)
+        }
+        "applied" => {
+            let groups = node.status().await?.groups;
+            groups.iter().find(|it| it.name == words[1]).map_or(0, |it| it.applied.0).to_string()
+        }
         "delete" => done(node.delete_group(words[1]).await?),
         "add" => group().await?.propose(number(2)?).await?.to_string(),
         "begin-add" => {

@@ -193,6 +193,19 @@ impl<M: StateMachine> Core<M> {
             && 2 * voters.iter().filter(|id| matches(**id)).count() > voters.len()
     }
 
+    /// Returns whether this leader's state may be the wrong one of two. A copy of it would then outvote
+    /// the right one. A new leader first waits for the hashes.
+    pub(crate) fn is_in_doubt(&self, group: GroupId) -> bool {
+        let Some(entry) = self.groups.get(&group).filter(|entry| entry.leads()) else {
+            return false;
+        };
+        let me = self.config.node;
+        let is_new = entry.state_hash.1 != 0 && self.now_ms < entry.led_since_ms + MAJORITY_WAIT_MS;
+        entry.diverged().contains(&me)
+            || entry.peer_hashes.undecided_since_ms.is_some()
+            || is_new && !self.matches_majority(group, me, LogIndex::ZERO)
+    }
+
     /// On a follower, sends the replica's hashes to the leader. On the leader, compares the hashes
     /// and raises CORRUPT on a mismatch.
     pub(super) fn compare_replicas(&mut self, group: GroupId) {

@@ -290,6 +290,10 @@ impl<M: StateMachine> Core<M> {
                 "this replica differs from the others".into(),
             );
         }
+        // The peer asks again.
+        if M::Extension::withholds_snapshot(self, fetch.group) {
+            return;
+        }
         // Raft knows nothing of a snapshot for a repair, but its recipient falls behind just the same.
         // If this replica turns out to be damaged too, only the log lets the recipient catch up.
         if let Some(group) = self.groups.get_mut(&fetch.group)

@@ -75,6 +75,12 @@ pub trait CoreHooks<M: StateMachine>: ApplyHooks<M> {
         false
     }
 
+    /// Returns whether this member must not answer a request for a chunk of the group's snapshot yet.
+    #[doc(hidden)]
+    fn withholds_snapshot(core: &Core<M>, group: GroupId) -> bool {
+        false
+    }
+
     /// Called before the core evicts a quiesced group from memory. Returns a compact form of the
     /// extension's state for that group, or `None` to prevent the eviction.
     fn evict_group(group: &Self::Group) -> Option<Self::EvictedGroup>;

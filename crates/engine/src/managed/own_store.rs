@@ -78,8 +78,8 @@ impl OwnStore {
         if found < synced {
             return Err(refuse(format!(
                 "reports index {found}, but had synced index {synced}. Either its files were deleted \
-                 or replaced, or its `sync` does not make them durable. Put the original files back, \
-                 or replace this member"
+                 or replaced, or its `sync` does not make them durable. Put back the files that it had \
+                 when it stopped, or replace this member"
             )));
         }
         if !has_label && source == Source::Store && synced > LogIndex::ZERO {

@@ -33,7 +33,7 @@ pub struct GroupStatus {
     pub version: u32,
     /// The progress of the other replicas. It is empty unless this member is the leader.
     pub peers: Vec<PeerProgress>,
-    /// The members that vote in this group.
+    /// The members that vote in this group. A new replica lists none until its snapshot is checkpointed.
     pub voters: Vec<NodeId>,
     /// The members whose `state_hash` differs from the majority's, or all that were compared if there is
     /// no majority. Only the leader knows them all, and a member that differs lists itself.
@@ -60,15 +60,17 @@ pub(super) fn of_groups(core: &Core<Managed>) -> Vec<GroupStatus> {
             lag: raft.last.0.saturating_sub(peer.matched.0),
             needs_snapshot: peer.state == quorate_raft::PeerState::Snapshot,
         };
+        // Raft learns of an installed snapshot only once it is checkpointed.
+        let applied = raft.applied.max(group.applied());
         Some(GroupStatus {
             id,
             name: core.root().catalogue.name_of(id),
             leader: Some(raft.leader).filter(|leader| !leader.is_none()),
             term: raft.term,
             trimmed: raft.start,
-            applied: raft.applied,
-            committed: raft.commit,
-            last: raft.last,
+            applied,
+            committed: raft.commit.max(applied),
+            last: raft.last.max(applied),
             bytes: group.used_bytes,
             store_bytes: 0,
             voters: raft.conf.voters.clone(),
@@ -76,7 +78,7 @@ pub(super) fn of_groups(core: &Core<Managed>) -> Vec<GroupStatus> {
                 true => vec![core.config().node],
                 false => group.diverged().to_vec(),
             },
-            version: core.extension.version(id, raft.applied),
+            version: core.extension.version(id, applied),
             peers: raft.progress.iter().map(progress).collect(),
         })
     };

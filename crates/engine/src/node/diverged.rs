@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 const FILE: &str = "member/diverged-groups";
 
+#[cfg_attr(test, derive(Default))]
 pub(super) struct DivergedGroups {
     path: PathBuf,
     groups: Mutex<Diverged>,

@@ -82,6 +82,7 @@ impl<M: StateMachine> Group<M> {
     ///
     /// The call may be retried freely: an unused session just expires.
     pub async fn open_session(&self, ttl: Duration) -> Result<SessionId, RequestError> {
+        self.check_matches()?;
         let id = SessionId(self.shared().io.entropy.u64());
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         self.submit(Operation::OpenSession { id, ttl_ms }, 1).await.map(|_| id)

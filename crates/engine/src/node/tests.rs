@@ -32,7 +32,7 @@ fn shared() -> Arc<Shared<NodeFrontend>> {
         NodeId(1),
         Arc::default(),
         pressure,
-        NodeFrontend::new(0),
+        NodeFrontend::new(0, Default::default()),
     ))
 }
 

@@ -328,6 +328,10 @@ impl CoreHooks<Managed> for Services {
         self.divergence.groups.contains_key(&group)
     }
 
+    fn withholds_snapshot(core: &Core<Managed>, group: GroupId) -> bool {
+        core.is_in_doubt(group)
+    }
+
     fn on_message(core: &mut Core<Managed>, from: NodeId, message: &Bytes) {
         match Message::decode(message) {
             Some(Message::AskVersion(id)) => {
