@@ -288,6 +288,17 @@ fn the_status_shows_a_snapshot_before_its_checkpoint() {
 }
 
 #[test]
+fn a_slow_restore_holds_up_no_other_snapshot() {
+    let mut it = start(&["a", "b"]);
+    let sum = it.number(0, "add b 1");
+    ["slow-records-a", "snapshot-fails-b"].iter().for_each(|name| it.set(&ALL, name));
+    it.add_member();
+    it.await_log(&[3], "at a slow record");
+    it.clear(&ALL, "snapshot-fails-b");
+    assert!(it.number(3, "add b 1") > sum);
+}
+
+#[test]
 fn an_upgrade_can_add_a_hash() {
     let it = start(&["a"]);
     it.set(&[0, 1], "no-hash");

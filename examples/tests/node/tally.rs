@@ -13,6 +13,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
 pub const ARGUMENTS: &str = "QUORATE_TALLY";
 const LARGE_BYTES: usize = 17 << 20;
+const SLOW_RECORD: &[u8] = b"slow";
 
 #[derive(Clone)]
 struct Switches(PathBuf);
@@ -134,7 +135,9 @@ impl<const VERSION: u32> StoreMachine for Tally<VERSION> {
         self.switches.check(&format!("snapshot-fails-{}", self.name))?;
         let large = self.switches.has("large").then(|| Ok(vec![7; LARGE_BYTES]));
         let state = self.switches.check("record-fails").map(|()| encode(&self.state));
-        Ok(Box::new(large.into_iter().chain([state])))
+        let slow =
+            if self.switches.has(&format!("slow-records-{}", self.name)) { 10_000 } else { 0 };
+        Ok(Box::new((0..slow).map(|_| Ok(SLOW_RECORD.into())).chain(large).chain([state])))
     }
 
     fn restore(values: &Context, dir: &StoreDir) -> Result<Box<dyn Restorer>, StoreError> {
@@ -150,7 +153,10 @@ impl<const VERSION: u32> Restorer for Tally<VERSION> {
 
     fn push(&mut self, record: &[u8]) -> Result<(), StoreError> {
         self.switches.check("push-fails")?;
-        if record != vec![7; LARGE_BYTES] {
+        if record == SLOW_RECORD {
+            eprintln!("at a slow record");
+            std::thread::sleep(Duration::from_millis(200));
+        } else if record != vec![7; LARGE_BYTES] {
             self.state = decode(record)?;
         }
         Ok(())

@@ -34,6 +34,8 @@ pub struct RecordStream {
     rest: Bytes,
     /// Releases before cluster version 4 would take each part for a record.
     pub(crate) may_split: bool,
+    /// The most items that one call of `fill` adds.
+    pub(super) items_max: u64,
 }
 
 impl fmt::Debug for RecordStream {
@@ -59,13 +61,14 @@ impl RecordStream {
         bytes_max: usize,
     ) -> Result<bool, StorageError> {
         let mut bytes: usize = items.iter().map(SnapshotItem::cost).sum();
+        let first = self.read;
         while let Some(value) = self.next_part()? {
             let key = Bytes::copy_from_slice(&self.read.to_be_bytes());
             let item = SnapshotItem { kind: RECORDS, key, value, live: self.rest.is_empty() };
             self.read += 1;
             bytes += item.cost();
             items.push(item);
-            if bytes >= bytes_max {
+            if bytes >= bytes_max || self.read - first >= self.items_max {
                 return Ok(false);
             }
         }
@@ -128,6 +131,7 @@ impl<M: StateMachine> Applier<M> {
             read: 0,
             rest: Bytes::new(),
             may_split,
+            items_max: u64::MAX,
         }))
     }
 

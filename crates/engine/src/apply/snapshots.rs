@@ -51,6 +51,8 @@ pub const PIN_AGE_MS: u64 = 3_600_000;
 /// Maximum pinned snapshots per group, since several followers may need one at once. Beyond it, the
 /// least recently used one is released.
 pub const PINS_PER_GROUP_MAX: usize = 4;
+/// A chunk of records stops growing once it takes this much longer than the fastest one.
+const SLOW_CHUNK_MS: u64 = 250;
 
 #[derive(Debug)]
 struct Offered {
@@ -66,6 +68,24 @@ struct Streamed {
     records: RecordStream,
     /// That follower and the last chunk that it was sent, which it may ask for again.
     sent: Option<(NodeId, SnapshotChunk)>,
+    /// When the last chunk of records was begun, and the shortest time between two.
+    begun_ms: Option<u64>,
+    fastest_ms: u64,
+}
+
+impl Streamed {
+    /// Starts with one record per chunk, and doubles that while it costs little time. A store that is slow
+    /// to read or to restore records then leaves both store workers their turns for other groups.
+    fn size_next_chunk(&mut self, now_ms: u64) {
+        let Some(took_ms) = self.begun_ms.replace(now_ms).map(|begun_ms| now_ms - begun_ms) else {
+            self.records.items_max = 1;
+            return;
+        };
+        self.fastest_ms = self.fastest_ms.min(took_ms);
+        if took_ms < self.fastest_ms + SLOW_CHUNK_MS {
+            self.records.items_max = self.records.items_max.saturating_mul(2);
+        }
+    }
 }
 
 impl Offered {
@@ -114,7 +134,12 @@ impl SnapshotServer {
             self.offered.remove(id);
         }
         let now = self.now_ms;
-        let streamed = records.map(|records| Streamed { records, sent: None });
+        let streamed = records.map(|records| Streamed {
+            records,
+            sent: None,
+            begun_ms: None,
+            fastest_ms: u64::MAX,
+        });
         self.offered.insert(pin.id, Offered { pin, streamed, since_ms: now, used_ms: now });
     }
 
@@ -149,7 +174,7 @@ impl SnapshotServer {
         offered.used_ms = now;
         // Repeat the last chunk. Either the follower has not received it, or the request is a late
         // duplicate and the follower ignores the reply.
-        if let Some(Streamed { records, sent: Some((_, chunk)) }) = &offered.streamed
+        if let Some(Streamed { records, sent: Some((_, chunk)), .. }) = &offered.streamed
             && (chunk.after == fetch.cursor || !records.continues(fetch.cursor.as_ref()))
         {
             return Ok(NodeMessage::SnapshotChunk(chunk.clone()));
@@ -168,6 +193,7 @@ impl SnapshotServer {
             read => read?,
         };
         if let Some(streamed) = offered.streamed.as_mut().filter(|_| last) {
+            streamed.size_next_chunk(now);
             let mut filled = streamed.records.fill(&mut items, self.chunk_bytes);
             if matches!(filled, Ok(true)) && buggify::sometimes("snapshot-fails", 8) {
                 filled = Err(TransferError::wrap("an injected failure"));
