@@ -148,6 +148,16 @@ pub struct Acceptor {
     limit: &'static ConnectionLimit,
 }
 
+impl Drop for Acceptor {
+    fn drop(&mut self) {
+        // Closing does not free the port while a child process that another thread is starting
+        // shares the descriptor. Some systems cannot shut a listener down, and only close it.
+        if let Listening::Tcp(listener) = &self.listener {
+            let _ = rustix::net::shutdown(listener, rustix::net::Shutdown::Read);
+        }
+    }
+}
+
 #[derive(Debug)]
 enum Listening {
     Tcp(TcpListener),
@@ -312,5 +322,22 @@ impl AsyncWrite for Socket {
     }
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         either!(self, stream => Pin::new(stream).poll_shutdown(cx))
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+    use crate::io::descriptors::PEERS;
+
+    #[tokio::test]
+    async fn a_copy_of_the_descriptor_does_not_keep_the_port() {
+        // No other test uses this host, so none can take the port in between.
+        let listener = bind_tcp("127.0.7.1:0", SocketOptions::default()).unwrap();
+        let _inherited = listener.try_clone().unwrap();
+        let acceptor = Bound::Tcp(listener).watch(&PEERS).unwrap();
+        let address = acceptor.address();
+        drop(acceptor);
+        bind_tcp(&address, SocketOptions::default()).unwrap();
     }
 }
