@@ -4,7 +4,7 @@
 //! confirm that the output and errors that the tests expect are really etcd's.
 
 use std::io::{Read as _, Write as _};
-use std::net::TcpListener;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::OnceLock;
@@ -97,7 +97,7 @@ pub fn free_port() -> u16 {
     for _ in 0..2_000 {
         let port = slice + NEXT.fetch_add(1, Ordering::Relaxed) % 2_000;
         let Ok(port) = u16::try_from(port) else { continue };
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
+        if crate::ports::probe(SocketAddrV4::new(Ipv4Addr::LOCALHOST, port)).is_ok() {
             return port;
         }
     }

@@ -13,3 +13,4 @@ pub mod grpc;
 pub mod harness;
 #[cfg(feature = "server")]
 pub mod pki;
+pub mod ports;

@@ -1,7 +1,7 @@
 //! Temporary directories and free addresses.
 
 use quorate_engine::Config;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
@@ -17,7 +17,7 @@ pub fn free_address() -> SocketAddr {
     let [.., high, low] = std::process::id().to_be_bytes();
     let own = Ipv4Addr::new(127, high, low, NEXT.fetch_add(1, Ordering::Relaxed));
     let ip = if cfg!(target_os = "linux") { own } else { Ipv4Addr::LOCALHOST };
-    TcpListener::bind((ip, 0)).unwrap().local_addr().unwrap()
+    quorate_test_support::ports::probe(SocketAddrV4::new(ip, 0)).unwrap()
 }
 
 pub fn free_url() -> String {
