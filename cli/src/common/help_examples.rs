@@ -118,16 +118,18 @@ completion bash > quorateutl.bash";
 /// Adds the examples in `all` to the help of the matching subcommands of `tool`.
 pub fn add_examples(tool: Command, all: &str) -> Command {
     let name = tool.get_name().to_string();
-    add_to_subcommands(tool, &name, "", all)
+    add_to_subcommands(tool, &name, "", &all.lines().collect::<Vec<_>>())
 }
 
-fn add_to_subcommands(command: Command, tool: &str, path: &str, all: &str) -> Command {
+fn add_to_subcommands(command: Command, tool: &str, path: &str, lines: &[&str]) -> Command {
     command.mut_subcommands(|one| {
         let path = format!("{path}{} ", one.get_name());
-        let own = all.lines().filter(|line| format!("{line} ").starts_with(&path));
-        let own: String = own.map(|line| format!("\n  {tool} {line}")).collect();
+        let bare = path.trim_end();
+        let mut lines = lines.to_vec();
+        lines.retain(|line| *line == bare || line.starts_with(&path));
+        let own: String = lines.iter().map(|line| format!("\n  {tool} {line}")).collect();
         let one = if own.is_empty() { one } else { one.after_help(format!("Examples:{own}")) };
-        add_to_subcommands(one, tool, &path, all)
+        add_to_subcommands(one, tool, &path, &lines)
     })
 }
 
