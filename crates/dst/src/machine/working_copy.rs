@@ -83,13 +83,18 @@ fn with_changes(mut old: Files, changes: Changes) -> Files {
     changes.into_iter().map(changed).collect()
 }
 
-fn record(old: &Files, new: &Files) -> Vec<u8> {
+/// Returns the length of the leading blocks that are equal in `old` and `new`.
+fn equal_bytes(old: &[u8], new: &[u8]) -> usize {
+    let pairs = old.chunks_exact(BLOCK_BYTES).zip(new.chunks_exact(BLOCK_BYTES));
+    BLOCK_BYTES * pairs.take_while(|(old, new)| old == new).count()
+}
+
+/// Encodes `new`. `unchanged` returns how many leading bytes of a file are as in the previous record.
+fn record(new: &Files, unchanged: impl Fn(&str) -> usize) -> Vec<u8> {
     // This is postcard's encoding of `Changes`, which serde would produce byte by byte.
     let mut bytes = quorate_engine::encode(&new.len());
     for (name, content) in new {
-        let old_blocks = old.get(name).into_iter().flat_map(|old| old.chunks_exact(BLOCK_BYTES));
-        let pairs = old_blocks.zip(content.chunks_exact(BLOCK_BYTES));
-        let kept = BLOCK_BYTES * pairs.take_while(|(old, new)| old == new).count();
+        let kept = unchanged(name) / BLOCK_BYTES * BLOCK_BYTES;
         bytes.extend_from_slice(&quorate_engine::encode(&(name, kept, content.len() - kept)));
         bytes.extend_from_slice(&content[kept..]);
     }
@@ -169,23 +174,23 @@ impl WorkingCopy for Unpacked {
         if let Some(name) = self.appended(&packed, &files) {
             let (from, content) = (packed[name].len(), &files[name]);
             for quarter in 1..4 {
-                let mut torn = packed.clone();
-                torn.insert(
-                    name.clone(),
-                    content[..from + (content.len() - from) * quarter / 4].into(),
-                );
-                file.write_at(&[&record(&packed, &torn)], file.len()?)?;
-                *packed = torn;
+                let torn = packed.get_mut(name).expect("the file has grown");
+                let (start, end) = (torn.len(), from + (content.len() - from) * quarter / 4);
+                torn.extend_from_slice(&content[start..end]);
+                let unchanged = |it: &str| if it == name { start } else { packed[it].len() };
+                file.write_at(&[&record(&packed, unchanged)], file.len()?)?;
             }
         }
-        file.write_at(&[&record(&packed, &files)], file.len()?)?;
+        let unchanged =
+            |name: &str| packed.get(name).map_or(0, |old| equal_bytes(old, &files[name]));
+        file.write_at(&[&record(&files, unchanged)], file.len()?)?;
         *packed = files;
         Ok(())
     }
 
     fn save(&self) -> Result<(), StorageError> {
         let Some(files) = self.read()? else { return Ok(()) };
-        let bytes = record(&Files::new(), &files);
+        let bytes = record(&files, |_| 0);
         self.note_inodes(&files);
         *lock(&self.packed) = files;
         let temporary = self.dir.join(".packing");
