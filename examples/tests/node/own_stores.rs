@@ -208,6 +208,8 @@ fn a_foreign_store_is_refused_with_the_cause() {
 #[test]
 fn a_store_that_differs_is_named_and_is_not_copied() {
     let mut it = start(&["a"]);
+    // The switch affects every group, so the first write must have been applied.
+    it.number(1, "get default");
     it.set(&[1], "miscounts");
     it.number(1, "add a 1");
     until("a leader names it", || {
