@@ -22,6 +22,8 @@ const IDS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 pub struct Load<M: StateMachine> {
     pub extension: ConfigOf<M>,
     pub groups: u64,
+    /// The number of further groups, which stay loaded and get no commands.
+    pub idle: u64,
     /// The number of closed-loop clients on each member.
     pub clients: usize,
     /// The simulated time between two rounds, which decides the share of ticks and checkpoints.
@@ -179,11 +181,14 @@ impl<M: StateMachine> Process<M> {
     fn start(node: NodeId, disk: &MemDisk, load: &Load<M>) -> Process<M> {
         let row =
             |id| Member { id, peer_urls: vec![format!("http://{id}:1")], ..Member::default() };
-        let groups = (1..=load.groups).map(GroupId).collect();
+        let groups = (1..=load.groups + load.idle).map(GroupId).collect();
         let bootstrap = Bootstrap::New { members: IDS.map(row).into(), groups };
         let core = CoreConfig::new(ClusterId(1), node, Incarnation(node.0), node.0);
         let mut config = BootConfig::new("/data", core, bootstrap);
         config.extension = load.extension.clone();
+        if load.idle > 0 {
+            config.checkpoint.fold_ms = u64::MAX;
+        }
         let connect = |peer| {
             [
                 Action::PeerSupports { peer, version: ClusterVersion::LATEST },
@@ -194,7 +199,7 @@ impl<M: StateMachine> Process<M> {
             engine: boot(Arc::new(disk.clone()), config).expect("an empty disk"),
             inbox: IDS.into_iter().filter(|peer| *peer != node).flat_map(connect).collect(),
             outbox: Vec::new(),
-            views: vec![None; load.groups as usize + 1],
+            views: vec![None; (load.groups + load.idle) as usize + 1],
             idle_clients: 0,
         }
     }

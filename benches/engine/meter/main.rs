@@ -20,7 +20,7 @@ type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-const USAGE: &str = "usage: meter [--allocations] [GROUPS|put]...";
+const USAGE: &str = "usage: meter [--allocations] [GROUPS[+IDLE]|put]...";
 /// Makes the program measure one load, and print its raw counts.
 const CHILD: &str = "--child";
 const WARMUP_MS: u64 = 3_000;
@@ -47,13 +47,22 @@ fn measure(load: &str) -> Result<()> {
             quorate_kv::Request::from(put).into_action(group, id)
         };
         let extension = Default::default();
-        count(Load::<Keyspace> { extension, groups: 1, clients: 34, round_ms: 5, propose });
+        count(Load::<Keyspace> {
+            extension,
+            groups: 1,
+            idle: 0,
+            clients: 34,
+            round_ms: 5,
+            propose,
+        });
         return Ok(());
     }
     let machine_type = MachineType::of::<InMemory<counter::Counter>>();
+    let (groups, idle) = load.split_once('+').unwrap_or((load, "0"));
     count(Load::<Managed> {
         extension: Settings::new(machine_type, Default::default()),
-        groups: load.parse().ok().filter(|groups| (1..=16_384).contains(groups)).ok_or(USAGE)?,
+        groups: groups.parse().ok().filter(|groups| (1..=16_384).contains(groups)).ok_or(USAGE)?,
+        idle: idle.parse().ok().filter(|idle| *idle <= 16_384).ok_or(USAGE)?,
         clients: 1024,
         round_ms: 50,
         propose: |group, id, _| {
@@ -66,7 +75,7 @@ fn measure(load: &str) -> Result<()> {
 
 /// Prints the commands, the bytes that a member holds per group, and each layer's allocations.
 fn count<M: StateMachine>(load: Load<M>) {
-    let (disks, groups) = ([1, 2, 3].map(MemDisk::new), load.groups as usize);
+    let (disks, groups) = ([1, 2, 3].map(MemDisk::new), (load.groups + load.idle) as usize);
     let mut cluster = Cluster::start(load, &disks);
     cluster.run_for(WARMUP_MS);
     (cluster.answered, cluster.allocations) = Default::default();
@@ -81,7 +90,7 @@ fn count<M: StateMachine>(load: Load<M>) {
 }
 
 fn report_all(loads: &[&str], has_callgrind: bool) -> Result<()> {
-    let loads = if loads.is_empty() { &["1", "48", "4096", "put"] } else { loads };
+    let loads = if loads.is_empty() { &["1", "1+4095", "48", "4096", "put"] } else { loads };
     loads.iter().try_for_each(|load| report(load, has_callgrind))
 }
 
