@@ -381,7 +381,9 @@ fn a_group_that_meets_damage_before_its_sync_is_repaired() {
     let names = ["a", "b", "c", "d", "e", "f", "g"];
     let mut it = start(&names);
     names.iter().for_each(|name| _ = it.number(0, &format!("add {name} 0")));
-    let session = (0..600).map(|_| it.number(0, "open g")).max().unwrap();
+    // A late session's expiry row shares a page with the first sessions, and would get that damaged too.
+    let sessions = Vec::from_iter((0..600).map(|_| it.number(0, "open g")));
+    let session = sessions[..100].iter().max().unwrap();
     it.await_checkpoint();
     it.kill(0);
     // A start reads the first pages of the sessions, but not the last. Their TTL follows the key.
