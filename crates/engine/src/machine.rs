@@ -96,7 +96,7 @@ pub trait StateMachine: Debug + Sized + Send + 'static {
     fn trees(&mut self) -> Vec<&mut Tree>;
 
     /// Writes any state that is only in memory to the trees. The engine calls this before each
-    /// checkpoint and snapshot.
+    /// snapshot, and before each checkpoint that follows a change to the group.
     fn flush(&mut self) -> Result<(), StorageError> {
         Ok(())
     }

@@ -91,7 +91,7 @@ impl<M: StateMachine> Applier<M> {
             self.quarantines.end(group);
             self.quarantines.has_unsaved_groups = true;
             self.space.set_reserved_bytes(group, 0);
-            self.eviction.left.insert(group);
+            self.scope.changed.insert(group);
             self.compacting.remove(&group);
             self.awaited.remove(&group);
             self.forget_pending_snapshot(group);

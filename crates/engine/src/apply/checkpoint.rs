@@ -2,7 +2,7 @@
 //! ends.
 //!
 //! The applier begins a checkpoint between two apply jobs, by freezing the trees and metadata of
-//! all groups that are not evicted. The store worker writes it, and the applier then finishes it. A
+//! the changed groups (`scope`). The store worker writes it, and the applier then finishes it. A
 //! checkpoint covers only applied entries, and an entry is applied only once it is durable in this
 //! node's WAL. The store is therefore never ahead of the WAL, except after installing a Raft
 //! snapshot (see `snapshots`).
@@ -47,9 +47,8 @@ pub(super) struct Running {
     /// Number of installed Raft snapshots that this checkpoint makes durable. They are the first
     /// items of `Applier::pending_snapshots`.
     pending_snapshots: usize,
-    /// The groups that were evicted or destroyed between the start of the previous checkpoint and
-    /// the start of this one.
-    left: BTreeSet<GroupId>,
+    /// `Scope::changed` when this checkpoint began.
+    groups: BTreeSet<GroupId>,
     has_unsaved_groups: bool,
 }
 
@@ -60,8 +59,8 @@ pub struct CheckpointOutcome {
     /// (`Action::CheckpointDone`). The store keeps its last two checkpoints, and this index is the
     /// group's applied index in the older of the two.
     ///
-    /// A group is listed if either checkpoint contains it. The exception is a group that was
-    /// evicted from memory: only the first checkpoint after the eviction lists it.
+    /// The root group is always listed. So is a group whose index has changed, and a destroyed one
+    /// that either checkpoint contains. Any other may be omitted.
     pub held: Vec<(GroupId, LogIndex)>,
     /// The installed Raft snapshots that this checkpoint has made durable. The caller must report
     /// these snapshots to the core (`Action::SnapshotDurable`) first, and only then report how far
@@ -128,6 +127,7 @@ impl<M: StateMachine> Applier<M> {
     /// Makes a checkpoint that includes `group` due now, even if nothing has changed.
     pub fn force_checkpoint(&mut self, group: GroupId) -> Result<(), StorageError> {
         self.checkpoint_wanted = true;
+        self.scope.changed.insert(group);
         self.load(group)
     }
 
@@ -152,7 +152,7 @@ impl<M: StateMachine> Applier<M> {
     /// page. Waiting lets several of them share one page write. The same goes for changes scattered
     /// over many groups.
     pub fn is_checkpoint_cheap(&self) -> bool {
-        let bytes = self.store.sizes().dirty_bytes + self.changed_groups * FLUSH_BYTES;
+        let bytes = self.store.sizes().dirty_bytes + self.scope.changed.len() as u64 * FLUSH_BYTES;
         bytes <= 2 * self.unsaved_bytes + CHEAP_BYTES
     }
 
@@ -229,9 +229,10 @@ impl<M: StateMachine> Applier<M> {
     }
 
     /// Freezes the current state and returns the job that writes it, which may run on any thread.
-    /// Unlike `try_begin_checkpoint`, it reserves no disk space.
+    /// Unlike `try_begin_checkpoint`, it reserves no disk space, and includes every loaded group.
     pub fn begin_checkpoint(&mut self) -> Result<CheckpointJob, StorageError> {
         self.groups.iter_mut().try_for_each(|(_, state)| M::Extension::sync(&mut state.machine))?;
+        self.scope.changed.extend(self.groups.keys());
         let trees = self.checkpoint_trees()?;
         Ok(self.begin_checkpoint_with(trees))
     }
@@ -258,14 +259,17 @@ impl<M: StateMachine> Applier<M> {
         self.store.begin_empty_checkpoint()
     }
 
-    /// Returns current views of the trees of all groups that are not evicted.
+    /// Returns current views of the trees that the next checkpoint covers.
     pub(super) fn checkpoint_trees(
         &mut self,
     ) -> Result<Vec<(GroupId, TreeKind, View)>, StorageError> {
         assert!(self.running.is_none(), "one checkpoint runs at a time");
         self.assert_nothing_is_lent();
         let (mut trees, mut failed) = (Vec::new(), Vec::new());
-        for (&group, state) in self.groups.iter_mut() {
+        self.scope.changed.extend(self.unfinished.iter().chain([&GroupId::ROOT]));
+        debug_assert!(self.are_skipped_groups_stored(), "a checkpoint skips a changed group");
+        for &group in &self.scope.changed {
+            let Some(state) = self.groups.get_mut(&group) else { continue };
             match state.checkpoint_trees() {
                 Ok(views) => {
                     trees.extend(views.into_iter().map(|(kind, view)| (group, kind, view)))
@@ -295,19 +299,24 @@ impl<M: StateMachine> Applier<M> {
                 .all(|version| version.store_format() <= self.store.format()),
             "a release that cannot read this checkpoint could open it"
         );
-        let metas: BTreeMap<_, _> =
-            self.groups.iter().map(|(&group, state)| (group, state.meta.encode())).collect();
-        let left = std::mem::take(&mut self.eviction.left);
-        let ended = left
-            .iter()
-            .copied()
-            .filter(|group| !self.is_evicted(*group) && !self.is_quarantined(*group));
-        let part = self.groups().chain(ended).collect();
+        let (groups, mut metas) = (std::mem::take(&mut self.scope.changed), BTreeMap::new());
+        for &group in &groups {
+            let Some(state) = self.groups.get_mut(&group) else { continue };
+            state.is_changed = false;
+            metas.insert(group, state.meta.encode());
+            self.syncs.groups.extend(M::Extension::needs_sync(&mut state.machine).then_some(group));
+        }
+        let part = BTreeSet::from_iter(
+            groups
+                .iter()
+                .copied()
+                .filter(|group| !self.is_evicted(*group) && !self.is_quarantined(*group)),
+        );
         let mut dirty = std::mem::take(&mut self.dirtied);
         dirty.requests = self.store.sizes().dirty_bytes.saturating_sub(dirty.background_bytes());
         self.running = Some(Running {
             dirty,
-            left,
+            groups,
             has_unsaved_groups: self.quarantines.has_unsaved_groups,
             bytes: self.unsaved_bytes,
             entries: self.unsaved_entries,
@@ -315,15 +324,10 @@ impl<M: StateMachine> Applier<M> {
             pending_snapshots: self.pending_snapshots.len(),
         });
         self.checkpoint_wanted = false;
-        for (&group, state) in self.groups.iter_mut() {
-            state.is_changed = false;
-            self.syncs.groups.extend(M::Extension::needs_sync(&mut state.machine).then_some(group));
-        }
-        self.changed_groups = 0;
         self.eviction.rounds = 0;
         self.quarantines.has_unsaved_groups = false;
         debug_assert!(
-            self.quarantines.groups().all(|group| !BTreeSet::contains(&part, group)),
+            self.quarantines.groups().all(|group| !part.contains(group)),
             "a quarantined group loses its last checkpoint"
         );
         probe("recovery/checkpoint-begun");
@@ -342,7 +346,7 @@ impl<M: StateMachine> Applier<M> {
         self.await_syncs(job.without_trees());
         let cancelled =
             self.running.replace(Running::default()).expect("the job has its checkpoint");
-        self.eviction.left.extend(cancelled.left);
+        self.scope.changed.extend(cancelled.groups);
         self.quarantines.has_unsaved_groups |= cancelled.has_unsaved_groups;
         self.checkpoint_wanted = true;
     }
@@ -352,10 +356,20 @@ impl<M: StateMachine> Applier<M> {
         &mut self,
         done: &CheckpointDone,
     ) -> Result<CheckpointOutcome, StorageError> {
+        self.end_checkpoint(done).map(|(outcome, _)| outcome)
+    }
+
+    /// Like `finish_checkpoint`, but also returns the groups whose views should be published again.
+    pub(crate) fn end_checkpoint(
+        &mut self,
+        done: &CheckpointDone,
+    ) -> Result<(CheckpointOutcome, BTreeSet<GroupId>), StorageError> {
         self.assert_nothing_is_lent();
         assert!(self.syncs.groups.is_empty(), "a checkpoint is ahead of a store");
         let running = self.running.take().expect("a checkpoint is finished once");
-        for (_, state) in self.groups.iter_mut() {
+        let visited = self.groups_to_visit(running.groups, done);
+        for group in &visited {
+            let Some(state) = self.groups.get_mut(group) else { continue };
             adopt_checkpoint(&mut state.machine, done);
         }
         self.root_tree.adopt(done);
@@ -381,10 +395,7 @@ impl<M: StateMachine> Applier<M> {
         self.measure_disk();
         self.defragment_if_worth_it();
         let mut held = Vec::new();
-        let mut to_report = running.left;
-        to_report
-            .extend(self.groups.keys().chain(&self.eviction.left).chain(self.quarantines.groups()));
-        for group in to_report {
+        for &group in &visited {
             match self.store.metas_of(group) {
                 (_, Some(older)) => {
                     held.push((group, GroupMeta::decode(&older, &self.path)?.applied))
@@ -399,8 +410,9 @@ impl<M: StateMachine> Applier<M> {
         }
         self.root_checkpointed = root_held(&held);
         self.checkpoint_if_replica_left();
-        self.delete_unused_records()?;
-        Ok(CheckpointOutcome { held, durable, written: running.dirty.share(done.written_bytes) })
+        self.delete_unused_records(&visited)?;
+        let written = running.dirty.share(done.written_bytes);
+        Ok((CheckpointOutcome { held, durable, written }, visited))
     }
 
     /// Requests a checkpoint if a replica has moved away from this member, but is still in one of
@@ -453,6 +465,7 @@ impl<M: StateMachine> Applier<M> {
         Arc::make_mut(&mut self.root).keep_only_on(&mut self.root_tree, node, has)?;
         self.follow_catalogue(BTreeMap::new())?;
         self.unsaved_entries += 1;
+        self.scope.changed.extend(self.groups.keys());
         let alone = |(&group, state): (&GroupId, &mut Box<GroupState<M>>)| {
             let meta = &mut state.meta;
             meta.conf = ConfState::of_voters(vec![node]);

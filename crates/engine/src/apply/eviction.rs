@@ -4,7 +4,7 @@
 //! evicts a group that is fully checkpointed, has no readers, and has applied nothing since the
 //! previous round. The root group is never evicted.
 //!
-//! Checkpoints skip an evicted group. Any operation that needs the group loads it first, which
+//! Any operation that needs an evicted group loads it first, which
 //! reads a few pages. Readers get a view of the loaded state before they see that operation's
 //! effects.
 
@@ -30,10 +30,6 @@ const ROUNDS_WITHOUT_CHECKPOINT_MAX: u32 = 12;
 pub(super) struct Eviction {
     /// The evicted groups.
     pub evicted: BTreeSet<GroupId>,
-    /// Groups that were evicted from memory or destroyed since the last checkpoint began. The next
-    /// checkpoint must still handle these groups. For an evicted group, it reports how far the Raft
-    /// log may be trimmed. For a destroyed group, it frees the trees.
-    pub left: BTreeSet<GroupId>,
     /// The groups that the current eviction round (a pass over all loaded groups) has yet to
     /// examine. The next round starts at `due_ms`.
     round: Vec<GroupId>,
@@ -113,17 +109,16 @@ impl<M: StateMachine> Applier<M> {
             {
                 continue;
             }
-            let (newest, older) = self.store.metas_of(group);
-            let is_stored = newest == Some(state.meta.encode())
-                && M::Extension::is_flushed(&state.machine)
-                && state.machine.trees().iter().all(|tree| tree.is_stored());
+            let is_stored = state.is_stored(&self.store);
             self.checkpoint_wanted |=
                 !is_stored && self.eviction.rounds > ROUNDS_WITHOUT_CHECKPOINT_MAX;
             if is_stored && try_release(group) {
                 state.machine.trees().iter().for_each(|tree| tree.evict_from_cache());
                 self.groups.remove(&group);
                 self.eviction.evicted.insert(group);
-                self.eviction.left.insert(group);
+                // It gets no more turns, so the next checkpoint must let its log be trimmed.
+                self.scope.changed.insert(group);
+                let (newest, older) = self.store.metas_of(group);
                 // The store keeps two checkpoints, and the group's Raft log can be trimmed only up
                 // to the older checkpoint. If the older checkpoint lacks the group's latest state,
                 // make another checkpoint run and replace it. Counting a pending step has that
@@ -187,6 +182,6 @@ impl<M: StateMachine> Applier<M> {
     /// worker collects that view with `take_opened` and publishes it to readers.
     pub(super) fn add_group(&mut self, group: GroupId, machine: M, meta: GroupMeta) {
         self.opened.push((group, meta.applied, machine.view()));
-        self.groups.insert(group, GroupState::new(group, machine, meta));
+        self.insert(GroupState::new(group, machine, meta));
     }
 }

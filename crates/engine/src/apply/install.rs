@@ -127,7 +127,7 @@ impl<M: StateMachine> Applier<M> {
         let mut state = GroupState::new(group, machine, known);
         state.deferred = before.or_else(|| self.quarantines.end(group)).unwrap_or_default();
         self.compacting.insert(group);
-        self.groups.insert(group, state);
+        self.insert(state);
         self.unsaved_entries += 1;
         self.forget_pending_snapshot(group);
         self.pending_snapshots.push((group, meta.clone()));

@@ -169,10 +169,15 @@ impl<M: StateMachine> Applier<M> {
         budget: Option<usize>,
     ) -> Result<Option<Loan<M>>, StorageError> {
         self.load(group)?;
-        let Some(state) = self.groups.remove(&group) else { return Ok(None) };
+        self.change(group);
+        Ok(self.new_loan(group, budget))
+    }
+
+    pub(super) fn new_loan(&mut self, group: GroupId, budget: Option<usize>) -> Option<Loan<M>> {
+        let state = self.groups.remove(&group)?;
         self.lent.push(group);
         let least_bytes = buggify::limit("apply-step", STEP_BYTES, 4 << 10);
-        Ok(Some(Loan {
+        Some(Loan {
             before: (state.meta.applied, self.store.sizes().dirty_bytes),
             state,
             store: self.store.clone(),
@@ -187,7 +192,7 @@ impl<M: StateMachine> Applier<M> {
             root_changed: false,
             needs_membership: false,
             result: Ok(None),
-        }))
+        })
     }
 
     /// Lets a loan of the root group change the cluster's state. None of the `removable_groups` may be lent
@@ -207,12 +212,8 @@ impl<M: StateMachine> Applier<M> {
         &mut self,
         loan: Loan<M>,
     ) -> Result<Option<Box<AppliedBatch<M>>>, StorageError> {
-        let Loan { mut state, before: (before, dirty), applied: (entries, bytes), result, .. } =
-            loan;
+        let Loan { state, before: (before, dirty), applied: (entries, bytes), result, .. } = loan;
         let group = state.group;
-        if entries > 0 && !std::mem::replace(&mut state.is_changed, true) {
-            self.changed_groups += 1;
-        }
         self.unsaved_entries += entries;
         self.unsaved_bytes += bytes;
         self.applied_bytes += bytes;

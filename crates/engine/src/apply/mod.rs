@@ -31,6 +31,7 @@ mod quarantine;
 mod ranges;
 pub mod records;
 pub mod reports;
+mod scope;
 pub mod snapshot_steps;
 pub mod snapshots;
 pub mod space;
@@ -91,7 +92,7 @@ struct GroupState<M: StateMachine> {
     deferred: Vec<AppliedEntry<M>>,
     /// Whether an apply job has run since the group was last considered for eviction.
     is_used: bool,
-    /// Whether an entry has been applied since the last checkpoint began.
+    /// Whether the group is known to be in `Scope::changed`, which saves a lookup per batch.
     is_changed: bool,
     unfinished: Option<Box<Unfinished<M>>>,
 }
@@ -200,8 +201,7 @@ pub struct Applier<M: StateMachine> {
     checkpoint_wanted: bool,
     unsaved_bytes: u64,
     unsaved_entries: u64,
-    /// Number of groups that have applied an entry since the last checkpoint began.
-    changed_groups: u64,
+    scope: scope::Scope,
     /// Number of compaction and defragmentation steps that are not yet checkpointed. They are
     /// counted separately because they change trees without applying an entry.
     pending_background_steps: u64,
@@ -290,7 +290,7 @@ impl<M: StateMachine> Applier<M> {
             checkpoint_wanted: false,
             unsaved_bytes: 0,
             unsaved_entries: 0,
-            changed_groups: 0,
+            scope: Default::default(),
             pending_background_steps: 0,
             dirtied: Causes::default(),
             defragmentation: None,
@@ -315,14 +315,14 @@ impl<M: StateMachine> Applier<M> {
                 continue;
             };
             applier.space.set_reserved_bytes(group, M::Extension::reserved_bytes(&machine));
-            applier.groups.insert(group, GroupState::new(group, machine, meta));
+            applier.insert(GroupState::new(group, machine, meta));
             applier.compacting.insert(group);
         }
         applier.measure_disk();
         applier.checkpoint_if_replica_left();
         // What an earlier process has left goes first, because its names are used again.
         applier.opener.clean_up()?;
-        applier.delete_unused_records()?;
+        applier.delete_unused_records(&applier.scope.changed)?;
         applier.opener.clean_up()?;
         Ok(applier)
     }
@@ -376,7 +376,7 @@ impl<M: StateMachine> Applier<M> {
     /// Returns the group's state machine mutably, unless it is evicted. Use it only to change
     /// settings that do not affect the replicated state.
     pub fn machine_mut(&mut self, group: GroupId) -> Option<&mut M> {
-        self.groups.get_mut(&group).map(|state| &mut state.machine)
+        self.change(group).map(|state| &mut state.machine)
     }
     /// Returns a view of the group's latest state, for readers.
     pub fn view(&self, group: GroupId) -> Option<M::View> {
@@ -500,7 +500,7 @@ impl<M: StateMachine> Applier<M> {
     /// beyond its applied index. Raft then asks for a snapshot again later.
     pub fn pin(&mut self, group: GroupId) -> Result<Option<Pin>, StorageError> {
         self.load(group)?;
-        let state = self.groups.get_mut(&group).filter(|state| state.unfinished.is_none());
+        let state = self.change(group).filter(|state| state.unfinished.is_none());
         let Some(state) = state.filter(|state| !state.is_ahead()) else { return Ok(None) };
         let (trees, meta) = (M::Extension::snapshot_trees(&mut state.machine), state.meta.clone());
         let Some(mut trees) = self.guard(group, meta.applied, trees)? else { return Ok(None) };

@@ -292,7 +292,7 @@ impl<M: StateMachine> Applier<M> {
         if changes.is_none() {
             self.opened.push((group, applied, state.machine.view()));
         }
-        self.groups.insert(group, state);
+        self.insert(state);
         self.compacting.insert(group);
         self.unsaved_entries += 1;
         Ok(changes.map(|changes| {

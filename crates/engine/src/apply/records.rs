@@ -15,6 +15,7 @@ use crate::types::version::ClusterVersion;
 use crate::types::{GroupId, StorageError};
 use bytes::Bytes;
 use quorate_raft::buggify;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Mutex, PoisonError};
 
@@ -139,10 +140,17 @@ impl<M: StateMachine> Applier<M> {
         self.opener.needs_clean_up()
     }
 
-    /// Lets the opener delete the state that neither a replica nor a checkpoint refers to.
-    pub(super) fn delete_unused_records(&self) -> Result<(), StorageError> {
+    /// Lets the opener delete the state that neither a replica nor a checkpoint refers to. Of the loaded
+    /// groups, only the `visited` are considered.
+    pub(super) fn delete_unused_records(
+        &self,
+        visited: &BTreeSet<GroupId>,
+    ) -> Result<(), StorageError> {
         let (groups, quarantined) = (&self.groups, |group| self.is_quarantined(group));
         self.opener.retain(&|group| {
+            if groups.contains_key(&group) && !visited.contains(&group) {
+                return None;
+            }
             let (newest, older) = self.store.metas_of(group);
             let stored = newest.into_iter().chain(older);
             let stored = stored.map(|stored| GroupMeta::decode(&stored, &self.path).ok());

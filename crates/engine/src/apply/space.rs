@@ -135,7 +135,7 @@ impl<M: StateMachine> Applier<M> {
         if self.is_frozen() {
             return Ok(CheckpointAttempt::HeldBack);
         }
-        let groups = self.groups.len() + self.eviction.left.len();
+        let groups = self.scope.changed.len();
         let mut missing = self.store.reserve_checkpoint(&trees, groups, is_short)?;
         if missing > 0 && self.store.reusable().releasable_bytes > 0 {
             self.checkpoint_wanted = true;

@@ -39,8 +39,8 @@ impl<M: StateMachine> Applier<M> {
         self.syncs.groups.iter().copied()
     }
 
-    pub(crate) fn lend_to_sync(&mut self, group: GroupId) -> Result<Loan<M>, StorageError> {
-        Ok(self.take_out(group, None)?.expect("a group stays until it is synced"))
+    pub(crate) fn lend_to_sync(&mut self, group: GroupId) -> Loan<M> {
+        self.new_loan(group, None).expect("a group stays until it is synced")
     }
 
     pub(crate) fn end_sync(&mut self, loan: Loan<M>) {

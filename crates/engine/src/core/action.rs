@@ -160,8 +160,8 @@ pub enum Action<M: StateMachine> {
         /// The entries, starting at `from`.
         entries: Vec<Entry>,
     },
-    /// A checkpoint is durable. The store keeps its last two checkpoints. `held` lists the groups
-    /// that are in either one, each with the highest log index that both checkpoints cover.
+    /// A checkpoint is durable. The store keeps its last two checkpoints. `held` lists groups as
+    /// `CheckpointOutcome::held` does, each with the highest log index that both checkpoints cover.
     CheckpointDone {
         /// The index up to which each group's Raft log may be trimmed.
         held: Vec<(GroupId, LogIndex)>,

@@ -208,7 +208,7 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Drops the Raft logs of groups that were destroyed or moved away, once no checkpoint needs
-    /// them. `held` lists the groups that are still in one of the two checkpoints that the store
+    /// them. `held` includes those that are still in one of the two checkpoints that the store
     /// keeps.
     pub(super) fn drop_logs(&mut self, held: &[(GroupId, LogIndex)]) {
         self.drop_departed_logs(root_held(held));

@@ -216,7 +216,7 @@ pub trait ApplyHooks<M: StateMachine>: Debug + Sized + Send + 'static {
         crate::apply::flushed_trees(machine)
     }
 
-    /// Runs after a checkpoint has become durable.
+    /// Runs after a checkpoint has become durable. For an idle group, it runs after only some of them.
     fn on_checkpoint(machine: &mut M) {}
 
     /// Drops any read snapshots of trees that the state machine has cached, so that their pages can

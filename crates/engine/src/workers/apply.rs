@@ -373,7 +373,7 @@ impl<M: StateMachine> ApplyWorker<M> {
             }
             Choice::Save => self.start_checkpoint(now_ms, &mut effects)?,
             Choice::Sync(group) => {
-                let loan = self.applier.lend_to_sync(group)?;
+                let loan = self.applier.lend_to_sync(group);
                 self.held.syncs += 1;
                 lent = Some(self.hold(Work::Sync { loan, result: Ok(()) }, now_ms));
             }

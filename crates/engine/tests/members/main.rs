@@ -8,6 +8,7 @@ mod damage;
 mod failover;
 mod file_age;
 mod full_disk;
+mod idle_groups;
 mod leader_changes;
 mod machine;
 mod neighbours;

@@ -445,6 +445,11 @@ impl Allocator {
         self.deferred.push(checkpoint, extent);
     }
 
+    pub fn pages_freed_by(&self, checkpoint: u64) -> u64 {
+        self.deferred.pages_freed_up_to(checkpoint)
+            - self.deferred.pages_freed_up_to(checkpoint - 1)
+    }
+
     /// Makes the pages that were freed by checkpoints up to number `checkpoint` reusable, except
     /// those that a view from one of the ascending `epochs` may need.
     pub fn release(&mut self, checkpoint: u64, epochs: &[u64]) {

@@ -126,6 +126,7 @@ pub enum Step {
 pub struct CheckpointDone {
     /// Bytes that the checkpoint wrote, including its meta page.
     pub written_bytes: u64,
+    freed_pages: u64,
     checkpoint: u64,
 }
 
@@ -133,6 +134,12 @@ impl CheckpointDone {
     /// Returns the checkpoint's number, which is one more than the previous checkpoint's.
     pub fn checkpoint(&self) -> u64 {
         self.checkpoint
+    }
+
+    /// Returns the number of pages that the checkpoint wrote, or that it freed if those are more.
+    #[doc(hidden)]
+    pub fn changed_pages(&self) -> u64 {
+        self.freed_pages.max(self.written_bytes / PAGE_BYTES as u64)
     }
 }
 
@@ -322,6 +329,7 @@ impl CheckpointJob {
                 let written_bytes = self.writer.bytes + PAGE_BYTES as u64;
                 return Ok(Step::Done(CheckpointDone {
                     written_bytes,
+                    freed_pages: store.space().pages_freed_by(self.checkpoint),
                     checkpoint: self.checkpoint,
                 }));
             }

@@ -52,14 +52,13 @@ impl<M: StateMachine> ApplyWorker<M> {
             ApplyWorkerJob::Unfold(_) => {}
             ApplyWorkerJob::Saved(done) => {
                 self.review_shrinking(now_ms);
-                let outcome = self.applier.finish_checkpoint(&done)?;
+                let (outcome, visited) = self.applier.end_checkpoint(&done)?;
                 self.checkpoint_ended_ms = Some(now_ms);
                 self.age.checkpoint_ended(now_ms);
                 self.applier.refill_reserve_file()?;
                 self.copies.add(now_ms, self.applier.store().hold_pages(), done.written_bytes);
                 effects.push(Effect::Report(Event::Checkpointed(outcome.written)));
-                let groups: Vec<GroupId> = self.applier.groups().collect();
-                groups.into_iter().for_each(|group| self.publish_view(group, effects));
+                visited.into_iter().for_each(|group| self.publish_view(group, effects));
                 for (group, meta) in outcome.durable {
                     effects.push(Effect::Core(Action::SnapshotDurable { group, meta }));
                 }
