@@ -4,9 +4,8 @@
 //! evicts a group that is fully checkpointed, has no readers, and has applied nothing since the
 //! previous round. The root group is never evicted.
 //!
-//! Any operation that needs an evicted group loads it first, which
-//! reads a few pages. Readers get a view of the loaded state before they see that operation's
-//! effects.
+//! Any operation that needs an evicted group loads it first, which reads a few pages. Readers get a
+//! view of the loaded state before they see that operation's effects.
 
 use super::meta::GroupMeta;
 use super::{Applier, GroupState, known_trees, stored_trees};
