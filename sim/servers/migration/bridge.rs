@@ -52,6 +52,7 @@ impl Bridge {
         let mut state = lock(&self.state);
         state.cuts.clear();
         state.alarm_delay_us = 0;
+        state.loses_reply = false;
     }
 }
 
@@ -62,6 +63,8 @@ pub struct State {
     pub resets: u64,
     /// Requests about alarms take a detour of up to this time.
     pub alarm_delay_us: u64,
+    /// Whether the next put or transaction is executed, but its response is lost.
+    pub loses_reply: bool,
     pub rng: Prng,
 }
 
@@ -119,6 +122,8 @@ impl Wire {
             let late_us = if rng.chance(1, 4) { rng.below(1 + self.bridge.jitter_us) } else { 0 };
             (rng.between(20, 1_500), rng.below(1 + *alarm_delay_us * u64::from(is_alarm)), late_us)
         };
+        let may_write = path.ends_with("/Put") || path.ends_with("/Txn");
+        let is_lost = may_write && std::mem::take(&mut lock(&self.bridge.state).loses_reply);
         let (sender, receiver) = oneshot::channel();
         let wire = self.clone();
         process.spawn(async move {
@@ -129,7 +134,7 @@ impl Wire {
         });
         let lost = || Status::unavailable(Lost.to_string());
         let answer = match race(receiver, self.clone().closed()).await {
-            First::A(Ok(Ok(answer))) => answer,
+            First::A(Ok(Ok(answer))) if !is_lost => answer,
             _ => return Err(lost()),
         };
         self.bridge.source.sleep_us(delay_us + late_us).await;

@@ -15,7 +15,13 @@ pub const ALARM_DELAY_US: u64 = 8 * SECOND;
 impl Scenario {
     pub(super) fn inject(self: &Arc<Scenario>, act: Act, number: u64) {
         match act {
-            Act::Burst { draw, calls, .. } => self.burst(draw, calls),
+            Act::Burst { draw, calls, .. } => {
+                // A reset at a random moment seldom meets a forwarded write.
+                if (number >> 32).is_multiple_of(4) && !self.is_healed.load(Relaxed) {
+                    lock(&self.bridge.state).loses_reply = true;
+                }
+                self.burst(draw, calls)
+            }
             Act::Operate { draw, .. } => self.operate(draw, 2),
             Act::Heal => {
                 self.bridge.heal();

@@ -116,7 +116,13 @@ pub async fn run(worlds: Vec<Arc<World>>) -> Checked {
     let do_writers_stay = rng.chance(2, 3);
     let accident = commands::accident(&mut rng);
     let jitter_us = rng.below(2) * 80 * MS;
-    let state = Mutex::new(State { cuts: Default::default(), resets: 0, alarm_delay_us: 0, rng });
+    let state = Mutex::new(State {
+        cuts: Default::default(),
+        resets: 0,
+        alarm_delay_us: 0,
+        loses_reply: false,
+        rng,
+    });
     let bridge = Arc::new(Bridge { source, is_etcd, jitter_us, state, hold: Default::default() });
     let applied = Arc::<monitor::Applied>::default();
     let mut clients = Vec::new();
