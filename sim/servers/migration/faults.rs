@@ -16,7 +16,7 @@ impl Scenario {
     pub(super) fn inject(self: &Arc<Scenario>, act: Act, number: u64) {
         match act {
             Act::Burst { draw, calls, .. } => {
-                // A reset at a random moment seldom meets a forwarded write.
+                // A reset at a random time rarely interrupts a forwarded write.
                 if (number >> 32).is_multiple_of(4) && !self.is_healed.load(Relaxed) {
                     lock(&self.bridge.state).loses_reply = true;
                 }
