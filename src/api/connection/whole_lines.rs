@@ -30,6 +30,7 @@ const SHORT_LINE_BYTES: usize = 128 << 10;
 /// steps, it would fill up with lines that cannot be completed.
 const STEP_BYTES: u32 = 4 << 20;
 /// The time that a client has to read each `STEP_BYTES` of its line, if other lines are waiting.
+/// Like the two times below, it concerns clients, and includes no sync or round trip of the cluster.
 const READ_TIME: Duration = Duration::from_secs(2);
 const EVICTION_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the beginning of a line waits for memory and for its other parts.

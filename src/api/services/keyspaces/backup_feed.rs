@@ -27,7 +27,7 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Status};
 
 /// How often a `Follow` stream polls for new revisions while its keyspace is suspended or marked as
-/// deleted, and so cannot be watched.
+/// deleted, and so cannot be watched. It limits no wait.
 const CLOSED_POLL: Duration = Duration::from_millis(100);
 const BATCH_RECORDS: usize = 1_000;
 const BATCH_BYTES: usize = 1 << 20;

@@ -30,7 +30,8 @@ use std::time::Duration;
 use tonic::codegen::{BoxStream, async_trait};
 use tonic::{Request, Response, Status};
 
-/// How long Create waits for the new keyspace to elect a leader before it responds anyway.
+/// How long Create waits for the new keyspace to elect a leader before it responds anyway. If the
+/// election takes longer, the keyspace's first requests wait for it instead.
 const FIRST_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(2);
 

@@ -31,14 +31,19 @@ use std::task::Poll;
 use std::time::Duration;
 use tonic::Status;
 
-/// How long to keep trying to read a keyspace while a majority of its replicas is reachable.
-const RETRY_WITH_MAJORITY: Duration = Duration::from_secs(10);
-/// How long to keep trying to read a keyspace while no majority of its replicas is reachable.
+/// For how many request timeouts to keep trying to read a keyspace while a majority of its replicas is
+/// reachable. The first read barrier may use up one of them.
+const RETRY_REQUEST_TIMEOUTS: u32 = 2;
+/// How many request timeouts one attempt may take while a majority of the replicas is reachable. On
+/// another member it needs several read barriers.
+const WAIT_REQUEST_TIMEOUTS: u32 = 4;
+/// How long to keep trying to read a keyspace while no majority of its replicas is reachable. A slow
+/// member counts as reachable, and `fallback` refuses a keyspace that has got its majority back.
 const RETRY_WITHOUT_MAJORITY: Duration = Duration::from_secs(2);
-/// Timeout of one read barrier while a majority of the replicas is reachable.
-const WAIT_WITH_MAJORITY: Duration = Duration::from_secs(30);
-/// Timeout of one read barrier while no majority of the replicas is reachable.
+/// Timeout of one read barrier while no majority of the replicas is reachable, so that it cannot
+/// succeed.
 const WAIT_WITHOUT_MAJORITY: Duration = Duration::from_secs(1);
+/// The pause after an attempt has ended.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Maximum number of concurrent read barriers.
 const BARRIERS_MAX: usize = 256;
@@ -149,14 +154,19 @@ impl Gathering<'_> {
     }
 
     fn timeout(&self, has_majority: bool) -> Duration {
-        if has_majority { WAIT_WITH_MAJORITY } else { WAIT_WITHOUT_MAJORITY }
+        if has_majority {
+            WAIT_REQUEST_TIMEOUTS * self.node.request_timeout()
+        } else {
+            WAIT_WITHOUT_MAJORITY
+        }
     }
 
     /// Records the failure of an attempt that started at `began`. Returns whether to try again.
     fn should_retry(&mut self, group: GroupId, began: Mono) -> bool {
-        let limit = match self.reaches_majority(group) {
-            true => RETRY_WITH_MAJORITY,
-            false => RETRY_WITHOUT_MAJORITY,
+        let limit = if self.reaches_majority(group) {
+            RETRY_REQUEST_TIMEOUTS * self.node.request_timeout()
+        } else {
+            RETRY_WITHOUT_MAJORITY
         };
         self.node.now() - *self.failing.entry(group).or_insert(began) < limit
             && !self.node.long_commands().contains_key(&group)

@@ -30,6 +30,7 @@ use tonic::{Request, Streaming};
 /// How long to wait for the first message of an export. It is long because the other member reads
 /// the keyspace's whole history before it sends anything.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// How long to wait for each further message, which needs no sync and no quorum.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Fetches the exports for one snapshot, one at a time.
