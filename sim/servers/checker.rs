@@ -355,6 +355,7 @@ fn is_never(error: &ApiError) -> bool {
             | RequestTooLarge
             | TooManyRequests
             | InvalidAuthToken
+            | KeyspaceElsewhere
     )
 }
 

@@ -20,7 +20,8 @@ use crate::isolation::lock;
 use crate::plan::{MS, SECOND};
 use bytes::Bytes;
 use quorate::api::convert::key_value_from_proto;
-use quorate::api::proto::etcdserverpb::ResponseHeader;
+use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
+use quorate::api::proto::etcdserverpb::{LeaseGrantRequest, ResponseHeader};
 use quorate::api::proto::v3electionpb::election_client::ElectionClient;
 use quorate::api::proto::v3lockpb::lock_client::LockClient;
 use quorate::api::proto::{v3electionpb as election, v3lockpb};
@@ -135,8 +136,9 @@ impl Contender {
 }
 
 /// Passes a lock from its holder to a waiter at another member. The contenders' timeouts would hide
-/// a waiter that is never woken, so this has none for the waiter. Runs in the fault-free phase, and
-/// the caller must enforce a timeout.
+/// a waiter that is never woken, so this has none for the waiter. Their short leases would hide a key
+/// that a cancelled call leaves behind, so one with a long lease comes before the waiter. Runs in the
+/// fault-free phase, and the caller must enforce a timeout.
 pub async fn hand_over(world: &Arc<World>, keyspace: &Keyspace) -> Checked {
     let client = &Client::new(world.clone(), "lock-handover");
     let channel = || client.channel(client.any_host()).for_user(keyspace, ROOT);
@@ -148,6 +150,13 @@ pub async fn hand_over(world: &Arc<World>, keyspace: &Keyspace) -> Checked {
         let request = v3lockpb::LockRequest { name: name.clone().into(), lease: 0 };
         let pass = async {
             let held = LockClient::new(channel()).lock(request.clone()).await?.into_inner();
+
+            let grant = LeaseGrantRequest { id: 0, ttl: 3_600 };
+            let lease = LeaseClient::new(channel()).lease_grant(grant).await?.into_inner().id;
+            let mut impatient = LockClient::new(channel());
+            let cancelled = impatient.lock(v3lockpb::LockRequest { lease, ..request.clone() });
+            race(cancelled, world.sleep_us(client.draw(64 * MS) >> client.draw(6))).await;
+
             let mut waiter = LockClient::new(channel());
             let waiting = tasks::spawn(async move { waiter.lock(request).await });
             world.sleep_us(client.draw(SECOND)).await;
@@ -183,14 +192,15 @@ fn check_lock(model: &Model, name: &str, locked: &v3lockpb::LockResponse) -> Che
     Ok(())
 }
 
-/// Checks a won campaign whose key was `created` at that revision. As in etcd, the winner's own key
-/// may be gone already.
+/// Checks that the winner of a campaign, whose key was `created` at that revision, has been the leader.
+/// It may have lost its lease since.
 fn check_elected(model: &Model, created: i64) -> Checked {
-    let owner = owner(model, ELECTION, model.revision());
+    let leader_at = |revision| owner(model, ELECTION, revision).map(|key| key.create_revision);
+    let has_led = (created..=model.revision()).rev().any(|at| leader_at(at) == Some(created));
     ensure!(
-        owner.as_ref().is_none_or(|owner| owner.create_revision >= created),
+        has_led,
         "election-leader",
-        "the candidate of revision {created} was elected, but {owner:?} is older"
+        "the candidate of revision {created} was elected, but its key was never the oldest"
     );
     Ok(())
 }

@@ -129,12 +129,13 @@ async fn stop(world: &Arc<World>, target: Target) {
     let host = target.host;
     let running = world.with(host, |machine| {
         machine.stopping = true;
-        machine.process.as_ref().and_then(|p| p.running.clone())
+        let process = machine.process.as_ref()?;
+        Some((process.sim_process.clone(), process.running.clone()?))
     });
     match running {
-        Some(running) => {
-            running.handle.drain();
-            running.stop();
+        // The simulated clients have no connections that could delay the stop.
+        Some((process, running)) => {
+            process.spawn(async move { running.drain_and_stop(std::future::ready(())).await });
         }
         None if world.program.get().is_none() => return,
         None => {}

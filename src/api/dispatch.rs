@@ -13,6 +13,7 @@ mod response;
 mod routes;
 mod rpc;
 mod setup;
+mod stream_end;
 
 pub use response::{CountedBody, ResponseFuture};
 pub use setup::Setup;

@@ -53,6 +53,17 @@ pub(super) fn in_keyspace(node: &NodeHandle, error: ApiError) -> Status {
     Status::new(code, format!("{text} of {max}; to raise it, run `{raise}`"))
 }
 
+/// Converts an error that has prevented the response to a write, after the write was applied. An error
+/// that asks for a retry would make the client apply it twice.
+pub(super) fn after_write(error: ApiError) -> Status {
+    match error {
+        ApiError::TooManyRequests | ApiError::KeyspaceElsewhere => Status::resource_exhausted(
+            "quorate: the request was applied, but this member cannot send its response",
+        ),
+        error => error.into(),
+    }
+}
+
 /// Returns the error for an RPC that a learner does not serve. `version` is the client's
 /// `client-api-version` header. A client fails over to another member only if it gets the code that
 /// its own etcd release uses for this error. Clients up to 3.5 therefore get `Unavailable`.

@@ -1,17 +1,20 @@
 //! HTTP/2 channels to the other members, through tunnels between the peer ports. `forwarding` and
 //! the services that read remote keyspaces send their requests over these channels.
+//!
+//! If a tunnel fails, the error asks for a retry only if the request's body has not left this member.
 
 use crate::member::NodeHandle;
 use bytes::Bytes;
 use http::{Request, Response, Uri};
+use http_body::Frame;
 use hyper_util::rt::TokioIo;
 use quorate_engine::transport::Tunnel;
 use quorate_kv::types::{ApiError, NodeId};
 use std::collections::BTreeMap;
-use std::future::{Ready, poll_fn, ready};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::task::{Context, Poll};
-use std::time::Duration;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service};
@@ -24,8 +27,9 @@ pub const CONNECTION_WINDOW_BYTES: u32 = i32::MAX as u32;
 
 pub const STREAM_WINDOW_BYTES: u32 = 128 << 10;
 
-/// How long a tunnel may be idle before it is pinged, and how long the ping may go unanswered.
-const PING_INTERVAL: Duration = Duration::from_secs(3);
+/// For how many election timeouts a tunnel may be idle before it is pinged, and the ping may go
+/// unanswered.
+const PING_ELECTION_TIMEOUTS: u32 = 3;
 
 /// A channel that sends requests to one member and returns its responses.
 #[derive(Clone)]
@@ -43,11 +47,21 @@ impl RelayChannel {
             + 'static,
         B: http_body::Body<Data = Bytes, Error = Status> + Send + 'static,
     {
-        RelayChannel(Arc::new(move |request| {
+        RelayChannel(Arc::new(move |request: Request<Body>| {
             let mut service = service.clone();
             Box::pin(async move {
                 poll_fn(|cx| service.poll_ready(cx)).await.map_err(|_| unreachable_status())?;
-                Ok(service.call(request).await.map_err(|_| unreachable_status())?.map(Body::new))
+
+                let fate = Arc::<OnceLock<Fate>>::default();
+                let request =
+                    request.map(|body| Body::new(TrackedBody { body, fate: fate.clone() }));
+                match service.call(request).await {
+                    Ok(response) => Ok(response.map(Body::new)),
+                    Err(_) => match fate.get_or_init(|| Fate::Withheld) {
+                        Fate::Withheld => Err(unreachable_status()),
+                        Fate::Sent => Err(connection_lost_status()),
+                    },
+                }
             })
         }))
     }
@@ -55,11 +69,12 @@ impl RelayChannel {
     /// Creates a channel through a tunnel to `member`. The tunnel is opened on first use, and
     /// reopened after it closes.
     fn by_tunnel(node: &NodeHandle, member: NodeId) -> RelayChannel {
+        let ping_interval = PING_ELECTION_TIMEOUTS * node.election_timeout();
         let endpoint = Endpoint::from_static("http://member")
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .http2_keep_alive_interval(PING_INTERVAL)
-            .keep_alive_timeout(PING_INTERVAL)
+            .http2_keep_alive_interval(ping_interval)
+            .keep_alive_timeout(ping_interval)
             .keep_alive_while_idle(true)
             // h2 closes the connection if a header list is too large or too many streams are reset.
             // That would affect every client that shares the tunnel, so lift both limits. Headers
@@ -82,6 +97,38 @@ impl Service<Request<Body>> for RelayChannel {
     }
     fn call(&mut self, request: Request<Body>) -> ResponseFuture {
         self.0(request)
+    }
+}
+
+/// Whether the other member can have received a request. It acts on none before it has the body.
+enum Fate {
+    Sent,
+    Withheld,
+}
+
+/// A request's body that records whether it has been sent.
+struct TrackedBody {
+    body: Body,
+    fate: Arc<OnceLock<Fate>>,
+}
+
+impl http_body::Body for TrackedBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        if let Fate::Withheld = self.fate.get_or_init(|| Fate::Sent) {
+            return Poll::Ready(Some(Err(unreachable_status())));
+        }
+        Pin::new(&mut self.body).poll_frame(cx)
+    }
+
+    /// A body that claimed to be empty from the start would be sent without being polled.
+    fn is_end_stream(&self) -> bool {
+        self.fate.get().is_some() && self.body.is_end_stream()
     }
 }
 
@@ -120,16 +167,26 @@ struct TunnelConnector {
 impl Service<Uri> for TunnelConnector {
     type Response = TokioIo<Tunnel>;
     type Error = Status;
-    type Future = Ready<Result<Self::Response, Status>>;
+    type Future = BoxFuture<Self::Response, Status>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
         Poll::Ready(Ok(()))
     }
     fn call(&mut self, _: Uri) -> Self::Future {
-        ready(self.node.tunnel_to(self.member).map(TokioIo::new).ok_or_else(unreachable_status))
+        let node = self.node.clone();
+        let member = self.member;
+        Box::pin(async move {
+            node.connect_tunnel(member).await.map(TokioIo::new).ok_or_else(unreachable_status)
+        })
     }
 }
 
+/// Returns the error for a request that has had no effect, because it was not forwarded.
 pub(crate) fn unreachable_status() -> Status {
     ApiError::KeyspaceElsewhere.into()
+}
+
+/// Returns the error for a forwarded request whose outcome is unknown.
+pub(crate) fn connection_lost_status() -> Status {
+    ApiError::TimeoutConnectionLost.into()
 }

@@ -77,8 +77,18 @@ impl Rpc {
     }
     /// Returns whether the RPC can last for any length of time on a healthy server.
     pub(crate) fn is_open_ended(&self) -> bool {
-        self.kind == Kind::BidiStream
-            || ["/Watch", "/Observe", "/Lock", "/Campaign"].iter().any(|it| self.path.ends_with(it))
+        self.kind == Kind::BidiStream || self.is_subscription() || self.waits_for_turn()
+    }
+    /// Returns whether the RPC sends changes until its client leaves.
+    pub(crate) fn is_subscription(&self) -> bool {
+        self.kind != Kind::Unary && matches!(self.method(), "Watch" | "Observe" | "Follow")
+    }
+    fn waits_for_turn(&self) -> bool {
+        matches!(self.method(), "Lock" | "Campaign")
+    }
+    /// Returns whether the RPC can have changed keys or leases by the time that it has a large response.
+    pub(crate) fn writes_keys(&self) -> bool {
+        self.waits_for_turn() || matches!(self.method(), "Put" | "Txn" | "DeleteRange")
     }
     /// Returns whether the RPC reads or changes keys or leases.
     pub(crate) fn uses_keys(&self) -> bool {

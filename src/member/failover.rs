@@ -1,16 +1,16 @@
-//! The member's part in changes of leader, as its clients see it: brief elections, planned stops,
+//! The member's part in changes of leader, as its clients see it: brief elections,
 //! and the settings for clusters on several sites.
 
 use super::NodeHandle;
+use super::stop::StopState;
 use quorate_engine::core::action::Action;
 use quorate_engine::io::Mono;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::sync::SetOnce;
 
 #[derive(Default)]
 pub(super) struct Failover {
-    draining: SetOnce<()>,
+    pub(super) stop: StopState,
     serves_as_learner: AtomicBool,
 }
 
@@ -29,27 +29,15 @@ impl NodeHandle {
                 && self.cluster_state().members.contains_key(&self.shared.node))
     }
 
-    /// Prepares a stop: transfers leadership, and ends the RPCs that would never end by themselves.
-    /// Other requests are still served.
-    #[doc(hidden)]
-    pub fn drain(&self) {
-        self.shared.core.send(Action::HandOver);
-        _ = self.shared.frontend.failover.draining.set(());
-    }
-
-    pub(crate) fn is_draining(&self) -> bool {
-        self.shared.frontend.failover.draining.initialized()
-    }
-
-    pub(crate) async fn draining(&self) {
-        self.shared.frontend.failover.draining.wait().await;
+    pub(crate) fn election_timeout(&self) -> Duration {
+        Duration::from_millis(self.shared.election_ms.load(Ordering::Relaxed))
     }
 
     /// Returns whether the keyspace has a leader. If one was lost just now, this first waits for its
     /// successor, until half an election timeout after the loss.
     pub(crate) async fn finds_leader(&self) -> bool {
         let lost_at = Mono(self.shared.leader_lost_at.load(Ordering::Acquire));
-        let limit = Duration::from_millis(self.shared.election_ms.load(Ordering::Relaxed) / 2);
+        let limit = self.election_timeout() / 2;
         while !self.has_leader() {
             let waited = self.now().since(lost_at);
             if waited >= limit {

@@ -179,6 +179,10 @@ impl NodeHandle {
     pub fn tunnel_to(&self, member: NodeId) -> Option<Tunnel> {
         self.peers()?.tunnel_to(member)
     }
+    /// Like `tunnel_to`, but waits until the other member has accepted the connection.
+    pub(crate) async fn connect_tunnel(&self, member: NodeId) -> Option<Tunnel> {
+        self.peers()?.connect_tunnel(member).await
+    }
     /// Takes the receiver of inbound tunnels, the channels over which other members forward client
     /// requests to this one. Later calls return `None`.
     pub fn tunnels(&self) -> Option<mpsc::Receiver<Tunnel>> {
@@ -619,7 +623,7 @@ impl NodeHandle {
     /// apart. This is when etcd closes the streams of clients that require a leader.
     pub async fn leader_lost(&self) {
         let clock = &self.shared.io.clock;
-        let pause = Duration::from_millis(self.shared.election_ms.load(Ordering::Relaxed));
+        let pause = self.election_timeout();
         let mut leaderless = 0;
         while leaderless < LEADERLESS_CHECKS {
             clock.sleep_until(clock.now() + pause).await;

@@ -23,6 +23,7 @@ mod resize;
 mod snapshot_contents;
 pub(crate) mod sources;
 pub mod start;
+mod stop;
 pub(crate) mod stored_events;
 pub(crate) mod time_slice;
 pub mod tokens;

@@ -1,14 +1,12 @@
 //! What clients see of a change of leader and of a planned stop. `benches/versus` has the durations.
 
-use crate::client::{Client, refused};
 use crate::harness::{Cluster, Member, channel, is_quorate, quorate, runtime};
 use crate::membership::leader;
-use futures_util::future::{join, join_all};
+use futures_util::future::join_all;
 use quorate::api::proto::etcdserverpb::{self as pb, kv_client::KvClient};
-use quorate::api::proto::v3lockpb::{LockRequest, lock_client::LockClient};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tonic::{Code, Request};
+use tonic::Request;
 
 fn ctl(member: &Member, line: &str) -> String {
     let mut command = std::process::Command::new(quorate());
@@ -85,29 +83,6 @@ fn no_relayed_request_fails_while_the_hosts_of_its_keyspace_restart() {
             member.start();
             ctl(member, "--keyspace=far --dial-timeout=20s --command-timeout=20s put ready yes");
         }
-    });
-}
-
-#[test]
-fn a_client_that_waits_for_a_lock_keeps_its_place_when_its_member_stops() {
-    if !is_quorate() {
-        return;
-    }
-    let mut cluster = Cluster::start("waiter", 3, &[]);
-    runtime().block_on(async {
-        let (member, other) = (&cluster.members[0], Client::new(&cluster.members[1].client()));
-        let lock = async || {
-            let request = LockRequest { name: "l".into(), lease: 0 };
-            LockClient::new(channel(&member.client())).lock(request).await
-        };
-        lock().await.unwrap();
-        let stop = async {
-            while other.all("l/").await.unwrap().count < 2 {}
-            member.send_sigterm();
-        };
-        refused(join(lock(), stop).await.0, Code::Unavailable, "etcdserver: server stopped");
-        assert!(cluster.members[0].wait_for_exit(Duration::from_secs(20)).success());
-        assert_eq!(other.all("l/").await.unwrap().count, 2);
     });
 }
 

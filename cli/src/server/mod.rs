@@ -44,7 +44,7 @@ use quorate::telemetry::logger::SlowThresholds;
 use quorate_engine::boot::{Bootstrap, probation};
 use quorate_engine::core::config::CoreConfig;
 use quorate_engine::io::{
-    BoxFuture, Io, TaskKind, UnsyncedDisk, biased_select, descriptors, tokio_backend, until,
+    BoxFuture, Io, TaskKind, UnsyncedDisk, biased_select, descriptors, tokio_backend,
 };
 use quorate_engine::multiraft::host::TrimPolicy;
 use quorate_engine::runtime::shared::ExitReason;
@@ -55,10 +55,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// Interval between checks of whether the member is ready.
+/// Interval between checks of whether the member is ready. It limits no wait.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// How long a stopping member still accepts the requests that its clients had already sent.
-const CLIENTS_MOVE_WAIT: Duration = Duration::from_millis(500);
 /// Delay before a removed member exits, as in etcd.
 const REMOVED_WAIT: Duration = Duration::from_secs(1);
 /// How often the remaining TTL of a long-lived lease is checkpointed. The interval is 5 minutes, as
@@ -300,19 +298,7 @@ async fn serve_clients(
     }
     systemd::stopping();
     lifecycle_log::closing(config);
-    // The member serves until its clients have moved. It then finishes the requests that it has, and
-    // only after that are the remaining connections cut.
-    handle.drain();
-    let stopped = async {
-        until(&*io.clock, io.clock.now() + CLIENTS_MOVE_WAIT, handle.stopping()).await;
-        running.stop();
-        let limit = 2 * Duration::from_millis(config.election_ms);
-        until(&*io.clock, io.clock.now() + limit, handle.stopping()).await;
-    };
-    biased_select! {
-        () = server.drain() => running.stop(),
-        () = stopped => {},
-    }
+    running.drain_and_stop(server.drain()).await;
     server.stop().await;
     Ok(())
 }

@@ -254,10 +254,10 @@ where
     }
 }
 
-/// Tracks the gRPC message being received: a five-byte prefix, whose last four bytes are the
+/// Tracks the gRPC message being transferred: a five-byte prefix, whose last four bytes are the
 /// length, followed by the payload.
 #[derive(Debug, Default)]
-struct PartialMessage {
+pub(crate) struct PartialMessage {
     prefix: [u8; 5],
     /// How many of the five bytes of `prefix` have been received.
     prefix_bytes: usize,
@@ -268,7 +268,12 @@ struct PartialMessage {
 }
 
 impl PartialMessage {
-    fn feed(&mut self, mut data: &[u8]) {
+    /// Returns whether a part of a message has been transferred, but not all of it.
+    pub fn has_begun(&self) -> bool {
+        self.prefix_bytes > 0 || self.remaining > 0
+    }
+
+    pub fn feed(&mut self, mut data: &[u8]) {
         while !data.is_empty() {
             if self.remaining > 0 {
                 let part = self.remaining.min(data.len());

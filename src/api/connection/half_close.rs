@@ -16,27 +16,34 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
-/// How long a connection stays open without output after its input has ended. It exceeds the
-/// default request timeout.
-const RESPONSE_WAIT: Duration = Duration::from_secs(10);
 /// The JSON routes that wait for other clients. As in etcd, the end of the input cancels them at
 /// once: a client that is gone must not acquire a lock.
 const WAITING_ROUTES: [&str; 4] = ["/watch", "/lock", "/campaign", "/observe"];
 /// The routes that hash a password, and their shorter wait. Otherwise clients that are gone would fill
-/// the queue for hashing, and nobody could log in.
+/// the queue for hashing, and nobody could log in. etcd does not wait at all.
 const HASHING_ROUTES: [&str; 3] = ["/authenticate", "/user/add", "/user/changepw"];
 const HASHING_WAIT: Duration = Duration::from_secs(1);
 
 /// What a connection's stream knows about its latest request.
 #[derive(Debug, Default)]
 pub(super) struct LatestRequest {
+    has_arrived: AtomicBool,
     is_http1: AtomicBool,
     is_waiting: AtomicBool,
     is_hashing: AtomicBool,
 }
 
 impl LatestRequest {
+    pub(super) fn has_arrived(&self) -> bool {
+        self.has_arrived.load(Relaxed)
+    }
+
+    pub(super) fn is_http1(&self) -> bool {
+        self.is_http1.load(Relaxed)
+    }
+
     pub(super) fn set<B>(&self, request: &http::Request<B>) {
+        self.has_arrived.store(true, Relaxed);
         if request.version() < http::Version::HTTP_2 {
             let path = request.uri().path();
             self.is_http1.store(true, Relaxed);
@@ -51,6 +58,8 @@ pub(super) struct HalfClose<S> {
     inner: S,
     request: Arc<LatestRequest>,
     ahead: Ahead,
+    /// How long the connection stays open without output after its input has ended.
+    response_wait: Duration,
     /// Runs from the end of the input or the last write, whichever is later.
     timeout: Option<Pin<Box<Sleep>>>,
 }
@@ -64,8 +73,8 @@ enum Ahead {
 }
 
 impl<S: AsyncRead + Unpin> HalfClose<S> {
-    pub(super) fn new(inner: S, request: Arc<LatestRequest>) -> HalfClose<S> {
-        HalfClose { inner, request, ahead: Ahead::Nothing, timeout: None }
+    pub(super) fn new(inner: S, request: Arc<LatestRequest>, response_wait: Duration) -> Self {
+        HalfClose { inner, request, ahead: Ahead::Nothing, response_wait, timeout: None }
     }
 
     /// Completes with the error that closes the connection, once the client counts as gone.
@@ -87,8 +96,8 @@ impl<S: AsyncRead + Unpin> HalfClose<S> {
             return Poll::Pending;
         }
         if !self.request.is_waiting.load(Relaxed) {
-            let wait =
-                if self.request.is_hashing.load(Relaxed) { HASHING_WAIT } else { RESPONSE_WAIT };
+            let is_hashing = self.request.is_hashing.load(Relaxed);
+            let wait = if is_hashing { HASHING_WAIT } else { self.response_wait };
             let start = || Box::pin(tokio::time::sleep(wait));
             ready!(self.timeout.get_or_insert_with(start).as_mut().poll(cx));
         }
@@ -153,7 +162,7 @@ mod tests {
         let (mut client, server) = tokio::io::duplex(64);
         let request = Arc::new(LatestRequest::default());
         request.set(&http::Request::new(()));
-        let mut stream = HalfClose::new(server, request);
+        let mut stream = HalfClose::new(server, request, Duration::from_secs(10));
         client.write_all(b"a body").await.unwrap();
         stream.flush().await.unwrap();
         let mut bytes = [0_u8; 64];

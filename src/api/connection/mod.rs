@@ -3,6 +3,7 @@
 pub(crate) mod authority_rewriter;
 mod counted_stream;
 mod half_close;
+mod lingering;
 pub(crate) mod port_kinds;
 mod read_throttle;
 mod scheduler;

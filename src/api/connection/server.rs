@@ -18,6 +18,7 @@
 use super::authority_rewriter::{AuthorityRewriter, OriginalAuthorities};
 use super::counted_stream::CountedStream;
 use super::half_close::{HalfClose, LatestRequest};
+use super::lingering::Lingering;
 use super::read_throttle::{ReadThrottle, UNANSWERED_FRAMES_MAX};
 use super::scheduler::RunQueue;
 use super::unread_bodies::UnreadBodies;
@@ -39,18 +40,20 @@ use quorate_engine::io::threads::{self, essential};
 use quorate_engine::tls::stream::{Peekable, Stream};
 use quorate_engine::tls::{AcceptedConnection, Port, PortAcceptor, TlsContext};
 use quorate_engine::transport::Tunnel;
+use quorate_engine::types::limits::request_timeout_ms;
 use quorate_engine::types::url::Url;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::sync::{Semaphore, SetOnce, mpsc, oneshot};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use tonic::codegen::{Body, Service, StdError, http};
 
 /// Handles the requests of one client thread. The server clones the handler for each request, so
@@ -68,6 +71,12 @@ pub trait RequestHandler: Clone + Send + Sync + 'static {
     #[doc(hidden)]
     fn responds_in_lines(&self, _path: &str) -> bool {
         false
+    }
+
+    /// Returns the member's election timeout, from which the server derives its own waits.
+    #[doc(hidden)]
+    fn election_timeout(&self) -> Duration {
+        Duration::from_secs(1)
     }
 
     /// Takes the receiver of inbound tunnels, through which other members forward client requests.
@@ -162,12 +171,9 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(120);
 /// timeout of clients' connection pools, so the client closes an idle connection first. Otherwise
 /// the server could close it just as the client sends a request.
 const HTTP1_IDLE_MAX: Duration = Duration::from_secs(30 * 60);
-/// How long in-flight requests may run after shutdown begins. Streams that are still open then are
-/// cut off.
-const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a tunnel stays open for new requests during a drain. The other member retries none, so it
-/// must first learn to forward elsewhere.
-const TUNNEL_DRAIN_DELAY: Duration = Duration::from_millis(300);
+/// How long the connections stay open after `Server::stop`. The member has answered or failed every
+/// request by then, so this only has to suffice for writing the last errors.
+const CUT_DELAY: Duration = Duration::from_millis(500);
 /// Delay after a failed accept. The usual cause is running out of file descriptors, and an
 /// immediate retry would spin.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -415,7 +421,7 @@ impl<A: RequestHandler> ClientThread<A> {
             let mut drained = pin!(drained);
             biased_select! {
                 () = &mut drained => {},
-                _ = self.stop.cut.wait() => _ = tokio::time::timeout(DRAIN_TIMEOUT, drained).await,
+                _ = self.stop.cut.wait() => _ = tokio::time::timeout(CUT_DELAY, drained).await,
             }
         });
     }
@@ -425,17 +431,25 @@ impl<A: RequestHandler> ClientThread<A> {
         let line = Arc::new(Semaphore::new(1));
         let mut connections = JoinSet::new();
         let mut stopped = pin!(self.stop.drain.wait());
+        let mut is_stopped = false;
+
         loop {
             let arrived = biased_select! {
-                _ = &mut stopped => return connections,
+                // The connections that have been accepted already are still served.
+                _ = &mut stopped, if !is_stopped => {
+                    is_stopped = true;
+                    inbox.close();
+                    continue;
+                },
                 _ = connections.join_next(), if !connections.is_empty() => continue,
                 arrived = inbox.recv() => arrived,
             };
             let Some(inbound) = arrived else {
                 // Nothing accepts connections any more, so only wait for the shutdown.
-                stopped.await;
+                self.stop.drain.wait().await;
                 return connections;
             };
+
             let (queue, line) = (RunQueue::default(), line.clone());
             let connection = Box::pin(self.connection(inbound, queue.clone()));
             connections.spawn(async move { queue.run(connection, &line).await });
@@ -452,10 +466,19 @@ impl<A: RequestHandler> ClientThread<A> {
         let guard = ConnectionGuard(self.open.clone());
         let lines = LineJoiner::new(self.lines.clone());
         let is_relayed = matches!(inbound, Inbound::Member(_));
+        let waits = Waits::of(answer.election_timeout());
         let builder =
-            if is_relayed { tunnel_builder(queue) } else { builder(&self.options, queue) };
+            if is_relayed { tunnel_builder(&waits, queue) } else { builder(&self.options, queue) };
+
         async move {
             let _guard = guard;
+
+            // A stop leaves a new connection the time to send its first request.
+            let first_request_due = Instant::now() + waits.round_trips;
+            let is_too_late = async {
+                stop.drain.wait().await;
+                tokio::time::sleep_until(first_request_due).await;
+            };
             let (accepted, serves, keyspace) = match inbound {
                 Inbound::Member(tunnel) => {
                     let accepted = AcceptedConnection {
@@ -467,15 +490,16 @@ impl<A: RequestHandler> ClientThread<A> {
                 }
                 Inbound::PeerPort(accepted) => (Some(accepted), Serves::Strangers, None),
                 Inbound::New(socket, port_config) => biased_select! {
-                    _ = stop.drain.wait() => return,
                     accepted = port_config.tls_acceptor.receive(socket) => {
                         (accepted, port_config.serves, port_config.keyspace.clone())
                     },
+                    () = is_too_late => return,
                 },
             };
             let Some(AcceptedConnection { stream, common_name, server_name }) = accepted else {
                 return;
             };
+
             let is_secure = matches!(stream, Stream::Secure(_));
             let certificate = common_name.map(CertificateName);
             let (load, originals) = Default::default();
@@ -489,25 +513,34 @@ impl<A: RequestHandler> ClientThread<A> {
                 is_relayed,
                 load,
             };
+
             let latest = Arc::<LatestRequest>::default();
+            let lingers = Arc::<AtomicBool>::default();
             let unread = UnreadBodies::new(&via.load, &counters);
-            let io = HalfClose::new(CountedStream::new(stream, counters), latest.clone());
+            let io = CountedStream::new(stream, counters);
+            let io = Lingering::new(io, lingers.clone(), waits.silence);
+            let io = HalfClose::new(io, latest.clone(), waits.response);
             let io = AuthorityRewriter::new(io, via.originals.clone());
             let frames_max = if is_relayed { usize::MAX } else { UNANSWERED_FRAMES_MAX };
             let io = ReadThrottle::new(io, frames_max, unread.clone());
+
             let service = TowerToHyperService::new(HyperService {
                 answer,
-                connection: Arc::new((via, latest, lines.clone(), unread.clone())),
+                connection: Arc::new((via, latest.clone(), lines.clone(), unread.clone())),
             });
             let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service));
             let served = std::future::poll_fn(|cx| {
                 unread.enforce_limit();
                 connection.as_mut().poll(cx)
             });
+
             let draining = async {
                 stop.drain.wait().await;
                 if is_relayed {
-                    tokio::time::sleep(TUNNEL_DRAIN_DELAY).await;
+                    // The other member retries nothing, so it must first learn to forward elsewhere.
+                    tokio::time::sleep(waits.round_trips).await;
+                } else if !latest.has_arrived() {
+                    tokio::time::sleep_until(first_request_due).await;
                 }
             };
             biased_select! {
@@ -516,7 +549,31 @@ impl<A: RequestHandler> ClientThread<A> {
                 () = lines.evicted() => return,
                 () = draining => connection.as_mut().graceful_shutdown(),
             }
+
+            // An HTTP/1 client sends nothing while it reads.
+            lingers.store(!latest.is_http1(), Ordering::Relaxed);
             let _ = connection.await;
+        }
+    }
+}
+
+/// A connection's waits that must grow if the cluster is configured to be slow.
+struct Waits {
+    /// Three heartbeat intervals, at the usual ten to an election timeout.
+    round_trips: Duration,
+    /// After this, a client that has sent nothing no longer delays the closing of its connection.
+    silence: Duration,
+    /// Longer than a request takes to succeed or to time out.
+    response: Duration,
+}
+
+impl Waits {
+    fn of(election_timeout: Duration) -> Waits {
+        let request_ms = request_timeout_ms(election_timeout.as_millis() as u64);
+        Waits {
+            round_trips: election_timeout * 3 / 10,
+            silence: election_timeout,
+            response: Duration::from_millis(request_ms) * 3 / 2,
         }
     }
 }
@@ -547,10 +604,13 @@ fn builder(options: &ServerOptions, queue: RunQueue) -> auto::Builder<RunQueue> 
 /// Returns the HTTP/2 settings for a tunnel, a connection over which another member forwards many
 /// clients' requests. The per-connection limits are raised, so that one client cannot exhaust them
 /// for the others.
-fn tunnel_builder(queue: RunQueue) -> auto::Builder<RunQueue> {
-    let keepalive_interval = Some(KEEPALIVE_TIMEOUT);
-    let mut builder =
-        builder(&ServerOptions { keepalive_interval, ..ServerOptions::default() }, queue);
+fn tunnel_builder(waits: &Waits, queue: RunQueue) -> auto::Builder<RunQueue> {
+    let options = ServerOptions {
+        keepalive_interval: Some(2 * waits.response),
+        keepalive_timeout: 2 * waits.response,
+        ..ServerOptions::default()
+    };
+    let mut builder = builder(&options, queue);
     builder
         .http2()
         .initial_connection_window_size(relay_channels::CONNECTION_WINDOW_BYTES)
@@ -616,7 +676,7 @@ impl Drop for ConnectionGuard {
 struct Stop {
     /// Closes the listeners, and tells the clients to send no more requests.
     drain: SetOnce<()>,
-    /// Starts `DRAIN_TIMEOUT`.
+    /// Starts `CUT_DELAY`.
     cut: SetOnce<()>,
 }
 

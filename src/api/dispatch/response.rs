@@ -6,6 +6,7 @@ use super::{Front, Services};
 use crate::api::admission::in_flight_limits::InFlight;
 use crate::api::dispatch::deadline;
 use crate::api::dispatch::deadline::Deadline;
+use crate::api::errors;
 use crate::api::monitoring::traces::Open;
 use crate::api::responses::large_response::LargeBodySlot;
 use crate::api::rpc_table;
@@ -65,9 +66,10 @@ impl Drop for Call {
 }
 
 fn poll_deadline(deadline: &mut Option<Deadline>, cx: &mut Context<'_>) -> Poll<Status> {
-    let Some(it) = deadline else { return Poll::Pending };
-    std::task::ready!(it.poll(cx));
-    Poll::Ready(deadline.take().expect("it has just passed").status())
+    let Some(pending) = deadline else { return Poll::Pending };
+    std::task::ready!(pending.poll(cx));
+    *deadline = None;
+    Poll::Ready(deadline::exceeded())
 }
 
 fn code_in(headers: &http::HeaderMap) -> Option<Code> {
@@ -184,7 +186,7 @@ const UNPACED_BYTES: usize = 64;
 /// would cost more than it saves.
 const LARGE_BYTES: usize = 16 << 10;
 
-/// How often a paused response checks whether its client has read enough.
+/// How often a paused response checks whether its client has read enough. It limits no wait.
 const UNSENT_PAUSE: Duration = Duration::from_millis(50);
 
 impl CountedBody {
@@ -256,12 +258,20 @@ impl CountedBody {
         let Some(in_flight) = self.in_flight.as_ref().filter(|_| len >= LARGE_BYTES) else {
             return frame;
         };
-        let is_unary = |call: &Call| RPCS[call.rpc].kind == rpc_table::Kind::Unary;
         let frame = frame.map_data(|bytes| in_flight.unsent(bytes));
-        if is_first && self.call.as_ref().is_some_and(is_unary) && in_flight.has_too_much_unsent() {
-            return self.end_with(&Status::from(ApiError::TooManyRequests));
+        if !is_first || !in_flight.has_too_much_unsent() {
+            return frame;
         }
-        frame
+
+        match self.call.as_ref().map(|call| &RPCS[call.rpc]) {
+            Some(rpc) if rpc.writes_keys() => {
+                self.end_with(&errors::after_write(ApiError::TooManyRequests))
+            }
+            Some(rpc) if rpc.kind == rpc_table::Kind::Unary => {
+                self.end_with(&ApiError::TooManyRequests.into())
+            }
+            _ => frame,
+        }
     }
 }
 
@@ -282,7 +292,7 @@ impl Body for CountedBody {
                 // The client's deadline has expired. Normally, end the response with an error in
                 // the trailers. But if a unary response has started, part of its message may have
                 // been sent, so reset the stream instead. A streaming response needs no reset,
-                // because it is never cut off within a message.
+                // because its client has given up and reads no further message.
                 let is_unary = |call: &Call| RPCS[call.rpc].kind == rpc_table::Kind::Unary;
                 match this.has_started && this.call.as_ref().is_some_and(is_unary) {
                     true => Some(Err(deadline::exceeded_mid_message())),

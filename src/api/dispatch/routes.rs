@@ -2,6 +2,7 @@
 
 use super::response::{CountedBody, ResponseFuture};
 use super::setup::Setup;
+use super::stream_end::end_on;
 use super::{Front, Services};
 use crate::api::admission::authentication::{CertificateName, Credentials, admit};
 use crate::api::admission::in_flight_limits;
@@ -9,11 +10,11 @@ use crate::api::admission::in_flight_limits::{InFlight, MeteredBody};
 use crate::api::connection::server::{ConnectionInfo, RequestHandler};
 use crate::api::routing::refusal::{is_grpc, refusal};
 use crate::api::routing::{forwarding, http_endpoints as pages};
-use crate::api::rpc_table::Access;
+use crate::api::rpc_table::{self, Access, RPCS};
 use crate::api::{errors, gateway};
 use bytes::Bytes;
 use quorate_engine::cluster::state::ClusterState;
-use quorate_engine::io::biased_select;
+use quorate_engine::io::{BoxFuture, biased_select};
 use quorate_engine::transport::Tunnel;
 use quorate_engine::types::url::Url;
 use quorate_etcd_api::follower::connection::AS_ROOT_OF;
@@ -22,6 +23,7 @@ use quorate_kv::types::{ApiError, GroupId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::sync::{Arc, MutexGuard, PoisonError};
+use std::time::Duration;
 use tokio::sync::mpsc;
 use tonic::body::Body as TonicBody;
 use tonic::codegen::{Body, StdError, http};
@@ -86,6 +88,10 @@ impl RequestHandler for Front {
 
     fn responds_in_lines(&self, path: &str) -> bool {
         gateway::is_stream(path)
+    }
+
+    fn election_timeout(&self) -> Duration {
+        self.0.node.election_timeout()
     }
 
     fn tunnels(&self) -> Option<mpsc::Receiver<Tunnel>> {
@@ -273,12 +279,29 @@ impl Front {
         let mut request =
             request.map(|body| TonicBody::new(MeteredBody::new(body, is_rpc, &via.load, counters)));
         forwarding::write_origin_headers(request.headers_mut(), name, via);
-        ResponseFuture::of(forwarding::forward(
-            relay.to(&self.0.node, host_id),
-            request,
-            is_rpc,
-            in_flight,
-        ))
+
+        let stop = if is_rpc { self.end_of_forwarded_call(request.uri().path()) } else { None };
+        let channel = relay.to(&self.0.node, host_id);
+        let response = forwarding::forward(channel, request, is_rpc, in_flight);
+        match stop {
+            Some(stop) => ResponseFuture::of(end_on(stop, response)),
+            None => ResponseFuture::of(response),
+        }
+    }
+
+    /// Returns when this member's stop ends a forwarded call, unless the call ends by itself. The host
+    /// knows nothing of that stop.
+    fn end_of_forwarded_call(&self, path: &str) -> Option<BoxFuture<()>> {
+        let rpc = &RPCS[rpc_table::find(path)?];
+        if rpc.is_subscription() {
+            return Some(self.0.node.stream_must_end());
+        }
+        if !rpc.is_open_ended() {
+            return None;
+        }
+
+        let node = self.0.node.clone();
+        Some(Box::pin(async move { node.calls_overdue().await }))
     }
 
     fn handle_locally<B>(

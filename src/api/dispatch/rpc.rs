@@ -1,6 +1,7 @@
 //! Handles one gRPC request in its keyspace: admission, authentication and the call to the service.
 
 use super::response::{Call, ResponseFuture};
+use super::stream_end::end_on;
 use super::{Front, Services};
 use crate::api::admission::authentication::Credentials;
 use crate::api::admission::in_flight_limits::InFlight;
@@ -48,15 +49,12 @@ impl Front {
             }
             Call { rpc, front, began, span, is_finished: false }
         });
-        let mut deadline = Deadline::of(request.headers(), self);
-        if found.is_some_and(|rpc| RPCS[rpc].is_open_ended()) {
-            deadline = Some(Deadline::or_drain(deadline, self));
-        }
+        let deadline = Deadline::of(request.headers(), self);
         let refuse = |status: Status| Box::pin(std::future::ready(status.into_http()));
         let lacks_leader = !services.node.has_leader() && needs_leader(request.headers());
         let must_wait =
             |rpc: usize| lacks_leader || !services.node.is_current() && RPCS[rpc].needs_state();
-        let inner: BoxFuture<_> = match found {
+        let mut inner: BoxFuture<_> = match found {
             _ if is_over_limit => refuse(in_flight_limits::too_many_requests()),
             Some(rpc) if must_wait(rpc) => {
                 Box::pin(services.clone().call_when_current(rpc, request, in_flight.clone()))
@@ -70,6 +68,10 @@ impl Front {
                 Err(status) => refuse(status),
             },
         };
+
+        if found.is_some_and(|rpc| RPCS[rpc].is_subscription()) {
+            inner = Box::pin(end_on(services.node.stream_must_end(), inner));
+        }
         ResponseFuture { inner, call, in_flight, deadline, limit: services.message_bytes_max }
     }
 }
@@ -164,10 +166,13 @@ impl Services {
             Some(in_flight) => Box::pin(in_flight.hashing_turn()).await,
             None => None,
         };
-        if method == "Snapshot" {
-            // The Snapshot RPC needs the relay (this thread's channels to other members) to fetch
-            // the keyspaces that are hosted there.
+        if matches!(method, "Snapshot" | "Lock" | "Campaign") {
+            // These may have to call the members that host a keyspace, and the last two finish in the
+            // background if they are cancelled.
             request.extensions_mut().insert(self.setup.relay.clone());
+            if let Some(in_flight) = &in_flight {
+                request.extensions_mut().insert(in_flight.clone());
+            }
         }
         let call = Incoming { request, message_bytes_max };
         let meter = |bytes| in_flight.as_ref().map_or(Ok(()), |held| held.admit_message(bytes));

@@ -94,7 +94,22 @@ fn read_short(reads: &mut [RangeRead]) -> Result<Option<Vec<RangeReply>>, Storag
 }
 
 /// Reads the ranges of one request, moving to the long-read worker if they take too long.
-pub async fn ranges(node: &NodeHandle, mut reads: Vec<RangeRead>) -> Result<Ranges, ApiError> {
+pub async fn ranges(node: &NodeHandle, reads: Vec<RangeRead>) -> Result<Ranges, ApiError> {
+    read_ranges(node, reads, Output::MayStream).await
+}
+
+/// What happens to a large result.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Output {
+    MayStream,
+    Buffered,
+}
+
+async fn read_ranges(
+    node: &NodeHandle,
+    mut reads: Vec<RangeRead>,
+    output: Output,
+) -> Result<Ranges, ApiError> {
     let failed = |error| node.read_failed(error);
     let short = match without_disk_waits(|| read_short(&mut reads)) {
         Some(short) => short,
@@ -112,6 +127,7 @@ pub async fn ranges(node: &NodeHandle, mut reads: Vec<RangeRead>) -> Result<Rang
     if let Some(replies) = short.map_err(|error| failed(error.into()))? {
         return Ok(Ranges::Buffered(replies));
     }
+
     // Many reads may wait for a permit, so drop the values that this one has loaded.
     let reads = reads.into_iter().map(|read| read.restarted()).collect();
     let permit = node.acquire_read_permit().await?;
@@ -119,11 +135,13 @@ pub async fn ranges(node: &NodeHandle, mut reads: Vec<RangeRead>) -> Result<Rang
     let measured =
         node.run_in_slices(move || Measuring::advance(&mut measuring).transpose()).await?;
     let (measured, permit) = measured.map_err(failed)?;
-    if measured.iter().map(|range| range.bytes).sum::<usize>()
-        > buggify::limit("long-reads", BUFFERED_BYTES_MAX, 256)
+
+    let bytes: usize = measured.iter().map(|range| range.bytes).sum();
+    if output == Output::MayStream && bytes > buggify::limit("long-reads", BUFFERED_BYTES_MAX, 256)
     {
         return Ok(Ranges::Streamed(measured, permit));
     }
+
     let mut collecting =
         Collecting { remaining: measured.into_iter(), current: None, replies: Vec::new() };
     let replies = node.run_in_slices(move || collecting.advance().transpose()).await?;
@@ -155,14 +173,14 @@ pub async fn txn(
     node.run_in_slices(move || txn.advance(slice_steps()).transpose()).await?.map_err(failed)
 }
 
-/// Like `ranges`, for callers whose results are known to be small.
+/// Like `ranges`, for callers that read at most one key with each range.
 pub async fn small_ranges(
     node: &NodeHandle,
     reads: Vec<RangeRead>,
 ) -> Result<Vec<RangeReply>, ApiError> {
-    match ranges(node, reads).await? {
+    match read_ranges(node, reads, Output::Buffered).await? {
         Ranges::Buffered(replies) => Ok(replies),
-        Ranges::Streamed(..) => Err(ApiError::TooManyRequests),
+        Ranges::Streamed(..) => unreachable!("a buffered result was requested"),
     }
 }
 

@@ -10,7 +10,7 @@ use super::refusal::refusal;
 use crate::api::admission::authentication::CertificateName;
 use crate::api::admission::in_flight_limits::InFlight;
 use crate::api::connection::server::{ConnectionInfo, Serves};
-use crate::api::relay_channels::unreachable_status;
+use crate::api::relay_channels::{connection_lost_status, unreachable_status};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, Response};
@@ -82,15 +82,20 @@ pub async fn forward(
     // CONNECT requests and requests without a path cannot be forwarded over HTTP/2.
     let has_path =
         request.method() != http::Method::CONNECT && request.uri().path().starts_with('/');
-    if has_path && let Ok(response) = to.call(request).await {
-        return response
-            .map(|body| Body::new(ForwardedBody { body, is_grpc, _in_flight: in_flight }));
+    if !has_path {
+        return refusal(is_grpc, &unreachable_status());
     }
-    refusal(is_grpc, &unreachable_status())
+
+    match to.call(request).await {
+        Ok(response) => {
+            response.map(|body| Body::new(ForwardedBody { body, is_grpc, _in_flight: in_flight }))
+        }
+        Err(status) => refusal(is_grpc, &status),
+    }
 }
 
-/// The body of a forwarded response. If the tunnel breaks, a gRPC response ends with a status that
-/// makes clients retry.
+/// The body of a forwarded response. If the tunnel breaks, a gRPC response ends with a status on which
+/// clients reopen their streams.
 struct ForwardedBody {
     body: Body,
     is_grpc: bool,
@@ -110,7 +115,7 @@ impl http_body::Body for ForwardedBody {
                 self.body = Body::empty();
                 let mut trailers = HeaderMap::new();
                 Some(
-                    unreachable_status()
+                    connection_lost_status()
                         .add_header(&mut trailers)
                         .map(|()| Frame::trailers(trailers)),
                 )

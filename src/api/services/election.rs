@@ -1,19 +1,18 @@
 //! The Election service: elects one leader at a time for a name, and publishes the leader's value.
 
 use super::access::KeyspaceAccess;
-use super::lock_recipe::{
-    LeaseTxn, RangeWatch, Recipe, Undo, created_at, get, key_of, prefix_range, put,
-};
+use super::common::header;
+use super::contender::{self, Claim};
+use super::lock_recipe::{NOT_LEADER, RangeWatch, Recipe, created_at, delete, prefix_range};
 use crate::api::admission::authentication::caller_of;
 use crate::api::responses::step_stream::unfold;
 use crate::member::NodeHandle;
-use bytes::Bytes;
 use quorate_etcd_api::convert::key_value_to_proto;
 use quorate_etcd_api::proto::v3electionpb as pb;
 use quorate_etcd_api::proto::v3electionpb::election_server::Election;
 use quorate_kv::types::KeyRange;
-use quorate_kv::types::command::{DeleteRangeRequest, RequestOp, TxnRequest};
-use quorate_kv::types::reply::{EventKind, KeyValue, ReplyOp};
+use quorate_kv::types::command::{RequestOp, TxnRequest};
+use quorate_kv::types::reply::{EventKind, KeyValue};
 use std::collections::VecDeque;
 use tonic::codegen::{BoxStream, async_trait};
 use tonic::{Request, Response, Status};
@@ -32,75 +31,24 @@ fn leader_missing() -> Status {
     Status::unknown("\"leader\" field must be provided")
 }
 
-fn not_leader() -> Status {
-    Status::unknown("election: not leader")
-}
-
-/// Updates the value of a leader's key, provided that the key still has the create revision
-/// `created`.
-async fn proclaim(
-    recipe: &Recipe,
-    key: Bytes,
-    created: i64,
-    value: Bytes,
-    lease: i64,
-) -> Result<i64, Status> {
-    let txn = |lease| TxnRequest {
-        compare: vec![created_at(key.clone(), created)],
-        success: vec![put(key.clone(), value.clone(), lease)],
-        failure: vec![],
-    };
-    let outcome = recipe.txn_with_lease(lease, txn).await?;
-    if !outcome.reply.succeeded {
-        return Err(not_leader());
-    }
-    if let Some(undo) = outcome.new_lease {
-        undo.disarm();
-    }
-    Ok(outcome.revision)
-}
-
 #[async_trait]
 impl Election for ElectionService<KeyspaceAccess> {
     async fn campaign(
         &self,
         request: Request<pb::CampaignRequest>,
     ) -> Result<Response<pb::CampaignResponse>, Status> {
-        let recipe = self.recipe(&request);
-        let request = request.into_inner();
-        let prefix = prefix_range(&request.name);
-        let txn = |lease| {
-            let key = key_of(&prefix, lease);
-            TxnRequest {
-                compare: vec![created_at(key.clone(), 0)],
-                success: vec![put(key.clone(), request.value.clone(), lease)],
-                failure: vec![get(key)],
-            }
+        let pb::CampaignRequest { name, lease, value } = request.get_ref().clone();
+        let claim = Claim { name: name.clone(), lease, value: Some(value), lost_text: NOT_LEADER };
+        let (entry, _) = contender::acquire(&self.node, &request, claim).await?;
+
+        // As in etcd, the header has the revision at which the campaign began.
+        let header = Some(header(&self.node, entry.enqueued_revision));
+        let leader = pb::LeaderKey {
+            name,
+            key: entry.key,
+            rev: entry.create_revision,
+            lease: entry.lease.0,
         };
-        let LeaseTxn { lease, reply, revision, new_lease } =
-            recipe.txn_with_lease(request.lease, txn).await?;
-        if let Some(undo) = new_lease {
-            undo.disarm();
-        }
-        let key = key_of(&prefix, lease);
-        let mut own_revision = revision;
-        let waiting = Undo::put(&recipe, key.clone());
-        if !reply.succeeded {
-            // This lease is already a candidate. It keeps its position, and its value is updated.
-            let found = match reply.replies.into_iter().next() {
-                Some(ReplyOp::Range { reply, .. }) => reply.kvs.into_iter().next(),
-                _ => None,
-            };
-            let Some(found) = found else { return Err(not_leader()) };
-            own_revision = found.create_revision;
-            if found.value != request.value {
-                proclaim(&recipe, key.clone(), own_revision, request.value, lease.0).await?;
-            }
-        }
-        recipe.wait_for_older(&prefix, own_revision - 1).await?;
-        waiting.disarm();
-        let leader = pb::LeaderKey { name: request.name, key, rev: own_revision, lease: lease.0 };
-        let header = recipe.header(revision);
         Ok(Response::new(pb::CampaignResponse { header, leader: Some(leader) }))
     }
 
@@ -111,8 +59,7 @@ impl Election for ElectionService<KeyspaceAccess> {
         let recipe = self.recipe(&request);
         let request = request.into_inner();
         let leader = request.leader.ok_or_else(leader_missing)?;
-        let (key, value) = (leader.key, request.value);
-        let revision = proclaim(&recipe, key, leader.rev, value, leader.lease).await?;
+        let revision = recipe.proclaim(leader.key, leader.rev, request.value, leader.lease).await?;
         Ok(Response::new(pb::ProclaimResponse { header: recipe.header(revision) }))
     }
 
@@ -147,14 +94,14 @@ impl Election for ElectionService<KeyspaceAccess> {
     ) -> Result<Response<pb::ResignResponse>, Status> {
         let recipe = self.recipe(&request);
         let leader = request.into_inner().leader.ok_or_else(leader_missing)?;
-        let range = KeyRange::single(leader.key.clone());
+
         // If the caller is no longer the leader, the compare fails and nothing is deleted.
         let txn = TxnRequest {
-            compare: vec![created_at(leader.key, leader.rev)],
-            success: vec![RequestOp::DeleteRange(DeleteRangeRequest { range, prev_kv: false })],
+            compare: vec![created_at(leader.key.clone(), leader.rev)],
+            success: vec![RequestOp::DeleteRange(delete(leader.key))],
             failure: vec![],
         };
-        let (_, revision) = recipe.txn(txn).await?;
+        let revision = recipe.commit(txn).await?.revision;
         Ok(Response::new(pb::ResignResponse { header: recipe.header(revision) }))
     }
 }
@@ -203,6 +150,8 @@ impl Observer {
             return Ok(());
         }
         let (owner, revision) = self.recipe.owner(&self.prefix).await?;
+        self.recipe.outlive_auth_changes();
+
         let (owner, revision) = match owner {
             Some(owner) => (owner, revision),
             None => {

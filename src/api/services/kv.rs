@@ -5,7 +5,7 @@ pub(crate) mod range_stream;
 use super::access::{KeyspaceAccess, Read};
 use super::common::{header, unexpected};
 use crate::api::admission::authentication::caller_of;
-use crate::api::errors::{in_keyspace, not_for_learners};
+use crate::api::errors::{after_write, in_keyspace, not_for_learners};
 use crate::api::responses::large_response::{ResponsePlan, forwarded};
 use crate::api::responses::range_reads;
 use crate::api::responses::range_reads::Ranges;
@@ -41,8 +41,9 @@ impl KvService<KeyspaceAccess> {
         let _permit = self.node.admit_growth(caller.is_some(), &command).await?;
         let done = self.node.propose_as(caller, command).await;
         let done = done.map_err(|error| in_keyspace(&self.node, error))?;
-        let late = done.late.into_iter().map(DeferredRange::read).collect::<Result<_, _>>()?;
-        Ok((header(&self.node, done.revision), done.reply, late))
+
+        let late = done.late.into_iter().map(DeferredRange::read).collect::<Result<_, _>>();
+        Ok((header(&self.node, done.revision), done.reply, late.map_err(after_write)?))
     }
 }
 
@@ -126,7 +127,8 @@ impl Kv for KvService<KeyspaceAccess> {
         let delete = convert::delete_from_proto(request.into_inner())?;
         let (header, reply, late) = self.write(caller, Command::DeleteRange(delete)).await?;
         let Reply::DeleteRange(mut reply) = reply else { unexpected(&reply) };
-        match range_reads::ranges(&self.node, late).await? {
+
+        match range_reads::ranges(&self.node, late).await.map_err(after_write)? {
             Ranges::Buffered(ranges) => {
                 reply.fill(&mut ranges.into_iter());
                 forwarded(&self.node, convert::delete_reply_to_proto(Some(header), reply))
@@ -146,7 +148,9 @@ impl Kv for KvService<KeyspaceAccess> {
         let ops_max = self.node.limits().txn_ops_max;
         let txn = convert::txn_from_proto(request.into_inner(), ops_max)?;
         mvcc::check_txn(&txn, ops_max)?;
-        let (header, mut reply, late) = if mvcc::is_read_only(&txn) {
+
+        let is_read_only = mvcc::is_read_only(&txn);
+        let (header, mut reply, late) = if is_read_only {
             let view = self.node.view(Read::Keys { serializable: may_be_stale(&txn) }).await?;
             view.permits_txn(caller.as_ref(), &txn)
                 .map_err(|error| self.node.read_failed(error))?;
@@ -158,7 +162,9 @@ impl Kv for KvService<KeyspaceAccess> {
             let Reply::Txn(reply) = reply else { unexpected(&reply) };
             (header, reply, late)
         };
-        match range_reads::ranges(&self.node, late).await? {
+
+        let to_status = if is_read_only { Status::from } else { after_write };
+        match range_reads::ranges(&self.node, late).await.map_err(to_status)? {
             Ranges::Buffered(ranges) => {
                 reply.fill(&mut ranges.into_iter());
                 forwarded(&self.node, convert::txn_reply_to_proto(header, reply))

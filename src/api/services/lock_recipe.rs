@@ -23,20 +23,22 @@ use quorate_kv::mvcc::watch::{CreateRequest, WatchOut};
 use quorate_kv::mvcc::{DeferredRange, KeyspaceView};
 use quorate_kv::types::auth::Caller;
 use quorate_kv::types::command::{
-    Compare, CompareResult, CompareTarget, PutRequest, RangeRequest, RequestOp, SortOrder,
-    SortTarget, TxnRequest,
+    Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp,
+    SortOrder, SortTarget, TxnRequest,
 };
-use quorate_kv::types::reply::{Event, EventKind, KeyValue, RangeReply, Reply, TxnReply};
+use quorate_kv::types::reply::{Event, EventKind, KeyValue, Reply, TxnReply};
 use quorate_kv::types::{ApiError, Command, KeyRange, LeaseId};
 use quorate_kv::{Committed, mvcc};
 use tonic::Status;
 
-/// TTL of the lease that is granted when the client supplies none.
+/// TTL of the lease that is granted when the client supplies none, as in etcd.
 const SESSION_TTL_SECONDS: i64 = 60;
 /// Number of operations in the largest transaction that this module builds. Such a transaction is
 /// allowed even if the configured limit on operations is lower, because that limit is meant for
 /// clients.
 const OPS_MAX: usize = 2;
+
+pub const NOT_LEADER: &str = "election: not leader";
 
 /// Converts an error as etcd's internal client does: the code is `Unknown`, and the text is kept.
 /// Errors that etcd does not have keep their code, so that the client knows whether to try again.
@@ -68,92 +70,115 @@ impl Recipe {
         self.node.propose_as(self.caller.clone(), command).await.map_err(unknown)
     }
 
-    /// Runs the transaction that `txn` builds for `lease`. If `lease` is 0, this first checks that
-    /// the caller may run the transaction, and then grants a new lease. The server does not renew
-    /// that lease, and revokes it if the transaction returns an error.
-    pub async fn txn_with_lease(
+    /// Returns a caller whose authentication stays valid when users or roles change. Each of its
+    /// requests is still checked against the current permissions.
+    pub fn lasting_caller(user: String) -> Caller {
+        Caller { user, auth_revision: u64::MAX }
+    }
+
+    /// Lets a call that has been admitted go on however long it takes.
+    pub fn outlive_auth_changes(&mut self) {
+        self.caller = self.caller.take().map(|caller| Recipe::lasting_caller(caller.user));
+    }
+
+    /// Returns the lease for the transaction that `txn` builds. If `lease` is 0, this checks that the
+    /// caller may run the transaction, and then grants a new lease, which the server does not renew.
+    pub async fn lease_for(
         &self,
         lease: i64,
         txn: impl Fn(LeaseId) -> TxnRequest,
-    ) -> Result<LeaseTxn, Status> {
+    ) -> Result<(LeaseId, Option<GrantedLease>), Status> {
         if lease != 0 {
-            let lease = LeaseId(lease);
-            let (reply, revision) = self.txn(txn(lease)).await?;
-            return Ok(LeaseTxn { lease, reply, revision, new_lease: None });
+            return Ok((LeaseId(lease), None));
         }
-        let id = LeaseId(self.node.random_id());
-        let txn = txn(id);
-        let auth = self.linearizable_view().await?.auth().clone();
+
         // The new lease has no keys.
-        let permitted = auth.check_txn(self.caller.as_ref(), &txn, &|_| Ok(Vec::new()));
+        let id = LeaseId(self.node.random_id());
+        let auth = self.linearizable_view().await?.auth().clone();
+        let permitted = auth.check_txn(self.caller.as_ref(), &txn(id), &|_| Ok(Vec::new()));
         permitted.expect("nothing is read from the store").map_err(unknown)?;
+
         // Create the guard before the grant, because the client may disconnect while the grant is
         // in flight.
-        let revoke = Command::LeaseRevoke { ids: vec![id], leader: None };
-        let new_lease = Undo::new(self, revoke);
+        let granted = GrantedLease { recipe: self.clone(), id: Some(id) };
         self.propose(Command::LeaseGrant { id, ttl_seconds: SESSION_TTL_SECONDS }).await?;
-        let (reply, revision) = self.txn(txn).await?;
-        Ok(LeaseTxn { lease: id, reply, revision, new_lease: Some(new_lease) })
+        Ok((id, Some(granted)))
     }
 
-    pub async fn txn(&self, txn: TxnRequest) -> Result<(TxnReply, i64), Status> {
+    /// Commits a transaction. `complete` reads its ranges.
+    pub async fn commit(&self, txn: TxnRequest) -> Result<Committed, Status> {
         // Validate the transaction, because Proclaim and Resign use a key that the client supplies,
         // which may be invalid or empty.
         mvcc::check_txn(&txn, self.node.limits().txn_ops_max.max(OPS_MAX)).map_err(unknown)?;
-        let done = self.propose(Command::Txn(txn)).await?;
+        self.propose(Command::Txn(txn)).await
+    }
+
+    /// Returns the reply of a committed transaction, and its revision.
+    pub async fn complete(&self, done: Committed) -> Result<(TxnReply, i64), Status> {
         let Reply::Txn(mut reply) = done.reply else { unexpected(&done.reply) };
+
         let late = done.late.into_iter().map(DeferredRange::read).collect::<Result<_, _>>();
-        let late = late.map_err(unknown)?;
-        reply.fill(&mut range_reads::small_ranges(&self.node, late).await?.into_iter());
+        let ranges = range_reads::small_ranges(&self.node, late.map_err(unknown)?).await?;
+        reply.fill(&mut ranges.into_iter());
         Ok((reply, done.revision))
     }
 
+    /// Updates the value of a candidate's key, provided that the key still has `create_revision`.
+    /// Returns the revision of the update.
+    pub async fn proclaim(
+        &self,
+        key: Bytes,
+        create_revision: i64,
+        value: Bytes,
+        lease: i64,
+    ) -> Result<i64, Status> {
+        let txn = |lease| TxnRequest {
+            compare: vec![created_at(key.clone(), create_revision)],
+            success: vec![put(key.clone(), value.clone(), lease)],
+            failure: vec![],
+        };
+        let (lease, granted) = self.lease_for(lease, txn).await?;
+
+        let (reply, revision) = self.complete(self.commit(txn(lease)).await?).await?;
+        if !reply.succeeded {
+            return Err(Status::unknown(NOT_LEADER));
+        }
+
+        GrantedLease::keep(granted);
+        Ok(revision)
+    }
+
     pub async fn delete(&self, key: Bytes) -> Result<i64, Status> {
-        Ok(self.propose(delete(key)).await?.revision)
+        Ok(self.propose(Command::DeleteRange(delete(key))).await?.revision)
     }
 
     async fn linearizable_view(&self) -> Result<KeyspaceView, Status> {
         self.node.view(Read::Locks).await.map_err(unknown)
     }
 
-    /// Runs a linearizable read, and returns the reply and its revision.
-    pub async fn range(&self, request: RangeRequest) -> Result<(RangeReply, i64), Status> {
+    /// Reads several ranges at one revision, linearizably. Returns the first key of each, and the
+    /// revision.
+    pub async fn first_keys<const N: usize>(
+        &self,
+        requests: [RangeRequest; N],
+    ) -> Result<([Option<KeyValue>; N], i64), Status> {
         let view = self.linearizable_view().await?;
-        view.auth().check_read(self.caller.as_ref(), &request).map_err(unknown)?;
-        let revision = view.revision();
-        let read = view.read(request).map_err(unknown)?;
-        let reply = range_reads::small_ranges(&self.node, vec![read]).await?.pop();
-        Ok((reply.expect("an answer for each range"), revision))
+        let mut reads = Vec::new();
+        for request in requests {
+            view.auth().check_read(self.caller.as_ref(), &request).map_err(unknown)?;
+            reads.push(view.clone().read(request).map_err(unknown)?);
+        }
+
+        let mut replies = range_reads::small_ranges(&self.node, reads).await?;
+        let keys = std::array::from_fn(|at| replies[at].kvs.pop());
+        Ok((keys, view.revision()))
     }
 
     /// Returns the oldest key under `prefix`, which is the current owner, and the revision of the
     /// read.
     pub async fn owner(&self, prefix: &KeyRange) -> Result<(Option<KeyValue>, i64), Status> {
-        let (reply, revision) = self.range(first_created(prefix)).await?;
-        Ok((reply.kvs.into_iter().next(), revision))
-    }
-
-    /// Waits until every key under `prefix` that was created at or before `revision` has been
-    /// deleted.
-    pub async fn wait_for_older(&self, prefix: &KeyRange, revision: i64) -> Result<(), Status> {
-        loop {
-            let request = RangeRequest {
-                range: prefix.clone(),
-                limit: 1,
-                sort_order: SortOrder::Descend,
-                sort_target: SortTarget::Create,
-                max_create_revision: revision,
-                ..RangeRequest::default()
-            };
-            let (reply, read_revision) = self.range(request).await?;
-            let Some(last) = reply.kvs.into_iter().next() else { return Ok(()) };
-            let mut range_watch = self.watch(KeyRange::single(last.key), read_revision)?;
-            while let Some(events) = range_watch.next().await? {
-                if events.iter().any(|event| event.kind == EventKind::Delete) {
-                    break;
-                }
-            }
-        }
+        let ([owner], revision) = self.first_keys([first_created(prefix)]).await?;
+        Ok((owner, revision))
     }
 
     /// Watches `range` from revision `start`.
@@ -167,46 +192,28 @@ impl Recipe {
     }
 }
 
-/// The result of `Recipe::txn_with_lease`.
-pub struct LeaseTxn {
-    pub lease: LeaseId,
-    pub reply: TxnReply,
-    pub revision: i64,
-    /// Set if a lease was granted for this request. Dropping the guard revokes that lease, so call
-    /// `Undo::disarm` once the request has succeeded.
-    pub new_lease: Option<Undo>,
-}
-
-/// A guard that undoes an intermediate step if the request fails or the client disconnects.
-pub struct Undo {
+/// A lease that was granted for one call. It is revoked if the call fails or its client leaves.
+pub struct GrantedLease {
     recipe: Recipe,
-    undo: Option<Command>,
+    id: Option<LeaseId>,
 }
 
-impl Undo {
-    fn new(recipe: &Recipe, undo: Command) -> Undo {
-        Undo { recipe: recipe.clone(), undo: Some(undo) }
-    }
-    /// Returns a guard that undoes a put: dropping it deletes `key`. The key is a client's entry in
-    /// the queue for a lock or an election.
-    pub fn put(recipe: &Recipe, key: Bytes) -> Undo {
-        Undo::new(recipe, delete(key))
-    }
-    /// Disarms the guard, so that the step is not undone.
-    pub fn disarm(mut self) {
-        self.undo = None;
+impl GrantedLease {
+    /// Leaves the lease to the client, because the call has succeeded.
+    pub fn keep(granted: Option<GrantedLease>) {
+        if let Some(mut granted) = granted {
+            granted.id = None;
+        }
     }
 }
 
-impl Drop for Undo {
+impl Drop for GrantedLease {
     fn drop(&mut self) {
-        // Skip the undo if this member has stopped serving the keyspace, for example because its
-        // replica moved. The client then retries on another member, and that retry uses the same
-        // key. The undo would delete the key that the retry depends on.
-        let Recipe { node, caller } = &self.recipe;
-        if let Some(undo) = self.undo.take().filter(|_| !node.is_closed() && !node.is_draining()) {
-            // Nothing waits for the result.
-            node.propose_and_forget(caller.clone(), undo);
+        if let Some(id) = self.id {
+            // Nothing waits for the result, because the lease soon expires anyway.
+            self.recipe.outlive_auth_changes();
+            let revoke = Command::LeaseRevoke { ids: vec![id], leader: None };
+            self.recipe.node.propose_and_forget(self.recipe.caller.take(), revoke);
         }
     }
 }
@@ -219,6 +226,20 @@ pub struct RangeWatch {
 }
 
 impl RangeWatch {
+    pub fn exempt_from_limit(&self) {
+        self.stream.exempt_from_limit();
+    }
+
+    /// Waits for a deletion, or for a compaction that may have hidden one.
+    pub async fn deleted(&mut self) -> Result<(), Status> {
+        while let Some(events) = self.next().await? {
+            if events.iter().any(|event| event.kind == EventKind::Delete) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the next events, or `None` if they were compacted, in which case the caller must
     /// read again.
     pub async fn next(&mut self) -> Result<Option<Vec<Event>>, Status> {
@@ -257,9 +278,8 @@ impl RangeWatch {
     }
 }
 
-fn delete(key: Bytes) -> Command {
-    let range = KeyRange::single(key);
-    Command::DeleteRange(quorate_kv::types::command::DeleteRangeRequest { range, prev_kv: false })
+pub fn delete(key: Bytes) -> DeleteRangeRequest {
+    DeleteRangeRequest { range: KeyRange::single(key), prev_kv: false }
 }
 
 /// Returns the range of all keys with the prefix `name/`.
@@ -296,8 +316,8 @@ pub fn created_at(key: Bytes, revision: i64) -> Compare {
     }
 }
 
-pub fn get(key: Bytes) -> RequestOp {
-    RequestOp::Range(RangeRequest { range: KeyRange::single(key), ..RangeRequest::default() })
+pub fn get(key: Bytes) -> RangeRequest {
+    RangeRequest { range: KeyRange::single(key), ..RangeRequest::default() }
 }
 
 pub fn put(key: Bytes, value: Bytes, lease: LeaseId) -> RequestOp {

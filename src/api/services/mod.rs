@@ -4,6 +4,7 @@ pub(crate) mod access;
 pub mod auth;
 pub mod cluster;
 pub mod common;
+mod contender;
 pub mod election;
 pub mod grpc_health;
 pub mod keyspaces;

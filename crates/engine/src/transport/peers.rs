@@ -266,7 +266,15 @@ impl Peers {
     /// Opens a tunnel, a byte stream for relaying clients, to a peer. Returns `None` if `id` is not
     /// a peer. The tunnel closes if the peer cannot be reached.
     pub fn tunnel_to(&self, id: NodeId) -> Option<Tunnel> {
-        Some(tunnel::open(self.inner.ctx.clone(), self.inner.peer(id)?))
+        let (tunnel, _) = tunnel::open(self.inner.ctx.clone(), self.inner.peer(id)?);
+        Some(tunnel)
+    }
+
+    /// Like `tunnel_to`, but waits for the handshake, and returns `None` if that fails.
+    #[doc(hidden)]
+    pub async fn connect_tunnel(&self, id: NodeId) -> Option<Tunnel> {
+        let (tunnel, connected) = tunnel::open(self.inner.ctx.clone(), self.inner.peer(id)?);
+        connected.await.ok().map(|()| tunnel)
     }
 
     /// Takes the receiver of inbound tunnels. Later calls return `None`.

@@ -13,22 +13,27 @@ use crate::types::NodeId;
 use bytes::BytesMut;
 use std::sync::Arc;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex, split};
+use tokio::sync::oneshot;
 
 /// Size of the buffer between the socket and the tunnel's user, in each direction.
 const BUFFER_BYTES: usize = 64 << 10;
 
-pub(super) fn open(ctx: Arc<Context>, peer: Arc<Peer>) -> Tunnel {
+/// Returns a tunnel that connects in the background, and a receiver that learns whether it has.
+pub(super) fn open(ctx: Arc<Context>, peer: Arc<Peer>) -> (Tunnel, oneshot::Receiver<()>) {
     let (near, far) = duplex(BUFFER_BYTES);
+    let (on_connected, connected) = oneshot::channel();
+
     let tasks = ctx.io.tasks.clone();
     let task = async move {
         for addr in peer.addrs() {
             if let Ok((stream, _)) = dial::connect(&ctx, &peer, StreamKind::Tunnel, &addr).await {
+                _ = on_connected.send(());
                 return carry(stream, far).await;
             }
         }
     };
     tasks.spawn("peer-tunnel", TaskKind::Shared, Box::pin(task));
-    near
+    (near, connected)
 }
 
 pub(super) async fn serve(inner: &Inner, from: NodeId, stream: Stream) {

@@ -10,6 +10,7 @@ use crate::api::routing::forwarding;
 use crate::api::services::access::KeyspaceAccess;
 use quorate_engine::io::biased_select;
 use quorate_engine::types::placement::Members;
+use quorate_etcd_api::grpc::headers;
 use quorate_etcd_api::proto::quorate as pb;
 use quorate_kv::types::{ApiError, GroupId, NodeId};
 use std::collections::BTreeMap;
@@ -18,22 +19,25 @@ use std::task::Poll;
 use std::time::Duration;
 use tonic::{Code, Request};
 
-/// How long to wait for the default keyspace's quorum. This timeout plus `HOST_TIMEOUT` is less
-/// than a client's usual timeout of 5 s.
-const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long to wait for the statistics of keyspaces that are on other members.
-const HOST_TIMEOUT: Duration = Duration::from_secs(1);
-
 impl KeyspacesService<KeyspaceAccess> {
+    /// Returns how long to wait for other members' statistics. The wait for a quorum is twice as long.
+    /// With the default flags the two take 3 s, and they always leave the client time for the answer.
+    fn host_timeout<T>(&self, request: &Request<T>) -> Duration {
+        let own = self.node.request_timeout() / 7;
+        let of_client = headers::timeout(request.metadata().as_ref());
+        of_client.map_or(own, |timeout| own.min(timeout / 5))
+    }
+
     pub(super) async fn report_status(
         &self,
         request: &Request<pb::KeyspaceStatusRequest>,
     ) -> Result<pb::KeyspaceStatusResponse, ApiError> {
         let pb::KeyspaceStatusRequest { name, serializable } = request.get_ref();
+        let quorum_timeout = 2 * self.host_timeout(request);
         let linearizable = !serializable
             && biased_select! {
                 outcome = self.node.read_barrier() => outcome.is_ok(),
-                () = self.node.sleep_until(self.node.now() + QUORUM_TIMEOUT) => false,
+                () = self.node.sleep_until(self.node.now() + quorum_timeout) => false,
             };
         let observer = Observer::of(&self.node);
         let catalogue = &observer.root.catalogue;
@@ -98,7 +102,7 @@ impl KeyspacesService<KeyspaceAccess> {
     }
 
     /// Asks the members in `hosts` concurrently for the status of the keyspaces that they host.
-    /// Returns the responses that arrive within `HOST_TIMEOUT`.
+    /// Returns the responses that arrive within `host_timeout`.
     async fn ask_hosts(
         &self,
         hosts: Members,
@@ -115,7 +119,7 @@ impl KeyspacesService<KeyspaceAccess> {
         });
         biased_select! {
             () = all_answered => {},
-            () = self.node.sleep_until(self.node.now() + HOST_TIMEOUT) => {},
+            () = self.node.sleep_until(self.node.now() + self.host_timeout(request)) => {},
         }
         reports
     }

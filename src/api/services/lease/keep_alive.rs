@@ -13,7 +13,7 @@ use crate::api::services::common::header;
 use crate::member::time_slice::TimeSlice;
 use crate::migration;
 use futures_util::{StreamExt, future, stream};
-use quorate_engine::io::biased_select;
+use quorate_engine::io::{BoxFuture, biased_select};
 use quorate_etcd_api::proto::etcdserverpb as pb;
 use quorate_kv::auth::Need;
 use quorate_kv::mvcc::KeyspaceView;
@@ -44,6 +44,7 @@ pub(super) fn responses(
         renewer: Renewer { node: node.clone(), options, credentials },
         client: (!migration::is_follower(headers)).then(|| node.note_keep_alives()),
         leader_lost: leader_lost(node, headers),
+        member_stops: node.stream_must_end(),
         inbox: Inbox {
             requests: request.into_inner(),
             batch: Batch::default(),
@@ -58,6 +59,8 @@ struct KeepAlive {
     renewer: Renewer,
     inbox: Inbox,
     leader_lost: LeaderLost,
+    /// Polled only while no request is waiting, so that a stop leaves none unanswered.
+    member_stops: BoxFuture<()>,
     /// `None` if a keyspace that follows this one has opened the stream.
     client: Option<Arc<()>>,
 }
@@ -70,6 +73,7 @@ impl KeepAlive {
             biased_select! {
                 () = inbox.receive() => {},
                 () = &mut self.leader_lost => inbox.end = Some(Err(ApiError::NoLeader.into())),
+                () = &mut self.member_stops => inbox.end = Some(Err(ApiError::Stopped.into())),
             }
         }
         inbox.receive_during(node, future::ready(())).await;

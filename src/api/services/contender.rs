@@ -1,0 +1,287 @@
+//! One `Lock` or `Campaign` call, from putting its key until that key is the oldest of its name.
+//!
+//! A call that succeeds owned the name at the revision that it reports. A call that fails deletes its
+//! key before it answers, and so does one whose client has left. Otherwise that key would later own
+//! the name for as long as its lease lives, and nobody would release it.
+//!
+//! The key can remain only if the keyspace accepts no writes, or if the put's outcome is unknown.
+
+use super::access::KeyspaceAccess;
+use super::lock_recipe::{
+    GrantedLease, Recipe, created_at, delete, first_created, get, key_of, prefix_range, put,
+};
+use crate::api::admission::authentication::{CertificateName, caller_of};
+use crate::api::admission::in_flight_limits::InFlight;
+use crate::api::connection::server::ConnectionInfo;
+use crate::api::routing::forwarding::{self, Relay};
+use crate::member::NodeHandle;
+use bytes::Bytes;
+use quorate_engine::io::{BoxFuture, biased_select};
+use quorate_etcd_api::convert::txn_to_proto;
+use quorate_etcd_api::proto::etcdserverpb::kv_client::KvClient;
+use quorate_kv::types::auth::ROOT;
+use quorate_kv::types::command::{RangeRequest, RequestOp, SortOrder, TxnRequest};
+use quorate_kv::types::reply::{KeyValue, Reply, ReplyOp};
+use quorate_kv::types::{ApiError, Command, KeyRange, LeaseId};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::SetOnce;
+use tonic::metadata::MetadataMap;
+use tonic::{Request, Status};
+
+/// The pause before a deletion is repeated that a full queue has refused. The attempts end after a
+/// request timeout.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// What a client asks for.
+pub(super) struct Claim {
+    pub name: Bytes,
+    /// 0 if the server should grant a lease.
+    pub lease: i64,
+    /// A candidate's value. A lock has none.
+    pub value: Option<Bytes>,
+    /// The error message for a call whose key is deleted while it waits.
+    pub lost_text: &'static str,
+}
+
+/// A key in the queue for a lock or an election.
+pub(super) struct Entry {
+    pub key: Bytes,
+    pub lease: LeaseId,
+    pub create_revision: i64,
+    /// The revision at which this call put the key, or found it.
+    pub enqueued_revision: i64,
+    /// False if an earlier call with the same lease has put the key.
+    is_new: bool,
+}
+
+/// Waits until the claim's key owns its name. Returns the key, and a revision at which it did.
+pub(super) async fn acquire<T>(
+    node: &KeyspaceAccess,
+    request: &Request<T>,
+    claim: Claim,
+) -> Result<(Entry, i64), Status> {
+    let node = KeyspaceAccess::new(&node.without_wake_queue());
+    let abandoned = Arc::<SetOnce<()>>::default();
+    let contender = Contender {
+        recipe: Recipe { node: node.clone(), caller: caller_of(request) },
+        relay: request.extensions().get().cloned().unwrap_or_default(),
+        prefix: prefix_range(&claim.name),
+        claim,
+        abandoned: abandoned.clone(),
+        withdrawal: None,
+        _in_flight: request.extensions().get().cloned(),
+    };
+
+    let mut call = Call { node: &node, abandoned, work: None };
+    let outcome = call.work.insert(Box::pin(contender.run())).await;
+    call.work = None;
+    outcome
+}
+
+/// Lets the contender finish in the background if its call is dropped.
+struct Call<'a> {
+    node: &'a NodeHandle,
+    abandoned: Arc<SetOnce<()>>,
+    work: Option<BoxFuture<Result<(Entry, i64), Status>>>,
+}
+
+impl Drop for Call<'_> {
+    fn drop(&mut self) {
+        if let Some(work) = self.work.take() {
+            _ = self.abandoned.set(());
+            self.node.spawn("abandoned-contender", async move { drop(work.await) });
+        }
+    }
+}
+
+struct Contender {
+    recipe: Recipe,
+    relay: Arc<Relay>,
+    prefix: KeyRange,
+    claim: Claim,
+    /// Set once the client has left.
+    abandoned: Arc<SetOnce<()>>,
+    /// The transaction that deletes the key if the call fails.
+    withdrawal: Option<TxnRequest>,
+    /// An abandoned call still counts against its connection, so that cancelling evades no limit.
+    _in_flight: Option<InFlight>,
+}
+
+impl Contender {
+    async fn run(mut self) -> Result<(Entry, i64), Status> {
+        let _delay = self.recipe.node.delay_stop();
+        let txn = |lease| self.enqueuing_txn(lease);
+        let (lease, granted) = self.recipe.lease_for(self.claim.lease, txn).await?;
+
+        let mut outcome = self.take_turn(lease).await;
+        if self.abandoned.initialized() {
+            outcome = Err(cancelled());
+        }
+
+        if outcome.is_ok() {
+            GrantedLease::keep(granted);
+        } else {
+            self.withdraw().await;
+        }
+        outcome
+    }
+
+    async fn take_turn(&mut self, lease: LeaseId) -> Result<(Entry, i64), Status> {
+        loop {
+            let (entry, is_owner) = self.enqueue(lease).await?;
+            if is_owner {
+                let revision = entry.enqueued_revision;
+                return Ok((entry, revision));
+            }
+
+            self.recipe.outlive_auth_changes();
+            let turn = biased_select! {
+                _ = self.abandoned.wait() => Err(cancelled()),
+                turn = self.wait_for_turn(&entry) => turn,
+                () = self.recipe.node.calls_overdue() => Err(ApiError::Stopped.into()),
+            };
+
+            match turn? {
+                Some(revision) => return Ok((entry, revision)),
+                None if entry.is_new => return Err(Status::unknown(self.claim.lost_text)),
+                // This call repeats one that has only now deleted their common key.
+                None => {}
+            }
+        }
+    }
+
+    /// Returns the transaction that puts the key, unless the lease has one already, and reads the owner.
+    fn enqueuing_txn(&self, lease: LeaseId) -> TxnRequest {
+        let key = key_of(&self.prefix, lease);
+        let value = self.claim.value.clone().unwrap_or_default();
+        let owner = RangeRequest { keys_only: true, ..first_created(&self.prefix) };
+
+        TxnRequest {
+            compare: vec![created_at(key.clone(), 0)],
+            success: vec![put(key.clone(), value, lease), RequestOp::Range(owner.clone())],
+            failure: vec![RequestOp::Range(get(key)), RequestOp::Range(owner)],
+        }
+    }
+
+    /// Puts the key into the queue. Also returns whether it owns the name already.
+    async fn enqueue(&mut self, lease: LeaseId) -> Result<(Entry, bool), Status> {
+        let key = key_of(&self.prefix, lease);
+        let committed = self.recipe.commit(self.enqueuing_txn(lease)).await?;
+
+        // Note the new key first, because reading the transaction's ranges can fail.
+        if matches!(&committed.reply, Reply::Txn(reply) if reply.succeeded) {
+            self.withdrawal = Some(withdrawal(&key, committed.revision));
+        }
+        let (reply, revision) = self.recipe.complete(committed).await?;
+        let found = first_key(&reply.replies[0]);
+        let create_revision = found.map_or(revision, |found| found.create_revision);
+        let owner = first_key(&reply.replies[1]);
+        let is_owner = owner.is_none_or(|owner| owner.create_revision == create_revision);
+
+        // A client that asks again for what it owns must not lose it if this call fails.
+        if !is_owner {
+            self.withdrawal = Some(withdrawal(&key, create_revision));
+        }
+
+        // A candidate that campaigns again keeps its position, with the new value.
+        if let (Some(found), Some(value)) = (found, &self.claim.value)
+            && found.value != value
+        {
+            self.recipe.proclaim(key.clone(), create_revision, value.clone(), lease.0).await?;
+        }
+
+        let is_new = reply.succeeded;
+        Ok((Entry { key, lease, create_revision, enqueued_revision: revision, is_new }, is_owner))
+    }
+
+    /// Waits until no older key is left, and returns a revision at which `entry` was the oldest. Returns
+    /// `None` as soon as `entry` itself is deleted.
+    async fn wait_for_turn(&self, entry: &Entry) -> Result<Option<i64>, Status> {
+        let own = RangeRequest { keys_only: true, ..get(entry.key.clone()) };
+        let predecessor = RangeRequest {
+            keys_only: true,
+            sort_order: SortOrder::Descend,
+            max_create_revision: entry.create_revision - 1,
+            ..first_created(&self.prefix)
+        };
+
+        loop {
+            let requests = [own.clone(), predecessor.clone()];
+            let ([own, predecessor], revision) = self.recipe.first_keys(requests).await?;
+            if own.is_none_or(|own| own.create_revision != entry.create_revision) {
+                return Ok(None);
+            }
+            let Some(predecessor) = predecessor else { return Ok(Some(revision)) };
+
+            // Each deletion wakes only the next contender, however long the queue is. A waiting call
+            // counts as one of the keyspace's watchers.
+            let mut own = self.recipe.watch(KeyRange::single(entry.key.clone()), revision + 1)?;
+            own.exempt_from_limit();
+            let mut predecessor =
+                self.recipe.watch(KeyRange::single(predecessor.key), revision + 1)?;
+            biased_select! {
+                deleted = own.deleted() => deleted?,
+                deleted = predecessor.deleted() => deleted?,
+            }
+        }
+    }
+
+    /// Deletes the key, if this call is responsible for one. Root does that, because the caller may
+    /// have lost its permission during the wait.
+    async fn withdraw(&mut self) {
+        let Some(txn) = self.withdrawal.take() else { return };
+        let node = &self.recipe.node;
+        let deadline = node.now() + node.request_timeout();
+
+        loop {
+            let root = node.auth_enabled().then(|| Recipe::lasting_caller(ROOT.into()));
+            match node.propose_as(root, Command::Txn(txn.clone())).await {
+                Err(_) if node.is_closed() => return self.withdraw_at_host(txn).await,
+                Err(ApiError::TooManyRequests) if node.now() < deadline => {
+                    node.sleep_until(node.now() + RETRY_PAUSE).await;
+                }
+                // Later attempts could delete the key after a repeated call has acquired the name.
+                _ => return,
+            }
+        }
+    }
+
+    /// Sends the deletion to a member that hosts the keyspace, if this member's replica has moved away.
+    async fn withdraw_at_host(&self, txn: TxnRequest) {
+        let node = &self.recipe.node;
+        let cluster = node.cluster_state();
+        let Some(listed) = cluster.catalogue.groups.get(&node.group()) else { return };
+        let Some(host) = node.host_of(node.group()) else { return };
+
+        let keyspace = &listed.keyspace.name;
+        let certificate = Some(CertificateName(format!("{ROOT}@{keyspace}")));
+        let via = ConnectionInfo { certificate, ..ConnectionInfo::default() };
+        let mut headers = http::HeaderMap::new();
+        forwarding::write_origin_headers(&mut headers, keyspace, &via);
+
+        let mut request = Request::new(txn_to_proto(txn));
+        *request.metadata_mut() = MetadataMap::from_headers(headers);
+        _ = KvClient::new(self.relay.to(node, host)).txn(request).await;
+    }
+}
+
+/// Returns a transaction that deletes `key`, unless a later call has put it again.
+fn withdrawal(key: &Bytes, create_revision: i64) -> TxnRequest {
+    TxnRequest {
+        compare: vec![created_at(key.clone(), create_revision)],
+        success: vec![RequestOp::DeleteRange(delete(key.clone()))],
+        failure: vec![],
+    }
+}
+
+fn first_key(reply: &ReplyOp) -> Option<&KeyValue> {
+    match reply {
+        ReplyOp::Range { reply, .. } => reply.kvs.first(),
+        _ => None,
+    }
+}
+
+fn cancelled() -> Status {
+    Status::cancelled("context canceled")
+}
