@@ -56,9 +56,17 @@ class Tally:
 Results = dict[str, Tally]
 
 
+NEVER_ACCEPTED = (
+    "tcp connect error: Connection refused",
+    "operation was canceled: connection closed",
+    # The server's GOAWAY has excluded the call.
+    "connection error received: not a result of an error",
+)
+
+
 def never_reached_a_member(error: str) -> bool:
-    """Recognizes the calls that tonic's balancer gave to a closed port or connection, and so never sent."""
-    return "tcp connect error: Connection refused" in error or "operation was canceled: connection closed" in error
+    """Recognizes the calls that tonic's balancer gave to a closed port, or to a closed or closing connection."""
+    return any(text in error for text in NEVER_ACCEPTED)
 
 
 def is_unavoidable(client: str, operation: str, error: str, etcd: Results) -> bool:

@@ -10,8 +10,8 @@ import rpc_pb2 as rpc
 
 from cluster import PATIENCE_SECONDS, Cluster
 from methods import PUT, RANGE, RENEW, WATCH, prefix_range
-from results import Tally
-from stacks import Driver
+from results import Tally, never_reached_a_member
+from stacks import CallFailed, Driver
 
 # 2 MiB in all, which is within every stack's default limit for a message.
 LARGE_VALUES = {b"large/%02d" % number: random.randbytes(128 << 10) for number in range(16)}
@@ -61,10 +61,16 @@ async def put_and_watch(client: Client) -> None:
     watching = asyncio.create_task(watch(client, prefix, last_key))
 
     acknowledged = set()
+    never_accepted = set()
     async for step in client.pace.steps(0.03):
         key = prefix + b"%d" % step
         with client.tally.attempt("put"):
-            response = await client.driver.call(PUT, rpc.PutRequest(key=key, value=key))
+            try:
+                response = await client.driver.call(PUT, rpc.PutRequest(key=key, value=key))
+            except CallFailed as error:
+                if never_reached_a_member(str(error)):
+                    never_accepted.add(key)
+                raise
             acknowledged.add((response.header.revision, key, key))
 
     for member in client.cluster.members:
@@ -72,6 +78,7 @@ async def put_and_watch(client: Client) -> None:
         writes = sorted((kv.mod_revision, kv.key, kv.value) for kv in stored)
         client.tally.check(acknowledged.issubset(writes), "an acknowledged put is missing")
         client.tally.check(all(kv.version == 1 for kv in stored), "a put was applied twice")
+        client.tally.check(never_accepted.isdisjoint(kv.key for kv in stored), "a put that counts as unsent was applied")
 
     # Each key was written once, so the stored keys are the whole history.
     await client.cluster.put(last_key)
