@@ -32,7 +32,14 @@ pub(crate) fn observe(shared: &Shared, observation: Observation<'_, Keyspace>) {
             lock(&metrics.recent).synced(shared.io.clock.now(), took);
             logger.synced(took);
         }
-        Observation::Applied(batch, took) => metrics.count_batch(batch, took),
+        Observation::Applied(batch, took) => {
+            metrics.count_batch(batch, took);
+
+            let expired = batch.changes.leases_expired;
+            if expired > 0 && shared.leader(batch.group) == Some(shared.node) {
+                metrics.count_expired_leases(expired);
+            }
+        }
         Observation::Published(job, took) if logger.applied(job, took) => {
             count(&metrics.slow_applies)
         }

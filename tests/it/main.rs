@@ -21,6 +21,7 @@ mod console;
 mod continuous;
 mod copies;
 mod corpus;
+mod counters;
 mod damage;
 mod diagnostics;
 mod errors;

@@ -259,7 +259,11 @@ impl Metrics {
                 LeaseChange::Checkpoint { .. } | LeaseChange::HasSource(_) => {}
             }
         }
-        totals.leases_expired += batch.changes.leases_expired;
+    }
+
+    /// Counts leases that have expired. As in etcd, only their keyspace's leader does so.
+    pub(crate) fn count_expired_leases(&self, count: u64) {
+        lock(&self.applied).leases_expired += count;
     }
 
     /// Records the duration and result of a read-index request.

@@ -199,7 +199,8 @@ impl<F: Frontend> CoreTask<F> {
                 shared.leader_lost_at.store(shared.io.clock.now().0, Ordering::Release);
             }
             let before = shown.leader.swap(soft.leader.0, Ordering::AcqRel);
-            if before != soft.leader.0 {
+            // As in etcd, the loss of a leader does not count, or an election would count twice.
+            if before != soft.leader.0 && !soft.leader.is_none() {
                 shown.leader_changes.fetch_add(1, Ordering::Relaxed);
             }
             shown.term.store(soft.term.0, Ordering::Release);
