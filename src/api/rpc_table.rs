@@ -186,6 +186,7 @@ pub static RPCS: &[Rpc] = &[
     cluster(Access::AdminNow, "/quorate.Migration/Fence"),
     Rpc { on_learner: true, ..cluster(Access::Admin, "/quorate.Storage/Status") },
     Rpc { on_learner: true, ..cluster(Access::Admin, "/quorate.Storage/Scrub") },
+    learner(Access::Open, "/grpc.health.v1.Health/List", Kind::Unary),
 ];
 
 /// Index in `RPCS` of the Watch stream, whose service counts the messages itself.

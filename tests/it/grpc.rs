@@ -6,7 +6,7 @@ use crate::harness::{Cluster, WAIT_TIMEOUT, channel, http_get, is_quorate};
 use bytes::Bytes;
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::healthpb::health_client::HealthClient;
-use quorate::api::proto::healthpb::{HealthCheckRequest, HealthCheckResponse};
+use quorate::api::proto::healthpb::{HealthCheckRequest, HealthCheckResponse, HealthListRequest};
 use std::time::Duration;
 use tonic::Code;
 
@@ -41,6 +41,13 @@ async fn refusals_are_counted() {
     let mut health = HealthClient::new(channel(&address));
     let now = health.check(HealthCheckRequest::default()).await.expect("health").into_inner();
     assert_eq!(now, HealthCheckResponse { status: 1 });
+    match health.list(HealthListRequest {}).await {
+        // Older releases of etcd lack this RPC.
+        Err(status) if !is_quorate() => assert_eq!(status.code(), Code::Unimplemented),
+        listed => {
+            assert_eq!(listed.expect("a list").into_inner().statuses, [(String::new(), now)].into())
+        }
+    }
 
     for (path, text) in [
         ("/no.such.Service/Call", "unknown service no.such.Service"),

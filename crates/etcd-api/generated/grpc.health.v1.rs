@@ -76,8 +76,40 @@ impl ::prost::Name for HealthCheckResponse {
         "/grpc.health.v1.HealthCheckResponse".into()
     }
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HealthListRequest {}
+impl ::prost::Name for HealthListRequest {
+    const NAME: &'static str = "HealthListRequest";
+    const PACKAGE: &'static str = "grpc.health.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "grpc.health.v1.HealthListRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/grpc.health.v1.HealthListRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HealthListResponse {
+    /// The status of each service, by name.
+    #[prost(btree_map = "string, message", tag = "1")]
+    pub statuses: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        HealthCheckResponse,
+    >,
+}
+impl ::prost::Name for HealthListResponse {
+    const NAME: &'static str = "HealthListResponse";
+    const PACKAGE: &'static str = "grpc.health.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "grpc.health.v1.HealthListResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/grpc.health.v1.HealthListResponse".into()
+    }
+}
 crate::grpc::service! {
     "grpc.health.v1.Health", health_server::Health, health_client::HealthClient, unary {
-    "Check" check(HealthCheckRequest) -> HealthCheckResponse; } server_stream { "Watch"
+    "Check" check(HealthCheckRequest) -> HealthCheckResponse; "List"
+    list(HealthListRequest) -> HealthListResponse; } server_stream { "Watch"
     watch(HealthCheckRequest) -> HealthCheckResponse; } bidi_stream {}
 }

@@ -24,6 +24,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Config::new()
         .enable_type_names()
         .bytes(["."])
+        // The order of a `HashMap` is random, so it would differ between two runs of a simulation.
+        .btree_map(["."])
         .service_generator(Box::new(Services))
         .out_dir(&out)
         .compile_fds(compiler.file_descriptor_set())?;

@@ -145,6 +145,7 @@ mod tests {
         let none = [
             "/etcdserverpb.KV/RangeStream",
             "/grpc.health.v1.Health/Check",
+            "/grpc.health.v1.Health/List",
             "/grpc.health.v1.Health/Watch",
         ];
         assert_eq!(without, BTreeSet::from(none));

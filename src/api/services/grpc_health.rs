@@ -3,7 +3,9 @@
 
 use quorate_etcd_api::proto::healthpb::health_check_response::ServingStatus;
 use quorate_etcd_api::proto::healthpb::health_server::Health;
-use quorate_etcd_api::proto::healthpb::{HealthCheckRequest, HealthCheckResponse};
+use quorate_etcd_api::proto::healthpb::{
+    HealthCheckRequest, HealthCheckResponse, HealthListRequest, HealthListResponse,
+};
 use tokio_stream::StreamExt as _;
 use tonic::codegen::{BoxStream, async_trait};
 use tonic::{Request, Response, Status};
@@ -25,6 +27,14 @@ impl Health for HealthService {
             return Err(Status::not_found("unknown service"));
         }
         Ok(Response::new(response(ServingStatus::Serving)))
+    }
+
+    async fn list(
+        &self,
+        _request: Request<HealthListRequest>,
+    ) -> Result<Response<HealthListResponse>, Status> {
+        let statuses = [(String::new(), response(ServingStatus::Serving))].into();
+        Ok(Response::new(HealthListResponse { statuses }))
     }
 
     async fn watch(

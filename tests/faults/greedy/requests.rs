@@ -212,6 +212,7 @@ fn arguments(rpc: &str, tenants: &Tenants) -> (Effect, Value) {
         "Auth/AuthStatus" | "Auth/UserList" | "Auth/RoleList" => (Inspects, json!([{}])),
 
         "Health/Check" | "Health/Watch" => (Public, json!([{}, {"service": long_name}])),
+        "Health/List" => (Public, json!([{}])),
         "Lease/LeaseLeases" | "Maintenance/Status" => (Reads, json!([{}])),
         "Cluster/MemberList" => (Reads, json!([{"linearizable": true}])),
         "Maintenance/Alarm" => (
