@@ -47,17 +47,22 @@ pub trait Observer: Send + Sync {
 /// Maximum number of threads for long reads. A smaller machine gives them half of its cores.
 const READ_THREADS_MAX: usize = 8;
 
-/// Maximum number of concurrent CPU-heavy computations. Password checks are slow by design, and a
-/// flood of them must not starve other requests.
-const COMPUTING_MAX: usize = 4;
+/// Returns the maximum number of concurrent CPU-heavy computations. Password checks are slow by
+/// design, and a flood of them must not starve other requests.
+pub(super) fn computing_max(cores: usize) -> usize {
+    cores.max(4)
+}
 
-/// Maximum number of concurrent CPU-heavy computations per keyspace, so that a flood of wrong
-/// passwords in one keyspace does not block authentication in the others.
-const COMPUTING_IN_KEYSPACE_MAX: usize = 2;
+/// Returns one keyspace's share of `computing_max`. It is never all of that, so that a flood of
+/// wrong passwords in one keyspace does not block authentication in the others.
+fn computing_in_keyspace_max(cores: usize) -> usize {
+    (cores * 3 / 4).max(2)
+}
 
 impl KvFrontend {
-    /// Creates the etcd server's state for a member. Two settings get their default values: the
-    /// idle time before a keyspace is evicted from memory, and the limit on watch buffers.
+    /// Creates the etcd server's state for a member. Three settings get their default values: the
+    /// idle time before a keyspace is evicted from memory, and the limits on watch buffers and on
+    /// concurrent computations.
     pub fn new(
         limits: RequestLimits,
         quota_bytes: u64,
@@ -80,7 +85,7 @@ impl KvFrontend {
             long_reads: LongReadQueue::default(),
             upkeep: Notify::new(),
             watched: Mutex::default(),
-            computing: Semaphore::new(COMPUTING_MAX),
+            computing: Semaphore::new(computing_max(1)),
             metrics: Metrics::default(),
             logger,
             observer: None,
@@ -127,7 +132,7 @@ impl Frontend for KvFrontend {
             is_loaded: AtomicBool::new(group == GroupId::ROOT),
             watches: Mutex::new(watches),
             tokens: Mutex::new(Tokens::new(limits.token_ttl_ms)),
-            computing: Semaphore::new(COMPUTING_IN_KEYSPACE_MAX),
+            computing: Semaphore::new(computing_in_keyspace_max(shared.io.tasks.cores())),
             limiter: (group != GroupId::ROOT)
                 .then(|| KeyspaceLimiter::new(refused, growth::open(shared, group, view))),
             auth_enabled: AtomicBool::new(view.auth().is_enabled()),

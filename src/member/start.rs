@@ -5,6 +5,7 @@
 //! fails to open, the member has not yet done any work. Flags, signals and client connections are
 //! handled elsewhere.
 
+use super::frontend::computing_max;
 use super::handle::RequestLimits;
 use super::{KvFrontend, NodeHandle, Observer, initial_state};
 use crate::telemetry::logger::{EventLogger, SlowThresholds};
@@ -15,6 +16,7 @@ use quorate_engine::types::version::QUORATE_VERSION;
 use quorate_engine::{boot, runtime};
 use quorate_kv::BootConfig;
 use std::sync::Arc;
+use tokio::sync::Semaphore;
 
 /// The settings for starting a member that are not in `BootConfig`.
 #[derive(Clone)]
@@ -77,6 +79,7 @@ async fn opening(
         observer: config.observer,
         was_restored: fingerprint.is_some_and(|state| state != initial_state::EMPTY),
         eviction_delay_ms,
+        computing: Semaphore::new(computing_max(io.tasks.cores())),
         watch_bytes_max: member.core.extension.config.watch_bytes_max.into(),
         ..KvFrontend::new(config.limits, quota_bytes, config.progress_interval_ms, logger)
     };

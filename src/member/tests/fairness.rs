@@ -1,6 +1,7 @@
 //! One client's work is bounded, and stays off the threads and locks that the others need.
 
-use super::runtime::started;
+use super::lone_config;
+use super::runtime::{open_on_cores, started};
 use crate::api::routing::keyspace_selection::LEFT_OUT_HEADER;
 use crate::api::services::access::KeyspaceAccess;
 use crate::api::services::snapshot;
@@ -15,7 +16,7 @@ use quorate_kv::types::command::{
     Compare, CompareResult, CompareTarget, PutRequest, RequestOp, TxnRequest,
 };
 use quorate_kv::types::{ApiError, Command, GroupId, KeyRange};
-use std::sync::{Arc, Barrier};
+use std::sync::{Arc, Barrier, RwLock};
 use std::time::Duration;
 
 const TENANT: GroupId = GroupId(2);
@@ -33,7 +34,7 @@ async fn wait_until(node: &NodeHandle, is_done: impl Fn() -> bool) {
 }
 
 /// Returns the handle of a named keyspace that has `keys` keys.
-async fn tenant(root: &NodeHandle, keys: usize) -> NodeHandle {
+pub(super) async fn tenant(root: &NodeHandle, keys: usize) -> NodeHandle {
     let node = root.load(TENANT).await.unwrap();
     let success = (0..keys).map(|key| RequestOp::Put(put(key))).collect();
     node.propose(Command::Txn(TxnRequest { success, ..TxnRequest::default() })).await.unwrap();
@@ -51,6 +52,28 @@ async fn a_cancelled_computation_keeps_its_permit_until_it_ends() {
     end.wait();
     assert_eq!(node.compute("test", || 7).await, Ok(7));
     start::close(&running, &*io.clock).await;
+}
+
+#[tokio::test]
+#[allow(clippy::await_holding_lock, reason = "the lock stands for slow computations")]
+async fn a_keyspace_computes_on_most_cores_and_leaves_some_to_the_others() {
+    for (cores, share) in [(1, 2), (4, 3), (16, 12)] {
+        let boot = lone_config(2, 1);
+        let (io, running) = open_on_cores(&MemDisk::new(1), boot, "127.0.0.1:0", cores).await;
+        let flooded = tenant(&running.handle, 1).await;
+
+        // Each computation that starts holds a clone of the gate until that opens.
+        let gate = Arc::new(RwLock::new(()));
+        let closed = gate.write().unwrap();
+        for gate in vec![gate.clone(); 100] {
+            assert!(flooded.compute("test", move || gate.read().is_ok()).now_or_never().is_none());
+        }
+        assert_eq!(Arc::strong_count(&gate) - 1, share, "on {cores} cores");
+        assert_eq!(running.handle.compute("test", || 7).await, Ok(7));
+
+        drop(closed);
+        start::close(&running, &*io.clock).await;
+    }
 }
 
 #[tokio::test]

@@ -22,9 +22,19 @@ pub(super) async fn started(disk: &MemDisk, groups: u64) -> (Io, Running) {
     open(disk, lone_config(groups, 1), "127.0.0.1:0").await
 }
 
-async fn open(disk: &MemDisk, boot: BootConfig, address: &str) -> (Io, Running) {
-    let io =
-        Io { disk: Arc::new(disk.clone()), ..tokio_backend::io(tokio::runtime::Handle::current()) };
+pub(super) async fn open(disk: &MemDisk, boot: BootConfig, address: &str) -> (Io, Running) {
+    open_on_cores(disk, boot, address, 2).await
+}
+
+pub(super) async fn open_on_cores(
+    disk: &MemDisk,
+    boot: BootConfig,
+    address: &str,
+    cores: usize,
+) -> (Io, Running) {
+    let runtime = tokio::runtime::Handle::current();
+    let machine = tokio_backend::io_on_cores(runtime, Default::default(), cores);
+    let io = Io { disk: Arc::new(disk.clone()), ..machine };
     let config = StartConfig {
         listen_peers: vec![address.to_owned()],
         peer_urls: Vec::new(),
