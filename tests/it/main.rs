@@ -39,6 +39,7 @@ mod http_client;
 mod incident_log;
 mod inputs;
 mod install;
+mod ipv6_zones;
 mod keyspaces;
 mod lock_command;
 mod lost_disk;

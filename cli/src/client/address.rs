@@ -1,6 +1,7 @@
 //! Parses an endpoint in any of the forms that etcd's client accepts.
 
 use quorate_engine::io::sockets::SocketAddress;
+use quorate_engine::types::url::{decode_zone, without_zone};
 use tonic::codegen::http::uri::Authority;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,7 +49,7 @@ impl Address {
                     _ => return invalid("has a scheme other than http, https, unix or unixs"),
                 };
                 let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
-                (scheme, authority.rsplit('@').next().unwrap_or_default().replace("%25", "%"))
+                (scheme, decode_zone(authority.rsplit('@').next().unwrap_or_default()))
             }
         };
         let parts = host_and_port.rsplit_once(':');
@@ -63,8 +64,7 @@ impl Address {
             None => host,
         };
         let bracketed = |it: &str| if it.contains(':') { format!("[{it}]") } else { it.into() };
-        // Strip the zone of an IPv6 address, which is meaningful only on this machine.
-        let name = host.split('%').next().unwrap_or_default();
+        let name = without_zone(host);
         Ok(Address {
             place: SocketAddress::Tcp(format!("{}:{port}", bracketed(host))),
             scheme,

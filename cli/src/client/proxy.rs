@@ -7,6 +7,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use ipnet::IpNet;
 use percent_encoding::percent_decode_str;
 use quorate_engine::io::sockets::{self, Socket, SocketAddress};
+use quorate_engine::types::url::without_zone;
 use std::io;
 use std::net::IpAddr;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -83,7 +84,7 @@ impl Proxy {
 fn is_exempt(target: &str, no_proxy: &str) -> bool {
     let target = target.to_ascii_lowercase();
     let (host, port) = split_port(&target);
-    let parse = |host: &str| host.parse().ok().map(|ip: IpAddr| ip.to_canonical());
+    let parse = |host: &str| without_zone(host).parse().ok().map(|ip: IpAddr| ip.to_canonical());
     let ip = parse(host);
     let matches = |entry: &str| {
         if let Ok(network) = entry.parse::<IpNet>() {
@@ -119,6 +120,7 @@ mod tests {
         for (target, exempting, others) in [
             ("a.b.test:1", "*|B.test|.b.test|*.test|x, a.b.test:1", "|.a.b.test|est|b.test:2"),
             ("192.0.2.1:1", "*|192.0.2.1|192.0.2.1:1|192.0.2.0/24", "2.1|192.0.2.8/30"),
+            ("[fe80::1%eth0]:1", "fe80::1|[fe80::1%eth0]:1|fe80::/10", "fe80::2"),
             ("[2001:db8::1]:1", "2001:db8::1|[2001:db8::1]:1|2001:db8::/32", "[2001:db8::1]:2"),
         ] {
             exempting.split('|').for_each(|list| assert!(is_exempt(target, list), "{list}"));

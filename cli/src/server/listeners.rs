@@ -7,7 +7,7 @@ use quorate::api::connection::server;
 use quorate::api::connection::server::{Endpoint, OpenPort, ServerOptions, Serves};
 use quorate_engine::io::sockets::SocketOptions;
 use quorate_engine::tls::{AcceptedConnection, PeerNet, Port, TlsContext, TlsOptions, net};
-use quorate_engine::types::url::Url;
+use quorate_engine::types::url::{Url, without_zone};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -139,7 +139,7 @@ fn tls_config(
     let prefix = if port == Port::Peers { "peer-" } else { "" };
     let folder = if port == Port::Peers { "peer" } else { "client" };
     let named = urls.iter().filter(|url| !url.scheme().is_unix() && !url.host().is_empty());
-    let hosts: Vec<String> = named.map(|url| url.host().to_string()).collect();
+    let hosts: Vec<String> = named.map(|url| without_zone(url.host()).to_string()).collect();
     let options = options.resolve(&config.data_dir.join("fixtures").join(folder), &hosts)?;
     let side = TlsContext::open_with_reverse_dns(&options, port, Some(super::reverse_dns::names))
         .map_err(|error| format!("--{prefix}cert-file and related flags: {error}"))?;

@@ -6,7 +6,7 @@ use super::flag_table::Value;
 use super::flags::{RawFlags, find, parse_bool};
 use crate::common::go_duration::{millis, nanos_or_zero as nanos};
 use crate::common::go_number::{integer, octal_warning};
-use quorate_engine::types::url::Url;
+use quorate_engine::types::url::{Url, without_zone};
 use std::fmt;
 use std::path::PathBuf;
 
@@ -158,7 +158,7 @@ impl FlagReader<'_> {
     pub fn listen_urls(&mut self, flag: &str) -> Vec<Url> {
         let list = self.urls(flag);
         for url in list.iter().filter(|url| !url.scheme().is_unix()) {
-            let is_address = url.host().parse::<std::net::IpAddr>().is_ok();
+            let is_address = without_zone(url.host()).parse::<std::net::IpAddr>().is_ok();
             if !is_address && url.host() != "localhost" {
                 self.add_error(format!(
                     "--{flag}: expected IP in URL for binding ({url}): use an IP address of this \

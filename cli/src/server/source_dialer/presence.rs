@@ -9,10 +9,9 @@ use crate::client::proxy::Proxy;
 use futures_util::future::{join, join_all};
 use quorate::migration::Presence;
 use quorate_engine::io::sockets::{self, Socket, SocketAddress};
-use quorate_engine::io::threads;
 use quorate_engine::tls::Port;
 use std::io::{self, ErrorKind};
-use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
@@ -65,8 +64,9 @@ async fn connect(place: &SocketAddress, limit: Duration) -> io::Result<Option<So
         return within(limit, silence, proxy.connect()).await.map(Some);
     }
 
+    // `sockets::dial` resolves names too, but a silent resolver would then look like a silent host.
     let (SocketAddress::Tcp(name) | SocketAddress::Unix(name)) = place;
-    let addresses = within(limit, "DNS has not answered", resolve(name.clone())).await?;
+    let addresses = within(limit, "DNS has not answered", sockets::resolve(name)).await?;
     let dial = |address: SocketAddr| async move {
         let dialed = timeout(limit, sockets::dial(&SocketAddress::Tcp(address.to_string()))).await;
         dialed.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))
@@ -86,17 +86,6 @@ async fn connect(place: &SocketAddress, limit: Duration) -> io::Result<Option<So
         return Ok(None);
     }
     Err(errors.pop().unwrap_or_else(|| io::Error::other("its name has no address")))
-}
-
-/// `sockets::dial` resolves names too, but a silent resolver would then look like a silent host.
-async fn resolve(name: String) -> io::Result<Vec<SocketAddr>> {
-    if let Ok(numeric) = name.parse() {
-        return Ok(vec![numeric]);
-    }
-
-    // The resolver knows the name of an IPv6 zone, but takes no brackets.
-    let name = name.replace(['[', ']'], "");
-    threads::run_blocking("lookup", move || Ok(name.to_socket_addrs()?.collect())).await?
 }
 
 async fn within<T>(

@@ -4,7 +4,8 @@
 //! A wildcard host (empty, `0.0.0.0` or `::`) listens on both IPv4 and IPv6 if the machine has
 //! both. A host name listens on its first IPv4 address, if it has one. A stale Unix socket file is
 //! replaced. On Linux, keepalives and a timeout on unacknowledged data detect a vanished peer in
-//! about two minutes. Other systems have only the keepalives.
+//! about two minutes. Other systems have only the keepalives. An IPv6 address may have a zone, which
+//! is the name or number of a network interface.
 //!
 //! TLS and the protocols are handled elsewhere.
 #![allow(
@@ -97,7 +98,7 @@ fn bind_tcp(address: &str, options: SocketOptions) -> io::Result<std::net::TcpLi
             other => other,
         };
     }
-    let all: Vec<SocketAddr> = address.to_socket_addrs()?.collect();
+    let all = resolve_blocking(address)?;
     let first = all.iter().find(|a| a.is_ipv4()).or(all.first());
     listen(
         *first.ok_or_else(|| io::Error::other("the host name does not resolve to any address"))?,
@@ -241,22 +242,46 @@ impl AcceptedSocket {
     }
 }
 
-/// Resolves a host name with the system's resolver.
-pub(super) async fn look_up(
-    name: impl ToSocketAddrs + Send + 'static,
-) -> io::Result<Vec<SocketAddr>> {
-    threads::run_blocking("lookup", move || Ok(name.to_socket_addrs()?.collect())).await?
+/// Returns the addresses of `host:port`, if necessary from the system's resolver.
+#[doc(hidden)]
+pub async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
+    if let Ok(numeric) = address.parse() {
+        return Ok(vec![numeric]);
+    }
+
+    let address = address.to_string();
+    threads::run_blocking("lookup", move || resolve_blocking(&address)).await?
+}
+
+fn resolve_blocking(address: &str) -> io::Result<Vec<SocketAddr>> {
+    let Some((ip, zone, port)) = split_zone(address) else {
+        return Ok(address.to_socket_addrs()?.collect());
+    };
+
+    // Only a link-local address needs its zone. For any other, the resolver rejects a zone's name,
+    // which Go accepts.
+    if !ip.is_unicast_link_local() {
+        return Ok(vec![SocketAddr::new(ip.into(), port)]);
+    }
+
+    // The resolver knows the names of the interfaces, but takes no brackets.
+    let found = (format!("{ip}%{zone}"), port).to_socket_addrs();
+    let unknown = |_| io::Error::other(format!("this machine has no network interface {zone:?}"));
+    Ok(found.map_err(unknown)?.collect())
+}
+
+/// Splits `[IP%ZONE]:PORT`. Returns `None` for any other address.
+fn split_zone(address: &str) -> Option<(Ipv6Addr, &str, u16)> {
+    let (host, port) = address.strip_prefix('[')?.rsplit_once("]:")?;
+    let (ip, zone) = host.split_once('%')?;
+    Some((ip.parse().ok()?, zone, port.parse().ok()?))
 }
 
 /// Connects to a TCP address or a Unix socket.
 pub async fn dial(place: &SocketAddress) -> io::Result<Socket> {
     let stream = match place {
         SocketAddress::Tcp(address) => {
-            let addresses = match address.parse() {
-                Ok(numeric) => vec![numeric],
-                Err(_) => look_up(address.clone()).await?,
-            };
-            let stream = super::happy_eyeballs::connect(addresses).await?;
+            let stream = super::happy_eyeballs::connect(resolve(address).await?).await?;
             prepare(&stream);
             Either::Tcp(stream)
         }

@@ -16,6 +16,7 @@ use super::{
     BoxFuture, BoxFutureRef, Clock, Connection, Entropy, Io, Listener, Mono, Net, OsDisk, ReadHalf,
     TaskHandle, TaskKind, Tasks, WriteHalf, parked, tasks, threads,
 };
+use crate::types::url::without_zone;
 use bytes::{Bytes, BytesMut};
 use rand::TryRng;
 use rand::rngs::SysRng;
@@ -162,10 +163,10 @@ impl Net for TokioNet {
 
     fn resolve(&self, host: String) -> BoxFuture<io::Result<Vec<std::net::IpAddr>>> {
         Box::pin(async move {
-            if let Ok(numeric) = host.parse() {
+            if let Ok(numeric) = without_zone(&host).parse() {
                 return Ok(vec![numeric]);
             }
-            let found = sockets::look_up((host, 0)).await?;
+            let found = sockets::resolve(&format!("{host}:0")).await?;
             Ok(found.iter().map(|address| address.ip()).collect())
         })
     }

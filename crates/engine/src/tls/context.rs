@@ -175,8 +175,8 @@ impl TlsContext {
     /// Runs the client side of a handshake. The server's certificate must be valid for `host`.
     pub async fn dial(&self, socket: Socket, host: &str) -> io::Result<Stream> {
         let active = self.files.current();
-        // Strip the zone (`%eth0`) from an IPv6 address, because certificates never include it.
-        let host = host.split('%').next().unwrap_or(host);
+        // Certificates never include the zone of an IPv6 address.
+        let host = crate::types::url::without_zone(host);
         let verifier = Verifier::new(active.rules.clone(), host);
         // The name is used only for SNI. If `host` is not a valid name, pass an IP address, for
         // which rustls sends no SNI.

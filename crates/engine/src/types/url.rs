@@ -1,7 +1,8 @@
 //! The URLs that members listen on and advertise. A URL has only a scheme, a host and a port, or
 //! names a Unix socket (`unix://name` in the working directory, or `unix:///path`).
 //!
-//! The text is kept as it was given, because etcd derives member IDs from it.
+//! The text is kept as it was given, because etcd derives member IDs from it. A URL spells the zone
+//! of an IPv6 address as `[fe80::1%25eth0]` (RFC 6874). Hosts and addresses have `%eth0` instead.
 
 use std::fmt;
 
@@ -63,7 +64,7 @@ impl Url {
         }
         let (host, port) = split_authority(rest)
             .ok_or_else(|| format!("URL address does not have the form \"host:port\": {text}"))?;
-        Ok(Url { text: text.to_string(), scheme, host: host.to_string(), port })
+        Ok(Url { text: text.to_string(), scheme, host: decode_zone(host), port })
     }
 
     /// Returns the URL as it was given, without surrounding whitespace.
@@ -116,8 +117,29 @@ pub fn address_of(url: &str) -> String {
         Some((scheme, rest)) => (scheme == "https", rest),
         None => (false, url),
     };
-    let authority = rest.split('/').next().unwrap_or_default();
+    let authority = decode_zone(rest.split('/').next().unwrap_or_default());
     format!("{}{authority}", if secure { "https://" } else { "" })
+}
+
+/// Replaces the `%25` before the zone of an IPv6 address with `%`. `text` is the host of a URL, with
+/// or without brackets and port. A bare `%` is kept, so `%25` with nothing after it is zone 25.
+#[doc(hidden)]
+pub fn decode_zone(text: &str) -> String {
+    let Some((address, rest)) = text.split_once('%') else { return text.to_string() };
+    match rest.strip_prefix("25") {
+        Some(zone) if !zone.is_empty() && !zone.starts_with(']') => format!("{address}%{zone}"),
+        _ => text.to_string(),
+    }
+}
+
+/// Returns an IPv6 address without its zone, which means something only on this machine. Any other
+/// host is returned as it is.
+#[doc(hidden)]
+pub fn without_zone(host: &str) -> &str {
+    match host.split_once('%') {
+        Some((address, _)) if address.contains(':') => address,
+        _ => host,
+    }
 }
 
 fn split_authority(text: &str) -> Option<(&str, u16)> {
@@ -150,6 +172,10 @@ mod tests {
             ("http://localhost:2379", "localhost", 2379, "localhost:2379"),
             (" https://10.0.0.1:1 ", "10.0.0.1", 1, "10.0.0.1:1"),
             ("http://[::1]:2380", "::1", 2380, "[::1]:2380"),
+            ("http://[fe80::1%25eth0]:1", "fe80::1%eth0", 1, "[fe80::1%eth0]:1"),
+            ("http://[fe80::1%2525]:1", "fe80::1%25", 1, "[fe80::1%25]:1"),
+            ("http://[fe80::1%25]:1", "fe80::1%25", 1, "[fe80::1%25]:1"),
+            ("http://[fe80::1%2]:1", "fe80::1%2", 1, "[fe80::1%2]:1"),
             ("http://:2379", "", 2379, ":2379"),
             ("unix://localhost:2379", "localhost:2379", 0, "localhost:2379"),
             ("unixs:///run/q.sock", "/run/q.sock", 0, "/run/q.sock"),
@@ -167,6 +193,9 @@ mod tests {
         for (url, address) in [
             ("http://a:1/", "a:1"),
             ("https://[::1]:1", "https://[::1]:1"),
+            ("https://[fe80::1%25eth0]:1", "https://[fe80::1%eth0]:1"),
+            ("http://[fe80::1%25]:1", "[fe80::1%25]:1"),
+            ("unix:///a/%25b", "unix:///a/%25b"),
             ("unix:///a/b", "unix:///a/b"),
             ("a:1", "a:1"),
         ] {
