@@ -11,7 +11,6 @@ use super::{NodeHandle, Shared};
 use bytes::Bytes;
 use quorate_engine::apply::Pressure;
 use quorate_engine::core::quota::fits;
-use quorate_engine::io::until;
 use quorate_engine::runtime::shared::lock;
 use quorate_kv::mvcc::{KeyspaceView, long_keys, quota_cost, rewritten_keys};
 use quorate_kv::types::limits::UNCOMPRESSED_QUOTAS_MAX;
@@ -19,13 +18,11 @@ use quorate_kv::types::{ApiError, Command, GroupId};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// Maximum number of a keyspace's values that are being rewritten through this member. A txn with
 /// more runs alone.
 const REWRITES_MAX: usize = 64;
-const REWRITE_WAIT_MAX: Duration = Duration::from_secs(5);
 /// A rewrite of at most this size is left to the core, which raises NOSPACE as etcd does.
 const UNCHECKED_BYTES: u64 = 64 << 10;
 
@@ -159,8 +156,7 @@ impl NodeHandle {
     ) -> Result<(SemaphorePermit<'_>, u64), Refusal> {
         let permits = if long.is_empty() { keys.len().min(REWRITES_MAX) } else { REWRITES_MAX };
         let permit = self.growth().rewrites.acquire_many(permits as u32);
-        let permit = until(&*self.shared.io.clock, self.now() + REWRITE_WAIT_MAX, permit).await;
-        let permit = permit.and_then(Result::ok).ok_or(ApiError::TooManyRequests)?;
+        let permit = self.wait_behind_writes(permit).await.ok_or(ApiError::TooManyRequests)?;
         if permits > 1 {
             // An earlier txn may still be running, although its request has ended.
             self.read_barrier().await?;

@@ -27,15 +27,13 @@ use quorate_kv::types::{ApiError, Command};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 
 /// Burst allowance: unused rate accumulates for at most this long.
 const BURST: Duration = Duration::from_millis(100);
-/// Maximum delay for a rate-limited request. Beyond it, the request is refused.
+/// Maximum delay for a rate-limited request. Beyond it, the request is refused. The delay depends
+/// only on the rates, so a slow cluster does not lengthen it.
 const WAIT_MAX: Duration = Duration::from_secs(1);
-/// Maximum time that a write waits because its keyspace has too many bytes of writes in flight.
-/// Time spent waiting for a rate limit has its own maximum, `WAIT_MAX`.
-pub(super) const WRITING_WAIT_MAX: Duration = Duration::from_secs(5);
 const SHARE_DIVISOR: usize = 4;
 const REQUESTS_MAX: usize = PENDING_PROPOSALS_MAX / SHARE_DIVISOR;
 pub(super) const WAITING_READS_MAX: usize = LONG_READS_WAITING_MAX / SHARE_DIVISOR;
@@ -290,18 +288,24 @@ impl NodeHandle {
         let permit = match limiter.write_permits.clone().try_acquire_many_owned(bytes) {
             Ok(permit) => permit,
             Err(_) => {
-                let (clock, permit) = (
-                    &*self.shared.io.clock,
-                    limiter.write_permits.clone().acquire_many_owned(bytes),
-                );
-                let permit = until(clock, self.now() + WRITING_WAIT_MAX, permit).await;
-                permit.and_then(Result::ok).ok_or_else(too_many)?
+                let permit = limiter.write_permits.clone().acquire_many_owned(bytes);
+                self.wait_behind_writes(permit).await.ok_or_else(too_many)?
             }
         };
         if adds_meta && self.view().meta_bytes() + cost > META_BYTES_MAX {
             return Err(limiter.refuse(ApiError::TooManyUsers));
         }
         Ok(permit)
+    }
+
+    /// Waits for a permit that earlier writes hold. They have the request timeout to finish, so a
+    /// shorter wait would refuse writes merely because the cluster is slow.
+    pub(super) async fn wait_behind_writes<P>(
+        &self,
+        permit: impl Future<Output = Result<P, AcquireError>>,
+    ) -> Option<P> {
+        let deadline = self.now() + self.request_timeout();
+        until(&**self.clock(), deadline, permit).await?.ok()
     }
 
     /// Fails if the keyspace has reached its watcher limit on this member.

@@ -2,11 +2,10 @@
 //! time, the most costly are refused, and one that is running can be seen.
 
 use super::growth::Refusal;
-use super::keyspace_limits::WRITING_WAIT_MAX;
 use super::long_reads::slice_steps;
 use super::{NodeHandle, Shared};
 use quorate_engine::codec::command_batch;
-use quorate_engine::io::{LogThrottle, Mono, until};
+use quorate_engine::io::{LogThrottle, Mono};
 use quorate_engine::multiraft::output::ApplyJob;
 use quorate_engine::runtime::shared::lock;
 use quorate_kv::codec::command::decode_proposal;
@@ -113,8 +112,7 @@ impl NodeHandle {
             verdict => verdict?,
         };
         let permit = self.permits().scanning_writes.acquire();
-        let permit = until(&**self.clock(), self.now() + WRITING_WAIT_MAX, permit).await;
-        let permit = permit.and_then(Result::ok).ok_or(ApiError::TooManyRequests)?;
+        let permit = self.wait_behind_writes(permit).await.ok_or(ApiError::TooManyRequests)?;
         // Earlier commands may still be running, although their requests have ended.
         self.read_barrier().await?;
         if scans.may_be_excessive() {

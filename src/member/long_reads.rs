@@ -49,8 +49,8 @@ pub fn slice_steps() -> usize {
 /// A turn counts for no longer than this, however long the disk or the machine has stalled.
 const CHARGE_MAX: Duration = Duration::from_millis(100);
 
-/// Maximum time that a long read waits for a permit.
-const PERMIT_WAIT: Duration = Duration::from_secs(10);
+/// A long read waits this long for a permit, or for the request timeout if that is longer.
+const PERMIT_WAIT_MIN: Duration = Duration::from_secs(10);
 
 /// Timeouts for a client that reads a streamed response slowly. They are needed because the
 /// response holds a view of the store, which keeps pages from being reused.
@@ -61,7 +61,7 @@ pub struct ResponseTimeouts {
     /// The idle timeout that applies instead of `idle` while other long reads are waiting to start.
     idle_while_contended: Duration,
     /// Maximum time for which the response may pin pages of the store, even if the client keeps
-    /// reading.
+    /// reading. It bounds the growth of the store file, and lasts for hundreds of slow round trips.
     total: Duration,
 }
 
@@ -79,6 +79,14 @@ impl ResponseTimeouts {
         idle_while_contended: Duration::from_secs(30),
         total: Duration::from_secs(6 * 60 * 60),
     };
+
+    /// Lengthens the idle timeouts to two election timeouts. A member that relays the response
+    /// takes a round trip to ask for more, and the election timeout allows for several of those.
+    fn at_least_two(mut self, election_timeout: Duration) -> ResponseTimeouts {
+        self.idle = self.idle.max(2 * election_timeout);
+        self.idle_while_contended = self.idle_while_contended.max(2 * election_timeout);
+        self
+    }
 }
 
 /// A job that runs one time slice per call, and returns true when it is finished.
@@ -288,7 +296,7 @@ impl NodeHandle {
         }
         let clock = &self.shared.io.clock;
         let permit = reads.permits.clone().acquire_owned();
-        match until(&**clock, clock.now() + PERMIT_WAIT, permit).await {
+        match until(&**clock, self.permit_deadline(), permit).await {
             Some(Ok(permit)) => Ok(place(permit)),
             Some(Err(_)) => Err(ApiError::Stopped),
             None => Err(refused()),
@@ -302,7 +310,11 @@ impl NodeHandle {
         let refused = || limiter.refuse(ApiError::TooManyRequests);
         let _waiting = limiter.read_queue_permits.try_acquire().map_err(|_| refused())?;
         let (clock, permit) = (&self.shared.io.clock, limiter.read_permits.clone().acquire_owned());
-        until(&**clock, clock.now() + PERMIT_WAIT, permit).await.map(Result::ok).ok_or_else(refused)
+        until(&**clock, self.permit_deadline(), permit).await.map(Result::ok).ok_or_else(refused)
+    }
+
+    fn permit_deadline(&self) -> Mono {
+        self.now() + self.request_timeout().max(PERMIT_WAIT_MIN)
     }
 
     /// Returns the member's disk, for work that runs on the long-read worker (`run_in_slices`).
@@ -371,6 +383,9 @@ impl NodeHandle {
         timeouts: ResponseTimeouts,
         suspend: fn(T) -> Option<T>,
     ) -> HeldResponse<T> {
+        let election_ms = self.shared.election_ms.load(Ordering::Relaxed);
+        let timeouts = timeouts.at_least_two(Duration::from_millis(election_ms));
+
         let now = self.now();
         let queue = self.limiter().map(|limiter| limiter.read_queue_permits.clone());
         let kept =

@@ -7,7 +7,8 @@ use quorate_kv::types::ApiError;
 use quorate_storage::btree::without_disk_waits;
 use std::time::Duration;
 
-/// How long a connection or a request runs before it lets the others of its thread run.
+/// How long a connection or a request runs before it lets the others of its thread run. It
+/// then continues, so this limits no wait.
 pub(crate) const TIME_SLICE: Duration = Duration::from_micros(500);
 
 /// The time slice of a loop whose input may always be ready.

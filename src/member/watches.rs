@@ -428,7 +428,8 @@ impl Drop for WatchStream {
     }
 }
 
-/// How often watchers are checked for progress notifications and for catching up.
+/// How often watchers are checked for progress notifications and for catching up. Nothing times out
+/// after this interval.
 const WATCH_UPKEEP: Duration = Duration::from_millis(100);
 
 /// The watch maintenance task. It periodically sends progress notifications and lets lagging

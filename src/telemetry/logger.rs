@@ -28,7 +28,8 @@ use std::time::Duration;
 /// as etcd.
 const SLOW_SYNC: Duration = Duration::from_secs(1);
 
-/// Clock drift between members above this is logged. Same threshold as etcd.
+/// Clock drift between members above this is logged. Same threshold as etcd. Half of the measured
+/// round trip is added, so a slow network does not look like drift.
 const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(1);
 
 /// Duration thresholds above which an operation is logged as slow.

@@ -461,3 +461,35 @@ fn flags_turn_it_off() {
         assert_eq!(web.get("/console").0, 404, "{flag}");
     }
 }
+
+#[requires(chromedriver)]
+#[test]
+fn a_slow_cluster_is_not_taken_for_an_unreachable_one() {
+    if !is_quorate() {
+        return;
+    }
+    let browser = Browser::open();
+    let cluster = Cluster::start("console-slow", 3, &["--election-timeout=3000"]);
+    browser.go(&format!("http://{}/console", cluster.members[0].client()));
+    browser.shows(&["Healthy"]);
+
+    // Delay every request, and keep what the next surveys have heard from the members.
+    let delay = "const fetchNow = window.fetch;
+        window.surveys = [];
+        window.fetch = async (url, options) => {
+          if (url === '/console/findings') window.surveys.push(JSON.parse(options.body));
+          await new Promise((done) => setTimeout(done, url.includes('kv/put') ? 11000 : 2500));
+          return fetchNow(url, options);
+        };
+        import('/console/api.js').then(({ ask }) => ask('kv/put', { key: 'aw==' }))
+          .then(() => (window.put = 'done'), (error) => (window.put = error.message));";
+    browser.run(delay, &[]);
+
+    // The first survey may have begun before the delay.
+    until("two surveys", || browser.run("return window.surveys.length >= 2", &[]) == true);
+    let have_read = browser.run("return window.surveys[1].map((it) => it.readMs !== null)", &[]);
+    assert_eq!(have_read, json!([true, true, true]));
+
+    until("the put", || !browser.run("return window.put", &[]).is_null());
+    assert_eq!(browser.run("return window.put", &[]), "done");
+}

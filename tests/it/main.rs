@@ -58,6 +58,7 @@ mod request_metadata;
 mod runbook;
 mod semantics;
 mod slow_readers;
+mod slow_surroundings;
 mod source_rules;
 mod space;
 mod startup;

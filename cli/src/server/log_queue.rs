@@ -11,7 +11,8 @@ use tracing::Level;
 
 /// Enough for a few thousand lines.
 const QUEUE_BYTES_MAX: usize = 1 << 20;
-/// How long `push` waits for an idle output. It is a tenth of the default heartbeat interval.
+/// How long `push` waits for an idle output. It is a tenth of the default heartbeat interval. A
+/// slower output still gets the line, which stays in the queue.
 const WRITE_WAIT: Duration = Duration::from_millis(10);
 
 #[derive(Debug, PartialEq, Eq)]

@@ -30,7 +30,7 @@ pub(super) const FATAL: &str = "quorate::fatal";
 /// How long an exiting process waits for each output. Only log lines are lost if an output is
 /// slower.
 const FLUSH_WAIT: Duration = Duration::from_secs(1);
-/// Delay before another write to a full, non-blocking pipe.
+/// Delay before another write to a full, non-blocking pipe. The writes are repeated without a limit.
 const FULL_PIPE_DELAY: Duration = Duration::from_millis(10);
 
 /// The queue of every open output. The last is that of standard error.

@@ -7,6 +7,9 @@ use sd_notify::NotifyState;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
+/// A stall is noticed only at the next check, so the member survives one of nine tenths of the period.
+const CHECKS_PER_WATCHDOG_PERIOD: u32 = 10;
+
 /// Reports that the member is serving clients.
 pub async fn ready() {
     // This notification must not be lost, so it waits for a busy supervisor on another thread.
@@ -21,7 +24,7 @@ pub fn stopping() {
     notify_or_warn(NotifyState::Stopping);
 }
 
-/// Pings systemd's watchdog twice per `WatchdogSec=` period, as long as the member's main loop
+/// Pings systemd's watchdog several times per `WatchdogSec=` period, as long as the member's main loop
 /// keeps iterating. A member that hangs, for example on an unresponsive disk, stops pinging. Never
 /// returns.
 pub async fn run_watchdog(handle: &NodeHandle, io: &Io) {
@@ -32,7 +35,7 @@ pub async fn run_watchdog(handle: &NodeHandle, io: &Io) {
         if last_iterations.replace(now) != Some(now) {
             notify_or_warn(NotifyState::Watchdog);
         }
-        io.clock.sleep_until(io.clock.now() + limit / 2).await;
+        io.clock.sleep_until(io.clock.now() + limit / CHECKS_PER_WATCHDOG_PERIOD).await;
     }
 }
 

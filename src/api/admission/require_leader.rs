@@ -9,6 +9,8 @@ use std::time::Duration;
 use tonic::Status;
 use tonic::codegen::http;
 
+/// Intervals between checks of this member's own state. Nothing times out after them.
+const STALL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns whether the client asked to fail with "no leader" instead of waiting for a leader.
@@ -24,7 +26,8 @@ fn awaits_first_leader(node: &NodeHandle, headers: &http::HeaderMap) -> bool {
 }
 
 /// Waits while `awaits_first_leader` holds. The wait is limited, because this member may be cut off.
-/// It then ends in an error on which clients try another member.
+/// It then ends in an error on which clients try another member, as it does once the member begins
+/// to stop.
 pub(crate) async fn first_leader(
     node: &NodeHandle,
     headers: &http::HeaderMap,
@@ -34,7 +37,7 @@ pub(crate) async fn first_leader(
     let limit = if is_watch { node.request_timeout() * 4 } else { node.request_timeout() / 2 };
     let deadline = node.now() + limit;
     while awaits_first_leader(node, headers) {
-        if node.now() >= deadline {
+        if node.now() >= deadline || node.is_draining() {
             return Err(Status::unavailable("quorate: member is waiting for its first leader"));
         }
         node.sleep_until(node.now() + LEADER_POLL_INTERVAL).await;
@@ -72,7 +75,7 @@ pub(crate) fn updates_lost(node: &NodeHandle, headers: &http::HeaderMap) -> Lead
                 if node.has_source() && has_stopped() {
                     return;
                 }
-                node.sleep_until(node.now() + Duration::from_secs(1)).await;
+                node.sleep_until(node.now() + STALL_POLL_INTERVAL).await;
             }
         };
         biased_select! {

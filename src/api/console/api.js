@@ -69,12 +69,22 @@ async function refused(response) {
   throw [400, 401, 403].includes(response.status) ? new Refused(words) : new Error(words);
 }
 
-// Another member may be one that cannot be reached from here: nobody waits long for it.
-const patience = (base) => AbortSignal.timeout(base ? 2_000 : 10_000);
+// A member ends a request after its own timeout, which is at most 105 s. Giving up earlier would hide the result of a write.
+const REQUEST_MS_MAX = 120_000;
+let ownReadMs = 0;
+
+/** @param {number} ms How long the page's own member has just taken for a linearizable read. */
+export function setOwnReadMs(ms) {
+  ownReadMs = ms;
+}
+
+// Another member may be one that cannot be reached from here: nobody waits long for it. On a slow cluster, it gets the time
+// for a connection, a preflight request, the request itself and a quorum.
+export const patience = (base) => AbortSignal.timeout((base ? 2_000 : 10_000) + 4 * ownReadMs);
 
 // `base` is where the member is, if it is not the one that this page comes from.
-export async function ask(path, body = {}, base = '', scope = keyspace()) {
-  const response = await post(`${base}/v3/${path}`, body, scope, patience(base));
+export async function ask(path, body = {}, base = '', scope = keyspace(), signal = AbortSignal.timeout(REQUEST_MS_MAX)) {
+  const response = await post(`${base}/v3/${path}`, body, scope, signal);
   return response.ok ? response.json() : refused(response);
 }
 
@@ -83,6 +93,12 @@ export async function ask(path, body = {}, base = '', scope = keyspace()) {
  * @type {(path: string, body?: object, base?: string) => Promise<any>}
  */
 export const askCluster = (path, body = {}, base = '') => ask(path, body, base, '');
+
+/**
+ * Like `askCluster`, for a request that the page repeats by itself. It gives up sooner, so that a silent member is reported.
+ * @type {(path: string, body?: object, base?: string) => Promise<any>}
+ */
+export const poll = (path, body = {}, base = '') => ask(path, body, base, '', patience(base));
 
 // The messages of a stream, until it ends or `signal` ends it. `onHeaders` gets the headers of the response.
 export async function* stream(path, body, signal, { scope = keyspace(), onHeaders } = {}) {

@@ -1,7 +1,7 @@
 // Asks every member what `quorate ctl diagnose` asks, and has the page's member derive the findings from the answers.
 // The rules are in src/api/diagnosis/, and none belongs here.
 
-import { askCluster, metrics, page } from './api.js';
+import { metrics, page, patience, poll, setOwnReadMs } from './api.js';
 
 // The bulk of /metrics, which no finding needs.
 const UNUSED = /^(#|grpc_|(?!etcd_disk_wal_fsync)\w+_bucket|quorate_keyspace_(?!alarms|unhealthy|refused)|quorate_keyspace_.* 0$)/;
@@ -27,12 +27,12 @@ export const responds = ({ status, text }) => Boolean(status || text);
 /** @type {(base: string) => Promise<Report>} */
 async function probe(base) {
   const [answer, text] = await Promise.all([
-    askCluster('maintenance/status', {}, base).catch((error) => error),
+    poll('maintenance/status', {}, base).catch((error) => error),
     page('/metrics', base).then(String, () => ''),
   ]);
   const [status, error] = answer instanceof Error ? [null, answer] : [answer, null];
   /** @type {(path: string, body?: object) => ?Promise<any>} */
-  const optional = (path, body) => status && askCluster(path, body, base).catch(() => null);
+  const optional = (path, body) => status && poll(path, body, base).catch(() => null);
   const hasLeader = status?.leader || text.includes('\netcd_server_has_leader 1');
   const begun = performance.now();
   const [readMs, list, upgrade, keyspaces] = await Promise.all([
@@ -52,6 +52,7 @@ const listedUrls = ({ list, lines }) =>
 /** @returns {Promise<Report[]>} The reports of the page's own member, and then of every member that any report lists. */
 export async function probeAll() {
   const own = await probe('');
+  if (own.readMs !== null) setOwnReadMs(own.readMs);
   const reports = [own];
   const self = own.list?.members?.find(({ ID }) => ID === own.status.header.member_id);
   const known = new Set([location.origin, ...(self?.clientURLs ?? [])]);
@@ -82,7 +83,7 @@ export async function diagnose(reports) {
       keyspaces: keyspaces && unhealthy.length * reports.length <= KEYSPACES_MAX ? { ...keyspaces, keyspaces: unhealthy } : null,
     };
   });
-  const response = await fetch('/console/findings', { method: 'POST', body: JSON.stringify(body), signal: AbortSignal.timeout(10_000) });
+  const response = await fetch('/console/findings', { method: 'POST', body: JSON.stringify(body), signal: patience('') });
   if (!response.ok) throw new Error(await response.text());
   return response.json();
 }

@@ -1,8 +1,9 @@
 // Polls the list of keyspaces and their health. It runs apart from the survey of the members, and falls back to
 // /metrics, so that it keeps reporting while the member serves no request or nobody can authenticate.
 
-import { askCluster, hex, metrics, page, shownName } from './api.js';
+import { hex, metrics, page, poll, shownName } from './api.js';
 
+// It begins once a poll has ended, so polls never pile up on a slow member.
 const INTERVAL_MS = 2_000;
 
 /**
@@ -29,7 +30,7 @@ export const STATES = ['no-replicas', 'no-quorum', 'no-leader', 'under-replicate
 
 /** @returns {Promise<Health>} */
 async function fromStatus() {
-  const answer = await askCluster('keyspace/status', { serializable: true });
+  const answer = await poll('keyspace/status', { serializable: true });
   const names = new Map(answer.members.map(({ ID, name }) => [ID, name]));
   /** @type {(ids?: string[]) => string[]} */
   const named = (ids = []) => ids.map((id) => shownName(names.get(id) || hex(id))).sort();

@@ -11,7 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const LAG_MAX: u64 = 5_000;
 /// Fewer slow fsyncs than this say nothing about the disk, even on a member that rarely writes.
 const SLOW_FSYNCS_MIN: f64 = 3.0;
-/// The largest acceptable difference between two wall clocks, as in etcd's warning.
+/// The largest acceptable difference between two wall clocks, as in etcd's warning. The members
+/// have already subtracted what a slow round trip can explain.
 const CLOCK_OFFSET_SECONDS_MAX: f64 = 1.0;
 
 pub fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {

@@ -35,6 +35,7 @@ const QUEUE_SPANS_MAX: usize = 2_048;
 const BATCH_SPANS_MAX: usize = 512;
 /// How long the exporter waits for a batch to fill.
 const BATCH_DELAY: Duration = Duration::from_secs(1);
+/// OpenTelemetry's default. It concerns only the collector, and no request waits for an export.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 const MILLION: u64 = 1_000_000;
 

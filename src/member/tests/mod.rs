@@ -3,6 +3,7 @@
 mod continuous_backup;
 mod fairness;
 mod runtime;
+mod waits;
 
 use quorate_engine::boot::Bootstrap;
 use quorate_engine::cluster::membership::{cluster_id, member_id};

@@ -180,6 +180,7 @@ impl Default for Metrics {
 }
 
 /// Threshold for counting a read-index request as slow. etcd retries the request after this time.
+/// Here it only feeds the counter, and the request continues.
 const SLOW_READ_INDEX: Duration = Duration::from_millis(500);
 
 impl Metrics {

@@ -7,10 +7,11 @@ use quorate_kv::types::NodeId;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The highest acceptable p99 of WAL fsync.
+/// The highest acceptable p99 of WAL fsync. A slower disk is reported, and otherwise treated alike.
 pub const SLOW_FSYNC: Duration = Duration::from_millis(50);
 /// The engine repeats its report of a deleted file more often than this, until the file is restored or
-/// no longer needed.
+/// no longer needed. That is every 5 s, which leaves 10 s for slow syncs. A longer stall only clears
+/// the gauge until the next report.
 const DELETED_FILE_EXPIRY: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -6,7 +6,8 @@ use quorate_kv::types::NodeId;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A refused member dials again at least every 2 s.
+/// A refused member dials again within 2 s, which leaves 8 s for the round trips of its handshake.
+/// A slower one only clears the gauge until it arrives.
 const RECENT: Duration = Duration::from_secs(10);
 
 pub fn write(

@@ -39,7 +39,12 @@ impl Discovery {
         if !password.is_empty() {
             user = format!("{user}:{password}");
         }
+
+        // In etcd, a request waits for its connection, so the longer timeout limits connecting.
         let command_timeout = Duration::from_millis(flags.duration_ms("discovery-request-timeout"));
+        let dial_timeout = Duration::from_millis(flags.duration_ms("discovery-dial-timeout"));
+        let dial_timeout = dial_timeout.max(command_timeout);
+
         match (domain.is_empty(), endpoints.is_empty()) {
             (true, true) => None,
             (false, _) => Some(Discovery::Dns { domain, service }),
@@ -47,6 +52,9 @@ impl Discovery {
                 let connection = Connection {
                     endpoints,
                     command_timeout,
+                    dial_timeout,
+                    // Each request has a timeout, which an unanswered ping would cut short.
+                    keepalive_time: Duration::ZERO,
                     cacert: flags.path("discovery-cacert"),
                     cert_file,
                     key_file,

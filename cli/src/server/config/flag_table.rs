@@ -221,7 +221,8 @@ const CLUSTERING: &[Flag] = &[
     flag("discovery-token", "TOKEN", "",
         "Token that identifies this cluster in the discovery service"),
     flag("discovery-dial-timeout", "DURATION", "2s",
-        "Timeout for connecting to the discovery service").ignored(),
+        "Timeout for connecting to the discovery service, if it is longer than \
+         --discovery-request-timeout"),
     flag("discovery-request-timeout", "DURATION", "5s",
         "Timeout for each request to the discovery service"),
     flag("discovery-keepalive-time", "DURATION", "2s",

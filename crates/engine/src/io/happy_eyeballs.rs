@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-/// The head start of each address over the next.
+/// The head start of each address over the next. The earlier attempt continues, however slow it is.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// Every address is tried within this time, which is half the dial timeout of members and tools.
 const ALL_ATTEMPTS_WITHIN: Duration = Duration::from_secs(1);

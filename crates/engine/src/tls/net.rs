@@ -33,7 +33,8 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-/// Timeout for the TLS handshake, and then again for the first frame.
+/// Timeout for the TLS handshake, and then again for the first frame. At the accepting side, each
+/// takes at most one round trip and no sync. The longest election timeout suits round trips of 5 s.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of accepted connections that have not yet sent their first frame.
 /// `PENDING_PER_IP_MAX` limits those from one IP address. That limit must allow for two connections

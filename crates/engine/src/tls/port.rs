@@ -9,6 +9,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 /// Maximum number of bytes to drain from a rejected client before closing. Closing with unread data
 /// would reset the connection and could discard the error sent to the client.
 const LINGER_BYTES: usize = 64 << 10;
+/// A slower client loses only the text of its rejection.
 const LINGER: Duration = Duration::from_secs(1);
 
 /// The kind of port that a connection uses.
