@@ -8,7 +8,7 @@
 # already holds its output, that is used instead. The code is cached in the target directory.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-releases=(8451ed1 9d62c21 07511a45 0ecce281)
+releases=(8451ed1 9d62c21 07511a45 0ecce281 21e25368)
 cache=$(realpath -m "${CARGO_TARGET_DIR:-target}/rust-api")
 mkdir -p "$cache"
 
@@ -17,10 +17,10 @@ generate() ( # COMMIT
   trap 'rm -rf "$work"' EXIT
   mkdir "$work/source" "$work/$1"
   git archive "$1" | tar -xm -C "$work/source"
-  for package in quorate{,-raft,-storage,-engine,-dst,-cli}; do
+  for package in quorate{,-raft,-storage,-engine,-dst,-kv,-etcd-api,-backup,-cli}; do
     RUSTC_BOOTSTRAP=1 cargo rustdoc --locked --manifest-path "$work/source/Cargo.toml" --target-dir "$work/target" \
       -p "$package" --lib -- -Zunstable-options --output-format json >&2
-    cp "$work/target/doc/${package/-/_}.json" "$work/$1"
+    cp "$work/target/doc/${package//-/_}.json" "$work/$1"
   done
   python3 tests/compat/record/rust_api.py "$work/$1"
 )

@@ -18,10 +18,12 @@ The archive holds:
 
 import json
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from servers import Json, Member, b64, prefix, wait_for
@@ -140,6 +142,18 @@ def write_bulk(ask: Session, n: int) -> None:
     ask("kv/txn", success=puts[n::17])
 
 
+def write_together(member: Member, n: int) -> None:
+    """Puts that reach a paused member, which joins them into command batches."""
+    assert member.process
+    member.process.send_signal(signal.SIGSTOP)
+    with ThreadPoolExecutor(16) as pool:
+        puts = [pool.submit(member.call, "kv/put", {"key": b64(f"{n}/batch/{it}")}) for it in range(16)]
+        time.sleep(0.2)
+        member.process.send_signal(signal.SIGCONT)
+    for put in puts:
+        put.result()
+
+
 def expire_lease(ask: Session, n: int) -> None:
     ask("lease/grant", ID=100 * n + 3, TTL=3)
     ask.put(f"{n}/expired", "gone with its lease", lease=100 * n + 3)
@@ -230,6 +244,7 @@ class Recorder:
         self.has_backups = self.has_history_limits = self.has_keyspaces and commit != "74e0a4e"
         self.backs_up_keyspaces = self.has_backups and commit != "9d62c21"
         self.has_migrations = self.backs_up_keyspaces and commit != "07511a45"
+        self.has_batches = self.has_migrations and commit != "0ecce281"
 
     def start(self) -> None:
         self.member.start(self.binary, [self.member], *FLAGS)
@@ -255,6 +270,8 @@ class Recorder:
         if self.has_migrations and n == 2:
             # These releases checkpoint within a second. What follows the pause is only in the WAL.
             time.sleep(3)
+            if self.has_batches:
+                write_together(self.member, n)
             write_keys(ask, 4)
         ask("maintenance/downgrade", action="ENABLE", version="3.5")
         ask("maintenance/downgrade", action="CANCEL")

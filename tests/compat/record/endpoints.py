@@ -24,7 +24,7 @@ def routes(member: Member, source: Path) -> set[str]:
     tails = re.findall(r'\("([a-z/-]+)", "/', read("gateway/paths.rs", "gateway/routes.rs"))
     candidates = [("POST", f"/{version}/{tail}") for version in ("v3", "v3beta") for tail in tails]
     pages = ["version", "health", "metrics", "debug/vars", "console", "livez", "readyz"]
-    checks = set(re.findall(r'"([a-z_]+)"', read("checks.rs", "monitoring/health_checks.rs")))
+    checks = set(re.findall(r'"([a-z_]+)"', read("checks.rs", "monitoring/health_checks.rs", "health_checks.rs")))
     pages += [f"{probe}/{check}" for probe in ("livez", "readyz") for check in checks]
     candidates += [("GET", f"/{page}") for page in pages]
     # A malformed body is refused before the RPC is called, so nothing changes or blocks.

@@ -18,9 +18,10 @@ from typing import Any
 Item = dict[str, Any]
 
 # Each crate follows those that it depends on.
-CRATES = ["quorate_raft", "quorate_storage", "quorate_engine", "quorate_dst", "quorate", "quorate_cli"]
+CRATES = ["quorate_raft", "quorate_storage", "quorate_engine", "quorate_dst"]
+CRATES += ["quorate_kv", "quorate_etcd_api", "quorate_backup", "quorate", "quorate_cli"]
 # Generated types may gain fields, and interfaces/COMMIT.txt lists their fields and RPCs.
-PATHS_ONLY = "quorate::api::proto::"
+PATHS_ONLY = ("quorate::api::proto::", "quorate_etcd_api::proto::")
 # These have gained fields since 9d62c21, so only their released fields are checked.
 GAINED_FIELDS = {"quorate::multiraft::RootState", "quorate::node::CoreConfig", "quorate_cli::config::Config"}
 TRAITS = {"Clone", "Copy", "Debug", "Default", "Display", "Eq", "Error", "Hash", "Ord", "PartialEq", "PartialOrd"}

@@ -86,6 +86,11 @@ fn store_format_6_and_wal_format_3_open_whole() {
     opens_whole("0ecce281", 6);
 }
 
+#[test]
+fn store_format_7_opens_whole() {
+    opens_whole("21e25368", 7);
+}
+
 fn restores_whole(commit: &str, source: &str) {
     let fixture = Fixture::unpack(commit);
     let mut member = fixture.member("restored", &[]);
@@ -115,6 +120,7 @@ fn continuous_backup_format_1_restores_whole() {
 fn continuous_backup_format_2_restores_whole() {
     restores_whole("07511a45", "backup");
     restores_whole("0ecce281", "backup");
+    restores_whole("21e25368", "backup");
 }
 
 #[test]
@@ -122,4 +128,5 @@ fn a_released_snapshot_restores_whole() {
     restores_whole("9d62c21", "snapshot.db");
     restores_whole("07511a45", "snapshot.db");
     restores_whole("0ecce281", "snapshot.db");
+    restores_whole("21e25368", "snapshot.db");
 }

@@ -3,7 +3,7 @@
 
 use super::codec::{Value, decode};
 use super::fixture::{FLAGS, Fixture, Gateway, start, tool};
-use super::strict_reader::{self, BY_KEY, BY_KEY_BUFFER, Directory, META, ROOT};
+use super::strict_reader::{self, BY_KEY, BY_KEY_BUFFER, Directory, META, ROOT, command_batch};
 use super::wire::min_version;
 use super::{assert_none, lines_by_version, source};
 use crate::harness::{Member, free_port};
@@ -22,19 +22,25 @@ pub fn read(data_dir: &Path, version: u32) -> Directory {
         panic!("cluster version {version} does not allow what was written: {what}")
     });
     for ((group, index), (kind, data)) in &directory.entries {
-        let value = match kind {
+        let values = match kind {
             0 if data.is_empty() => continue,
-            1 => decode("Proposal", data),
+            1 => match command_batch(data).filter(|_| version >= 4) {
+                Some(batch) => batch.iter().map(|it| decode("Proposal", it)).collect(),
+                None => vec![decode("Proposal", data)],
+            },
             _ => match decode("ConfChange", data) {
                 Ok(Value::ConfChange(it)) if !it.context.is_empty() => {
-                    decode("Context", &it.context)
+                    vec![decode("Context", &it.context)]
                 }
-                other => other,
+                other => vec![other],
             },
         };
-        let value =
-            value.unwrap_or_else(|_| panic!("entry {index} of group {group} does not decode"));
-        assert!(min_version(&value).0 <= version, "entry {index} of group {group}: {value:?}");
+
+        for value in values {
+            let value =
+                value.unwrap_or_else(|_| panic!("entry {index} of group {group} does not decode"));
+            assert!(min_version(&value).0 <= version, "entry {index} of group {group}: {value:?}");
+        }
     }
     directory
 }
@@ -63,12 +69,16 @@ fn a_released_log_gives_the_released_rows_and_state_hashes() {
     replays_as_released("9d62c21", 1);
     replays_as_released("07511a45", 2);
     replays_as_released("0ecce281", 3);
+    replays_as_released("21e25368", 4);
 }
 
 fn replays_as_released(commit: &str, version: u32) {
     let fixture = Fixture::unpack(commit);
     let (log, released) =
         (read(&fixture.path("killed"), version).entries, read(&fixture.path("stopped"), version));
+    let has_batch = log.values().any(|(_, data)| command_batch(data).is_some());
+    assert_eq!(has_batch, version >= 4, "the fixture's command batches");
+
     let mut member = fixture.member("killed", &[HOLD]);
     start(&mut member);
     fixture.replay("content.json", &member);
@@ -131,6 +141,11 @@ fn nothing_newer_than_version_2_is_written_until_the_upgrade_is_finalized() {
 #[test]
 fn nothing_newer_than_version_3_is_written_until_the_upgrade_is_finalized() {
     writes_nothing_newer("0ecce281", 3);
+}
+
+#[test]
+fn nothing_newer_than_version_4_is_written_until_the_upgrade_is_finalized() {
+    writes_nothing_newer("21e25368", 4);
 }
 
 fn writes_nothing_newer(commit: &str, version: u32) {

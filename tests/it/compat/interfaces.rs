@@ -16,7 +16,7 @@ use tonic::Code;
 fn released(kinds: &[&str]) -> BTreeSet<String> {
     let superseded = lines("interfaces/superseded.txt");
     let first = lines("interfaces/8451ed1.txt").into_iter().filter(|it| !superseded.contains(it));
-    let later = ["9d62c21", "07511a45", "0ecce281"];
+    let later = ["9d62c21", "07511a45", "0ecce281", "21e25368"];
     let all =
         first.chain(later.iter().flat_map(|commit| lines(&format!("interfaces/{commit}.txt"))));
     let found: BTreeSet<_> =

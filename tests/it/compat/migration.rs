@@ -1,4 +1,4 @@
-//! Tests that the migrations which release 0.3.0 began continue, with their stored credentials.
+//! Tests that the migrations which earlier releases began continue, with their stored credentials.
 
 use super::disk::{HOLD, read};
 use super::fixture::{Fixture, Gateway, start, tool};
@@ -16,13 +16,18 @@ fn ctl(member: &Member, keyspace: &str, args: &[&str]) -> String {
 
 #[test]
 fn released_migrations_continue_in_their_phases() {
+    continue_in_their_phases("0ecce281", 3);
+    continue_in_their_phases("21e25368", 4);
+}
+
+fn continue_in_their_phases(commit: &str, version: u32) {
     // Another run of the tests may be listening at the source's URL.
     let lock = std::fs::File::create(std::env::temp_dir().join("quorate-compat-source.lock"));
     let lock = lock.expect("a lock file");
     lock.lock().expect("the lock");
 
-    let fixture = Fixture::unpack("0ecce281");
-    read(&fixture.path("standby"), 3);
+    let fixture = Fixture::unpack(commit);
+    read(&fixture.path("standby"), version);
     let mut source = fixture.member("source", &[HOLD]);
     source.set_flag("--listen-client-urls", &format!("http://{},{SOURCE_URL}", source.client()));
     start(&mut source);
@@ -49,5 +54,5 @@ fn released_migrations_continue_in_their_phases() {
         assert_eq!(ctl(reader, keyspace, &["get", "new"]), "new\nvalue\n", "{keyspace}");
     }
     standby.terminate();
-    read(&standby.data_dir, 3);
+    read(&standby.data_dir, version);
 }

@@ -29,17 +29,22 @@ const RELEASED: &[(&str, &str)] = &[
     ("data/07511a45.tar.gz", "a86cbe1c219cfc6b857032520e78bc7a"),
     ("data/0ecce281.tar.gz", "78d82651e93a30ec4afe25d344c3241c"),
     ("data/0ecce281-engine.tar.gz", "b7aff22ab5cf79ff3bbf3c4f94204034"),
+    ("data/21e25368.tar.gz", "c64dffb52ee4ac31498c169b10147786"),
+    ("data/21e25368-engine.tar.gz", "84aa25f43748b84b62c8fd95133cbfc0"),
     ("disk/v1.txt", "49a2a9e7ac6b0df09f6ca985bb7cce25"),
     ("disk/v2.txt", "33f2e937618d5eceec169ac21af86532"),
     ("disk/v3.txt", "103e2f13160d0d3b10661bd42bdab4f0"),
+    ("disk/v4.txt", "4b06dee49aa0d9f4de7f7fedeb0023a0"),
     ("interfaces/8451ed1.txt", "20f5f33a4fbefda21294a81f41ed80f7"),
     ("interfaces/9d62c21.txt", "383fa764c58a145e3d028fba65317f35"),
     ("interfaces/07511a45.txt", "712a991b04b755940d56221c7c2c72ea"),
     ("interfaces/0ecce281.txt", "e187b614a5f79f4606760b2329368336"),
+    ("interfaces/21e25368.txt", "946229c8c4ad027ebe20c302f70b7896"),
     ("interfaces/superseded.txt", "9f4623f2bc6f436daba8c64e5a2dd0c6"),
     ("wire/v1.txt", "7f13359a9b65375793ee2179565150a2"),
     ("wire/v2.txt", "99a443e71ac096935065c12ff0b5d03f"),
     ("wire/v3.txt", "52ebb8d4c3d3a5eb2eb5f116d065b869"),
+    ("wire/v4.txt", "5bfc13fbbf54664d71659cf63731d74d"),
 ];
 
 fn path(name: &str) -> PathBuf {

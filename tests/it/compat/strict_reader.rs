@@ -1,5 +1,6 @@
 //! A strict reader of data directories at the released cluster versions: version 1 as commit
-//! 9d62c21 reads and writes it, version 2 as 07511a45 does, and version 3 as 0ecce281 does.
+//! 9d62c21 reads and writes it, version 2 as 07511a45 does, version 3 as 0ecce281 does, and version 4
+//! as 21e25368 does.
 //!
 //! The reader shares no code with the store and the WAL, so that it does not change when they do.
 //! Never add a tag or field to a released version, because the reader must accept only what that
@@ -8,6 +9,7 @@
 
 use bytes::Bytes;
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::path::Path;
 
 const PAGE: usize = 4096;
@@ -92,11 +94,25 @@ pub fn read(data_dir: &Path, version: u32) -> Result<Directory, String> {
             "probation" => Ok(()),
             // A stale copy of a page matches no checksum in the store, so it is never used.
             "snap/db.copies" => Ok(()),
+            "history" if version >= 4 => history(&content()).ok_or("a partial record".to_string()),
             _ => Err("a file that the release neither reads nor keeps up to date".to_string()),
         };
         result.map_err(|what| format!("{name}: {what}"))?;
     }
     Ok(directory)
+}
+
+/// Returns the proposals in a log entry, or `None` if it is no command batch.
+pub fn command_batch(entry: &[u8]) -> Option<Vec<Bytes>> {
+    let mut batch = Cursor(entry.strip_prefix(b"\x80commands")?);
+    let count = batch.fixed(1).filter(|count| (2..=128).contains(count))?;
+    let proposals = (0..count).map(|_| batch.bytes().map(Bytes::copy_from_slice));
+    proposals.collect::<Option<_>>().filter(|_| batch.end().is_some())
+}
+
+/// Checks that the file consists of records of five numbers.
+fn history(file: &[u8]) -> Option<()> {
+    require(file.len().is_multiple_of(5 * 8))
 }
 
 /// Returns the part of the store file that `reference` points to. `reference` encodes a first page
@@ -128,6 +144,20 @@ fn leaves<'a>(file: &'a [u8], reference: &[u8]) -> Option<Leaves<'a>> {
             require(value.len() == 40)?;
             found.extend(leaves(file, value)?);
         }
+    }
+    Some(found)
+}
+
+/// Like `leaves`, for a tree whose entries are in the catalogue.
+fn inline_leaves(entries: &[u8]) -> Option<Leaves<'_>> {
+    require((1..=128).contains(&entries.len()))?;
+    let mut entries = Cursor(entries);
+    let mut found = Vec::new();
+    while entries.end().is_none() {
+        let live = entries.flag()?;
+        let key_length = entries.fixed(1)? as usize;
+        let value_length = entries.fixed(1)? as usize;
+        found.push((entries.take(key_length)?, entries.take(value_length)?, live));
     }
     Some(found)
 }
@@ -184,7 +214,7 @@ fn auth_row(key: &[u8], value: &mut Cursor) -> Option<()> {
     }
 }
 
-fn migration_row(value: &mut Cursor) -> Option<()> {
+fn migration_row(value: &mut Cursor, version: u64) -> Option<()> {
     value.varint()?;
     // The source's endpoints, keyspace, credentials and TLS settings.
     value.list(Cursor::bytes)?;
@@ -205,7 +235,18 @@ fn migration_row(value: &mut Cursor) -> Option<()> {
         value.varint()?;
     }
     value.varint()?;
-    value.bytes().map(drop)
+    value.bytes()?;
+    if version < 4 || value.end().is_some() {
+        return Some(());
+    }
+
+    // The guard of the old source, its Raft position, a write to it, and the final comparison.
+    value.byte_below(4)?;
+    value.varints(3)?;
+    if value.flag()? {
+        value.flag()?;
+    }
+    Some(())
 }
 
 fn keyspace_row(value: &mut Cursor) -> Option<()> {
@@ -257,6 +298,11 @@ fn root_row(tag: u8, value: &mut Cursor) -> Option<()> {
 }
 
 impl Directory {
+    /// The allowed formats of a WAL segment and of a keyspace's counters. Version 4 added none.
+    fn formats(&self) -> RangeInclusive<u64> {
+        1..=self.version.min(3)
+    }
+
     fn read_store(&mut self, file: &[u8]) -> Result<(), String> {
         let metas = [&file[..PAGE], &file[PAGE..2 * PAGE]];
         for meta in metas {
@@ -275,14 +321,17 @@ impl Directory {
         let meta = metas.into_iter().max_by_key(|meta| Cursor(&meta[16..]).fixed(8)).expect("two");
         free_space_map(file, &meta[120..144]).ok_or("an unknown page in the free-space map")?;
         for (key, value, _) in leaves(file, &meta[96..120]).ok_or("an unknown catalogue page")? {
-            match (key, key.len(), value.len()) {
-                ([b'G', ..], 9, _) if group_meta(&mut Cursor(value)).is_some() => {}
-                ([b'T', group @ .., kind], 10, 48) => {
+            match (key, key.len()) {
+                ([b'G', ..], 9) if group_meta(&mut Cursor(value)).is_some() => {}
+                ([b'T', group @ .., kind], 10) => {
                     let group = u64::from_be_bytes(group.try_into().expect("eight bytes"));
                     let tree = format!("tree kind {kind} of group {group}");
-                    for (key, value, live) in
-                        leaves(file, value).ok_or(format!("an unknown page in {tree}"))?
-                    {
+                    let rows = match value.strip_prefix(&[0; 8]) {
+                        Some(entries) if self.version >= 4 && group != 1 => inline_leaves(entries),
+                        None if value.len() == 48 => leaves(file, value),
+                        _ => None,
+                    };
+                    for (key, value, live) in rows.ok_or(format!("an unknown page in {tree}"))? {
                         let unknown = || {
                             format!(
                                 "the row {} = {} in {tree}",
@@ -305,7 +354,7 @@ impl Directory {
             (1, _, 16) => record(value, false, self.version)?,
             (BY_KEY | BY_KEY_BUFFER, _, _) => record(value, true, self.version)?,
             (META, b"s", _) => {
-                let format = value.varint().filter(|it| (1..=self.version).contains(it))?;
+                let format = value.varint().filter(|it| self.formats().contains(it))?;
                 value.varints(7)?;
                 for _ in ["recent", "sampled"] {
                     self.hashes
@@ -318,7 +367,7 @@ impl Directory {
                 // The bytes that compression saves.
                 value.varints(usize::from(format == 3))?;
             }
-            (META, b"m", _) if self.version >= 3 => migration_row(value)?,
+            (META, b"m", _) if self.version >= 3 => migration_row(value, self.version)?,
             (META, b"l", _) => value.take(8).map(drop)?,
             (META, [b'a', .., 1 | 2], 10) => {}
             (META, [b'u', key @ ..], _) => auth_row(key, value)?,
@@ -336,7 +385,7 @@ impl Directory {
     }
 
     fn read_segment(&mut self, file: &[u8]) -> Result<(), String> {
-        let format = Cursor(&file[8..]).fixed(4).filter(|it| (1..=self.version).contains(it));
+        let format = Cursor(&file[8..]).fixed(4).filter(|it| self.formats().contains(it));
         if !file.starts_with(b"QUORWAL\n") || format.is_none() {
             return Err(format!("the header {}", file[..12].escape_ascii()));
         }
