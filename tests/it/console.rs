@@ -471,7 +471,7 @@ fn a_slow_cluster_is_not_taken_for_an_unreachable_one() {
     let browser = Browser::open();
     let cluster = Cluster::start("console-slow", 3, &["--election-timeout=3000"]);
     browser.go(&format!("http://{}/console", cluster.members[0].client()));
-    browser.shows(&["Healthy"]);
+    browser.shows(&["Requests per second"]);
 
     // Delay every request, and keep what the next surveys have heard from the members.
     let delay = "const fetchNow = window.fetch;
