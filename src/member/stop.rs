@@ -43,6 +43,10 @@ impl NodeHandle {
         _ = self.stop_state().draining.set(());
     }
 
+    pub(crate) fn is_draining(&self) -> bool {
+        self.stop_state().draining.initialized()
+    }
+
     /// Returns a future that resolves when a stream that opens now should end because of a stop.
     ///
     /// A new stream gets an election timeout, which is several round trips. It may have been opened for

@@ -180,6 +180,7 @@ impl Default for Metrics {
 }
 
 /// Threshold for counting a read-index request as slow. etcd retries the request after this time.
+/// Here it only feeds the counter, and the request continues.
 const SLOW_READ_INDEX: Duration = Duration::from_millis(500);
 
 impl Metrics {
@@ -259,7 +260,11 @@ impl Metrics {
                 LeaseChange::Checkpoint { .. } | LeaseChange::HasSource(_) => {}
             }
         }
-        totals.leases_expired += batch.changes.leases_expired;
+    }
+
+    /// Counts leases that have expired. As in etcd, only their keyspace's leader does so.
+    pub(crate) fn count_expired_leases(&self, count: u64) {
+        lock(&self.applied).leases_expired += count;
     }
 
     /// Records the duration and result of a read-index request.
