@@ -32,6 +32,7 @@ pub struct IgnoredPreVote {
     pub ticks: u32,
 }
 
+/// The request only saves time: if the loss is noticed later, the voters ask each other again.
 const IGNORED_TICKS_MAX: u32 = 3;
 
 impl Follower {
@@ -80,7 +81,7 @@ impl Follower {
     }
 
     pub fn on_read_index_reply(&mut self, context: u64, index: LogIndex, fx: &mut Effects) {
-        if self.forwarded.answer(context) {
+        for context in self.forwarded.answer(context) {
             fx.push(Effect::ReadReady { context, index });
         }
     }

@@ -374,7 +374,8 @@ pub enum Input {
     /// `Effect::ConfChangeDropped`.
     ProposeConfChange(ConfChange),
     /// Requests a read index for a linearizable read. Answered by `Effect::ReadReady` or
-    /// `Effect::ReadDropped`.
+    /// `Effect::ReadDropped`. No request is still pending once a later one is ready, so a host
+    /// retries by adding a request, and keeps waiting for the first.
     ReadIndex {
         /// An ID for the read, or for a batch of reads, that is returned with the answer. An ID
         /// must never be reused, even after a restart, because a late answer could be matched to

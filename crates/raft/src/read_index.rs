@@ -115,44 +115,47 @@ impl ReadQueue {
 }
 
 /// The reads that a follower has forwarded to the leader and that await a reply.
+///
+/// A reply also answers all earlier reads, because its request was sent after they began. A host
+/// can therefore retry with another request, and whichever reply comes first serves the first one.
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone, Hash))]
 pub struct Forwarded {
-    /// The context of each read and the ticks that it has waited, oldest first.
-    reads: VecDeque<(u64, u32)>,
+    /// The context of each read, oldest first.
+    contexts: VecDeque<u64>,
+    /// The ticks that the newest read has waited.
+    waited_ticks: u32,
 }
 
 impl Forwarded {
     pub fn len(&self) -> usize {
-        self.reads.len()
+        self.contexts.len()
     }
     pub fn add(&mut self, context: u64) {
-        self.reads.push_back((context, 0));
+        self.contexts.push_back(context);
+        self.waited_ticks = 0;
     }
-    /// Removes the read with `context`. Returns false if it is not pending, as for a duplicate
-    /// reply.
-    pub fn answer(&mut self, context: u64) -> bool {
-        let at = self.reads.iter().position(|read| read.0 == context);
-        at.is_some_and(|at| self.reads.remove(at).is_some())
+    /// Removes and returns the reads up to the one with `context`. There are none if that is not
+    /// pending, as for a duplicate reply.
+    pub fn answer(&mut self, context: u64) -> impl Iterator<Item = u64> {
+        let position = self.contexts.iter().position(|pending| *pending == context);
+        self.contexts.drain(..position.map_or(0, |at| at + 1))
     }
-    /// Ages all reads by one tick, and drops those that have waited `timeout_ticks`, since the
-    /// request or its reply may have been lost.
-    pub fn tick(&mut self, timeout_ticks: u32, mut give_up: impl FnMut(u64)) {
-        for read in &mut self.reads {
-            read.1 += 1;
+    /// Drops all reads once the newest has waited `timeout_ticks`, since the requests or their
+    /// replies may have been lost. No read is dropped while the host keeps retrying, however slow
+    /// the replies are.
+    pub fn tick(&mut self, timeout_ticks: u32, give_up: impl FnMut(u64)) {
+        if self.contexts.is_empty() {
+            return;
         }
-        while let Some(&(context, waited)) = self.reads.front()
-            && waited >= timeout_ticks
-        {
+        self.waited_ticks += 1;
+        if self.waited_ticks >= timeout_ticks {
             probe("raft/forwarded-read-timed-out");
-            self.reads.pop_front();
-            give_up(context);
+            self.give_up_all(give_up);
         }
     }
-    pub fn give_up_all(&mut self, mut give_up: impl FnMut(u64)) {
-        for (context, _) in self.reads.drain(..) {
-            give_up(context);
-        }
+    pub fn give_up_all(&mut self, give_up: impl FnMut(u64)) {
+        self.contexts.drain(..).for_each(give_up);
     }
 }
 
@@ -181,15 +184,25 @@ mod tests {
     }
 
     #[test]
-    fn a_forwarded_read_is_answered_once_or_given_up() {
+    fn a_reply_answers_the_forwarded_reads_up_to_it_once() {
         let mut forwarded = Forwarded::default();
-        forwarded.add(1);
-        forwarded.add(2);
-        assert!(forwarded.answer(2) && !forwarded.answer(2));
+        [9, 2, 5].into_iter().for_each(|context| forwarded.add(context));
+        assert_eq!(Vec::from_iter(forwarded.answer(2)), [9, 2]);
+        assert_eq!(forwarded.answer(2).count() + forwarded.answer(9).count(), 0);
+        assert_eq!(forwarded.len(), 1);
+    }
+
+    #[test]
+    fn forwarded_reads_are_given_up_when_the_newest_times_out() {
+        let mut forwarded = Forwarded::default();
         let mut lost = Vec::new();
-        forwarded.tick(2, |c| lost.push(c));
-        forwarded.tick(2, |c| lost.push(c));
-        assert_eq!(lost, [1]);
+        for context in 1..=3 {
+            forwarded.add(context);
+            forwarded.tick(2, |context| lost.push(context));
+        }
+        assert!(lost.is_empty());
+        forwarded.tick(2, |context| lost.push(context));
+        assert_eq!(lost, [1, 2, 3]);
         assert_eq!(forwarded.len(), 0);
     }
 }

@@ -110,7 +110,8 @@ impl<M: StateMachine> Core<M> {
         for waiting in self.group_mut(group).reads.tick(now) {
             self.fail_read(group, waiting, Error::Timeout);
         }
-        if self.groups[&group].reads.is_queued() {
+        let reads = &self.groups[&group].reads;
+        if reads.is_queued() || reads.is_retry_due(now) {
             self.groups_to_flush.insert(group);
         }
     }
@@ -148,8 +149,7 @@ impl<M: StateMachine> Core<M> {
         self.groups_to_flush.insert(group);
     }
 
-    /// Starts a read-index round for the group's queued reads, unless too many rounds are in flight
-    /// or a retry delay is running.
+    /// Starts a read-index round for the group if one is due (`Reads::issue`).
     pub(super) fn start_read_round(&mut self, group: GroupId) {
         let reads = &mut self.groups.get_mut(&group).expect("the caller has looked it up").reads;
         let context = self.read_rounds.next_context.max(1);

@@ -2,18 +2,23 @@
 //!
 //! A read always joins the next round, never one in flight, because a round must confirm leadership
 //! after all of its reads began. The round yields an index, and its reads are answered once this
-//! member has applied that index. A round without a response after `ROUND_RETRY_MS` is abandoned,
-//! and its reads join a new one.
+//! member has applied that index.
+//!
+//! A round without a response may be lost or merely slow, so it is never abandoned. After
+//! `ROUND_RETRY_MS`, another one starts beside it, even without reads of its own. Raft answers the
+//! earlier rounds together with a later one, so a read takes the first response to any round that
+//! began after it.
 
 use super::action::Token;
 use crate::types::LogIndex;
 use quorate_raft::buggify;
 use std::collections::BTreeMap;
 
-/// Time after which an unanswered read-index round or forwarded query is retried.
+/// Time after which an unanswered read-index round or forwarded query is retried. The earlier
+/// attempts stay valid, so in a slower cluster a retry costs only a small message.
 pub const ROUND_RETRY_MS: u64 = 500;
-/// Maximum number of rounds in flight. Several are allowed so that a read need not wait for the
-/// previous round to finish.
+/// Number of rounds in flight beyond which only a retry starts another. Several are allowed so that
+/// a read need not wait for the previous round to finish.
 const ROUNDS_MAX: usize = 8;
 
 /// The party that is waiting for a read index.
@@ -39,17 +44,14 @@ pub struct Waiting<R> {
     pub deadline_ms: u64,
 }
 
-#[derive(Debug)]
-struct Round<R> {
-    readers: Vec<Waiting<R>>,
-    issued_ms: u64,
-}
-
 /// The pending linearizable reads of one group.
 #[derive(Debug)]
 pub struct Reads<R> {
     queued: Vec<Waiting<R>>,
-    rounds: BTreeMap<u64, Round<R>>,
+    /// The reads of each round in flight, by its context.
+    rounds: BTreeMap<u64, Vec<Waiting<R>>>,
+    /// When the newest round began.
+    issued_ms: u64,
     /// Reads with a confirmed index, waiting for that index to be applied.
     confirmed: BTreeMap<LogIndex, Vec<Waiting<R>>>,
     /// After Raft drops a read-index request, no new round starts before this time unless the
@@ -62,6 +64,7 @@ impl<R> Default for Reads<R> {
         Reads {
             queued: Vec::new(),
             rounds: BTreeMap::new(),
+            issued_ms: 0,
             confirmed: BTreeMap::new(),
             not_before_ms: 0,
         }
@@ -74,35 +77,41 @@ impl<R: PartialEq> Reads<R> {
         self.queued.push(waiting);
     }
 
-    /// Starts a read-index round with ID `context` for the queued reads, and returns whether it
-    /// did. It does not if no read is queued, `ROUNDS_MAX` rounds are in flight, or a retry delay
-    /// is running.
+    /// Returns whether reads are in flight, and the newest round has had its time.
+    pub(super) fn is_retry_due(&self, now_ms: u64) -> bool {
+        !self.rounds.is_empty() && now_ms >= self.issued_ms + ROUND_RETRY_MS
+    }
+
+    /// Starts a read-index round with ID `context`, as a retry or for the queued reads, and returns
+    /// whether it did. It does not while the delay after a dropped round is running.
     pub fn issue(&mut self, now_ms: u64, context: u64) -> bool {
-        if self.queued.is_empty()
-            || self.rounds.len() >= buggify::limit("read-rounds", ROUNDS_MAX, 2)
-            || now_ms < self.not_before_ms
-        {
+        let has_room = self.rounds.len() < buggify::limit("read-rounds", ROUNDS_MAX, 2);
+        let is_wanted = self.is_queued() && has_room || self.is_retry_due(now_ms);
+        if !is_wanted || now_ms < self.not_before_ms {
             return false;
         }
-        let readers = std::mem::take(&mut self.queued);
-        let before = self.rounds.insert(context, Round { readers, issued_ms: now_ms });
-        assert!(before.is_none(), "a read context is used once");
+
+        self.issued_ms = now_ms;
+        if self.is_queued() {
+            let before = self.rounds.insert(context, std::mem::take(&mut self.queued));
+            assert!(before.is_none(), "a read context is used once");
+        }
         true
     }
 
     /// Records the read index that Raft has confirmed for the read-index request `context`. Does
-    /// nothing if that request is unknown or was abandoned.
+    /// nothing if no read waits for that request.
     pub fn ready(&mut self, context: u64, index: LogIndex) {
-        if let Some(round) = self.rounds.remove(&context) {
-            self.confirmed.entry(index).or_default().extend(round.readers);
+        if let Some(readers) = self.rounds.remove(&context) {
+            self.confirmed.entry(index).or_default().extend(readers);
         }
     }
 
     /// Requeues the reads of a round that Raft dropped, and delays the next round.
     pub fn dropped(&mut self, context: u64, now_ms: u64) {
-        if let Some(mut round) = self.rounds.remove(&context) {
-            round.readers.append(&mut self.queued);
-            self.queued = round.readers;
+        if let Some(mut readers) = self.rounds.remove(&context) {
+            readers.append(&mut self.queued);
+            self.queued = readers;
             self.not_before_ms = now_ms + ROUND_RETRY_MS;
         }
     }
@@ -120,29 +129,17 @@ impl<R: PartialEq> Reads<R> {
     pub fn leader_changed(&mut self) -> Vec<Waiting<R>> {
         self.not_before_ms = 0;
         let rounds = std::mem::take(&mut self.rounds);
-        rounds.into_values().flat_map(|round| round.readers).collect()
+        rounds.into_values().flatten().collect()
     }
 
-    /// Requeues the reads of rounds that got no response in time, then removes and returns the
-    /// reads that are past their deadline.
+    /// Removes and returns the reads that are past their deadline.
     pub fn tick(&mut self, now_ms: u64) -> Vec<Waiting<R>> {
-        let stale: Vec<u64> = self
-            .rounds
-            .iter()
-            .filter(|(_, round)| now_ms >= round.issued_ms + ROUND_RETRY_MS)
-            .map(|(&context, _)| context)
-            .collect();
-        for context in stale {
-            let mut round = self.rounds.remove(&context).expect("it was just looked up");
-            round.readers.append(&mut self.queued);
-            self.queued = round.readers;
-        }
         self.take_if(|waiting| now_ms >= waiting.deadline_ms)
     }
 
     /// Returns whether any read is past its deadline.
     pub fn is_late(&self, now_ms: u64) -> bool {
-        let rounds = self.rounds.values().map(|round| &round.readers);
+        let rounds = self.rounds.values();
         let lists = std::iter::once(&self.queued).chain(rounds).chain(self.confirmed.values());
         lists.flatten().any(|waiting| now_ms >= waiting.deadline_ms)
     }
@@ -165,7 +162,7 @@ impl<R: PartialEq> Reads<R> {
     /// Returns the number of pending reads.
     pub fn len(&self) -> usize {
         self.queued.len()
-            + self.rounds.values().map(|round| round.readers.len()).sum::<usize>()
+            + self.rounds.values().map(Vec::len).sum::<usize>()
             + self.confirmed.values().map(Vec::len).sum::<usize>()
     }
 
@@ -177,12 +174,12 @@ impl<R: PartialEq> Reads<R> {
     pub(super) fn take_if(&mut self, wanted: impl Fn(&Waiting<R>) -> bool) -> Vec<Waiting<R>> {
         let mut taken = Vec::new();
         let lists = std::iter::once(&mut self.queued)
-            .chain(self.rounds.values_mut().map(|round| &mut round.readers))
+            .chain(self.rounds.values_mut())
             .chain(self.confirmed.values_mut());
         for list in lists {
             taken.extend(list.extract_if(.., |waiting| wanted(waiting)));
         }
-        self.rounds.retain(|_, round| !round.readers.is_empty());
+        self.rounds.retain(|_, readers| !readers.is_empty());
         self.confirmed.retain(|_, readers| !readers.is_empty());
         taken
     }
@@ -211,12 +208,7 @@ mod tests {
         reads.ready(99, LogIndex(1));
         assert!(reads.take_applied(LogIndex(4)).is_empty());
         assert_eq!(reads.take_applied(LogIndex(5)), [waiting(1, 7000), waiting(2, 7000)]);
-        assert!(reads.tick(499).is_empty());
-        assert!(reads.tick(500).is_empty());
-        // Round 11 has timed out and was abandoned, so its late response is ignored.
-        reads.ready(11, LogIndex(5));
-        assert!(reads.take_applied(LogIndex(9)).is_empty());
-        assert!(reads.issue(500, 12));
+        assert!(!reads.issue(499, 12) && reads.issue(500, 12), "a retry");
         assert_eq!(reads.leader_changed(), [waiting(3, 7000)]);
         reads.push(waiting(4, 7000));
         assert!(reads.issue(600, 13));
@@ -224,5 +216,18 @@ mod tests {
         assert!(!reads.issue(700, 14) && reads.issue(1100, 14));
         assert_eq!(reads.tick(7000), [waiting(4, 7000)]);
         assert!(reads.is_empty());
+    }
+
+    #[test]
+    fn a_retry_keeps_the_earlier_round_valid_for_its_own_reads() {
+        let mut reads = Reads::default();
+        reads.push(waiting(1, 7000));
+        assert!(reads.issue(0, 10));
+        assert!(reads.tick(500).is_empty());
+        reads.push(waiting(2, 7000));
+        assert!(reads.issue(500, 11));
+
+        reads.ready(10, LogIndex(5));
+        assert_eq!(reads.take_applied(LogIndex(5)), [waiting(1, 7000)]);
     }
 }

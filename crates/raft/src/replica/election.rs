@@ -9,7 +9,8 @@ use crate::quorum::Tally;
 use crate::types::{LogIndex, NodeId, Term};
 use crate::{Effect, Effects, Note, Role};
 
-/// Ticks for which a pre-candidate defers to a better one.
+/// Ticks for which a pre-candidate defers to a better one. On a slow link, the better one's head
+/// start grows with the latency, and a vote that splits anyway is only repeated.
 const DEFERRAL_TICKS: u32 = 2;
 
 /// The reason for starting a campaign, which decides whether it begins with a pre-vote.
