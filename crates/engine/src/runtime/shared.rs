@@ -197,7 +197,7 @@ impl<F: Frontend> Shared<F> {
             root: Mutex::new(root),
             pressure: Mutex::new(pressure),
             streams: OnceLock::new(),
-            election_ms: AtomicU64::new(1_000),
+            election_ms: AtomicU64::new(crate::types::limits::ELECTION_MS_DEFAULT),
             origin: AtomicU64::new(0),
             iterations: AtomicU64::new(0),
             ended: Mutex::new(None),

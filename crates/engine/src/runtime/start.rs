@@ -16,14 +16,15 @@ use crate::io::{Clock, Io, TaskKind, until};
 use crate::multiraft::output::BOOT_INDEX;
 use crate::transport::{LocalIdentity, StartError};
 use crate::types::GroupId;
+use crate::types::limits::scaled_timeout_ms;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Time allowed for the final checkpoint of a graceful shutdown. After that, the process exits
-/// without it.
-const STOP_LIMIT: Duration = Duration::from_millis(1_800);
+/// Time allowed for the final checkpoint of a graceful shutdown, at the default election timeout.
+/// After that, the process exits without it, and the next start replays the WAL.
+const STOP_LIMIT_MS: u64 = 1_800;
 
 /// An error from starting a member.
 #[derive(Debug, thiserror::Error)]
@@ -67,6 +68,8 @@ pub async fn start<F: Frontend>(
         let view = view.expect("the core has the applier's groups");
         shared.publish_view(group, engine.core.applied_index(group).unwrap_or_default(), view);
     }
+    // The transport derives its timeouts from this, and starts before the tasks.
+    shared.election_ms.store(engine.core.config().election_ms(), Ordering::Relaxed);
     F::observe(&shared, Observation::ClusterChanged(&applier.root()));
     let shared = Arc::new(shared);
 
@@ -145,9 +148,12 @@ impl<F: Frontend> Running<F> {
         let shared = &self.shared;
         // Wait for the leadership transfers. The core abandons them after two election timeouts, so
         // wait no longer than that.
-        let handover = 2 * Duration::from_millis(shared.election_ms.load(Ordering::Relaxed));
+        let election_ms = shared.election_ms.load(Ordering::Relaxed);
+        let handover = 2 * Duration::from_millis(election_ms);
         until(clock, clock.now() + handover, shared.stopping()).await;
-        let Some(ended) = until(clock, clock.now() + STOP_LIMIT, self.ended()).await else {
+
+        let limit = Duration::from_millis(scaled_timeout_ms(STOP_LIMIT_MS, election_ms));
+        let Some(ended) = until(clock, clock.now() + limit, self.ended()).await else {
             tracing::warn!("graceful shutdown timed out; acknowledged writes are safe in the WAL");
             return self.why();
         };

@@ -11,8 +11,7 @@ use super::rate_limit;
 use super::state::{Context, Inner, UnknownCaller};
 use super::tunnel;
 use super::wire::{
-    FrameReader, HANDSHAKE_TIMEOUT, Stream, StreamError, dial, framing_for, greeting_bytes,
-    put_peer_frame, silence_max, write,
+    FrameReader, Stream, StreamError, dial, framing_for, greeting_bytes, put_peer_frame, write,
 };
 use crate::codec::frame::FRAME_HEADER_BYTES;
 use crate::identity::tags;
@@ -26,7 +25,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
 
 /// Pause after a failed accept. The usual cause is a lack of file descriptors, so this gives other
-/// connections time to close.
+/// connections time to close. Callers wait in the listener's queue meanwhile.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Accepts connections until the task is aborted by `Peers::stop`.
@@ -48,10 +47,10 @@ pub async fn dial_back(inner: Arc<Inner>, mut requests: mpsc::Receiver<(String, 
     while let Some((addr, token)) = requests.recv().await {
         let inner_of_task = inner.clone();
         let task = async move {
-            let io = &inner_of_task.ctx.io;
+            let Context { io, timeouts, .. } = &*inner_of_task.ctx;
             let greeting = greeting_bytes(&Greeting::DialedBack(token));
-            if let Ok(mut connection) = dial(io, &addr).await
-                && write(&mut *connection.writer, greeting, &*io.clock, HANDSHAKE_TIMEOUT)
+            if let Ok(mut connection) = dial(io, &addr, *timeouts).await
+                && write(&mut *connection.writer, greeting, &*io.clock, timeouts.handshake())
                     .await
                     .is_ok()
             {
@@ -93,7 +92,7 @@ async fn serve(inner: &Inner, number: u64, connection: Connection) {
     let Connection { peer: addr, reader, mut writer } = connection;
     let mut reader = FrameReader::new(reader);
     let clock = &*ctx.io.clock;
-    let deadline = clock.now() + HANDSHAKE_TIMEOUT;
+    let deadline = clock.now() + ctx.timeouts.handshake();
     let outcome = match until(
         clock,
         deadline,
@@ -187,8 +186,9 @@ async fn run_handshake(
 ) -> Result<Opening, StreamError> {
     let ctx = &*inner.ctx;
     let clock = &*ctx.io.clock;
+    let timeout = ctx.timeouts.handshake();
     let (nonce, began) = (ctx.io.entropy.u64(), clock.now());
-    let mut hello = match reader.greeting(clock).await? {
+    let mut hello = match reader.greeting(clock, ctx.timeouts).await? {
         Greeting::Hello(hello) => hello,
         Greeting::DialedBack(token) => return Ok(Opening::DialedBack(token)),
         Greeting::Question { .. } => {
@@ -204,8 +204,8 @@ async fn run_handshake(
         }
     };
     if precheck_hello(&ctx.local, &hello) == Verdict::Accept {
-        write(writer, greeting_bytes(&Greeting::Again { nonce }), clock, HANDSHAKE_TIMEOUT).await?;
-        hello = match reader.greeting(clock).await? {
+        write(writer, greeting_bytes(&Greeting::Again { nonce }), clock, timeout).await?;
+        hello = match reader.greeting(clock, ctx.timeouts).await? {
             Greeting::Hello(hello) => hello,
             _ => return Err(StreamError::Ended("the peer did not complete the handshake")),
         };
@@ -245,8 +245,7 @@ async fn run_handshake(
             if let Some(peer) = inner.peer(id) {
                 peer.dial_now();
             }
-            write(writer, greeting_bytes(&Greeting::Reply(reply)), clock, HANDSHAKE_TIMEOUT)
-                .await?;
+            write(writer, greeting_bytes(&Greeting::Reply(reply)), clock, timeout).await?;
             return Ok(Opening::Finished);
         }
         let expects_another = match refusal {
@@ -292,7 +291,7 @@ async fn run_handshake(
         writer.shutdown().await?;
         return Ok(Opening::Finished);
     }
-    write(writer, greeting_bytes(&Greeting::Reply(reply)), clock, HANDSHAKE_TIMEOUT).await?;
+    write(writer, greeting_bytes(&Greeting::Reply(reply)), clock, timeout).await?;
     Ok(Opening::Accepted(hello))
 }
 
@@ -309,7 +308,7 @@ async fn send_roster(ctx: &Context, writer: &mut dyn WriteHalf) -> Result<(), St
     if bytes.len() > limits::PEER_ROSTER_BYTES_MAX {
         return Err(StreamError::Ended("the member list is too large to send"));
     }
-    write(writer, bytes, &*ctx.io.clock, HANDSHAKE_TIMEOUT).await?;
+    write(writer, bytes, &*ctx.io.clock, ctx.timeouts.handshake()).await?;
     Ok(writer.shutdown().await?)
 }
 
@@ -332,7 +331,7 @@ async fn read(
     writer: &mut dyn WriteHalf,
 ) -> StreamError {
     let ctx = &inner.ctx;
-    let silence = silence_max(hello.kind);
+    let silence = ctx.timeouts.silence(hello.kind);
     let process = tags::process(&hello.server_version);
     let can_dial_back = hello.kind == StreamKind::Messages
         && hello.protocol_version >= PeerFrame::DialBack(0).min_version().0;
@@ -418,5 +417,5 @@ async fn reply(
 ) -> Result<(), StreamError> {
     let mut out = BytesMut::new();
     put_peer_frame(frame, framing_for(hello), &mut out);
-    write(writer, out.freeze(), &*ctx.io.clock, silence_max(hello.kind)).await
+    write(writer, out.freeze(), &*ctx.io.clock, ctx.timeouts.silence(hello.kind)).await
 }

@@ -7,7 +7,8 @@
 use super::frame::Greeting;
 use super::handshake::{LocalIdentity, StreamKind};
 use super::roster;
-use super::wire::{FrameReader, HANDSHAKE_TIMEOUT, StreamError, dial, greeting_bytes, write};
+use super::timeouts::Timeouts;
+use super::wire::{FrameReader, StreamError, dial, greeting_bytes, write};
 use crate::io::Io;
 use crate::types::url::address_of;
 use crate::types::version::QUORATE_VERSION;
@@ -34,13 +35,16 @@ pub async fn lost_directory(
         peer_urls: Vec::new(),
     };
     let hello = Greeting::Hello(local.hello(peer.id, StreamKind::Messages, 0));
-    let mut connection = dial(io, &addr).await?;
+
+    // The defaults suffice, because a peer that is too slow for them only misses a log line.
+    let timeouts = Timeouts::default();
+    let mut connection = dial(io, &addr, timeouts).await?;
     let mut reader = FrameReader::new(connection.reader);
     // The peer checks the directory in the second hello.
     for _ in 0..2 {
-        write(&mut *connection.writer, greeting_bytes(&hello), &*io.clock, HANDSHAKE_TIMEOUT)
+        write(&mut *connection.writer, greeting_bytes(&hello), &*io.clock, timeouts.handshake())
             .await?;
-        reader.greeting(&*io.clock).await?;
+        reader.greeting(&*io.clock, timeouts).await?;
     }
     Ok(())
 }

@@ -7,8 +7,8 @@ use super::handshake::{Refusal, Side, StreamKind, Verdict, check_reply};
 use super::outbox::{Outbox, encode_items};
 use super::state::{Context, Incumbent, Peer, lock};
 use super::wire::{
-    FrameReader, HANDSHAKE_TIMEOUT, NO_GREETING, Stream, StreamError, dial, framing_for,
-    greeting_bytes, put_peer_frame, silence_max,
+    FrameReader, NO_GREETING, Stream, StreamError, dial, framing_for, greeting_bytes,
+    put_peer_frame,
 };
 use crate::codec::frame::Framing;
 use crate::identity::tags;
@@ -23,9 +23,11 @@ use std::time::Duration;
 
 /// The redial backoff is reset only after a stream has stayed connected for this long.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
+/// Only a failed attempt is logged, so a slow one causes no warning.
 const WARN_UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
 /// A learner is added before its process is started, and no quorum needs it.
 const WARN_UNSTARTED_AFTER: Duration = Duration::from_secs(60);
+/// The backoff begins once an attempt has ended, so it never cuts a slow one short.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// Maximum backoff while nothing listens at a peer's address, in a cluster that was grown from one
@@ -36,10 +38,9 @@ pub(super) const ABSENT_BACKOFF_MAX: Duration = BACKOFF_MIN;
 /// backoff, but only down to this delay. Otherwise anyone who claims to be the peer could make this
 /// member dial without pause.
 const REDIAL_DELAY_MIN: Duration = Duration::from_millis(10);
-/// Interval between pings on an outbound stream.
+/// Interval between pings on an outbound stream. A ping does not wait for the previous pong, and
+/// any pong counts.
 pub const PING_EVERY: Duration = Duration::from_secs(1);
-/// A bulk stream is closed after being idle for this long.
-const BULK_IDLE: Duration = Duration::from_secs(30);
 
 /// Exponential backoff between attempts, with jitter so that members do not retry in step.
 struct Backoff {
@@ -216,15 +217,15 @@ fn is_absent(error: &StreamError) -> bool {
 async fn open(ctx: &Context, peer: &Peer, addr: &str) -> Result<Stream, StreamError> {
     // Do not wait for another timeout if the last attempt has failed.
     if peer.is_undialable.load(Relaxed)
-        && let Some(stream) = ctx.dial_backs.request(&ctx.io, peer.id).await
+        && let Some(stream) = ctx.dial_backs.request(&ctx.io, peer.id, ctx.timeouts).await
     {
         return Ok(stream);
     }
-    let dialed = dial(&ctx.io, addr).await;
+    let dialed = dial(&ctx.io, addr, ctx.timeouts).await;
     peer.is_undialable.store(dialed.as_ref().is_err_and(|error| !is_refused(error)), Relaxed);
     match dialed {
         Ok(connection) => Ok(connection.into()),
-        Err(error) => ctx.dial_backs.request(&ctx.io, peer.id).await.ok_or(error),
+        Err(error) => ctx.dial_backs.request(&ctx.io, peer.id, ctx.timeouts).await.ok_or(error),
     }
 }
 
@@ -237,7 +238,7 @@ pub(super) async fn connect(
     let clock = &*ctx.io.clock;
     for _ in 0..2 {
         let mut stream = open(ctx, peer, addr).await.map_err(DialError::Stream)?;
-        let deadline = clock.now() + HANDSHAKE_TIMEOUT;
+        let deadline = clock.now() + ctx.timeouts.handshake();
         let framing = until(clock, deadline, run_handshake(ctx, peer, kind, &mut stream)).await;
         if let Some(framing) = framing.ok_or(DialError::Stream(StreamError::Silent))?? {
             return Ok((stream, framing));
@@ -367,7 +368,7 @@ async fn exchange(
 ) -> Result<Greeting, DialError> {
     let sent = stream.writer.write_all(greeting_bytes(&greeting)).await;
     sent.map_err(|error| DialError::Stream(error.into()))?;
-    stream.reader.greeting(&*ctx.io.clock).await.map_err(|error| match error {
+    stream.reader.greeting(&*ctx.io.clock, ctx.timeouts).await.map_err(|error| match error {
         StreamError::Closed => DialError::Stream(StreamError::Ended(NO_GREETING)),
         error => DialError::Stream(error),
     })
@@ -418,7 +419,8 @@ async fn read_pongs(
     let clock = &*ctx.io.clock;
     loop {
         // Only pongs and requests to be dialed come back on a stream that was dialed.
-        let payload = reader.next(limits::PEER_HELLO_BYTES_MAX, clock, silence_max(kind)).await;
+        let payload =
+            reader.next(limits::PEER_HELLO_BYTES_MAX, clock, ctx.timeouts.silence(kind)).await;
         match payload.and_then(|payload| Ok(decode_peer_frame(&payload)?)) {
             Ok(PeerFrame::Pong { at, wall_ms }) if kind == StreamKind::Messages => {
                 if let Some(incumbent) = &mut *lock(&peer.incumbent) {
@@ -484,7 +486,8 @@ async fn write_messages(
                 );
                 peer.counters.send_failures.fetch_add(too_large, Relaxed);
             }
-        } else if kind == StreamKind::Bulk && now.since(last_used) >= BULK_IDLE {
+        } else if kind == StreamKind::Bulk && now.since(last_used) >= ctx.timeouts.silence(kind) {
+            // Any sooner, the last chunk might still be in the socket's buffer.
             return StreamError::Ended("closed an idle bulk transfer stream");
         }
         if now >= next_ping {

@@ -11,7 +11,8 @@
 //! The usual handshake follows, so the token only pairs a connection with its request. B dials only
 //! the addresses that it already has for A.
 
-use super::wire::{DIAL_TIMEOUT, Stream};
+use super::timeouts::Timeouts;
+use super::wire::Stream;
 use crate::io::{Io, until};
 use crate::types::{NodeId, limits};
 use std::collections::BTreeMap;
@@ -44,7 +45,7 @@ impl DialBacks {
     }
 
     /// Asks `peer` for a connection. Returns `None` at once if it has no stream to this member.
-    pub async fn request(&self, io: &Io, peer: NodeId) -> Option<Stream> {
+    pub async fn request(&self, io: &Io, peer: NodeId, timeouts: Timeouts) -> Option<Stream> {
         let (sender, stream) = oneshot::channel();
         {
             let (mut state, token) = (self.state(), io.entropy.u64());
@@ -52,7 +53,7 @@ impl DialBacks {
             state.waiting.retain(|_, sender| !sender.is_closed());
             state.waiting.insert(token, sender);
         }
-        until(&*io.clock, io.clock.now() + DIAL_TIMEOUT, stream).await?.ok()
+        until(&*io.clock, io.clock.now() + timeouts.dial_back(), stream).await?.ok()
     }
 
     /// Passes a connection to the request that has `token`, or closes it if there is none.

@@ -17,10 +17,7 @@ use crate::identity::tags;
 use crate::io::{Mono, until};
 use quorate_raft::probes::probe;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
 
-/// Well below the caller's timeout for the handshake.
-const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of other processes that are remembered for one peer.
 const RIVALS_MAX: usize = 16;
 
@@ -32,7 +29,9 @@ pub async fn check(inner: &Inner, hello: &Hello, began: Mono) -> Option<Refusal>
         return None;
     }
     let addr = peer.addrs().into_iter().next()?;
-    let list = until(&*io.clock, io.clock.now() + ASK_TIMEOUT, roster::ask(io, &addr)).await;
+    let timeouts = inner.ctx.timeouts;
+    let deadline = io.clock.now() + timeouts.inquiry();
+    let list = until(&*io.clock, deadline, roster::ask_with(io, &addr, timeouts)).await;
     let at_url = list.and_then(|list| tags::process(&list.ok()?.server_version));
 
     let mut slot = lock(&peer.incumbent);

@@ -6,6 +6,7 @@ use super::frame::Greeting;
 use super::hello::Hello;
 use super::peers::StartError;
 use super::state::lock;
+use super::timeouts::Timeouts;
 use super::wire::FrameReader;
 use crate::io::{BoxFuture, Connection, Io, Listener, Net, biased_select};
 use crate::types::limits;
@@ -17,7 +18,8 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// The time within which a reachable peer calls: its longest backoff, and a TLS handshake.
+/// The time within which a reachable peer calls: its longest backoff, and a TLS handshake. A peer
+/// on a slower link calls after the member has started, and `runtime::probation` acts on that.
 pub const CALL_EXPECTED_WITHIN: Duration =
     ABSENT_BACKOFF_MAX.saturating_add(Duration::from_millis(10));
 
@@ -59,7 +61,8 @@ impl FirstContact {
             if greetings.len() < limits::PEER_INBOUND_MAX {
                 greetings.push(async move {
                     let _open = writer;
-                    FrameReader::new(reader).greeting(clock).await
+                    // A caller sends its hello without waiting for a round trip.
+                    FrameReader::new(reader).greeting(clock, Timeouts::default()).await
                 });
             }
         }

@@ -48,6 +48,7 @@ pub mod roster;
 mod state;
 #[cfg(test)]
 mod tests;
+mod timeouts;
 mod tunnel;
 pub(crate) mod wire;
 
@@ -61,3 +62,4 @@ pub use peers::{PeerCounters, PeerEvent, Peers, RefusedBy, StartError};
 pub use roster::Roster;
 pub use state::Tunnel;
 pub(crate) use state::UnknownCaller;
+pub(crate) use timeouts::Timeouts;

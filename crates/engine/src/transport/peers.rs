@@ -9,6 +9,7 @@ use super::frame::PeerFrame;
 use super::handshake::{LocalIdentity, StreamKind};
 use super::rate_limit::RateLimiter;
 use super::state::{Context, Counters, Inner, Peer, StreamQueue, Tunnel, UnknownCaller, lock};
+use super::timeouts::Timeouts;
 use super::tunnel;
 use crate::io::{Io, TaskKind};
 use crate::types::{NodeId, limits};
@@ -78,6 +79,18 @@ impl Peers {
         listen_addrs: Vec<String>,
         sink: Sink,
     ) -> Result<Peers, StartError> {
+        Peers::start_with(io, local, book, listen_addrs, sink, Timeouts::default()).await
+    }
+
+    /// Like `start`, with other timeouts than those of the default election timeout.
+    pub(crate) async fn start_with(
+        io: Io,
+        local: LocalIdentity,
+        book: Arc<Mutex<PeerBook>>,
+        listen_addrs: Vec<String>,
+        sink: Sink,
+        timeouts: Timeouts,
+    ) -> Result<Peers, StartError> {
         let (opened, tunnels) = mpsc::channel(limits::PEER_INBOUND_MAX);
         let (dial_back_requests, requests) = mpsc::channel(limits::PEER_INBOUND_MAX);
         let peers = Peers {
@@ -87,6 +100,7 @@ impl Peers {
                     local,
                     book,
                     sink,
+                    timeouts,
                     roster_limit: RateLimiter::new(
                         SECOND,
                         ROSTER_REQUESTS_MAX,

@@ -14,20 +14,30 @@
 use super::frame::{Greeting, decode_greeting};
 pub use super::frame::{Roster, decode_roster, encode_roster};
 use super::handshake::PROTOCOL_VERSION;
-use super::wire::{FrameReader, HANDSHAKE_TIMEOUT, StreamError, dial, greeting_bytes, write};
+use super::timeouts::Timeouts;
+use super::wire::{FrameReader, StreamError, dial, greeting_bytes, write};
 use crate::io::{Io, until};
 use crate::types::limits;
 
 /// Requests the member list from the member at `addr` (`host:port`).
 pub async fn ask(io: &Io, addr: &str) -> Result<Roster, StreamError> {
+    ask_with(io, addr, Timeouts::default()).await
+}
+
+/// Like `ask`, with other timeouts than those of the default election timeout.
+pub(crate) async fn ask_with(
+    io: &Io,
+    addr: &str,
+    timeouts: Timeouts,
+) -> Result<Roster, StreamError> {
     let clock = &*io.clock;
-    let mut connection = dial(io, addr).await?;
+    let mut connection = dial(io, addr, timeouts).await?;
     let question = greeting_bytes(&Greeting::Question { protocol_version: PROTOCOL_VERSION });
-    write(&mut *connection.writer, question, clock, HANDSHAKE_TIMEOUT).await?;
+    write(&mut *connection.writer, question, clock, timeouts.handshake()).await?;
     let mut reader = FrameReader::new(connection.reader);
     // Use one deadline for the whole reply, so that a trickle of bytes cannot extend it.
-    let answer = reader.next(limits::PEER_ROSTER_BYTES_MAX, clock, HANDSHAKE_TIMEOUT);
-    let payload = until(clock, clock.now() + HANDSHAKE_TIMEOUT, answer).await;
+    let answer = reader.next(limits::PEER_ROSTER_BYTES_MAX, clock, timeouts.handshake());
+    let payload = until(clock, clock.now() + timeouts.handshake(), answer).await;
     match decode_greeting(&payload.ok_or(StreamError::Silent)??)? {
         Greeting::Roster(roster) => Ok(roster),
         _ => Err(StreamError::Ended("unexpected reply to the request for the member list")),

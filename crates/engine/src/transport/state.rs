@@ -8,6 +8,7 @@ use super::event::Sink;
 use super::handshake::{DirectoryMark, Hello, LocalIdentity, StreamKind};
 use super::outbox::Outbox;
 use super::rate_limit::RateLimiter;
+use super::timeouts::Timeouts;
 use crate::io::{Io, Mono, TaskHandle};
 use crate::types::{NodeId, limits};
 use std::collections::BTreeMap;
@@ -33,6 +34,7 @@ pub(super) struct Context {
     pub local: LocalIdentity,
     pub book: Arc<Mutex<PeerBook>>,
     pub sink: Sink,
+    pub timeouts: Timeouts,
     /// Rate limit for answering member list requests.
     pub roster_limit: RateLimiter,
     /// Rate limit for log lines about rejected connections.

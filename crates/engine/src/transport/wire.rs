@@ -1,7 +1,8 @@
 //! Reading and writing frames on a connection, with idle timeouts.
 
 use super::frame::{Greeting, PeerFrame, decode_greeting, encode_greeting, encode_peer_frame};
-use super::hello::{Hello, StreamKind};
+use super::hello::Hello;
+use super::timeouts::Timeouts;
 use crate::codec::DecodeError;
 use crate::codec::frame::{Framing, begin_frame, end_frame, frame_bytes_missing, split_frame};
 use crate::io::{Clock, Connection, Io, ReadHalf, WriteHalf, until};
@@ -12,10 +13,6 @@ use quorate_raft::buggify;
 use std::io;
 use std::time::Duration;
 
-/// Timeout for connecting. A host that is powered off may never answer.
-pub const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for the whole handshake.
-pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum and maximum buffer capacity reserved for one read. The maximum keeps a peer from causing
 /// a large allocation just by announcing a long frame.
 const READ_BYTES_MIN: usize = 64 << 10;
@@ -110,8 +107,12 @@ impl FrameReader {
     }
 
     /// Reads and decodes the next handshake frame.
-    pub async fn greeting(&mut self, clock: &dyn Clock) -> Result<Greeting, StreamError> {
-        let payload = self.next(limits::PEER_HELLO_BYTES_MAX, clock, HANDSHAKE_TIMEOUT).await?;
+    pub async fn greeting(
+        &mut self,
+        clock: &dyn Clock,
+        timeouts: Timeouts,
+    ) -> Result<Greeting, StreamError> {
+        let payload = self.next(limits::PEER_HELLO_BYTES_MAX, clock, timeouts.handshake()).await?;
         Ok(decode_greeting(&payload)?)
     }
 }
@@ -151,15 +152,6 @@ pub fn framing_for(hello: &Hello) -> Framing {
     if hello.protocol_version >= ClusterVersion::V3.0 { Framing::Guarded } else { Framing::Plain }
 }
 
-/// Returns how long a stream may be silent before it counts as dead. Bulk streams and tunnels get
-/// longer, because large data may wait in the buffers of a slow link for a long time.
-pub fn silence_max(kind: StreamKind) -> Duration {
-    match kind {
-        StreamKind::Messages => Duration::from_secs(5),
-        StreamKind::Bulk | StreamKind::Tunnel => Duration::from_secs(30),
-    }
-}
-
 /// A connection on which the handshake has succeeded.
 pub(super) struct Stream {
     pub reader: FrameReader,
@@ -172,8 +164,12 @@ impl From<Connection> for Stream {
     }
 }
 
-/// Connects to `addr` within `DIAL_TIMEOUT`.
-pub(super) async fn dial(io: &Io, addr: &str) -> Result<Connection, StreamError> {
-    let dialed = until(&*io.clock, io.clock.now() + DIAL_TIMEOUT, io.net.dial(addr.to_owned()));
+/// Connects to `addr` within `Timeouts::dial`.
+pub(super) async fn dial(
+    io: &Io,
+    addr: &str,
+    timeouts: Timeouts,
+) -> Result<Connection, StreamError> {
+    let dialed = until(&*io.clock, io.clock.now() + timeouts.dial(), io.net.dial(addr.to_owned()));
     Ok(dialed.await.ok_or(StreamError::Silent)??)
 }

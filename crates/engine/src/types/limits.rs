@@ -97,6 +97,15 @@ pub fn request_timeout_ms(election_ms: u64) -> u64 {
     5_000 + 2 * election_ms
 }
 
+/// The default election timeout.
+pub(crate) const ELECTION_MS_DEFAULT: u64 = 1_000;
+
+/// Returns a timeout that is `default_ms` up to the default election timeout, and grows in
+/// proportion beyond it. An operator raises the election timeout for slow links and disks.
+pub(crate) fn scaled_timeout_ms(default_ms: u64, election_ms: u64) -> u64 {
+    default_ms * election_ms.max(ELECTION_MS_DEFAULT) / ELECTION_MS_DEFAULT
+}
+
 /// A member's default priority for leadership. 0 makes a tiebreaker.
 #[doc(hidden)]
 pub const LEADER_PRIORITY_DEFAULT: u8 = 50;

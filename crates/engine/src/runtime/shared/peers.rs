@@ -24,12 +24,13 @@ use crate::transport::book::Release;
 use crate::transport::rate_limit::RateLimiter;
 use crate::transport::{
     LocalIdentity, PeerBook, PeerCounters, PeerEvent, PeerFrame, Peers, Refusal, RefusedBy,
-    StartError, roster,
+    StartError, Timeouts, roster,
 };
 use crate::types::url::address_of;
 use crate::types::{ClusterId, Incarnation, Member, NodeId};
 use bytes::{Bytes, BytesMut};
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
@@ -38,6 +39,7 @@ const INBOX_MAX: usize = 65_536;
 /// Maximum number of extra peers to dial. These are peers that have completed a handshake, but are
 /// not yet in the membership that this member has applied.
 const AHEAD_MAX: usize = 16;
+/// The pause between two requests for the member list. It begins once the earlier one has ended.
 const ASK_EVERY: Duration = Duration::from_secs(1);
 
 /// The addresses of each peer.
@@ -117,11 +119,13 @@ impl<F: Frontend> Streams<F> {
             }
         });
         let cluster = local.cluster;
-        let peers = Peers::start(io.clone(), local, self.book.clone(), listen, sink).await?;
+        let timeouts = Timeouts::new(shared.election_ms.load(Ordering::Relaxed));
+        let book = self.book.clone();
+        let peers = Peers::start_with(io.clone(), local, book, listen, sink, timeouts).await?;
         let _ = self.peers.set(peers);
         self.membership(&root);
         if !self.is_registered(&root) {
-            let task = poll_member_list(Arc::downgrade(self), io.clone(), cluster, ask);
+            let task = poll_member_list(Arc::downgrade(self), io.clone(), cluster, ask, timeouts);
             io.tasks.spawn("peer-roster", TaskKind::Shared, Box::pin(task));
         }
         Ok(())
@@ -443,6 +447,7 @@ async fn poll_member_list<F: Frontend>(
     io: Io,
     cluster: ClusterId,
     ask: Vec<String>,
+    timeouts: Timeouts,
 ) {
     loop {
         let Some(streams) = this.upgrade() else { return };
@@ -452,7 +457,7 @@ async fn poll_member_list<F: Frontend>(
         }
         let known: Vec<String> = lock(&streams.known).values().flatten().cloned().collect();
         for addr in ask.iter().chain(&known) {
-            if let Ok(list) = roster::ask(&io, addr).await
+            if let Ok(list) = roster::ask_with(&io, addr, timeouts).await
                 && list.cluster == cluster
                 && !list.members.is_empty()
             {

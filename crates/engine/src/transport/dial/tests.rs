@@ -2,9 +2,9 @@
 
 use super::*;
 use crate::io::{BoxFuture, BoxFutureRef, Clock, Io, tokio_backend};
-use crate::transport::LocalIdentity;
 use crate::transport::rate_limit::RateLimiter;
 use crate::transport::state::{Counters, StreamQueue, lock};
+use crate::transport::{LocalIdentity, Timeouts};
 use crate::types::{ClusterId, Incarnation, NodeId};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -57,6 +57,7 @@ fn context(clock: ManualClock) -> Context {
         },
         book: Arc::default(),
         sink: Arc::new(|_| {}),
+        timeouts: Timeouts::default(),
         roster_limit: RateLimiter::new(PING_EVERY, 1, 1),
         rejection_log_limit: RateLimiter::new(PING_EVERY, 1, 1),
         dial_backs: Default::default(),
@@ -90,8 +91,29 @@ async fn a_silent_bulk_stream_ends_with_the_message_stream() {
         streams.push(Box::pin(run_stream(&ctx, &peer, kind, &addr, Framing::Guarded, stream)));
     }
     assert!(streams.iter_mut().all(|it| it.now_or_never().is_none()));
-    *lock(&clock.0) = Mono(0) + silence_max(StreamKind::Messages);
+    *lock(&clock.0) = Mono(0) + ctx.timeouts.silence(StreamKind::Messages);
     assert!(streams.iter_mut().all(|it| it.now_or_never().is_some()));
+}
+
+#[tokio::test]
+async fn a_silent_stream_outlasts_a_long_election_timeout() {
+    let clock = ManualClock::default();
+    let ctx = Context { timeouts: Timeouts::new(20_000), ..context(clock.clone()) };
+    let peer = peer();
+    let silent = ctx.io.net.listen("127.0.0.1:0".into()).await.unwrap();
+    let addr = silent.local_addr();
+    let mut streams = Vec::new();
+    for kind in [StreamKind::Messages, StreamKind::Bulk] {
+        let stream = open(&ctx, &peer, &addr).await.unwrap();
+        streams.push(Box::pin(run_stream(&ctx, &peer, kind, &addr, Framing::Guarded, stream)));
+    }
+
+    for (seconds, has_ended) in [(0, false), (39, false), (40, true)] {
+        *lock(&clock.0) = Mono(0) + Duration::from_secs(seconds);
+        for stream in &mut streams {
+            assert_eq!(stream.now_or_never().is_some(), has_ended, "after {seconds} s");
+        }
+    }
 }
 
 #[tokio::test]
