@@ -23,6 +23,8 @@ pub struct Group<M: StateMachine> {
     pub(super) soft: SoftState,
     /// When this member learned of the current leader.
     pub(super) led_since_ms: u64,
+    /// When this member last became a candidate.
+    pub(super) campaign_began_ms: u64,
     /// Counts down the ticks after this member has stopped leading. Until it reaches zero, node
     /// heartbeats report the leader as missing, to wake quiesced followers that still believe that
     /// this member leads.
@@ -112,6 +114,7 @@ impl<M: StateMachine> Group<M> {
             extension: Default::default(),
             soft: SoftState { group, leader, role, term },
             led_since_ms: 0,
+            campaign_began_ms: 0,
             deposed_ticks: 0,
             leaderless: None,
             conf: boot.conf.clone(),

@@ -2,7 +2,7 @@
 
 use super::Core;
 use super::action::{AnswerOf, Token};
-use super::succession::Rank;
+use super::succession::{Rank, TICKS_APART};
 use crate::StateMachine;
 use crate::multiraft::output::SoftState;
 use crate::types::{Error, GroupId, NodeId};
@@ -13,20 +13,29 @@ impl<M: StateMachine> Core<M> {
     /// at cluster startup or after an outage, it need not wait out an election timeout.
     pub(super) fn hurry_elections(&mut self) {
         for group in self.host.awake() {
-            self.hurry_election(group, 0);
+            self.hurry_election(group, self.campaign_delay(group, NodeId::NONE));
         }
     }
 
-    /// Schedules an early campaign if the group has no leader but a connected quorum. The first
-    /// voter campaigns after `ticks`.
-    pub(super) fn hurry_election(&mut self, group: GroupId, ticks: u32) {
+    /// Staggers the campaigns after a split vote. They are at least as far apart as the lost one
+    /// took, because with less than that the vote would split again every time.
+    pub(super) fn repeat_split_vote(&mut self, group: GroupId) {
+        let took_ms = self.now_ms - self.groups[&group].campaign_began_ms;
+        let apart_ms = u64::from(TICKS_APART) * self.config.tick_ms;
+        let stretch = u32::try_from(took_ms.div_ceil(apart_ms).max(1)).unwrap_or(u32::MAX);
+
+        let stagger = self.campaign_delay(group, NodeId::NONE).saturating_mul(stretch);
+        self.hurry_election(group, stagger.saturating_add(1));
+    }
+
+    /// Schedules a campaign after `ticks` if the group has no leader but a connected quorum.
+    fn hurry_election(&mut self, group: GroupId, ticks: u32) {
         let (entry, node) = (&self.groups[&group], self.config.node);
         let is_up = |id| id == node || self.peers.connected_since(id).is_some();
         if !entry.soft.leader.is_none() || !quorum::holds(&entry.conf, is_up) {
             return;
         }
-        let stagger = self.campaign_delay(group, NodeId::NONE);
-        self.host.step(group, Input::Hurry { ticks: ticks.saturating_add(stagger) });
+        self.host.step(group, Input::Hurry { ticks });
     }
 
     pub(super) fn transfer(&mut self, group: GroupId, token: Token, to: NodeId) {

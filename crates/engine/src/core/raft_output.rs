@@ -129,10 +129,12 @@ impl<M: StateMachine> Core<M> {
                 }
             }
         }
+        if soft.role == Role::Candidate && before.term != soft.term {
+            self.group_mut(soft.group).campaign_began_ms = now;
+        }
         let has_lost = before.role == Role::Candidate && soft.role == Role::Follower;
         if has_lost && before.term == soft.term {
-            // The vote was split. Stagger the next campaigns so that it does not split again.
-            self.hurry_election(soft.group, 1);
+            self.repeat_split_vote(soft.group);
         }
         self.transfers_seen(soft);
         if !soft.leader.is_none() {

@@ -19,9 +19,11 @@ use quorate_raft::{Input, quorum};
 use std::collections::BTreeMap;
 
 /// Ticks between the campaigns of two voters in an early election. They give a slow disk time to
-/// persist a vote, which avoids split votes.
-const TICKS_APART: u32 = 2;
-/// How long a connection that was merely reset makes a member doubt further closures.
+/// persist a vote, which avoids split votes. If a vote splits anyway, the next campaigns are spaced
+/// by its measured duration (`Core::repeat_split_vote`).
+pub(super) const TICKS_APART: u32 = 2;
+/// How long a connection that was merely reset makes a member doubt further closures. Each doubt
+/// itself lasts twice the measured outage.
 const DOUBT_MS: u64 = 3_600_000;
 
 #[derive(Debug, Default)]
