@@ -52,10 +52,10 @@ impl<M: StateMachine> Live<M> {
                 }
                 return;
             }
-            Action::ChunkInstalled(_) => {
-                fetches.has_advanced = true;
-                return;
+            Action::Frame { message: NodeMessage::SnapshotChunk(_), .. } => {
+                return fetches.on_chunk_arrived();
             }
+            Action::ChunkInstalled(_) => return fetches.on_chunk_installed(),
             Action::FinalizeUpgrade { token } => finalization.on_request(now_ms, *token),
             Action::PeerSupports { peer, version } => {
                 finalization.peers.entry(*peer).or_default().supported = Some(*version);
@@ -187,9 +187,10 @@ impl<A: Application> World<A> {
                 _ => {}
             }
         }
+        let election_ms = self.live(m).member.core.config().election_ms();
         let monitors = &mut self.live(m).monitors;
         monitors.finalization.end_iteration();
-        monitors.fetches.end_iteration(m, now_ms)?;
+        monitors.fetches.end_iteration(m, now_ms, election_ms)?;
         monitors.scrub.end_iteration(m)
     }
 }

@@ -43,15 +43,17 @@ use quorate_raft::buggify;
 use quorate_raft::probes::probe;
 use std::collections::BTreeMap;
 
-/// A pinned snapshot is released if no follower has requested a chunk of it for this long. This
-/// exceeds the total time for which a follower retries an unanswered request.
+/// A pinned snapshot is released if no follower has requested a chunk of it for this long. A
+/// follower that waits for a chunk repeats its request within three quarters of this time.
 pub const PIN_IDLE_MS: u64 = 60_000;
-/// Maximum time that a snapshot stays pinned. Pages freed in the meantime cannot be reused.
+/// Maximum time that a snapshot stays pinned. Pages freed in the meantime cannot be reused. A
+/// transfer that needs longer starts over, which is a documented limit.
 pub const PIN_AGE_MS: u64 = 3_600_000;
 /// Maximum pinned snapshots per group, since several followers may need one at once. Beyond it, the
 /// least recently used one is released.
 pub const PINS_PER_GROUP_MAX: usize = 4;
-/// A chunk of records stops growing once it takes this much longer than the fastest one.
+/// A chunk of records stops growing once it takes this much longer than the fastest one. That one
+/// includes the round trip, and a small chunk only makes the transfer slower.
 const SLOW_CHUNK_MS: u64 = 250;
 
 #[derive(Debug)]

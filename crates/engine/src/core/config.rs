@@ -61,7 +61,8 @@ pub struct CoreConfig {
     pub strict_reconfig: bool,
     /// Maximum number of learners in the cluster.
     pub learners_max: usize,
-    /// How long a peer must have been connected to count as healthy (etcd: 5 s).
+    /// How long a peer must have been connected to count as healthy (etcd: 5 s). The time begins
+    /// after the handshake, so a slow link does not shorten it.
     pub healthy_ms: u64,
     /// How long a deleted group can be undeleted.
     pub deleted_grace_ms: u64,
@@ -140,12 +141,18 @@ impl CoreConfig {
     pub fn request_ms(&self) -> u64 {
         crate::types::limits::request_timeout_ms(self.election_ms())
     }
+
+    /// See `limits::scaled_timeout_ms`.
+    pub(super) fn scaled_ms(&self, default_ms: u64) -> u64 {
+        limits::scaled_timeout_ms(default_ms, self.election_ms())
+    }
 }
 
 /// Settings for quiescing and waking groups.
 #[derive(Clone, Copy, Debug)]
 pub struct QuiescenceConfig {
-    /// Number of idle ticks after which a group quiesces.
+    /// Number of idle ticks after which a group quiesces. It also waits for its followers' replies,
+    /// however long they take.
     pub after_ticks: u32,
     /// Maximum number of groups that wake per tick after a peer has left or returned. Thousands of
     /// simultaneous elections would delay the heartbeats of busy groups.

@@ -33,11 +33,12 @@ const SAMPLES_KEPT_MAX: usize = 64;
 /// because a replica that has diverged also differs in all later hashes.
 const SAMPLES_SENT_MAX: usize = 16;
 /// How long to wait for more replicas to form a majority before reporting a mismatch without naming
-/// a member.
+/// a member, at the default election timeout.
 const MAJORITY_WAIT_MS: u64 = 3_000;
-/// Interval for resending unchanged hashes, in case the message was lost.
+/// Interval for resending unchanged hashes, in case the message was lost. Every copy counts.
 const RESEND_MS: u64 = 1_000;
-/// Interval for proposing an alarm again, in case the proposal was lost in a leader change.
+/// Interval for proposing an alarm again, in case the proposal was lost in a leader change. The
+/// earlier proposal stays valid, and raising an alarm twice changes nothing.
 const ALARM_RETRY_MS: u64 = 1_000;
 
 /// One replica's state hashes at sampled log indexes, in ascending order, and its newest hash.
@@ -120,13 +121,15 @@ impl PeerHashes {
     }
 
     /// Compares `own`, the hashes of member `me`, with those of the other `members`. Returns the
-    /// mismatch on every call for as long as it persists.
+    /// mismatch on every call for as long as it persists. One that no majority decides is returned
+    /// only after `wait_ms`.
     pub fn find_mismatch(
         &mut self,
         me: NodeId,
         own: &HashHistory,
         members: &[NodeId],
         now_ms: u64,
+        wait_ms: u64,
     ) -> Option<HashMismatch> {
         self.others.retain(|id, _| members.contains(id));
         let compared = self.others.values().filter_map(|other| own.compare(other));
@@ -163,7 +166,7 @@ impl PeerHashes {
         };
         let since = *self.undecided_since_ms.get_or_insert(now_ms);
         // With two members there can be no majority, so do not wait for one.
-        (members.len() <= 2 || now_ms >= since + MAJORITY_WAIT_MS).then_some(difference)
+        (members.len() <= 2 || now_ms >= since + wait_ms).then_some(difference)
     }
 }
 
@@ -200,7 +203,8 @@ impl<M: StateMachine> Core<M> {
             return false;
         };
         let me = self.config.node;
-        let is_new = entry.state_hash.1 != 0 && self.now_ms < entry.led_since_ms + MAJORITY_WAIT_MS;
+        let wait_ms = self.config.scaled_ms(MAJORITY_WAIT_MS);
+        let is_new = entry.state_hash.1 != 0 && self.now_ms < entry.led_since_ms + wait_ms;
         entry.diverged().contains(&me)
             || entry.peer_hashes.undecided_since_ms.is_some()
             || is_new && !self.matches_majority(group, me, LogIndex::ZERO)
@@ -237,7 +241,9 @@ impl<M: StateMachine> Core<M> {
         };
         let mut members = entry.conf.members();
         members.retain(|id| !entry.conf.learners.contains(id) || has_state(id));
-        let found = entry.peer_hashes.find_mismatch(me, &entry.hash_history, &members, now);
+        let wait_ms = self.config.scaled_ms(MAJORITY_WAIT_MS);
+        let found =
+            entry.peer_hashes.find_mismatch(me, &entry.hash_history, &members, now, wait_ms);
         let Some(difference) = found else {
             let PeerHashes { others, diverged, diverged_at, .. } = &mut entry.peer_hashes;
             let agrees = |other| entry.hash_history.matches_since(other, *diverged_at);
@@ -332,7 +338,7 @@ mod tests {
             for (id, hash) in theirs {
                 peer_hashes.record(NodeId(*id), vec![(LogIndex(7), *hash)]);
             }
-            wrong(peer_hashes.find_mismatch(ME, &own, &members(count), now_ms))
+            wrong(peer_hashes.find_mismatch(ME, &own, &members(count), now_ms, MAJORITY_WAIT_MS))
         };
         assert_eq!(find_mismatch(&[(2, 5), (3, 5)], 3, 0), None);
         assert_eq!(find_mismatch(&[(2, 0), (3, 0)], 3, 0), None, "the others have no hash");
@@ -349,11 +355,14 @@ mod tests {
         let own = history(&[(7, 5)]);
         let mut peer_hashes = PeerHashes::default();
         peer_hashes.record(NodeId(2), vec![(LogIndex(7), 6)]);
-        assert_eq!(peer_hashes.find_mismatch(ME, &own, &members(3), 10), None);
+        assert_eq!(peer_hashes.find_mismatch(ME, &own, &members(3), 10, MAJORITY_WAIT_MS), None);
         peer_hashes.record(NodeId(3), vec![(LogIndex(7), 5)]);
-        assert_eq!(wrong(peer_hashes.find_mismatch(ME, &own, &members(3), 20)), Some(vec![2]));
         assert_eq!(
-            peer_hashes.find_mismatch(ME, &own, &members(1), 20),
+            wrong(peer_hashes.find_mismatch(ME, &own, &members(3), 20, MAJORITY_WAIT_MS)),
+            Some(vec![2])
+        );
+        assert_eq!(
+            peer_hashes.find_mismatch(ME, &own, &members(1), 20, MAJORITY_WAIT_MS),
             None,
             "it has been removed"
         );

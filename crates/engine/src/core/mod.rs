@@ -16,6 +16,7 @@ pub mod action;
 mod admission;
 mod applied;
 mod backpressure;
+mod chunk_timer;
 pub mod config;
 mod disk_report;
 pub mod effect;

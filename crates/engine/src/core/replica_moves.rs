@@ -24,9 +24,10 @@ use quorate_raft::buggify;
 use quorate_raft::{Input, Status};
 use std::collections::BTreeMap;
 
-/// Number of ticks for which a replica that is moving away stays in its group as a learner. It
-/// keeps receiving entries in that time, so it can answer its clients' last requests.
-const GRACE_TICKS: u32 = 5;
+/// A replica that is moving away stays in its group as a learner for half an election timeout, and
+/// at least this many ticks. It keeps receiving entries in that time, so it can answer its clients'
+/// last requests.
+const GRACE_TICKS_MIN: u32 = 5;
 const FORGOTTEN_PER_TICK: usize = 64;
 
 /// A member's in-memory state for replica moves.
@@ -57,8 +58,10 @@ pub(super) struct Mover {
     /// The end of the leader's log just after it proposed its latest configuration change. The next
     /// change waits until this index is applied.
     proposed: LogIndex,
-    /// The commit index one tick ago. A follower that has reached it counts as caught up.
+    /// A recent commit index. A follower that has reached it counts as caught up. It stands for half
+    /// an election timeout, because under steady writes every follower is a round trip behind.
     commit: LogIndex,
+    commit_until_ms: u64,
     grace_ticks: u32,
 }
 
@@ -129,11 +132,20 @@ impl<M: StateMachine> Core<M> {
         let Status { term, applied: index, ref conf, .. } = status;
         let report =
             |stage| PlaceCommand::Report { group, moves: placement.moves, term, index, stage };
+        let grace_ticks = GRACE_TICKS_MIN.max(self.config.election_ticks / 2);
+        let now = self.now_ms;
+        let commit_until_ms = now + self.config.election_ms() / 2;
+
         let mover = self.group_mut(group).mover.get_or_insert_default();
-        let commit = std::mem::replace(&mut mover.commit, status.commit);
+        let commit = mover.commit;
+        if now >= mover.commit_until_ms {
+            mover.commit = status.commit;
+            mover.commit_until_ms = commit_until_ms;
+        }
+
         let has_arrived = placement.homes == placement.target;
         mover.grace_ticks = if has_arrived { mover.grace_ticks + 1 } else { 0 };
-        let is_grace_over = mover.grace_ticks > GRACE_TICKS;
+        let is_grace_over = mover.grace_ticks > grace_ticks;
         // Whether the next configuration change may be proposed. All earlier ones must be applied:
         // those of previous leaders (before `first`) and this leader's own (up to
         // `mover.proposed`).

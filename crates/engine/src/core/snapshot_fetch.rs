@@ -2,6 +2,7 @@
 //! eventually completes or is aborted.
 
 use super::Core;
+use super::chunk_timer::{self, ChunkTimer};
 use super::effect::Effect;
 use super::events::Event;
 use crate::StateMachine;
@@ -17,14 +18,10 @@ use quorate_raft::buggify;
 use quorate_raft::probes::probe;
 use quorate_raft::types::message::SnapshotMeta;
 
-/// Time after which a chunk that has not arrived is requested again.
-const CHUNK_RETRY_MS: u64 = 2_000;
-/// Time without progress after which a fetch is aborted.
-const FETCH_IDLE_MS: u64 = 20_000;
 /// Maximum number of concurrent snapshot fetches. Others are queued.
 const FETCHES_MAX: usize = 4;
 /// Maximum time for which the leader retains log entries for the recipient of a snapshot, after
-/// that follower's last request for a chunk.
+/// that follower's last request for a chunk. Every request renews it, so a transfer may take longer.
 const SENDING_MS: u64 = 600_000;
 
 #[derive(Debug)]
@@ -34,8 +31,7 @@ pub(super) struct Fetch {
     id: u64,
     cursor: Option<(u8, Bytes)>,
     state: State,
-    asked_ms: u64,
-    progress_ms: u64,
+    timer: ChunkTimer,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,7 +49,6 @@ enum State {
 impl<M: StateMachine> Core<M> {
     pub(super) fn begin_fetch(&mut self, wanted: InstallWanted) {
         let InstallWanted { group, from, meta } = wanted;
-        let now = self.now_ms;
         match self.groups.get(&group).and_then(|entry| entry.fetch.as_ref()) {
             // The current fetch has all of its chunks, so let it finish and refuse the new
             // snapshot. The leader offers another one if the follower still needs it.
@@ -64,15 +59,8 @@ impl<M: StateMachine> Core<M> {
             Some(_) => self.install(InstallStep::Abort { group }),
             None => {}
         }
-        let fetch = Fetch {
-            from,
-            meta,
-            id: 0,
-            cursor: None,
-            state: State::Queued,
-            asked_ms: now,
-            progress_ms: now,
-        };
+        let timer = ChunkTimer::new(self.config.scaled_ms(chunk_timer::RETRY_MS));
+        let fetch = Fetch { from, meta, id: 0, cursor: None, state: State::Queued, timer };
         self.group_mut(group).fetch = Some(Box::new(fetch));
         self.start_fetches();
     }
@@ -111,7 +99,7 @@ impl<M: StateMachine> Core<M> {
             let now = self.now_ms;
             let fetch = self.group_mut(group).fetch.as_mut().expect("it was just looked up");
             fetch.state = State::Asking;
-            fetch.progress_ms = now;
+            fetch.timer.on_request(now);
             let meta = fetch.meta.clone();
             self.install(InstallStep::Begin { group, meta });
             self.request_chunk(group);
@@ -119,10 +107,8 @@ impl<M: StateMachine> Core<M> {
     }
 
     fn request_chunk(&mut self, group: GroupId) {
-        let now = self.now_ms;
         let Some(fetch) = &mut self.group_mut(group).fetch else { return };
         fetch.state = State::Asking;
-        fetch.asked_ms = now;
         let from = fetch.from;
         let ask = SnapshotFetch {
             group,
@@ -136,15 +122,19 @@ impl<M: StateMachine> Core<M> {
     pub(super) fn chunk_arrived(&mut self, from: NodeId, chunk: SnapshotChunk) {
         let Some(entry) = self.groups.get_mut(&chunk.group) else { return };
         let Some(fetch) = &mut entry.fetch else { return };
-        let expected = fetch.state == State::Asking
-            && fetch.from == from
+        let is_of_fetch = fetch.from == from
             && fetch.meta.index == chunk.meta_index
-            && (fetch.id == 0 || fetch.id == chunk.id)
-            && fetch.cursor == chunk.after;
-        if !expected {
+            && (fetch.id == 0 || fetch.id == chunk.id);
+        let is_awaited = fetch.state == State::Asking && fetch.cursor == chunk.after;
+        if !(is_of_fetch && is_awaited) {
             probe("raft/unexpected-chunk-ignored");
+            if is_of_fetch {
+                fetch.timer.on_repetition(self.now_ms);
+            }
             return;
         }
+
+        fetch.timer.on_chunk(self.now_ms);
         fetch.id = chunk.id;
         fetch.state = State::Loading;
         self.install(InstallStep::Chunk(chunk));
@@ -166,8 +156,8 @@ impl<M: StateMachine> Core<M> {
             return self.refuse_fetch(group, index);
         }
         fetch.cursor = cursor;
-        fetch.progress_ms = now;
         if !last {
+            fetch.timer.on_request(now);
             return self.request_chunk(group);
         }
         // The snapshot is obsolete if the Raft log has caught up to its index in the meantime.
@@ -254,11 +244,13 @@ impl<M: StateMachine> Core<M> {
         if fetch.state != State::Asking {
             return;
         }
-        if now >= fetch.progress_ms + FETCH_IDLE_MS {
+
+        let fetch = self.group_mut(group).fetch.as_mut().expect("it was just looked up");
+        if fetch.timer.has_expired(now) {
             probe("raft/fetch-timed-out");
             let index = fetch.meta.index;
             self.refuse_fetch(group, index);
-        } else if now >= fetch.asked_ms + CHUNK_RETRY_MS {
+        } else if fetch.timer.take_retry(now) {
             probe("raft/chunk-requested-again");
             self.request_chunk(group);
         }

@@ -18,6 +18,7 @@ mod reconfiguration;
 mod restores;
 mod scenarios;
 mod scrub;
+mod slow_links;
 mod slow_snapshots;
 mod space;
 mod store_damage;

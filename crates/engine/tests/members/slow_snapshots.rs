@@ -32,11 +32,17 @@ fn write_and_trim(cluster: &mut Cluster) {
 
 /// Returns a cluster whose follower is fetching a snapshot, and whose chunks are intercepted.
 fn fetching() -> Cluster {
-    let mut cluster = Cluster::settled(3, 1, |config| {
-        short_log(config);
-        config.core.bounds.log_cache_bytes_max = 256;
-        config.chunk_bytes = 1;
-    });
+    fetching_with(tiny_chunks)
+}
+
+fn tiny_chunks(config: &mut BootConfig) {
+    short_log(config);
+    config.core.bounds.log_cache_bytes_max = 256;
+    config.chunk_bytes = 1;
+}
+
+fn fetching_with(tune: fn(&mut BootConfig)) -> Cluster {
+    let mut cluster = Cluster::settled(3, 1, tune);
     cluster.crash(follower());
     cluster.settle_at(cluster.others(follower())[0], 1);
     write_and_trim(&mut cluster);
@@ -125,6 +131,49 @@ fn entries_are_kept_after_a_transfer_of_more_than_ten_minutes() {
     write_and_trim(&mut cluster);
     catch_up(&mut cluster);
     assert_eq!(snapshots_fetched(&cluster), 1);
+}
+
+/// Delivers the chunks in order, as a link that needs `chunk_ms` for each would, until the last one
+/// has arrived. Returns how many of them were repetitions.
+fn fetch_over_narrow_link(cluster: &mut Cluster, chunk_ms: u64) -> usize {
+    let mut cursors = Vec::new();
+    let mut repetitions = 0;
+    loop {
+        cluster.run(chunk_ms);
+        let held = cluster.intercepted.remove(0);
+        let NodeMessage::SnapshotChunk(chunk) = held.message.clone() else { unreachable!() };
+        cluster.deliver(held.from, held.to, held.message);
+        if chunk.last {
+            assert!(cursors.len() >= 5, "the snapshot has only {} chunks", cursors.len());
+            return repetitions;
+        }
+
+        if cursors.contains(&chunk.after) {
+            repetitions += 1;
+            assert!(repetitions < 100, "the link carries only repetitions");
+        } else {
+            cursors.push(chunk.after);
+        }
+    }
+}
+
+#[test]
+fn repeated_requests_for_chunks_do_not_congest_a_narrow_link() {
+    let mut cluster = fetching();
+    let repetitions = fetch_over_narrow_link(&mut cluster, 5_000);
+    assert!(repetitions < 10, "{repetitions} chunks were repeated");
+    cluster.run_until("the installation", 1_000, |it| snapshots_fetched(it) == 1);
+}
+
+#[test]
+fn a_longer_election_timeout_gives_each_chunk_more_time() {
+    let mut cluster = fetching_with(|config| {
+        tiny_chunks(config);
+        config.chunk_bytes = 500;
+        config.core.election_ticks = 50;
+    });
+    fetch_over_narrow_link(&mut cluster, 25_000);
+    cluster.run_until("the installation", 1_000, |it| snapshots_fetched(it) == 1);
 }
 
 #[test]

@@ -235,6 +235,10 @@ impl<F: LinkFault> Net<F> {
     pub fn clog(&mut self, now_us: u64, from: usize, to: usize, until_us: u64, why: F) {
         self.link(from, to).clog(now_us, until_us, why);
     }
+    /// Changes the usual delay of all links. Messages in flight keep theirs.
+    pub(crate) fn set_delay(&mut self, delay: Delay) {
+        self.delay = delay;
+    }
     /// Makes a directed link slow until the network heals.
     pub fn slow(&mut self, from: usize, to: usize) {
         self.link(from, to).slow = true;

@@ -274,6 +274,13 @@ impl<K: KeyValue> TestCluster<K> {
         world.net.clog(world.now_us, from, to, world.now_us + ms * MS, Fault::Partition);
     }
 
+    /// Makes every message take at least `ms` from now on.
+    pub fn set_latency(&mut self, ms: u64) {
+        self.plan().delay.min_us = ms * MS;
+        let world = &mut self.inner.world;
+        world.net.set_delay(world.plan.delay);
+    }
+
     // Time.
 
     pub fn now_ms(&self) -> u64 {
