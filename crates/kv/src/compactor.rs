@@ -22,7 +22,7 @@ const INTERVAL_MS_MAX: u64 = 3_600_000;
 /// is kept.
 const SAMPLES_PER_INTERVAL: u64 = 10;
 /// Interval between automatic compactions when a fixed number of revisions is retained (etcd: 5
-/// minutes).
+/// minutes). Like the interval above, it schedules compactions and sets them no deadline.
 const COUNT_INTERVAL_MS: u64 = 300_000;
 
 /// The automatic compaction schedule of one keyspace.

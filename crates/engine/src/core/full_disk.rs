@@ -45,12 +45,15 @@ use std::collections::{BTreeMap, BTreeSet};
 const MEASURE_AFTER_BYTES: u64 = 1 << 20;
 /// A follower that is almost out of disk space refuses entries that add data. If the group cannot
 /// commit without this follower, the follower accepts such entries again for this many
-/// milliseconds. That is ample time to commit and apply the follower's NOSPACE alarm.
+/// milliseconds. That usually suffices to commit and apply the follower's NOSPACE alarm. If not,
+/// the group stalls again, which renews the time.
 const NEEDED_MS: u64 = 5_000;
 /// After a member with a full disk has withdrawn its NOSPACE alarm, it ignores other members'
-/// alarms for this long. Normally it would add its own alarm to theirs (`joins_nospace`).
+/// alarms for this long. Normally it would add its own alarm to theirs (`joins_nospace`). If those
+/// take longer to be disarmed, the member only raises its alarm again.
 const REJOIN_MS: u64 = 30_000;
-/// Minimum and maximum delay before retrying a snapshot fetch that ran out of disk space.
+/// Minimum and maximum delay before retrying a snapshot fetch that ran out of disk space. It begins
+/// once the fetch has failed, and limits no transfer.
 const FETCH_PAUSE_MS: (u64, u64) = (2_000, 30_000);
 
 /// What a member with a full disk tracks for one group: its attempts to hand over leadership, and

@@ -22,9 +22,11 @@ use crate::extension::CoreHooks;
 use crate::types::{AlarmKind, Error, GroupId, NodeId};
 use crate::workers::jobs::ApplyWorkerJob;
 
-/// Time after which a proposed NOSPACE alarm that has not been applied is proposed again.
+/// Time after which a proposed NOSPACE alarm that has not been applied is proposed again. The
+/// earlier proposal stays valid, and raising an alarm twice changes nothing.
 const ALARM_RETRY_MS: u64 = 1_000;
-/// How long there must have been enough space before NOSPACE is disarmed automatically.
+/// How long there must have been enough space before NOSPACE is disarmed automatically. The
+/// proposal is repeated at this interval, and the earlier ones stay valid.
 const DISARM_AFTER_MS: u64 = 5_000;
 
 /// Returns whether a command that adds `cost` bytes fits in the quota. A `quota_bytes` of 0 means

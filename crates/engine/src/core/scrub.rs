@@ -10,7 +10,8 @@ use crate::repair::{
 use quorate_raft::probes::probe;
 use quorate_storage::io::DeletedFile;
 
-/// Maximum time from a member's start until the scrubber's first pass over the store and the WAL.
+/// Maximum time from a member's start until the scrubber's first pass over the store and the WAL. A
+/// pass has no deadline.
 const FIRST_PASS_MS: u64 = 600_000;
 /// Maximum bytes of the store that the scrubber reads in one step. The limit exists because a
 /// checkpoint has to wait for the running step.
@@ -18,7 +19,8 @@ const STORE_STEP_BYTES_MAX: u64 = 64 << 20;
 /// Maximum bytes of the WAL that the scrubber reads in one step. The limit exists because the next
 /// WAL write has to wait for the running step.
 const WAL_STEP_BYTES_MAX: u64 = 4 << 20;
-/// Interval between two checks that the store file and the WAL segments still exist.
+/// Interval between two checks that the store file and the WAL segments still exist. A check has no
+/// deadline.
 const CHECK_FILES_MS: u64 = 1_000;
 
 #[derive(Debug, Default)]

@@ -10,7 +10,8 @@ use quorate_raft::{Role, quorum};
 use std::collections::BTreeSet;
 /// Maximum time that a removed member keeps running while it waits for its peers to confirm the
 /// removal. The limit exists because the peers may all have shut down too. It does not apply if
-/// they need this member for a quorum (`Removal::is_needed`).
+/// they need this member for a quorum (`Removal::is_needed`). Otherwise they finish without it,
+/// however slow they are.
 const LINGER_MS: u64 = 60_000;
 
 /// The state of this member after the cluster has removed it.

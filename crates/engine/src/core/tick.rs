@@ -9,7 +9,8 @@ use crate::types::{ConfState, GroupId};
 /// Maximum number of Raft ticks to catch up after a pause. With more, a paused member would start
 /// an election before reading the messages that arrived in the meantime.
 const TICKS_AT_ONCE_MAX: u64 = 2;
-/// Interval between scans for timed work, such as the extension's timers and disk space checks.
+/// Interval between scans for timed work, such as the extension's timers and disk space checks. A
+/// scan waits for no reply, so a slow cluster only repeats it more often.
 pub const SCAN_MS: u64 = 500;
 
 /// When the periodic work last ran.

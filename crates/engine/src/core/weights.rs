@@ -13,6 +13,8 @@ use crate::types::placement::PlaceCommand;
 use crate::types::{GroupId, LogIndex};
 use std::collections::BTreeMap;
 
+/// The interval between two estimates of the weights. Rates are divided by the time that has really
+/// passed.
 const WEIGH_MS: u64 = 10_000;
 /// Bytes of data that add one unit to a group's weight (its estimated load). Every
 /// `UNIT_WRITES_PER_SECOND` writes per second add one unit too. One unit is the cost of hosting an

@@ -9,9 +9,11 @@ use crate::cluster::state::ClusterState;
 use crate::types::NodeId;
 use std::collections::BTreeMap;
 
-/// A vote stays this far behind the applied time. Otherwise rounding errors would add up.
+/// A vote stays this far behind the applied time. Otherwise rounding errors would add up. The delay
+/// of a commit only leaves the vote further behind.
 const SLACK_MS: i64 = 100;
-/// A wall clock that is this far behind a time that its member has applied says nothing about the present.
+/// A wall clock that is this far behind a time that its member has applied says nothing about the
+/// present. A slow cluster applies older times, so it refutes no clock.
 const REFUTED_MS: i64 = 60_000;
 
 /// A member's clocks, as times or relative to the core's clock.

@@ -17,7 +17,8 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use tokio::sync::Notify;
 
-/// The wall clock must move this far against the monotonic clock before the core is told.
+/// The wall clock must move this far against the monotonic clock before the core is told. Both are
+/// local, so no link or disk affects that.
 const CLOCK_STEP_MS: u64 = 5;
 
 pub(super) struct NodeFrontend {

@@ -41,5 +41,5 @@ impl Default for ScrubConfig {
     }
 }
 
-/// Interval between two reports that damage is still not repaired.
+/// Interval between two reports that damage is still not repaired. The repair continues regardless.
 pub(crate) const REMINDER_MS: u64 = 5_000;

@@ -20,7 +20,7 @@ const WAIT: Duration = Duration::from_secs(2);
 
 /// Minimum and maximum time between the starts of two read-index rounds. The minimum is short
 /// because the first round of a new replica can fail merely because it started just before the core
-/// learned of that replica.
+/// learned of that replica. A round is repeated only after it has failed.
 const RETRY_MIN: Duration = Duration::from_millis(2);
 const RETRY_MAX: Duration = Duration::from_millis(200);
 

@@ -46,10 +46,11 @@ use std::time::Duration;
 /// pauses for this many times as long as the chunk took. Without the pauses, WAL syncs would queue
 /// behind the checkpoint's writes to the same disk.
 const PAUSE_PER_WORK: u32 = 3;
-/// Time after which a checkpoint stops pausing between chunks and continues at full speed.
+/// Time after which a checkpoint stops pausing between chunks and continues at full speed. The
+/// pauses are measured, so this keeps them from multiplying the time of a slow disk.
 const PACING_MAX: Duration = Duration::from_secs(5);
 /// How often the store worker checks for Raft snapshots that it keeps for a peer that has stopped
-/// fetching them, and saves the member's history.
+/// fetching them, and saves the member's history. Neither has a deadline.
 const STORE_UPKEEP: Duration = Duration::from_secs(1);
 
 /// Each group's last log index, recorded by the core task when it exits.

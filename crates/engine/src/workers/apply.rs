@@ -41,7 +41,8 @@ use quorate_raft::probes::probe;
 use sharing::Held;
 use std::collections::VecDeque;
 
-/// Delay before retrying a checkpoint that could not reserve disk space.
+/// Delay before retrying a checkpoint that could not reserve disk space. It begins once the attempt
+/// has failed.
 const RETRY_MS: u64 = 500;
 /// Delays automatic defragmentation of a store whose data has grown back since the last
 /// defragmentation. The file's free space must then stay unused for this number multiplied by

@@ -22,6 +22,8 @@ const AWAITED_PAUSE_FACTOR: u64 = 7;
 /// After this many steps in a row have found their page missing, one waits for it. The system may ignore
 /// the hints to read ahead, or evict the page at once.
 const STALLS_MAX: u32 = 7;
+/// The longest pause between two compaction steps. The times here only pace the steps, which have
+/// no deadline.
 const PAUSE_MS_MAX: u64 = 200;
 /// The pause between two compaction steps ends early once no entry has been applied for this long.
 const QUIET_MS: u64 = 10;

@@ -123,7 +123,7 @@ impl FileAge {
 }
 
 /// Time allowed for copying the store file, in addition to the time to read it at
-/// `COPY_BYTES_PER_MS`.
+/// `COPY_BYTES_PER_MS`. Only other programs copy the file, so no work of the member depends on it.
 const COPY_MS: u64 = 5_000;
 const COPY_BYTES_PER_MS: u64 = 50_000;
 

@@ -11,6 +11,8 @@ use crate::managed::Managed;
 use crate::types::{GroupId, LogIndex, NodeId};
 use std::collections::BTreeMap;
 
+/// The interval between two questions to the leader. All carry the same index, so a late answer
+/// counts.
 const ASK_INTERVAL_MS: u64 = 500;
 
 /// For each replica that differs, the index at which that was first seen.

@@ -9,7 +9,8 @@ use quorate_storage::types::map::Map;
 use quorate_storage::wal::{Batch, Record};
 
 /// Number of ticks after which a WAL batch is written even though nothing waits for it. Such a
-/// batch holds only commit indexes and log trims.
+/// batch holds only commit indexes and log trims. A restart recovers both, so a slow write of it
+/// loses nothing.
 pub(super) const LAZY_TICKS: u32 = 10;
 
 #[derive(Debug, Default)]

@@ -23,7 +23,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// A thread asks for help once it has worked for this long without a pause.
+/// A thread asks for help once it has worked for this long without a pause. This and `STALLED` only
+/// decide how many threads work.
 const BUSY: Duration = Duration::from_millis(1);
 /// The core wakes a thread if none has looked at the waiting jobs for this long.
 const STALLED: Duration = Duration::from_millis(10);

@@ -28,7 +28,7 @@ use quorate_raft::buggify;
 use quorate_raft::probes::probe;
 use std::collections::BTreeMap;
 
-/// A group that is held for this long is slow.
+/// A group that is held for this long is slow. That only affects scheduling, and ends no work.
 const SLOW_MS: u64 = 5;
 
 /// The groups that threads hold.
