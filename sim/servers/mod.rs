@@ -50,6 +50,7 @@ mod select;
 mod session;
 mod tasks;
 mod tenants;
+mod timeouts;
 mod timer_wheel;
 mod unknown_peer;
 mod wait;
@@ -82,13 +83,15 @@ const RUN_US_MAX: u64 = 600 * SECOND;
 type MakePlan = fn(&Plan) -> Plan;
 type Run = fn(&Arc<World>) -> Pin<Box<dyn Future<Output = Checked> + '_>>;
 
-/// The parts that have one cluster of their own.
-const SINGLE_CLUSTERS: [(Part, MakePlan, Run); 5] = [
+/// The parts that run one cluster at a time.
+const SINGLE_CLUSTERS: [(Part, MakePlan, Run); 7] = [
     (Part::Operator, operator::plan_with_faults, |world| Box::pin(operator::run(world.clone()))),
     (Part::LostDisk, lost_disk::plan, |world| Box::pin(lost_disk::run(world))),
     (Part::Embedded, lost_disk::plan, |world| Box::pin(embedded::run(world))),
     (Part::Copies, copies::plan, |world| Box::pin(copies::run(world))),
     (Part::Application, application::plan, |world| Box::pin(application::run(world))),
+    (Part::Timeouts, timeouts::slow_plan, |world| Box::pin(timeouts::run_slow(world))),
+    (Part::Timeouts, timeouts::fast_plan, |world| Box::pin(timeouts::run_isolated(world))),
 ];
 
 /// Runs the checker self-tests for the invariants that are specific to this tier.
@@ -105,6 +108,7 @@ pub fn self_check() {
     lost_disk::self_check();
     copies::self_check();
     migration::self_check();
+    timeouts::self_check();
 }
 
 /// Runs one seed. Must be called inside a madsim runtime, on a dedicated thread.

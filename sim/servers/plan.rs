@@ -162,19 +162,21 @@ pub enum Part {
     Migration,
     Copies,
     Application,
+    Timeouts,
 }
 
 const ONLY: &str = "only";
 
 pub fn runs(plan: &Plan, part: Part) -> bool {
     match (variation::value(&plan.name, ONLY), part) {
-        (Some(only), _) if only <= Part::Application as u64 => only == part as u64,
+        (Some(only), _) if only <= Part::Timeouts as u64 => only == part as u64,
         (_, Part::Main) => true,
         (_, Part::Operator) => plan.on(Fault::Operator),
         (_, Part::LostDisk) => plan.on(Fault::Wipe),
         (_, Part::Migration) => plan.on(Fault::Migration),
         (_, Part::Copies) => plan.on(Fault::Copies),
         (_, Part::Application) => plan.on(Fault::Stop) && plan.on(Fault::CreateGroup),
+        (_, Part::Timeouts) => plan.on(Fault::SlowLink),
         (_, Part::Embedded) => plan.on(Fault::Wipe) && plan.on(Fault::Crash),
     }
 }
@@ -187,6 +189,7 @@ pub fn space() -> Space {
         Migration,
         Application,
         LostDisk,
+        Timeouts,
         Main,
         Migration,
         Operator,

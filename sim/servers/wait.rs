@@ -17,7 +17,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 const POLL_US: u64 = 20 * MS;
-/// The time after which a member closes a silent bulk stream (`transport::wire::silence_max`).
+/// The time after which a member closes a silent bulk stream (`Timeouts::silence` in the transport).
 const BULK_SILENCE_US: u64 = 30 * SECOND;
 
 /// Runs `World::finish` as a task.

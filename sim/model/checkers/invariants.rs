@@ -88,6 +88,9 @@ quorate_dst::rules! {
     "replica-content": "a replica's content equals the model's",
     "replica-leases": "a replica's leases equal the model's",
     "hash-kv": "replicas with the same revision and compact revision return the same HashKV",
+    // Waits.
+    "gives-up-early": "a slow cluster with a fitting election timeout serves each request at its first attempt, and its members stop cleanly",
+    "waits-without-leader": "a renewal that requires a leader ends with `no leader` soon after its member has lost the leader",
     // Identity.
     "second-cluster": "a wiped member that starts a cluster by itself stops once its peers reach it, keeps its writes, and joins once it is replaced",
     "original-lost": "a member that holds acknowledged writes is neither stopped nor overwritten by clones, or by wiped or reverted members",
