@@ -278,14 +278,15 @@ END
 
 # lose_volumes ORDINAL...: the pods come back empty, and are refused.
 lose_volumes() {
+  local pod
   local pods=("${@/#/copy-}")
   create_volumes copy "$@"
   kubectl delete pvc "${pods[@]/#/data-}" --wait=false
   kubectl delete pod "${pods[@]}"
 
-  # In a wiped majority, a member that was once replaced can keep running without a leader. It must get no clients.
-  eventually prints 'exitCode: 78' kubectl get pod "${pods[@]}" -o yaml
-  kubectl wait pod "${pods[@]}" --for=condition=Ready=false --timeout="${PATIENCE}s"
+  for pod in "${pods[@]}"; do
+    eventually prints 'exitCode: 78' kubectl get pod "$pod" -o yaml
+  done
 }
 
 step_lost_volume() {
