@@ -145,9 +145,39 @@ END
   manual helm.md Install 1 | follow
 }
 
+pod_address() {
+  kubectl get pod "$1" -o 'jsonpath={.status.podIP}'
+}
+
+# has_moved POD OLD_ADDRESS
+has_moved() {
+  local address
+  address=$(pod_address "$1")
+  [ -n "$address" ] && [ "$address" != "$2" ]
+}
+
+# Also checks that the rollout meets cached DNS answers. Each name is looked up only after its pod has moved, because an earlier
+# lookup would let the cached answer expire earlier.
 restart_store() {
+  local -A old_addresses
+  local stale=0
+  local pod address answer
+  for pod in store-{0,1,2}; do old_addresses[$pod]=$(pod_address "$pod"); done
+
   helm upgrade store $CHART_PATH -f values.yaml
+  for pod in store-{2,1,0}; do
+    eventually has_moved "$pod" "${old_addresses[$pod]}"
+    address=$(pod_address "$pod")
+
+    # Without a cache, DNS would have the new address by then.
+    sleep 3
+    answer=$(on 1 getent ahostsv4 "$pod.store-peers.default.svc.cluster.local" | awk 'NR == 1 { print $1 }' || true)
+    echo "$pod has moved from ${old_addresses[$pod]} to $address, and DNS answers ${answer:-nothing}"
+    [ "$answer" = "$address" ] || stale=$((stale + 1))
+  done
+
   await_rollout statefulset/store
+  [ $stale -gt 0 ] || fail "no DNS answer was outdated, so the rollout has not met a cache"
 }
 
 step_rollout() {
