@@ -8,7 +8,14 @@ use quorate_engine::runtime::startup::{Decision, Refusal, is_at, set_aside, urls
 use quorate_engine::transport::Roster;
 use quorate_engine::transport::handshake::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
 use quorate_engine::types::version::QUORATE_VERSION;
-use quorate_kv::types::{Member, NodeId};
+use quorate_kv::types::{Member, NodeId, StorageError};
+
+/// These follow the advice to replace a member, which is a write to the cluster.
+const IF_MAJORITY_IS_LOST: &str = "Replacing a member needs a quorum of the others. If the majority \
+                                   is lost, keep the remaining data directories, and see \
+                                   docs/recovery/majority.md, or docs/helm.md for the Helm chart";
+const IF_NO_QUORUM: &str = "Replacing a member needs a quorum of the others. Without one, keep all \
+                            data directories, and see docs/recovery/README.md";
 
 pub(super) fn refused(options: &Options, refusal: Refusal) -> StartError {
     let (config, dir) = (&options.cluster, options.boot.data_dir.display());
@@ -65,7 +72,8 @@ pub(super) fn refused(options: &Options, refusal: Refusal) -> StartError {
         }
         Refusal::AlreadyStarted(node) => StartError::Join(format!(
             "member {node} has already been bootstrapped with a different data directory; remove \
-             the member, add it again, and start it with an empty data directory"
+             the member, add it again, and start it with an empty data directory. \
+             {IF_MAJORITY_IS_LOST}"
         )),
         Refusal::Superseded { node, peers, has_data } => {
             StartError::AlreadyBootstrapped(superseded(options, node, &peers, has_data))
@@ -85,11 +93,20 @@ pub fn explain(error: &BootError) -> String {
             text + "; check that --data-dir and --wal-dir name this member's directories"
         }
         BootError::Mixed { .. } => text + "; check --data-dir and --wal-dir",
-        BootError::LogMissing { .. } => text.replace("Correct that path", "Correct --wal-dir"),
-        BootError::Gap { group, .. } | BootError::LogLost { group, .. } => {
-            of_keyspace("one", *group)
+        BootError::LogMissing { .. } => {
+            format!("{}. {IF_NO_QUORUM}", text.replace("Correct that path", "Correct --wal-dir"))
         }
-        BootError::GroupMissing { group } => of_keyspace("a", *group),
+        BootError::Gap { group, .. } | BootError::LogLost { group, .. } => {
+            format!("{}. {IF_NO_QUORUM}", of_keyspace("one", *group))
+        }
+        BootError::GroupMissing { group } => {
+            format!("{}. {IF_NO_QUORUM}", of_keyspace("a", *group))
+        }
+        BootError::StoreEmpty { .. } => format!("{text}. {IF_NO_QUORUM}"),
+        // `remedy_for_damage` has the advice for a damaged page.
+        BootError::Storage(damage @ StorageError::Corrupt { .. }) if !damage.is_damaged_page() => {
+            format!("{text}. {IF_NO_QUORUM}")
+        }
         BootError::EntryLost { entry, .. } => format!(
             "{}. Restore a backup, salvage the intact data, or discard the damaged entries and \
              accept the loss (see docs/recovery/damage.md)",
@@ -146,7 +163,7 @@ fn superseded(options: &Options, node: NodeId, peers: &[String], has_data: bool)
          was wiped or replaced: {dir} is not the one registered with the cluster. If its volume \
          is not mounted, mount it. Otherwise remove the member and add it again, by running \
          `quorate ctl member replace {} --peer-urls={}` against that cluster, and start it with \
-         the same flags",
+         the same flags. {IF_MAJORITY_IS_LOST}",
         peers.join(", ").escape_debug(),
         config.name,
         joined(&config.advertise_peer_urls)
@@ -155,7 +172,7 @@ fn superseded(options: &Options, node: NodeId, peers: &[String], has_data: bool)
         text += &format!(
             ". This member has run a second cluster with the same ID. The writes that it \
              acknowledged are only in {dir}, and are moved to {dir}/{} when it joins (see \
-             docs/recovery/one-member.md). If that cluster has no quorum, see \
+             docs/recovery/one-member.md). To choose between the two clusters, see \
              docs/recovery/copies.md",
             set_aside::KEPT
         );
@@ -218,7 +235,7 @@ mod tests {
     use super::*;
     use crate::startup::{InitialMember, Names};
     use quorate_engine::runtime::startup::join::assign;
-    use quorate_engine::types::{ClusterId, GroupId, Url};
+    use quorate_engine::types::{ClusterId, GroupId, LogIndex, Url};
 
     const CLUSTER: ClusterId = ClusterId(0xc1);
 
@@ -269,6 +286,30 @@ mod tests {
         assert!(missing.contains("Correct --wal-dir or mount"), "{missing}");
         let missing = explain(&BootError::GroupMissing { group: GroupId(7) });
         assert!(missing.contains("a keyspace (internal ID "), "{missing}");
+    }
+
+    #[test]
+    fn advice_to_replace_a_member_says_what_to_do_without_a_quorum() {
+        let group = GroupId(7);
+        let applied = LogIndex(9);
+        let damage = StorageError::Corrupt {
+            path: "/wal/1.wal".into(),
+            offset: 0,
+            expected: "a header".into(),
+            found: "zeros".into(),
+        };
+
+        for error in [
+            BootError::LogMissing { path: "/wal".into() },
+            BootError::Gap { group, applied, log_start: LogIndex(20) },
+            BootError::LogLost { group, applied, log_last: LogIndex(2) },
+            BootError::GroupMissing { group },
+            BootError::StoreEmpty { path: "/db".into() },
+            BootError::Storage(damage),
+        ] {
+            let text = explain(&error);
+            assert!(text.contains("docs/recovery/README.md"), "{text}");
+        }
     }
 
     #[test]
