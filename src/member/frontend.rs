@@ -103,7 +103,10 @@ impl Frontend for KvFrontend {
 
     fn advice(event: &RepairEvent) -> &'static str {
         match event {
-            RepairEvent::PeerOutdated(_) => " with `quorate ctl member replace`",
+            RepairEvent::PeerOutdated(_) => {
+                " with `quorate ctl member replace`. If the other members have no quorum, see \
+                 docs/recovery/copies.md"
+            }
             _ => "",
         }
     }

@@ -82,8 +82,8 @@ fn remedy_for_damage(error: &BootError) -> &'static str {
     match error {
         BootError::Storage(error) if error.is_damaged_page() => {
             ". This page of the store file is needed at startup, and the member has no good copy \
-             of it. Replace the member with `quorate ctl member replace`. If the cluster has no \
-             other member, restore a backup or run `quorate utl salvage` (see \
+             of it. Replace the member with `quorate ctl member replace`. If no quorum of \
+             other members is left, restore a backup or run `quorate utl salvage` (see \
              docs/recovery/damage.md)"
         }
         _ => "",

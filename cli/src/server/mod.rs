@@ -197,12 +197,16 @@ async fn run(
                 _ = terminate.recv() => return Ok(()),
                 () = io.clock.sleep_until(io.clock.now() + REMOVED_WAIT) => {},
             }
-            "this member has been removed from the cluster".to_string()
+            "this member has been removed from the cluster. To bring it back, see \
+             docs/recovery/one-member.md, or docs/recovery/majority.md if the cluster has no quorum"
+                .to_string()
         }
         ExitReason::IncarnationRefused => {
             "this member's data directory was wiped or replaced: it is not the one registered with \
              the cluster when the member joined. Remove the member, add it again, and start it \
-             with an empty data directory and --initial-cluster-state existing"
+             with an empty data directory and --initial-cluster-state existing. That needs a \
+             quorum of the other members. If the majority is lost, keep the remaining data \
+             directories, and see docs/recovery/majority.md, or docs/helm.md for the Helm chart"
                 .to_string()
         }
         ExitReason::Duplicate => {

@@ -10,7 +10,8 @@ use std::sync::Arc;
 
 /// The remedy for a member whose data is lost or outdated.
 const REPLACE: &str = "remove the member from the cluster, add it again, and start it with an \
-                       empty data directory";
+                       empty data directory. If the other members have no quorum for that, keep \
+                       all data directories, and recover from a surviving member or a backup";
 
 /// Why [`Node::start`](crate::Node::start) failed. A refused start never removes a member's data.
 #[derive(Debug, thiserror::Error)]

@@ -200,7 +200,8 @@ pub enum Refusal {
     /// one.
     #[error(
         "member {id} has a different data directory than the one registered with the cluster \
-         (found {found}, expected {expected}): remove the member and add it again"
+         (found {found}, expected {expected}): remove the member and add it again. If the other \
+         members have no quorum, see docs/recovery/copies.md"
     )]
     IncarnationMismatch {
         /// The claimed ID.
