@@ -5,7 +5,7 @@
 //! reason in their log output and metrics.
 
 use super::frame::Greeting;
-use super::handshake::{LocalIdentity, StreamKind};
+use super::handshake::{LocalIdentity, StreamKind, Verdict};
 use super::roster;
 use super::wire::{FrameReader, HANDSHAKE_TIMEOUT, StreamError, dial, greeting_bytes, write};
 use crate::io::Io;
@@ -26,21 +26,36 @@ pub async fn lost_directory(
     if !list.members.iter().any(|member| member.id == node && !member.client_urls.is_empty()) {
         return Ok(());
     }
+    present(io, &addr, peer.id, cluster, node, Incarnation::default()).await.map(drop)
+}
+
+/// Returns the verdict of `peer` at `addr` on the data directory `incarnation` of member `node`. The
+/// hello has no proofs, so even the registered directory is refused, but only as `Unproven`.
+pub(crate) async fn present(
+    io: &Io,
+    addr: &str,
+    peer: NodeId,
+    cluster: ClusterId,
+    node: NodeId,
+    incarnation: Incarnation,
+) -> Result<Verdict, StreamError> {
     let local = LocalIdentity {
         cluster,
         node,
-        incarnation: Incarnation::default(),
+        incarnation,
         server_version: QUORATE_VERSION.to_string(),
         peer_urls: Vec::new(),
     };
-    let hello = Greeting::Hello(local.hello(peer.id, StreamKind::Messages, 0));
-    let mut connection = dial(io, &addr).await?;
+    let hello = Greeting::Hello(local.hello(peer, StreamKind::Messages, 0));
+    let mut connection = dial(io, addr).await?;
     let mut reader = FrameReader::new(connection.reader);
     // The peer checks the directory in the second hello.
     for _ in 0..2 {
         write(&mut *connection.writer, greeting_bytes(&hello), &*io.clock, HANDSHAKE_TIMEOUT)
             .await?;
-        reader.greeting(&*io.clock).await?;
+        if let Greeting::Reply(reply) = reader.greeting(&*io.clock).await? {
+            return Ok(reply.verdict);
+        }
     }
-    Ok(())
+    Err(StreamError::Ended("the peer did not complete the handshake"))
 }
