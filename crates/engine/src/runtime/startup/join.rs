@@ -13,7 +13,8 @@ use quorate_raft::probes::probe;
 use std::time::Duration;
 
 /// Number of attempts to fetch a matching member list. A peer may not have applied the addition of
-/// this member yet.
+/// this member yet. That does not depend on the peers' speed: the one that confirmed the addition has
+/// applied it, and each attempt waits for the list of every configured peer until one matches.
 const ATTEMPTS: u32 = 5;
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 

@@ -29,10 +29,12 @@ use futures_util::stream::FuturesUnordered;
 use quorate_raft::probes::probe;
 use std::time::Duration;
 
-/// How long a first start waits for the member lists of silent hosts.
+/// How long a first start waits for the member lists of silent hosts. A list that takes longer is not
+/// needed for safety: the cluster then stops the member, whose next start waits for every answer.
 const FIRST_START_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long to wait for the member lists of a cluster that is known to exist.
-const KNOWN_CLUSTER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a refused start tries to show the peers why. Peers that it does not reach in this time
+/// report the member as unreachable instead.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of a caller's URLs to dial, and of those of all callers.
 const URLS_MAX: usize = 4;
 const ADDRESSES_MAX: usize = 16;
@@ -66,8 +68,8 @@ pub(super) async fn run(io: &mut Io, settings: &Settings) -> Result<Option<Decis
 
     // In a named cluster, a new member need not say that it joins: its peers' answers decide that.
     let peers_decide = settings.cluster_name.is_some() && found.is_none() && !is_alone;
-    let may_exist = peers_decide || superseded_by.is_some();
-    let timeout = if may_exist { KNOWN_CLUSTER_TIMEOUT } else { FIRST_START_TIMEOUT };
+    let may_exist = peers_decide || superseded_by.is_some() || found.is_some();
+    let timeout = (!may_exist).then_some(FIRST_START_TIMEOUT);
     let mut contact = FirstContact::listen(io, &settings.listen).await.map_err(Refusal::Listen)?;
     let answers = member_lists(io, &mut contact, settings, superseded_by.as_deref(), timeout).await;
     *io = contact.into_io();
@@ -128,26 +130,28 @@ pub(super) async fn run(io: &mut Io, settings: &Settings) -> Result<Option<Decis
         calls.push(announce::lost_directory(io, cluster, node, peer));
     }
     // The start is refused whether or not the peers learn why.
-    until(&*io.clock, io.clock.now() + FIRST_START_TIMEOUT, calls.count()).await;
+    until(&*io.clock, io.clock.now() + ANNOUNCE_TIMEOUT, calls.count()).await;
     let peers = superseded_by.filter(|_| peers.is_empty()).unwrap_or(peers);
     Err(Refusal::Superseded { node, peers, has_data: found.is_some() })
 }
 
 /// Returns the address and member list of each peer in the settings or in `known`, or of a caller.
+/// Without a `timeout`, each request ends by the transport's own timeouts.
 async fn member_lists(
     io: &Io,
     contact: &mut FirstContact,
     settings: &Settings,
     known: Option<&[String]>,
-    mut timeout: Duration,
+    mut timeout: Option<Duration>,
 ) -> Vec<(String, Roster)> {
     let mut addrs: Vec<String> = settings.peers.iter().map(|url| url.address()).collect();
     if addrs.is_empty() && settings.expects_calls {
+        // A later call stops the member instead (`runtime::probation`).
         let deadline = io.clock.now() + CALL_EXPECTED_WITHIN;
         if let Some(hello) = until(&*io.clock, deadline, contact.next_hello()).await {
             probe("startup/caller-asked-for-members");
             addrs.extend(hello.peer_urls.iter().take(URLS_MAX).map(|url| address_of(url)));
-            timeout = KNOWN_CLUSTER_TIMEOUT;
+            timeout = None;
         }
     }
     addrs.extend(known.unwrap_or_default().iter().cloned());
@@ -155,11 +159,17 @@ async fn member_lists(
     let ask =
         |addr: String| async move { roster::ask(io, &addr).await.map(|roster| (addr, roster)) };
     let mut answers: FuturesUnordered<_> = addrs.iter().cloned().map(ask).collect();
-    let deadline = io.clock.now() + timeout;
+    let deadline = timeout.map(|timeout| io.clock.now() + timeout);
     loop {
+        let next_answer = async {
+            match deadline {
+                Some(deadline) => until(&*io.clock, deadline, answers.next()).await.flatten(),
+                None => answers.next().await,
+            }
+        };
         let hello = biased_select! {
-            answer = until(&*io.clock, deadline, answers.next()) => {
-                let Some(answer) = answer.flatten() else { return rosters };
+            answer = next_answer => {
+                let Some(answer) = answer else { return rosters };
                 rosters.extend(answer.ok().filter(|(_, roster)| !roster.members.is_empty()));
                 continue;
             },

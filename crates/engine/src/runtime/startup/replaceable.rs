@@ -8,7 +8,8 @@ use crate::types::{ClusterId, Member};
 use futures_util::future::join_all;
 
 /// Returns whether every other voter is running, and confirms that the member for which `is_own`
-/// holds can be replaced without loss. `addrs` are the addresses of some peers.
+/// holds can be replaced without loss. `addrs` are the addresses of some peers. A voter that answers
+/// too slowly counts as down, which keeps the member's files.
 pub async fn is_replaceable(
     io: &Io,
     addrs: &[String],

@@ -7,7 +7,7 @@ use core::net::{IpAddr, Ipv4Addr};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How long failed lookups are retried.
+/// How long failed lookups are retried. A slow lookup is never cancelled, and its answer counts.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 

@@ -15,7 +15,8 @@ use crate::types::{GroupId, LogIndex, NodeId, StorageError};
 use quorate_raft::probes::probe;
 use std::time::Duration;
 
-/// A duplicate exits when it is refused, so it is reported for long enough to be scraped.
+/// A duplicate exits when it is refused, so it is reported for long enough to be scraped. Only the
+/// report depends on this time.
 const DUPLICATE_REPORTED_FOR: Duration = Duration::from_secs(60);
 
 fn positions(message: &NodeMessage) -> &[WalPosition] {
