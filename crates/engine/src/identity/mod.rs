@@ -13,7 +13,7 @@
 //! | writes to its own WAL | a peer remembers them | `History::conflict` | the handshake, `core::outdated` |
 //! | entries that it has acknowledged | the leader counts on them | Raft's `Note::OlderCopy` | heartbeats |
 //! | its registered data directory | the peers refuse this one | `has_acknowledged` | `runtime::peers` |
-//! | its cluster's past | a member has run that it has never seen | `is_older_cluster` | `runtime::probation` |
+//! | its cluster's past | a member that it has never seen has run, and refuses it | `is_older_cluster` | `runtime::probation` |
 //! | its place | the peers talk to another process with its ID | `History::was_addressed` | `transport::duplicates` |
 //!
 //! If it is the leader that lacks a committed entry (Raft's `Note::Contradicted`), the member has no
@@ -51,25 +51,46 @@ pub(crate) fn unseen_members(root: &ClusterState) -> Vec<&Member> {
 }
 
 /// Returns whether `listed`, the member list at the address of the member `unseen`, is that of an
-/// older cluster than `root`: one that has seen that member run, and all members of `root` too.
+/// older cluster than `root`: one that has seen that member run, and `node` and all registered
+/// members of `root` too. It may also be the same cluster's, if `node` is behind.
 pub(crate) fn is_older_cluster(
     cluster: ClusterId,
     listed: &[Member],
     root: &ClusterState,
+    node: NodeId,
     unseen: &Member,
 ) -> bool {
-    let has_client_urls = root.members.values().any(|member| !member.client_urls.is_empty());
+    let has_client_urls = has_client_urls(root);
+
     // A member that is not listed has been removed.
     let has_run = |member: &Member| {
         let row = listed.iter().find(|row| row.id == member.id);
         row.is_none_or(|row| has_started(row, has_client_urls))
     };
+    let mut running =
+        root.members.values().filter(|member| member.incarnation.is_some() || member.id == node);
+
     // An operator who adds a member at an address has chosen to replace whatever ran there before.
     let are_initial = cluster_id(root.members.keys().copied()) == cluster;
     let is_unseen =
         |row: &Member| row.id == unseen.id || are_initial && row.peer_urls == unseen.peer_urls;
+
     listed.iter().any(|row| is_unseen(row) && has_started(row, has_client_urls))
-        && root.members.values().filter(|member| member.incarnation.is_some()).all(has_run)
+        && running.all(has_run)
+}
+
+/// Returns whether `listed` shows that another member has run at the peer URLs of `own`.
+pub(crate) fn has_successor(listed: &[Member], root: &ClusterState, own: &Member) -> bool {
+    let is_here = |row: &&Member| row.id != own.id && row.peer_urls == own.peer_urls;
+    listed.iter().filter(is_here).any(|row| has_started(row, has_client_urls(root)))
+}
+
+/// Returns the argument for `has_started`. Only members with client URLs can have a name before they
+/// have registered.
+fn has_client_urls(root: &ClusterState) -> bool {
+    root.members.values().any(|member| {
+        !member.client_urls.is_empty() || member.incarnation.is_none() && !member.name.is_empty()
+    })
 }
 
 /// Returns the members whose acknowledged writes the other voters have between them.

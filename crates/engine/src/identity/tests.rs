@@ -58,23 +58,35 @@ fn tags_leave_the_fingerprint_last_and_malformed_ones_are_ignored() {
     assert_eq!(tags::process("+process+process.1+process.1.2.3+process.x.1+processes.1.2"), None);
 }
 
+/// Returns a cluster of the initial members `A`, `B` and `C`.
+fn cluster(started: &[NodeId]) -> ClusterState {
+    let member = |id: NodeId| Member {
+        id,
+        name: id.to_string(),
+        peer_urls: vec![id.to_string()],
+        client_urls: Vec::from_iter(started.contains(&id).then(String::new)),
+        incarnation: started.contains(&id).then_some(Incarnation(1)),
+        ..Member::default()
+    };
+    ClusterState { members: [A, B, C].map(|id| (id, member(id))).into(), ..Default::default() }
+}
+
+/// Returns whether `B` takes the list of a cluster in which `started` have run for an older one's.
+fn is_older(young: &ClusterState, started: &[NodeId]) -> bool {
+    let listed = Vec::from_iter(cluster(started).members.into_values());
+    is_older_cluster(ClusterId(1), &listed, young, B, &young.members[&A])
+}
+
 #[test]
 fn a_cluster_is_older_only_if_it_has_seen_all_that_the_other_has() {
-    let cluster = |started: &[NodeId]| {
-        let member = |id: NodeId| Member {
-            id,
-            peer_urls: vec![id.to_string()],
-            client_urls: Vec::from_iter(started.contains(&id).then(String::new)),
-            incarnation: started.contains(&id).then_some(Incarnation(1)),
-            ..Member::default()
-        };
-        ClusterState { members: [A, B, C].map(|id| (id, member(id))).into(), ..Default::default() }
-    };
     let young = cluster(&[B, C]);
-    let is_older = |started: &[NodeId]| {
-        let listed = Vec::from_iter(cluster(started).members.into_values());
-        is_older_cluster(ClusterId(1), &listed, &young, &young.members[&A])
-    };
-    assert!(is_older(&[A, B, C]));
-    assert!(!is_older(&[A, B]) && !is_older(&[B, C]) && !is_older(&[]));
+    assert!(is_older(&young, &[A, B, C]));
+    assert!(!is_older(&young, &[A, B]) && !is_older(&young, &[B, C]) && !is_older(&young, &[]));
+}
+
+#[test]
+fn a_member_that_no_cluster_has_accepted_yields_only_to_one_that_has_seen_it_run() {
+    let young = cluster(&[]);
+    assert!(is_older(&young, &[A, B]));
+    assert!(!is_older(&young, &[A, C]) && !is_older(&young, &[]));
 }

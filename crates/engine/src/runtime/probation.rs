@@ -2,8 +2,9 @@
 //! have lost their disks start such a cluster if they are a quorum of the initial members.
 //!
 //! If there are other initial members, the older cluster answers at their addresses
-//! (`check_unseen_members`). A member that has started a cluster by itself knows no address, and has
-//! to be called (`CallerCheck`).
+//! (`check_unseen_members`). One such answer is enough, and this member needs no quorum to act on it:
+//! the other wiped members may have stopped already, or have been refused at their start. A member
+//! that has started a cluster by itself knows no address, and has to be called (`CallerCheck`).
 //!
 //! A member that has lost its disk shares no secret with such callers. So that an outsider
 //! cannot stop an established member, a caller is believed only if this cluster has never had a
@@ -24,9 +25,9 @@ use crate::cluster::state::ClusterState;
 use crate::core::action::Action;
 use crate::identity;
 use crate::io::{LogThrottle, Mono, biased_select, until};
-use crate::transport::{Hello, Refusal, UnknownCaller, roster};
+use crate::transport::{Hello, Refusal, UnknownCaller, Verdict, announce, roster};
 use crate::types::url::address_of;
-use crate::types::{GroupId, Incarnation, Member, StorageError};
+use crate::types::{GroupId, Incarnation, Member, NodeId, StorageError};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use quorate_raft::probes::probe;
@@ -36,14 +37,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// Long enough for the peers to return after an outage of the whole site.
+/// Long enough for the peers to return after an outage of the whole site. It limits when a call is
+/// believed, and not how long its confirmation may take.
 const PROBATION_MS: u64 = 3_600_000;
 /// These limit the connections that a caller can make this member open.
 const URLS_MAX: usize = 4;
 const CONFIRMATIONS_MAX: usize = 16;
+/// Limits the rate of requests to peers and callers. It cancels none, so they may take longer.
 const PAUSE: Duration = Duration::from_millis(200);
-/// How long a member stays in the younger cluster, so that the others can confirm the same finding.
-const CONFIRMATION_GRACE: Duration = Duration::from_secs(2);
 
 /// Returns whether the cluster has only ever had one member.
 pub(super) fn was_always_alone(root: &ClusterState) -> bool {
@@ -58,17 +59,27 @@ fn give_way<F: Frontend>(
     peers: Vec<String>,
 ) {
     probe("startup/second-cluster-stopped");
-    shared.end(ExitReason::IncarnationRefused);
     tracing::error!(
         peers = ?peers,
         "data-dir" = %data_dir.display(),
         "stopping: this member has started a second cluster with the ID of a running one. The \
          writes that it acknowledged remain in its data directory"
     );
+
+    // The record comes first, because the process's exit would not wait for a slow sync.
     if let Err(error) = Probation::Superseded(peers).write(&*shared.io.disk, data_dir, incarnation)
     {
         tracing::error!(%error, "cannot record why this member stopped; do not restart it");
     }
+    shared.end(ExitReason::IncarnationRefused);
+}
+
+/// Why a cluster will never accept this member.
+enum Exclusion {
+    /// The cluster at this address has a past that this data directory lacks.
+    Superseded(String),
+    /// This peer's cluster has removed the member. It may be the member's own cluster.
+    RemovedBy(NodeId),
 }
 
 /// Looks for an older cluster until every member has been seen.
@@ -80,53 +91,94 @@ pub(super) async fn check_unseen_members<F: Frontend>(
     // A restore is meant to replace the older cluster.
     while !shared.is_stopping() && !F::was_restored(&shared) {
         let root = lock(&shared.root).clone();
-        if identity::has_acknowledged(&root, shared.node, incarnation) {
+
+        // A member that is joining may not have its own entry yet.
+        if let Some(own) = root.members.get(&shared.node) {
             let unseen = identity::unseen_members(&root);
             if unseen.is_empty() {
                 return;
             }
-            for member in unseen {
-                if let Some(addr) = older_cluster_at(&shared, member).await {
-                    return give_way(&shared, &data_dir, incarnation, vec![addr]);
+
+            for member in unseen.into_iter().filter(|member| is_in_conflict(&shared, member.id)) {
+                let exclusion = exclusion_at(&shared, &root, own, incarnation, member).await;
+                if let Some(exclusion) = exclusion {
+                    return stop(&shared, &data_dir, incarnation, exclusion);
                 }
             }
         }
+
         until(&*shared.io.clock, shared.io.clock.now() + PAUSE, shared.stopping()).await;
     }
 }
 
-/// Returns the address of the member `unseen`, if an older cluster answers there.
-async fn older_cluster_at<F: Frontend>(shared: &Shared<F>, unseen: &Member) -> Option<String> {
-    // No handshake between the two clusters succeeds.
-    let mut refusals = shared.streams.get()?.refusals();
-    refusals.retain(|(peer, _), _| *peer == unseen.id);
-    if refusals.is_empty() {
-        return None;
-    }
-    let knows_other_directory = refusals.values().any(
-        |refusal| matches!(refusal, Refusal::IncarnationMismatch { id, .. } if *id == shared.node),
-    );
-    for addr in unseen.peer_urls.iter().map(|url| address_of(url)) {
-        let Ok(list) = roster::ask(&shared.io, &addr).await else { continue };
-        let is_older = || {
-            let root = lock(&shared.root);
-            list.cluster == shared.cluster
-                && root.members.get(&unseen.id) == Some(unseen)
-                && identity::is_older_cluster(list.cluster, &list.members, &root, unseen)
-        };
-        if is_older() && !knows_other_directory {
-            // The list may be this cluster's own, if this member is behind.
-            let read = |token| Action::ReadInAnyPhase { group: GroupId::ROOT, token };
-            shared.request(None, read).await.ok()?;
-            // The other members need a quorum for their own reads, which this one's exit may end.
-            let clock = &*shared.io.clock;
-            until(clock, clock.now() + CONFIRMATION_GRACE, shared.stopping()).await;
+/// Returns whether a handshake with `peer` has failed as those between two clusters do.
+fn is_in_conflict<F: Frontend>(shared: &Shared<F>, peer: NodeId) -> bool {
+    let Some(streams) = shared.streams.get() else { return false };
+    streams.refusals().into_iter().any(|((id, _), refusal)| {
+        id == peer && !refusal.is_about_copies() && !matches!(refusal, Refusal::NotMet { .. })
+    })
+}
+
+/// Asks at the addresses of the member `unseen` whether an older cluster excludes this member.
+async fn exclusion_at<F: Frontend>(
+    shared: &Shared<F>,
+    root: &ClusterState,
+    own: &Member,
+    incarnation: Incarnation,
+    unseen: &Member,
+) -> Option<Exclusion> {
+    let Shared { ref io, cluster, node, .. } = *shared;
+
+    for url in &unseen.peer_urls {
+        let addr = address_of(url);
+        let Ok(list) = roster::ask(io, &addr).await else { continue };
+        if list.cluster != cluster
+            || !identity::is_older_cluster(cluster, &list.members, root, node, unseen)
+        {
+            continue;
         }
-        if is_older() {
-            return Some(addr);
+
+        // The list may be this cluster's own, if this member is behind. The peer's verdict tells
+        // them apart. The transport cannot get it from a peer that has replaced `unseen`.
+        let at_url = list.members.iter().find(|row| row.peer_urls.contains(url));
+        let peer = at_url.map_or(unseen.id, |row| row.id);
+        let verdict = announce::present(io, &addr, peer, cluster, node, incarnation).await;
+        let Ok(Verdict::Refuse(refusal)) = verdict else { continue };
+
+        let is_superseded = match refusal {
+            Refusal::IncarnationMismatch { .. } => true,
+            Refusal::RemovedMember { .. } if identity::has_successor(&list.members, root, own) => {
+                true
+            }
+            Refusal::RemovedMember { .. } => return Some(Exclusion::RemovedBy(peer)),
+            // The peer would know this member if it were ahead in the same log. But one that was
+            // taken over with its client URLs looks started although it may be behind.
+            Refusal::UnknownMember { .. } => unseen.client_urls.is_empty(),
+            _ => false,
+        };
+        if is_superseded {
+            return Some(Exclusion::Superseded(addr));
         }
     }
     None
+}
+
+fn stop<F: Frontend>(
+    shared: &Shared<F>,
+    data_dir: &Path,
+    incarnation: Incarnation,
+    exclusion: Exclusion,
+) {
+    let has_acknowledged =
+        identity::has_acknowledged(&lock(&shared.root), shared.node, incarnation);
+
+    match exclusion {
+        Exclusion::Superseded(addr) if has_acknowledged => {
+            give_way(shared, data_dir, incarnation, vec![addr]);
+        }
+        Exclusion::Superseded(_) => shared.end(ExitReason::IncarnationRefused),
+        Exclusion::RemovedBy(by) => shared.core.send(Action::RemovalReported { by, agreed: true }),
+    }
 }
 
 /// The task that examines unknown callers.

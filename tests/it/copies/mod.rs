@@ -1,5 +1,7 @@
 //! Members that are cloned, wiped or reverted to images, beside one that has the acknowledged writes.
 
+mod without_quorum;
+
 use crate::harness::{
     Cluster, CommandOutput, Member, WAIT_TIMEOUT, free_port, http_get, server_binary,
 };
@@ -92,6 +94,33 @@ fn a_clone_is_reported_and_stops_instead_of_the_member() {
     cluster.members.iter().for_each(|member| put(member, "after"));
 }
 
+fn wipe(member: &mut Member) {
+    member.kill();
+    fs::remove_dir_all(&member.data_dir).expect("removed");
+    fs::write(&member.log, "").expect("emptied");
+}
+
+/// Wipes a member, and adds a new one in its place without starting it.
+fn prepare_replacement(cluster: &mut Cluster, index: usize) {
+    cluster.members[index].terminate();
+    wipe(&mut cluster.members[index]);
+
+    let old = &cluster.members[index];
+    let peer = &cluster.members[(index + 1) % cluster.members.len()];
+    let replaced = ctl(peer, &["member", "replace", &old.name, "--peer-urls", &old.peer_url()]);
+    assert_eq!(replaced.code, 0, "{}", replaced.stderr);
+}
+
+/// Replaces a member, which keeps the flags of its first start, and writes the key "replaced".
+fn replace(cluster: &mut Cluster, index: usize) {
+    prepare_replacement(cluster, index);
+    cluster.members[index].start();
+    cluster.wait_ready();
+
+    put(&cluster.members[index], "replaced");
+    put(&cluster.members[0], "replaced");
+}
+
 /// Stops the first member, and lets the others start an empty cluster.
 fn wipe_majority(cluster: &mut Cluster) -> (&mut Member, &mut [Member]) {
     stop(&mut cluster.members);
@@ -118,13 +147,7 @@ fn a_wiped_majority_stops_although_it_has_added_a_member() {
 #[test]
 fn a_wiped_majority_stops_although_the_member_with_the_data_was_once_replaced() {
     let mut cluster = registered_cluster(&["--strict-reconfig-check=false"]);
-    let [first, second, _] = &mut cluster.members[..] else { panic!("three members") };
-    first.terminate();
-    fs::remove_dir_all(&first.data_dir).expect("removed");
-    let replaced = ctl(second, &["member", "replace", "m1", "--peer-urls", &first.peer_url()]);
-    assert_eq!(replaced.code, 0, "{}", replaced.stderr);
-    first.start();
-    put(first, "replaced");
+    replace(&mut cluster, 0);
     let (intact, wiped) = wipe_majority(&mut cluster);
     intact.start();
     wiped.iter_mut().for_each(|member| assert_stays_stopped(member, "has run a second cluster"));
