@@ -2,7 +2,7 @@
 //! has changed. The test speaks the peer protocol itself, on loopback and for a bounded time.
 
 use crate::client::Client;
-use crate::harness::{Cluster, Member, TempDir, free_port, runtime, wait_serving};
+use crate::harness::{Cluster, Member, TempDir, free_port, runtime};
 use bytes::{Bytes, BytesMut};
 use quorate::kv::types::{
     ClusterId, GroupId, Incarnation, LogIndex, Message, MessageBody, NodeId, Term,
@@ -369,7 +369,7 @@ fn a_member_restored_from_an_older_copy_is_told_so() {
 }
 
 #[test]
-fn a_wiped_member_ends_when_most_of_the_others_refuse_it() {
+fn a_wiped_member_ends_when_a_peer_knows_its_earlier_directory() {
     let mut cluster = Cluster::start("wiped", 3, &[]);
     let third = format!("\"name\":\"{}\"", cluster.members[2].name);
     cluster.members[..2].iter().for_each(|it| it.wait_for_log(&["member published", &third]));
@@ -382,20 +382,13 @@ fn a_wiped_member_ends_when_most_of_the_others_refuse_it() {
     cluster.members[2].start();
     cluster.members[2].wait_for_log(&["opened the data directory"]);
     cluster.members[0].start();
-    cluster.members[2].wait_for_log(&["a peer rejected this member"]);
-    // So far, only one of the two peers has rejected the member whose data directory was wiped.
-    // That member must serve no requests, but it exits only when the second peer rejects it too.
-    assert!(wait_serving(&cluster.members[2].client(), Duration::from_millis(500)).is_err());
-    cluster.members[1].start();
     let status = cluster.members[2].wait_for_exit(WAIT_TIMEOUT);
     let log = cluster.members[2].log_text();
     assert!(!status.success() && log.contains("is not the one registered with"), "{log}");
-    // The member that exited may have been the leader. A write forwarded to it fails, so retry
-    // once.
-    let client = cluster.members[0].client();
-    if runtime().block_on(async { Client::new(&client).put("meanwhile", "value").await }).is_err() {
-        put(&cluster.members[0], "without it");
-    }
+
+    cluster.members[1].start();
+    cluster.wait_ready();
+    put(&cluster.members[0], "without it");
 }
 
 #[test]
