@@ -5,7 +5,7 @@
 //! reason in their log output and metrics.
 
 use super::frame::Greeting;
-use super::handshake::{LocalIdentity, StreamKind};
+use super::handshake::{LocalIdentity, StreamKind, Verdict};
 use super::roster;
 use super::timeouts::Timeouts;
 use super::wire::{FrameReader, StreamError, dial, greeting_bytes, write};
@@ -27,24 +27,38 @@ pub async fn lost_directory(
     if !list.members.iter().any(|member| member.id == node && !member.client_urls.is_empty()) {
         return Ok(());
     }
+    present(io, &addr, peer.id, cluster, node, Incarnation::default()).await.map(drop)
+}
+
+/// Returns the verdict of `peer` at `addr` on the data directory `incarnation` of member `node`. The
+/// hello has no proofs, so even the registered directory is refused, but only as `Unproven`.
+pub(crate) async fn present(
+    io: &Io,
+    addr: &str,
+    peer: NodeId,
+    cluster: ClusterId,
+    node: NodeId,
+    incarnation: Incarnation,
+) -> Result<Verdict, StreamError> {
     let local = LocalIdentity {
         cluster,
         node,
-        incarnation: Incarnation::default(),
+        incarnation,
         server_version: QUORATE_VERSION.to_string(),
         peer_urls: Vec::new(),
     };
-    let hello = Greeting::Hello(local.hello(peer.id, StreamKind::Messages, 0));
+    let hello = Greeting::Hello(local.hello(peer, StreamKind::Messages, 0));
 
-    // The defaults suffice, because a peer that is too slow for them only misses a log line.
     let timeouts = Timeouts::default();
-    let mut connection = dial(io, &addr, timeouts).await?;
+    let mut connection = dial(io, addr, timeouts).await?;
     let mut reader = FrameReader::new(connection.reader);
     // The peer checks the directory in the second hello.
     for _ in 0..2 {
         write(&mut *connection.writer, greeting_bytes(&hello), &*io.clock, timeouts.handshake())
             .await?;
-        reader.greeting(&*io.clock, timeouts).await?;
+        if let Greeting::Reply(reply) = reader.greeting(&*io.clock, timeouts).await? {
+            return Ok(reply.verdict);
+        }
     }
-    Ok(())
+    Err(StreamError::Ended("the peer did not complete the handshake"))
 }
