@@ -42,6 +42,7 @@ impl Options {
             must_join: cluster.state == InitialClusterState::Existing,
             expects_calls: joined(&cluster.advertise_peer_urls) != DEFAULT_PEER_URL,
             learners_max: self.boot.core.learners_max,
+            election_ms: self.boot.core.election_ms(),
             ..Settings::default()
         }
     }

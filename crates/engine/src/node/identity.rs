@@ -40,6 +40,7 @@ pub(super) async fn identify(
         must_join: !urls.peers.contains(&urls.own),
         expects_calls: urls.own.port() != 0,
         learners_max: usize::MAX,
+        election_ms: config.election_timeout.as_millis() as u64,
         cluster_name: Some(fingerprint(config)),
         ..Settings::default()
     };

@@ -25,7 +25,7 @@ use crate::cluster::state::ClusterState;
 use crate::core::action::Action;
 use crate::identity;
 use crate::io::{LogThrottle, Mono, biased_select, until};
-use crate::transport::{Hello, Refusal, UnknownCaller, Verdict, announce, roster};
+use crate::transport::{Hello, Refusal, Timeouts, UnknownCaller, Verdict, announce, roster};
 use crate::types::url::address_of;
 use crate::types::{GroupId, Incarnation, Member, NodeId, StorageError};
 use futures_util::StreamExt as _;
@@ -34,6 +34,7 @@ use quorate_raft::probes::probe;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
@@ -49,6 +50,10 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// Returns whether the cluster has only ever had one member.
 pub(super) fn was_always_alone(root: &ClusterState) -> bool {
     root.members.len() == 1 && root.removed.is_empty()
+}
+
+fn timeouts<F: Frontend>(shared: &Shared<F>) -> Timeouts {
+    Timeouts::new(shared.election_ms.load(Ordering::Relaxed))
 }
 
 /// Stops the member until it has been replaced in the cluster at the addresses `peers`.
@@ -128,10 +133,11 @@ async fn exclusion_at<F: Frontend>(
     unseen: &Member,
 ) -> Option<Exclusion> {
     let Shared { ref io, cluster, node, .. } = *shared;
+    let timeouts = timeouts(shared);
 
     for url in &unseen.peer_urls {
         let addr = address_of(url);
-        let Ok(list) = roster::ask(io, &addr).await else { continue };
+        let Ok(list) = roster::ask_with(io, &addr, timeouts).await else { continue };
         if list.cluster != cluster
             || !identity::is_older_cluster(cluster, &list.members, root, node, unseen)
         {
@@ -142,7 +148,8 @@ async fn exclusion_at<F: Frontend>(
         // them apart. The transport cannot get it from a peer that has replaced `unseen`.
         let at_url = list.members.iter().find(|row| row.peer_urls.contains(url));
         let peer = at_url.map_or(unseen.id, |row| row.id);
-        let verdict = announce::present(io, &addr, peer, cluster, node, incarnation).await;
+        let verdict =
+            announce::present(io, &addr, timeouts, peer, cluster, node, incarnation).await;
         let Ok(Verdict::Refuse(refusal)) = verdict else { continue };
 
         let is_superseded = match refusal {
@@ -294,8 +301,11 @@ impl<F: Frontend> CallerCheck<F> {
         let is_here = |member: &Member| {
             member.id == own.id || member.peer_urls.iter().any(|url| own.peer_urls.contains(url))
         };
+        let timeouts = timeouts(&self.shared);
         for addr in addrs {
-            let Ok(list) = roster::ask(&self.shared.io, addr).await else { continue };
+            let Ok(list) = roster::ask_with(&self.shared.io, addr, timeouts).await else {
+                continue;
+            };
             let (here, others): (Vec<_>, Vec<_>) = list.members.into_iter().partition(is_here);
             if list.cluster == self.shared.cluster
                 && !here.is_empty()

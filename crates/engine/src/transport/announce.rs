@@ -27,7 +27,10 @@ pub async fn lost_directory(
     if !list.members.iter().any(|member| member.id == node && !member.client_urls.is_empty()) {
         return Ok(());
     }
-    present(io, &addr, peer.id, cluster, node, Incarnation::default()).await.map(drop)
+
+    // The defaults suffice, because a peer that is too slow for them only misses a log line.
+    let timeouts = Timeouts::default();
+    present(io, &addr, timeouts, peer.id, cluster, node, Incarnation::default()).await.map(drop)
 }
 
 /// Returns the verdict of `peer` at `addr` on the data directory `incarnation` of member `node`. The
@@ -35,6 +38,7 @@ pub async fn lost_directory(
 pub(crate) async fn present(
     io: &Io,
     addr: &str,
+    timeouts: Timeouts,
     peer: NodeId,
     cluster: ClusterId,
     node: NodeId,
@@ -49,7 +53,6 @@ pub(crate) async fn present(
     };
     let hello = Greeting::Hello(local.hello(peer, StreamKind::Messages, 0));
 
-    let timeouts = Timeouts::default();
     let mut connection = dial(io, addr, timeouts).await?;
     let mut reader = FrameReader::new(connection.reader);
     // The peer checks the directory in the second hello.

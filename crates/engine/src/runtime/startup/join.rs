@@ -7,7 +7,7 @@
 use super::{Decision, Names, Refusal, Settings, WrongPeer, urls_of};
 use crate::io::Io;
 use crate::transport::handshake::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
-use crate::transport::roster::{self, Roster};
+use crate::transport::roster::Roster;
 use crate::types::{Member, NodeId, Url};
 use quorate_raft::probes::probe;
 use std::time::Duration;
@@ -30,7 +30,7 @@ pub(super) async fn run(io: &Io, settings: &Settings) -> Result<Decision, Refusa
             io.clock.sleep_until(io.clock.now() + RETRY_DELAY).await;
         }
         for url in std::mem::take(&mut urls) {
-            match roster::ask(io, &url.address()).await {
+            match settings.member_list(io, &url.address()).await {
                 Ok(roster) if roster.members.is_empty() => failures.push(format!(
                     "the member at {url} has not received the cluster's member list yet"
                 )),

@@ -25,7 +25,8 @@ use crate::cluster::membership::{cluster_id, member_id};
 use crate::cluster::state::ClusterState;
 use crate::io::Io;
 use crate::transport::handshake::Fingerprint;
-use crate::transport::{self, Roster, roster};
+use crate::transport::wire::StreamError;
+use crate::transport::{self, Roster, Timeouts, roster};
 use crate::types::{ClusterId, Member, NodeId, StorageError, Url};
 use quorate_raft::probes::probe;
 use std::path::PathBuf;
@@ -53,6 +54,8 @@ pub struct Settings {
     /// Whether another machine could dial `advertised`.
     pub expects_calls: bool,
     pub learners_max: usize,
+    /// The election timeout, with which the waits for peers grow.
+    pub election_ms: u64,
     /// A hash of the cluster's name, if its members report one. Such a cluster is recognized even if
     /// `members` gives another cluster ID, and all `peers` of a new member must belong to it.
     pub cluster_name: Option<Fingerprint>,
@@ -63,6 +66,10 @@ pub struct Settings {
 impl Settings {
     fn cluster_id(&self) -> ClusterId {
         cluster_id(self.members.iter().map(|member| member.id))
+    }
+
+    async fn member_list(&self, io: &Io, addr: &str) -> Result<Roster, StreamError> {
+        roster::ask_with(io, addr, Timeouts::new(self.election_ms)).await
     }
 
     fn has_cluster_name(&self, roster: &Roster) -> bool {
@@ -244,7 +251,8 @@ async fn check_peers(
     }
     let mut checked = Ok(());
     for peer in &settings.peers {
-        let Ok(Roster { cluster: other, .. }) = roster::ask(io, &peer.address()).await else {
+        let Ok(Roster { cluster: other, .. }) = settings.member_list(io, &peer.address()).await
+        else {
             continue;
         };
         if other == cluster {

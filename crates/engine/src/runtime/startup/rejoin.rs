@@ -21,7 +21,7 @@ use crate::identity;
 use crate::io::{Io, biased_select, until};
 use crate::transport::announce;
 use crate::transport::first_contact::{CALL_EXPECTED_WITHIN, FirstContact};
-use crate::transport::roster::{self, Roster};
+use crate::transport::roster::Roster;
 use crate::types::url::address_of;
 use crate::types::{ClusterId, Incarnation, Member, NodeId};
 use futures_util::StreamExt as _;
@@ -156,8 +156,9 @@ async fn member_lists(
     }
     addrs.extend(known.unwrap_or_default().iter().cloned());
     let mut rosters = Vec::new();
-    let ask =
-        |addr: String| async move { roster::ask(io, &addr).await.map(|roster| (addr, roster)) };
+    let ask = |addr: String| async move {
+        settings.member_list(io, &addr).await.map(|roster| (addr, roster))
+    };
     let mut answers: FuturesUnordered<_> = addrs.iter().cloned().map(ask).collect();
     let deadline = timeout.map(|timeout| io.clock.now() + timeout);
     loop {
