@@ -48,7 +48,7 @@ pub async fn force_new_cluster(io: &Io, config: &BootConfig) -> Result<(), Start
         );
         return Ok(());
     }
-    let alive = reachable(io, &others, identity.cluster).await;
+    let alive = reachable(io, &others, identity.cluster, config.core.election_ms()).await;
     if !alive.is_empty() {
         probe("startup/force-ignored-for-live-peer");
         tracing::error!(
@@ -94,13 +94,18 @@ fn log_dropped(keyspace: &str, holders: &str) {
 }
 
 /// Returns the members that respond as part of `cluster`. All are queried concurrently.
-async fn reachable(io: &Io, members: &[Member], cluster: ClusterId) -> Vec<String> {
+async fn reachable(
+    io: &Io,
+    members: &[Member],
+    cluster: ClusterId,
+    election_ms: u64,
+) -> Vec<String> {
     let mut answers = Vec::new();
     for member in members {
         for url in member.peer_urls.iter().filter_map(|url| Url::parse(url).ok()) {
             let (task_io, (sender, answer)) = (io.clone(), oneshot::channel());
             let probe = async move {
-                let roster = roster::ask(&task_io, &url.address()).await;
+                let roster = roster::ask_scaled(&task_io, &url.address(), election_ms).await;
                 let _ = sender.send(roster.is_ok_and(|roster| roster.cluster == cluster));
             };
             io.tasks.spawn("probe-member", TaskKind::Shared, Box::pin(probe));

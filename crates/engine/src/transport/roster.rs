@@ -24,6 +24,12 @@ pub async fn ask(io: &Io, addr: &str) -> Result<Roster, StreamError> {
     ask_with(io, addr, Timeouts::default()).await
 }
 
+/// Like `ask`, with timeouts that grow with the election timeout.
+#[doc(hidden)]
+pub async fn ask_scaled(io: &Io, addr: &str, election_ms: u64) -> Result<Roster, StreamError> {
+    ask_with(io, addr, Timeouts::new(election_ms)).await
+}
+
 /// Like `ask`, with other timeouts than those of the default election timeout.
 pub(crate) async fn ask_with(
     io: &Io,

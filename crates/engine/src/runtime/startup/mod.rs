@@ -26,7 +26,7 @@ use crate::cluster::state::ClusterState;
 use crate::io::Io;
 use crate::transport::handshake::Fingerprint;
 use crate::transport::wire::StreamError;
-use crate::transport::{self, Roster, Timeouts, roster};
+use crate::transport::{self, Roster, roster};
 use crate::types::{ClusterId, Member, NodeId, StorageError, Url};
 use quorate_raft::probes::probe;
 use std::path::PathBuf;
@@ -69,7 +69,7 @@ impl Settings {
     }
 
     async fn member_list(&self, io: &Io, addr: &str) -> Result<Roster, StreamError> {
-        roster::ask_with(io, addr, Timeouts::new(self.election_ms)).await
+        roster::ask_scaled(io, addr, self.election_ms).await
     }
 
     fn has_cluster_name(&self, roster: &Roster) -> bool {
