@@ -83,7 +83,7 @@ impl Rpc {
     pub(crate) fn is_subscription(&self) -> bool {
         self.kind != Kind::Unary && matches!(self.method(), "Watch" | "Observe" | "Follow")
     }
-    fn waits_for_turn(&self) -> bool {
+    pub(crate) fn waits_for_turn(&self) -> bool {
         matches!(self.method(), "Lock" | "Campaign")
     }
     /// Returns whether the RPC can have changed keys or leases by the time that it has a large response.

@@ -23,6 +23,7 @@ use tonic::{Code, Request};
 /// Longer than a stop that does not wait for its clients.
 const A_WHILE: Duration = Duration::from_secs(2);
 const STOPPED: &str = "etcdserver: server stopped";
+const TIMED_OUT: &str = "etcdserver: request timed out";
 
 /// Sends SIGTERM, and waits until the member has closed its port.
 async fn begin_stop(member: &Member) {
@@ -174,5 +175,57 @@ async fn local_and_forwarded_watches_end_with_an_error_that_clients_know() {
     for mut stream in streams {
         refused(stream.message().await, Code::Unavailable, STOPPED);
     }
+    assert_exits(member).await;
+}
+
+#[tokio::test]
+async fn a_waiter_whose_key_may_remain_is_not_told_that_the_server_stopped() {
+    let mut cluster = Cluster::start("stop-no-quorum", 2, &[]);
+    let channel = channel(&cluster.members[0].client());
+    lock(&channel, "held", grant(&channel).await).await.unwrap();
+    let waiter = tokio::spawn(lock(&channel, "held", grant(&channel).await));
+    wait_for_keys(&Client::new(&cluster.members[0].client()), "held/", 2).await;
+
+    cluster.members[1].kill();
+    cluster.members[0].send_sigterm();
+    refused(waiter.await.unwrap(), Code::Unavailable, TIMED_OUT);
+    assert_exits(&mut cluster.members[0]).await;
+}
+
+#[tokio::test]
+async fn forwarded_json_calls_end_with_an_error_object() {
+    let mut cluster = Cluster::start("stop-json", 2, &[]);
+    let member = &mut cluster.members[0];
+    ok(member, &["keyspace", "drain", &member.name]);
+    ok(member, &["keyspace", "create", "far", "--replicas=1"]);
+
+    let address = member.client();
+    let post = async |path: &str, body: &str| {
+        let head = format!("quorate-keyspace: far\r\ncontent-length: {}", body.len());
+        let request = format!("POST /v3/{path} HTTP/1.0\r\n{head}\r\n\r\n{body}");
+        let mut socket = TcpStream::connect(&address).await.unwrap();
+        socket.write_all(request.as_bytes()).await.unwrap();
+        socket
+    };
+    let rest = async |mut socket: TcpStream| {
+        let mut text = String::new();
+        socket.read_to_string(&mut text).await.unwrap();
+        text
+    };
+
+    let watch = post("watch", r#"{"create_request":{"key":"aw=="}}"#).await;
+    watch.readable().await.unwrap();
+    let held = rest(post("lock/lock", r#"{"name":"bA=="}"#).await).await;
+    assert!(held.contains(" 200 "), "{held}");
+    let waiter = post("lock/lock", r#"{"name":"bA=="}"#).await;
+    let keys = r#"{"key":"bA==","range_end":"bQ=="}"#;
+    while !rest(post("kv/range", keys).await).await.contains(r#""count":"2""#) {}
+
+    member.send_sigterm();
+    let lines = rest(watch).await;
+    let last = lines.lines().last().unwrap();
+    assert!(last.starts_with(r#"{"error":"#) && last.contains(STOPPED), "{lines}");
+    let refusal = rest(waiter).await;
+    assert!(refusal.contains(" 503 ") && refusal.contains(TIMED_OUT), "{refusal}");
     assert_exits(member).await;
 }

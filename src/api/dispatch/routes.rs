@@ -2,8 +2,8 @@
 
 use super::response::{CountedBody, ResponseFuture};
 use super::setup::Setup;
-use super::stream_end::end_on;
-use super::{Front, Services};
+use super::stream_end::{Ending, end_on};
+use super::{Front, Services, deadline};
 use crate::api::admission::authentication::{CertificateName, Credentials, admit};
 use crate::api::admission::in_flight_limits;
 use crate::api::admission::in_flight_limits::{InFlight, MeteredBody};
@@ -14,10 +14,11 @@ use crate::api::rpc_table::{self, Access, RPCS};
 use crate::api::{errors, gateway};
 use bytes::Bytes;
 use quorate_engine::cluster::state::ClusterState;
-use quorate_engine::io::{BoxFuture, biased_select};
+use quorate_engine::io::biased_select;
 use quorate_engine::transport::Tunnel;
 use quorate_engine::types::url::Url;
 use quorate_etcd_api::follower::connection::AS_ROOT_OF;
+use quorate_etcd_api::grpc::headers;
 use quorate_kv::types::keyspace::{DEFAULT_KEYSPACE, is_keyspace_name};
 use quorate_kv::types::{ApiError, GroupId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -280,28 +281,42 @@ impl Front {
             request.map(|body| TonicBody::new(MeteredBody::new(body, is_rpc, &via.load, counters)));
         forwarding::write_origin_headers(request.headers_mut(), name, via);
 
-        let stop = if is_rpc { self.end_of_forwarded_call(request.uri().path()) } else { None };
+        let ending = self.end_of_forwarded_call(request.uri().path(), is_rpc);
+        let timeout = headers::timeout(request.headers());
+        let expiry = timeout.map(|timeout| self.0.node.sleep_until(self.0.node.now() + timeout));
         let channel = relay.to(&self.0.node, host_id);
-        let response = forwarding::forward(channel, request, is_rpc, in_flight);
-        match stop {
-            Some(stop) => ResponseFuture::of(end_on(stop, response)),
+
+        // The channel also enforces the client's deadline, but reports it as a lost connection.
+        let response = async move {
+            let response = forwarding::forward(channel, request, is_rpc, in_flight);
+            let Some(expiry) = expiry else { return response.await };
+            biased_select! {
+                () = expiry => refusal(is_rpc, &deadline::exceeded()),
+                response = response => response,
+            }
+        };
+        match ending {
+            Some(ending) => ResponseFuture::of(end_on(ending, is_rpc, response)),
             None => ResponseFuture::of(response),
         }
     }
 
-    /// Returns when this member's stop ends a forwarded call, unless the call ends by itself. The host
+    /// Returns how this member's stop ends a forwarded call, unless the call ends by itself. The host
     /// knows nothing of that stop.
-    fn end_of_forwarded_call(&self, path: &str) -> Option<BoxFuture<()>> {
-        let rpc = &RPCS[rpc_table::find(path)?];
+    fn end_of_forwarded_call(&self, path: &str, is_grpc: bool) -> Option<Ending> {
+        let index = if is_grpc { rpc_table::find(path) } else { gateway::rpc_of(path) };
+        let rpc = &RPCS[index?];
         if rpc.is_subscription() {
-            return Some(self.0.node.stream_must_end());
+            return Some(Ending { when: self.0.node.stream_must_end(), error: ApiError::Stopped });
         }
         if !rpc.is_open_ended() {
             return None;
         }
 
+        // The host deletes a waiter's key when it notices the end of the call, which nobody confirms.
+        let error = if rpc.waits_for_turn() { ApiError::Timeout } else { ApiError::Stopped };
         let node = self.0.node.clone();
-        Some(Box::pin(async move { node.calls_overdue().await }))
+        Some(Ending { when: Box::pin(async move { node.calls_overdue().await }), error })
     }
 
     fn handle_locally<B>(

@@ -1,7 +1,7 @@
 //! Handles one gRPC request in its keyspace: admission, authentication and the call to the service.
 
 use super::response::{Call, ResponseFuture};
-use super::stream_end::end_on;
+use super::stream_end::{Ending, end_on};
 use super::{Front, Services};
 use crate::api::admission::authentication::Credentials;
 use crate::api::admission::in_flight_limits::InFlight;
@@ -70,7 +70,8 @@ impl Front {
         };
 
         if found.is_some_and(|rpc| RPCS[rpc].is_subscription()) {
-            inner = Box::pin(end_on(services.node.stream_must_end(), inner));
+            let ending = Ending { when: services.node.stream_must_end(), error: ApiError::Stopped };
+            inner = Box::pin(end_on(ending, true, inner));
         }
         ResponseFuture { inner, call, in_flight, deadline, limit: services.message_bytes_max }
     }

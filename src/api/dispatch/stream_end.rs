@@ -1,6 +1,8 @@
-//! Ends an open-ended gRPC call with `server stopped` when its member stops.
+//! Ends an open-ended call with an error in its client's protocol when its member stops.
 
 use crate::api::admission::in_flight_limits::PartialMessage;
+use crate::api::gateway;
+use crate::api::routing::refusal::refusal;
 use bytes::Bytes;
 use http::{HeaderMap, Response};
 use http_body::Frame;
@@ -11,23 +13,74 @@ use std::task::{Context, Poll, ready};
 use tonic::Status;
 use tonic::body::Body;
 
-/// Returns `response`, but ends it once `stop` has resolved and it has nothing more to send.
+/// When a call is ended, and what its client is told.
+pub(super) struct Ending {
+    pub when: BoxFuture<()>,
+    pub error: ApiError,
+}
+
+/// Returns `response`, but ends it once the ending is due and it has nothing more to send.
 pub(super) async fn end_on(
-    mut stop: BoxFuture<()>,
+    mut ending: Ending,
+    is_grpc: bool,
     response: impl Future<Output = Response<Body>>,
 ) -> Response<Body> {
     let response = biased_select! {
         response = response => response,
-        () = &mut stop => return Status::from(ApiError::Stopped).into_http(),
+        () = &mut ending.when => return refusal(is_grpc, &ending.error.into()),
     };
-    response.map(|body| Body::new(EndingBody { body, stop, message: PartialMessage::default() }))
+
+    let position = if is_grpc {
+        Position::Grpc(PartialMessage::default())
+    } else {
+        // The gateway sends a response's head only once its first message has begun.
+        Position::Json { is_in_line: true }
+    };
+    response.map(|body| Body::new(EndingBody { body, ending, position }))
+}
+
+/// How far the current message has been sent. Clients report a truncated one as corrupt, and give up.
+enum Position {
+    Grpc(PartialMessage),
+    Json { is_in_line: bool },
+}
+
+impl Position {
+    fn advance(&mut self, data: &Bytes) {
+        match self {
+            Position::Grpc(message) => message.feed(data),
+            Position::Json { is_in_line } => {
+                if let Some(&last) = data.last() {
+                    *is_in_line = last != b'\n';
+                }
+            }
+        }
+    }
+
+    fn is_in_message(&self) -> bool {
+        match self {
+            Position::Grpc(message) => message.has_begun(),
+            Position::Json { is_in_line } => *is_in_line,
+        }
+    }
+
+    /// Returns the frame that ends the response with `status`.
+    fn last_frame(&self, status: &Status) -> Result<Frame<Bytes>, Status> {
+        match self {
+            Position::Grpc(_) => {
+                let mut trailers = HeaderMap::new();
+                status.add_header(&mut trailers)?;
+                Ok(Frame::trailers(trailers))
+            }
+            Position::Json { .. } => Ok(Frame::data(gateway::error_line(status))),
+        }
+    }
 }
 
 struct EndingBody {
     body: Body,
-    stop: BoxFuture<()>,
-    /// The message that is being sent. Clients report a truncated one as `Internal`, and give up.
-    message: PartialMessage,
+    ending: Ending,
+    position: Position,
 }
 
 impl http_body::Body for EndingBody {
@@ -42,21 +95,20 @@ impl http_body::Body for EndingBody {
             if let Some(Ok(frame)) = &frame
                 && let Some(data) = frame.data_ref()
             {
-                self.message.feed(data);
+                self.position.advance(data);
             }
             return Poll::Ready(frame);
         }
 
-        if self.message.has_begun() {
+        if self.position.is_in_message() {
             return Poll::Pending;
         }
-        ready!(self.stop.as_mut().poll(cx));
+        ready!(self.ending.when.as_mut().poll(cx));
 
-        // An empty body is never pending, so `stop` is not polled again.
+        // An empty body is never pending, so the ending is not polled again.
         self.body = Body::empty();
-        let mut trailers = HeaderMap::new();
-        Status::from(ApiError::Stopped).add_header(&mut trailers)?;
-        Poll::Ready(Some(Ok(Frame::trailers(trailers))))
+        let status = self.ending.error.clone().into();
+        Poll::Ready(Some(self.position.last_frame(&status)))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -90,7 +142,8 @@ mod tests {
     fn a_stream_ends_only_between_messages() {
         let (chunks, receiver) = mpsc::unbounded_channel();
         let response = async { Response::new(Body::new(Chunks(receiver))) };
-        let mut body = end_on(Box::pin(async {}), response).now_or_never().unwrap().into_body();
+        let ending = Ending { when: Box::pin(async {}), error: ApiError::Stopped };
+        let mut body = end_on(ending, true, response).now_or_never().unwrap().into_body();
         let mut poll = || Pin::new(&mut body).poll_frame(&mut Context::from_waker(Waker::noop()));
 
         for part in [&b"\0\0"[..], b"\0\0\x02a"] {

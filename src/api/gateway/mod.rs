@@ -41,6 +41,7 @@ use crate::member::NodeHandle;
 use bytes::Bytes;
 use http_body::Frame;
 use request::Requests;
+pub(crate) use response::error_line;
 use routes::Route;
 pub use routes::descriptors;
 use std::pin::Pin;
@@ -55,9 +56,14 @@ pub fn owns(path: &str) -> bool {
     path.starts_with("/v3/") || path.starts_with("/v3beta/")
 }
 
+/// Returns the index in `RPCS` of the RPC that a path is the route of.
+pub(crate) fn rpc_of(path: &str) -> Option<usize> {
+    routes::find(path).map(|route| route.rpc)
+}
+
 /// Returns whether a path is the route of an RPC that responds with a stream.
 pub(crate) fn is_stream(path: &str) -> bool {
-    routes::find(path).is_some_and(|route| RPCS[route.rpc].kind != Kind::Unary)
+    rpc_of(path).is_some_and(|rpc| RPCS[rpc].kind != Kind::Unary)
 }
 
 /// Builds the JSON error response for `status`.

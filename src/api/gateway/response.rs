@@ -132,7 +132,8 @@ async fn line(messages: &mut Messages, kind: &MessageDescriptor) -> Result<Optio
     json::from_message(kind, message, before, after).map(|line| Some(line.into()))
 }
 
-fn error_line(status: &Status) -> Bytes {
+/// Returns the last line of a stream that fails.
+pub(crate) fn error_line(status: &Status) -> Bytes {
     format!("{{\"error\":{}}}\n", json::from_status(status)).into()
 }
 

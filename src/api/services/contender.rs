@@ -4,7 +4,8 @@
 //! key before it answers, and so does one whose client has left. Otherwise that key would later own
 //! the name for as long as its lease lives, and nobody would release it.
 //!
-//! The key can remain only if the keyspace accepts no writes, or if the put's outcome is unknown.
+//! The key can remain only if the keyspace accepts no writes, or if the put's outcome is unknown. The
+//! error is then never `server stopped`, after which a client may ask again with the same lease.
 
 use super::access::KeyspaceAccess;
 use super::lock_recipe::{
@@ -119,12 +120,17 @@ impl Contender {
             outcome = Err(cancelled());
         }
 
-        if outcome.is_ok() {
+        let Err(status) = outcome else {
             GrantedLease::keep(granted);
-        } else {
-            self.withdraw().await;
+            return outcome;
+        };
+
+        let is_withdrawn = self.withdraw().await;
+        let is_stop = status.message() == Status::from(ApiError::Stopped).message();
+        if is_stop && !is_withdrawn {
+            return Err(ApiError::Timeout.into());
         }
-        outcome
+        Err(status)
     }
 
     async fn take_turn(&mut self, lease: LeaseId) -> Result<(Entry, i64), Status> {
@@ -228,9 +234,9 @@ impl Contender {
     }
 
     /// Deletes the key, if this call is responsible for one. Root does that, because the caller may
-    /// have lost its permission during the wait.
-    async fn withdraw(&mut self) {
-        let Some(txn) = self.withdrawal.take() else { return };
+    /// have lost its permission during the wait. Returns whether the deletion was confirmed.
+    async fn withdraw(&mut self) -> bool {
+        let Some(txn) = self.withdrawal.take() else { return false };
         let node = &self.recipe.node;
         let deadline = node.now() + node.request_timeout();
 
@@ -242,17 +248,17 @@ impl Contender {
                     node.sleep_until(node.now() + RETRY_PAUSE).await;
                 }
                 // Later attempts could delete the key after a repeated call has acquired the name.
-                _ => return,
+                outcome => return outcome.is_ok(),
             }
         }
     }
 
     /// Sends the deletion to a member that hosts the keyspace, if this member's replica has moved away.
-    async fn withdraw_at_host(&self, txn: TxnRequest) {
+    async fn withdraw_at_host(&self, txn: TxnRequest) -> bool {
         let node = &self.recipe.node;
         let cluster = node.cluster_state();
-        let Some(listed) = cluster.catalogue.groups.get(&node.group()) else { return };
-        let Some(host) = node.host_of(node.group()) else { return };
+        let Some(listed) = cluster.catalogue.groups.get(&node.group()) else { return false };
+        let Some(host) = node.host_of(node.group()) else { return false };
 
         let keyspace = &listed.keyspace.name;
         let certificate = Some(CertificateName(format!("{ROOT}@{keyspace}")));
@@ -262,7 +268,7 @@ impl Contender {
 
         let mut request = Request::new(txn_to_proto(txn));
         *request.metadata_mut() = MetadataMap::from_headers(headers);
-        _ = KvClient::new(self.relay.to(node, host)).txn(request).await;
+        KvClient::new(self.relay.to(node, host)).txn(request).await.is_ok()
     }
 }
 

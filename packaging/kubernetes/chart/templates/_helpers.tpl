@@ -88,7 +88,7 @@ securityContext:
 {{- define "minReadySeconds" -}}{{ include "text" (.Values.rollout).minReadySeconds | default "35" }}{{- end }}
 {{- define "stopDelaySeconds" -}}{{ include "text" (.Values.rollout).stopDelaySeconds | default "10" }}{{- end }}
 {{- define "bumpRevision" -}}{{ include "text" (.Values.restore).bumpRevision | default "1000000000" }}{{- end }}
-{{- /* The server's stop takes up to three request timeouts, each of 5 s and two election timeouts. */}}
+{{- /* The server's stop takes less than three request timeouts, each of 5 s and two election timeouts. */}}
 {{- define "gracePeriod" -}}
 {{- $electionMs := get (.Values.flags | default dict) "election-timeout" | default 1000 }}
 {{- $requestMs := add 5000 (mul 2 $electionMs) }}
