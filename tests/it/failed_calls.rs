@@ -4,7 +4,7 @@
 use crate::auth::{enable, token, with_token};
 use crate::client::{Client, refused};
 use crate::harness::{Cluster, Member, WAIT_TIMEOUT, channel};
-use crate::keyspaces::ok;
+use crate::keyspaces::{ok, tool};
 use bytes::{BufMut as _, Bytes};
 use prost::Message as _;
 use quorate::api::proto::etcdserverpb as pb;
@@ -17,6 +17,8 @@ use quorate::api::proto::v3lockpb::lock_client::LockClient;
 use quorate::api::proto::v3lockpb::{LockRequest, UnlockRequest};
 use rustix::process::{Pid, Signal, kill_process};
 use std::time::{Duration, Instant};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
@@ -290,4 +292,42 @@ async fn a_write_whose_response_is_dropped_says_that_it_was_applied() {
     assert!(!errors.is_empty(), "the member held every response");
     assert!(errors.iter().all(|error| error.message().contains("was applied")), "{errors:?}");
     assert_eq!(client.all("counter").await.unwrap().kvs[0].version, WRITES);
+}
+
+#[tokio::test]
+async fn a_forwarded_call_reports_its_own_deadline() {
+    let cluster = Cluster::start("forwarded-deadline", 2, &[]);
+    let front = &cluster.members[0];
+    ok(front, &["keyspace", "drain", &front.name]);
+    ok(front, &["keyspace", "create", "far", "--replicas=1"]);
+
+    // The gateway's client does not enforce the deadline itself.
+    let lock = async |timeout: &str| {
+        let head =
+            format!("quorate-keyspace: far\r\ngrpc-timeout: {timeout}\r\ncontent-length: 15");
+        let request = format!("POST /v3/lock/lock HTTP/1.0\r\n{head}\r\n\r\n{{\"name\":\"bA==\"}}");
+        let mut socket = TcpStream::connect(front.client()).await.unwrap();
+        socket.write_all(request.as_bytes()).await.unwrap();
+
+        let mut response = String::new();
+        socket.read_to_string(&mut response).await.unwrap();
+        response
+    };
+    assert!(lock("60S").await.contains(" 200 "));
+
+    // Without the host's own answer, only the forwarding member can end the call.
+    signal(&cluster.members[1], Signal::STOP);
+    let response = lock("100m").await;
+    assert!(response.contains("context deadline exceeded"), "{response}");
+}
+
+#[test]
+fn a_failed_creation_says_that_the_keyspace_may_be_unprotected() {
+    let mut cluster = Cluster::start("unprotected", 2, &[]);
+    cluster.members[1].kill();
+
+    let endpoint = format!("--endpoints={}", cluster.members[0].client());
+    let create = [&endpoint, "--command-timeout=200ms", "keyspace", "create", "a", "--enable-auth"];
+    let error = tool("quoratectl", &create).stderr;
+    assert!(error.contains("keyspace a may exist without authentication"), "{error}");
 }

@@ -61,6 +61,12 @@ impl From<std::io::Error> for Failure {
     }
 }
 
+/// Returns whether the client or the member has stopped waiting, so that the outcome is unknown.
+pub(crate) fn is_timeout(status: &Status) -> bool {
+    matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled)
+        || status.message().starts_with("etcdserver: request timed out")
+}
+
 /// Formats a gRPC status in the same way as etcd's client.
 pub fn text(status: Status) -> String {
     let (code, message) = (status.code(), status.message());

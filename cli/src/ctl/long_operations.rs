@@ -8,7 +8,7 @@ use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use quorate::api::proto::quorate::{Keyspace, SitesRequest};
 use std::ffi::OsString;
 use std::time::{Duration, Instant};
-use tonic::{Code, Status};
+use tonic::Status;
 
 /// How long to wait for a removal while none of the member's replicas is being moved. It grows with
 /// `--command-timeout`.
@@ -23,12 +23,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub fn has_timeout(args: &[OsString]) -> bool {
     args.iter().any(|arg| arg.as_encoded_bytes().starts_with(b"--command-timeout"))
         || std::env::var_os("ETCDCTL_COMMAND_TIMEOUT").is_some_and(|value| !value.is_empty())
-}
-
-/// Returns whether the client or the member has stopped waiting, so that the outcome is unknown.
-pub fn is_timeout(status: &Status) -> bool {
-    matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled)
-        || status.message().starts_with("etcdserver: request timed out")
 }
 
 impl Ctl {

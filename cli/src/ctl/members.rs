@@ -3,9 +3,9 @@
 mod replace;
 
 use super::kv::is_serializable;
-use super::long_operations::is_timeout;
 use super::output::{Printable, Printer, Renderings, Table};
 use super::{ClientChannel, CommandResult, Ctl, Failure, member_id};
+use crate::client::is_timeout;
 use clap::{Args, Subcommand};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;

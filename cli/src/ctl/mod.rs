@@ -96,7 +96,7 @@ struct Ctl {
     debug: bool,
     #[arg(skip)]
     format: Format,
-    /// Whether the command takes longer with more data, and the user has set no timeout for it.
+    /// Whether the command takes longer with more data or needs many syncs, and the user has set no timeout for it.
     #[arg(skip)]
     is_long: bool,
 }
@@ -223,7 +223,7 @@ pub fn run(args: Vec<OsString>) -> Exit {
     };
     cli.ctl.is_long = !has_timeout
         && match &cli.command {
-            Command::Defrag(_) => true,
+            Command::Defrag(_) | Command::Keyspace(keyspaces::Keyspace::Create { .. }) => true,
             Command::Compaction(compaction) => compaction.physical,
             Command::Endpoint(endpoint) => endpoint.is_hash(),
             _ => false,

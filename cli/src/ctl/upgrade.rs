@@ -2,9 +2,9 @@
 //! raise the cluster version.
 
 use super::connection::ClientChannel;
-use super::long_operations::is_timeout;
 use super::output::{Format, Printer, Renderings};
 use super::{CommandResult, Ctl, Failure};
+use crate::client::is_timeout;
 use clap::Subcommand;
 use quorate::api::proto::etcdserverpb::MemberListRequest;
 use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;

@@ -9,6 +9,7 @@ mod tables;
 use super::connection::{ClientChannel, Connection};
 use super::output::{Printer, Renderings};
 use super::{BAD_CONNECTION, CommandResult, Ctl, Failure, auth, snapshot};
+use crate::client::is_timeout;
 use crate::output_file::Destination;
 use clap::Subcommand;
 use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
@@ -208,8 +209,8 @@ impl Keyspace {
                     }
                     return Err(format!(
                         "keyspace {name} already exists: --enable-auth applies only to a new \
-                         keyspace. To enable authentication, run `quorate ctl --keyspace={name} \
-                         auth enable`"
+                         keyspace. To enable authentication in it, run `user add root` and then \
+                         `auth enable`, both with --keyspace={name}"
                     )
                     .into());
                 }
@@ -221,6 +222,9 @@ impl Keyspace {
                 };
                 let created = match client.create(request).await {
                     Ok(reply) => reply.into_inner(),
+                    Err(status) if *owner && is_timeout(&status) => {
+                        return Err(left_unprotected(name, status.into()));
+                    }
                     Err(status) => return Err(explain(ctl, name, *copies, status.into()).await),
                 };
                 if *owner {
@@ -381,35 +385,55 @@ async fn list_from_metrics(ctl: &Ctl, name: Option<&str>, failure: Failure) -> C
     Err(failure)
 }
 
-/// Creates the root user of a new keyspace, enables authentication, and prints the credentials as
-/// environment variables.
-async fn enable_auth_with_root(ctl: &Ctl, name: &str) -> CommandResult {
-    let mut random = [0; 16];
-    SystemRandom::new()
-        .fill(&mut random)
-        .map_err(|_| "cannot generate a random password".to_string())?;
-    let password = format!("{:032x}", u128::from_be_bytes(random));
-    let within = Connection {
+/// Returns the error for a `create --enable-auth` that has failed after it may have created the keyspace.
+fn left_unprotected(name: &str, failure: Failure) -> Failure {
+    let text = format!(
+        "{}: keyspace {name} may exist without authentication, or with a password that was not \
+         printed. Run `keyspace delete {name} --now`, and create it again",
+        failure.text
+    );
+    Failure::new(failure.code, text)
+}
+
+/// Creates the root user of a new keyspace and enables authentication. Returns the keyspace's own
+/// client URLs.
+async fn protect(ctl: &Ctl, name: &str, password: &str) -> Result<BTreeSet<String>, Failure> {
+    let connection = Connection {
         keyspace: Some(name.to_string()),
         user: None,
         password: None,
         auth_jwt_token: None,
         ..ctl.connection.clone()
     };
-    let client_channel = within.any().await?;
-    let members = ClusterClient::new(client_channel.clone())
-        .member_list(MemberListRequest::default())
-        .await?;
-    let urls = members.into_inner().members.into_iter().flat_map(|member| member.client_ur_ls);
-    let endpoints: BTreeSet<String> = urls.collect();
-    let mut users = AuthClient::new(client_channel);
+    let channel =
+        if ctl.is_long { connection.any_stream().await? } else { connection.any().await? };
+
+    let list =
+        ClusterClient::new(channel.clone()).member_list(MemberListRequest::default()).await?;
+    let endpoints = list.into_inner().members.into_iter().flat_map(|member| member.client_ur_ls);
+
+    let mut users = AuthClient::new(channel);
     let root = AuthUserAddRequest {
         name: ROOT.to_string(),
-        password: password.clone(),
+        password: password.to_string(),
         ..AuthUserAddRequest::default()
     };
     users.user_add(root).await?;
     auth::enable(&mut users).await?;
+    Ok(endpoints.collect())
+}
+
+/// Protects a new keyspace with a random password, and prints the credentials as environment variables.
+async fn enable_auth_with_root(ctl: &Ctl, name: &str) -> CommandResult {
+    let mut random = [0; 16];
+    SystemRandom::new()
+        .fill(&mut random)
+        .map_err(|_| left_unprotected(name, "cannot generate a password".to_string().into()))?;
+    let password = format!("{:032x}", u128::from_be_bytes(random));
+
+    let protected = protect(ctl, name, &password).await;
+    let endpoints = protected.map_err(|failure| left_unprotected(name, failure))?;
+
     say!("QUORATE_KEYSPACE={name}");
     match endpoints.is_empty() {
         // The keyspace has no URLs of its own, so print no `ETCDCTL_ENDPOINTS`. Printing the

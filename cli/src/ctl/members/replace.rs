@@ -5,7 +5,7 @@
 //! quorum size until then.
 
 use super::{print_added, urls};
-use crate::ctl::long_operations::is_timeout;
+use crate::client::is_timeout;
 use crate::ctl::{CommandResult, Ctl, Failure};
 use clap::Args;
 use quorate::api::proto::etcdserverpb as pb;
