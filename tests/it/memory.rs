@@ -434,7 +434,10 @@ async fn hashes_snapshots_clones_gzip_and_sorts() {
     // Sorting has a limit of its own.
     let by_value = pb::RangeRequest { sort_order: 1, sort_target: 4, ..range("k", "l") };
     let sorted = it.kv.txn(txn([Op::RequestRange(by_value), Op::RequestPut(put("a", ""))])).await;
-    assert_eq!(sorted.expect_err("too much to sort").message(), "etcdserver: too many requests");
+    assert_eq!(
+        sorted.expect_err("too much to sort").message(),
+        "quorate: the request was applied, but this member cannot send its response"
+    );
 }
 
 #[tokio::test]

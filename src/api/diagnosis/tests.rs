@@ -165,6 +165,13 @@ const ROWS: &[(&str, Fault, &str, &str)] = &[
         "unreachable",
         "between this client",
     ),
+    // Slow links are no problem until elections fail.
+    (
+        "The links between the members are slow",
+        |all| all.iter_mut().for_each(|it| it.leader = 0),
+        "no-leader",
+        "a majority of the voting members are running",
+    ),
     (
         "Power fails",
         |all| {
@@ -317,7 +324,7 @@ fn each_failure_is_named_on_any_member_with_and_without_credentials() {
 fn every_documented_failure_has_a_case() {
     let page = std::fs::read_to_string(crate::repository().join("docs/failures.md"));
     let page = page.expect("the page");
-    let tables = page.split_once("## After a start").expect("a heading").0;
+    let tables = page.split_once("## A change of leader").expect("a heading").0;
     for row in tables
         .lines()
         .filter_map(|it| it.strip_prefix("| "))

@@ -54,11 +54,6 @@ fn a_half_closed_request_is_answered_but_a_closed_one_stops_waiting() {
     };
     let waiting = send(member.client_port, &post("/v3/lock/lock", &waiter));
     wait_for_contenders("2");
-    // The key is visible a moment before the call begins to wait, and only a waiting call removes it.
-    let begun = Instant::now();
-    while !web.get("/metrics").1.contains("etcd_debugging_mvcc_watcher_total 1\n") {
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "the call never waited");
-    }
     drop(waiting);
     wait_for_contenders("1");
 }

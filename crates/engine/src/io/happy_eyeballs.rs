@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 
 /// The head start of each address over the next. The earlier attempt continues, however slow it is.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
-/// Every address is tried within this time, which is half the dial timeout of members and tools.
+/// Every address is tried within this time, which is half the shortest dial timeout of members and tools.
 const ALL_ATTEMPTS_WITHIN: Duration = Duration::from_secs(1);
 
 /// Tries `addresses` in order, without giving up on the earlier ones. If all fail, returns the last

@@ -32,7 +32,8 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 const BACKLOG: i32 = 4096;
 /// TCP keepalive settings, in this and the next two constants: the idle time before the first
 /// probe, the interval between probes, and the number of unanswered probes that drops the
-/// connection. Linux ignores that number, and drops the connection after `USER_TIMEOUT`.
+/// connection. Linux ignores that number, and drops the connection after `USER_TIMEOUT`. The peer's
+/// kernel answers the probes, so a slow disk or a busy process does not delay the answers.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(20);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_PROBES: u32 = 3;
