@@ -201,16 +201,20 @@ async fn a_waiter_whose_replica_moves_away_leaves_no_key() {
     ok(member, &["keyspace", "create", "far", "--replicas=1"]);
     ok(member, &["keyspace", "place", "far", "--on", &member.name]);
     let keys = || ok(member, &["--keyspace=far", "get", "l/", "--prefix", "--keys-only"]);
-    let lock = async |id| {
+    let grant = async |id| {
         let grant = in_keyspace(pb::LeaseGrantRequest { ttl: 600, id });
         LeaseClient::new(channel(&member.client())).lease_grant(grant).await.unwrap();
+    };
+    let lock = |id| {
         let request = in_keyspace(LockRequest { name: "l".into(), lease: id });
         let mut client = LockClient::new(channel(&member.client()));
         tokio::spawn(async move { client.lock(request).await })
     };
 
-    lock(1).await.await.unwrap().unwrap();
-    let waiter = lock(2).await;
+    grant(1).await;
+    grant(2).await;
+    lock(1).await.unwrap().unwrap();
+    let waiter = lock(2);
     wait_until("the waiter has its key", async || keys().contains("l/2")).await;
     ok(member, &["keyspace", "place", "far", "--on", &other.name]);
 
