@@ -15,7 +15,7 @@ use quorate_engine::core::effect::Effect;
 use quorate_engine::multiraft::NodeMessage;
 use quorate_engine::types::limits::LEADER_PRIORITY_DEFAULT;
 use quorate_engine::types::version::ClusterVersion;
-use quorate_engine::types::{AlarmKind, EntryKind, Error, GroupId, MessageBody, NodeId, Term};
+use quorate_engine::types::{EntryKind, Error, GroupId, MessageBody, NodeId, Term};
 use quorate_engine::workers::wal::WalJob;
 use quorate_storage::wal::Record;
 
@@ -135,6 +135,7 @@ impl<A: Application> World<A> {
             true => 0,
             false => self.plan.leader_priority(core.config().origin),
         };
+        let alarms = core.group(group).map_or(&[][..], |it| it.alarms());
         let is_better = |id: &NodeId| {
             let live = self.index_of(self.cluster, *id).and_then(|m| self.slots[m].live.as_ref());
             let is_drained = group != GroupId::ROOT && core.root().catalogue.is_drained(*id);
@@ -142,11 +143,9 @@ impl<A: Application> World<A> {
                 it.monitors.announced_priority.unwrap_or(LEADER_PRIORITY_DEFAULT) > own
             }) && *id != core.config().node
                 && (own == 0 || !is_drained)
+                && alarms.iter().all(|(member, _)| member != id)
         };
         leader.supported() >= ClusterVersion::V4
-            && ![AlarmKind::NoSpace, AlarmKind::Corrupt]
-                .iter()
-                .any(|kind| core.has_alarm(group, *kind))
             && core.status(group).is_some_and(|it| it.conf.voters.iter().any(is_better))
     }
 

@@ -209,6 +209,13 @@ impl<M: StateMachine> Group<M> {
         self.applied
     }
 
+    /// Returns the active alarms, each with the member that it is about.
+    #[cfg(feature = "inside")]
+    #[doc(hidden)]
+    pub fn alarms(&self) -> &[(NodeId, AlarmKind)] {
+        &self.alarms
+    }
+
     /// Returns the number of readers that are waiting for a read index.
     pub fn waiting_reads(&self) -> usize {
         self.reads.len()
