@@ -1,5 +1,5 @@
 //! Pins and reads snapshots whose key ranges can be combined with those of other replicas
-//! (`core/range_resync.rs`).
+//! (`core/repair/range_resync.rs`).
 
 use super::Applier;
 use super::snapshot_steps::Pin;

@@ -7,7 +7,7 @@
 //! 2. It shrinks the reserve file, which exists only to set disk space aside.
 //! 3. It postpones the checkpoint. Entries are still applied and compacted in memory, and the WAL
 //!    keeps them. Compaction can make the checkpoint small enough to fit. Meanwhile the core stops
-//!    accepting entries that add data (`core::full_disk`).
+//!    accepting entries that add data (`core::disk_space`).
 
 use super::Applier;
 pub use super::policy::SpacePolicy;

@@ -2,7 +2,7 @@
 //! lets an operator discard them.
 //!
 //! Normally a member starts despite damaged entries, and fetches intact copies from its peers
-//! (`core/log_repair.rs`).
+//! (`core/repair/log.rs`).
 
 use super::{BootConfig, BootError, Recovery, examine, lock_existing};
 use crate::StateMachine;

@@ -9,6 +9,10 @@ use crate::types::version::ClusterVersion;
 use crate::types::{ClusterId, GroupId, Incarnation, NodeId, limits};
 use quorate_raft::types::prng::Prng;
 
+/// Interval between scans for timed work, such as the extension's timers and disk space checks. A
+/// scan waits for no reply, so a slow cluster only repeats it more often.
+pub const SCAN_MS: u64 = 500;
+
 /// The default time during which a deleted group can be undeleted. One day is long enough to notice
 /// that the wrong group was deleted.
 const DELETED_GRACE_MS: u64 = 24 * 60 * 60 * 1000;

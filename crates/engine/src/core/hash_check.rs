@@ -17,14 +17,12 @@
 //! does. It retries until the alarm is raised, and raises it again if it is disarmed while the
 //! mismatch persists. Memory is limited to one short hash history per member.
 
-use super::Core;
-use super::effect::Effect;
-use super::events::Event;
 use super::events::HashMismatch;
-use crate::StateMachine;
-use crate::extension::CoreHooks;
+use super::facts::Facts;
+use super::group_state::GroupState;
+use crate::apply::UNKNOWN_HASH;
 use crate::multiraft::wire::NodeMessage;
-use crate::types::{AlarmKind, GroupId, LogIndex, NodeId};
+use crate::types::{AlarmKind, LogIndex, NodeId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Maximum number of sampled hashes kept per replica.
@@ -170,118 +168,195 @@ impl PeerHashes {
     }
 }
 
-impl<M: StateMachine> Core<M> {
-    /// Returns for how many ticks a non-root group's follower is sure to send no hashes.
-    pub(super) fn ticks_until_hashes(&self, group: GroupId) -> u32 {
-        let (entry, tick_ms) = (&self.groups[&group], self.config.tick_ms);
-        let gap_ms = RESEND_MS.min(u64::from(self.config.quiescence.after_ticks) * tick_ms);
-        let left_ms = (entry.hashes_sent.1 + gap_ms).saturating_sub(self.now_ms + 1);
-        if entry.leads() { u32::MAX } else { (left_ms / tick_ms) as u32 }
+/// The comparison of one group's replicas.
+#[derive(Debug)]
+pub struct HashCheck {
+    /// The applied index, and the state's hash there.
+    current: (LogIndex, u64),
+    history: HashHistory,
+    /// The applied index and the time at which this replica last sent its hashes to the leader.
+    sent_index: LogIndex,
+    sent_ms: u64,
+    peers: PeerHashes,
+    reported_ms: Option<u64>,
+}
+
+/// A mismatch that the leader is to report.
+#[derive(Debug)]
+pub struct Finding {
+    pub mismatch: HashMismatch,
+    /// The members for which a CORRUPT alarm is to be raised.
+    pub unalarmed: Vec<NodeId>,
+}
+
+impl HashCheck {
+    pub fn new(applied: LogIndex) -> HashCheck {
+        HashCheck {
+            current: (applied, 0),
+            history: HashHistory::default(),
+            sent_index: LogIndex::ZERO,
+            sent_ms: 0,
+            peers: PeerHashes::default(),
+            reported_ms: None,
+        }
     }
 
-    /// Returns whether this member leads the group, and has seen `member` match a majority of the voters at
-    /// `since` or later.
-    pub(crate) fn matches_majority(&self, group: GroupId, member: NodeId, since: LogIndex) -> bool {
-        let Some(entry) = self.groups.get(&group).filter(|entry| entry.leads()) else {
-            return false;
+    pub fn current(&self) -> (LogIndex, u64) {
+        self.current
+    }
+
+    pub fn on_applied(&mut self, index: LogIndex, hash: u64, sampled: Vec<(LogIndex, u64)>) {
+        self.current = (index, hash);
+        if hash != UNKNOWN_HASH {
+            self.history.add(sampled, self.current);
+        }
+    }
+
+    pub fn on_report(&mut self, from: NodeId, hashes: Vec<(LogIndex, u64)>) {
+        self.peers.record(from, hashes);
+    }
+
+    /// Discards the hashes exchanged with other replicas, which may be stale.
+    pub fn reset(&mut self) {
+        self.peers = PeerHashes::default();
+        self.sent_index = LogIndex::ZERO;
+        self.sent_ms = 0;
+    }
+
+    /// Returns the replicas whose hash this leader has found to differ.
+    pub fn diverged(&self, group: &GroupState) -> &[NodeId] {
+        if group.leads() { &self.peers.diverged } else { &[] }
+    }
+
+    /// Returns whether every present follower has reported this leader's applied index and hash.
+    pub fn are_present_in_sync(&self, facts: &Facts, group: &GroupState) -> bool {
+        let agrees = |id: &NodeId| {
+            !facts.host.silence.is_present(*id) || self.peers.is_in_sync(*id, &self.history)
         };
+        group.conf.members().iter().all(agrees)
+    }
+
+    /// Returns for how many ticks a non-root group's replica is sure to send no hashes.
+    pub fn ticks_until_report(&self, facts: &Facts, group: &GroupState) -> u32 {
+        if group.leads() {
+            return u32::MAX;
+        }
+        let gap_ms = RESEND_MS.min(report_gap_ms(facts));
+        let left_ms = (self.sent_ms + gap_ms).saturating_sub(facts.now_ms + 1);
+        (left_ms / facts.config.tick_ms) as u32
+    }
+
+    /// Returns whether this member leads the group, and has seen `member` match a majority of the
+    /// voters at `since` or later.
+    pub fn matches_majority(
+        &self,
+        facts: &Facts,
+        group: &GroupState,
+        member: NodeId,
+        since: LogIndex,
+    ) -> bool {
         let matches = |id: NodeId| {
-            let other = entry.peer_hashes.others.get(&id);
-            id == self.config.node
-                || other.is_some_and(|it| entry.hash_history.matches_since(it, since))
+            let other = self.peers.others.get(&id);
+            id == facts.node()
+                || other.is_some_and(|other| self.history.matches_since(other, since))
         };
-        let voters = &entry.conf.voters;
-        matches(member)
-            && !entry.diverged().contains(&member)
+        let voters = &group.conf.voters;
+
+        group.leads()
+            && matches(member)
+            && !self.peers.diverged.contains(&member)
             && 2 * voters.iter().filter(|id| matches(**id)).count() > voters.len()
     }
 
     /// Returns whether this leader's state may be the wrong one of two. A copy of it would then outvote
     /// the right one. A new leader first waits for the hashes.
-    pub(crate) fn is_in_doubt(&self, group: GroupId) -> bool {
-        let Some(entry) = self.groups.get(&group).filter(|entry| entry.leads()) else {
+    pub fn is_in_doubt(&self, facts: &Facts, group: &GroupState) -> bool {
+        if !group.leads() {
             return false;
-        };
-        let me = self.config.node;
-        let wait_ms = self.config.scaled_ms(MAJORITY_WAIT_MS);
-        let is_new = entry.state_hash.1 != 0 && self.now_ms < entry.led_since_ms + wait_ms;
-        entry.diverged().contains(&me)
-            || entry.peer_hashes.undecided_since_ms.is_some()
-            || is_new && !self.matches_majority(group, me, LogIndex::ZERO)
+        }
+
+        let wait_ms = facts.config.scaled_ms(MAJORITY_WAIT_MS);
+        let is_new = self.current.1 != 0 && facts.now_ms < group.led_since_ms + wait_ms;
+        self.peers.diverged.contains(&facts.node())
+            || self.peers.undecided_since_ms.is_some()
+            || is_new && !self.matches_majority(facts, group, facts.node(), LogIndex::ZERO)
     }
 
-    /// On a follower, sends the replica's hashes to the leader. On the leader, compares the hashes
-    /// and raises CORRUPT on a mismatch.
-    pub(super) fn compare_replicas(&mut self, group: GroupId) {
-        let (now, me) = (self.now_ms, self.config.node);
-        let Some(entry) = self.groups.get_mut(&group) else { return };
-        if !entry.leads() {
-            let (sent_index, at) = entry.hashes_sent;
-            // There may be thousands of non-root groups, so limit how often they send hashes. A
-            // leader needs its followers' current hashes to quiesce a group, but it first waits for
-            // `after_ticks` idle ticks. Sending once per `after_ticks` is therefore enough.
-            let gap_ticks =
-                if group == GroupId::ROOT { 0 } else { self.config.quiescence.after_ticks };
-            let is_due = now >= at + u64::from(gap_ticks) * self.config.tick_ms;
-            let should_send = entry.applied > sent_index && is_due || now >= at + RESEND_MS;
-            let leader = entry.soft.leader;
-            if should_send && !leader.is_none() && entry.fetch.is_none() {
-                entry.hashes_sent = (entry.applied, now);
-                let hashes = entry.hash_history.recent();
-                self.send(leader, NodeMessage::StateHashes { group, hashes });
-            }
-            return;
+    /// Returns the message that this follower is to send to its leader now, if any.
+    pub fn take_report(&mut self, facts: &Facts, group: &GroupState) -> Option<NodeMessage> {
+        let gap_ms = if group.is_root() { 0 } else { report_gap_ms(facts) };
+        let has_news = group.applied > self.sent_index && facts.now_ms >= self.sent_ms + gap_ms;
+        let is_due = has_news || facts.now_ms >= self.sent_ms + RESEND_MS;
+        if !is_due || !group.has_leader() {
+            return None;
         }
-        if entry.peer_hashes.are_matched {
-            return;
-        }
-        // A learner without any state must not keep a majority from forming.
-        let has_state = |id: &NodeId| {
-            entry.peer_hashes.others.get(id).is_some_and(|it| it.newest.0 > LogIndex::ZERO)
-        };
-        let mut members = entry.conf.members();
-        members.retain(|id| !entry.conf.learners.contains(id) || has_state(id));
-        let wait_ms = self.config.scaled_ms(MAJORITY_WAIT_MS);
-        let found =
-            entry.peer_hashes.find_mismatch(me, &entry.hash_history, &members, now, wait_ms);
-        let Some(difference) = found else {
-            let PeerHashes { others, diverged, diverged_at, .. } = &mut entry.peer_hashes;
-            let agrees = |other| entry.hash_history.matches_since(other, *diverged_at);
-            let is_cleared = |id: &NodeId| match *id == me {
-                true => others.values().all(agrees),
-                false => others.get(id).is_none_or(agrees),
-            };
-            *diverged = diverged.iter().copied().filter(|id| !is_cleared(id)).collect();
-            return;
-        };
-        let is_suspect = |id: &NodeId| difference.wrong.is_empty() || difference.wrong.contains(id);
-        entry.peer_hashes.diverged_at = difference.index;
-        entry.peer_hashes.diverged =
-            difference.hashes.iter().map(|(id, _)| *id).filter(is_suspect).collect();
-        let wrong = match difference.wrong.is_empty() {
-            true => vec![NodeId::NONE],
-            false => difference.wrong.iter().copied().collect(),
-        };
-        let raised = |id: &NodeId| entry.alarms.contains(&(*id, AlarmKind::Corrupt));
-        let unalarmed: Vec<NodeId> = wrong.into_iter().filter(|id| !raised(id)).collect();
-        if unalarmed.is_empty()
-            || entry.divergence_reported_ms.is_some_and(|at| now < at + ALARM_RETRY_MS)
-        {
-            return;
-        }
-        entry.divergence_reported_ms = Some(now);
-        for member in unalarmed {
-            self.propose_alarm(group, member, AlarmKind::Corrupt, true);
-        }
-        for id in &difference.wrong {
-            M::Extension::on_diverged(self, group, *id, difference.index);
-        }
-        // This member's own data is corrupt, so let a healthy member lead.
-        if difference.wrong.contains(&me) || self.extension.is_diverged(group) {
-            self.transfer_to_best(group, |id| !difference.wrong.contains(&id));
-        }
-        self.out.push(Effect::Report(Event::HashMismatch(group, difference)));
+
+        self.sent_index = group.applied;
+        self.sent_ms = facts.now_ms;
+        Some(NodeMessage::StateHashes { group: group.id(), hashes: self.history.recent() })
     }
+
+    /// Compares this leader's hashes with its followers', and returns a mismatch that needs an alarm.
+    pub fn compare(&mut self, facts: &Facts, group: &GroupState) -> Option<Finding> {
+        if self.peers.are_matched {
+            return None;
+        }
+        let Some(mismatch) = self.find_mismatch(facts, group) else {
+            self.clear_matching(facts.node());
+            return None;
+        };
+
+        // Without a majority, every replica is a suspect, and the alarm names none.
+        let is_suspect = |id: &NodeId| mismatch.wrong.is_empty() || mismatch.wrong.contains(id);
+        self.peers.diverged_at = mismatch.index;
+        self.peers.diverged =
+            mismatch.hashes.iter().map(|(id, _)| *id).filter(is_suspect).collect();
+
+        let mut unalarmed = Vec::from_iter(mismatch.wrong.iter().copied());
+        if unalarmed.is_empty() {
+            unalarmed.push(NodeId::NONE);
+        }
+        unalarmed.retain(|id| !group.has_alarm_for(*id, AlarmKind::Corrupt));
+
+        let is_too_soon =
+            self.reported_ms.is_some_and(|at_ms| facts.now_ms < at_ms + ALARM_RETRY_MS);
+        if unalarmed.is_empty() || is_too_soon {
+            return None;
+        }
+        self.reported_ms = Some(facts.now_ms);
+        Some(Finding { mismatch, unalarmed })
+    }
+
+    fn find_mismatch(&mut self, facts: &Facts, group: &GroupState) -> Option<HashMismatch> {
+        // A learner without any state must not keep a majority from forming.
+        let has_state =
+            |id: &NodeId| self.peers.others.get(id).is_some_and(|it| it.newest.0 > LogIndex::ZERO);
+        let mut members = group.conf.members();
+        members.retain(|id| !group.conf.learners.contains(id) || has_state(id));
+
+        let wait_ms = facts.config.scaled_ms(MAJORITY_WAIT_MS);
+        self.peers.find_mismatch(facts.node(), &self.history, &members, facts.now_ms, wait_ms)
+    }
+
+    /// Forgets the diverged replicas that have matched since.
+    fn clear_matching(&mut self, node: NodeId) {
+        let PeerHashes { others, diverged, diverged_at, .. } = &mut self.peers;
+        let agrees = |other| self.history.matches_since(other, *diverged_at);
+        let is_cleared = |id: &NodeId| {
+            if *id == node {
+                others.values().all(agrees)
+            } else {
+                others.get(id).is_none_or(agrees)
+            }
+        };
+        *diverged = diverged.iter().copied().filter(|id| !is_cleared(id)).collect();
+    }
+}
+
+/// Returns the shortest time between two reports of a non-root group, of which there may be thousands.
+/// A leader needs current hashes to quiesce a group, but first waits for this long anyway.
+fn report_gap_ms(facts: &Facts) -> u64 {
+    u64::from(facts.config.quiescence.after_ticks) * facts.config.tick_ms
 }
 
 #[cfg(test)]

@@ -1,13 +1,12 @@
 //! Stops a member: on request, after its removal from the cluster, or because its data directory
 //! cannot be trusted.
 
-use super::Core;
 use super::action::StopReason;
-use super::group::Group;
-use crate::StateMachine;
-use crate::types::{Error, GroupId, NodeId};
-use quorate_raft::{Role, quorum};
+use super::facts::Facts;
+use crate::types::{ConfState, NodeId};
+use quorate_raft::quorum;
 use std::collections::BTreeSet;
+
 /// Maximum time that a removed member keeps running while it waits for its peers to confirm the
 /// removal. The limit exists because the peers may all have shut down too. It does not apply if
 /// they need this member for a quorum (`Removal::is_needed`). Otherwise they finish without it,
@@ -81,17 +80,37 @@ impl Shutdown {
     pub fn take_reason(&mut self) -> Option<StopReason> {
         self.stop_reason.take()
     }
-}
 
-impl<M: StateMachine> Core<M> {
     /// Returns whether the member is about to stop, and therefore refuses new requests.
-    pub(crate) fn is_leaving(&self) -> bool {
-        self.shutdown.stopping_since_ms.is_some()
-            || self.shutdown.removal.is_some()
-            || self.shutdown.outdated_copy_stop.is_some()
+    pub fn is_leaving(&self) -> bool {
+        self.is_requested() || self.is_removed() || self.is_outdated_copy()
     }
 
-    /// Starts the shutdown of this member if the applied membership says that it was removed.
+    /// Begins to give the groups away. Returns false if that has begun already.
+    pub fn begin_hand_over(&mut self) -> bool {
+        !std::mem::replace(&mut self.hands_over, true)
+    }
+
+    /// Begins a graceful shutdown. Returns false if one has begun already.
+    pub fn request(&mut self, now_ms: u64) -> bool {
+        let is_first = !self.is_requested();
+        self.stopping_since_ms.get_or_insert(now_ms);
+        is_first
+    }
+
+    /// Returns whether a graceful shutdown may still wait for new leaders and for answers.
+    pub fn may_wait(&self, facts: &Facts) -> bool {
+        self.stopping_since_ms
+            .is_some_and(|since_ms| facts.now_ms < since_ms + 2 * facts.election_ms())
+    }
+
+    /// Ends a graceful shutdown.
+    pub fn finish(&mut self) {
+        self.stop_reason.get_or_insert(StopReason::Asked);
+    }
+
+    /// Starts the shutdown of this member if the applied membership says that it was removed, and
+    /// returns whether it has. `before` is the root group's configuration from before the removal.
     ///
     /// The member does not stop immediately, because no other member may know yet that the removal
     /// is committed. Suppose that the voters are 1 and 3, and leader 3 removes itself. If 3 stopped
@@ -100,112 +119,73 @@ impl<M: StateMachine> Core<M> {
     /// So a removed member keeps responding, as a non-voter, until a quorum of the remaining
     /// members has rejected its connections. A rejection shows that the peer has applied the
     /// removal.
-    pub(super) fn check_removal(&mut self) {
-        if self.shutdown.removal.is_none() && self.root.removed.contains(&self.config.node) {
-            // The configuration from before the removal. `conf` still holds it, because Raft has
-            // not yet been notified that the removal is applied.
-            let before = &self.groups[&GroupId::ROOT].conf;
-            let is_needed = !quorum::holds(before, |id| !self.root.removed.contains(&id));
-            let (since_ms, rejected_by) = (Some(self.now_ms), BTreeSet::new());
-            self.shutdown.removal = Some(Removal { since_ms, rejected_by, is_needed });
-            self.fail_requests(|_| true);
+    pub fn notice_removal(&mut self, facts: &Facts, before: &ConfState) -> bool {
+        let removed = &facts.cluster.removed;
+        if self.is_removed() || !removed.contains(&facts.node()) {
+            return false;
         }
-        self.tick_removal();
+
+        self.removal = Some(Removal {
+            since_ms: Some(facts.now_ms),
+            rejected_by: BTreeSet::new(),
+            is_needed: !quorum::holds(before, |id| !removed.contains(&id)),
+        });
+        true
     }
 
     /// Handles a report from the peer `by` that this member was removed from the cluster. `agreed`
     /// means that a majority of the peers have reported the same. If this member has not applied
     /// the removal itself, it ignores the report unless `agreed` is set.
-    pub(super) fn peer_reported_removal(&mut self, by: NodeId, agreed: bool) {
-        match &mut self.shutdown.removal {
-            Some(removal) => {
-                removal.rejected_by.insert(by);
-                self.tick_removal();
-            }
+    pub fn on_removal_reported(&mut self, by: NodeId, agreed: bool) {
+        match &mut self.removal {
+            Some(removal) => _ = removal.rejected_by.insert(by),
             // This member has not applied its removal, but most peers have. They do not need to
             // hear of it from this member, so stop immediately.
-            None if agreed => self.shutdown.stop_reason = Some(StopReason::Removed),
+            None if agreed => self.stop_now(StopReason::Removed),
             None => {}
         }
     }
 
-    pub(super) fn tick_removal(&mut self) {
-        let now = self.now_ms;
-        let Some(removal) = &mut self.shutdown.removal else { return };
-        let since = *removal.since_ms.get_or_insert(now);
-        let conf = self.groups.get(&GroupId::ROOT).map(|entry| entry.conf.clone());
-        let known =
-            conf.is_some_and(|conf| quorum::holds(&conf, |id| removal.rejected_by.contains(&id)));
-        if known || !removal.is_needed && now >= since + LINGER_MS {
-            self.shutdown.stop_reason = Some(StopReason::Removed);
+    /// Stops a removed member once a quorum of the root group, whose configuration is `conf`, knows.
+    pub fn review_removal(&mut self, now_ms: u64, conf: &ConfState) {
+        let Some(removal) = &mut self.removal else { return };
+        let since_ms = *removal.since_ms.get_or_insert(now_ms);
+
+        let is_known = quorum::holds(conf, |id| removal.rejected_by.contains(&id));
+        let has_lingered = !removal.is_needed && now_ms >= since_ms + LINGER_MS;
+        if is_known || has_lingered {
+            self.stop_now(StopReason::Removed);
         }
     }
 
-    /// Transfers each group that this member leads, and tells the peers to give it none.
-    pub(super) fn hand_over(&mut self) {
-        if std::mem::replace(&mut self.shutdown.hands_over, true) {
-            return;
-        }
-        self.announce_candidacy();
-        for group in self.group_ids().collect::<Vec<_>>() {
-            if self.groups.peek(group, Group::leads) == Some(true) {
-                self.host.wake(group);
-                self.transfer_to_best(group, |_| true);
-            }
-        }
-    }
-
-    pub(super) fn stop(&mut self) {
-        if self.shutdown.stopping_since_ms.is_none() {
-            self.shutdown.stopping_since_ms = Some(self.now_ms);
-            // A deleted file can be restored only while it is open.
-            self.check_files();
-            self.hand_over();
-        }
-    }
-
-    pub(super) fn tick_stop(&mut self) {
-        if let Some((reason, _)) =
-            self.shutdown.outdated_copy_stop.filter(|(_, at)| self.now_ms >= *at)
+    /// Stops a member whose data directory is an outdated copy, once it has had time to say so.
+    pub fn review_outdated_copy(&mut self, now_ms: u64) {
+        if let Some((reason, at_ms)) = self.outdated_copy_stop
+            && now_ms >= at_ms
         {
-            self.shutdown.stop_now(reason);
-        }
-        if self.shutdown.hands_over {
-            for group in self.host.awake() {
-                self.transfer_to_best(group, |_| true);
-            }
+            self.stop_now(reason);
         }
     }
+}
 
-    /// Completes a graceful shutdown once the groups have their new leaders and the requests are
-    /// answered, or after two election timeouts. It waits for no group that lacks a quorum.
-    pub(super) fn finish_stop(&mut self) {
-        let Some(since) = self.shutdown.stopping_since_ms else { return };
-        let is_up = |id| id == self.config.node || self.peers.connected_since(id).is_some();
-        let has_quorum = |group| quorum::holds(&self.groups[&group].conf, is_up);
-        let is_busy = |group: &GroupId| {
-            let entry = &self.groups[group];
-            // The successor may need this member's vote.
-            let is_leading = matches!(entry.soft.role, Role::Leader | Role::Candidate)
-                || entry.soft.leader.is_none() && entry.deposed_ticks > 0;
-            !entry.reads.is_empty()
-                || is_leading && entry.conf.voters.iter().any(|id| self.may_succeed(*group, *id))
-        };
-        let awake = self.host.awake();
-        let busy = awake.iter().copied().filter(is_busy);
-        let must_wait = busy.chain(self.requests.awaited_groups()).any(has_quorum);
-        if must_wait && self.now_ms < since + 2 * self.config.election_ms() {
-            return;
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::testing::{ME, MEMBERS, facts};
+    use std::sync::Arc;
+
+    #[test]
+    fn a_removed_member_stays_until_a_quorum_knows() {
+        let mut facts = facts();
+        Arc::make_mut(&mut facts.cluster).removed.insert(ME);
+        let mut shutdown = Shutdown::new(false);
+        assert!(shutdown.notice_removal(&facts, &ConfState::of_voters(MEMBERS.to_vec())));
+
+        let remaining = ConfState::of_voters(MEMBERS[1..].to_vec());
+        for (peer, reason) in [(NodeId(2), None), (NodeId(3), Some(StopReason::Removed))] {
+            shutdown.on_removal_reported(peer, false);
+            shutdown.review_removal(0, &remaining);
+            assert_eq!(shutdown.take_reason(), reason);
         }
-        self.fail_requests(|_| true);
-        for group in awake {
-            for waiting in self.group_mut(group).reads.take_all() {
-                self.fail_read(group, waiting, Error::Stopped);
-            }
-            for (token, ..) in std::mem::take(&mut self.group_mut(group).transfers) {
-                self.reply(token, Err(Error::Stopped));
-            }
-        }
-        self.shutdown.stop_reason.get_or_insert(StopReason::Asked);
     }
 }

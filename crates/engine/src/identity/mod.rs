@@ -10,7 +10,7 @@
 //!
 //! | what a member lacks | the evidence | decided by | collected in |
 //! |---|---|---|---|
-//! | writes to its own WAL | a peer remembers them | `History::conflict` | the handshake, `core::outdated` |
+//! | writes to its own WAL | a peer remembers them | `History::conflict` | the handshake, `core::wal_positions` |
 //! | entries that it has acknowledged | the leader counts on them | Raft's `Note::OlderCopy` | heartbeats |
 //! | its registered data directory | the peers refuse this one | `has_acknowledged` | `runtime::peers` |
 //! | its cluster's past | a member that it has never seen has run, and refuses it | `is_older_cluster` | `runtime::probation` |

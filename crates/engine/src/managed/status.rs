@@ -71,7 +71,7 @@ pub(super) fn of_groups(core: &Core<Managed>) -> Vec<GroupStatus> {
             applied,
             committed: raft.commit.max(applied),
             last: raft.last.max(applied),
-            bytes: group.used_bytes,
+            bytes: group.used_bytes(),
             store_bytes: 0,
             voters: raft.conf.voters.clone(),
             diverged: match core.extension.is_diverged(id) {

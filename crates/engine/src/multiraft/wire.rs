@@ -89,7 +89,7 @@ pub enum NodeMessage {
     InTerm { term: Term, message: Box<NodeMessage> },
 }
 
-/// How willing a process is to lead (`core::succession`).
+/// How willing a process is to lead (`core::leadership`).
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Candidacy {

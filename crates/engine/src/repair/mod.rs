@@ -4,16 +4,16 @@
 //! | damage | remedy | decided in |
 //! |---|---|---|
 //! | one copy of the WAL's metadata | the other copy | `quorate_storage::wal` |
-//! | a log entry | the same entry from any peer | `core/log_repair.rs` |
-//! | a leaf of the store | the cache, or a peer that has the same entries | `core/store_repair.rs` |
+//! | a log entry | the same entry from any peer | `core/repair/log.rs` |
+//! | a leaf of the store | the cache, or a peer that has the same entries | `core/repair/store.rs` |
 //! | an inner node of the store | the cache, or the node's children | `quorate_storage::btree` |
-//! | a node that cannot be rebuilt | a snapshot of the group from any peer | `core/resync.rs` |
-//! | the same on every replica | a snapshot of key ranges from several replicas | `core/range_resync.rs` |
+//! | a node that cannot be rebuilt | a snapshot of the group from any peer | `core/repair/resync.rs` |
+//! | the same on every replica | a snapshot of key ranges from several replicas | `core/repair/range_resync.rs` |
 //! | a page of the membership or the catalogue | its second copy on the same disk | `quorate_storage::btree` |
 //! | the store's free-space map or a meta page | rebuilt from memory | `quorate_storage::btree` |
 //!
 //! None of this needs a leader, so members that are all damaged can repair each other. Damage is
-//! found by ordinary reads, at startup, and by the scrubber (`core/scrub.rs`).
+//! found by ordinary reads, at startup, and by the scrubber (`core/repair/scrub.rs`).
 
 mod event;
 mod jobs;

@@ -48,7 +48,7 @@ pub struct Placement {
     /// former host listed in `left` had been removed from the group's Raft configuration.
     pub cleared: (LogIndex, Term),
     /// An estimate of how much more load one replica of this group puts on its member than a
-    /// replica of an empty group. `core::weights` derives it from the group's size and write rate.
+    /// replica of an empty group. `core::placement` derives it from the group's size and write rate.
     pub weight: u16,
 }
 

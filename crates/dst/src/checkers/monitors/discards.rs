@@ -1,5 +1,5 @@
 //! Checks that a member discards a damaged entry only with the answers that
-//! docs/recovery/damage.md and the argument in `core/log_repair.rs` require.
+//! docs/recovery/damage.md and the argument in `core/repair/log.rs` require.
 
 use crate::checkers::invariants::control::control;
 use crate::ensure;

@@ -1,5 +1,5 @@
 //! Placed groups, which have replicas on only some members, and the root group's protocol for
-//! moving them. `plan` chooses the targets, and `core::replica_moves` performs the moves. A replica
+//! moving them. `plan` chooses the targets, and `core::placement` performs the moves. A replica
 //! moves from member A to member D in these steps:
 //!
 //! | root group entry | proposed by | effect |

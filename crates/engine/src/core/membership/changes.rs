@@ -1,0 +1,319 @@
+//! Validates and proposes membership changes on the root group's leader. A follower forwards its
+//! requests there.
+
+use crate::cluster::change::{RootChange, decode_context, encode_context};
+use crate::cluster::membership::{Health, MembershipChange, check_change, check_learners};
+use crate::core::decision::{Decision, Decisions};
+use crate::core::facts::Facts;
+use crate::core::group_state::GroupState;
+use crate::multiraft::wire::NodeMessage;
+use crate::types::{ClusterCommand, ConfChange, Error, GroupId, LogIndex, NodeId, RequestId, Term};
+use quorate_raft::probes::probe;
+use quorate_raft::{Dropped, Input};
+use std::collections::{BTreeSet, VecDeque};
+
+/// Maximum number of waiting membership changes. More would only time out.
+const WAITING_CONFS_MAX: usize = 64;
+
+/// A validated change that is waiting for another one to be applied.
+#[derive(Debug)]
+struct WaitingConf {
+    id: RequestId,
+    change: RootChange,
+    until_ms: u64,
+}
+
+/// The member that waits for a change, its request, and the stamp of this attempt.
+#[derive(Clone, Copy, Debug)]
+struct Requester {
+    from: NodeId,
+    id: RequestId,
+    stamp: Term,
+}
+
+/// A request that is validated again once `index` is applied, or at `until_ms`.
+#[derive(Debug)]
+struct Doubtful {
+    requester: Requester,
+    change: MembershipChange,
+    index: LogIndex,
+    until_ms: u64,
+}
+
+/// The state of this member's latest linearizable read of the membership.
+#[derive(Clone, Copy, Debug, Default)]
+enum MembershipRead {
+    #[default]
+    None,
+    UnderWay,
+    /// A read that began at this time has completed. This member has therefore applied every
+    /// membership change that was committed before then.
+    AsOf(u64),
+}
+
+/// The membership requests that this member is working on.
+#[derive(Debug, Default)]
+pub struct Membership {
+    confs_waiting: VecDeque<WaitingConf>,
+    /// Changes that look invalid, but may not be once this leader has applied its log.
+    doubtful: Vec<Doubtful>,
+    /// Whether this process has seen a proposal to create a group.
+    has_seen_creation: bool,
+    read: MembershipRead,
+}
+
+impl Membership {
+    /// Records a cluster command that may be appended to the root group's log.
+    pub fn note_proposal(&mut self, command: &ClusterCommand) {
+        self.has_seen_creation |= command.creates_group();
+    }
+
+    /// Asserts that no change is waiting beyond its deadline.
+    pub fn check_deadlines(&self, now_ms: u64) {
+        let is_late = |waiting: &WaitingConf| now_ms >= waiting.until_ms;
+        assert!(!self.confs_waiting.iter().any(is_late), "a change waits beyond its deadline");
+    }
+
+    /// Returns whether this member's copy of the membership is known to be at least as new as the
+    /// copies that the group's previous leaders used.
+    ///
+    /// A member can lead a non-root group while it lags in the root group. With its stale
+    /// membership it would undo the previous leaders' configuration changes, and could hand the
+    /// group to voters that no longer exist.
+    pub fn is_current_for(&self, group: &GroupState) -> bool {
+        matches!(self.read, MembershipRead::AsOf(at_ms) if at_ms > group.led_since_ms)
+    }
+
+    /// Returns whether a linearizable read of the membership is to begin, because none is under way.
+    pub fn begin_read(&mut self) -> bool {
+        if let MembershipRead::UnderWay = self.read {
+            return false;
+        }
+        probe("raft/conf-change-waits-for-membership");
+        self.read = MembershipRead::UnderWay;
+        true
+    }
+
+    /// Records the end of that read. `start_ms` is when it began, or `None` if it failed.
+    pub fn on_read_ended(&mut self, start_ms: Option<u64>) {
+        self.read = start_ms.map_or(MembershipRead::None, MembershipRead::AsOf);
+    }
+
+    /// Handles the request `id` of member `from`. `change` is `None` if it could not be decoded.
+    pub fn on_request(
+        &mut self,
+        facts: &Facts,
+        root: &GroupState,
+        (from, id, stamp): (NodeId, RequestId, Term),
+        change: Option<MembershipChange>,
+        out: &mut Decisions,
+    ) {
+        let requester = Requester { from, id, stamp };
+        match change {
+            Some(change) => self.handle(facts, root, requester, change, true, out),
+            None => requester.refuse(Error::BadMemberUrls, out),
+        }
+    }
+
+    /// Proposes or refuses a change.
+    ///
+    /// A follower may have applied and acknowledged a change that this leader has yet to apply, such
+    /// as the removal that frees a URL. With `may_wait`, a refusal therefore waits for that.
+    fn handle(
+        &mut self,
+        facts: &Facts,
+        root: &GroupState,
+        requester: Requester,
+        change: MembershipChange,
+        may_wait: bool,
+        out: &mut Decisions,
+    ) {
+        let leads_in_term = root.leads() && root.soft.term == requester.stamp;
+        if requester.stamp != Term::ZERO && !leads_in_term {
+            // The requester resends it to the next leader.
+            return;
+        }
+        if !root.leads() {
+            return requester.refuse(Error::NotLeader, out);
+        }
+
+        let error = match self.validate(facts, requester.id, change.clone()) {
+            Ok(valid) => return self.propose(facts, root, requester.id, valid, out),
+            Err(error) => error,
+        };
+
+        let index = facts.replica(GroupId::ROOT).last();
+        if may_wait && root.applied < index && self.doubtful.len() < WAITING_CONFS_MAX {
+            let until_ms = facts.now_ms + facts.election_ms();
+            self.doubtful.push(Doubtful { requester, change, index, until_ms });
+        } else {
+            requester.refuse(error, out);
+        }
+    }
+
+    /// Forgets the waiting changes when a leadership ends. None may enter the log in a later term.
+    pub fn on_deposed(&mut self) {
+        self.confs_waiting.clear();
+    }
+
+    fn validate(
+        &self,
+        facts: &Facts,
+        id: RequestId,
+        change: MembershipChange,
+    ) -> Result<RootChange, Error> {
+        let health = health(facts);
+        let mut change = check_change(&facts.cluster, change, &health)?;
+
+        if self.must_depart(facts, &change) {
+            if health.strict && !groups_survive(facts, &change.removes(), &health) {
+                return Err(Error::Unhealthy);
+            }
+            change = RootChange::Depart(Box::new(change));
+        }
+
+        // A committed entry that exceeds the decoder's limits would stop every member.
+        if decode_context(&encode_context(id, &change)).is_none() {
+            return Err(Error::BadMemberUrls);
+        }
+        Ok(change)
+    }
+
+    /// Returns whether `change` removes members that must first leave the non-root groups.
+    ///
+    /// A non-root group counts as soon as its creation is proposed. Otherwise the new group could
+    /// depend on a member that is removed right after the creation is applied. This leader has seen
+    /// every creation proposed in its own term (`has_seen_creation`). Creations from earlier terms
+    /// are applied before Raft accepts any configuration change.
+    fn must_depart(&self, facts: &Facts, change: &RootChange) -> bool {
+        let may_have_groups = !facts.cluster.catalogue.groups.is_empty() || self.has_seen_creation;
+        may_have_groups && !matches!(change, RootChange::Depart(_)) && !change.removes().is_empty()
+    }
+
+    fn propose(
+        &mut self,
+        facts: &Facts,
+        root: &GroupState,
+        id: RequestId,
+        mut change: RootChange,
+        out: &mut Decisions,
+    ) {
+        // The first non-root group may have been created while this change was waiting.
+        if self.must_depart(facts, &change) {
+            change = RootChange::Depart(Box::new(change));
+        }
+
+        let leaves_joint = change == RootChange::LeaveJoint;
+        if leaves_joint && !root.conf.is_joint() {
+            return fail_if_own(facts, id, Error::NotEnoughStarted, out);
+        }
+
+        let waits_for_joint = root.conf.is_joint() && !leaves_joint;
+        let waits_for_departure =
+            matches!(change, RootChange::Depart(_)) && facts.cluster.departing.is_some();
+        if waits_for_joint || waits_for_departure {
+            return self.wait_to_propose(facts, id, change);
+        }
+
+        let conf = change.conf_change(id, &*facts.cluster);
+        out.step(GroupId::ROOT, Input::ProposeConfChange(conf));
+    }
+
+    /// Queues a membership change until the one in progress is applied. If the queue is full, the
+    /// change is dropped and its request times out.
+    fn wait_to_propose(&mut self, facts: &Facts, id: RequestId, change: RootChange) {
+        if self.confs_waiting.len() < WAITING_CONFS_MAX {
+            let until_ms = facts.now_ms + facts.config.request_ms();
+            self.confs_waiting.push_back(WaitingConf { id, change, until_ms });
+        }
+    }
+
+    /// Handles a change that the root group's Raft replica dropped. If the cause is temporary, this
+    /// member retries for as long as it leads.
+    pub fn on_dropped(
+        &mut self,
+        facts: &Facts,
+        dropped: &ConfChange,
+        reason: Dropped,
+        out: &mut Decisions,
+    ) {
+        let Some((id, change)) = decode_context(&dropped.context) else { return };
+
+        // The change that completes a removal is proposed on every tick until it is applied.
+        if facts.cluster.departing.as_ref().is_some_and(|(_, departure)| *departure == change) {
+            return;
+        }
+
+        match reason {
+            Dropped::ConfPending | Dropped::Transferring => self.wait_to_propose(facts, id, change),
+            Dropped::ConfInvalid => fail_if_own(facts, id, Error::MemberNotFound, out),
+            _ => {}
+        }
+    }
+
+    /// Takes up the changes that have waited.
+    pub fn tick(&mut self, facts: &Facts, root: &GroupState, out: &mut Decisions) {
+        let is_due = |it: &mut Doubtful| root.applied >= it.index || facts.now_ms >= it.until_ms;
+        for doubtful in Vec::from_iter(self.doubtful.extract_if(.., is_due)) {
+            self.handle(facts, root, doubtful.requester, doubtful.change, false, out);
+        }
+
+        self.confs_waiting.retain(|waiting| facts.now_ms < waiting.until_ms);
+        let Some(WaitingConf { id, change, .. }) = self.confs_waiting.pop_front() else { return };
+
+        // Another change was applied while this one waited, and may have made it invalid.
+        let cluster = &facts.cluster;
+        let checked = cluster.check(&change);
+        match checked.and_then(|()| check_learners(cluster, &change, facts.config.learners_max)) {
+            Ok(()) => self.propose(facts, root, id, change, out),
+            Err(error) => fail_if_own(facts, id, error, out),
+        }
+    }
+}
+
+impl Requester {
+    fn refuse(self, error: Error, out: &mut Decisions) {
+        let message = NodeMessage::MembershipRefused { id: self.id, error };
+        out.push(Decision::SendMembership { to: self.from, stamp: self.stamp, message });
+    }
+}
+
+fn fail_if_own(facts: &Facts, id: RequestId, error: Error, out: &mut Decisions) {
+    if id.origin == facts.config.origin {
+        out.push(Decision::FailRequest { seq: id.seq, error });
+    }
+}
+
+/// Returns whether the non-root groups keep their quorums while `removed` leave. They leave before any
+/// replacement joins, so a majority of the voters that stay must be healthy.
+fn groups_survive(facts: &Facts, removed: &BTreeSet<NodeId>, health: &Health) -> bool {
+    let voters = facts.cluster.voters().map(|member| member.id);
+    let staying: Vec<NodeId> = voters.filter(|id| !removed.contains(id)).collect();
+    let healthy = staying.iter().filter(|id| health.connected.contains(id)).count();
+
+    let mut placements = facts.cluster.catalogue.placements();
+    let is_blocked = placements.any(|(_, placement)| placement.blocks_removal(removed, &health.up));
+    healthy > staying.len() / 2 && !is_blocked
+}
+
+fn health(facts: &Facts) -> Health {
+    let mut up = BTreeSet::from([facts.node()]);
+    let mut connected = up.clone();
+    for &peer in facts.cluster.members.keys() {
+        let Some(since_ms) = facts.peers.connected_since(peer) else { continue };
+        up.insert(peer);
+        if facts.now_ms >= since_ms + facts.config.healthy_ms {
+            connected.insert(peer);
+        }
+    }
+
+    let status = facts.status(GroupId::ROOT).unwrap_or_default();
+    Health {
+        strict: facts.config.strict_reconfig,
+        learners_max: facts.config.learners_max,
+        connected,
+        up,
+        matched: status.progress.iter().map(|peer| (peer.id, peer.matched.0)).collect(),
+        leader_matched: status.last.0,
+    }
+}

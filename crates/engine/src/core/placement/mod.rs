@@ -1,0 +1,9 @@
+//! A member's part in placing groups on a chosen set of members.
+
+mod mover;
+mod moves;
+mod weights;
+
+pub use mover::MoveStep;
+pub use moves::Moves;
+pub use weights::Weights;

@@ -1,0 +1,143 @@
+//! The steps by which a group's leader moves the group's replicas to other members.
+
+use crate::core::facts::Facts;
+use crate::types::ConfChangeKind::{AddLearner, AddVoter, Remove};
+use crate::types::placement::{Members, PlaceCommand, Placement, Stage};
+use crate::types::{ConfChange, ConfChangeKind, GroupId, LogIndex, NodeId};
+use quorate_raft::Status;
+use std::collections::BTreeMap;
+
+/// A replica that is moving away stays in its group as a learner for half an election timeout, and
+/// at least this many ticks. It keeps receiving entries in that time, so it can answer its clients'
+/// last requests.
+const GRACE_TICKS_MIN: u32 = 5;
+
+/// The leader's next step in a move.
+#[derive(Debug, PartialEq)]
+pub enum MoveStep {
+    /// Tell the root group which stage the move has reached.
+    Report(PlaceCommand),
+    Reconfigure(ConfChange),
+    /// Let one of these members lead first. A leader that demotes itself leaves the group leaderless for
+    /// an election timeout.
+    HandOver(Members),
+}
+
+/// What a group's leader keeps in memory while it moves the group's replicas to other members.
+#[derive(Debug, Default)]
+pub(super) struct Mover {
+    /// For each learner that this leader has added, the leader's last log index just before it
+    /// proposed the addition. The learner's acknowledgements up to that index are ignored, because
+    /// they may come from an earlier replica that the same member has since discarded.
+    added_after: BTreeMap<NodeId, LogIndex>,
+    /// The end of the leader's log just after it proposed its latest configuration change. The next
+    /// change waits until this index is applied.
+    proposed: LogIndex,
+    /// A recent commit index. A follower that has reached it counts as caught up. It stands for half
+    /// an election timeout, because under steady writes every follower is a round trip behind.
+    commit: LogIndex,
+    commit_until_ms: u64,
+    grace_ticks: u32,
+}
+
+impl Mover {
+    /// Returns the next step towards `placement.target`. Called on each tick of the group's leader, whose
+    /// first entry has the index `first`.
+    pub fn next_step(
+        &mut self,
+        facts: &Facts,
+        (group, placement): (GroupId, &Placement),
+        status: &Status,
+        first: LogIndex,
+    ) -> Option<MoveStep> {
+        let Status { term, applied: index, ref conf, .. } = *status;
+        let report = |stage| {
+            Some(MoveStep::Report(PlaceCommand::Report {
+                group,
+                moves: placement.moves,
+                term,
+                index,
+                stage,
+            }))
+        };
+
+        let recent_commit = self.commit;
+        if facts.now_ms >= self.commit_until_ms {
+            self.commit = status.commit;
+            self.commit_until_ms = facts.now_ms + facts.election_ms() / 2;
+        }
+        let has_arrived = placement.homes == placement.target;
+        self.grace_ticks = if has_arrived { self.grace_ticks + 1 } else { 0 };
+
+        if placement.mover != term {
+            return report(Stage::Taken);
+        }
+        // All earlier changes must be applied: those of previous leaders, and this leader's own.
+        if index < first.max(self.proposed) || conf.is_joint() {
+            return None;
+        }
+
+        // The new replicas join as learners, one at a time, and then take the place of the old voters.
+        let members = conf.members();
+        if let Some(&new) = placement.target.iter().find(|id| !members.contains(id)) {
+            self.added_after.insert(new, status.last);
+            return Some(reconfigure(vec![(AddLearner, new)]));
+        }
+        if !conf.voters.iter().eq(&placement.target) {
+            return change_voters(facts, status, &placement.target, recent_commit.max(first));
+        }
+        if !has_arrived {
+            return report(Stage::Arrived);
+        }
+
+        // The old replicas are learners now.
+        if conf.learners.is_empty() {
+            return report(Stage::Cleared);
+        }
+        let is_grace_over = self.grace_ticks > GRACE_TICKS_MIN.max(facts.config.election_ticks / 2);
+        is_grace_over.then(|| reconfigure(vec![(Remove, conf.learners[0])]))
+    }
+
+    /// Records the end of the log after a `MoveStep::Reconfigure` was proposed.
+    pub fn on_proposed(&mut self, last: LogIndex) {
+        self.proposed = last;
+    }
+
+    pub fn added_after(&self, learner: NodeId) -> Option<LogIndex> {
+        self.added_after.get(&learner).copied()
+    }
+}
+
+/// Returns the next step towards making `target` the group's voters. There is none until every new
+/// voter and a majority of `target` have reached the index `needed`.
+fn change_voters(
+    facts: &Facts,
+    status: &Status,
+    target: &Members,
+    needed: LogIndex,
+) -> Option<MoveStep> {
+    let followers =
+        status.progress.iter().filter(|peer| peer.matched >= needed && facts.is_present(peer.id));
+    let replicas = followers.map(|peer| peer.id).chain([status.id]);
+    let caught_up: Members = replicas.filter(|id| target.contains(id)).collect();
+
+    let voters = &status.conf.voters;
+    let coming = target.iter().filter(|id| !voters.contains(id));
+    if !coming.clone().all(|id| caught_up.contains(id)) || caught_up.len() <= target.len() / 2 {
+        return None;
+    }
+
+    let mut changes: Vec<_> = coming.map(|id| (AddVoter, *id)).collect();
+    if target.contains(&status.id) {
+        let going = voters.iter().filter(|id| !target.contains(id));
+        changes.extend(going.map(|id| (AddLearner, *id)));
+    } else if voters.iter().any(|id| caught_up.contains(id)) {
+        return Some(MoveStep::HandOver(caught_up));
+    }
+    Some(reconfigure(changes))
+}
+
+fn reconfigure(changes: Vec<(ConfChangeKind, NodeId)>) -> MoveStep {
+    let joint = changes.len() > 1;
+    MoveStep::Reconfigure(ConfChange { changes, joint, auto_leave: joint, ..ConfChange::default() })
+}
