@@ -40,7 +40,8 @@ pub(crate) struct Migrations {
 
 impl Migrations {
     pub fn install(root: &NodeHandle, dialer: Arc<dyn Dialer>) -> Arc<Migrations> {
-        let (snapshots, hashes) = (Semaphore::new(2), Semaphore::new(2));
+        let snapshots = Semaphore::new(2);
+        let hashes = Semaphore::new(2);
         let service = Arc::new(Migrations {
             dialer,
             keyspaces: Mutex::default(),

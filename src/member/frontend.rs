@@ -126,9 +126,11 @@ impl Frontend for KvFrontend {
         let mut watches = WatchRegistry::new(view.revision(), progress_interval_ms);
         watches.set_total_bytes_max(shared.frontend.watch_bytes_max.load(Ordering::Relaxed));
         watches.defer_large_revisions();
+
         if view.migration().is_some_and(|migration| !migration.is_over()) {
             shared.frontend.sources.note(group);
         }
+
         let refused = evicted.map_or(0, |stats| stats.refused);
         KeyspaceSlot {
             cluster: keyspace_id(shared.cluster, group),

@@ -121,16 +121,21 @@ impl NodeHandle {
         has_caller: bool,
         command: &Command,
     ) -> Result<Option<SemaphorePermit<'_>>, Refusal> {
-        let (mut cost, mut permit) = (quota_cost(command), None);
+        let mut cost = quota_cost(command);
+        let mut permit = None;
         // Applying refuses an unauthenticated write, whose sender must not learn any size.
         if cost == 0 || !has_caller && self.auth_enabled() {
             return Ok(None);
         }
-        let (rewritten, long) = (rewritten_keys(command), long_keys(command));
+
+        let rewritten = rewritten_keys(command);
+        let long = long_keys(command);
         if !rewritten.is_empty() || !long.is_empty() {
             let (held, bytes) = Box::pin(self.admit_keys(rewritten, long)).await?;
-            (permit, cost) = (Some(held), cost.saturating_add(bytes));
+            permit = Some(held);
+            cost = cost.saturating_add(bytes);
         }
+
         let limit = self.uncompressed_limit(self.growth().quota_bytes.load(Ordering::Relaxed));
         let (stored, bytes) = {
             let view = lock(&self.slot.view);
@@ -141,6 +146,7 @@ impl NodeHandle {
         if bytes == stored || fits(cost, bytes, limit) || exceeds_quota() {
             return Ok(permit);
         }
+
         if let Some(limiter) = self.limiter() {
             limiter.refuse(ApiError::NoSpace);
         }
@@ -161,7 +167,9 @@ impl NodeHandle {
             // An earlier txn may still be running, although its request has ended.
             self.read_barrier().await?;
         }
-        let (view, mut sum) = (self.view(), (0_u64, 0_u64));
+
+        let view = self.view();
+        let mut sum = (0_u64, 0_u64);
         let measured = self.run_in_slices(move || {
             let Some(key) = keys.pop() else {
                 return Some(view.would_share_long_prefix(&long).map(|shares| (sum, shares)));
@@ -174,6 +182,7 @@ impl NodeHandle {
         if shares_prefix {
             return Err(Refusal::SharedPrefix);
         }
+
         let pressure = *lock(&self.shared.pressure);
         let quotas =
             [self.shared.frontend.quota_bytes, self.growth().quota_bytes.load(Ordering::Relaxed)];

@@ -139,6 +139,7 @@ impl NodeHandle {
         if !self.slot.is_closed() && self.slot.frontend.is_loaded.load(Ordering::Acquire) {
             return Ok(());
         }
+
         let root = self.cluster_state();
         let listed =
             root.catalogue.groups.get(&self.slot.group).ok_or(ApiError::KeyspaceNotFound)?;
@@ -149,6 +150,7 @@ impl NodeHandle {
         if !self.view().is_fully_restored(listed.load.is_some()) {
             return Err(ApiError::KeyspaceLoading);
         }
+
         self.slot.frontend.is_loaded.store(true, Ordering::Release);
         Ok(())
     }
@@ -258,6 +260,7 @@ impl NodeHandle {
             proposals_pending: self.shared.waiters.waiting(),
             proposals_failed: self.shared.frontend.metrics.proposals_failed.load(Ordering::Relaxed),
         };
+
         if let Some(listed) = lock(&self.shared.root).catalogue.groups.get(&slot.group) {
             // All keyspaces share the store file, so report only this keyspace's own data.
             let bytes = lock(&slot.view).bytes();
@@ -282,8 +285,10 @@ impl NodeHandle {
             &peers,
             &self.shared.frontend.long_reads,
         );
+
         self.shared.frontend.metrics.file_age(page, self.shared.io.clock.now());
         lock(&self.shared.frontend.metrics.recent).write_to(page, self.now());
+
         let refusals =
             self.shared.streams.get().map(|streams| streams.refusals()).unwrap_or_default();
         let called = self.shared.streams.get().and_then(|streams| streams.last_unknown_call());
@@ -292,6 +297,7 @@ impl NodeHandle {
             &refusals,
             called.map(|at| self.now().since(at)),
         );
+
         let duplicates = self.shared.streams.get().map(|streams| streams.duplicates(self.now()));
         crate::telemetry::metrics::refusals::write_duplicates(
             page,
@@ -323,11 +329,14 @@ impl NodeHandle {
                 }
             }
         }
-        let (shared, wake_queue) = (self.shared.clone(), self.wake_queue.clone());
+
+        let shared = self.shared.clone();
+        let wake_queue = self.wake_queue.clone();
         let request = async move {
             let _permits = permits;
             shared.request(wake_queue, action).await
         };
+
         let mut guard = FinishOnDrop(self, None);
         let answer = guard.1.insert(Box::pin(request)).await;
         guard.1 = None;
@@ -347,6 +356,7 @@ impl NodeHandle {
         command: Command,
     ) -> Result<Response, ApiError> {
         let permits = self.admit(caller.is_some(), &command).await?;
+
         let group = self.slot.group;
         let origin = self.shared.origin.load(Ordering::Relaxed);
         let request = Request { caller, command };
@@ -355,6 +365,7 @@ impl NodeHandle {
             Some(permits) => self.request_holding(permits, action).await,
             None => self.request(action).await,
         };
+
         match answer {
             Ok(Answer::Applied { response, .. }) => Ok(response),
             Ok(other) => unreachable!("a proposal was answered with {other:?}"),
@@ -465,10 +476,12 @@ impl NodeHandle {
                 self.0.slot.frontend.computing.add_permits(1);
             }
         }
+
         let own = self.slot.frontend.computing.acquire().await.map_err(|_| ApiError::Stopped)?;
         self.shared.frontend.computing.acquire().await.map_err(|_| ApiError::Stopped)?.forget();
         own.forget();
         let permits = Permits(self.clone());
+
         let (sender, receiver) = oneshot::channel();
         let task = async move {
             let _permits = permits;
@@ -510,10 +523,13 @@ impl NodeHandle {
     pub fn read_failed(&self, error: ReadError) -> ApiError {
         match error {
             ReadError::Api(error) => error,
-            ReadError::Storage(error) => match self.shared.read_failed(error) {
-                true => ApiError::Damaged,
-                false => ApiError::Stopped,
-            },
+            ReadError::Storage(error) => {
+                if self.shared.read_failed(error) {
+                    ApiError::Damaged
+                } else {
+                    ApiError::Stopped
+                }
+            }
         }
     }
 

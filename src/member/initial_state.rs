@@ -74,6 +74,7 @@ fn compute(applier: &Applier) -> Result<Option<Fingerprint>, StorageError> {
     if root.members.len() < 2 || !groups().all(is_initial) {
         return Ok(None);
     }
+
     let mut hash = Hash(Sha1::new());
     for group in groups() {
         hash.number(group.0);
@@ -88,6 +89,7 @@ fn compute(applier: &Applier) -> Result<Option<Fingerprint>, StorageError> {
         hash.number(applier.state_hash(group).map_or(0, |(_, running)| running));
         hash.keyspace(&applier.view(group).expect("the group has a meta"))?;
     }
+
     let head = hash.0.finalize()[..8].try_into().expect("SHA-1 has 20 bytes");
     Ok(Some(Fingerprint(u64::from_le_bytes(head))))
 }
@@ -116,17 +118,20 @@ impl Hash {
                 unreachable!("the newest revision is readable: {error:?}")
             }
         });
+
         let leases = view.leases()?;
         self.number(leases.len() as u64);
         for lease in leases {
             self.number(lease.id.0 as u64);
             self.number(lease.ttl_seconds as u64);
         }
+
         let alarms = view.alarms(None);
         self.number(alarms.len() as u64);
         for (member, _) in alarms {
             self.number(member.0);
         }
+
         for (key, value) in view.auth().rows() {
             self.bytes(&key);
             self.bytes(&value);

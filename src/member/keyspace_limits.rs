@@ -254,16 +254,21 @@ impl NodeHandle {
         {
             return Err(limiter.refuse(ApiError::TooManyLeases));
         }
+
         let limits = lock(&limiter.rates).limits.clone();
-        if let Some(most) = limits.of(Limit::Keys) {
+        if let Some(keys_max) = limits.of(Limit::Keys) {
             let view = self.view();
-            let (state, command) = (view.clone(), command.clone());
-            let new = self.read_short(move || state.new_keys(&command)).await?;
-            if new > 0 && view.live_keys() + new > most {
+            let state = view.clone();
+            let command = command.clone();
+            let new_keys = self.read_short(move || state.new_keys(&command)).await?;
+            if new_keys > 0 && view.live_keys() + new_keys > keys_max {
                 return Err(limiter.refuse(ApiError::TooManyKeys));
             }
         }
-        let (mut cost, now, adds_meta) = (quota_cost(command), self.now(), adds_meta(command));
+
+        let mut cost = quota_cost(command);
+        let now = self.now();
+        let adds_meta = adds_meta(command);
         // `quota_cost` counts only the keys, values and leases that a command adds. That cost is
         // too low for deletes, txns, and commands that add users, roles or alarms, because they
         // take space in the Raft log too. So charge such a command at least its encoded size.
@@ -273,6 +278,7 @@ impl NodeHandle {
             encode_command(command, &mut encoded);
             cost = cost.max(encoded.len() as u64);
         }
+
         let too_many = || limiter.refuse(ApiError::TooManyRequests);
         if cost > 0 {
             let at = lock(&limiter.rates).write(now, cost).ok_or_else(too_many)?;
@@ -280,6 +286,7 @@ impl NodeHandle {
                 self.sleep_until(at).await;
             }
         }
+
         // The check of `META_BYTES_MAX` below sees only applied commands, so commands in flight can
         // exceed that limit. To bound the excess, allow at most four commands in flight that add
         // users, roles or alarms: each takes a quarter of the write permits.
@@ -292,6 +299,7 @@ impl NodeHandle {
                 self.wait_behind_writes(permit).await.ok_or_else(too_many)?
             }
         };
+
         if adds_meta && self.view().meta_bytes() + cost > META_BYTES_MAX {
             return Err(limiter.refuse(ApiError::TooManyUsers));
         }

@@ -31,9 +31,10 @@ impl NodeHandle {
 
     /// Like `keep_alive` for each of `leases`, all at once.
     pub(crate) async fn renew(&self, leases: &[LeaseId]) -> Result<Vec<i64>, ApiError> {
-        let size = match self.cluster_state().version >= ClusterVersion::V4 {
-            true => buggify::limit("renewal-batch", RENEWAL_BATCH_MAX, 2),
-            false => 1,
+        let size = if self.cluster_state().version >= ClusterVersion::V4 {
+            buggify::limit("renewal-batch", RENEWAL_BATCH_MAX, 2)
+        } else {
+            1
         };
         let batches: Vec<Arc<[LeaseId]>> = leases.chunks(size).map(Arc::from).collect();
         let requests = stream::iter(batches).map(|batch| self.renew_batch(batch));
@@ -81,15 +82,19 @@ impl NodeHandle {
         need: Need,
         leases: &[LeaseId],
     ) -> Option<(usize, ApiError)> {
+        // An administrator may use every lease.
         view.auth().check_admin(caller.as_ref()).err()?;
+
         let caller = caller.map(Arc::new);
         let mut time_slice = TimeSlice::begin(self);
         let mut sorted = leases.to_vec();
         sorted.sort_unstable_by_key(|lease| lease.0 as u64);
         sorted.dedup();
+
         let mut refused = BTreeMap::new();
         for part in sorted.chunks(slice_steps()).map(Vec::from) {
-            let (view, caller) = (view.clone(), caller.clone());
+            let view = view.clone();
+            let caller = caller.clone();
             match self.read_short(move || view.refused_leases(caller.as_deref(), need, &part)).await
             {
                 Ok(found) => refused.extend(found),
@@ -97,6 +102,7 @@ impl NodeHandle {
             }
             time_slice.yield_if_over(self).await;
         }
+
         leases
             .iter()
             .enumerate()
@@ -119,6 +125,7 @@ impl NodeHandle {
             Ok(keys) => return Ok(keys),
             Err(read) => read,
         };
+
         let mut permit = self.acquire_read_permit().await?;
         let mut slice = move || {
             permit.set_order_bytes(read.held_bytes)?;
@@ -140,6 +147,7 @@ impl NodeHandle {
             let leases = self.read_short(move || view.leases()).await?;
             return Ok((leases.iter().map(select).collect(), None));
         }
+
         let mut permit = self.acquire_read_permit().await?;
         permit.set_order_bytes(count * size_of::<T>())?;
         let mut listed = Vec::with_capacity(count);
@@ -153,6 +161,7 @@ impl NodeHandle {
                 std::mem::take(&mut listed)
             }))
         };
+
         let listed = self.run_in_slices(move || slice().transpose()).await?;
         Ok((listed.map_err(|error| self.read_failed(error))?, Some(permit)))
     }

@@ -52,15 +52,19 @@ pub(super) fn continues(shared: &Shared, group: GroupId) {
     let now = shared.io.clock.now();
     let mut state = lock(&shared.frontend.long_commands.0);
     let Some(Entry { index, data, .. }) = state.next.take() else { return };
+
     let Some(running) = state.running.get(&group).filter(|running| running.index == index) else {
         let first = command_batch::proposals(&data).next().unwrap_or_default();
         let Ok(proposal) = decode_proposal(&first) else { return };
-        let (name, summary) = (proposal.command.name(), summary::command(&proposal.command));
+        let name = proposal.command.name();
+        let summary = summary::command(&proposal.command);
         let log = LogThrottle::new();
         state.running.insert(group, Running { index, name, summary, since: now, log });
         return;
     };
-    let (logger, took) = (&shared.frontend.logger, now - running.since);
+
+    let logger = &shared.frontend.logger;
+    let took = now - running.since;
     if took >= logger.long_command() && running.log.record(now).is_some() {
         tracing::warn!(
             keyspace = logger.keyspace(group),
@@ -104,17 +108,20 @@ impl NodeHandle {
     }
 
     async fn measure_scans(&self, scans: Scans) -> Result<Option<SemaphorePermit<'_>>, Refusal> {
-        let (view, all) = (self.view(), scans.clone());
+        let view = self.view();
+        let all = scans.clone();
         let first_slice = move || all.clone().measure(view.clone()).advance(slice_steps());
         match self.read_short(first_slice).await {
             // Applying meets the same damage, and waits for its repair.
             Ok(Some(true)) | Err(ApiError::Damaged) => return Ok(None),
             verdict => verdict?,
         };
+
         let permit = self.permits().scanning_writes.acquire();
         let permit = self.wait_behind_writes(permit).await.ok_or(ApiError::TooManyRequests)?;
         // Earlier commands may still be running, although their requests have ended.
         self.read_barrier().await?;
+
         if scans.may_be_excessive() {
             let mut cost = scans.measure(self.view());
             let verdict =

@@ -216,6 +216,7 @@ pub async fn run(shared: Arc<Shared>) {
             }
             continue;
         };
+
         reads.counters.turns.fetch_add(1, Ordering::Relaxed);
         let began = shared.io.clock.now();
         let is_finished = job();
@@ -223,10 +224,12 @@ pub async fn run(shared: Arc<Shared>) {
         if !is_finished {
             lock(&reads.queue).push(group, job);
         }
+
         // Yield after each time slice. In the simulator, all tasks share one thread, so this loop
         // would otherwise starve them.
         yield_now().await;
     }
+
     let jobs = {
         let mut queue = lock(&reads.queue);
         queue.is_closed = true;
@@ -279,21 +282,25 @@ impl NodeHandle {
             reads.counters.refused.fetch_add(1, Ordering::Relaxed);
             ApiError::TooManyRequests
         };
+
         let own = self.keyspace_permit().await?;
         let place = |permit| ReadPermit {
             shared: self.shared.clone(),
             _permits: (permit, own),
             order_bytes: 0,
         };
+
         let reserved = |_| self.permits().reserved_read.clone().try_acquire_owned();
         if let Ok(permit) = reads.permits.clone().try_acquire_owned().or_else(reserved) {
             return Ok(place(permit));
         }
+
         reads.waiting.fetch_add(1, Ordering::Relaxed);
         let _waiting = WaitingGuard(&reads.waiting);
         if reads.waiting.load(Ordering::Relaxed) > LONG_READS_WAITING_MAX {
             return Err(refused());
         }
+
         let clock = &self.shared.io.clock;
         let permit = reads.permits.clone().acquire_owned();
         match until(&**clock, self.permit_deadline(), permit).await {
@@ -309,7 +316,8 @@ impl NodeHandle {
         let Some(limiter) = self.limiter() else { return Ok(None) };
         let refused = || limiter.refuse(ApiError::TooManyRequests);
         let _waiting = limiter.read_queue_permits.try_acquire().map_err(|_| refused())?;
-        let (clock, permit) = (&self.shared.io.clock, limiter.read_permits.clone().acquire_owned());
+        let clock = &self.shared.io.clock;
+        let permit = limiter.read_permits.clone().acquire_owned();
         until(&**clock, self.permit_deadline(), permit).await.map(Result::ok).ok_or_else(refused)
     }
 

@@ -57,6 +57,7 @@ fn long_reads(page: &mut Page, queue: &LongReadQueue) {
     ] {
         page.one(name, kind, help, value);
     }
+
     page.renamed(
         "quorate_long_read_turns_total",
         "quorate_long_read_time_slices_total",

@@ -80,7 +80,9 @@ fn report_event(shared: &Shared, event: Event) {
         lock(&shared.frontend.metrics.recent).file_deleted_at =
             is_deleted.then(|| shared.io.clock.now());
     }
-    let (metrics, logger) = (&shared.frontend.metrics, &shared.frontend.logger);
+
+    let metrics = &shared.frontend.metrics;
+    let logger = &shared.frontend.logger;
     match event {
         Event::Raft(group, note) => logger.raft_event(group, &note),
         Event::HashMismatch(group, found) => logger.difference(group, &found),
@@ -141,7 +143,9 @@ fn record_install_step(shared: &Shared, step: &InstallStep) {
     if let Some(observer) = &shared.frontend.observer {
         observer.installing(step);
     }
-    let (metrics, now) = (&shared.frontend.metrics, shared.io.clock.now());
+
+    let metrics = &shared.frontend.metrics;
+    let now = shared.io.clock.now();
     match step {
         InstallStep::Begin { group, .. } => {
             // Assume that the snapshot comes from the current leader. If an earlier leader sent it,

@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 impl RunningMember for NodeHandle {
     fn default_contents(&self) -> Contents {
         assert!(self.is_default(), "the handle is a named keyspace's");
-        let (applied, term, root) =
-            (self.status().applied_index, self.raft_term(), self.cluster_state());
+        let applied = self.status().applied_index;
+        let term = self.raft_term();
+        let root = self.cluster_state();
         Contents {
             groups: vec![(GroupId::ROOT, self.view())],
             listed: BTreeMap::new(),
@@ -21,11 +22,15 @@ impl RunningMember for NodeHandle {
     }
 
     fn contents(&self) -> Result<Contents, ApiError> {
-        let (applied, term, root) =
-            (self.status().applied_index, self.raft_term(), self.cluster_state());
+        let applied = self.status().applied_index;
+        let term = self.raft_term();
+        let root = self.cluster_state();
+
         let view = NodeHandle::hosted_view;
         let mut groups = vec![(GroupId::ROOT, view(self)?)];
-        let (mut listed, mut members, mut removed) = (BTreeMap::new(), Vec::new(), Vec::new());
+        let mut listed = BTreeMap::new();
+        let mut members = Vec::new();
+        let mut removed = Vec::new();
         if self.is_default() {
             listed = root.catalogue.listed();
             listed.retain(|group, keyspace| {
@@ -41,7 +46,14 @@ impl RunningMember for NodeHandle {
                 groups.push((group, view));
             }
         }
-        let (applied, term) = (LogIndex(applied), Term(term));
-        Ok(Contents { groups, listed, members, removed, applied, term })
+
+        Ok(Contents {
+            groups,
+            listed,
+            members,
+            removed,
+            applied: LogIndex(applied),
+            term: Term(term),
+        })
     }
 }

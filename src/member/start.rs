@@ -55,10 +55,13 @@ async fn opening(
     boot_config: BootConfig,
     config: StartConfig,
 ) -> Result<Running, OpenError> {
-    let (cluster, node) = (boot_config.core.cluster, boot_config.core.node);
-    let (data_dir, store) = (boot_config.data_dir.clone(), boot_config.store_path());
-    let (quota_bytes, eviction_delay_ms) =
-        (boot_config.core.quota_bytes, boot_config.checkpoint.fold_ms);
+    let cluster = boot_config.core.cluster;
+    let node = boot_config.core.node;
+    let data_dir = boot_config.data_dir.clone();
+    let store = boot_config.store_path();
+    let quota_bytes = boot_config.core.quota_bytes;
+    let eviction_delay_ms = boot_config.checkpoint.fold_ms;
+
     let mut member = boot::boot(io.disk.clone(), boot_config).map_err(OpenError::Boot)?;
     tracing::info!(
         "local-member-id" = %node,
@@ -67,6 +70,7 @@ async fn opening(
         store = %store.display(),
         "opened the data directory"
     );
+
     let fingerprint = initial_state::load_or_compute(&*io.disk, &data_dir, &member.state.applier)
         .map_err(|error| OpenError::Boot(error.into()))?;
     let server_version = fingerprint
@@ -83,6 +87,7 @@ async fn opening(
         watch_bytes_max: member.core.extension.config.watch_bytes_max.into(),
         ..KvFrontend::new(config.limits, quota_bytes, config.progress_interval_ms, logger)
     };
+
     let peers = PeerConfig {
         listen: config.listen_peers,
         peer_urls: config.peer_urls,

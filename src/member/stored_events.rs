@@ -51,8 +51,10 @@ impl StoredEvents {
     /// Passes events to `sink` until it declines one. Returns the sink, and whether no event is left.
     /// Cancel-safe.
     pub async fn scan<S: EventSink>(&mut self, sink: S) -> Result<(S, bool), ApiError> {
-        let (view, large, mut next, mut slot) =
-            (self.view()?, self.large.clone(), self.next, Some(sink));
+        let view = self.view()?;
+        let large = self.large.clone();
+        let mut next = self.next;
+        let mut slot = Some(sink);
         let scanned = self.node.run_in_slices(move || {
             let sink = slot.as_mut()?;
             let is_last =

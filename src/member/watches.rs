@@ -235,6 +235,7 @@ fn catch_up(shared: &Arc<Shared>, slot: &Arc<GroupSlot>) {
     if slot.frontend.is_catching_up.swap(true, Ordering::AcqRel) {
         return;
     }
+
     let node = NodeHandle { shared: shared.clone(), slot: slot.clone(), wake_queue: None };
     let mut unfinished = None;
     let job = move || {
@@ -252,6 +253,7 @@ fn catch_up(shared: &Arc<Shared>, slot: &Arc<GroupSlot>) {
         }
         false
     };
+
     shared.frontend.long_reads.add(slot.group, Box::new(job));
 }
 
@@ -397,7 +399,8 @@ impl WatchStream {
             WatchOutput::Large(events) => {
                 events.read_all().map(Vec::from_iter).unwrap_or_else(|_| {
                     // The watcher must not continue after events that it has missed.
-                    let (watch_id, revision) = (events.large.request.watch_id, events.large.header);
+                    let watch_id = events.large.request.watch_id;
+                    let revision = events.large.header;
                     self.cancel(watch_id);
                     vec![WatchOut::Canceled { watch_id, compact_revision: None, revision }]
                 })
@@ -420,7 +423,8 @@ impl WatchOutput {
 
 impl Drop for WatchStream {
     fn drop(&mut self) {
-        let (slot, id) = (self.slot.clone(), self.id);
+        let slot = self.slot.clone();
+        let id = self.id;
         let close_some = move || !lock(&slot.frontend.watches).close(id);
         if !close_some() {
             self.shared.frontend.long_reads.add(self.slot.group, Box::new(close_some));
@@ -448,6 +452,7 @@ pub(super) async fn watch_upkeep(shared: Arc<Shared>) {
             () = shared.frontend.upkeep.notified(), if is_idle => {},
             () = clock.sleep_until(clock.now() + WATCH_UPKEEP), if !is_idle => {},
         }
+
         shared.frontend.long_reads.expire_stalled(clock.now());
         let watched: Vec<_> = lock(&shared.frontend.watched).values().cloned().collect();
         for slot in watched {

@@ -76,6 +76,7 @@ impl Budget {
         if bytes > largest {
             return Err(ApiError::ResponseDropped);
         }
+
         // A large response leaves space for small ones.
         let limit = if bytes <= STREAM_WINDOW_BYTES { largest } else { largest / 2 };
         let mut waiting = None;
@@ -83,7 +84,9 @@ impl Budget {
             if let Some(share) = Share::take(&service.response_bytes, bytes, limit) {
                 *lock(own) = Some(share);
                 return Ok(());
-            } else if waiting.is_none() {
+            }
+
+            if waiting.is_none() {
                 let share = Share::take(
                     &service.waiting_bytes,
                     bytes.min(STREAM_WINDOW_BYTES),
@@ -91,6 +94,7 @@ impl Budget {
                 );
                 waiting = Some(share.ok_or(ApiError::ResponseDropped)?);
             }
+
             node.sleep_until(node.now() + RETRY_PAUSE).await;
         }
     }

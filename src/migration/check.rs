@@ -32,12 +32,15 @@ fn access_of(request: pb::MigrationStartRequest) -> Result<Access, Status> {
     if prost::Message::encoded_len(&request) > ACCESS_BYTES_MAX {
         return invalid("the source's endpoints and credentials exceed 512 KiB");
     }
+
     let pb::MigrationStartRequest { mut endpoints, user, password, ca, certificate, key, .. } =
         request;
     let keyspace =
         Some(request.source_keyspace).filter(|name| name != DEFAULT_KEYSPACE).unwrap_or_default();
+
     let mut seen = std::collections::BTreeSet::new();
     endpoints.retain(|endpoint| seen.insert(endpoint.clone()));
+
     let is_default = ["", DEFAULT_KEYSPACE].contains(&request.keyspace.as_str());
     if !(1..=ENDPOINTS_MAX).contains(&endpoints.len()) {
         invalid(&format!("a source needs 1 to {ENDPOINTS_MAX} endpoints"))
@@ -76,11 +79,14 @@ pub(crate) async fn check(
              \"quorate ctl upgrade finalize\"",
         ));
     }
+
     let current = target.map(check_target).transpose()?.flatten();
     let links =
         connect_all(root, &access, current.as_ref().map_or(0, |migration| migration.source_id))
             .await?;
-    let (link, id) = (&links[0], links[0].head.cluster_id);
+    let link = &links[0];
+    let id = links[0].head.cluster_id;
+
     // Clients such as Patroni refuse a known cluster ID with a lower Raft term.
     if target.is_some_and(|keyspace| keyspace.cluster_id().0 == id) {
         return Err(refuse(format!(
@@ -88,17 +94,20 @@ pub(crate) async fn check(
              this one with a different --initial-cluster-token"
         )));
     }
+
     if has_all_keyspaces && link.source.protocol != Protocol::Native {
         return Err(refuse(
             "only a Quorate cluster of release 0.2 or later has keyspaces to follow",
         ));
     }
+
     let mut found = pb::MigrationCheckResponse {
         source_cluster_id: id,
         revision: link.head.revision,
         ..Default::default()
     };
-    let (mut file_bytes, mut quota_bytes) = (0, 0);
+    let mut file_bytes = 0;
+    let mut quota_bytes = 0;
     for link in &links {
         let at = |why: String| refuse(format!("{}: {why}", link.endpoint));
         let status =
@@ -111,6 +120,7 @@ pub(crate) async fn check(
         found.version = status.version;
         quota_bytes = status.db_size_quota.max(0) as u64;
     }
+
     let failed = |status: Status| refuse(format!("{}: {}", link.endpoint, describe(&status)));
     if link.source.protocol == Protocol::Native && !has_all_keyspaces {
         let name = access.keyspace.clone();
@@ -125,6 +135,7 @@ pub(crate) async fn check(
         found.bytes = if is_named { bytes } else { found.bytes.saturating_sub(bytes) };
         quota_bytes = 0;
     }
+
     if current.is_none() {
         check_alarms(link, None).await?;
         check_auth(target, link).await?;
@@ -132,10 +143,12 @@ pub(crate) async fn check(
     if !has_all_keyspaces {
         check_login(target, link).await?;
     }
+
     // etcd's snapshot is its whole file, with the free pages.
     let snapshot_bytes =
         if link.source.protocol == Protocol::Native { found.bytes } else { file_bytes };
     check_quota(root, target, &mut found, quota_bytes, snapshot_bytes)?;
+
     let known = target.map(SourceState::report_of).unwrap_or_default();
     found.notes.extend(report::obstacle(known.source_alarm, known.other_claim));
     found.notes.extend(has_v2_keys(root, link).await.then(|| V2_KEYS.to_string()));
@@ -216,7 +229,10 @@ async fn connect_all(
             root.request_timeout(),
         )
     });
-    let (mut links, mut others, mut failures) = (Vec::new(), Vec::new(), Vec::new());
+
+    let mut links = Vec::new();
+    let mut others = Vec::new();
+    let mut failures = Vec::new();
     for (endpoint, opened) in access.endpoints.iter().zip(join_all(open).await) {
         match opened {
             Ok(link) => links.push(link),
@@ -225,6 +241,7 @@ async fn connect_all(
             Err(stop) => others.push((endpoint, stop)),
         }
     }
+
     // A learner, or a port without gRPC, still shows a member's clients.
     for (endpoint, stop) in others {
         let like = ClientSample { endpoint: endpoint.clone(), ..ClientSample::default() };
@@ -237,12 +254,14 @@ async fn connect_all(
         }
         failures.push(format!("{endpoint}: {}", explain(&stop.to_string())));
     }
+
     if !failures.is_empty() {
         return Err(refuse(format!("cannot use the source: {}", failures.join("; "))));
     }
     if let Some(other) = links.iter().find(|link| link.head.cluster_id != links[0].head.cluster_id)
     {
-        let (a, b) = (&links[0].endpoint, &other.endpoint);
+        let a = &links[0].endpoint;
+        let b = &other.endpoint;
         return Err(refuse(format!("{a} and {b} belong to different clusters")));
     }
     Ok(links)
@@ -264,11 +283,10 @@ fn explain(error: &str) -> String {
 }
 
 fn check_version(version: &str) -> Result<(), String> {
-    match etcd_release(version).is_some_and(|(minor, _)| MINOR_VERSIONS.contains(&minor)) {
-        true => Ok(()),
-        false => {
-            Err(format!("the source runs etcd {version}, and only 3.4 to 3.7 can be followed"))
-        }
+    if etcd_release(version).is_some_and(|(minor, _)| MINOR_VERSIONS.contains(&minor)) {
+        Ok(())
+    } else {
+        Err(format!("the source runs etcd {version}, and only 3.4 to 3.7 can be followed"))
     }
 }
 
@@ -281,7 +299,8 @@ async fn check_role(link: &Link) -> Result<(), String> {
 /// Checks that the source refuses the requests that this member would. It publishes no limits, so this
 /// sends it reads that are just too large.
 async fn check_limits(root: &NodeHandle, link: &Link) -> Result<(), String> {
-    let (limits, client) = (root.limits(), &link.source.admin);
+    let limits = root.limits();
+    let client = &link.source.admin;
     let compare = etcd::Compare { key: "\0".into(), ..Default::default() };
     // A larger limit cannot be tested within the size of one request.
     let txn_ops_max = limits.txn_ops_max.min(100_000);
@@ -298,6 +317,7 @@ async fn check_limits(root: &NodeHandle, link: &Link) -> Result<(), String> {
         }
         _ => {}
     }
+
     let key = vec![0; limits.request_bytes_max + GRPC_OVERHEAD_BYTES].into();
     let range = etcd::RangeRequest { key, serializable: true, ..Default::default() };
     match rpc!(client, link.source.timeout * 10, KvClient.range(range)).await {
@@ -359,7 +379,9 @@ fn check_quota(
     }) {
         return Ok(());
     }
-    let (member, own) = (root.status(), target.map(NodeHandle::status));
+
+    let member = root.status();
+    let own = target.map(NodeHandle::status);
     let used =
         member.db_bytes_in_use.saturating_sub(target.map_or(0, |keyspace| keyspace.view().bytes()));
     let named = own
@@ -369,7 +391,8 @@ fn check_quota(
         (member.quota_bytes, used, "--quota-backend-bytes"),
         (named.unwrap_or(0), 0, "the keyspace's quota"),
     ] {
-        let (needed, left) = (found.bytes, quota.saturating_sub(used));
+        let needed = found.bytes;
+        let left = quota.saturating_sub(used);
         if quota > 0 && left < needed {
             return Err(refuse(format!(
                 "the source has {needed} bytes of data, and the quota here leaves {left}. Raise {remedy}"
@@ -381,6 +404,7 @@ fn check_quota(
             ));
         }
     }
+
     let dir = root.view().store_path().parent().expect("the store is in a directory").to_path_buf();
     let free = root.disk().free_bytes(&dir).map_err(refuse)?;
     if free < found.bytes.saturating_add(snapshot_bytes).saturating_add(DISK_RESERVE_BYTES) {

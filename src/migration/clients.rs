@@ -111,14 +111,18 @@ pub(super) async fn survey(
         found.gaps.push(format!("its members cannot be listed: {why}"));
         Vec::new()
     });
-    let (mut samples, mut failures) = (Vec::<ClientSample>::new(), Vec::new());
+
+    let mut samples = Vec::<ClientSample>::new();
+    let mut failures = Vec::new();
     let of_member = |samples: &[ClientSample], member: &Member| {
         let mut own =
             Vec::from_iter(samples.iter().filter(|sample| sample.member == member.id).cloned());
         own.sort_by_key(|sample| sample.at);
-        let (first, last) = (own.first()?, own.last()?);
+        let first = own.first()?;
+        let last = own.last()?;
         (last.idle.is_some() || last.at - first.at >= window / 2).then_some(own)
     };
+
     // A load balancer leads to a different member each time.
     let named = &link.access.endpoints;
     let mut endpoints = Vec::from_iter(named.iter().cycle().take(named.len().max(members.len())));
@@ -135,6 +139,7 @@ pub(super) async fn survey(
         let advertised = missing.flat_map(|member| &member.client_ur_ls);
         endpoints = advertised.filter(|_| link.source.protocol != Protocol::Native).collect();
     }
+
     failures.sort();
     failures.dedup();
     for member in &members {
@@ -152,12 +157,15 @@ pub(super) async fn survey(
             ));
             continue;
         };
-        let (first, last) = (&own[0], &own[own.len() - 1]);
+
+        let first = &own[0];
+        let last = &own[own.len() - 1];
         // A forwarded keep-alive has a stream too, but only for a moment.
         let keep_alives = own.iter().filter_map(|sample| sample.keep_alives).min();
         let watches = own.iter().map(|sample| sample.watches).min().unwrap_or(0);
         let others = watches.saturating_sub(own_watches);
         own_watches = own_watches.saturating_sub(watches);
+
         let streams = if last.link.is_some() { "watches or keep-alives" } else { "watches" };
         let signs = [
             has_requests(first, last).then(|| "receives requests".to_string()),
@@ -166,11 +174,12 @@ pub(super) async fn survey(
                 .filter(|count| *count > 0)
                 .map(|count| format!("renews leases on open streams ({count})")),
         ];
-        let (signs, endpoint) =
-            (Vec::from_iter(signs.into_iter().flatten()).join(" and "), &last.endpoint);
-        found.evidence.extend(
-            (!signs.is_empty()).then(|| format!("{endpoint} (member {}) {signs}", member.name)),
-        );
+        let signs = Vec::from_iter(signs.into_iter().flatten()).join(" and ");
+        let endpoint = &last.endpoint;
+        if !signs.is_empty() {
+            found.evidence.push(format!("{endpoint} (member {}) {signs}", member.name));
+        }
+
         if keep_alives.is_none() && node.view().lease_count() > 0 {
             found.gaps.push(format!(
                 "{endpoint} counts the keep-alives of only one of its listeners. Upgrade it to etcd 3.6.6"
@@ -189,17 +198,19 @@ async fn observe(
 ) -> Result<Vec<ClientSample>, Stop> {
     let mut like = ClientSample { endpoint: endpoint.to_string(), ..ClientSample::default() };
     if link.source.protocol == Protocol::Native {
-        let (dialer, id) = (&Migrations::of(node)?.dialer, link.head.cluster_id);
+        let dialer = &Migrations::of(node)?.dialer;
+        let id = link.head.cluster_id;
         let link =
             Link::open(node.clock(), dialer, &link.access, endpoint, id, node.request_timeout())
                 .await?;
         like.member = link.source.status().await?.header.unwrap_or_default().member_id;
         like.link = Some(Arc::new(link));
     }
+
     let mut samples = vec![sample(node, &link.access, &like).await?];
-    let rest = window.saturating_sub(samples[0].idle.unwrap_or_default());
-    for number in (1..SAMPLES).filter(|_| !rest.is_zero()) {
-        node.sleep_until(samples[0].at + rest * number / (SAMPLES - 1)).await;
+    let remaining = window.saturating_sub(samples[0].idle.unwrap_or_default());
+    for number in (1..SAMPLES).filter(|_| !remaining.is_zero()) {
+        node.sleep_until(samples[0].at + remaining * number / (SAMPLES - 1)).await;
         samples.push(sample(node, &link.access, &like).await?);
     }
     Ok(samples)
@@ -215,8 +226,8 @@ pub(super) async fn sample(
         let found = parse(&page(node, access, &like.endpoint, "/metrics").await?);
         return Ok(ClientSample { endpoint: like.endpoint.clone(), at: node.now(), ..found });
     };
-    let (at, request) =
-        (node.now(), KeyspaceProbeRequest { clients: true, ..link.source.request() });
+    let at = node.now();
+    let request = KeyspaceProbeRequest { clients: true, ..link.source.request() };
     let found =
         rpc!(link.source.admin, link.source.timeout, KeyspacesClient.probe(request)).await?;
     let old = || Stop::Failed("it runs release 0.2, which does not report its clients".into());
@@ -230,7 +241,9 @@ fn parse(page: &str) -> ClientSample {
         counted.map(|series| series.value).sum::<f64>() as u64
     };
     let first = |name| Series::named(page, name).next();
-    let (requests, started) = ("etcd_server_client_requests_total", "grpc_server_started_total");
+
+    let requests = "etcd_server_client_requests_total";
+    let started = "grpc_server_started_total";
     let keep_alives = |name| sum(name, "grpc_method", |method| method == "LeaseKeepAlive");
     let release = first("etcd_server_version")
         .and_then(|series| etcd_release(series.label("server_version")));
@@ -238,6 +251,7 @@ fn parse(page: &str) -> ClientSample {
         && sum(requests, "type", |kind| kind == "stream")
             > sum(started, "grpc_type", |kind| kind != "unary");
     let v2_requests = sum("etcd_http_received_total", "", |_| true);
+
     ClientSample {
         member: first("etcd_server_id").map_or(u64::MAX, |series| series.id("server_id")),
         requests: sum(requests, "client_api_version", |version| version != FOLLOWER)

@@ -32,6 +32,7 @@ pub(super) async fn store_leases(
     mut live: BTreeMap<i64, i64>,
 ) -> Result<u64, Stop> {
     live.retain(|_, ttl| *ttl != CLAIM_SECONDS);
+
     let mut ended = Vec::new();
     let (stored, _) = node.leases_of(node.view(), |lease| (lease.id, lease.ttl_seconds)).await?;
     for (lease, ttl_seconds) in stored {
@@ -41,11 +42,12 @@ pub(super) async fn store_leases(
             None => ended.push(lease),
         }
     }
+
     let mut granted: Ttls = live.into_iter().map(|(id, ttl)| (LeaseId(id), ttl)).collect();
-    let most = buggify::limit("migration-leases", LEASES_MAX, 1);
+    let leases_max = buggify::limit("migration-leases", LEASES_MAX, 1);
     while !granted.is_empty() || !ended.is_empty() {
-        let granted = granted.split_off(granted.len().saturating_sub(most));
-        let ended = ended.split_off(ended.len().saturating_sub(most));
+        let granted = granted.split_off(granted.len().saturating_sub(leases_max));
+        let ended = ended.split_off(ended.len().saturating_sub(leases_max));
         node.propose_step(id, Step::Leases { number, granted, ended }).await?;
         number += 1;
     }
@@ -63,6 +65,7 @@ pub(super) async fn merge(
 ) -> Result<(), Stop> {
     let progress = |text: String| following.update(|report| report.progress = Some(text));
     progress("comparing a snapshot with the keyspace".into());
+
     // Compare everything before the first change, so that a restored source leaves the keyspace whole.
     let view = node.view();
     let mut comparison = Comparison::new(node, &view, &snapshot, &meta)?;
@@ -73,8 +76,8 @@ pub(super) async fn merge(
     };
     let mut forgets = Some(Comparison::new(node, &view, &snapshot, &meta)?);
     drop(view);
-    let compared = node.run_in_slices(move || comparison.verify().transpose()).await??;
-    forgets.take_if(|_| compared == 0);
+    let missing_count = node.run_in_slices(move || comparison.verify().transpose()).await??;
+    forgets.take_if(|_| missing_count == 0);
 
     let compact_revision = meta.compact_revision;
     node.propose_step(id, Step::BeginCopy { copy, compact_revision }).await?;
@@ -103,6 +106,7 @@ pub(super) async fn merge(
             Some((take_entry(versions), rest.take()?))
         })
     };
+
     let mut next = read(snapshot.versions().map_err(failed)?.peekable());
     loop {
         let (versions, rest) = next.await?;
@@ -112,10 +116,13 @@ pub(super) async fn merge(
             "storing a snapshot: revision {} of {}",
             last.revision.main, meta.revision
         ));
+
+        // Read the next chunk while this one is proposed.
         next = read(rest);
         node.propose_step(id, Step::Versions { copy: copy.id, versions, leases: Vec::new() })
             .await?;
     }
+
     let leases = meta.leases.iter().map(|(id, ttl)| (id.0, *ttl)).collect();
     store_leases(node, id, lease_steps, leases).await?;
     node.propose_step(id, Step::EndCopy { copy: copy.id, is_snapshot: true }).await?;
@@ -165,6 +172,7 @@ impl Comparison {
                 "it is at revision {revision}, and was at {known_revision}"
             )));
         }
+
         let (_, is_pending) = snapshot.compaction(GroupId::ROOT).map_err(failed)?;
         let own = History::new(view.clone()).map_err(|error| node.read_failed(error.into()))?;
         Ok(Comparison {
@@ -196,6 +204,7 @@ impl Comparison {
                 }
                 continue;
             }
+
             let until = self.live.as_ref().map_or(self.position, |version| version.revision);
             let theirs = self
                 .theirs
@@ -204,6 +213,7 @@ impl Comparison {
             let own = self.live.take_if(|own| {
                 theirs.as_ref().is_none_or(|version| version.revision == own.revision)
             });
+
             let is_put = |version: &Version| version.value.is_some() && !version.key.is_empty();
             let differs_at = match (own, theirs) {
                 (None, None) => return Ok(true),
@@ -219,6 +229,7 @@ impl Comparison {
                     (self.is_compacted && is_put(&theirs)).then_some(theirs.revision)
                 }
             };
+
             if let Some(Revision { main, .. }) = differs_at {
                 return Err(restored(format!("its snapshot has other data at revision {main}")));
             }

@@ -37,15 +37,18 @@ pub(super) async fn create_file(
     extension: &str,
     bytes: u64,
 ) -> Result<Arc<dyn File>, Stop> {
-    let (disk, group) = (node.disk(), node.group());
+    let disk = node.disk();
+    let group = node.group();
     let path = node.view().store_path().with_file_name(format!("source-{group}.{extension}"));
     blocking(node, move || {
         let dir = path.parent().expect("the store is in a directory");
         let free = disk.free_bytes(dir).map_err(failed)?;
         if free < bytes.saturating_add(DISK_RESERVE_BYTES) {
-            let (needed, free) = (bytes.div_ceil(1 << 20), free >> 20);
+            let needed = bytes.div_ceil(1 << 20);
+            let free = free >> 20;
             return Err(failed(format!("it has {needed} MiB, and the disk has {free} MiB free")));
         }
+
         if disk.exists(&path).map_err(failed)? {
             disk.unlink(&path).map_err(failed)?;
         }
@@ -65,6 +68,7 @@ pub(super) async fn download(
 ) -> Result<(Arc<Snapshot>, KeyspaceMeta), Stop> {
     let service = Migrations::of(node)?;
     let _permit = service.snapshots.acquire().await;
+
     // On a connection of its own, the snapshot delays no revision.
     let id = link.head.cluster_id;
     let timeout = node.request_timeout();
@@ -74,13 +78,17 @@ pub(super) async fn download(
         // Do not make etcd begin a snapshot for which there is no space.
         create_file(node, "snapshot", link.source.status().await?.db_size.max(0) as u64).await?;
     }
+
     let mut download = link.source.snapshot().await?;
     begun();
     let first = download.next().await?.unwrap_or_default();
     let total = first.remaining_bytes.saturating_add(first.blob.len() as u64);
     let file = create_file(node, "snapshot", total).await?;
-    let (mut written, mut bytes) = (SnapshotFile::new(file.clone()), 0);
-    let (mut buffer, mut is_last) = (Vec::from(first.blob), false);
+
+    let mut written = SnapshotFile::new(file.clone());
+    let mut bytes = 0;
+    let mut buffer = Vec::from(first.blob);
+    let mut is_last = false;
     while !is_last {
         while buffer.len() < WRITE_BYTES && !is_last {
             match download.next().await? {
@@ -88,6 +96,7 @@ pub(super) async fn download(
                 None => is_last = true,
             }
         }
+
         bytes += buffer.len() as u64;
         if bytes > total.saturating_add(WRITE_BYTES as u64) {
             return Err(failed("it is longer than announced"));
@@ -98,9 +107,11 @@ pub(super) async fn download(
             Ok((written, buffer))
         })
         .await?;
+
         let text = format!("downloading a snapshot: {} of {} MiB", bytes >> 20, total >> 20);
         following.update(|report| report.progress = Some(text));
     }
+
     following.update(|report| report.progress = None);
     written.verify()?;
     blocking(node, move || {

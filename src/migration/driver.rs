@@ -67,16 +67,20 @@ pub(super) async fn drive(node: &NodeHandle, following: &SourceState, id: u64) {
 
 async fn follow(node: &NodeHandle, following: &SourceState, id: u64) {
     let keyspace = report::name(node);
-    let (mut needs_snapshot, mut delay) = (false, RETRY_INTERVAL);
+    let mut needs_snapshot = false;
+    let mut delay = RETRY_INTERVAL;
     loop {
         let began = node.now();
         following.update(|report| *report.behind_since.get_or_insert(began));
         let Err(stop) = attempt(node, following, id, &mut needs_snapshot).await;
+
         let (was_connected, was_copying) = following.update(|report| {
-            (report.source_alarm, report.other_claim) = (None, None);
+            report.source_alarm = None;
+            report.other_claim = None;
             (std::mem::take(&mut report.is_connected), report.progress.take().is_some())
         });
         delay = if was_connected { RETRY_INTERVAL } else { RETRY_INTERVAL_MAX.min(delay * 2) };
+
         if let Stop::Compacted = stop {
             probe("migration/overtaken-by-compaction");
             tracing::warn!(
@@ -99,11 +103,13 @@ async fn follow(node: &NodeHandle, following: &SourceState, id: u64) {
                 let _ = node.propose_step(id, Step::UsersChanged).await;
             }
         }
+
         if let Stop::Diverged(reason) = stop
             && node.propose_step(id, Step::Diverge { reason }).await.is_ok()
         {
             tracing::error!(keyspace, "stopped following, because the source has other data");
         }
+
         // A copy that fails again and again must not keep the source busy with snapshots.
         let pause = if was_copying { delay.max((node.now() - began) / 2) } else { delay };
         let switches = node.view().source().map(|migration| migration.switches);
@@ -121,10 +127,12 @@ async fn attempt(
     needs_snapshot: &mut bool,
 ) -> Result<Infallible, Stop> {
     node.read_barrier_in_any_phase().await?;
-    let (migration, revision) = (state(node)?, node.view().revision());
+    let migration = state(node)?;
+    let revision = node.view().revision();
     if migration.guard == Guard::Absent && is_upgraded(node) {
         node.propose_step(id, Step::Guard(Guard::WithCredentials)).await?;
     }
+
     let mut link = connect(node, &migration).await?;
     link.source.timeout = TIMEOUT.max(node.request_timeout());
     let position = Position { server_revision: link.head.revision, ..Position::default() };
@@ -138,12 +146,14 @@ async fn attempt(
         details: Default::default(),
         users: Default::default(),
     };
+
     let is_copying = || following.read(|report| report.progress.is_some());
     let (mut watch, spool) = biased_select! {
         resumed = Box::pin(driver.resume(&migration, revision, needs_snapshot)) => resumed,
         stop = Box::pin(driver.detect_stall(is_copying)) => Err(stop),
     }?;
     driver.recall_leases().await?;
+
     let has_all = migration.has_all_keyspaces;
     let read = async {
         if let Some(spool) = spool {
@@ -247,7 +257,8 @@ impl Driver<'_> {
 
     /// Returns once the link's member does not answer, although the source does.
     async fn detect_stall(&self, is_exempt: impl Fn() -> bool) -> Stop {
-        let (node, known) = (self.node, Known::default());
+        let node = self.node;
+        let known = Known::default();
         let stalled = async || loop {
             node.sleep_until(node.now() + SUSPECT_AFTER).await;
             let problem = format!("{}: no answer in {SUSPECT_AFTER:?}", self.link.endpoint);
@@ -258,6 +269,7 @@ impl Driver<'_> {
                 return Stop::Failed(problem);
             }
         };
+
         loop {
             node.sleep_until(node.now() + POLL_INTERVAL * 2).await;
             let stop = biased_select! {
@@ -284,19 +296,24 @@ impl Driver<'_> {
     }
 
     async fn poll(&self) -> Result<Infallible, Stop> {
-        let (node, following) = (self.node, self.following);
+        let node = self.node;
+        let following = self.following;
         let mut alarms_due = Mono::default();
-        let (mut recorded, mut position_due) = (node.revision(), node.now() + POSITION_INTERVAL);
+        let mut recorded = node.revision();
+        let mut position_due = node.now() + POSITION_INTERVAL;
         loop {
-            let (began, migration) = (node.now(), state(node)?);
+            let began = node.now();
+            let migration = state(node)?;
             if migration.stage.is_switching() {
                 self.finish_switch(&migration).await?;
                 continue;
             }
+
             following.update(|report| *report.behind_since.get_or_insert(began));
             if migration.stage.is_fenced() {
                 self.lift_fences(&migration).await?;
             }
+
             let probe = self.catch_up(&Known::default()).await?;
             following.update(|report| {
                 if report.problem.take().is_some() {
@@ -304,6 +321,7 @@ impl Driver<'_> {
                 }
                 report.behind_since = None;
             });
+
             if began >= alarms_due {
                 let alarms = self.link.poll_alarms().await?;
                 report::note_alarms(node, following, &alarms);
@@ -313,10 +331,13 @@ impl Driver<'_> {
                 }
                 alarms_due = began + ALARMS_INTERVAL;
             }
+
             if probe.revision > recorded && began >= position_due {
                 self.record_position().await?;
-                (recorded, position_due) = (probe.revision, began + POSITION_INTERVAL);
+                recorded = probe.revision;
+                position_due = began + POSITION_INTERVAL;
             }
+
             self.sleep_unless(began + POLL_INTERVAL, |migration| migration.stage.is_fenced()).await;
         }
     }
@@ -326,7 +347,8 @@ impl Driver<'_> {
         let lacks_users = |migration: &Migration| has_users && migration.users_version.is_none();
         self.record_position().await?;
         loop {
-            let (due, migration) = (self.details.lock().await.due, state(self.node)?);
+            let due = self.details.lock().await.due;
+            let migration = state(self.node)?;
             if self.node.now() >= due || lacks_users(&migration) {
                 self.synchronize(Depth::Details).await?;
             }
@@ -352,8 +374,10 @@ impl Driver<'_> {
 
     /// Reads what the source does not announce, and returns once the keyspace has it.
     async fn synchronize(&self, depth: Depth) -> Result<Agreed, Stop> {
-        let (node, mut details) = (self.node, self.details.lock().await);
-        let (before, compacted) = (state(node)?, node.view().compact_revision());
+        let node = self.node;
+        let mut details = self.details.lock().await;
+        let before = state(node)?;
+        let compacted = node.view().compact_revision();
         let known = Known {
             details: true,
             applied_index: 0,
@@ -365,24 +389,30 @@ impl Driver<'_> {
             }),
         };
         let mut probe = self.catch_up(&known).await?;
+
         if probe.is_compacted {
             let revision = self.source().compact_revision(&probe, compacted).await?;
             unless_superseded(self.propose(Step::Compact { revision }).await)?;
         }
+
         let mut user_steps = before.user_steps;
         if let Some(Users { version, rows }) = probe.users.take() {
             let rows = rows.into_iter().map(|row| (row.key, row.value)).collect();
             let step = Step::Users { number: user_steps, version, rows };
             user_steps += u64::from(unless_superseded(self.propose(step).await)?);
         }
-        let (revision, listed) = (probe.revision, probe.leases_revision.unwrap_or(probe.revision));
+
+        let revision = probe.revision;
+        let listed = probe.leases_revision.unwrap_or(probe.revision);
         let live = self.position(|position| {
             if let Some((digest, leases)) = probe.leases {
-                (details.leases_digest, position.leases) = (digest, Arc::new(leases));
+                details.leases_digest = digest;
+                position.leases = Arc::new(leases);
             }
             position.live_leases(listed)
         });
         details.due = node.now() + DETAILS_INTERVAL + PAUSE_PER_LEASE * live.len() as u32;
+
         let claims = live.iter().filter(|(_, ttl)| **ttl == CLAIM_SECONDS).map(|(id, _)| *id);
         let claims = Vec::from_iter(claims);
         self.note_claims(&claims).await?;
@@ -406,7 +436,8 @@ impl Driver<'_> {
 
     /// Records the outcome of work with a snapshot, without which the keyspace can still follow.
     async fn tolerate<T>(&self, work: impl Future<Output = Result<T, Stop>>) -> Option<T> {
-        let (node, began) = (self.node, self.node.now());
+        let node = self.node;
+        let began = self.node.now();
         let outcome = Box::pin(work).await;
         self.following.update(|report| {
             report.progress = None;
@@ -426,8 +457,11 @@ impl Driver<'_> {
     }
 
     async fn verify(&self) -> Result<Infallible, Stop> {
-        let (node, following, mut has_differed) = (self.node, self.following, false);
-        let (mut due, mut is_reusable) = (following.read(|report| report.verify_after), false);
+        let node = self.node;
+        let following = self.following;
+        let mut has_differed = false;
+        let mut due = following.read(|report| report.verify_after);
+        let mut is_reusable = false;
         loop {
             let requested = following.wait(|report| report.preparations.0 > report.preparations.1);
             until(&**node.clock(), due, requested).await;
@@ -440,20 +474,24 @@ impl Driver<'_> {
                     continue;
                 }
             }
+
             let compacted = node.view().compact_revision();
             let revision = self.synchronize(Depth::Details).await?.revision;
             let began = node.now();
             let compared = verify::compare(node, following, &self.link, revision, compacted);
             let is_equal = self.tolerate(compared).await.flatten();
-            let (now, took) = (node.now(), self.cost(began));
+            let now = node.now();
+            let took = self.cost(began);
             if request > done {
                 self.refresh_leases().await?;
             }
+
             // Each comparison reads the whole keyspace on both sides.
             following.update(|report| report.verify_after = now + took * 20);
             due = now + DETAILS_INTERVAL + took * 20;
             // A switch does not repeat a long comparison. The source is the same while this connection lasts.
             is_reusable = is_equal == Some(true) && took > REPEATED_MAX;
+
             match is_equal {
                 Some(true) => {
                     has_differed = false;

@@ -94,6 +94,7 @@ pub(crate) async fn propose(
             node.read_barrier().await?;
             keys_view(node, node.view(), false).await?;
         }
+
         let check = |view: &KeyspaceView| {
             if let Some(error) = view.refused_by_alarm(command) {
                 // etcd checks the size first.
@@ -104,12 +105,14 @@ pub(crate) async fn propose(
             }
             view.permits(caller, command).0.map_err(|error| node.read_failed(error))
         };
+
         let budget = Budget::new(node)?;
         let call =
             |connection| Box::pin(send(budget.limit(connection), request)) as BoxFutureRef<'_, _>;
         let Some((id, (reply, revision))) = write(node, &check, &call).await? else {
             return Ok(None);
         };
+
         applied(node, revision).await?;
         if let Command::Compact(CompactRequest { revision, .. }) = *command {
             // Otherwise the driver learns of it at its next poll.
@@ -117,6 +120,7 @@ pub(crate) async fn propose(
         }
         Ok(Some(Response { reply, late: Vec::new(), revision }))
     };
+
     within(node, node.request_timeout(), ApiError::Timeout, forward).await
 }
 
@@ -139,7 +143,8 @@ pub(super) async fn write<T>(
     check: &(dyn Fn(&KeyspaceView) -> Result<(), ApiError> + Sync),
     call: Call<'_, T>,
 ) -> Result<Option<(u64, T)>, ApiError> {
-    let (deadline, mut is_current) = (node.now() + UNREACHABLE_TIMEOUT, false);
+    let deadline = node.now() + UNREACHABLE_TIMEOUT;
+    let mut is_current = false;
     loop {
         let Some(migration) = after_switch(node).await else { return Ok(None) };
         if migration.stage.writes() == Writes::Forwarded {
@@ -171,6 +176,7 @@ pub(super) async fn write<T>(
         } else if is_current {
             return Err(ApiError::Following);
         }
+
         if is_current {
             node.sleep_until(node.now() + RETRY_PAUSE).await;
         }
@@ -211,6 +217,7 @@ async fn send_once<T>(node: &NodeHandle, link: &Link, call: Call<'_, T>) -> Resu
             outcome => Ok(outcome),
         }
     });
+
     match sent.await {
         Ok(Ok(result)) => return Ok(result),
         Ok(Err(status)) if let Some(error) = answer_of(&status) => {
@@ -221,12 +228,12 @@ async fn send_once<T>(node: &NodeHandle, link: &Link, call: Call<'_, T>) -> Resu
         }
         _ => link.discard(),
     }
-    match may_have_effect.load(Ordering::Relaxed) {
-        true => {
-            probe("migration/write-outcome-unknown");
-            Err(ApiError::Timeout)
-        }
-        false => Err(ApiError::SourceUnavailable),
+
+    if may_have_effect.load(Ordering::Relaxed) {
+        probe("migration/write-outcome-unknown");
+        Err(ApiError::Timeout)
+    } else {
+        Err(ApiError::SourceUnavailable)
     }
 }
 
@@ -237,7 +244,8 @@ fn refuses_follower(status: &Status) -> bool {
 
 /// Returns the error for the client, unless the status comes from the connection instead of the source.
 pub(super) fn answer_of(status: &Status) -> Option<ApiError> {
-    let (code, text) = (status.code(), status.message());
+    let code = status.code();
+    let text = status.message();
     let may_be_local = std::error::Error::source(status).is_some()
         || matches!(
             code,
@@ -322,6 +330,7 @@ pub(super) async fn ask<T, F: Future<Output = Result<T, Status>>>(
             if !migration.is_active() {
                 return Err(ApiError::Following);
             }
+
             let following = SourceState::of(node)?;
             if let Ok(link) = following.link(node, &migration).await {
                 let answer = request(following.clone(), link.clone());
@@ -333,6 +342,7 @@ pub(super) async fn ask<T, F: Future<Output = Result<T, Status>>>(
             node.sleep_until(node.now() + RETRY_PAUSE).await;
         }
     };
+
     let taken_over = node.wait_for_view(|view| view.source().is_none().then_some(Ok(None)));
     let deadline = node.now() + UNREACHABLE_TIMEOUT;
     let first = async {
@@ -357,9 +367,12 @@ async fn source_revision(
         if link.is_discarded() {
             return Err(ApiError::SourceUnavailable.into());
         }
-        let (round, own) = (following.rounds.fetch_add(1, Ordering::SeqCst) + 1, node.view());
+
+        let round = following.rounds.fetch_add(1, Ordering::SeqCst) + 1;
+        let own = node.view();
         let own_revision = if own.source().is_some() { own.revision() } else { 0 };
         drop(own);
+
         let probe = link.source.probe(&Known::default()).await.inspect_err(|_| link.discard())?;
         if probe.cluster_id != link.head.cluster_id || probe.revision < own_revision {
             return Err(Status::unavailable("the source has been restored or replaced"));
@@ -447,6 +460,7 @@ async fn renew_at_source(node: &NodeHandle, leases: Vec<LeaseId>) -> Result<Vec<
         let mut client = LeaseClient::new(connection);
         let (stream, _open) = held_open(requests.clone());
         let mut responses = client.lease_keep_alive(stream).await?;
+
         // A proxy may answer in any order.
         let mut ttls = BTreeMap::new();
         while !requests.iter().all(|request| ttls.contains_key(&request.id)) {
@@ -456,6 +470,7 @@ async fn renew_at_source(node: &NodeHandle, leases: Vec<LeaseId>) -> Result<Vec<
         }
         Ok(requests.iter().map(|request| ttls[&request.id]).collect())
     };
+
     let call =
         |_, link: Arc<Link>| async move { link.keyspace.call(link.source.timeout, renew).await };
     match ask(node, call).await? {
@@ -471,7 +486,7 @@ pub(crate) async fn time_to_live(
     lease: LeaseId,
 ) -> Result<Option<LeaseTtl>, ApiError> {
     match current_source(node).await? {
-        Some(it) if !it.stage.forwards() => {
+        Some(migration) if !migration.stage.forwards() => {
             let view = node.hosted_view()?;
             let stored = node.read_short(move || view.lease(lease, false)).await?;
             let full =
@@ -482,11 +497,11 @@ pub(crate) async fn time_to_live(
             let query = |_, link: Arc<Link>| async move {
                 let request = etcd::LeaseTimeToLiveRequest { id: lease.0, keys: false };
                 let timeout = link.source.timeout;
-                let it =
+                let response =
                     rpc!(link.keyspace, timeout, LeaseClient.lease_time_to_live(request)).await?;
                 // Under a fence, etcd reports an overdue lease with a negative TTL but keeps it.
-                let ttl = if it.granted_ttl > 0 { it.ttl.max(0) } else { -1 };
-                Ok(LeaseTtl { ttl, granted: it.granted_ttl })
+                let ttl = if response.granted_ttl > 0 { response.ttl.max(0) } else { -1 };
+                Ok(LeaseTtl { ttl, granted: response.granted_ttl })
             };
             ask(node, query).await
         }
@@ -503,6 +518,7 @@ pub(crate) async fn leases(node: &NodeHandle) -> Result<Option<Vec<LeaseId>>, Ap
     {
         return Ok(None);
     }
+
     node.read_barrier().await?;
     let list = |_, link: Arc<Link>| async move {
         let budget = &Budget::new(node)?;
@@ -516,6 +532,7 @@ pub(crate) async fn leases(node: &NodeHandle) -> Result<Option<Vec<LeaseId>>, Ap
         ids.sort_unstable();
         Ok(ids)
     };
+
     let listed = Box::pin(ask(node, list)).await?;
     let migration = node.view().source().cloned();
     Ok(listed.zip(migration).map(|(mut ids, migration)| {

@@ -80,15 +80,18 @@ async fn keep_fenced(
             node.sleep_until(node.now() + FENCE_INTERVAL).await;
         }
     };
+
     let clients = async {
         let mut window = CLIENTS_WINDOW;
         loop {
             let due = node.now() + window;
             let found = clients::survey(node, &link, window, 0).await;
-            let clients = match (found.evidence.is_empty(), found.gaps.is_empty()) {
-                (false, _) => Some(Ok(found.evidence.join("; "))),
-                (true, false) => Some(Err(found.gaps.join("; "))),
-                (true, true) => None,
+            let clients = if !found.evidence.is_empty() {
+                Some(Ok(found.evidence.join("; ")))
+            } else if !found.gaps.is_empty() {
+                Some(Err(found.gaps.join("; ")))
+            } else {
+                None
             };
             following.update(|report| {
                 // A client may call once a day, so only newer evidence replaces the evidence of it.
@@ -101,6 +104,7 @@ async fn keep_fenced(
             window = CLIENTS_WINDOW_MAX.min(window * 2);
         }
     };
+
     biased_select! {
         stop = fence => stop,
         stop = clients => stop,
@@ -121,11 +125,14 @@ pub(super) async fn inspect(
     if !has_last_fence(migration, &link.poll_alarms().await?) {
         inspection = restore_fence(node, following, link, migration).await?;
     } else if *confirmed_index != Some(index) {
-        match link.is_fence_effective().await? {
-            true => *confirmed_index = Some(index + 1),
-            false => inspection = restore_fence(node, following, link, migration).await?,
+        if link.is_fence_effective().await? {
+            // The test itself has added one entry.
+            *confirmed_index = Some(index + 1);
+        } else {
+            inspection = restore_fence(node, following, link, migration).await?;
         }
     }
+
     let revision = link.source.probe(&Known::default()).await?.revision;
     note_revision(node, migration, revision).await?;
     record(node, following, inspection);
@@ -147,11 +154,13 @@ async fn restore_fence(
         unless_superseded(node.propose_step(migration.id, Step::Replaced { reason }).await)?;
         return replaced();
     }
+
     // A deposed leader must not fence the source after the operator has finished the migration.
     node.read_barrier_in_any_phase().await?;
     if node.view().migration().is_none_or(|now| now.guard == Guard::Finished) {
         return Err(ApiError::Superseded.into());
     }
+
     if has_last_fence(migration, &link.alarms().await?) {
         if link.is_fence_effective().await? {
             return Ok(Inspection::Fenced);
@@ -159,10 +168,12 @@ async fn restore_fence(
         // etcd 3.4 and 3.5 begin to refuse writes only when they get their first CORRUPT alarm.
         link.set_fence(migration.fence(migration.switches), AlarmAction::Deactivate).await?;
     }
+
     link.fence(migration).await?;
     if !link.is_fence_effective().await? {
         return Ok(Inspection::Writable("its fence has no effect".into()));
     }
+
     probe("migration/fence-restored");
     tracing::warn!(keyspace = report::name(node), "the old source had no fence, and has got one");
     following.update(|report| report.fence_restored_at = Some(node.now()));

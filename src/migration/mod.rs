@@ -65,7 +65,8 @@ pub const FORCE_HEADER: &str = "quorate-force";
 
 /// Lets the member's keyspaces follow their sources until it stops. `root` is the default keyspace.
 pub fn start(root: &NodeHandle, dialer: Arc<dyn Dialer>) {
-    let (service, node) = (Migrations::install(root, dialer), root.clone());
+    let service = Migrations::install(root, dialer);
+    let node = root.clone();
     root.spawn("migrations", async move {
         loop {
             for group in node.sources().groups() {
@@ -86,6 +87,7 @@ async fn serve_keyspace(root: NodeHandle, group: GroupId, following: Arc<SourceS
             node.view().migration().filter(|migration| !migration.is_over()).cloned()?;
         Some((node, migration))
     };
+
     while let Some((node, migration)) = followed() {
         let leads = node.leads();
         let duties = |migration: &Migration| {
@@ -99,7 +101,9 @@ async fn serve_keyspace(root: NodeHandle, group: GroupId, following: Arc<SourceS
                 node.sleep_until(node.now() + LEADER_POLL_INTERVAL).await;
             }
         };
-        let (is_active, has_all) = (migration.is_active(), migration.has_all_keyspaces);
+
+        let is_active = migration.is_active();
+        let has_all = migration.has_all_keyspaces;
         biased_select! {
             () = changed => {},
             () = only_if(is_active && leads, driver::drive(&node, &following, migration.id)) => {},
@@ -109,6 +113,9 @@ async fn serve_keyspace(root: NodeHandle, group: GroupId, following: Arc<SourceS
         }
         following.reset().await;
     }
+
+    // A migration may have begun since the loop's last check, so check again after forgetting the
+    // group.
     following.release(group);
     root.sources().forget(group);
     if followed().is_some() {
@@ -159,8 +166,5 @@ fn unless_superseded(outcome: Result<(), ApiError>) -> Result<bool, ApiError> {
 }
 
 async fn only_if(condition: bool, work: impl Future<Output = ()>) {
-    match condition {
-        true => work.await,
-        false => std::future::pending().await,
-    }
+    if condition { work.await } else { std::future::pending().await }
 }

@@ -39,7 +39,8 @@ pub(crate) async fn start(
 ) -> Result<(), Status> {
     let id =
         node.view().migration().map_or_else(|| node.random_id() as u64, |migration| migration.id);
-    let (keyspace, endpoints) = (report::name(node), source.endpoints.join(","));
+    let keyspace = report::name(node);
+    let endpoints = source.endpoints.join(",");
     node.propose_step(id, Step::Start { source, source_id, has_all_keyspaces }).await?;
     SourceState::of(node)?.update(|report| report.problem = None);
     tracing::info!(keyspace, endpoints, "following another cluster");
@@ -51,9 +52,11 @@ pub(super) async fn check_following(node: &NodeHandle) -> Result<(), Status> {
     // A poll needs one request in each cluster.
     let deadline = node.now() + node.request_timeout() * 2;
     loop {
-        let (migration, report) = (node.view().source().cloned(), SourceState::report_of(node));
+        let migration = node.view().source().cloned();
+        let report = SourceState::report_of(node);
         let migration = migration.ok_or(ApiError::Superseded)?;
         let lag = report.behind_since.map_or(Duration::ZERO, |at| node.now().since(at));
+
         if !migration.is_active() {
             return Err(refuse("the keyspace has stopped following. See \"migrate status\""));
         } else if !node.leads() {
@@ -65,6 +68,7 @@ pub(super) async fn check_following(node: &NodeHandle) -> Result<(), Status> {
             let why = report.progress.or(report.problem).unwrap_or_else(behind);
             return Err(refuse(format!("the keyspace has not caught up with its source: {why}")));
         }
+
         node.sleep_until(node.now() + POLL_INTERVAL).await;
     }
 }
@@ -103,20 +107,22 @@ pub(crate) async fn forward(node: &NodeHandle) -> Result<(), Status> {
 
 pub(crate) async fn abort(node: &NodeHandle) -> Result<(), Status> {
     let migration = loop {
-        let it = current(node).await?;
-        let switch = match it.stage {
+        let migration = current(node).await?;
+        let switch = match migration.stage {
             Stage::Primary { .. } => {
                 return Err(refuse("the switch has finished, and cannot be undone"));
             }
-            Stage::Stopped { .. } | Stage::Diverged { .. } => break Migration::clone(&it),
-            Stage::Holding { .. } => it.switches,
-            Stage::Following { .. } | Stage::Forwarding { .. } => it.switches + 1,
+            Stage::Stopped { .. } | Stage::Diverged { .. } => break Migration::clone(&migration),
+            Stage::Holding { .. } => migration.switches,
+            Stage::Following { .. } | Stage::Forwarding { .. } => migration.switches + 1,
         };
-        if unless_superseded(node.propose_step(it.id, Step::Abort { switch }).await)? {
-            break Migration { switches: switch, ..Migration::clone(&it) };
+        if unless_superseded(node.propose_step(migration.id, Step::Abort { switch }).await)? {
+            break Migration { switches: switch, ..Migration::clone(&migration) };
         }
     };
-    let (id, switch) = (migration.id, migration.switches);
+
+    let id = migration.id;
+    let switch = migration.switches;
     if migration.stage.is_fenced() {
         lift_fences(node, &migration).await.map_err(|why| {
             refuse(format!(

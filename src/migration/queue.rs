@@ -28,7 +28,8 @@ pub(super) fn entry_bytes() -> usize {
 pub(super) fn take_entry<E>(
     versions: &mut std::iter::Peekable<impl Iterator<Item = Result<Version, E>>>,
 ) -> Result<Vec<Version>, E> {
-    let (mut taken, mut bytes) = (Vec::new(), 0);
+    let mut taken = Vec::new();
+    let mut bytes = 0;
     while let Some(version) = versions.next_if(|next| {
         bytes == 0 || next.as_ref().map_or(0, Version::cost_bytes) + bytes <= entry_bytes()
     }) {
@@ -41,7 +42,8 @@ pub(super) fn take_entry<E>(
 
 fn versions_of(changes: Changes) -> impl Iterator<Item = Version> + Send {
     let version = |(sub, event): (i64, Event)| {
-        let (is_delete, kv) = (is_delete(&event), event.kv.unwrap_or_default());
+        let is_delete = is_delete(&event);
+        let kv = event.kv.unwrap_or_default();
         Version {
             revision: Revision::new(kv.mod_revision, sub),
             create: kv.create_revision,
@@ -140,7 +142,8 @@ async fn commit_in_parts(
     node.propose_step(id, Step::BeginCopy { copy, compact_revision }).await?;
     let mut rest = versions_of(changes).map(Ok::<_, Infallible>).peekable();
     while rest.peek().is_some() {
-        let (Ok(versions), leases) = (take_entry(&mut rest), std::mem::take(&mut leases));
+        let Ok(versions) = take_entry(&mut rest);
+        let leases = std::mem::take(&mut leases);
         node.propose_step(id, Step::Versions { copy: copy.id, versions, leases }).await?;
     }
     Ok(node.propose_step(id, Step::EndCopy { copy: copy.id, is_snapshot: false }).await?)

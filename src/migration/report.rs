@@ -110,18 +110,21 @@ fn findings(
         }
         return found;
     };
+
     let ago = |at: Mono| format!("{:.1} s ago", node.now().since(at).as_secs_f64());
     if migration.written_revision > 0 {
         found.push(("written", written(last_revision, migration.written_revision)));
     } else if migration.was_equal == Some(false) {
         found.push(("differs", differs(last_revision)));
     }
+
     if let Some((Ok(evidence), at)) = &report.clients {
         found.push((
             "clients",
             format!("the old source still had clients {}: {evidence}", ago(*at)),
         ));
     }
+
     found.extend(report.inspection.as_ref().map(|(inspection, at)| {
         let ago = ago(*at);
         match inspection {
@@ -177,6 +180,7 @@ pub(crate) fn status(node: &NodeHandle) -> MigrationStatus {
     let Some(migration) = view.migration() else {
         return MigrationStatus { next_step: next_step(&status).into(), ..status };
     };
+
     let report = if migration.is_over() { Report::default() } else { SourceState::report_of(node) };
     let found = findings(node, migration, &report);
     status.set_phase(phase(migration));
@@ -186,6 +190,7 @@ pub(crate) fn status(node: &NodeHandle) -> MigrationStatus {
     status.all_keyspaces = migration.has_all_keyspaces;
     status.source_revision = view.revision();
     status.fenced = migration.stage.is_fenced();
+
     if let Some(last_revision) = migration.stage.last_revision() {
         status.source_revision = last_revision;
         status.verified_revision =
@@ -221,6 +226,7 @@ pub(crate) fn status(node: &NodeHandle) -> MigrationStatus {
     } else {
         status.problem = migration.stage.reason().into();
     }
+
     status.next_step = match found.first() {
         _ if migration.is_over() => "make sure that the old source never runs again",
         Some(("unreachable", _)) => {
@@ -237,11 +243,13 @@ pub(crate) fn status(node: &NodeHandle) -> MigrationStatus {
         _ => next_step(&status),
     }
     .into();
+
     for (label, text) in found {
         let is_harmless = ["fenced", "refenced", "unreachable", "left-fenced"].contains(&label);
-        match status.problem.is_empty() && !is_harmless {
-            true => status.problem = text,
-            false => status.notes.push(text),
+        if status.problem.is_empty() && !is_harmless {
+            status.problem = text
+        } else {
+            status.notes.push(text)
         }
     }
     status
@@ -305,6 +313,7 @@ pub(crate) fn metrics(page: &mut Page, root: &NodeHandle) {
         }
     }
     sources.sort_by_key(|(_, state)| ["fenced", "unreachable"].contains(state));
+
     let name = "quorate_migration_source";
     let help = format!(
         "1 for each finding about a keyspace's source, up to {SERIES_MAX}. Only its leader reports \
@@ -333,9 +342,9 @@ pub(crate) fn metrics(page: &mut Page, root: &NodeHandle) {
          forwarding, switching, stopped or diverged."
     );
     page.family(name, Type::Gauge, &help);
-    for (_, it) in &all {
-        let phase = it.phase().as_str_name().to_ascii_lowercase();
-        page.value(name, &[("keyspace", &it.keyspace), ("phase", &phase)], 1);
+    for (_, status) in &all {
+        let phase = status.phase().as_str_name().to_ascii_lowercase();
+        page.value(name, &[("keyspace", &status.keyspace), ("phase", &phase)], 1);
     }
 
     let is_active = |status: &MigrationStatus| {
@@ -373,6 +382,7 @@ pub(crate) fn metrics(page: &mut Page, root: &NodeHandle) {
             page.value(name, &[("keyspace", &status.keyspace)], value(status))
         });
     }
+
     let help = "Number of the source's named keyspaces that a standby should follow and cannot. Only \
                 the default keyspace's leader reports more than 0.";
     let unfollowed = SourceState::report_of(root).unfollowed;

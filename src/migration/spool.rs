@@ -61,6 +61,7 @@ impl Spool {
         let mut watch = source.watch(newest + 1).await?;
         let state = Mutex::new(State { newest, ..State::default() });
         let spool = Spool { node: node.clone(), file, state };
+
         let copied = biased_select! {
             _ = spool.fill(&mut watch) => None,
             copied = &mut copy => Some(copied),
@@ -68,6 +69,7 @@ impl Spool {
         if let Some(copied) = copied {
             return copied.map(|()| Some((watch, spool)));
         }
+
         probe("migration/spool-abandoned");
         drop((watch, spool));
         copy.await.map(|()| None)
@@ -105,7 +107,8 @@ impl Spool {
         if state.tail.len() < buggify::limit("migration-spool", CHUNK_BYTES, 1) {
             return None;
         }
-        let (offset, chunk) = (state.file_bytes, Bytes::from(std::mem::take(&mut state.tail)));
+        let offset = state.file_bytes;
+        let chunk = Bytes::from(std::mem::take(&mut state.tail));
         state.file_bytes += chunk.len() as u64;
         state.chunks.push_back(Chunk::Memory(chunk.clone()));
         Some((offset, chunk))
@@ -113,7 +116,8 @@ impl Spool {
 
     /// Moves the last chunk to the file, unless it is taken meanwhile.
     async fn write(&self, offset: u64, chunk: Bytes) -> Result<(), Stop> {
-        let (file, disk) = (self.file.clone(), self.node.disk());
+        let file = self.file.clone();
+        let disk = self.node.disk();
         let path = self.node.view().store_path().to_path_buf();
         let written = blocking(&self.node, move || {
             // The file takes at most half of the space that the copy leaves.
@@ -124,6 +128,7 @@ impl Spool {
             file.write_at(&[&chunk], offset).map_err(failed)?;
             Ok(Chunk::File { offset, bytes: chunk.len(), checksum: crc32fast::hash(&chunk) })
         });
+
         let written = written.await?;
         if let Some(last) = lock(&self.state).chunks.back_mut() {
             *last = written;

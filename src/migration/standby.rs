@@ -35,6 +35,7 @@ pub(super) async fn copy_catalogue(
     if !has_all_keyspaces {
         return std::future::pending().await;
     }
+
     loop {
         let mut notes = Vec::new();
         let catalogue = link.source.catalogue().await?.unwrap_or_default();
@@ -43,18 +44,21 @@ pub(super) async fn copy_catalogue(
                 notes.push(format!("keyspace {} is not followed: {why}", theirs.name));
             }
         }
-        let (count, state) = (notes.len(), root.cluster_state());
+
+        let count = notes.len();
+        let state = root.cluster_state();
         let mut own =
             state.catalogue.groups.values().filter(|entry| entry.load == Some(LoadId(id)));
         let kept =
             catalogue.iter().filter(|keyspace| keyspace.phase() != pb::KeyspacePhase::Deleted);
         let kept = BTreeSet::from_iter(kept.map(|keyspace| &keyspace.name));
-        for it in own.clone().map(|entry| &entry.keyspace) {
-            if it.phase != Phase::Deleted && !kept.contains(&it.name) {
-                let name = &it.name;
+        for keyspace in own.clone().map(|entry| &entry.keyspace) {
+            if keyspace.phase != Phase::Deleted && !kept.contains(&keyspace.name) {
+                let name = &keyspace.name;
                 notes.push(format!("the source has deleted keyspace {name}. Delete it here too"));
             }
         }
+
         notes.truncate(NOTES_MAX);
         let is_whole = own.all(|entry| entry.keyspace.phase != Phase::Loading);
         following.update(|report| {
@@ -62,14 +66,17 @@ pub(super) async fn copy_catalogue(
             report.unfollowed = count;
             report.has_catalogue = is_whole;
         });
+
         root.sleep_until(root.now() + INTERVAL).await;
     }
 }
 
 async fn copy_settings(root: &NodeHandle, theirs: &pb::Keyspace, load: LoadId) -> Result<(), Stop> {
-    let (state, quota_bytes) = (root.cluster_state(), theirs.quota_bytes);
+    let state = root.cluster_state();
+    let quota_bytes = theirs.quota_bytes;
     let Some(group) = state.catalogue.find(&theirs.name) else {
-        let (name, voters) = (theirs.name.clone(), state.staying().len() as u64);
+        let name = theirs.name.clone();
+        let voters = state.staying().len() as u64;
         let create = match &theirs.placement {
             _ if theirs.phase() == pb::KeyspacePhase::Deleted => return Ok(()),
             Some(placement) => ClusterCommand::Place(PlaceCommand::Create {
@@ -83,27 +90,31 @@ async fn copy_settings(root: &NodeHandle, theirs: &pb::Keyspace, load: LoadId) -
         };
         return Ok(root.propose_cluster(create).await.map(drop)?);
     };
+
     let listed = state.catalogue.groups.get(&group).filter(|entry| entry.load == Some(load));
     let taken = || Stop::Failed("this cluster has its own keyspace of that name".into());
     let own = &listed.ok_or_else(taken)?.keyspace;
     if matches!(own.phase, Phase::Loading | Phase::Deleted) {
         return Ok(());
     }
+
     let is_serving = theirs.phase() == pb::KeyspacePhase::Serving;
     let phase = if is_serving { Phase::Serving } else { Phase::Suspended };
     if (own.phase, own.quota_bytes) != (phase, quota_bytes) {
-        let (quota_bytes, phase) = (Some(quota_bytes), Some(phase));
+        let quota_bytes = Some(quota_bytes);
+        let phase = Some(phase);
         root.propose_cluster(ClusterCommand::ChangeGroup { group, quota_bytes, phase }).await?;
     }
-    let it = theirs.limits.unwrap_or_default();
+
+    let source_limits = theirs.limits.unwrap_or_default();
     let limits = [
-        (Limit::Keys, it.keys()),
-        (Limit::Leases, it.leases()),
-        (Limit::Watchers, it.watchers()),
-        (Limit::RequestsPerSecond, it.requests_per_second()),
-        (Limit::BytesPerSecond, it.bytes_per_second()),
-        (Limit::HistoryMs, it.history_ms()),
-        (Limit::HistoryRevisions, it.history_revisions()),
+        (Limit::Keys, source_limits.keys()),
+        (Limit::Leases, source_limits.leases()),
+        (Limit::Watchers, source_limits.watchers()),
+        (Limit::RequestsPerSecond, source_limits.requests_per_second()),
+        (Limit::BytesPerSecond, source_limits.bytes_per_second()),
+        (Limit::HistoryMs, source_limits.history_ms()),
+        (Limit::HistoryRevisions, source_limits.history_revisions()),
     ];
     if limits.iter().any(|(limit, value)| own.limits.of(*limit).unwrap_or(0) != *value) {
         let limits = limits.into_iter().map(|(limit, value)| (limit.into(), value)).collect();
@@ -138,6 +149,7 @@ async fn adopt(
 ) -> Result<(), ApiError> {
     let node = if is_new { root.load(group).await } else { root.of_group(group) };
     let node = node.ok_or(ApiError::KeyspaceElsewhere)?;
+
     let current = node.view().migration().cloned();
     let start = match &current {
         None if is_new => Some((root.random_id() as u64, 0)),
@@ -148,6 +160,7 @@ async fn adopt(
         let source = Arc::new(source);
         node.propose_step(id, Step::Start { source, source_id, has_all_keyspaces: false }).await?;
     }
+
     if is_new {
         root.propose_cluster(ClusterCommand::GroupLoaded { group }).await?;
     }

@@ -65,6 +65,7 @@ pub(crate) async fn switch(
         | Stage::Stopped { .. }
         | Stage::Diverged { .. } => check_following(node).await?,
     }
+
     if let Some((member, kind)) = node.view().alarms(None).first() {
         let kind = kind.name();
         return Err(refuse(format!(
@@ -78,18 +79,22 @@ pub(crate) async fn switch(
     check_alarms(&link, Some(&migration)).await?;
     let source_write = node.now() - asked_at;
 
-    let (following, switch) = (SourceState::of(node)?, migration.switches + 1);
+    let following = SourceState::of(node)?;
+    let switch = migration.switches + 1;
     if let Some(why) = report::obstacle(None, following.read(|report| report.other_claim)) {
         return Err(refuse(why));
     }
+
     let has_v2_keys = has_v2_keys(node, &link).await;
     if has_v2_keys && !ignores_clients {
         return Err(refuse(format!("{V2_KEYS}. Delete them, or pass --ignore-other-clients")));
     }
+
     let check_clients = async || {
-        let quiet = match ignores_clients {
-            true => Vec::new(),
-            false => clients::check(node, &link).await.map_err(refuse)?,
+        let quiet = if ignores_clients {
+            Vec::new()
+        } else {
+            clients::check(node, &link).await.map_err(refuse)?
         };
         following.update(|report| report.quiet_members = (switch, quiet));
         Ok::<_, Status>(())
@@ -98,12 +103,15 @@ pub(crate) async fn switch(
         check_clients().await?;
         let checked_at = node.now();
         prepare(node).await?;
+
+        // Preparing can take long, and a client may have appeared meanwhile.
         if node.now() > checked_at + CLIENTS_CHECK_AGE_MAX {
             check_clients().await?;
         }
         enable_guard(node, &migration).await?;
         check_following(node).await
     };
+
     let is_taken = |view: &KeyspaceView| {
         view.migration().filter(|migration| migration.switches >= switch).map(drop)
     };
@@ -141,8 +149,10 @@ async fn conclude(
     } else if !migration.stage.is_fenced() {
         return Ok(report::status(node));
     }
+
     let following = SourceState::of(node)?;
-    let (mut revision, mut was_equal) = (last_revision, migration.was_equal);
+    let mut revision = last_revision;
+    let mut was_equal = migration.was_equal;
     let checks = async {
         let link = match link {
             Some(link) if link.source.status().await.is_ok() => link,
@@ -165,11 +175,13 @@ async fn conclude(
         Ok::<_, Stop>(())
     };
     let checked = checks.await;
+
     if let Some(is_equal) =
         was_equal.filter(|_| migration.is_guarded() && migration.was_equal.is_none())
     {
         unless_superseded(node.propose_step(migration.id, Step::Compared { is_equal }).await)?;
     }
+
     match (was_equal, checked) {
         _ if revision > last_revision => Err(lost(report::written(last_revision, revision))),
         (Some(false), _) => Err(lost(report::differs(last_revision))),
@@ -194,6 +206,7 @@ async fn outcome(node: &NodeHandle, switch: u64) -> Result<Arc<Migration>, Statu
             .filter(|migration| !migration.stage.is_switching() || migration.switches != switch)
             .cloned()
     };
+
     // An abort may need an election and a write.
     let timeout = pause::hold_limit(node) + node.request_timeout() * 2;
     let ended = until(&**node.clock(), node.now() + timeout, node.wait_for_view(ended));
@@ -201,10 +214,13 @@ async fn outcome(node: &NodeHandle, switch: u64) -> Result<Arc<Migration>, Statu
     if migration.stage.has_taken_over() {
         return Ok(migration);
     }
-    let (status, (number, reason)) = (report::status(node), SourceState::report_of(node).aborted);
+
+    let status = report::status(node);
+    let (number, reason) = SourceState::report_of(node).aborted;
     let reason = if number == switch { reason } else { String::new() };
     let why = [&reason, &status.problem, &status.progress, "it took too long, or was cancelled"];
     let why = why.into_iter().find(|reason: &&str| !reason.is_empty()).unwrap_or_default();
+
     let lifted =
         node.wait_for_view(|view| view.migration().filter(|now| !now.stage.is_fenced()).map(drop));
     Err(refuse(match until(&**node.clock(), node.now() + node.request_timeout(), lifted).await {
@@ -223,6 +239,7 @@ pub(crate) async fn promote(
         bump @ 1..=BUMP_REVISION_MAX => bump,
         _ => return Err(Status::invalid_argument("quorate: the revision bump must be 1 to 2^50")),
     };
+
     let migration = current(node).await?;
     if migration.stage.has_taken_over() {
         return Ok(());
@@ -239,7 +256,8 @@ pub(crate) async fn promote(
         Presence::Unknown(_) | Presence::Absent => {}
     }
 
-    let (revision, is_copying) = (node.view().revision(), node.view().is_copying());
+    let revision = node.view().revision();
+    let is_copying = node.view().is_copying();
     if is_copying {
         return Err(refuse(
             "the keyspace has only a part of the source's data, because a copy was running. Restore \
@@ -252,6 +270,7 @@ pub(crate) async fn promote(
              lost. To accept that, pass --last-revision={revision}"
         )));
     }
+
     enable_guard(node, &migration).await?;
     node.propose_step(migration.id, Step::Promote { revision, skip_revisions }).await?;
     tracing::warn!(keyspace = report::name(node), revision, "took over from a lost source");

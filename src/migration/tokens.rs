@@ -98,7 +98,8 @@ async fn in_turn<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
         node.view().source().cloned().filter(|_| !following.is_unreachable.load(Relaxed))?;
     let link =
         until(&**node.clock(), node.now() + CONNECT_TIMEOUT, following.link(node, &migration));
-    let (work, (sender, outcome)) = (work(link.await?.ok()?), tokio::sync::oneshot::channel());
+    let work = work(link.await?.ok()?);
+    let (sender, outcome) = tokio::sync::oneshot::channel();
     node.spawn("source-token", async move {
         _ = sender.send(work.await);
         drop(turn);
@@ -116,7 +117,9 @@ pub(crate) async fn log_in(
     for _ in 0..ATTEMPTS {
         let migration = node.view().source().cloned().filter(|_| shares_tokens(node));
         let Some(migration) = migration else { return Ok(None) };
-        let (user, request) = (request.name.clone(), request.clone());
+
+        let user = request.name.clone();
+        let request = request.clone();
         let send = async move |link: Arc<Link>| {
             rpc!(link.keyspace, link.source.timeout, AuthClient.authenticate(request)).await
         };
@@ -129,12 +132,14 @@ pub(crate) async fn log_in(
             }
             _ => return Ok(None),
         };
+
         let step = Step::Token { user_steps: migration.user_steps, token: token.clone(), user };
         if unless_superseded(node.propose_step(migration.id, step).await)? {
             return Ok(Some(token));
         }
         unrecorded = Some(token);
     }
+
     // `identify` will ask for it.
     Ok(unrecorded.filter(|_| shares_tokens(node)))
 }
@@ -163,21 +168,27 @@ async fn adopt(node: NodeHandle, link: Arc<Link>, token: String) -> Result<(), A
     if known_caller(&node, &token).is_some() {
         return Ok(());
     }
-    let (view, following) = (node.view(), SourceState::of(&node)?);
+
+    let view = node.view();
+    let following = SourceState::of(&node)?;
     let migration = view.source().cloned().ok_or(ApiError::Superseded)?;
-    let (users, lapsing) = (view.auth().clone(), until_users_change(&view, &token));
+    let users = view.auth().clone();
+    let lapsing = until_users_change(&view, &token);
     drop(view);
+
     let recent = lock(&following.recent_users).clone();
     let asked =
         link.keyspace.with_timeout(node.request_timeout(), owner(&link, &token, &users, recent));
     let (is_admin, name) = asked.await.map_err(|_| ApiError::InvalidAuthToken)?;
     probe("migration/token-identified");
+
     {
         let mut recent = lock(&following.recent_users);
         recent.retain(|user| *user != name);
         recent.insert(0, name.clone());
         recent.truncate(RECENT_USERS_MAX);
     }
+
     let token = if is_admin { lapsing } else { token };
     node.propose_step(
         migration.id,
@@ -204,6 +215,7 @@ async fn owner(
 ) -> Result<(bool, String), Status> {
     let invalid = || Status::from(ApiError::InvalidAuthToken);
     let header = |text: &str| HeaderValue::from_str(text).map_err(|_| invalid());
+
     let claims = claims(token);
     if claims.is_none() && link.source.protocol == Protocol::Etcd {
         let index = token.split_once('.').and_then(|(_, index)| index.parse::<u64>().ok());
@@ -212,34 +224,41 @@ async fn owner(
             return Err(invalid());
         }
     }
+
     let connection =
         link.keyspace.call(link.source.timeout, |connection| async { Ok(connection) }).await?;
     let mut bearer = connection.with_header("token", header(token)?);
     if !link.access.keyspace.is_empty() {
         bearer = bearer.with_header(KEYSPACE_HEADER, header(&link.access.keyspace)?);
     }
-    let future = etcd::HashKvRequest { revision: i64::MAX };
-    let is_admin = is_permitted(MaintenanceClient::new(bearer.clone()).hash_kv(future).await)?;
+
+    let future_hash = etcd::HashKvRequest { revision: i64::MAX };
+    let is_admin = is_permitted(MaintenanceClient::new(bearer.clone()).hash_kv(future_hash).await)?;
     // If auth has just been disabled, or a proxy logs in by itself, any token passes.
     let mut forger = MaintenanceClient::new(bearer.clone().with_header("token", header("none")?));
-    if is_admin && !forger.hash_kv(future).await.is_err_and(|status| needs_new_token(&status)) {
+    if is_admin && !forger.hash_kv(future_hash).await.is_err_and(|status| needs_new_token(&status))
+    {
         return Err(invalid());
     } else if let Some(claims) = claims {
         return Ok((is_admin, claims["username"].as_str().ok_or_else(invalid)?.to_string()));
     } else if is_admin {
         return Ok((true, ROOT.to_string()));
     }
+
     // While they have an alarm, etcd 3.4 and 3.5 show every user to everybody. Then this fails.
     let control = || is_user(bearer.clone(), users, "");
     control().await?;
+
     names.extend(users.users().map(|(name, _)| name.clone()));
     names.retain(|name| users.user(name).is_some_and(|user| !user.has_role(ROOT)));
-    let (mut rest, mut count, turn) = (&names[..], 1, Arc::default());
-    while !rest.is_empty() {
+    let mut untried = &names[..];
+    let mut count = 1;
+    let serial = Arc::default();
+    while !untried.is_empty() {
         let batch;
-        (batch, rest) = rest.split_at(rest.len().min(count));
+        (batch, untried) = untried.split_at(untried.len().min(count));
         let calls = batch.iter().map(|name| {
-            serially_if_refused(Arc::clone(&turn), || is_user(bearer.clone(), users, name))
+            serially_if_refused(Arc::clone(&serial), || is_user(bearer.clone(), users, name))
         });
         let found = try_join_all(calls).await?;
         if let Some(at) = found.iter().position(|is_user| *is_user) {

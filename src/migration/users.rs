@@ -43,10 +43,12 @@ async fn check_access(
 ) -> Result<(), Status> {
     let access = &migration.source;
     let has_password = !access.user.is_empty();
-    let own_user = match has_password {
-        true => Some(access.user.clone()),
-        false => Migrations::of(node)?.dialer.certificate_user(access),
+    let own_user = if has_password {
+        Some(access.user.clone())
+    } else {
+        Migrations::of(node)?.dialer.certificate_user(access)
     };
+
     let why = match effect {
         // etcd's error for this would look like a refusal of the keyspace's own login.
         Effect::AddsUser("") => return Err(ApiError::UserEmpty.into()),
@@ -64,6 +66,7 @@ async fn check_access(
         }
         _ => return Ok(()),
     };
+
     // Such a login belongs to the source's default keyspace, whose users are others.
     if !access.keyspace.is_empty() {
         let link = SourceState::of(node)?.link(node, migration).await;
@@ -71,6 +74,7 @@ async fn check_access(
             return Ok(());
         }
     }
+
     Err(refuse(format!(
         "{why}. First run \"quorate ctl migrate start\" with another --source-user that has the root role"
     )))
@@ -90,11 +94,14 @@ pub(crate) async fn change<'a>(
         check(&node.view())?;
         check_access(node, &migration, effect).await?;
     }
+
     let written =
         within(node, node.request_timeout(), ApiError::Timeout, write(node, &check, call));
     let Some((id, revision)) = written.await? else { return Ok(None) };
+
     // A fence does not stop this change. If the keyspace has taken over meanwhile, it may lack it.
     node.propose_step(id, Step::UsersChanged).await.map_err(|_| ApiError::Timeout)?;
+
     let sets_password = matches!(effect, Effect::AddsUser(_) | Effect::SetsPassword(_));
     let has_arrived = |version| version != WITHOUT_PASSWORDS || !sets_password;
     let copied = node.wait_for_view(|view| match view.migration() {

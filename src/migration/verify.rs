@@ -56,10 +56,12 @@ pub(super) async fn compare_snapshot(
     };
     let downloaded = download(node, following, link, || begun.notify_one());
     let ((snapshot, meta), view) = try_join(downloaded, early_view).await?;
+
     let compacted = meta.compact_revision.max(view.compact_revision());
     if !(compacted..=view.revision()).contains(&meta.revision) || !node.has_state() {
         return Ok(None);
     }
+
     let mut histories = Histories {
         node: node.clone(),
         own: History::new(view).map_err(|error| node.read_failed(error.into()))?,
@@ -95,6 +97,7 @@ impl Histories {
             let next = self.own.next_version().map_err(unreadable)?;
             self.next_own = Some(next.filter(|version| version.revision.main <= self.revision));
         }
+
         let own = self.next_own.as_ref().and_then(Option::as_ref);
         let is_due = |theirs: &Version| own.is_none_or(|own| theirs.revision <= own.revision);
         let theirs = self.theirs.next_if(|read| read.as_ref().map_or(true, is_due));
@@ -106,6 +109,7 @@ impl Histories {
                 || self.own.is_visible_at(self.compacted).map_err(unreadable)?;
             return Ok(is_extra.then_some(false));
         };
+
         let key = (crc32fast::hash(&theirs.key), crc32c::crc32c(&theirs.key));
         let is_old = theirs.revision.main <= self.compacted;
         if is_old {
@@ -130,20 +134,25 @@ pub(super) async fn compare_hashes(
 ) -> Result<Option<bool>, Stop> {
     let service = Migrations::of(node)?;
     let _permit = service.hashes.acquire().await;
+
     // For its compact revision, etcd returns a hash that it cached before that compaction.
-    let hash = match [compacted, node.view().compact_revision()].contains(&revision) {
-        true => link.source.hash_by(&[0], revision).await?,
-        false => link.source.hash(revision).await?,
+    let hash = if [compacted, node.view().compact_revision()].contains(&revision) {
+        link.source.hash_by(&[0], revision).await?
+    } else {
+        link.source.hash(revision).await?
     };
     let Some((hash, compact_revision)) = hash else { return Ok(None) };
+
     // Only a restore undoes a compaction. The hashes would never become comparable.
     if compact_revision.max(0) < compacted {
         return Ok(Some(false));
     }
+
     let behind = Some(node.view()).filter(|view| view.compact_revision() < compact_revision);
     if let Some(id) = behind.and_then(|view| Some(view.source()?.id)) {
         let _ = node.propose_step(id, Step::Compact { revision: compact_revision }).await;
     }
+
     let view = node.hosted_view().ok().filter(|view| view.compact_revision() == compact_revision);
     let Some(Ok(mut read)) = view.map(|view| view.read_hash(revision)) else { return Ok(None) };
     let own = node.run_in_slices(move || read.advance(slice_steps()).transpose()).await?;

@@ -61,14 +61,16 @@ pub(super) fn prepare_proposal(
     command: &mut Command,
 ) -> Result<(), ApiError> {
     // Such a command comes from a client of the default keyspace, so only that need be open.
-    let loads = is_administrative(command) && core.group(group).is_some();
-    core.check_open(if loads { GroupId::ROOT } else { group })?;
+    let uses_default_keyspace = is_administrative(command) && core.group(group).is_some();
+    core.check_open(if uses_default_keyspace { GroupId::ROOT } else { group })?;
+
     if let Command::LeaseGrant { id, ttl_seconds } = command {
         *ttl_seconds = (*ttl_seconds).max(ttl_seconds_min(core.config()));
         while id.is_none() {
             *id = LeaseId((core.extension.lease_ids.next_u64() >> 1) as i64);
         }
     }
+
     Ok(core.check_space(group, quota_cost(command))?)
 }
 

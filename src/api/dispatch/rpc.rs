@@ -36,19 +36,25 @@ impl Front {
         let path = request.uri().path();
         let found = rpc_table::find(path);
         let is_over_limit = in_flight.as_ref().is_some_and(InFlight::is_over_limit);
+
         let call = found.map(|rpc| {
             let counters = &services.setup.counters;
             counters.start(rpc);
             counters
                 .count_client_version(rpc, headers::first(request.headers(), "client-api-version"));
+
             let tracer = services.setup.traces.as_ref();
             let span = tracer.and_then(|tracer| tracer.begin(&RPCS[rpc], request.headers()));
-            let (front, began) = (self.clone(), services.node.now());
+            let front = self.clone();
+            let began = services.node.now();
+
             if RPCS[rpc].uses_keys() && !migration::is_follower(request.headers()) {
                 services.node.note_client(began);
             }
+
             Call { rpc, front, began, span, is_finished: false }
         });
+
         let deadline = Deadline::of(request.headers(), self);
         let refuse = |status: Status| Box::pin(std::future::ready(status.into_http()));
         let lacks_leader = !services.node.has_leader() && needs_leader(request.headers());
@@ -73,6 +79,7 @@ impl Front {
             let ending = Ending { when: services.node.stream_must_end(), error: ApiError::Stopped };
             inner = Box::pin(end_on(ending, true, inner));
         }
+
         ResponseFuture { inner, call, in_flight, deadline, limit: services.message_bytes_max }
     }
 }
@@ -86,18 +93,21 @@ impl Services {
         request: http::Request<TonicBody>,
         in_flight: Option<InFlight>,
     ) -> http::Response<TonicBody> {
-        let (node, path, headers) = (&self.node, request.uri().path(), request.headers());
+        let node = &self.node;
+        let path = request.uri().path();
+        let headers = request.headers();
         let admitted = async {
             if RPCS[rpc].needs_state() {
                 first_leader(node, headers, RPCS[rpc].method() == "Watch").await?;
                 node.wait_current().await.map_err(|why| errors::catching_up(&why))?;
             }
             self.admit(Some(rpc), path, headers)?;
-            match needs_leader(headers) && !node.finds_leader().await {
-                true => Err(Status::from(ApiError::NoLeader)),
-                false => Ok(()),
+            if needs_leader(headers) && !node.finds_leader().await {
+                return Err(Status::from(ApiError::NoLeader));
             }
+            Ok(())
         };
+
         match admitted.await {
             Ok(()) => self.authenticate_and_call(&RPCS[rpc], request, in_flight).await,
             Err(status) => status.into_http(),
@@ -115,6 +125,7 @@ impl Services {
     ) -> Result<usize, Status> {
         let rpc = rpc.ok_or_else(|| Status::unimplemented(rpc_table::unknown(path)))?;
         self.node.check_served()?;
+
         if RPCS[rpc].of_cluster && !self.node.is_default() {
             return Err(ApiError::OnlyInDefaultKeyspace.into());
         }
@@ -123,6 +134,7 @@ impl Services {
                 headers::first(headers, "client-api-version").map(|version| version.as_bytes());
             return Err(errors::not_for_learners(version));
         }
+
         if let Some(version) = headers::first(headers, "client-api-version")
             && std::str::from_utf8(version.as_bytes()).is_err()
         {
@@ -155,18 +167,25 @@ impl Services {
                 Err(status) => return status.into_http(),
             }
         }
+
         if is_paced && let Err(error) = self.node.pace_request().await {
             return Status::from(error).into_http();
         }
-        let (method, message_bytes_max) = (rpc.method(), self.message_bytes_max);
+
+        let method = rpc.method();
+        let message_bytes_max = self.message_bytes_max;
         if method == "Txn" {
             request.extensions_mut().insert(TxnOpsMax(self.node.limits().txn_ops_max));
         }
-        let hashes = matches!(method, "Authenticate" | "UserAdd" | "UserChangePassword");
-        let _turn = match in_flight.as_ref().filter(|_| hashes) {
+
+        // These RPCs hash a password, which is slow by design, so they first wait for their
+        // connection's permit.
+        let hashes_password = matches!(method, "Authenticate" | "UserAdd" | "UserChangePassword");
+        let _hashing_permit = match in_flight.as_ref().filter(|_| hashes_password) {
             Some(in_flight) => Box::pin(in_flight.hashing_turn()).await,
             None => None,
         };
+
         if matches!(method, "Snapshot" | "Lock" | "Campaign") {
             // These may have to call the members that host a keyspace, and the last two finish in the
             // background if they are cancelled.
@@ -175,6 +194,7 @@ impl Services {
                 request.extensions_mut().insert(in_flight.clone());
             }
         }
+
         let call = Incoming { request, message_bytes_max };
         let meter = |bytes| in_flight.as_ref().map_or(Ok(()), |held| held.admit_message(bytes));
         match rpc.service() {

@@ -145,9 +145,10 @@ impl KeyspaceAccess {
     }
 
     pub async fn renew(&self, leases: &[LeaseId]) -> Result<Vec<i64>, ApiError> {
-        match self.has_source() {
-            true => Box::pin(forward::renew(self, leases)).await,
-            false => self.0.renew(leases).await,
+        if self.has_source() {
+            Box::pin(forward::renew(self, leases)).await
+        } else {
+            self.0.renew(leases).await
         }
     }
 

@@ -89,10 +89,11 @@ impl AuthService<KeyspaceAccess> {
             if !auth.is_enabled() {
                 return Err(ApiError::AuthNotEnabled.into());
             }
+
             let user = auth.user(name);
             let hash = user.and_then(|user| user.password_hash.clone());
-            let (has_no_password, cost) =
-                (user.is_some() && hash.is_none(), self.options.bcrypt_cost);
+            let has_no_password = user.is_some() && hash.is_none();
+            let cost = self.options.bcrypt_cost;
             if !password::verify_password(&self.node, password.to_owned(), hash, cost).await? {
                 let user = &name[..name.floor_char_boundary(LOGGED_NAME_BYTES)];
                 tracing::warn!(user, "authentication failed: invalid user name or password");
@@ -100,6 +101,7 @@ impl AuthService<KeyspaceAccess> {
                     if has_no_password { ApiError::NoPasswordUser } else { ApiError::AuthFailed };
                 return Err(error.into());
             }
+
             let token_prefix = match &self.options.tokens {
                 TokenKind::Simple => self.token_prefix(),
                 TokenKind::Signed(jwt) if jwt.is_disabled() => {
@@ -117,6 +119,7 @@ impl AuthService<KeyspaceAccess> {
                 // current.
                 continue;
             }
+
             let caller = Caller { user: name.to_owned(), auth_revision };
             let token = match &self.options.tokens {
                 TokenKind::Simple => tokens::mark_as_local(&self.node, token),
@@ -129,6 +132,7 @@ impl AuthService<KeyspaceAccess> {
             };
             return Ok((token, done.revision));
         }
+
         Err(ApiError::AuthOldRevision.into())
     }
 }
@@ -176,8 +180,10 @@ macro_rules! changes {
                 &self,
                 request: Request<pb::AuthUserGetRequest>,
             ) -> Result<Response<pb::AuthUserGetResponse>, Status> {
-                let (caller, (view, header)) = (caller_of(&request), self.auth_view().await?);
-                let (auth, name) = (view.auth(), request.into_inner().name);
+                let caller = caller_of(&request);
+                let (view, header) = self.auth_view().await?;
+                let auth = view.auth();
+                let name = request.into_inner().name;
                 auth.check_user_get(caller.as_ref(), &name)?;
                 let user = auth.user(&name).ok_or(ApiError::UserNotFound)?;
                 let roles = user.roles.iter().cloned().collect();
@@ -188,7 +194,8 @@ macro_rules! changes {
                 &self,
                 request: Request<pb::AuthUserListRequest>,
             ) -> Result<Response<pb::AuthUserListResponse>, Status> {
-                let (caller, (view, header)) = (caller_of(&request), self.auth_view().await?);
+                let caller = caller_of(&request);
+                let (view, header) = self.auth_view().await?;
                 view.auth().check_admin(caller.as_ref())?;
                 let users = view.auth().users().map(|(name, _)| name.clone()).collect();
                 Ok(Response::new(pb::AuthUserListResponse { header, users }))
@@ -198,8 +205,10 @@ macro_rules! changes {
                 &self,
                 request: Request<pb::AuthRoleGetRequest>,
             ) -> Result<Response<pb::AuthRoleGetResponse>, Status> {
-                let (caller, (view, header)) = (caller_of(&request), self.auth_view().await?);
-                let (auth, role) = (view.auth(), request.into_inner().role);
+                let caller = caller_of(&request);
+                let (view, header) = self.auth_view().await?;
+                let auth = view.auth();
+                let role = request.into_inner().role;
                 auth.check_role_get(caller.as_ref(), &role)?;
                 let found = auth.permissions(&role);
                 let mut permissions = found.ok_or(ApiError::RoleNotFound)?;
@@ -216,7 +225,8 @@ macro_rules! changes {
                 &self,
                 request: Request<pb::AuthRoleListRequest>,
             ) -> Result<Response<pb::AuthRoleListResponse>, Status> {
-                let (caller, (view, header)) = (caller_of(&request), self.auth_view().await?);
+                let caller = caller_of(&request);
+                let (view, header) = self.auth_view().await?;
                 view.auth().check_admin(caller.as_ref())?;
                 let roles = view.auth().roles().cloned().collect();
                 Ok(Response::new(pb::AuthRoleListResponse { header, roles }))
@@ -230,6 +240,7 @@ macro_rules! changes {
                     let caller = caller_of(&request);
                     let ($service, $r) = (self, request.into_inner());
                     let effect = [$($effect,)? Effect::Other][0];
+
                     // The source hashes passwords itself, so it gets the request, not the command.
                     let call = |connection| {
                         let request = Clone::clone(&$r);
@@ -243,6 +254,7 @@ macro_rules! changes {
                         let header = Some(header(&self.node, revision));
                         return Ok(Response::new(pb::$response { header }));
                     }
+
                     let command = $command;
                     let header = Some(self.change(caller, command).await?);
                     Ok(Response::new(pb::$response { header }))
@@ -258,10 +270,11 @@ changes! {
     auth_disable(AuthDisableRequest) -> AuthDisableResponse: |_service, _r| AuthCommand::Disable;
     user_add(AuthUserAddRequest) -> AuthUserAddResponse:
         |service, r| {
-            let password_hash = match r.options.is_some_and(|options| options.no_password) {
-                true => None,
-                false => Some(service.hash(r.password).await?),
-            };
+            let password_hash = if r.options.is_some_and(|options| options.no_password) {
+None
+} else {
+Some(service.hash(r.password).await?)
+};
             AuthCommand::UserAdd { user: r.name, password_hash }
         },
         effect Effect::AddsUser(&r.name);

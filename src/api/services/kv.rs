@@ -79,10 +79,13 @@ impl Kv for KvService<KeyspaceAccess> {
             let version = request.metadata().get("client-api-version");
             return Err(not_for_learners(version.map(|version| version.as_encoded_bytes())));
         }
+
         let request = convert::range_from_proto(request.into_inner())?;
         let _timed = Timed { node: &self.node, began: self.node.now(), request: request.clone() };
+
         let view = self.node.view(Read::Keys { serializable: request.serializable }).await?;
         view.auth().check_read(caller.as_ref(), &request)?;
+
         let header = Some(header(&self.node, view.revision()));
         match range_reads::ranges(&self.node, vec![view.read(request)?]).await? {
             Ranges::Buffered(replies) => {

@@ -66,7 +66,8 @@ impl Lease for LeaseService<KeyspaceAccess> {
         &self,
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Result<Response<BoxStream<pb::LeaseKeepAliveResponse>>, Status> {
-        let (options, counters) = (self.options.clone(), self.counters.clone());
+        let options = self.options.clone();
+        let counters = self.counters.clone();
         Ok(Response::new(keep_alive::responses(&self.node, options, counters, request)))
     }
 
@@ -77,6 +78,7 @@ impl Lease for LeaseService<KeyspaceAccess> {
         let caller = caller_of(&request);
         let request = request.into_inner();
         let lease = LeaseId(request.id);
+
         let mut checked = None;
         if request.keys {
             let view = self.node.view(Read::Keys { serializable: false }).await?;
@@ -87,6 +89,7 @@ impl Lease for LeaseService<KeyspaceAccess> {
             }
             checked = Some(view);
         }
+
         let info = self.node.lease_time_to_live(lease).await?;
         // The keys come from the view that was checked. They are read last, so that no waiting
         // request holds them.
@@ -94,6 +97,7 @@ impl Lease for LeaseService<KeyspaceAccess> {
             Some(view) => self.node.keys_of(view, lease).await?,
             None => Vec::new(),
         };
+
         Ok(Response::new(pb::LeaseTimeToLiveResponse {
             header: Some(header(&self.node, self.node.revision())),
             id: request.id,
@@ -109,6 +113,7 @@ impl Lease for LeaseService<KeyspaceAccess> {
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
         let caller = caller_of(&request);
         self.node.auth().check_authenticated(caller.as_ref())?;
+
         // As in etcd, this reads the member's applied state without a read barrier.
         let forwarded = self.node.source_leases().await?;
         let view = self.node.hosted_view(MayLag)?;
@@ -116,10 +121,12 @@ impl Lease for LeaseService<KeyspaceAccess> {
             Some(leases) => (leases, None),
             None => self.node.leases_of(view.clone(), |lease| lease.id).await?,
         };
+
         if let Some((_, error)) = self.node.first_refused(&view, caller, Need::Read, &leases).await
         {
             return Err(error.into());
         }
+
         Ok(Response::new(pb::LeaseLeasesResponse {
             header: Some(header(&self.node, view.revision())),
             leases: leases.into_iter().map(|id| pb::LeaseStatus { id: id.0 }).collect(),

@@ -252,6 +252,7 @@ impl RangeWatch {
                 self.large.take_if(|_| is_last);
                 return Ok(Some(events));
             }
+
             let outputs = match self.stream.next_output().await {
                 None => return Err(unknown(ApiError::Stopped)),
                 Some(WatchOutput::Messages(outputs)) => outputs,
@@ -260,6 +261,7 @@ impl RangeWatch {
                     continue;
                 }
             };
+
             let mut events = Vec::new();
             for out in outputs {
                 match out {

@@ -58,6 +58,7 @@ impl Maintenance for MaintenanceService<KeyspaceAccess> {
         let message = request.into_inner();
         let is_get = message.action == pb::alarm_request::AlarmAction::Get as i32;
         let view = self.node.view(Read::Alarms { serializable: is_get }).await?;
+
         // A permission error takes precedence over an invalid request.
         let auth = view.auth();
         let caller = caller.as_ref();
@@ -67,6 +68,7 @@ impl Maintenance for MaintenanceService<KeyspaceAccess> {
         let Some(alarm) = convert::alarm_from_proto(&message) else {
             return Err(Status::invalid_argument("quorate: unknown alarm or alarm action"));
         };
+
         let done = self.node.propose(Command::Alarm(alarm)).await?;
         let Reply::Alarm(alarms) = done.reply else { unexpected(&done.reply) };
         let alarms = source_alarms::complete(&self.node, alarm, alarms).await?;
@@ -85,14 +87,17 @@ impl Maintenance for MaintenanceService<KeyspaceAccess> {
         if now.leader.is_none() {
             errors.push("etcdserver: no leader".to_string());
         }
+
         let view = self.node.local_view(MayLag);
         errors.extend(view.alarms(None).iter().map(alarm_text));
         match source_alarms::last_seen(&self.node) {
             Ok(alarms) => errors.extend(alarms.iter().map(alarm_text)),
             Err(error) => errors.push(Status::from(error).message().to_string()),
         }
+
         let disk = self.node.disk_report();
         errors.extend(disk.is_full().then(|| format!("quorate: {disk}")));
+
         Ok(Response::new(pb::StatusResponse {
             header: Some(header(&self.node, view.revision())),
             version: ETCD_VERSION.to_string(),

@@ -22,7 +22,8 @@ impl Storage for StorageService {
         &self,
         _: Request<pb::StorageStatusRequest>,
     ) -> Result<Response<pb::StorageStatusResponse>, Status> {
-        let (status, root) = (self.node.repair_status(), self.node.cluster_state());
+        let status = self.node.repair_status();
+        let root = self.node.cluster_state();
         let name = |group| {
             root.catalogue
                 .groups
@@ -30,6 +31,7 @@ impl Storage for StorageService {
                 .map_or(DEFAULT_KEYSPACE, |entry| &entry.keyspace.name)
                 .into()
         };
+
         Ok(Response::new(pb::StorageStatusResponse {
             header: Some(header(&self.node, self.node.revision())),
             damaged_entries: status.damaged_entries,
@@ -62,6 +64,7 @@ fn repairs(status: &RepairStatus) -> [(&'static str, u64); 4] {
 
 pub fn metrics(page: &mut Page, node: &NodeHandle) {
     let status = node.repair_status();
+
     let name = "quorate_storage_damaged";
     let help = "Number of damaged items that this member has not repaired yet. The kind label says \
                 what is counted: Raft log entries (entry), pages of the store file (page) or \
@@ -70,6 +73,7 @@ pub fn metrics(page: &mut Page, node: &NodeHandle) {
     page.value(name, &[("kind", "entry")], status.damaged_entries);
     page.value(name, &[("kind", "page")], status.damaged_pages);
     page.value(name, &[("kind", "replica")], status.damaged_groups.len());
+
     let name = "quorate_storage_repairs_total";
     let help = "Number of repairs of damaged data. The kind label says what was repaired: a Raft \
                 log entry (entry), a page of the store file (page), a WAL segment or store \
@@ -78,6 +82,7 @@ pub fn metrics(page: &mut Page, node: &NodeHandle) {
     for (kind, count) in repairs(&status) {
         page.value(name, &[("kind", kind)], count);
     }
+
     page.one(
         "quorate_storage_discarded_entries_total",
         Type::Counter,
@@ -85,6 +90,7 @@ pub fn metrics(page: &mut Page, node: &NodeHandle) {
          committed. A power failure can leave such entries.",
         status.entries_discarded,
     );
+
     let scrub = status.scrub;
     let help = "Number of completed scrubs. A scrub checks the store file and the WAL for damage.";
     page.one("quorate_scrub_passes_total", Type::Counter, help, scrub.passes);
@@ -92,11 +98,13 @@ pub fn metrics(page: &mut Page, node: &NodeHandle) {
     page.one("quorate_scrub_read_bytes_total", Type::Counter, help, scrub.total_bytes);
     let help = "1 while a scrub (a check of the stored data for damage) is running, otherwise 0.";
     page.one("quorate_scrub_running", Type::Gauge, help, u8::from(scrub.is_running));
+
     let help = "Progress of the running scrub (a check of the stored data for damage), from 0 to \
                 1. Stays at 1 after the scrub has finished.";
-    let fraction = match scrub.is_running {
-        true => (scrub.pass_bytes as f64 / scrub.store_bytes.max(1) as f64).min(1.0),
-        false => f64::from(scrub.passes > 0),
+    let fraction = if scrub.is_running {
+        (scrub.pass_bytes as f64 / scrub.store_bytes.max(1) as f64).min(1.0)
+    } else {
+        f64::from(scrub.passes > 0)
     };
     page.one("quorate_scrub_progress_ratio", Type::Gauge, help, fraction);
 }

@@ -39,7 +39,8 @@ impl Upgrade for UpgradeService {
 
 impl UpgradeService {
     fn response(&self, status: &UpgradeStatus) -> Response<pb::UpgradeStatusResponse> {
-        let (node, root) = (&self.node, self.node.cluster_state());
+        let node = &self.node;
+        let root = self.node.cluster_state();
         let member = |(&id, member): (&NodeId, &MemberVersion)| {
             let release = node.release_of(id);
             let required = match (member.report, member.supported) {
@@ -61,6 +62,7 @@ impl UpgradeService {
                 hold: member.report.is_some_and(|report| report.hold),
             }
         };
+
         Response::new(pb::UpgradeStatusResponse {
             header: Some(header(node, node.revision())),
             cluster_version: status.cluster_version.0.into(),
@@ -80,6 +82,7 @@ pub fn metrics(page: &mut Page, node: &NodeHandle) {
          disk formats the members may use.",
         u64::from(root.version.0),
     );
+
     let name = "quorate_member_supported_cluster_version";
     let help = "The newest cluster version (of the peer protocol and disk formats) that each \
                 member supports. The labels give the member's ID and its Quorate release.";

@@ -138,6 +138,7 @@ impl Session {
                 self.counters.sent(WATCH, responses.len() as u64);
                 return Some((Ok(responses), self));
             }
+
             if self.is_finished {
                 return None;
             }
@@ -150,8 +151,10 @@ impl Session {
                 }
                 continue;
             }
+
             let step = {
-                let (hub, requests) = (&self.hub, &mut self.requests);
+                let hub = &self.hub;
+                let requests = &mut self.requests;
                 // Requests have priority, unless the client has left too many responses unread.
                 let takes_requests = !hub.is_full() && !requests.is_empty();
                 biased_select! {
@@ -162,6 +165,7 @@ impl Session {
                     () = &mut self.leader_lost => Step::LeaderLost,
                 }
             };
+
             match step {
                 Step::ClientRequest(Ok(Some(request))) => {
                     self.counters.received(WATCH);
@@ -220,6 +224,7 @@ impl Session {
         let first =
             if range.key.is_empty() { Bytes::from_static(b"\0") } else { range.key.clone() };
         let range = KeyRange { key: first, end: range.end.clone() };
+
         let checked = async {
             node.check_watchers()?;
             node.check_open_to_all().await?;
@@ -229,6 +234,7 @@ impl Session {
             let caller = self.credentials.caller(node, &self.options).await?;
             node.auth().check_range(caller.as_ref(), Need::Read, &range)
         };
+
         checked.await.map_err(|error| {
             let status = in_keyspace(node, error);
             let revision = node.revision();
@@ -310,6 +316,7 @@ impl Session {
             if is_large && !self.responses.is_empty() {
                 break;
             }
+
             match self.waiting.pop_front()? {
                 Waiting::Large(events) => return Some(events),
                 Waiting::Message(WatchOut::Events {
@@ -369,6 +376,7 @@ fn messages(
         watch_id,
         ..WatchFrame::default()
     };
+
     match out {
         WatchOut::Created { watch_id, revision } => {
             responses.push_back(WatchFrame { created: true, ..head(watch_id, revision) });

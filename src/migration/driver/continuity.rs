@@ -71,17 +71,21 @@ impl Driver<'_> {
         if migration.stage.is_fenced() && !migration.stage.is_switching() {
             self.lift_fences(migration).await?;
         }
+
         let head = &self.link.head;
         self.check_revision(head.revision, revision).await?;
         self.following.update(|report| report.source_revision = head.revision);
         if migration.source_id == 0 {
-            let (source, source_id) = (migration.source.clone(), head.cluster_id);
+            let source = migration.source.clone();
+            let source_id = head.cluster_id;
             self.propose(Step::Start { source, source_id, has_all_keyspaces: false }).await?;
         }
+
         let is_far_behind = self.source().protocol != Protocol::Native
             && head.revision - revision
                 > buggify::limit("migration-backlog", BACKLOG_MAX, 20) as i64;
-        let (mut last, mut spooled) = (None, None);
+        let mut last = None;
+        let mut spooled = None;
         if *needs_snapshot || migration.stage.copy().is_some() || is_far_behind {
             self.check_position(migration).await?;
             spooled = Spool::during(self.node, self.source(), Box::pin(self.copy())).await?;
@@ -93,11 +97,15 @@ impl Driver<'_> {
                 self.check_position(migration).await?;
             }
         }
+
         let revision = if last.is_some() { revision } else { self.node.view().revision() };
         self.position(|position| position.revision = revision);
         if let Some((watch, spool)) = spooled.filter(|(_, spool)| spool.newest() >= revision) {
             return Ok((watch, Some(spool)));
         }
+
+        // Watch from the last stored revision if its events are known. Comparing them with the
+        // source's detects a source that has been restored or replaced.
         let Some(last) = last else { return Ok((self.source().watch(revision + 1).await?, None)) };
         let mut watch = self.source().watch(revision).await?;
         match compare(self.source(), &mut watch, revision..=revision, digest(&last)).await? {
@@ -116,7 +124,8 @@ impl Driver<'_> {
     /// Compacts as far as the source has. That frees space even in a keyspace that is too full to
     /// follow.
     async fn follow_compaction(&self, revision: i64) -> Result<(), Stop> {
-        let (source, known) = (self.source(), self.node.view().compact_revision());
+        let source = self.source();
+        let known = self.node.view().compact_revision();
         let is_compacted = match self.link.head.compact_revision {
             Some(theirs) => theirs > known,
             None => source.is_compact_revision(known.max(1) + 1).await.unwrap_or(false),
@@ -133,7 +142,8 @@ impl Driver<'_> {
 
     /// Returns the events of the keyspace's `revision`, unless they are compacted or too large.
     fn last_events(&self, revision: i64) -> Result<Option<Vec<Event>>, ApiError> {
-        let (view, bytes) = (self.node.view(), COMPARED_BYTES_MAX);
+        let view = self.node.view();
+        let bytes = COMPARED_BYTES_MAX;
         if revision <= view.compact_revision().max(1) {
             return Ok(None);
         }
@@ -147,16 +157,19 @@ impl Driver<'_> {
     }
 
     async fn copy(&self) -> Result<(), Stop> {
-        let (node, before) = (self.node, state(self.node)?);
+        let node = self.node;
+        let before = state(self.node)?;
         if before.stage.copy().is_some() && !node.view().alarms(Some(AlarmKind::NoSpace)).is_empty()
         {
             return Err(ApiError::NoSpace.into());
         }
+
         self.source().probe(&Known::default()).await?;
         let polled = match self.source().protocol {
             Protocol::Native => None,
             _ => Some(self.users_version(&mut *self.users.lock().await).await?.0),
         };
+
         let is_first = before.stage.copy().is_some_and(|copy| copy.revision == 0);
         // The keyspace still serves its old keys, so it must not miss a revoked permission.
         let permissions = async {
@@ -166,6 +179,7 @@ impl Driver<'_> {
             downloaded = download(node, self.following, &self.link, || ()) => downloaded,
             stopped = permissions => stopped.map(|never| match never {}),
         }?;
+
         // The users come before the first key, so that no client reads what it has no permission for.
         if is_first {
             let users = &meta.users;

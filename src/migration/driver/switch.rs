@@ -57,16 +57,18 @@ impl Driver<'_> {
         if self.source().protocol != Protocol::Etcd || !is_upgraded(self.node) {
             return Ok(Vec::new());
         }
+
         let leases = self.position(|position| position.leases.clone());
         let mut long =
             Vec::from_iter(leases.iter().filter(|(_, ttl)| **ttl > long_lease_seconds()));
         long.sort_by_key(|(_, ttl)| std::cmp::Reverse(**ttl));
         let ids = long.into_iter().map(|(id, _)| *id).collect();
-        let timer = self
-            .node
-            .sleep_until(self.node.now() + pause::read_limit(self.node, REMAINING_READ_TIME));
+
+        let deadline = self.node.now() + pause::read_limit(self.node, REMAINING_READ_TIME);
+        let timer = self.node.sleep_until(deadline);
         let found: Vec<_> =
             self.source().times_to_live(ids).take_until(timer).try_collect().await?;
+
         let long = found.into_iter().filter(|lease| lease.granted_ttl > long_lease_seconds());
         // etcd rounds down.
         Ok(long
@@ -77,8 +79,10 @@ impl Driver<'_> {
     /// Fences the source, copies its final state, and returns the step that takes over, or why there
     /// must be none.
     async fn fence_and_copy(&self, migration: &Migration) -> Result<Result<Step, String>, Stop> {
-        let (link, switch) = (&self.link, migration.switches);
+        let link = &self.link;
+        let switch = migration.switches;
         let needs_claim = link.fence(migration).await?;
+
         let users = async {
             match self.source().protocol {
                 Protocol::Native => Ok(None),
@@ -91,6 +95,7 @@ impl Driver<'_> {
             async { Ok(clients::check_again(self.node, self.following, migration).await) };
         let (agreed, user_steps, remaining, clients) =
             try_join4(keys, users, self.remaining_ttls(), clients).await?;
+
         // The fence must have stood while all that was read.
         let (alarms, is_effective) = try_join(link.alarms(), link.is_fence_effective()).await?;
         let other_claim = agreed.claims.iter().find(|claim| !is_own_claim(migration, **claim));
@@ -104,17 +109,22 @@ impl Driver<'_> {
         } else if needs_claim && !agreed.claims.contains(&last_claim(migration)) {
             return Ok(Err("the source still had an alarm when it began".into()));
         }
-        let (revision, lease_steps) = (agreed.revision, agreed.lease_steps);
+
+        let revision = agreed.revision;
+        let lease_steps = agreed.lease_steps;
         let user_steps = user_steps.unwrap_or(agreed.user_steps);
-        Ok(Ok(match remaining.is_empty() {
-            true => Step::Finish { switch, revision, lease_steps, user_steps },
-            false => Step::TakeOver { switch, revision, lease_steps, user_steps, remaining },
-        }))
+        let step = if remaining.is_empty() {
+            Step::Finish { switch, revision, lease_steps, user_steps }
+        } else {
+            Step::TakeOver { switch, revision, lease_steps, user_steps, remaining }
+        };
+        Ok(Ok(step))
     }
 
     pub(super) async fn finish_switch(&self, migration: &Migration) -> Result<(), Stop> {
         let switch = migration.switches;
         let is_running = |now: &Migration| now.stage.is_switching() && now.switches == switch;
+
         // After an abort, the fence must not stand until a snapshot has arrived.
         let aborted =
             self.node.wait_for_view(|view| view.source().filter(|now| !is_running(now)).map(drop));
@@ -122,6 +132,7 @@ impl Driver<'_> {
             decision = Box::pin(self.fence_and_copy(migration)) => Some(decision),
             () = aborted => None,
         };
+
         let finish = match decision.transpose()? {
             None => return Ok(()),
             Some(Ok(finish)) => finish,
@@ -132,6 +143,7 @@ impl Driver<'_> {
                 return Ok(());
             }
         };
+
         let revision = self.node.revision();
         if unless_superseded(self.propose(finish).await)? {
             let keyspace = report::name(self.node);
@@ -160,6 +172,7 @@ pub(super) async fn abort_if_slow(node: &NodeHandle, following: &SourceState) {
             .filter(|migration| migration.stage.is_switching())
             .map(|migration| (migration.id, migration.switches))
     };
+
     loop {
         let (id, switch) = node.wait_for_view(holding).await;
         let ended = node.wait_for_view(|view| (holding(view) != Some((id, switch))).then_some(()));
@@ -183,7 +196,8 @@ pub(super) async fn abort_if_slow(node: &NodeHandle, following: &SourceState) {
         if is_overdue {
             let problem =
                 following.read(|report| report.problem.clone().or(report.progress.clone()));
-            let (keyspace, problem) = (report::name(node), problem.unwrap_or_default());
+            let keyspace = report::name(node);
+            let problem = problem.unwrap_or_default();
             tracing::warn!(
                 keyspace,
                 problem,

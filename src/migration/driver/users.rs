@@ -57,19 +57,17 @@ fn from_listing(listing: Listing, revision: u64, own: &AuthState) -> AuthState {
         .users
         .into_iter()
         .map(|(name, user)| (name, None, user.roles.into_iter().collect()));
+
     let roles = listing.roles.into_iter().map(|(name, role)| {
         // For the root role, etcd 3.6 shows a permission that it does not store.
-        let permissions = match name == ROOT {
-            true => own.permissions(ROOT).unwrap_or_default(),
-            false => role
-                .perm
-                .into_iter()
-                .filter_map(permission_from_proto)
-                .map(from_first_key)
-                .collect(),
+        let permissions = if name == ROOT {
+            own.permissions(ROOT).unwrap_or_default()
+        } else {
+            role.perm.into_iter().filter_map(permission_from_proto).map(from_first_key).collect()
         };
         (name, permissions)
     });
+
     AuthState::from_parts(listing.is_enabled, revision, users.collect(), roles.collect())
         .with_passwords(own)
 }
@@ -112,17 +110,21 @@ impl Driver<'_> {
     async fn copy_permissions(&self) -> Result<Copied, Stop> {
         let mut known = self.users.lock().await;
         loop {
-            let (before, own) = (state(self.node)?, self.node.auth());
+            let before = state(self.node)?;
+            let own = self.node.auth();
             // The poller reads the member's own state, which must be current.
             self.source().probe(&Known::default()).await?;
             let (version, entries) = self.users_version(&mut known).await?;
-            let (stored, user_steps) = (before.users_version, before.user_steps);
+
+            let stored = before.users_version;
+            let user_steps = before.user_steps;
             known.complete =
                 stored.filter(|stored| *stored != WITHOUT_PASSWORDS).or(known.complete);
             let has_passwords = stored == Some(version);
             if has_passwords || stored == Some(WITHOUT_PASSWORDS) && known.listed == Some(version) {
                 return Ok(Copied { version, user_steps, has_passwords, entries });
             }
+
             let has_revision = version & DIGEST_VERSION == 0;
             let revision = if has_revision { version >> 1 } else { own.revision() };
             let users = from_listing(self.source().list_users().await?, revision, &own);
@@ -130,6 +132,7 @@ impl Driver<'_> {
                 && known.complete.is_some_and(|complete| complete >> 1 == own.revision())
                 && keeps_passwords(&own, &users)
                 && self.users_version(&mut known).await?.0 == version;
+
             let stored = if has_passwords { version } else { WITHOUT_PASSWORDS };
             let step = Step::Users { number: user_steps, version: stored, rows: users.rows() };
             if unless_superseded(self.propose(step).await)? {
@@ -147,20 +150,23 @@ impl Driver<'_> {
         let lacks = |migration: &Migration| migration.users_version == Some(WITHOUT_PASSWORDS);
         loop {
             self.node.wait_for_view(|view| view.source().filter(|now| lacks(now)).map(drop)).await;
+
             let copied = self.copy_permissions().await?;
             probe("migration/users-copied-from-snapshot");
             let downloaded = download(self.node, self.following, &self.link, || ());
             let Some((_, meta)) = self.tolerate(downloaded).await else { continue };
-            let (mut known, now) = (self.users.lock().await, state(self.node)?);
-            let (version, users) = match now.user_steps == copied.user_steps {
-                true => (copied.version, meta.users),
+
+            let mut known = self.users.lock().await;
+            let now = state(self.node)?;
+            let (version, users) = if now.user_steps == copied.user_steps {
+                (copied.version, meta.users)
+            } else if lacks(&now) {
                 // The keyspace's permissions may be newer than the snapshot's.
-                false if lacks(&now) => (
-                    WITHOUT_PASSWORDS,
-                    AuthState::clone(&self.node.auth()).with_passwords(&meta.users),
-                ),
-                false => continue,
+                (WITHOUT_PASSWORDS, AuthState::clone(&self.node.auth()).with_passwords(&meta.users))
+            } else {
+                continue;
             };
+
             let step = Step::Users { number: now.user_steps, version, rows: users.rows() };
             if unless_superseded(self.propose(step).await)? && version != WITHOUT_PASSWORDS {
                 known.complete = Some(version);

@@ -27,8 +27,9 @@ pub(super) struct LentCluster<M> {
 
 impl<M: StateMachine> LentCluster<M> {
     pub fn open_new_replicas(&mut self, store: &Store) {
-        let (now, before, node) =
-            (&self.root.catalogue, &self.before.catalogue, store.identity().node);
+        let now = &self.root.catalogue;
+        let before = &self.before.catalogue;
+        let node = store.identity().node;
         for group in now.changed_since(before) {
             if now.is_on(group, node) && !before.is_on(group, node) {
                 let meta = GroupMeta::born(&now.groups[&group], node);
@@ -74,6 +75,7 @@ impl<M: StateMachine> Applier<M> {
             self.lent.iter().all(|group| root.catalogue.is_on(*group, node)),
             "a lent group is removed"
         );
+
         let gone: Vec<GroupId> = self
             .groups
             .keys()
@@ -99,6 +101,7 @@ impl<M: StateMachine> Applier<M> {
             // group and thereby frees its pages.
             self.unsaved_entries += 1;
         }
+
         for (&group, listed) in &root.catalogue.groups {
             let exists = self.groups.contains_key(&group)
                 || self.lent.contains(&group)
@@ -107,6 +110,7 @@ impl<M: StateMachine> Applier<M> {
             if exists || !listed.is_on(node) {
                 continue;
             }
+
             self.quarantines.has_unsaved_groups = true;
             let meta = GroupMeta::born(listed, node);
             let machine =
@@ -114,6 +118,7 @@ impl<M: StateMachine> Applier<M> {
             self.add_group(group, machine, meta);
             self.unsaved_entries += 1;
         }
+
         self.checkpoint_if_replica_left();
         Ok(())
     }

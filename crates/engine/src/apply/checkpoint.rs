@@ -265,7 +265,9 @@ impl<M: StateMachine> Applier<M> {
     ) -> Result<Vec<(GroupId, TreeKind, View)>, StorageError> {
         assert!(self.running.is_none(), "one checkpoint runs at a time");
         self.assert_nothing_is_lent();
-        let (mut trees, mut failed) = (Vec::new(), Vec::new());
+
+        let mut trees = Vec::new();
+        let mut failed = Vec::new();
         self.scope.changed.extend(self.unfinished.iter().chain([&GroupId::ROOT]));
         debug_assert!(self.are_skipped_groups_stored(), "a checkpoint skips a changed group");
         for &group in &self.scope.changed {
@@ -277,9 +279,11 @@ impl<M: StateMachine> Applier<M> {
                 Err(error) => failed.push((group, state.meta.applied, error)),
             }
         }
+
         for (group, applied, error) in failed {
             self.guard::<()>(group, applied, Err(error))?;
         }
+
         if !self.is_quarantined(GroupId::ROOT) {
             trees.push((GroupId::ROOT, TreeKind(ROOT_TREE), self.root_tree.view()));
         }
@@ -299,7 +303,9 @@ impl<M: StateMachine> Applier<M> {
                 .all(|version| version.store_format() <= self.store.format()),
             "a release that cannot read this checkpoint could open it"
         );
-        let (groups, mut metas) = (std::mem::take(&mut self.scope.changed), BTreeMap::new());
+
+        let groups = std::mem::take(&mut self.scope.changed);
+        let mut metas = BTreeMap::new();
         for &group in &groups {
             let Some(state) = self.groups.get_mut(&group) else { continue };
             state.is_changed = false;
@@ -312,6 +318,7 @@ impl<M: StateMachine> Applier<M> {
                 .copied()
                 .filter(|group| !self.is_evicted(*group) && !self.is_quarantined(*group)),
         );
+
         let mut dirty = std::mem::take(&mut self.dirtied);
         dirty.requests = self.store.sizes().dirty_bytes.saturating_sub(dirty.background_bytes());
         self.running = Some(Running {
@@ -326,6 +333,7 @@ impl<M: StateMachine> Applier<M> {
         self.checkpoint_wanted = false;
         self.eviction.rounds = 0;
         self.quarantines.has_unsaved_groups = false;
+
         debug_assert!(
             self.quarantines.groups().all(|group| !part.contains(group)),
             "a quarantined group loses its last checkpoint"
@@ -366,17 +374,20 @@ impl<M: StateMachine> Applier<M> {
     ) -> Result<(CheckpointOutcome, BTreeSet<GroupId>), StorageError> {
         self.assert_nothing_is_lent();
         assert!(self.syncs.groups.is_empty(), "a checkpoint is ahead of a store");
+
         let running = self.running.take().expect("a checkpoint is finished once");
         let visited = self.groups_to_visit(running.groups, done);
         for group in &visited {
             let Some(state) = self.groups.get_mut(group) else { continue };
             adopt_checkpoint(&mut state.machine, done);
         }
+
         self.root_tree.adopt(done);
         self.unsaved_bytes -= running.bytes;
         self.unsaved_entries -= running.entries;
         self.pending_background_steps -= running.background_steps;
         self.checkpoints += 1;
+
         debug_assert!(
             self.pending_snapshots[..running.pending_snapshots].iter().all(|(group, snapshot)| {
                 let stored = self.store.metas_of(*group).0;
@@ -392,8 +403,10 @@ impl<M: StateMachine> Applier<M> {
         // If a Raft snapshot was installed while this checkpoint was running, another checkpoint is
         // needed to make that snapshot durable.
         self.checkpoint_wanted |= !self.pending_snapshots.is_empty();
+
         self.measure_disk();
         self.defragment_if_worth_it();
+
         let mut held = Vec::new();
         for &group in &visited {
             match self.store.metas_of(group) {
@@ -408,6 +421,7 @@ impl<M: StateMachine> Applier<M> {
                 (None, None) => {}
             }
         }
+
         self.root_checkpointed = root_held(&held);
         self.checkpoint_if_replica_left();
         self.delete_unused_records(&visited)?;
@@ -460,10 +474,12 @@ impl<M: StateMachine> Applier<M> {
         self.groups
             .values()
             .try_for_each(|state| self.check_not_ahead(state.group, state.meta.applied))?;
+
         Arc::make_mut(&mut self.root).keep_only(&mut self.root_tree, node)?;
         let has = |group| self.groups.get(&group).is_some_and(|state| !state.meta.is_empty());
         Arc::make_mut(&mut self.root).keep_only_on(&mut self.root_tree, node, has)?;
         self.follow_catalogue(BTreeMap::new())?;
+
         self.unsaved_entries += 1;
         self.scope.changed.extend(self.groups.keys());
         let alone = |(&group, state): (&GroupId, &mut Box<GroupState<M>>)| {

@@ -93,16 +93,19 @@ impl<M: StateMachine> Applier<M> {
         Loan { mut state, version, .. }: Loan<M>,
         CompactionStep { before, dirtied_bytes, result, .. }: CompactionStep,
     ) -> Result<(bool, Vec<AppliedEntry<M>>), StorageError> {
-        let (group, applied) = (state.group, state.meta.applied);
+        let group = state.group;
+        let applied = state.meta.applied;
         let is_compacted = result.is_ok() && !M::Extension::compaction(&state.machine).is_pending();
         let answered = if is_compacted { std::mem::take(&mut state.deferred) } else { Vec::new() };
         self.put_back(state);
         let Some(more) = self.guard(group, applied, result)? else { return Ok((true, answered)) };
+
         // A new cluster version may have given the group data to convert.
         if !more && version == self.root.version {
             self.awaited.remove(&group);
             self.compacting.remove(&group);
         }
+
         let background_steps = u64::from(before.is_pending() || before.is_converting);
         let dirty = self.store.sizes().dirty_bytes.saturating_sub(dirtied_bytes);
         self.count_background_step(background_steps, dirty, |by| &mut by.compaction);

@@ -151,7 +151,8 @@ impl<M: StateMachine> Applier<M> {
     /// Returns whether the store's data has grown again since the last defragmentation. That is the
     /// case once the data exceeds 1.25 times the defragmented file's length plus `slack_bytes`.
     pub(crate) fn has_regrown(&self) -> bool {
-        let (sizes, packed) = (self.store.sizes(), self.packed_bytes);
+        let sizes = self.store.sizes();
+        let packed = self.packed_bytes;
         let regrown = packed.saturating_add(packed / 4).saturating_add(self.policy.slack_bytes);
         packed > 0 && sizes.in_use_bytes > regrown
     }
@@ -198,6 +199,7 @@ impl<M: StateMachine> Applier<M> {
         if !self.has_defragment_step() {
             return Ok(None);
         }
+
         self.assert_nothing_is_lent();
         if let Some(group) = self.group_to_relocate() {
             if let Some((mut loan, mut step)) = self.lend_to_relocate(group)? {
@@ -206,12 +208,14 @@ impl<M: StateMachine> Applier<M> {
             }
             return Ok(None);
         }
+
         let Some(mut running) = self.defragmentation.take() else { return Ok(None) };
         if self.is_checkpoint_postponed() {
             self.store.pack(None);
             let Defragmentation { before, asked, .. } = running;
             return Ok(Some(Defragmented { before, after: self.store.sizes(), asked }));
         }
+
         running.phase = match running.phase {
             Phase::Compacting(_) => self.settle(),
             Phase::Settling(until) if self.checkpoints < until => {
@@ -222,14 +226,18 @@ impl<M: StateMachine> Applier<M> {
                 let sizes = self.store.sizes();
                 let free = sizes.file_bytes.saturating_sub(sizes.in_use_bytes);
                 let gained = running.round_bytes.saturating_sub(sizes.file_bytes);
-                let pays = running.rounds == 0 || gained > running.round_bytes / GAIN_DIVISOR;
-                if free <= sizes.file_bytes / GAIN_DIVISOR || !pays || running.rounds == ROUNDS_MAX
+                let is_worthwhile =
+                    running.rounds == 0 || gained > running.round_bytes / GAIN_DIVISOR;
+                if free <= sizes.file_bytes / GAIN_DIVISOR
+                    || !is_worthwhile
+                    || running.rounds == ROUNDS_MAX
                 {
                     self.store.pack(None);
                     self.packed_bytes = sizes.file_bytes;
                     let Defragmentation { before, asked, .. } = running;
                     return Ok(Some(Defragmented { before, after: sizes, asked }));
                 }
+
                 running.rounds += 1;
                 running.round_bytes = sizes.file_bytes;
                 // Choose the file length to shrink to: tree nodes beyond `offset` will be moved
@@ -251,6 +259,7 @@ impl<M: StateMachine> Applier<M> {
             }
             Phase::Lent => unreachable!("nothing is lent"),
         };
+
         self.defragmentation = Some(running);
         Ok(None)
     }
@@ -283,9 +292,11 @@ impl<M: StateMachine> Applier<M> {
         else {
             unreachable!("there is a group to relocate")
         };
-        let pages_max = match running.asked {
-            true => buggify::limit("defragment-step", STEP_PAGES_MAX, 4),
-            false => AUTOMATIC_STEP_PAGES_MAX,
+
+        let pages_max = if running.asked {
+            buggify::limit("defragment-step", STEP_PAGES_MAX, 4)
+        } else {
+            AUTOMATIC_STEP_PAGES_MAX
         };
         let step = Relocation {
             offset,

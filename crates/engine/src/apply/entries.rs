@@ -19,7 +19,8 @@ use std::sync::Arc;
 
 impl<M: StateMachine> GroupState<M> {
     fn unknown_entry(&self, entry: &Entry, cause: impl ToString) -> StorageError {
-        let (group, index) = (self.group, entry.index);
+        let group = self.group;
+        let index = entry.index;
         StorageError::UnknownEntry { group, index, cause: cause.to_string() }
     }
 
@@ -37,6 +38,7 @@ impl<M: StateMachine> GroupState<M> {
         let group = self.group;
         assert_eq!(entry.index, self.meta.applied.next(), "group {group}: a gap in the log");
         assert!(entry.term >= self.meta.term, "group {group}: the term falls in the log");
+
         let mut progress = Progress::Applied;
         match entry.kind {
             EntryKind::Empty => {}
@@ -49,8 +51,10 @@ impl<M: StateMachine> GroupState<M> {
             }
             EntryKind::ConfChange => self.conf_change(entry, origin, root, batch)?,
         }
+
         if progress.is_applied() {
-            (self.meta.applied, self.meta.term) = (entry.index, entry.term);
+            self.meta.applied = entry.index;
+            self.meta.term = entry.term;
         }
         Ok(progress)
     }
@@ -74,27 +78,32 @@ impl<M: StateMachine> GroupState<M> {
         origin: u64,
         batch: &mut BatchBuilder<M>,
     ) -> Result<(), StorageError> {
-        let from = |position| command_batch::proposals(&entry.data).skip(position);
-        let (at, mut cold_before) =
-            (ApplyContext { index: entry.index, term: entry.term }, Some(cold_reads()));
+        let proposals_from = |position| command_batch::proposals(&entry.data).skip(position);
+        let at = ApplyContext { index: entry.index, term: entry.term };
+        let mut cold_before = Some(cold_reads());
         if part.start == 0 {
             M::Extension::on_command_batch(&mut self.machine, true);
         }
-        for (position, data) in part.clone().zip(from(part.start)) {
+
+        for (position, data) in part.clone().zip(proposals_from(part.start)) {
             let Proposal { id, payload } =
                 M::Extension::decode(&data).map_err(|error| self.unknown_entry(entry, error))?;
             let Payload::Machine(command) = payload else {
                 return Err(self.unknown_entry(entry, "a batch contains a cluster command"));
             };
+
             let result = M::Extension::collect(self.machine.apply(command, at)?, batch);
             if id.origin == origin {
                 batch.results.reserve(part.end - position);
                 self.add_result(id, entry, result, batch);
             }
+
+            // After the first read from the disk, prefetch for the remaining commands.
             if cold_before.take_if(|before| *before != cold_reads()).is_some() {
-                self.prefetch(from(position + 1));
+                self.prefetch(proposals_from(position + 1));
             }
         }
+
         if part.end == command_batch::count(&entry.data) {
             M::Extension::on_command_batch(&mut self.machine, false);
         }
@@ -111,7 +120,9 @@ impl<M: StateMachine> GroupState<M> {
     ) -> Result<Progress, StorageError> {
         let Proposal { id, payload } =
             M::Extension::decode(&entry.data).map_err(|error| self.unknown_entry(entry, error))?;
-        let (index, term) = (entry.index, entry.term);
+        let index = entry.index;
+        let term = entry.term;
+
         let mut progress = Progress::Applied;
         let result = match payload {
             // The groups that this batch removes wait for it, so leave the command to the next.
@@ -139,6 +150,7 @@ impl<M: StateMachine> GroupState<M> {
                 result.map(Outcome::Root).map_err(Into::into)
             }
         };
+
         if id.origin == origin {
             self.add_result(id, entry, result, batch);
         }
@@ -179,8 +191,9 @@ impl<M: StateMachine> GroupState<M> {
         let change =
             decode_conf_change(&entry.data).map_err(|error| self.unknown_entry(entry, error))?;
         let next = conf_change::changed(&self.meta.conf, &change).ok();
-        let leaves = change.changes.is_empty();
-        let verdict = match (root, decode_context(&change.context)) {
+        let leaves_joint = change.changes.is_empty();
+
+        let is_adopted = match (root, decode_context(&change.context)) {
             (Some(_), None) if !change.context.is_empty() => {
                 return Err(self.unknown_entry(
                     entry,
@@ -188,7 +201,7 @@ impl<M: StateMachine> GroupState<M> {
                      know",
                 ));
             }
-            (Some(membership), None) if leaves => {
+            (Some(membership), None) if leaves_joint => {
                 if let Some(conf) = &next {
                     Arc::make_mut(membership.root).on_left_joint(membership.tree, conf)?;
                     batch.root_changed = true;
@@ -214,7 +227,8 @@ impl<M: StateMachine> GroupState<M> {
             }
             (None, _) => next.is_some(),
         };
-        if let (true, Some(next)) = (verdict, next) {
+
+        if is_adopted && let Some(next) = next {
             self.meta.conf = next;
             batch.confs.push((entry.index, Some(change)));
         } else {
@@ -241,6 +255,7 @@ fn root_change<R>(
         (Ok(reconfigures), next) => Ok((reconfigures, next.cloned().unwrap_or_default())),
         (Err(error), _) => Err(error),
     };
+
     let (reconfigures, conf) = match verdict {
         Ok(verdict) => verdict,
         Err(error) => {
@@ -258,7 +273,9 @@ fn root_change<R>(
             return Ok(Err(error));
         }
     };
-    let (id, departs) = (member_change.id(), matches!(member_change, RootChange::Depart(_)));
+
+    let id = member_change.id();
+    let departs = matches!(member_change, RootChange::Depart(_));
     let root = Arc::make_mut(membership.root);
     root.apply(membership.tree, request, member_change, &conf)?;
     if departs {
@@ -266,6 +283,7 @@ fn root_change<R>(
         // second has the same request ID, and the client is answered when it is applied.
         return Ok(Ok((false, Outcome::Departing)));
     }
+
     let member = root.members.get(&id).cloned();
     let members = root.members.values().cloned().collect();
     Ok(Ok((reconfigures, Outcome::Members { member, members })))

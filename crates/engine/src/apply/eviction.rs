@@ -87,18 +87,18 @@ impl<M: StateMachine> Applier<M> {
         if !self.is_eviction_due(now_ms) {
             return;
         }
+
         if self.eviction.round.is_empty() {
             self.eviction.round = self.groups().filter(|group| *group != GroupId::ROOT).collect();
             self.eviction.due_ms = now_ms.saturating_add(self.policy.fold_ms);
             self.eviction.rounds = self.eviction.rounds.saturating_add(1);
         }
-        let rest = self.eviction.round.len().saturating_sub(buggify::limit(
-            "eviction-step",
-            GROUPS_PER_STEP,
-            1,
-        ));
+
+        let step_groups = buggify::limit("eviction-step", GROUPS_PER_STEP, 1);
+        let rest = self.eviction.round.len().saturating_sub(step_groups);
         let step = self.eviction.round.split_off(rest);
         self.eviction.round.shrink_to(2 * rest);
+
         for group in step {
             let Some(state) = self.groups.get_mut(&group) else { continue };
             let is_busy = self.compacting.contains(&group) || state.unfinished.is_some();
@@ -108,6 +108,7 @@ impl<M: StateMachine> Applier<M> {
             {
                 continue;
             }
+
             let is_stored = state.is_stored(&self.store);
             self.checkpoint_wanted |=
                 !is_stored && self.eviction.rounds > ROUNDS_WITHOUT_CHECKPOINT_MAX;
@@ -158,7 +159,9 @@ impl<M: StateMachine> Applier<M> {
         trees: Vec<Tree>,
     ) -> Load<M> {
         self.lent.push(group);
-        let (root, store, opener) = (self.root.clone(), self.store.clone(), self.opener.clone());
+        let root = self.root.clone();
+        let store = self.store.clone();
+        let opener = self.opener.clone();
         Load { group, meta, source, trees, root, store, opener, result: None }
     }
 

@@ -71,6 +71,7 @@ impl<M: StateMachine> Applier<M> {
             assert_eq!(index, meta.index, "a group's snapshots are installed in order");
             machine
         });
+
         // Skip the snapshot if the group was destroyed during the fetch, or has applied entries
         // beyond the snapshot's index. A snapshot at exactly the applied index is installed,
         // because that is how a group's damaged trees are replaced.
@@ -89,11 +90,13 @@ impl<M: StateMachine> Applier<M> {
                 <= Some(meta.index),
             "a snapshot takes group {group} back"
         );
+
         probe("raft/snapshot-installation-begun");
         self.sync_if_awaited(group)?;
         if self.is_quarantined(group) {
             probe("repair/snapshot-ends-quarantine");
         }
+
         for kind in trees.keys() {
             known_trees::check_tree(self.trees(), &self.path, group, *kind, "a peer's snapshot")?;
         }
@@ -102,6 +105,7 @@ impl<M: StateMachine> Applier<M> {
             self.replace_root(&mut trees)?;
             self.follow_version(version);
         }
+
         let known = meta_after(&meta);
         let machine = match opened {
             Some(machine) => machine,
@@ -112,10 +116,12 @@ impl<M: StateMachine> Applier<M> {
                 self.take_machine_trees(&mut trees)?,
             )?,
         };
+
         // The snapshot's data may be in the format of a cluster version that this member has not
         // applied yet. Raise the store's format to cover that data.
         self.prepare_version(M::Extension::data_version(&machine));
         self.space.set_reserved_bytes(group, M::Extension::reserved_bytes(&machine));
+
         // Some replies may be waiting for the group's background compaction to finish. Move them
         // from the group's old state to its new state, so that they are still sent.
         let before = self.groups.remove(&group).map(|state| {
@@ -128,10 +134,12 @@ impl<M: StateMachine> Applier<M> {
         state.deferred = before.or_else(|| self.quarantines.end(group)).unwrap_or_default();
         self.compacting.insert(group);
         self.insert(state);
+
         self.unsaved_entries += 1;
         self.forget_pending_snapshot(group);
         self.pending_snapshots.push((group, meta.clone()));
         self.checkpoint_wanted = true;
+
         let mut batch = self.describe(group, true)?;
         batch.replaced = Some(meta);
         Ok(Some(batch))

@@ -152,11 +152,12 @@ impl Installer {
     }
 
     fn chunk(&mut self, chunk: SnapshotChunk) -> Result<ChunkInstalled, StorageError> {
-        let (group, id, last) = (chunk.group, chunk.id, chunk.last);
+        let SnapshotChunk { group, id, last, .. } = chunk;
         let refused = ChunkInstalled { group, id, ok: false, cursor: None, last };
         let Some(loading) = self.loading.get_mut(&group) else {
             return Ok(refused);
         };
+
         let in_place = chunk.meta_index == loading.meta.index && chunk.after == loading.cursor;
         let has_local_tree =
             chunk.items.iter().any(|item| self.local_trees.contains(&TreeKind(item.kind)));
@@ -169,6 +170,7 @@ impl Installer {
         {
             return Ok(refused);
         }
+
         for item in chunk.items {
             loading.push(&self.store, group, item)?;
         }
@@ -259,6 +261,7 @@ impl Loading {
             Some(sink) if item.kind == SERVICES_TREE.0 => sink.inspect(&item.key, &item.value)?,
             _ => {}
         }
+
         let kind = TreeKind(item.kind);
         if self.open.as_ref().is_none_or(|(open, _)| *open != kind) {
             self.close()?;

@@ -106,6 +106,7 @@ impl<M: StateMachine> GroupState<M> {
                 return Ok((Progress::Applied, Some(self.machine.apply(command, at)?)));
             }
         };
+
         let reply = M::Extension::apply_step(&mut self.machine, command, at, budget)?;
         if reply.is_none() {
             return Ok((Progress::NotYet, None));
@@ -135,9 +136,11 @@ impl<M: StateMachine> GroupState<M> {
                 self.begin_steps()?;
             }
         }
+
         let Some(mut unfinished) = self.unfinished.take() else {
             return self.apply_commands(entry, 0..count, origin, batch).map(|()| Progress::Applied);
         };
+
         let next = unfinished.commands;
         self.apply_commands(entry, next..next + 1, origin, &mut unfinished.results)?;
         unfinished.commands += 1;
@@ -145,6 +148,7 @@ impl<M: StateMachine> GroupState<M> {
             self.unfinished = Some(unfinished);
             return Ok(Progress::NotYet);
         }
+
         *batch = unfinished.results;
         Ok(Progress::AppliedLarge)
     }
@@ -221,7 +225,8 @@ impl<M: StateMachine> Applier<M> {
         mut root: Option<&mut Membership>,
     ) -> Result<(), StorageError> {
         // An origin other than this process's produces no replies.
-        let (origin, mut ignored) = (!self.origin, BatchBuilder::new(Default::default()));
+        let origin = !self.origin;
+        let mut ignored = BatchBuilder::new(Default::default());
         let steps = Some(Steps { budget: STEP_RECORDS, is_first: true });
         loop {
             let dirty = self.store.sizes().dirty_bytes;
@@ -237,6 +242,7 @@ impl<M: StateMachine> Applier<M> {
     fn spill(&self, state: &mut GroupState<M>, dirty: u64) -> Result<(), StorageError> {
         let before = state.unfinished.as_mut().expect("the command is unfinished");
         before.dirty_bytes += self.store.sizes().dirty_bytes.saturating_sub(dirty);
+
         // On a nearly full disk, leave the space to checkpoints for as long as memory allows.
         let bytes_max = self.cache_bytes_max.saturating_add(UNSPILLED_BYTES_MAX);
         let due =
@@ -251,6 +257,7 @@ impl<M: StateMachine> Applier<M> {
             }
             before.awaits_space = before.dirty_bytes >= bytes_max;
         }
+
         self.store.enforce_cache_limit();
         Ok(())
     }

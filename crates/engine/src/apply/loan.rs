@@ -96,19 +96,25 @@ impl<M: StateMachine> Loan<M> {
         mut root: Option<Membership>,
     ) -> Result<Option<Box<AppliedBatch<M>>>, StorageError> {
         assert!(!entries.is_empty(), "an apply job has entries");
-        let (state, budget) = (&mut *self.state, self.budget);
+        let state = &mut *self.state;
+        let budget = self.budget;
         state.is_used = true;
         if state.unfinished.is_none() {
             M::Extension::on_cluster_version(&mut state.machine, self.version);
             M::Extension::begin_batch(&mut state.machine, &self.policy);
         }
-        let (mut last, mut prefetched_until) = (None, 0);
-        let dirty_max = self.before.1 + self.step_bytes;
+
+        let mut last = None;
+        let mut prefetched_until = 0;
+        let (_, dirty_before) = self.before;
+        let dirty_max = dirty_before + self.step_bytes;
         let mut batch = BatchBuilder::new(Default::default());
         for (i, entry) in entries.iter().enumerate() {
             if last.is_some() && self.store.sizes().dirty_bytes > dirty_max {
                 break;
             }
+
+            // An entry that the state already includes is not applied again.
             if entry.index <= state.meta.applied {
                 last = Some(entry);
                 if entry.kind == EntryKind::ConfChange {
@@ -116,6 +122,7 @@ impl<M: StateMachine> Loan<M> {
                 }
                 continue;
             }
+
             let steps = budget.map(|budget| Steps { budget, is_first: last.is_none() });
             let cold_before = cold_reads();
             let progress =
@@ -124,12 +131,15 @@ impl<M: StateMachine> Loan<M> {
             if !progress.is_applied() {
                 break;
             }
+
             last = Some(entry);
             let commands = command_batch::count(&entry.data) as u64;
             self.applied = (self.applied.0 + commands, self.applied.1 + entry.cost() as u64);
             if progress == Progress::AppliedLarge || batch.is_full(budget) {
                 break;
             }
+
+            // This entry needed the disk, so the next ones probably will too.
             if cold_reads() != cold_before && i >= prefetched_until {
                 prefetched_until = entries.len().min(i + 1 + READ_AHEAD_ENTRIES);
                 let ahead = entries[i + 1..prefetched_until].iter();
@@ -138,13 +148,15 @@ impl<M: StateMachine> Loan<M> {
                 state.prefetch(proposals.take(READ_AHEAD_ENTRIES));
             }
         }
+
         M::Extension::on_applied(&mut state.machine, state.meta.applied)?;
         state.used_bytes = M::bytes_in_trees(&mut state.machine);
         self.starts_compaction = batch.starts_compaction;
         self.root_changed = batch.root_changed;
         Ok(last.map(|last| {
             let mut applied = Box::new(state.batch(batch, self.before.0));
-            (applied.index, applied.term) = (last.index, last.term);
+            applied.index = last.index;
+            applied.term = last.term;
             applied
         }))
     }
@@ -217,6 +229,7 @@ impl<M: StateMachine> Applier<M> {
         self.unsaved_entries += entries;
         self.unsaved_bytes += bytes;
         self.applied_bytes += bytes;
+
         let mut is_converting = false;
         if result.is_ok() {
             self.space.set_reserved_bytes(group, M::Extension::reserved_bytes(&state.machine));
@@ -226,6 +239,7 @@ impl<M: StateMachine> Applier<M> {
             self.awaited.insert(group);
         }
         self.put_back(state);
+
         let created = loan.cluster.map(|cluster| {
             self.root_tree = cluster.tree;
             if result.is_ok() {
@@ -233,6 +247,7 @@ impl<M: StateMachine> Applier<M> {
             }
             cluster.created
         });
+
         let mut batch = match self.guard(group, before, result)? {
             Some(Some(batch)) => batch,
             Some(None) if !loan.needs_membership => {
@@ -240,6 +255,7 @@ impl<M: StateMachine> Applier<M> {
             }
             _ => return Ok(None),
         };
+
         self.unfinished.remove(&group);
         if loan.starts_compaction || is_converting {
             self.compacting.insert(group);
@@ -249,6 +265,7 @@ impl<M: StateMachine> Applier<M> {
             self.follow_catalogue(created.unwrap_or_default())?;
             batch.root = Some(self.root.clone());
         }
+
         self.store.enforce_cache_limit();
         let check_bytes = buggify::limit("free-space-check", FREE_SPACE_CHECK_BYTES, 4 << 10);
         if self.applied_bytes - self.free_checked_at_bytes >= check_bytes {

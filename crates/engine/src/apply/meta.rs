@@ -87,6 +87,7 @@ impl GroupMeta {
             let conf = decode_conf_state(&mut reader)?;
             Ok((format, GroupMeta { applied, term, conf, installed }))
         };
+
         match parse() {
             Ok((FORMAT, meta)) => Ok(meta),
             Ok((format, _)) => Err(StorageError::Mismatch {

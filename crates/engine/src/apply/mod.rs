@@ -138,7 +138,8 @@ impl<M: StateMachine> GroupState<M> {
 
 /// Opens a group's state machine as of the store's latest checkpoint.
 pub fn open_machine<M: StateMachine>(group: GroupId, store: &Store) -> Result<M, StorageError> {
-    let (meta, member) = (&GroupMeta::default(), store.identity());
+    let meta = &GroupMeta::default();
+    let member = store.identity();
     let replica = Replica {
         group,
         name: "",
@@ -269,6 +270,7 @@ impl<M: StateMachine> Applier<M> {
         space.reserve_file_bytes = store.reserve_file_bytes();
         let root_tree = store.tree(GroupId::ROOT, TreeKind(ROOT_TREE));
         let root = Arc::new(ClusterState::load(&root_tree)?);
+
         let mut applier = Applier {
             store,
             path,
@@ -307,6 +309,7 @@ impl<M: StateMachine> Applier<M> {
             next_pin: origin | 1,
             checkpoints: 0,
         };
+
         for (group, bytes) in applier.store.group_metas() {
             let meta = GroupMeta::decode(&bytes, &applier.path)?;
             let opened = applier.open_stored(group, &meta);
@@ -318,6 +321,7 @@ impl<M: StateMachine> Applier<M> {
             applier.insert(GroupState::new(group, machine, meta));
             applier.compacting.insert(group);
         }
+
         applier.measure_disk();
         applier.checkpoint_if_replica_left();
         // What an earlier process has left goes first, because its names are used again.
@@ -476,9 +480,10 @@ impl<M: StateMachine> Applier<M> {
         group: GroupId,
         result: Result<T, StorageError>,
     ) -> Result<Option<T>, StorageError> {
-        match group == GroupId::ROOT && self.root.members.len() == 1 {
-            true => result.map(Some),
-            false => self.unless_damaged(result),
+        if group == GroupId::ROOT && self.root.members.len() == 1 {
+            result.map(Some)
+        } else {
+            self.unless_damaged(result)
         }
     }
 
@@ -502,12 +507,15 @@ impl<M: StateMachine> Applier<M> {
         self.load(group)?;
         let state = self.change(group).filter(|state| state.unfinished.is_none());
         let Some(state) = state.filter(|state| !state.is_ahead()) else { return Ok(None) };
-        let (trees, meta) = (M::Extension::snapshot_trees(&mut state.machine), state.meta.clone());
+
+        let trees = M::Extension::snapshot_trees(&mut state.machine);
+        let meta = state.meta.clone();
         let Some(mut trees) = self.guard(group, meta.applied, trees)? else { return Ok(None) };
         if group == GroupId::ROOT {
             trees.push((TreeKind(ROOT_TREE), self.root_tree.view()));
         }
         trees.sort_by_key(|(kind, _)| kind.0);
+
         let meta = SnapshotMeta { index: meta.applied, term: meta.term, conf: meta.conf };
         // The IDs of pinned snapshots start at a random number in each process. So if this member
         // restarts while a follower is fetching, the follower's old ID does not match a new

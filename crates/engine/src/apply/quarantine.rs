@@ -197,6 +197,7 @@ impl<M: StateMachine> Applier<M> {
             self.groups.remove(&group).map(|state| state.deferred).unwrap_or_default();
         deferred.retain(|entry| entry.index <= published);
         self.compacting.remove(&group);
+
         // If the group has installed a Raft snapshot that is not checkpointed yet, that snapshot is
         // now lost. Replaying the log from the last checkpoint cannot restore the state, so the
         // group needs another snapshot.
@@ -208,6 +209,7 @@ impl<M: StateMachine> Applier<M> {
         if self.running.is_some() {
             probe("repair/quarantined-during-checkpoint");
         }
+
         let reopen_after = self.checkpoints + u64::from(self.running.is_some());
         let Quarantines { groups, changes, .. } = &mut self.quarantines;
         groups.insert(
@@ -221,6 +223,7 @@ impl<M: StateMachine> Applier<M> {
                 replay: None,
             },
         );
+
         changes.extend(lost.map(|meta| QuarantineChange::SnapshotLost(group, meta)));
         changes.push(QuarantineChange::Began { group, can_reopen });
         if self.is_frozen() {
@@ -246,7 +249,9 @@ impl<M: StateMachine> Applier<M> {
             probe("repair/reopening-refused");
             return Ok(None);
         };
-        let (replay, published) = (quarantined.replay.take(), quarantined.published);
+
+        let replay = quarantined.replay.take();
+        let published = quarantined.published;
         let has_placeholder = quarantined.placeholder.is_some();
         let result = self.replay(group, replay, entries, published).and_then(|replay| {
             // If the group could not be opened at startup, its readers have only an empty
@@ -262,6 +267,7 @@ impl<M: StateMachine> Applier<M> {
             self.quarantines.changes.push(QuarantineChange::Began { group, can_reopen: true });
             return Ok(None);
         };
+
         let applied = replay.state.meta.applied;
         if applied < published {
             probe("repair/replay-requested");
@@ -276,11 +282,13 @@ impl<M: StateMachine> Applier<M> {
                 .and_modify(|quarantined| quarantined.replay = Some(replay));
             return Ok(None);
         }
+
         debug_assert_eq!(
             applied, published,
             "group {group} reopens at another index than readers saw"
         );
         probe("repair/group-reopened");
+
         let Replay { mut state, root } = replay;
         if let Some((_, tree)) = root {
             self.root_tree = tree;
@@ -288,6 +296,7 @@ impl<M: StateMachine> Applier<M> {
         state.deferred = self.quarantines.end(group).unwrap_or_default();
         state.used_bytes = M::bytes_in_trees(&mut state.machine);
         self.space.set_reserved_bytes(group, M::Extension::reserved_bytes(&state.machine));
+
         let GroupMeta { term, conf, .. } = state.meta.clone();
         if changes.is_none() {
             self.opened.push((group, applied, state.machine.view()));
@@ -295,6 +304,7 @@ impl<M: StateMachine> Applier<M> {
         self.insert(state);
         self.compacting.insert(group);
         self.unsaved_entries += 1;
+
         Ok(changes.map(|changes| {
             let batch = self.batch(group, BatchBuilder::new(changes), LogIndex::ZERO);
             AppliedBatch { replaced: Some(SnapshotMeta { index: applied, term, conf }), ..batch }

@@ -26,6 +26,7 @@ impl<M: StateMachine> Applier<M> {
             probe("repair/ranges-withheld-during-compaction");
             return Ok(None);
         }
+
         let state = [machine.state_hash(), M::Extension::data_version(machine).0.into()];
         let sizes =
             pin.trees.iter().flat_map(|(kind, view)| [kind.0.into(), view.len(), view.live()]);
@@ -44,13 +45,15 @@ pub(super) fn read_range(
     mut position: u64,
     bytes_max: usize,
 ) -> Result<(Vec<SnapshotItem>, bool), StorageError> {
-    let (mut items, mut bytes) = (Vec::new(), 0);
+    let mut items = Vec::new();
+    let mut bytes = 0;
     let mut read = || {
         for (kind, view) in &pin.trees {
             if let Some(rest) = position.checked_sub(view.len()) {
                 position = rest;
                 continue;
             }
+
             let mut cursor = view.cursor_once();
             cursor.seek_position(std::mem::take(&mut position))?;
             while let Some((key, value, live)) = cursor.next()? {
@@ -64,6 +67,7 @@ pub(super) fn read_range(
         }
         Ok::<_, StorageError>(true)
     };
+
     match read() {
         Err(error) if error.is_damaged_page() && !items.is_empty() => Ok((items, false)),
         is_last => Ok((items, is_last?)),

@@ -77,10 +77,12 @@ impl RecordStream {
     }
 
     fn next_part(&mut self) -> Result<Option<Bytes>, StorageError> {
-        let (item_bytes_max, part_bytes) = match self.may_split {
-            true => buggify::limit("record-parts", (ITEM_BYTES_MAX, PART_BYTES), (4, 4)),
-            false => (ITEM_BYTES_MAX, PART_BYTES),
+        let (item_bytes_max, part_bytes) = if self.may_split {
+            buggify::limit("record-parts", (ITEM_BYTES_MAX, PART_BYTES), (4, 4))
+        } else {
+            (ITEM_BYTES_MAX, PART_BYTES)
         };
+
         if self.rest.is_empty() {
             let source = self.source.get_mut().unwrap_or_else(PoisonError::into_inner);
             let Some(record) = source.as_mut().and_then(Iterator::next).transpose()? else {
@@ -96,6 +98,7 @@ impl RecordStream {
             }
             self.rest = record.into();
         }
+
         // The second term keeps a simulation's tiny parts few.
         let bytes = part_bytes.max(PART_BYTES.min(self.rest.len() / 2));
         Ok(Some(self.rest.split_to(bytes.min(self.rest.len()))))
@@ -146,7 +149,8 @@ impl<M: StateMachine> Applier<M> {
         &self,
         visited: &BTreeSet<GroupId>,
     ) -> Result<(), StorageError> {
-        let (groups, quarantined) = (&self.groups, |group| self.is_quarantined(group));
+        let groups = &self.groups;
+        let quarantined = |group| self.is_quarantined(group);
         self.opener.retain(&|group| {
             if groups.contains_key(&group) && !visited.contains(&group) {
                 return None;

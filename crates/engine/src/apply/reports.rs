@@ -55,7 +55,8 @@ impl Causes {
     pub(super) fn share(&self, bytes: u64) -> Causes {
         let all = u128::from(self.requests + self.background_bytes()).max(1);
         let part = |of| (u128::from(bytes) * u128::from(of) / all) as u64;
-        let (compaction, defragmentation) = (part(self.compaction), part(self.defragmentation));
+        let compaction = part(self.compaction);
+        let defragmentation = part(self.defragmentation);
         Causes { requests: bytes - compaction - defragmentation, compaction, defragmentation }
     }
 }

@@ -68,9 +68,11 @@ impl<M: StateMachine> Applier<M> {
         let mut groups = std::mem::replace(&mut self.scope.previous, written);
         groups.extend(self.scope.previous.iter().chain(&self.scope.changed));
         groups.extend(self.quarantines.groups().chain([&GroupId::ROOT]));
-        let turns = match self.is_short_of_space() || self.defragmentation.is_some() {
-            true => usize::MAX,
-            false => buggify::limit("idle-turns", TURNS_MIN + done.changed_pages() as usize, 1),
+
+        let turns = if self.is_short_of_space() || self.defragmentation.is_some() {
+            usize::MAX
+        } else {
+            buggify::limit("idle-turns", TURNS_MIN + done.changed_pages() as usize, 1)
         };
         let in_turn =
             self.groups.iter_from(GroupId(self.scope.next_turn)).chain(self.groups.iter());

@@ -135,6 +135,7 @@ impl SnapshotServer {
             probe("raft/oldest-pin-released");
             self.offered.remove(id);
         }
+
         let now = self.now_ms;
         let streamed = records.map(|records| Streamed {
             records,
@@ -174,6 +175,7 @@ impl SnapshotServer {
             return Ok(NodeMessage::SnapshotGone { group, id, meta_index });
         };
         offered.used_ms = now;
+
         // Repeat the last chunk. Either the follower has not received it, or the request is a late
         // duplicate and the follower ignores the reply.
         if let Some(Streamed { records, sent: Some((_, chunk)), .. }) = &offered.streamed
@@ -181,6 +183,7 @@ impl SnapshotServer {
         {
             return Ok(NodeMessage::SnapshotChunk(chunk.clone()));
         }
+
         let read = match position {
             Some(position) => read_range(&offered.pin, position, self.chunk_bytes),
             None => read_chunk(&offered.pin, fetch.cursor.as_ref(), self.chunk_bytes),
@@ -194,6 +197,7 @@ impl SnapshotServer {
             }
             read => read?,
         };
+
         if let Some(streamed) = offered.streamed.as_mut().filter(|_| last) {
             streamed.size_next_chunk(now);
             let mut filled = streamed.records.fill(&mut items, self.chunk_bytes);
@@ -210,7 +214,10 @@ impl SnapshotServer {
                 }
             }
         }
-        let (id, after, crc) = (offered.pin.id, fetch.cursor.clone(), checksum(&items));
+
+        let id = offered.pin.id;
+        let after = fetch.cursor.clone();
+        let crc = checksum(&items);
         let chunk = SnapshotChunk { group, id, meta_index, after, crc, items, last };
         if let Some(streamed) = &mut offered.streamed {
             streamed.sent = Some((to, chunk.clone()));
@@ -232,11 +239,13 @@ pub fn read_chunk(
         if cursor.is_some_and(|(at, _)| *at > kind.0) {
             continue;
         }
+
         let mut walk = view.cursor_once();
         match cursor {
             Some((at, key)) if *at == kind.0 => walk.seek(key)?,
             _ => walk.seek_first()?,
         }
+
         while let Some((key, value, live)) = walk.next()? {
             if cursor.is_some_and(|(at, after)| *at == kind.0 && *after == key) {
                 continue;

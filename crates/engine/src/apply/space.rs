@@ -127,6 +127,7 @@ impl<M: StateMachine> Applier<M> {
         if self.store.is_raising_format() || self.space.lacks_meta_page {
             return self.try_begin_empty_checkpoint();
         }
+
         let is_short = self.is_short_of_space();
         if is_short {
             self.groups.values().for_each(|state| M::Extension::release_views(&state.machine));
@@ -135,6 +136,7 @@ impl<M: StateMachine> Applier<M> {
         if self.is_frozen() {
             return Ok(CheckpointAttempt::HeldBack);
         }
+
         let groups = self.scope.changed.len();
         let mut missing = self.store.reserve_checkpoint(&trees, groups, is_short)?;
         if missing > 0 && self.store.reusable().releasable_bytes > 0 {
@@ -144,6 +146,7 @@ impl<M: StateMachine> Applier<M> {
         if self.take_from_reserve_file(missing)? {
             missing = self.store.reserve_checkpoint(&trees, groups, true)?;
         }
+
         self.measure_disk();
         if missing > 0 {
             // The reserve file can supply part of the missing space, so report only the rest, which
@@ -152,6 +155,7 @@ impl<M: StateMachine> Applier<M> {
             self.checkpoint_wanted = true;
             return Ok(CheckpointAttempt::HeldBack);
         }
+
         self.space.missing_bytes = 0;
         self.space.wants_release = is_short;
         Ok(CheckpointAttempt::Begun(self.begin_checkpoint_with(trees)))

@@ -81,8 +81,10 @@ pub(super) fn run<M: StateMachine>(
         Bootstrap::Join => (Vec::new(), Vec::new(), (LogIndex::ZERO, Term::ZERO)),
         Bootstrap::Never => return Err(BootError::NoData { path: config.store_path() }),
     };
+
     probe("startup/bootstrap-begun");
-    let (path, wal_path) = (store_path(&config.data_dir), config.wal_path());
+    let path = store_path(&config.data_dir);
+    let wal_path = config.wal_path();
     let snap_dir = path.parent().expect("the store is in a directory");
     disk.create_dir_all(snap_dir)?;
     if disk.exists(&path)? {
@@ -96,11 +98,14 @@ pub(super) fn run<M: StateMachine>(
         disk.unlink(&path)?;
         disk.sync_dir(snap_dir)?;
     }
-    let (cluster, node, incarnation) =
-        (config.core.cluster, config.core.node, config.core.incarnation);
+
+    let cluster = config.core.cluster;
+    let node = config.core.node;
+    let incarnation = config.core.incarnation;
     let groups: BTreeSet<GroupId> = groups.into_iter().chain([GroupId::ROOT]).collect();
     let identity = StoreIdentity { cluster, node, incarnation };
     let store = Store::create(disk.clone(), &path, identity, config.store)?;
+
     let opener = M::Extension::opener(&config.extension, disk, &config.data_dir)?;
     let (applied, term) = initial;
     let meta = &GroupMeta { applied, term, installed: initial, ..GroupMeta::default() };
@@ -120,11 +125,13 @@ pub(super) fn run<M: StateMachine>(
     let mut machines = opened.collect::<Result<Vec<_>, StorageError>>()?;
     init_store(&store, &mut machines, initial, members, &BTreeMap::new(), &BTreeMap::new())?;
     drop((machines, store));
+
     let segment_bytes = config.wal.segment_bytes.min(FIRST_SEGMENT_BYTES);
     let options = WalOptions { segment_bytes, ..config.wal };
     let identity = WalIdentity { cluster, node, incarnation };
     let mut wal = Wal::create(disk.clone(), &wal_path, identity, options)?;
     init_wal(&mut wal, groups, initial)?;
+
     // The rename needs no sync here: recovery syncs the directory before the member runs.
     Ok(disk.rename(&path, &config.store_path())?)
 }

@@ -56,6 +56,7 @@ impl Recovery {
         if root.members.len() != 1 || self.wal.has_conf_change_after(GroupId::ROOT, applied) {
             return Ok(());
         }
+
         let is_needed = |discarded: &Discarded| {
             discarded.first.was_synced && !root.catalogue.is_destroyed(discarded.first.group)
         };
@@ -87,14 +88,17 @@ pub fn discard_damaged_entries<M: StateMachine>(
     if is_dry_run || discarded.is_empty() {
         return Ok(discarded);
     }
+
     // Lower the commit indexes before truncating, so that a crash between the two steps cannot
     // leave a log that ends before its commit index.
     let lowered = |discarded: &Discarded| {
-        let (group, (_, hard, _)) = (discarded.first.group, recovery.log(discarded.first.group)?);
+        let group = discarded.first.group;
+        let (_, hard, _) = recovery.log(group)?;
         let commit = hard.commit.min(discarded.first.index.prev());
         Some(Record::HardState { group, hard: HardState { commit, ..hard } })
     };
     let records = discarded.iter().filter_map(lowered).collect();
+
     probe("repair/operator-discards-entries");
     let mut wal = recovery.wal.open()?;
     wal.write(&Batch { records })?;

@@ -52,6 +52,7 @@ pub fn caught_up<M: StateMachine>(
     config.bootstrap = Bootstrap::Never;
     let mut member = boot_with(disk, config, false)?;
     let damaged = member.log.wal.damaged_entries();
+
     // Apply the groups in ascending order of ID, which puts the root group first. Its log must come
     // first, because it may create and destroy the other groups.
     let mut next = Some(GroupId::ROOT);
@@ -60,6 +61,7 @@ pub fn caught_up<M: StateMachine>(
         // decide or send anything during this offline recovery.
         let (hard, last) = member.core.logged(group).unwrap_or_default();
         let mut end = if tail == Tail::Kept { last } else { hard.commit };
+
         // The last write before a crash may be torn, so stop before a damaged entry that was never
         // synced. Any other damaged entry makes the WAL read below fail.
         if let Some(torn) = damaged
@@ -68,7 +70,8 @@ pub fn caught_up<M: StateMachine>(
             && member.state.applier.meta(group).is_some_and(|meta| meta.applied < torn.index)
         {
             probe("restore/forced-cluster-skips-torn-entry");
-            let (file, entry) = (torn.path.display(), torn.index.0);
+            let file = torn.path.display();
+            let entry = torn.index.0;
             tracing::warn!(
                 %file,
                 entry,
@@ -77,6 +80,7 @@ pub fn caught_up<M: StateMachine>(
             );
             end = torn.index.prev();
         }
+
         while let Some(meta) = member.state.applier.meta(group) {
             let applied = meta.applied;
             let end = buggify::limit("replay-batch", end, end.min(applied.next().next()));
@@ -90,6 +94,7 @@ pub fn caught_up<M: StateMachine>(
             let budget = member.state.bounds.compact_entries;
             member.state.applier.apply_within(group, &entries, Some(budget))?;
         }
+
         next = member.state.applier.groups().find(|other| *other > group);
     }
     Ok(member)
@@ -125,6 +130,7 @@ pub fn stand_alone_reporting<M: StateMachine>(
         probe("restore/forced-cluster-refuses-non-member");
         return Err(BootError::NotAMember { path, node });
     }
+
     probe("restore/forced-cluster-begun");
     // `caught_up` may have applied membership changes from the log. They have no lasting effect,
     // because `Applier::stand_alone` below replaces the membership.
@@ -132,6 +138,7 @@ pub fn stand_alone_reporting<M: StateMachine>(
     let starts = member.state.applier.stand_alone(node)?;
     let done = member.state.applier.begin_checkpoint()?.run()?;
     member.state.applier.finish_checkpoint(&done)?;
+
     let mut records = Vec::new();
     for (group, index, term) in starts {
         // Keep the group's hard state from the WAL. Its term must not decrease, and this member

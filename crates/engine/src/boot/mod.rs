@@ -256,7 +256,8 @@ fn examine<M: StateMachine>(
     disk: &Arc<dyn Disk>,
     config: &BootConfig<M>,
 ) -> Result<Option<Recovery>, BootError> {
-    let (store_path, wal_path) = (config.store_path(), config.wal_path());
+    let store_path = config.store_path();
+    let wal_path = config.wal_path();
     let unfinished = restoring_path(&store_path);
     if disk.exists(&unfinished)? {
         probe("startup/unfinished-restore-refused");
@@ -265,6 +266,7 @@ fn examine<M: StateMachine>(
     if disk.exists(&store_path)? {
         return Recovery::plan(disk, config).map(Some);
     }
+
     // There is no store. Bootstrapping is allowed only if there is no WAL, or if the WAL is left
     // over from an incomplete bootstrap. Any other WAL means that this member's store is lost, or
     // that the WAL belongs to another member.
@@ -273,11 +275,13 @@ fn examine<M: StateMachine>(
     if !is_vacant {
         probe("startup/wal-without-store-refused");
     }
+
     let has_state = disk.exists(&config.data_dir.join(state_dir::STATE_DIR))?
         && !disk.exists(&bootstrap::store_path(&config.data_dir))?;
-    match is_vacant && !has_state && !matches!(config.bootstrap, Bootstrap::Never) {
-        true => Ok(None),
-        false => Err(BootError::NoData { path: store_path }),
+    if is_vacant && !has_state && !matches!(config.bootstrap, Bootstrap::Never) {
+        Ok(None)
+    } else {
+        Err(BootError::NoData { path: store_path })
     }
 }
 
@@ -322,6 +326,7 @@ pub(crate) fn init_store_at<M: StateMachine>(
 ) -> Result<(), StorageError> {
     let voters = members.iter().filter(|member| !member.is_learner).map(|member| member.id);
     let conf = ConfState::of_voters(voters.collect());
+
     let mut root_tree = store.tree(GroupId::ROOT, TreeKind(ROOT_TREE));
     let mut root = ClusterState::founded(members);
     let info = |group| listed.get(&group).cloned().unwrap_or_else(|| unnamed(group));
@@ -332,6 +337,7 @@ pub(crate) fn init_store_at<M: StateMachine>(
     }
     root.store_all(&mut root_tree)?;
     root.raise_version(&mut root_tree, version)?;
+
     let mut trees = vec![(GroupId::ROOT, TreeKind(ROOT_TREE), root_tree.view())];
     let mut metas = BTreeMap::new();
     for (group, machine) in machines {
@@ -345,6 +351,7 @@ pub(crate) fn init_store_at<M: StateMachine>(
         };
         metas.insert(group, meta.encode());
     }
+
     store.begin_checkpoint(trees, metas).run()?;
     Ok(())
 }

@@ -59,12 +59,14 @@ impl Recovery {
         disk: &Arc<dyn Disk>,
         config: &BootConfig<M>,
     ) -> Result<Recovery, BootError> {
-        let (path, wal_path) = (config.store_path(), config.wal_path());
+        let path = config.store_path();
+        let wal_path = config.wal_path();
         let store = Store::open_or_older(disk.clone(), &path, config.store, OpenMode::Read)?;
         let ours = store.identity();
         check_owner(config, &path, ours.cluster, ours.node)?;
         let opener = M::Extension::opener(&config.extension, disk, &config.data_dir)?;
         check_stored_trees(opener.trees(), &store)?;
+
         if !Wal::exists(&**disk, &wal_path)? {
             probe("startup/missing-wal-refused");
             return Err(BootError::LogMissing { path: wal_path });
@@ -76,17 +78,20 @@ impl Recovery {
             probe("startup/mixed-directories-refused");
             return Err(BootError::Mixed { store: ours.incarnation, wal: theirs.incarnation });
         }
+
         // A bootstrap renames the store file to `db` only after it has synced the first records of
         // the WAL. `db` exists here, so an empty WAL means that data was lost.
         if logs.is_empty() {
             probe("startup/empty-wal-refused");
             return Err(BootError::LogMissing { path: wal_path });
         }
+
         let metas = store.group_metas();
         if !metas.contains_key(&GroupId::ROOT) {
             probe("startup/empty-store-refused");
             return Err(BootError::StoreEmpty { path });
         }
+
         let mut repair_records = Vec::new();
         let mut replicas = Vec::new();
         for (group, bytes) in metas {
@@ -99,13 +104,15 @@ impl Recovery {
                 // replica that has synced nothing has neither voted nor acknowledged entries.
                 None if meta.is_as_installed() => {
                     probe("recovery/log-created-for-stored-group");
-                    let (hard, (index, term)) = (HardState::default(), meta.installed);
+                    let hard = HardState::default();
+                    let (index, term) = meta.installed;
                     repair_records.push(Record::HardState { group, hard });
                     repair_records.push(Record::LogStart { group, index, term });
                     GroupLog { start: meta.installed, last: index, ..GroupLog::default() }
                 }
                 None => return Err(BootError::GroupMissing { group }),
             };
+
             reconcile(group, &meta, &mut log, &mut repair_records)?;
             debug_assert_eq!(
                 term_at(&log, meta.applied),
@@ -115,6 +122,7 @@ impl Recovery {
             let boot = quorate_raft::Boot { conf: meta.conf, applied: meta.applied, ..logged(log) };
             replicas.push((group, boot));
         }
+
         // The remaining logs belong to groups that are not in the store's checkpoint. Usually such
         // a group is new, and then its log is untrimmed, because a log is trimmed only after a
         // checkpoint includes its group. A trimmed log is valid only if its group was destroyed or
@@ -138,6 +146,7 @@ impl Recovery {
                 return Err(BootError::Gap { group, applied, log_start: log.start.0 });
             }
         }
+
         Ok(Recovery { wal, replicas, orphans: logs, repair_records, root })
     }
 
@@ -151,6 +160,7 @@ impl Recovery {
         let Recovery { mut wal, replicas, orphans, repair_records, .. } = self;
         let path = config.store_path();
         probe("recovery/begun");
+
         // Sync the store's directory. A bootstrap or restore ends by renaming the store file to
         // `db`, and may have been killed before that rename was durable. If a later power failure
         // undid the rename, this member's data would be mistaken for an unfinished bootstrap or
@@ -160,6 +170,7 @@ impl Recovery {
             probe("recovery/store-space-released");
             Store::release_unused_space(&*disk, &path)?;
         }
+
         let store = Store::open_or_older(disk.clone(), &path, config.store, OpenMode::ReadWrite)?;
         config.core.incarnation = store.identity().incarnation;
         if store.had_one_checkpoint() {
@@ -172,6 +183,7 @@ impl Recovery {
             );
         }
         let had_damage = store.keep_copies(GroupId::ROOT, TreeKind(ROOT_TREE))?;
+
         // Opening the applier reads store pages, and may fail if they are damaged. Do that before
         // modifying the WAL, so that such a failure leaves the WAL unchanged.
         let opener = M::Extension::opener(&config.extension, &disk, &config.data_dir)?;
@@ -188,6 +200,7 @@ impl Recovery {
             probe("upgrade/new-cluster-prepared");
             applier.prepare_version(config.core.upgrade.supported);
         }
+
         let mut starts = Vec::new();
         for (group, mut boot) in replicas {
             let state = applier.boot_batch_or_placeholder(group)?;
@@ -197,6 +210,7 @@ impl Recovery {
             boot.hard.commit = boot.hard.commit.max(applier.stored_index(group));
             starts.push(GroupStart { group, boot, state });
         }
+
         if let Some(tail) = wal.torn_tail() {
             probe("recovery/wal-tail-discarded");
             tracing::warn!(
@@ -208,8 +222,9 @@ impl Recovery {
                  discarded data may include acknowledged writes"
             );
         }
-        let (damaged, retired) =
-            (wal.damaged_entries(), wal.segments_with_damaged_metadata().to_vec());
+
+        let damaged = wal.damaged_entries();
+        let retired = wal.segments_with_damaged_metadata().to_vec();
         let batches = wal.batches();
         let mut wal = wal.open()?;
         let log_starts_amended = repair_records
@@ -222,6 +237,7 @@ impl Recovery {
             wal.sync()?;
         }
         record_wal_dir(&*disk, &config)?;
+
         let orphans = orphans.into_iter().map(|(group, log)| (group, logged(log))).collect();
         let root = applier.root();
         let mut core =
@@ -230,9 +246,11 @@ impl Recovery {
         if had_damage {
             core.structure_rebuilt(ESSENTIAL_PAGE);
         }
+
         let snapshots = SnapshotServer::new(config.chunk_bytes);
         let installer = Installer::with_opener(store.clone(), opener);
-        let (mut state, mut effects) = (ApplyWorker::new(applier), Vec::new());
+        let mut state = ApplyWorker::new(applier);
+        let mut effects = Vec::new();
         state.follow_quarantines(&mut effects);
         for effect in effects {
             let Effect::Core(action) = effect else {
@@ -299,6 +317,7 @@ fn reconcile(
         probe("recovery/gap-before-log-refused");
         return Err(BootError::Gap { group, applied, log_start: log.start.0 });
     }
+
     if term_at(log, applied) != Some(meta.term) {
         if meta.installed != (applied, meta.term) {
             probe("recovery/log-behind-store-refused");
@@ -308,15 +327,18 @@ fn reconcile(
         // The store holds an installed Raft snapshot, but the log has no entry with that snapshot's
         // index and term. Discard the whole log. The snapshot replaces the entries up to its index.
         // Any later entries conflict with the snapshot, so they were never committed.
-        let (hard, start) = (log.hard, (applied, meta.term));
+        let hard = log.hard;
+        let start = (applied, meta.term);
         *log = GroupLog { hard, start, last: applied, ..GroupLog::default() };
         repair_records.push(Record::LogStart { group, index: applied, term: meta.term });
     }
+
     let mut hard = log.hard;
     if hard.term < meta.term {
         probe("recovery/term-raised-to-store");
         hard = HardState { term: meta.term, vote: NodeId::NONE, commit: hard.commit };
     }
+
     // Applied entries are committed, even if the commit index in the WAL lags behind.
     hard.commit = hard.commit.max(applied).min(log.last);
     if hard != log.hard {
@@ -343,7 +365,8 @@ fn check_owner<M: StateMachine>(
     cluster: ClusterId,
     node: NodeId,
 ) -> Result<(), BootError> {
-    let (path, core) = (path.to_path_buf(), &config.core);
+    let path = path.to_path_buf();
+    let core = &config.core;
     if cluster != core.cluster {
         probe("startup/other-cluster-refused");
         return Err(BootError::OtherCluster { path, expected: core.cluster, found: cluster });

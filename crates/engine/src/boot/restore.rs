@@ -49,24 +49,32 @@ impl Destination {
         let member_dir = data_dir.join("member");
         disk.create_dir_all(&member_dir.join("snap"))?;
         let _lock = disk.lock(&member_dir.join("lock"))?;
-        let (finished, data_dir) = (member_dir.join("snap/db"), data_dir.to_path_buf());
-        let it =
-            Destination { store_path: restoring_path(&finished), disk, data_dir, wal_path, _lock };
-        let begun = it.disk.exists(&it.store_path)?;
-        if it.disk.exists(&finished)? || !begun && it.disk.exists(&it.data_dir.join(STATE_DIR))? {
+        let finished = member_dir.join("snap/db");
+        let destination = Destination {
+            store_path: restoring_path(&finished),
+            disk,
+            data_dir: data_dir.to_path_buf(),
+            wal_path,
+            _lock,
+        };
+
+        let disk = &*destination.disk;
+        let has_begun = disk.exists(&destination.store_path)?;
+        if disk.exists(&finished)? || !has_begun && disk.exists(&data_dir.join(STATE_DIR))? {
             probe("restore/existing-store-refused");
             return Err(Refusal::Exists(member_dir));
         }
-        if Wal::exists(&*it.disk, &it.wal_path)? && !(begun && it.owns_wal()) {
+        if Wal::exists(disk, &destination.wal_path)? && !(has_begun && destination.owns_wal()) {
             probe("restore/existing-wal-refused");
-            return Err(Refusal::Exists(it.wal_path));
+            return Err(Refusal::Exists(destination.wal_path));
         }
-        if begun {
+
+        if has_begun {
             probe("restore/unfinished-restore-removed");
-            it.clear()?;
+            destination.clear()?;
         }
         probe("restore/begun");
-        Ok(it)
+        Ok(destination)
     }
 
     /// Makes the member appear if `built` is a success, and otherwise removes its files.
@@ -97,12 +105,15 @@ impl Destination {
     /// Removes the files of an unfinished restore. The store goes last, because it marks the
     /// directory as unfinished.
     fn clear(&self) -> Result<(), StorageError> {
-        let (disk, unfinished) = (&*self.disk, &self.store_path);
+        let disk = &*self.disk;
+        let unfinished = &self.store_path;
+
         // `Store::create` leaves this file if not even the meta pages fit on the disk.
         let temporary = unfinished.with_extension("restoring.tmp");
         if disk.exists(&temporary)? {
             disk.unlink(&temporary)?;
         }
+
         if !disk.exists(unfinished)? {
             return Ok(());
         }

@@ -19,10 +19,12 @@ pub fn rewrite(disk: &Arc<dyn Disk>, data_dir: &Path) -> Result<(u64, u64), Boot
     let _lock = disk.lock(&data_dir.join("member/lock"))?;
     let length = |path: &Path| disk.open(path, OpenMode::Read)?.len();
     let before = length(&path)?;
+
     let aside = path.with_file_name("db.rewriting");
     if disk.exists(&aside)? {
         disk.unlink(&aside)?;
     }
+
     let options = StoreOptions::default();
     let old = Store::open_to_read(disk.clone(), &path, options)?;
     let new = Store::create(disk.clone(), &aside, old.identity(), options)?;
@@ -31,6 +33,7 @@ pub fn rewrite(disk: &Arc<dyn Disk>, data_dir: &Path) -> Result<(u64, u64), Boot
     for (group, kind) in old.trees() {
         trees.push(new.copy(&old.tree(group, kind))?);
     }
+
     // The store has two meta pages, and falls back to the older one if the newer is damaged.
     // Checkpoint twice, so that both describe all the data.
     for _ in 0..2 {
@@ -39,8 +42,10 @@ pub fn rewrite(disk: &Arc<dyn Disk>, data_dir: &Path) -> Result<(u64, u64), Boot
         trees.iter_mut().for_each(|tree| tree.adopt(&done));
     }
     drop((trees, new, old));
+
     disk.rename(&aside, &path)?;
     disk.sync_dir(path.parent().expect("the store is in a directory"))?;
+
     // The store keeps backup copies of its most important pages, for repairing damage. The rewrite
     // has moved every page, so the old copies match no page any more. Make new copies.
     Store::open(disk.clone(), &path, options)?.keep_copies(GroupId::ROOT, TreeKind(ROOT_TREE))?;

@@ -85,6 +85,7 @@ impl Catalogue {
                 }),
             )
         };
+
         let groups: BTreeMap<_, _> = non_root.map(listed).collect();
         let newest = groups.keys().next_back().copied().unwrap_or(GroupId::ROOT);
         Catalogue { groups, newest, ..Catalogue::default() }
@@ -174,6 +175,7 @@ impl Catalogue {
                     0 => None,
                     _ => Some(Box::new(decode_placement(&mut reader).map_err(|error| error.what)?)),
                 };
+
                 self.has_placed |= placement.is_some();
                 let listed =
                     CatalogueEntry { born: self.shared(born), keyspace: info, load, placement };

@@ -97,6 +97,7 @@ impl RootChange {
             Some(member) if member.is_learner => (ConfChangeKind::AddLearner, *id),
             _ => (ConfChangeKind::AddVoter, *id),
         };
+
         match self {
             RootChange::Add(member) if member.is_learner => {
                 vec![(ConfChangeKind::AddLearner, member.id)]

@@ -23,6 +23,7 @@ impl ClusterState {
         if !is_group_name(&name) {
             return Ok(Err(Error::BadGroupName));
         }
+
         let phase = if load.is_some() { Phase::Loading } else { Phase::Serving };
         let info = GroupInfo { name, quota_bytes, phase, ..GroupInfo::default() };
         if let Some(group) = self.catalogue.find(&info.name) {
@@ -39,6 +40,7 @@ impl ClusterState {
                 && load.is_none_or(|id| id.0 > 0 && *loaded == load);
             return Ok(if is_same { Ok(group) } else { Err(Error::GroupExists) });
         }
+
         if self.catalogue.groups.len() >= limits::GROUPS_MAX {
             return Ok(Err(Error::TooManyGroups));
         }
@@ -47,6 +49,7 @@ impl ClusterState {
         if born.is_empty() {
             return Ok(Err(placement.map_or(Error::NotEnoughStarted, |_| Error::BadReplicaCount)));
         }
+
         self.catalogue.has_placed |= placement.is_some();
         let before = self.catalogue.newest;
         let group = GroupId(before.0.max(GroupId::ROOT.0) + 1);
@@ -58,6 +61,7 @@ impl ClusterState {
             placement: placement.map(Box::new),
         };
         self.catalogue.groups.insert(group, Arc::new(listed));
+
         self.catalogue.store(tree, group)?;
         self.catalogue.store_newest(tree, before)?;
         Ok(Ok(group))

@@ -128,6 +128,7 @@ pub fn check_change(
                 }
                 check_connected(root, health)?;
             }
+
             let change = RootChange::Add(member);
             root.check(&change)?;
             check_learners(root, &change, health.learners_max)?;
@@ -159,6 +160,7 @@ pub fn check_change(
             if changes.len() > JOINT_CHANGES_MAX {
                 return Err(Error::TooManyRequests);
             }
+
             let plain = |change| match change {
                 MembershipChange::Joint { .. } | MembershipChange::LeaveJoint => {
                     Err(Error::MemberNotFound)
@@ -173,6 +175,7 @@ pub fn check_change(
             };
             let changes = changes.into_iter().map(plain).collect::<Result<Vec<_>, _>>()?;
             let change = RootChange::Joint { changes, auto_leave };
+
             root.check(&change)?;
             if health.strict {
                 check_joint(root, &change, health)?;
@@ -181,6 +184,7 @@ pub fn check_change(
         }
         MembershipChange::LeaveJoint => RootChange::LeaveJoint,
     };
+
     // Among other things, this rejects a demotion outside a joint change.
     root.check(&change)?;
     Ok(change)
@@ -247,11 +251,13 @@ fn check_remove(root: &ClusterState, id: NodeId, health: &Health) -> Result<(), 
     if member.is_learner {
         return Ok(());
     }
+
     let left = root.voters().count() - 1;
     let started = root.voters().filter(|m| m.id != id && is_started(m)).count();
     if left == 0 || started < quorum(left) {
         return Err(Error::NotEnoughStarted);
     }
+
     // Check that the remaining connected voters form a quorum. Skip this if the member to remove is
     // down, because the cluster is already running without it.
     if health.up.contains(&id) {
@@ -279,6 +285,7 @@ fn check_joint(root: &ClusterState, change: &RootChange, health: &Health) -> Res
             _ => true,
         };
     }
+
     for voters in [before, after] {
         let active = voters.iter().filter(|id| health.connected.contains(id)).count();
         if active < quorum(voters.len()) {

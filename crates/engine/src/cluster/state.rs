@@ -116,10 +116,12 @@ impl ClusterState {
             }
             _ => {}
         }
+
         let id = change.id();
         if id.is_none() {
             return Err(Error::MemberNotFound);
         }
+
         let url_taken = |urls: &[String]| {
             let others = self.members.values().filter(|member| member.id != id);
             others.flat_map(|member| &member.peer_urls).any(|url| urls.contains(url))
@@ -198,6 +200,7 @@ impl ClusterState {
                 _ => return Err(Error::MemberNotFound),
             }
         }
+
         if changes.is_empty() || after.voters().next().is_none() {
             return Err(Error::NotEnoughStarted);
         }
@@ -225,13 +228,14 @@ impl ClusterState {
         change: RootChange,
         conf: &ConfState,
     ) -> Result<(), StorageError> {
-        let done = match &change {
+        let ends_departure = match &change {
             RootChange::Remove(id) => self.departing().contains(id),
             change => self.departing.as_ref().is_some_and(|(_, departing)| departing == change),
         };
-        if done {
+        if ends_departure {
             self.set_departing(tree, None)?;
         }
+
         match change {
             RootChange::Joint { ref changes, .. } => {
                 for change in changes {
@@ -294,6 +298,7 @@ impl ClusterState {
         {
             tree.remove(&row(PROMOTION, id.0))?;
         }
+
         match change {
             RootChange::Add(member) => {
                 debug_assert!(!self.removed.contains(&id), "the ID of a removed member is reused");
@@ -466,6 +471,7 @@ impl ClusterState {
         let mut root = ClusterState::default();
         let mut cursor = tree.view().cursor_once();
         cursor.seek_first()?;
+
         while let Some((key, value, _live)) = cursor.next()? {
             let damaged = |found: &str| {
                 StorageError::corrupt("member/snap/db", 0, "a membership record", found)
@@ -476,6 +482,7 @@ impl ClusterState {
             let number = <[u8; 8]>::try_from(id).map_err(|_| damaged("a malformed key"))?;
             let number = u64::from_be_bytes(number);
             let id = NodeId(number);
+
             match *tag {
                 MEMBER => {
                     let member = decode_member(&mut Reader::new(&value))

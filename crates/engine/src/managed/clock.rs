@@ -26,8 +26,8 @@ pub(super) struct Reading {
 
 impl Reading {
     pub fn shifted(self, by_ms: i64) -> Reading {
-        let (wall_ms, vote_ms) =
-            (self.wall_ms.saturating_add(by_ms), self.vote_ms.saturating_add(by_ms));
+        let wall_ms = self.wall_ms.saturating_add(by_ms);
+        let vote_ms = self.vote_ms.saturating_add(by_ms);
         Reading { wall_ms, vote_ms, ..self }
     }
 }
@@ -62,7 +62,8 @@ impl Clock {
     pub fn observe(&mut self, epoch: u64, time_ms: u64) -> bool {
         let is_new = epoch > self.epoch;
         if is_new {
-            (self.applied_offset_ms, self.agreed_offset_ms) = (i64::MIN, None);
+            self.applied_offset_ms = i64::MIN;
+            self.agreed_offset_ms = None;
         }
         (self.epoch, self.latest_applied_ms) =
             (self.epoch, self.latest_applied_ms).max((epoch, time_ms));
@@ -92,7 +93,8 @@ impl Clock {
     /// members.
     pub fn agree(&self, root: &ClusterState, own: (NodeId, Reading)) -> Option<i64> {
         let vote = |it: &Reading| if it.epoch == self.epoch { it.vote_ms } else { it.wall_ms };
-        let (readings, voters) = (self.of_voters(root, own), root.voters().count());
+        let readings = self.of_voters(root, own);
+        let voters = root.voters().count();
         let mut votes: Vec<i64> = readings.iter().map(vote).collect();
         votes.sort_unstable();
         let lowest = || Some(self.peers.values().map(vote).min()?.min(vote(&own.1)));

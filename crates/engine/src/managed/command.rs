@@ -134,9 +134,10 @@ impl Command {
 
     pub(super) fn encode_into(&self, id: RequestId, out: &mut BytesMut) {
         encode_header(FORMAT, id, out);
-        match self.is_plain() {
-            true => out.put_u8(MACHINE_COMMAND),
-            false => self.encode_stamped(out),
+        if self.is_plain() {
+            out.put_u8(MACHINE_COMMAND);
+        } else {
+            self.encode_stamped(out);
         }
         out.put_slice(self.operation.command().map_or(&[][..], |command| command));
     }
@@ -150,6 +151,7 @@ impl Command {
         if has_epoch {
             put_varint(out, self.stamp.epoch - 1);
         }
+
         match &self.operation {
             Operation::Apply(_) => out.put_u8(APPLY),
             Operation::Advance => out.put_u8(ADVANCE),
@@ -184,9 +186,11 @@ impl Command {
             }
             _ => return decode_plain_proposal(bytes, |_| None),
         }
+
         let version =
             u32::try_from(r.varint("application version")?).ok().filter(|version| *version > 0);
-        let (time_ms, flags) = (r.varint("time")?, r.u8("flags")?);
+        let time_ms = r.varint("time")?;
+        let flags = r.u8("flags")?;
         let epoch = match flags & !RECLAIMS {
             0 => 0,
             HAS_EPOCH => r.varint("epoch")?.saturating_add(1),
@@ -194,11 +198,13 @@ impl Command {
         };
         let version = version.ok_or(r.error("an application version"))?;
         let stamp = Stamp { version, epoch, time_ms, reclaims: flags & RECLAIMS != 0 };
+
         let operation = match r.u8("kind of operation")? {
             APPLY => Some(Operation::Apply(rest(r))),
             ADVANCE => r.finish().ok().map(|()| Operation::Advance),
             OPEN_SESSION => {
-                let (id, ttl_ms) = (SessionId(r.u64_le("session")?), r.varint("session's TTL")?);
+                let id = SessionId(r.u64_le("session")?);
+                let ttl_ms = r.varint("session's TTL")?;
                 r.finish().ok().map(|()| Operation::OpenSession { id, ttl_ms })
             }
             CLOSE_SESSION => {
@@ -206,12 +212,14 @@ impl Command {
                 r.finish().ok().map(|()| Operation::CloseSession { id })
             }
             APPLY_ONCE => {
-                let (id, sequence) = (SessionId(r.u64_le("session")?), r.varint("sequence")?);
+                let id = SessionId(r.u64_le("session")?);
+                let sequence = r.varint("sequence")?;
                 let command = rest(r);
                 Some(Operation::ApplyOnce { id, sequence, digest: crc32(&command), command })
             }
             _ => None,
         };
+
         let command = Command { stamp, operation: operation.ok_or(unknown)? };
         Ok(Proposal { id, payload: Payload::Machine(command) })
     }

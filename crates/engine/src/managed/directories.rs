@@ -63,7 +63,8 @@ impl Listing {
 impl Directories {
     /// Reads the names of the existing directories, and changes nothing.
     pub fn list(disk: Arc<dyn Disk>, data_dir: &Path) -> Result<Directories, StorageError> {
-        let (root, mut listing) = (data_dir.join(STATE_DIR), Listing::default());
+        let root = data_dir.join(STATE_DIR);
+        let mut listing = Listing::default();
         let names = if disk.exists(&root)? { disk.list(&root)? } else { Vec::new() };
         for name in names {
             let numbers = name.split_once('-').and_then(|(group, index)| {
@@ -84,7 +85,9 @@ impl Directories {
     /// Returns the replica's directory, which is created if necessary.
     pub fn open(&self, replica: Replica<'_>) -> Result<StoreDir, StorageError> {
         self.close(|group| group == replica.group);
-        let (mut name, mut listing) = ((replica.group, replica.installed), lock(&self.listing));
+
+        let mut name = (replica.group, replica.installed);
+        let mut listing = lock(&self.listing);
         match (replica.source == Source::Snapshot).then(|| listing.take_staged(name)).flatten() {
             // The replica has installed this snapshot before, and its store may be open.
             Some(staged) if listing.complete.contains(&name) => remove_all(&*self.disk, &staged)?,
@@ -94,6 +97,7 @@ impl Directories {
                 self.disk.create_dir_all(&self.path(name, ""))?;
             }
         }
+
         // The process that renamed the directory may have been killed before this sync.
         self.disk.sync_dir(&self.root)?;
         listing.complete.insert(name);
@@ -128,6 +132,7 @@ impl Directories {
         listing.serial += 1;
         let suffix = format!(".{}.old", listing.serial);
         drop(listing);
+
         for name in unused {
             probe("managed/store-deleted");
             self.close(|group| group == name.0);

@@ -91,12 +91,15 @@ impl Header {
         if *self == Header::default() {
             return tree.remove(KEY).map(drop);
         }
-        let (mut out, none) = (BytesMut::new(), Skipped::default());
+
+        let mut out = BytesMut::new();
+        let none = Skipped::default();
         let skipped = self.skipped.as_deref().unwrap_or(&none);
         let numbers = [self.version.into(), self.initial_version.into(), self.time_ms];
         let indexes = [self.stored_index.0, skipped.forgotten.0, skipped.commands.len() as u64];
         let listed = skipped.commands.iter().map(|(index, _)| index.0);
         let head = if self.epoch == 0 { &[FORMAT][..] } else { &[EPOCH_FORMAT, self.epoch] };
+
         for number in head.iter().copied().chain(numbers).chain(indexes).chain(listed) {
             put_varint(&mut out, number);
         }
@@ -104,6 +107,7 @@ impl Header {
         if skipped.has_positions() {
             out.extend(skipped.commands.iter().map(|(_, position)| position));
         }
+
         tree.put(KEY, out.freeze(), true).map(drop)
     }
 
@@ -114,17 +118,24 @@ impl Header {
             EPOCH_FORMAT => r.varint("epoch")?,
             _ => return Err(r.error("a known format")),
         };
-        let mut version = || u32::try_from(r.varint("version")?).map_err(|_| r.error("version"));
-        let (version, initial_version) = (version()?, version()?);
-        let (time_ms, stored_index) = (r.varint("time")?, LogIndex(r.varint("stored index")?));
+
+        let mut read_version =
+            || u32::try_from(r.varint("version")?).map_err(|_| r.error("version"));
+        let version = read_version()?;
+        let initial_version = read_version()?;
+        let time_ms = r.varint("time")?;
+        let stored_index = LogIndex(r.varint("stored index")?);
         let forgotten = LogIndex(r.varint("forgotten index")?);
         let indexes = r.list(1, "skipped entries", |r| r.varint("index").map(LogIndex))?;
-        let (is_unused, has_positions) = (r.bool("unused flag")?, r.remaining() > 0);
+        let is_unused = r.bool("unused flag")?;
+        let has_positions = r.remaining() > 0;
+
         let mut commands = VecDeque::new();
         for index in indexes {
             commands.push_back((index, if has_positions { r.u8("position")? } else { 0 }));
         }
         let skipped = (!commands.is_empty()).then(|| Arc::new(Skipped { forgotten, commands }));
+
         r.finish()?;
         Ok(Header { version, initial_version, is_unused, epoch, time_ms, stored_index, skipped })
     }

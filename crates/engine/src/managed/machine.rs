@@ -56,7 +56,8 @@ impl Managed {
         source: Source,
         mut trees: Vec<Tree>,
     ) -> Result<Managed, StorageError> {
-        let (group, is_empty) = (context.group, trees.iter().all(Tree::is_empty));
+        let group = context.group;
+        let is_empty = trees.iter().all(Tree::is_empty);
         let tree = if trees.len() > machine_type.own_trees.len() { trees.pop() } else { None };
         let stored = tree.as_ref().map(Header::load).transpose()?.flatten();
         let mut header = stored.clone().unwrap_or_default();
@@ -65,14 +66,17 @@ impl Managed {
             let is_new_root = source == Source::Bootstrap && context.applied > LogIndex::ZERO;
             header.is_unused = is_new_root && group == GroupId::ROOT && machine_type.version > 1;
         }
+
         context.version = header.state_version();
         machine_type.check(group, context.version).map_err(StorageError::application)?;
+
         let sessions = tree.as_ref().map(SessionTable::load).transpose()?.unwrap_or_default();
         let (own_store, mut machine) = match context.dir.clone() {
             Some(dir) => OwnStore::open(&context, dir, machine_type, (source, header.stored_index))
                 .map(|(store, machine)| (Some(Box::new(store)), machine))?,
             None => (None, (machine_type.open)(&context, trees)?),
         };
+
         let backing =
             machine.backing().map(|backing| (backing.stored_index(), backing.has_journal()));
         let (opened_at, has_journal) = backing.unwrap_or_default();
@@ -130,10 +134,12 @@ impl Managed {
         {
             return Ok(());
         }
+
         // A replica that began at a later version cannot follow a log that begins at an earlier one.
         let oldest_version = self.header.initial_version.max(self.machine_type.oldest_version);
         let allowed = MachineType { oldest_version, ..*self.machine_type };
         allowed.check(self.group, stamp.version).map_err(StorageError::application)?;
+
         for version in self.header.state_version() + 1..=stamp.version {
             probe("managed/state-migrated");
             self.machine_at(at).map_or(Ok(()), |machine| machine.migrate(version))?;
@@ -145,7 +151,10 @@ impl Managed {
     /// The second part of `apply`: advances the time.
     pub fn advance_to(&mut self, stamp: Stamp, at: ApplyContext) -> Result<(), StorageError> {
         if stamp != Stamp::NONE {
-            let (before_ms, header) = (self.header.time_ms, self.header_mut());
+            let before_ms = self.header.time_ms;
+            let header = self.header_mut();
+
+            // The pairs are ordered by epoch first, so only a new epoch can set the time back.
             (header.epoch, header.time_ms) =
                 (header.epoch, before_ms).max((stamp.epoch, stamp.time_ms));
             let now_ms = header.time_ms;
@@ -159,7 +168,9 @@ impl Managed {
                 backing.reclaim();
             }
         }
-        let (uses_time, now_ms) = (self.machine_type.uses_time, self.header.time_ms);
+
+        let uses_time = self.machine_type.uses_time;
+        let now_ms = self.header.time_ms;
         self.machine_at(at).filter(|_| uses_time).map_or(Ok(()), |machine| machine.advance(now_ms))
     }
 
@@ -213,12 +224,15 @@ impl Managed {
         let (Some(tree), Some(codec)) = (&mut self.tree, self.machine_type.sessions) else {
             return Err(self.unsupported());
         };
-        let (now_ms, latest) = (self.header.time_ms, self.latest);
+
+        let now_ms = self.header.time_ms;
+        let latest = self.latest;
         let Some(mut session) = Session::get(tree, id, now_ms)? else {
             probe("managed/expired-session-refused");
             self.header_mut().skip(latest);
             return Ok(Reply::Refused(RequestError::SessionExpired));
         };
+
         if sequence > session.sequence {
             let reply = self.apply_command(&command, at)?;
             session.sequence = sequence;
@@ -232,6 +246,7 @@ impl Managed {
             session.renew(self.tree.as_mut().expect("it has the session"), id, now_ms)?;
             return Ok(applied_or_lost(reply));
         }
+
         session.renew(tree, id, now_ms)?;
         self.header_mut().skip(latest);
         if (sequence, digest) != (session.sequence, session.digest) || sequence == 0 {
@@ -249,10 +264,12 @@ impl Managed {
             let cause = "the state machine has a deadline, but does not set `USES_TIME`";
             return Err(StorageError::application(cause));
         }
+
         if let (Some(store), Some(tree)) = (&mut self.own_store, &self.tree) {
             store.replies.save(tree)?;
             store.commit(&mut *self.machine, index, self.header.state_version())?;
         }
+
         let Some(backing) = self.machine.backing() else { return Ok(()) };
         if self.own_store.is_none() {
             backing.commit(index)?;

@@ -129,7 +129,9 @@ impl<M: StateMachine> Trees<M> {
             1 <= M::OLDEST_VERSION && M::OLDEST_VERSION <= M::VERSION,
             "`OLDEST_VERSION` must be between 1 and `VERSION`"
         );
-        let (mut kinds, mut at, mut is_taken) = ([SERVICES_TREE; 256], 0, false);
+        let mut kinds = [SERVICES_TREE; 256];
+        let mut at = 0;
+        let mut is_taken = false;
         while at < M::TREES.len() {
             kinds[at] = M::TREES[at];
             is_taken |= kinds[at].0 == SERVICES_TREE.0;

@@ -43,11 +43,15 @@ impl OwnStore {
         (source, synced): (Source, LogIndex),
     ) -> Result<(OwnStore, Box<dyn AnyMachine>), StorageError> {
         let refuse = |problem: String| {
-            let (name, dir) = (&context.name, dir.location().display());
+            let name = &context.name;
+            let dir = dir.location().display();
             StorageError::application(format!("the store of group {name:?} in {dir} {problem}"))
         };
-        let (owner, path) = (context.owner.clone(), dir.location().join(LABEL_FILE));
-        let (mut version, mut migration) = (context.version, None);
+
+        let owner = context.owner.clone();
+        let path = dir.location().join(LABEL_FILE);
+        let mut version = context.version;
+        let mut migration = None;
         let has_label = dir.disk().exists(&path)?;
         if has_label {
             // The process that wrote the label may have been killed before this sync.
@@ -66,6 +70,7 @@ impl OwnStore {
             version = version.max(labelled);
             migration = next.filter(|(next, _)| *next > version);
         }
+
         let (version, mut machine) = open_at(context, machine_type, version, migration)?;
         let found = stored_index(&mut *machine);
         if source == Source::Snapshot && found < context.applied {
@@ -82,12 +87,14 @@ impl OwnStore {
                  when it stopped, or replace this member"
             )));
         }
+
         if !has_label && source == Source::Store && synced > LogIndex::ZERO {
             tracing::warn!(
                 file = %path.display(),
                 "a store has no label, so its owner is not checked. That is normal after release 0.3.0"
             );
         }
+
         let replies = ReplyLog::open(dir.clone(), found > context.applied)?;
         Ok((OwnStore { dir, owner, version, is_labelled: false, replies }, machine))
     }
@@ -128,7 +135,8 @@ impl OwnStore {
 /// Names the replica. A cluster that is created again has the same IDs, except that of the data
 /// directory, which is a secret.
 pub(super) fn owner(replica: Replica<'_>) -> String {
-    let (group, StoreIdentity { cluster, node, incarnation }) = (replica.group.0, replica.member);
+    let group = replica.group.0;
+    let StoreIdentity { cluster, node, incarnation } = replica.member;
     let directory = crc32(&incarnation.0.to_le_bytes()) >> 8;
     format!("group {group} of cluster {cluster} on member {node} (directory {directory:06x})")
 }
@@ -158,9 +166,12 @@ fn open_at(
 ) -> Result<(u32, Box<dyn AnyMachine>), StorageError> {
     let newest = migration.map_or(version, |(next, _)| next);
     machine_type.check(context.group, newest).map_err(StorageError::application)?;
+
     let open =
         |version| (machine_type.open)(&OpenContext { version, ..context.clone() }, Vec::new());
     let Some((next, index)) = migration else { return Ok((version, open(version)?)) };
+
+    // The store may or may not have committed the migration, so try the old version first.
     probe("managed/migration-in-doubt");
     let refusal = match open(version) {
         Ok(mut machine) => {
@@ -172,6 +183,7 @@ fn open_at(
         Err(refusal @ StorageError::Application(_)) => refusal,
         Err(error) => return Err(error),
     };
+
     let mut machine = open(next)?;
     if stored_index(&mut *machine) < index {
         return Err(refusal);

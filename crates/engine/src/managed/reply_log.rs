@@ -73,14 +73,18 @@ impl ReplyLog {
         if self.end < self.end_max {
             return self.append();
         }
+
+        // The file has reached its limit, so rewrite it from the sessions.
         self.recovered.clear();
         self.unsaved.clear();
         Session::for_each(&sessions.view(), |id, session| {
             self.add(id, &session);
             Ok(())
         })?;
+
         self.dir.remove_if_exists(TEMPORARY_FILE)?;
-        (self.file, self.end) = (Some(self.dir.open(TEMPORARY_FILE)?), 0);
+        self.file = Some(self.dir.open(TEMPORARY_FILE)?);
+        self.end = 0;
         self.append()?;
         self.end_max = 2 * self.end + buggify::limit("reply-log", SLACK_BYTES, 64);
         self.dir.rename(TEMPORARY_FILE, REPLIES_FILE)
@@ -97,7 +101,8 @@ impl ReplyLog {
 
 /// Returns `None` at the end of the file, and at a torn record.
 fn read_record(reader: &mut Reader<'_>) -> Option<((SessionId, u64), Bytes)> {
-    let (length, checksum) = (reader.u32_le("length").ok()?, reader.u32_le("checksum").ok()?);
+    let length = reader.u32_le("length").ok()?;
+    let checksum = reader.u32_le("checksum").ok()?;
     let body = reader.raw(length as usize, "record").ok().filter(|body| crc32(body) == checksum)?;
     let fields = &mut Reader::new(&body);
     let key = (SessionId(fields.u64_le("session").ok()?), fields.u64_le("sequence").ok()?);

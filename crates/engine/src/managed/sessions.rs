@@ -119,9 +119,12 @@ impl SessionTable {
             tree.remove(&row?.0)?;
         }
         self.due_ms = None;
-        Session::for_each(&view, |id, session| match session.expires_ms > before_ms {
-            true => self.start(tree, id, &session, now_ms),
-            false => SessionTable::close(tree, id),
+        Session::for_each(&view, |id, session| {
+            if session.expires_ms > before_ms {
+                self.start(tree, id, &session, now_ms)
+            } else {
+                SessionTable::close(tree, id)
+            }
         })
     }
 
@@ -195,7 +198,8 @@ impl Session {
 
     /// Stores the session with a new expiry, which it returns.
     pub fn renew(&self, tree: &mut Tree, id: SessionId, now_ms: u64) -> Result<u64, StorageError> {
-        let (expires_ms, mut out) = (now_ms.saturating_add(self.ttl_ms), BytesMut::new());
+        let expires_ms = now_ms.saturating_add(self.ttl_ms);
+        let mut out = BytesMut::new();
         [self.ttl_ms, expires_ms, self.sequence].into_iter().for_each(|n| put_varint(&mut out, n));
         out.put_u32_le(self.digest);
         put_bool(&mut out, self.reply.is_some());

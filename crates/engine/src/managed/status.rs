@@ -54,12 +54,14 @@ pub struct PeerProgress {
 
 pub(super) fn of_groups(core: &Core<Managed>) -> Vec<GroupStatus> {
     let status = |id| {
-        let (raft, group) = (core.status(id)?, core.group(id)?);
+        let raft = core.status(id)?;
+        let group = core.group(id)?;
         let progress = |peer: &quorate_raft::PeerStatus| PeerProgress {
             id: peer.id,
             lag: raft.last.0.saturating_sub(peer.matched.0),
             needs_snapshot: peer.state == quorate_raft::PeerState::Snapshot,
         };
+
         // Raft learns of an installed snapshot only once it is checkpointed.
         let applied = raft.applied.max(group.applied());
         Some(GroupStatus {
@@ -74,9 +76,10 @@ pub(super) fn of_groups(core: &Core<Managed>) -> Vec<GroupStatus> {
             bytes: group.used_bytes,
             store_bytes: 0,
             voters: raft.conf.voters.clone(),
-            diverged: match core.extension.is_diverged(id) {
-                true => vec![core.config().node],
-                false => group.diverged().to_vec(),
+            diverged: if core.extension.is_diverged(id) {
+                vec![core.config().node]
+            } else {
+                group.diverged().to_vec()
             },
             version: core.extension.version(id, applied),
             peers: raft.progress.iter().map(progress).collect(),

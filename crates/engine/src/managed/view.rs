@@ -58,7 +58,8 @@ impl<V> Indexed<V> {
         &self,
         entries: &[Entry],
     ) -> Result<Vec<(LogIndex, Bytes)>, RequestError> {
-        let (mut commands, none) = (Vec::new(), Skipped::default());
+        let mut commands = Vec::new();
+        let none = Skipped::default();
         let skipped = self.skipped.as_deref().unwrap_or(&none);
         for entry in entries.iter().filter(|entry| entry.kind == EntryKind::Command) {
             assert!(
@@ -68,6 +69,7 @@ impl<V> Indexed<V> {
             if entry.index <= skipped.forgotten {
                 return Err(RequestError::LogTrimmed { up_to: skipped.forgotten });
             }
+
             for (position, data) in (0..).zip(command_batch::proposals(&entry.data)) {
                 let proposal = Command::decode(&data);
                 if let Payload::Machine(logged) =

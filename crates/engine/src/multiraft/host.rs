@@ -121,7 +121,9 @@ impl Host {
     /// persisted, the host holds back the replica's messages that depend on durable state, such as
     /// votes.
     pub fn create(&mut self, config: Config, boot: quorate_raft::Boot) {
-        let (group, hard, start) = (config.group, boot.hard, boot.start);
+        let group = config.group;
+        let hard = boot.hard;
+        let start = boot.start;
         self.add(config, boot);
         self.log_creation(group, hard, start);
     }
@@ -210,7 +212,8 @@ impl Host {
     /// commit index are durable. To save memory, the evicted replicas share one `config`, and keep
     /// only their own random seeds.
     pub fn evict(&mut self, config: Config) {
-        let (config, mut voters) = (Arc::new(config), Arc::default());
+        let config = Arc::new(config);
+        let mut voters = Arc::default();
         self.awake.shrink_to(2 * self.awake.len());
         self.stepped.shrink_to(2 * self.awake.len());
         self.slots.evict(|_, slot| {
@@ -295,14 +298,17 @@ impl Host {
     /// checkpoints cover. Recent entries are kept for slow followers, as `TrimPolicy` specifies,
     /// unless `is_short` is set (for example, because disk space is short).
     pub fn trim(&mut self, group: GroupId, held: LogIndex, is_short: bool) {
-        let policy = match is_short {
-            true => TrimPolicy { keep_entries: 0, keep_bytes: 0, step_entries: 1 },
-            false => self.policy,
+        let policy = if is_short {
+            TrimPolicy { keep_entries: 0, keep_bytes: 0, step_entries: 1 }
+        } else {
+            self.policy
         };
+
         let Some(slot) = self.slots.get_mut(&group) else { return };
         let applied = slot.replica.applied();
         let by_entries = LogIndex(applied.0.saturating_sub(policy.keep_entries));
         let by_bytes = slot.sizes.index_with_at_most(policy.keep_bytes);
+
         // A damaged entry cannot be sent to a follower, so trim it as soon as the store's
         // checkpoints allow, even if the trim policy would keep it.
         let damaged = slot.replica.damaged_from(LogIndex::ZERO).map(|damage| damage.index);
@@ -310,6 +316,7 @@ impl Host {
         if damaged.is_some() {
             probe("repair/damaged-entry-trimmed");
         }
+
         let index =
             held.min(by_entries.max(by_bytes)).min(applied).max(damaged.unwrap_or_default());
         let first = slot.replica.log_start().0;

@@ -42,7 +42,9 @@ where
         if let Some(group) = status.groups.into_iter().find(|group| group.diverged == [status.id]) {
             return Err(BackupError::Request { group: group.name, error: RequestError::Diverged });
         }
-        let (root, (mut sender, receiver)) = (self.root.clone(), oneshot::channel());
+
+        let root = self.root.clone();
+        let (mut sender, receiver) = oneshot::channel();
         let task = async move {
             let result = biased_select! {
                 () = sender.closed() => return,
@@ -107,7 +109,8 @@ fn force_new_cluster(
     let path = config.data_dir.join("member/snap/db");
     let stored = identity::stored(&disk, config)?.ok_or(BootError::NoData { path })?;
     let core = offline_core(stored.cluster, stored.node);
-    let (boot, mut lost) = (config.boot_config(machine_type, core, Bootstrap::Never), Vec::new());
+    let boot = config.boot_config(machine_type, core, Bootstrap::Never);
+    let mut lost = Vec::new();
     stand_alone_reporting(disk, boot, Tail::Kept, &mut |group, _| lost.push(group.to_string()))?;
     Ok(lost)
 }
@@ -125,18 +128,24 @@ impl<M: StateMachine> Group<M> {
     /// Saves a backup through the handle of the root group. Returns the groups that it lacks.
     async fn save(&self, path: &Path, needs_all: bool) -> Result<Vec<String>, BackupError> {
         self.barrier().await.map_err(|error| self.failed(error))?;
-        let (shared, root) = (self.shared(), self.member.cluster_state());
-        let (mut hosted, mut missing) = (Vec::new(), Vec::new());
+        let shared = self.shared();
+        let root = self.member.cluster_state();
+
+        let mut hosted = Vec::new();
+        let mut missing = Vec::new();
         for (id, entry) in &root.catalogue.groups {
-            match is_home(entry, shared.node) {
-                true => hosted.push(self.sibling(*id, &entry.keyspace.name)),
-                false => missing.push(entry.keyspace.name.clone()),
+            if is_home(entry, shared.node) {
+                hosted.push(self.sibling(*id, &entry.keyspace.name));
+            } else {
+                missing.push(entry.keyspace.name.clone());
             }
         }
         if needs_all && !missing.is_empty() {
             return Err(BackupError::Incomplete { groups: missing });
         }
-        let (disk, nonce) = (shared.io.disk.clone(), shared.io.entropy.u64());
+
+        let disk = shared.io.disk.clone();
+        let nonce = shared.io.entropy.u64();
         let cluster = (shared.cluster, self.member.cluster_name.as_str());
         let mut writer = BackupWriter::create(disk, path, nonce, cluster, &root)?;
         for group in hosted.iter().chain([self]) {

@@ -181,7 +181,8 @@ impl Config {
     }
 
     fn check_values(&self) -> Result<(), String> {
-        let (name, heartbeat) = (&self.cluster_name, self.heartbeat_interval);
+        let name = &self.cluster_name;
+        let heartbeat = self.heartbeat_interval;
         let election_min = heartbeat.saturating_mul(ELECTION_HEARTBEATS_MIN);
         let rules = [
             (
@@ -218,6 +219,7 @@ impl Config {
                 "leader_priority must be at most 100",
             ),
         ];
+
         rules.iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, rule)| Err(rule.to_string()))
     }
 
@@ -238,6 +240,7 @@ impl Config {
                 _ => Ok(url),
             }
         };
+
         let own = parse(&self.url)?;
         let mut peers = self.peers.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
         peers.sort();
@@ -254,6 +257,7 @@ impl Config {
         if peers.iter().any(|peer| *peer != own) {
             peers.iter().chain([&own]).try_for_each(check_reachable)?;
         }
+
         let scheme = if self.tls.is_some() { "https" } else { "http" };
         let listen = match &self.listen {
             None => own.address(),
@@ -307,6 +311,7 @@ impl Config {
         core.lost_ms = ms(self.replace_after);
         core.upgrade.hold = !self.auto_finalize_upgrade;
         core.learners_max = self.learners_max;
+
         let mut boot = BootConfig::<Managed>::new(&self.data_dir, core, bootstrap);
         boot.extension = Settings::new(machine_type, self.context.clone());
         boot.store.cache_bytes = self.cache_bytes;
@@ -323,11 +328,12 @@ pub(super) fn ms(duration: Duration) -> u64 {
 
 /// Checks that other members could dial `url`.
 pub(super) fn check_reachable(url: &Url) -> Result<(), String> {
-    match url.port() == 0 || url.host().is_empty() || url.is_unspecified() {
-        true => Err(format!(
+    if url.port() == 0 || url.host().is_empty() || url.is_unspecified() {
+        Err(format!(
             "other members cannot connect to {url}; give a specific host and port. To bind to a \
              wildcard address, put that address in the `listen` setting"
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }

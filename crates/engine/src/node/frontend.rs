@@ -67,6 +67,7 @@ impl NodeFrontend {
         if !self.is_watched.load(Ordering::SeqCst) {
             return;
         }
+
         let mut watched = lock(&self.watched);
         let woken: Vec<Arc<Notify>> = match group {
             Some(group) => watched.get(&group).and_then(Weak::upgrade).into_iter().collect(),
@@ -76,6 +77,7 @@ impl NodeFrontend {
             }
         };
         drop(watched);
+
         woken.iter().for_each(|notify| notify.notify_waiters());
     }
 }
@@ -98,9 +100,11 @@ impl Frontend for NodeFrontend {
     }
 
     fn observe(shared: &Shared<Self>, observation: Observation<'_, Managed>) {
-        let (frontend, clock) = (&shared.frontend, &*shared.io.clock);
+        let frontend = &shared.frontend;
+        let clock = &*shared.io.clock;
         let name = |group| lock(&shared.root).catalogue.name_of(group);
         frontend.counters.observe(&observation);
+
         match observation {
             Observation::Ticked(_) => {
                 frontend.log.check_apply(clock.now(), &name);
@@ -112,7 +116,8 @@ impl Frontend for NodeFrontend {
                 }
             }
             Observation::Applied(batch, _) if batch.group == GroupId::ROOT => {
-                let (version, index) = (batch.view.version(), batch.index.0);
+                let version = batch.view.version();
+                let index = batch.index.0;
                 if frontend.version.swap(version, Ordering::Relaxed) < version {
                     tracing::info!(version, index, "activated an application version");
                 }

@@ -131,6 +131,7 @@ impl<M: StateMachine> Group<M> {
             // Boxed, so that this rare path does not enlarge the future of every proposal.
             Box::pin(self.prepare(needs)).await?;
         }
+
         let propose = |token| Action::Propose { group: self.id, token, command: operation.into() };
         match self.request(propose).await {
             Ok(AnswerOf::Applied { response, .. }) => Ok(response),
@@ -225,7 +226,8 @@ impl<M: StateMachine> Group<M> {
     /// member has already served, even before a restart. Gives up after a few seconds.
     pub(super) async fn wait_current(&self) -> Result<(), RequestError> {
         self.check_hosted()?;
-        let (shared, id) = (&self.member.shared, self.id);
+        let shared = &self.member.shared;
+        let id = self.id;
         if shared.is_current(id) {
             return Ok(());
         }

@@ -44,6 +44,7 @@ pub(super) async fn identify(
         cluster_name: Some(fingerprint(config)),
         ..Settings::default()
     };
+
     let decided = startup::decide(io, &settings).await;
     let decision = decided.map_err(|refusal| refused(config, urls.own.to_string(), refusal))?;
     if let Some(stored) =
@@ -124,7 +125,8 @@ pub(super) fn member_at(url: &Url, token: &str) -> Member {
 }
 
 fn is_foreign(disk: &dyn Disk, config: &Config) -> Result<bool, StorageError> {
-    let (path, mut head) = (config.data_dir.join("member/snap/db"), [0; 20]);
+    let path = config.data_dir.join("member/snap/db");
+    let mut head = [0; 20];
     if disk.exists(&path)? {
         disk.open(&path, OpenMode::Read)?.read_at(&mut head, 0)?;
     }
@@ -146,7 +148,8 @@ fn check_name(disk: &dyn Disk, config: &Config, cluster: ClusterId) -> Result<()
 }
 
 fn refused(config: &Config, url: String, refusal: Refusal) -> StartError {
-    let (data_dir, dir) = (config.data_dir.clone(), config.data_dir.display());
+    let data_dir = config.data_dir.clone();
+    let dir = config.data_dir.display();
     match refusal {
         Refusal::Boot(error) => error.into(),
         Refusal::Listen(error) => StartError::listen(error),

@@ -115,7 +115,8 @@ impl Handle {
             let wal = WalOptions { segment_bytes, ..WalOptions::default() };
             let urls = config.validate()?;
             let running = open(machine_type, io.clone(), &config, &urls, wal).await?;
-            let (shared, signals) = (running.shared.clone(), Arc::new(Signals::default()));
+            let shared = running.shared.clone();
+            let signals = Arc::new(Signals::default());
             let handle = Handle::new(shared, &config, signals.clone());
             let task = async move { signals.report(supervise(&running, &signals).await) };
             io.tasks.spawn("supervise", TaskKind::Shared, Box::pin(task));
@@ -175,6 +176,7 @@ fn run(machine_type: &'static MachineType, config: &Config, started: Started) {
         Ok(runtime) => runtime,
         Err(error) => return drop(started.send(Err(StartError::Thread(error)))),
     };
+
     let opening = async {
         let urls = config.validate()?;
         let net = Arc::new(PeerNet::new(config.tls_context()?, None));
@@ -195,11 +197,14 @@ fn run(machine_type: &'static MachineType, config: &Config, started: Started) {
             return drop(started.send(Err(error)));
         }
     };
-    let (shared, signals) = (running.shared.clone(), Arc::new(Signals::default()));
+
+    let shared = running.shared.clone();
+    let signals = Arc::new(Signals::default());
     let mut handle = Handle::new(shared, config, signals.clone());
     handle.stores = machine_type.restore.map(|_| config.data_dir.join(STATE_DIR));
     // If the caller has gone away, this drops the handle, which stops the member.
     drop(started.send(Ok(handle)));
+
     let exit = abort_on_panic("peers", || runtime.block_on(supervise(&running, &signals)));
     drop((runtime, running));
     signals.report(exit);
@@ -218,12 +223,14 @@ async fn open(
     }
     let Decision { cluster, node, bootstrap, ask, .. } =
         identity::identify(&mut io, config, urls).await?;
+
     // Bind the port before the member is created, so that a wrong address leaves no data behind.
     let listen = vec![urls.listen.clone()];
     let io = FirstContact::listen(&io, &listen).await.map_err(StartError::listen)?.into_io();
     if !matches!(bootstrap, Bootstrap::Never) {
         identity::record_name(&*io.disk, config, cluster)?;
     }
+
     let nonzero = || io.entropy.u64().max(1);
     let core = CoreConfig::new(cluster, node, Incarnation(nonzero()), nonzero());
     let mut boot = BootConfig { wal, ..config.boot_config(machine_type, core, bootstrap) };
@@ -231,14 +238,18 @@ async fn open(
     let diverged =
         DivergedGroups::load(&*io.disk, &config.data_dir).map_err(boot::BootError::from)?;
     let frontend = NodeFrontend::new(boot.extension.clock_offset_ms, diverged);
+
     let mut engine = boot::boot(io.disk.clone(), boot)?;
     engine.core.extension.set_diverged(frontend.diverged.all());
     engine.core.handle(Action::SetLeaderPriority(config.leader_priority));
-    let (retention_ms, bytes) = (ms(config.log_retention), config.log_retention_bytes);
-    engine.core.handle(Action::RetainLogs { ms: retention_ms, bytes });
+    engine.core.handle(Action::RetainLogs {
+        ms: ms(config.log_retention),
+        bytes: config.log_retention_bytes,
+    });
     if machine_type.restore.is_some() {
         engine.state.set_sync_interval(ms(config.sync_interval));
     }
+
     let peers = PeerConfig {
         listen,
         peer_urls: vec![urls.own.to_string()],
@@ -250,6 +261,7 @@ async fn open(
         OpenError::Boot(error) => error.into(),
         OpenError::Peers(error) => StartError::listen(error),
     })?;
+
     let data_dir = config.data_dir.display();
     tracing::info!(member = %node, %cluster, url = %urls.own, %data_dir, "started the member");
     Ok(running)
@@ -262,13 +274,16 @@ async fn supervise(running: &Running<NodeFrontend>, signals: &Signals) -> Result
         () = signals.stop.notified() => {},
         () = shared.stopping() => {},
     }
+
     let first = running.close(&*shared.io.clock).await;
     // `close` may return while a slow final checkpoint is still running. Wait for every task,
     // because the data directory must stay locked until that checkpoint ends.
     let last = running.ended().await;
     // A view may keep the application's store locked, and the application may keep its handles.
     shared.drop_slots();
-    match if matches!(first, ExitReason::Asked) { last } else { first } {
+
+    let reason = if matches!(first, ExitReason::Asked) { last } else { first };
+    match reason {
         ExitReason::Asked => Ok(()),
         ExitReason::Duplicate => Err(ExitError::Duplicate),
         ExitReason::Removed => Err(ExitError::Removed),

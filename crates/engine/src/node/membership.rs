@@ -22,8 +22,8 @@ where
     /// members authenticate each other.
     pub async fn members(&self) -> Result<Vec<Member>, RequestError> {
         self.root.barrier().await?;
-        let (state, unfinished) =
-            (self.root.member.cluster_state(), self.unfinished_promotions().await?);
+        let state = self.root.member.cluster_state();
+        let unfinished = self.unfinished_promotions().await?;
         let listed = |member: &Member| Member {
             is_learner: member.is_learner || unfinished.contains_key(&member.id),
             ..without_secret(member)
@@ -77,10 +77,12 @@ where
         if self.root.member.cluster_state().members.get(&id).is_some_and(is_unregistered) {
             return Err(Error::LearnerNotReady.into());
         }
+
         // An earlier call may have timed out while it waited.
         if !self.unfinished_promotions().await?.contains_key(&id) {
             self.change_membership(MembershipChange::Promote { id }).await?;
         }
+
         let mut backoff = self.root.backoff();
         while self.unfinished_promotions().await?.contains_key(&id) {
             if !backoff.wait().await? {
@@ -123,14 +125,17 @@ where
 
     async fn add(&self, url: &str, learner: bool) -> Result<NodeId, RequestError> {
         let peer_urls = self.peer_urls(url)?;
+
         // A new cluster raises its version at once only if it still has just its initial members.
-        let (member, root) = (&self.root.member, self.root.member.cluster_state());
+        let member = &self.root.member;
+        let root = self.root.member.cluster_state();
         if member.auto_finalize_upgrade
             && root.members.len() == 1
             && root.version == ClusterVersion::V1
         {
             self.root.wait_for_cluster_version().await?;
         }
+
         // `unix_seconds` is used only as input to the hash that becomes the new member's ID, so
         // pass a random number. With the real time, a URL that is added, removed and added again
         // within one second would get the removed member's ID.

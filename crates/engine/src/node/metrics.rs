@@ -90,6 +90,7 @@ impl Counters {
                 counter.load(Relaxed),
             );
         }
+
         for (name, help, histogram) in [
             ("quorate_engine_wal_sync_seconds", "Duration of a sync of the WAL.", &self.wal_syncs),
             (
@@ -115,6 +116,7 @@ fn write_status(page: &mut Page, status: &Status, binary_version: u32) {
     let active = groups.first().map_or(1, |root| root.version);
     let led = sum(&|group_status| (group_status.leader == Some(status.id)).into());
     let unapplied = sum(&|status| status.committed.0.saturating_sub(status.applied.0));
+
     for (name, help, value) in [
         ("groups", "Groups with a replica on this member.", groups.len() as u64),
         ("groups_led", "Groups that this member leads.", led),
@@ -160,16 +162,19 @@ fn write_status(page: &mut Page, status: &Status, binary_version: u32) {
         page.one(&format!("quorate_engine_{name}"), Type::Gauge, help, value);
     }
     page.one("quorate_engine_repairs_total", Type::Counter, "Completed repairs.", damage.repaired);
+
     let name = "quorate_engine_clock_offset_seconds";
     page.family(name, Type::Gauge, "How far the member's clock is ahead of the replicated time.");
     for (id, offset_ms) in &status.clock_offsets_ms {
         page.value(name, &[("member", &id.to_string())], *offset_ms as f64 / 1000.0);
     }
+
     let name = "quorate_engine_peer_connected";
     page.family(name, Type::Gauge, "1 while the peer is connected.");
     for (id, is_connected) in &status.peers {
         page.value(name, &[("peer", &id.to_string())], u8::from(*is_connected));
     }
+
     let name = "quorate_engine_peer_lag_entries";
     page.family(
         name,

@@ -14,7 +14,8 @@ where
     /// members. The engine chooses those members, and moves the replicas when members are added,
     /// removed or lost.
     pub async fn create_placed_group(&self, name: &str, replicas: u64) -> Result<(), RequestError> {
-        let (name, shared) = (unreserved(name)?.to_string(), &self.root.member.shared);
+        let name = unreserved(name)?.to_string();
+        let shared = &self.root.member.shared;
         self.root.settle_new_cluster().await?;
         let peers = shared.streams.get().map(|streams| streams.now()).unwrap_or_default();
         let away = peers.into_iter().filter(|(_, peer)| !peer.is_up).map(|(id, _)| id).collect();

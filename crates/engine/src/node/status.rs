@@ -67,14 +67,17 @@ where
         else {
             unreachable!("a request for the status has one answer")
         };
+
         if let Some(stores) = self.root.member.stores.clone() {
             let sizes = run_blocking("sizes", move || store_sizes(&stores)).await;
             let sizes = sizes.map_err(|_| Error::TooManyRequests)?;
-            groups
-                .iter_mut()
-                .for_each(|group| group.store_bytes = *sizes.get(&group.id).unwrap_or(&0));
+            for group in &mut groups {
+                group.store_bytes = *sizes.get(&group.id).unwrap_or(&0);
+            }
         }
-        let (root, pressure) = (self.root.member.cluster_state(), *lock(&shared.pressure));
+
+        let root = self.root.member.cluster_state();
+        let pressure = *lock(&shared.pressure);
         let streams = shared.streams.get().map(|streams| streams.now()).unwrap_or_default();
         let peers = root.members.keys().filter(|id| **id != shared.node);
         Ok(Status {

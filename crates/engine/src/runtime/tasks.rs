@@ -123,6 +123,7 @@ pub fn spawn<F: Frontend>(
         is_save_urgent: Arc::default(),
         idle_threads: Arc::default(),
     };
+
     let log_ends = LogEnds::default();
     let spawner = &shared.io.tasks;
     let (appliers, inline) = apply_threads::spawn(&router, state);
@@ -136,6 +137,7 @@ pub fn spawn<F: Frontend>(
         TaskKind::Shared,
         Box::pin(catch_up::run(shared.clone())),
     ));
+
     let watchdog = Box::pin(stop_if_a_task_ends(router, tasks.clone()));
     tasks.push(spawner.spawn("watchdog", TaskKind::Shared, watchdog));
     Running { shared, tasks, streams, log_ends, marker: None, outdated: None, _lock: lock }
@@ -144,7 +146,8 @@ pub fn spawn<F: Frontend>(
 /// Stops the member if one of `tasks` ends before it does, or has got no thread.
 async fn stop_if_a_task_ends<F: Frontend>(router: Router<F>, tasks: Vec<TaskHandle>) {
     let (_, first, _) = select_all(tasks.iter().map(|task| Box::pin(task.finished()))).await;
-    let (task, shared) = (&tasks[first], &router.shared);
+    let task = &tasks[first];
+    let shared = &router.shared;
     let (action, cause) = match task.has_started() {
         true if shared.is_stopping() => return,
         true => ("cannot continue without", format!("the task {} has ended", task.name)),
@@ -272,19 +275,22 @@ impl<F: Frontend> StoreTask<F> {
         let mut inbox = Vec::new();
         // `began` is when the running checkpoint started. `chunk_time` is the time spent writing it
         // since its last sync.
-        let (mut began, mut chunk_time) = (None, Duration::ZERO);
+        let mut began = None;
+        let mut chunk_time = Duration::ZERO;
         let mut history_due = clock.now();
         while !self.worker.is_over() {
             if clock.now() >= history_due {
                 self.router.streams.save_history()?;
                 history_due = clock.now() + STORE_UPKEEP;
             }
+
             if self.router.store.is_empty() && self.worker.next().is_none() {
                 biased_select! {
                     () = self.router.store.filled() => {},
                     () = clock.sleep_until(history_due) => {},
                 }
             }
+
             self.worker.server.tick(now_ms(&*clock));
             self.router.store.take(&mut inbox);
             inbox.drain(..).for_each(|job| self.worker.add(job));
@@ -295,12 +301,14 @@ impl<F: Frontend> StoreTask<F> {
                 self.router.execute_all(self.worker.step()?);
                 continue;
             }
+
             let now = clock.now();
             let is_late = now - *began.get_or_insert(now) >= PACING_MAX;
             let is_paced = !is_late && !self.router.is_save_urgent.load(Ordering::Relaxed);
             let ends_chunk = self.worker.set_gentle(is_paced);
             self.router.execute_all(self.worker.step()?);
             chunk_time += clock.now() - now;
+
             began = began.filter(|_| self.worker.is_saving());
             if ends_chunk || began.is_none() {
                 let took = std::mem::take(&mut chunk_time);

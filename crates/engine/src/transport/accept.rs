@@ -76,6 +76,7 @@ fn start(inner: &Arc<Inner>, connection: Connection) {
         }
         return;
     };
+
     let inner_of_task = inner.clone();
     let task = async move {
         biased_select! {
@@ -93,16 +94,8 @@ async fn serve(inner: &Inner, number: u64, connection: Connection) {
     let mut reader = FrameReader::new(reader);
     let clock = &*ctx.io.clock;
     let deadline = clock.now() + ctx.timeouts.handshake();
-    let outcome = match until(
-        clock,
-        deadline,
-        run_handshake(inner, &addr, &mut reader, &mut *writer),
-    )
-    .await
-    {
-        None => Err(StreamError::Silent),
-        Some(outcome) => outcome,
-    };
+    let handshake = run_handshake(inner, &addr, &mut reader, &mut *writer);
+    let outcome = until(clock, deadline, handshake).await.unwrap_or(Err(StreamError::Silent));
     let hello = match outcome {
         Ok(Opening::Accepted(hello)) => hello,
         Ok(Opening::DialedBack(token)) => {
@@ -125,6 +118,7 @@ async fn serve(inner: &Inner, number: u64, connection: Connection) {
             return;
         }
     };
+
     inner.inbound().claim(number, &hello);
     // Check the peer's data directory ID again, because the `PeerBook` may have changed since the
     // handshake. The stream is now registered, so `Peers::recheck_inbound` covers any later change.
@@ -134,6 +128,7 @@ async fn serve(inner: &Inner, number: u64, connection: Connection) {
     if hello.kind == StreamKind::Tunnel {
         return tunnel::serve(inner, hello.from, Stream { reader, writer }).await;
     }
+
     let known = inner.peer(hello.from);
     let met = || PeerEvent::Met { peer: hello.from, peer_urls: hello.peer_urls.clone() };
     match &known {
@@ -147,6 +142,7 @@ async fn serve(inner: &Inner, number: u64, connection: Connection) {
         }
         None => (ctx.sink)(met()),
     }
+
     let why = read(inner, &hello, &mut reader, &mut *writer).await;
     if !matches!(why, StreamError::Closed) {
         if let Some(peer) = known {
@@ -187,7 +183,9 @@ async fn run_handshake(
     let ctx = &*inner.ctx;
     let clock = &*ctx.io.clock;
     let timeout = ctx.timeouts.handshake();
-    let (nonce, began) = (ctx.io.entropy.u64(), clock.now());
+    let nonce = ctx.io.entropy.u64();
+    let began = clock.now();
+
     let mut hello = match reader.greeting(clock, ctx.timeouts).await? {
         Greeting::Hello(hello) => hello,
         Greeting::DialedBack(token) => return Ok(Opening::DialedBack(token)),
@@ -203,6 +201,8 @@ async fn run_handshake(
             ));
         }
     };
+
+    // Send a nonce, which the peer's second hello must use in its proofs.
     if precheck_hello(&ctx.local, &hello) == Verdict::Accept {
         write(writer, greeting_bytes(&Greeting::Again { nonce }), clock, timeout).await?;
         hello = match reader.greeting(clock, ctx.timeouts).await? {
@@ -210,6 +210,7 @@ async fn run_handshake(
             _ => return Err(StreamError::Ended("the peer did not complete the handshake")),
         };
     }
+
     let is_trusted = trusts_undialed(inner, hello.from);
     let (mut verdict, answer) = {
         let mut book = ctx.book();
@@ -234,6 +235,7 @@ async fn run_handshake(
     {
         verdict = Verdict::Refuse(refusal);
     }
+
     let mut reply = HelloReply { hello: answer, verdict: verdict.clone() };
     if let Verdict::Refuse(refusal) = verdict {
         if refusal.is_about_copies() && hello.protocol_version < refusal.min_version().0 {
@@ -248,6 +250,7 @@ async fn run_handshake(
             write(writer, greeting_bytes(&Greeting::Reply(reply)), clock, timeout).await?;
             return Ok(Opening::Finished);
         }
+
         let expects_another = match refusal {
             Refusal::WrongMember { .. } => true,
             Refusal::UnknownMember { .. } => hello.proofs.yours != 0,
@@ -256,6 +259,7 @@ async fn run_handshake(
         if expects_another && let Some(callers) = inner.unknown_callers.get() {
             drop(callers.try_send(UnknownCaller { hello: hello.clone(), is_proven: false }));
         }
+
         let message = match refusal {
             Refusal::ClusterIdMismatch { .. } => "request cluster ID mismatch",
             _ => "refused a remote peer",
@@ -281,6 +285,7 @@ async fn run_handshake(
                 "{message}"
             );
         }
+
         (ctx.sink)(PeerEvent::Refused {
             peer: hello.from,
             remote_cluster: hello.cluster,
@@ -291,6 +296,7 @@ async fn run_handshake(
         writer.shutdown().await?;
         return Ok(Opening::Finished);
     }
+
     write(writer, greeting_bytes(&Greeting::Reply(reply)), clock, timeout).await?;
     Ok(Opening::Accepted(hello))
 }
@@ -313,7 +319,8 @@ async fn send_roster(ctx: &Context, writer: &mut dyn WriteHalf) -> Result<(), St
 }
 
 fn version_for_roster(ctx: &Context) -> String {
-    let (book, mut version) = (ctx.book(), ctx.local.server_version.clone());
+    let book = ctx.book();
+    let mut version = ctx.local.server_version.clone();
     if book.cluster_version() < tags::SINCE {
         return version;
     }
@@ -336,6 +343,7 @@ async fn read(
     let can_dial_back = hello.kind == StreamKind::Messages
         && hello.protocol_version >= PeerFrame::DialBack(0).min_version().0;
     let mut tokens = can_dial_back.then(|| ctx.dial_backs.tokens_for(hello.from));
+
     loop {
         // Keep the same read while sending tokens, so that they do not postpone its timeout.
         let mut next =
@@ -353,6 +361,7 @@ async fn read(
             Ok(payload) => payload,
             Err(error) => return error,
         };
+
         // Look the peer up again for each frame, because `set_peer` may have added it after this
         // stream was accepted.
         if let Some(peer) = inner.peer(hello.from) {
@@ -364,6 +373,7 @@ async fn read(
             let len = (payload.len() + FRAME_HEADER_BYTES) as u64;
             peer.counters.received_bytes.fetch_add(len, Relaxed);
         }
+
         match decode_peer_frame(&payload) {
             Err(error) => return error.into(),
             Ok(PeerFrame::Ping(at)) => {

@@ -102,6 +102,7 @@ pub async fn run(ctx: Arc<Context>, peer: Arc<Peer>, kind: StreamKind) {
     let mut attempt = 0;
     let mut warning =
         UnreachableWarning { since: ctx.io.clock.now(), throttle: LogThrottle::new() };
+
     loop {
         stream_queue.outbox.open();
         if kind == StreamKind::Bulk {
@@ -109,6 +110,7 @@ pub async fn run(ctx: Arc<Context>, peer: Arc<Peer>, kind: StreamKind) {
                 stream_queue.outbox.wake.notified().await;
             }
         }
+
         let addrs = peer.addrs();
         let Some(addr) = addrs.get(attempt % addrs.len().max(1)) else {
             stream_queue.outbox.close();
@@ -117,6 +119,7 @@ pub async fn run(ctx: Arc<Context>, peer: Arc<Peer>, kind: StreamKind) {
             continue;
         };
         attempt += 1;
+
         let connected = biased_select! {
             connected = connect(&ctx, &peer, kind, addr) => connected,
             () = stream_queue.changed.notified() => {
@@ -156,11 +159,13 @@ pub async fn run(ctx: Arc<Context>, peer: Arc<Peer>, kind: StreamKind) {
             }
             Err(DialError::Stream(_)) => {}
         }
+
         peer.counters.send_failures.fetch_add(stream_queue.outbox.close(), Relaxed);
         report_lost(&ctx, &peer, kind);
         if kind == StreamKind::Messages {
             (ctx.sink)(PeerEvent::Unreachable { peer: peer.id });
         }
+
         let until = ctx.io.clock.now() + backoff.step();
         if wait(&ctx, &peer, kind, until).await {
             backoff.reset();
@@ -269,6 +274,7 @@ async fn run_handshake(
             "unexpected reply in the peer handshake",
         )));
     };
+
     let verdict = check_reply(&ctx.local, &ctx.book(), peer.id, nonce, &reply);
     let is_too_old = matches!(verdict, Verdict::Refuse(Refusal::Version { .. }));
     let is_proven = match &verdict {
@@ -287,6 +293,7 @@ async fn run_handshake(
     {
         return Ok(None);
     }
+
     let (by, refusal) = match (verdict, reply.verdict) {
         // Each side has refused the other. This member saw that the two started from different
         // data, and the peer says that this member was wiped or removed. In a restored cluster,
@@ -330,6 +337,7 @@ async fn run_handshake(
             return Ok(Some(framing_for(&reply.hello)));
         }
     };
+
     let message = match refusal {
         Refusal::ClusterIdMismatch { .. } => {
             "request sent was ignored by remote peer due to cluster ID mismatch"
@@ -352,6 +360,7 @@ async fn run_handshake(
             "{message}"
         );
     }
+
     (ctx.sink)(PeerEvent::Refused {
         peer: peer.id,
         remote_cluster: reply.hello.cluster,
@@ -393,6 +402,7 @@ async fn run_stream(
         peer.up.store(true, Relaxed);
         (ctx.sink)(PeerEvent::Up { peer: peer.id });
     }
+
     let why = biased_select! {
         why = read_pongs(ctx, peer, kind, addr, &mut stream.reader) => why,
         why = write_messages(ctx, peer, kind, framing, stream.writer) => why,
@@ -400,6 +410,7 @@ async fn run_stream(
             StreamError::Ended("the peer's address has changed, or its message stream has ended")
         },
     };
+
     if kind == StreamKind::Messages {
         peer.up.store(false, Relaxed);
         // The bulk stream is probably dead too, but would take much longer to notice.
@@ -457,13 +468,15 @@ async fn write_messages(
 ) -> StreamError {
     let clock = &*ctx.io.clock;
     let outbox: &Outbox = &peer.stream_queue(kind).outbox;
-    let (mut items, mut buf) = (Vec::new(), BytesMut::new());
+    let mut items = Vec::new();
+    let mut buf = BytesMut::new();
     let mut next_ping = clock.now();
     let mut last_used = next_ping;
     // Report the messages that were dropped before this stream connected. Otherwise the loop below
     // would find them and log a false warning that the stream is overloaded.
     report_lost(ctx, peer, kind);
     let overloaded = LogThrottle::new();
+
     loop {
         if report_lost(ctx, peer, kind)
             && let Some(LogPermit { left_out }) = overloaded.record(clock.now())
@@ -474,6 +487,7 @@ async fn write_messages(
                 "dropped internal Raft message since sending buffer is full (overloaded network)"
             );
         }
+
         outbox.take(limits::PEER_WRITE_BYTES, &mut items);
         let now = clock.now();
         if !items.is_empty() {
@@ -490,12 +504,14 @@ async fn write_messages(
             // Any sooner, the last chunk might still be in the socket's buffer.
             return StreamError::Ended("closed an idle bulk transfer stream");
         }
+
         if now >= next_ping {
             // Free the capacity that a burst added to the buffer.
             buf = BytesMut::from(&buf[..]);
             put_peer_frame(&PeerFrame::Ping(now.0), framing, &mut buf);
             next_ping = now + PING_EVERY;
         }
+
         if buf.is_empty() {
             let woken = until(clock, next_ping, outbox.wake.notified());
             if kind == StreamKind::Bulk {
@@ -510,6 +526,7 @@ async fn write_messages(
             }
             continue;
         }
+
         let bytes = buf.split().freeze();
         let len = bytes.len() as u64;
         // No deadline is needed: a peer that stops reading answers no pings, so `read_pongs` times out.

@@ -48,7 +48,8 @@ impl DialBacks {
     pub async fn request(&self, io: &Io, peer: NodeId, timeouts: Timeouts) -> Option<Stream> {
         let (sender, stream) = oneshot::channel();
         {
-            let (mut state, token) = (self.state(), io.entropy.u64());
+            let mut state = self.state();
+            let token = io.entropy.u64();
             state.inbound.get(&peer)?.try_send(token).ok()?;
             state.waiting.retain(|_, sender| !sender.is_closed());
             state.waiting.insert(token, sender);

@@ -48,8 +48,11 @@ impl DirectWriter {
             outbox.wake.notify_one();
             return 0;
         };
+
         encode_items(items, framing, buffer);
-        let (len, bytes) = (buffer.len(), buffer.split().freeze());
+        let len = buffer.len();
+        let bytes = buffer.split().freeze();
+
         let mut write = async move { writer.write_all(bytes).await.map(|()| writer) }.boxed();
         match (&mut write).now_or_never() {
             Some(Ok(writer)) => *idle = Some((writer, framing)),

@@ -23,11 +23,14 @@ const RIVALS_MAX: usize = 16;
 
 /// Checks a caller that has proved its identity in a handshake that began at `began`.
 pub async fn check(inner: &Inner, hello: &Hello, began: Mono) -> Option<Refusal> {
-    let (io, id) = (&inner.ctx.io, hello.from);
-    let (peer, caller) = (inner.peer(id)?, tags::process(&hello.server_version)?);
+    let io = &inner.ctx.io;
+    let id = hello.from;
+    let peer = inner.peer(id)?;
+    let caller = tags::process(&hello.server_version)?;
     if !peer.is_rival(Some(caller)) {
         return None;
     }
+
     let addr = peer.addrs().into_iter().next()?;
     let timeouts = inner.ctx.timeouts;
     let deadline = io.clock.now() + timeouts.inquiry();
@@ -43,6 +46,7 @@ pub async fn check(inner: &Inner, hello: &Hello, began: Mono) -> Option<Refusal>
         peer.messages.changed.notify_one();
         return None;
     }
+
     if incumbent.rivals.len() > RIVALS_MAX {
         incumbent.rivals.clear();
     }

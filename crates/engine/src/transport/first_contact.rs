@@ -57,6 +57,7 @@ impl FirstContact {
                 },
                 accepted = accepts => accepted.0,
             };
+
             let Ok(Connection { reader, writer, .. }) = accepted else { break };
             if greetings.len() < limits::PEER_INBOUND_MAX {
                 greetings.push(async move {

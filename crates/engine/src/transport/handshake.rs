@@ -280,10 +280,7 @@ pub enum Refusal {
 impl Refusal {
     /// Returns the cluster version that the receiver's release must support.
     pub(crate) fn min_version(&self) -> ClusterVersion {
-        match self.is_about_copies() {
-            true => ClusterVersion::V4,
-            false => ClusterVersion::V1,
-        }
+        if self.is_about_copies() { ClusterVersion::V4 } else { ClusterVersion::V1 }
     }
 
     /// Returns whether the cause is that some member was started on a copy of its data directory.
@@ -327,7 +324,9 @@ fn check_peer(
     if let refused @ Verdict::Refuse(_) = precheck_hello(local, hello) {
         return refused;
     }
-    let (id, found) = (hello.from, hello.directory);
+
+    let id = hello.from;
+    let found = hello.directory;
     let proves = |secret, known, claimed| proof(secret, known, side, hello, nonce) == claimed;
     let knows_directory = proves(local.incarnation, Known::Yours, hello.proofs.yours);
     Verdict::Refuse(if book.is_removed(id) {

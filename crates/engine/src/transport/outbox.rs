@@ -147,6 +147,7 @@ impl Queue {
         if !self.open {
             return 1;
         }
+
         if urgent {
             if self.urgent.len() >= limits::PEER_QUEUE_MESSAGES_MAX {
                 return 1;
@@ -154,11 +155,12 @@ impl Queue {
             self.urgent.push_back(item);
             return 0;
         }
+
         let cost = item.cost();
-        let full = self.normal.len() >= limits::PEER_QUEUE_MESSAGES_MAX
+        let is_full = self.normal.len() >= limits::PEER_QUEUE_MESSAGES_MAX
             // An empty queue accepts even a message that exceeds the limit.
             || (!self.normal.is_empty() && self.normal_bytes + cost > bytes_max);
-        if full {
+        if is_full {
             return 1;
         }
         self.normal_bytes += cost;
@@ -174,6 +176,7 @@ pub fn encode_items(items: &mut Vec<Item>, framing: Framing, out: &mut BytesMut)
     // The offset in `out` of the frame that is still being filled with Raft messages, if any.
     let mut open: Option<usize> = None;
     let frame_bytes = buggify::limit("stream-frame", limits::PEER_WRITE_BYTES, 64);
+
     for item in items.drain(..) {
         match item {
             Item::Message(message) => {
@@ -207,6 +210,7 @@ pub fn encode_items(items: &mut Vec<Item>, framing: Framing, out: &mut BytesMut)
             }
         }
     }
+
     if let Some(start) = open {
         framing.end(out, start);
     }

@@ -121,6 +121,7 @@ impl Peers {
                 is_open: OnceLock::new(),
             }),
         };
+
         let task = Box::pin(accept::dial_back(peers.inner.clone(), requests));
         let task = peers.inner.ctx.io.tasks.spawn("peer-dial-back", TaskKind::Shared, task);
         lock(&peers.inner.listeners).push(task);
@@ -149,6 +150,7 @@ impl Peers {
                 Err(error) => drop(send.send(Err(error))),
             }
         };
+
         let tasks = &self.inner.ctx.io.tasks;
         let handle = tasks.spawn("peer-listener", TaskKind::Shared, Box::pin(task));
         lock(&self.inner.listeners).push(handle);
@@ -185,6 +187,7 @@ impl Peers {
         if self.inner.stopped.load(Relaxed) || id == self.inner.ctx.local.node {
             return;
         }
+
         if let Some(peer) = peers.get(&id) {
             let mut current = lock(&peer.addrs);
             if addrs.starts_with(&current) {
@@ -198,6 +201,7 @@ impl Peers {
             }
             return;
         }
+
         let peer = Arc::new(Peer {
             id,
             addrs: Mutex::new(addrs),
@@ -210,6 +214,7 @@ impl Peers {
             is_undialable: AtomicBool::new(false),
             tasks: Mutex::default(),
         });
+
         // Open the send queues before spawning the dial tasks. A closed queue would drop the
         // messages that are sent before those tasks first run.
         peer.messages.outbox.open();

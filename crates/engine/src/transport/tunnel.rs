@@ -65,6 +65,7 @@ async fn carry(Stream { mut reader, mut writer }: Stream, end: Tunnel) {
             bytes.reserve(BUFFER_BYTES);
         }
     };
+
     biased_select! {
         () = inward => {},
         () = outward => {},

@@ -78,14 +78,17 @@ impl FrameReader {
                 return Err(StreamError::Ended(ANSWERS_IN_HTTP));
             }
             if let Some(payload) = split_frame(&mut self.buf, bytes_max)? {
-                let small = payload.len() <= buggify::limit("frame-copy", COPY_BYTES_MAX, 64);
-                return Ok(if small { Bytes::copy_from_slice(&payload) } else { payload });
+                let is_small = payload.len() <= buggify::limit("frame-copy", COPY_BYTES_MAX, 64);
+                return Ok(if is_small { Bytes::copy_from_slice(&payload) } else { payload });
             }
+
+            // Free the capacity that a large frame has added to the buffer.
             if self.buf.is_empty() && self.buf.capacity() > 4 * READ_BYTES_MIN {
                 self.buf = BytesMut::new();
             }
             let missing = frame_bytes_missing(&self.buf);
             self.buf.reserve(missing.clamp(READ_BYTES_MIN, READ_BYTES_MAX));
+
             let deadline = clock.now() + silence;
             match until(clock, deadline, self.half.read(&mut self.buf)).await {
                 None => return Err(StreamError::Silent),

@@ -347,6 +347,7 @@ impl<M: StateMachine> ApplyWorker<M> {
         let mut effects = Vec::new();
         let mut lent = None;
         self.newest = None;
+
         if let Some(group) = self.group_to_load(choice) {
             let load = Work::Load(Box::new(self.applier.begin_load(group)?));
             return Ok((effects, Some(self.hold(load, now_ms))));
@@ -357,6 +358,7 @@ impl<M: StateMachine> ApplyWorker<M> {
         {
             return Ok((effects, Some(self.hold(Work::Load(Box::new(load)), now_ms))));
         }
+
         let is_exclusive = match choice {
             Choice::Other => self.held.is_exclusive(&self.others[0]),
             Choice::Change(at) => self.held.is_exclusive(&self.changes[at]),
@@ -366,6 +368,7 @@ impl<M: StateMachine> ApplyWorker<M> {
         if is_exclusive {
             self.held.exclude();
         }
+
         match choice {
             Choice::Change(at) => lent = self.begin_change(at, now_ms, &mut effects)?,
             Choice::Other => {
@@ -382,6 +385,7 @@ impl<M: StateMachine> ApplyWorker<M> {
             Choice::Defragment => lent = self.defragment(now_ms, &mut effects)?,
             Choice::Idle => self.do_housekeeping(now_ms, &mut effects)?,
         }
+
         match lent {
             Some(_) => self.publish_opened(&mut effects),
             None => self.finish_step(now_ms, &mut effects)?,
@@ -405,11 +409,13 @@ impl<M: StateMachine> ApplyWorker<M> {
         if !self.held.is_empty() && self.should_checkpoint(now_ms) {
             probe("apply/checkpoint-postponed-for-slow-group");
         }
+
         self.changes_first = self.changes_first.saturating_sub(1);
         let job = self.changes.remove(at).expect("this job was just chosen");
         if let ApplyWorkerJob::Apply(job) = job {
             return self.lend(job, now_ms);
         }
+
         let unsaved = self.applier.unsaved_entries();
         self.job(job, now_ms, effects)?;
         self.age.applied(now_ms, self.applier.unsaved_entries() - unsaved);
@@ -449,9 +455,11 @@ impl<M: StateMachine> ApplyWorker<M> {
         if self.is_stopping && self.changes.is_empty() && !self.applier.is_checkpoint_running() {
             self.applier.request_checkpoint();
         }
+
         if let Some(job) = self.applier.take_synced_checkpoint() {
             effects.insert(0, Effect::Store(StoreJob::Checkpoint(job)));
         }
+
         self.follow_quarantines(effects);
         self.retry_spills(now_ms)?;
         self.publish_opened(effects);
@@ -459,6 +467,7 @@ impl<M: StateMachine> ApplyWorker<M> {
             self.is_promotion_reported = true;
             effects.insert(0, Effect::Core(Action::SeekPromotion));
         }
+
         let space = self.applier.space();
         if std::mem::replace(&mut self.reported_space, space) != space {
             effects.insert(0, Effect::Core(Action::StoreSpace(space)));
@@ -512,10 +521,12 @@ impl<M: StateMachine> ApplyWorker<M> {
         effects: &mut Vec<Effect<M>>,
     ) -> Result<(), StorageError> {
         self.expire_copy_window(now_ms);
-        let attempt = match self.should_checkpoint(now_ms) {
-            true => self.applier.try_begin_checkpoint()?,
-            false => self.applier.try_begin_empty_checkpoint()?,
+        let attempt = if self.should_checkpoint(now_ms) {
+            self.applier.try_begin_checkpoint()?
+        } else {
+            self.applier.try_begin_empty_checkpoint()?
         };
+
         match attempt {
             CheckpointAttempt::Begun(job) => {
                 self.age.checkpoint_began(now_ms);

@@ -41,7 +41,8 @@ pub struct StoreWorker {
 impl StoreWorker {
     /// Creates a worker with an empty queue.
     pub fn new(server: SnapshotServer, installer: Installer) -> StoreWorker {
-        let (jobs, checkpoint) = (VecDeque::new(), None);
+        let jobs = VecDeque::new();
+        let checkpoint = None;
         StoreWorker {
             server,
             installer,
@@ -107,8 +108,10 @@ impl StoreWorker {
 
     /// Runs one job or one bounded step of the checkpoint, and returns its effects.
     pub fn step<M: StateMachine>(&mut self) -> Result<Vec<Effect<M>>, StorageError> {
+        // The steps of a checkpoint alternate with the other jobs.
         let is_checkpoint = matches!(self.next(), Some(StoreStep::Checkpoint));
         self.is_checkpoint_next = !is_checkpoint;
+
         let effect = if is_checkpoint {
             let job = self.checkpoint.as_mut().expect("`next` has just returned this step");
             match job.step()? {
@@ -149,6 +152,7 @@ impl StoreWorker {
                 Some(StoreJob::Repair(job)) => self.repair(job)?,
             }
         };
+
         if self.installer.store().has_new_damage() {
             self.add(StoreJob::Repair(StoreRepairJob::Examine));
         }
@@ -204,9 +208,11 @@ impl StoreWorker {
         if let InstallStep::Chunk(chunk) = &step
             && self.installer.reserve(chunk)? > 0
         {
-            let (group, index) = (chunk.group, chunk.meta_index);
+            let group = chunk.group;
+            let index = chunk.meta_index;
             return Ok(Some(Effect::Core(Action::SnapshotTooLarge { group, index })));
         }
+
         let (InstallStep::Begin { group, .. }
         | InstallStep::Chunk(SnapshotChunk { group, .. })
         | InstallStep::Finish { group }
@@ -216,8 +222,8 @@ impl StoreWorker {
             Ok(InstallOutcome::Taken(taken)) => Some(Effect::Core(Action::ChunkInstalled(taken))),
             Ok(InstallOutcome::Ready(ready)) => Some(Effect::State(ApplyWorkerJob::Install(ready))),
             Err(error) => {
-                let (fetched, cause) =
-                    (Some(self.installer.index_of(group)), TransferError::cause(error)?);
+                let fetched = Some(self.installer.index_of(group));
+                let cause = TransferError::cause(error)?;
                 Some(Effect::Core(Action::TransferFailed { group, fetched, cause }))
             }
         })

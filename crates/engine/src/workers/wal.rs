@@ -85,6 +85,7 @@ impl WalWorker {
         if self.is_blocked {
             return Ok(None);
         }
+
         self.has_waiting_write = false;
         Ok(match self.jobs.pop_front() {
             None => None,
@@ -134,7 +135,8 @@ impl WalWorker {
     /// Puts a job that does not fit on the disk back at the front of the queue. The worker then
     /// runs no jobs until the next `WalJob::Measure` is added.
     fn block<M: StateMachine>(&mut self, job: WalJob) -> Action<M> {
-        (self.is_blocked, self.has_waiting_write) = (true, true);
+        self.is_blocked = true;
+        self.has_waiting_write = true;
         self.jobs.retain(|job| !matches!(job, WalJob::Measure { .. }));
         self.jobs.push_front(job);
         Action::WalMeasured { space: self.wal.space(), is_blocked: true }
@@ -169,6 +171,7 @@ impl WalWorker {
                 // that would resume it. After a failed preallocation, `Measure` does.
                 self.needs_upkeep |=
                     self.free_at_failure.is_none() && self.wal.has_damaged_segment();
+
                 if deleted.is_empty() {
                     return Ok(None);
                 }
@@ -177,11 +180,10 @@ impl WalWorker {
             }
             WalRepairJob::CountBatches => RepairAction::BatchesCounted(self.wal.synced_batches()),
             WalRepairJob::Report(entries) => RepairAction::EntriesDamaged(entries),
-            WalRepairJob::ReadForPeer(peer, it) => RepairAction::ReadForPeer(
-                peer,
-                it,
-                self.wal.read_intact(it.group, it.from, it.to, bytes_max)?,
-            ),
+            WalRepairJob::ReadForPeer(peer, range) => {
+                let entries = self.wal.read_intact(range.group, range.from, range.to, bytes_max)?;
+                RepairAction::ReadForPeer(peer, range, entries)
+            }
             WalRepairJob::ReadForReplay { group, from, to } => {
                 let entries = self.wal.read_intact(group, from, to, bytes_max)?;
                 if entries.is_empty() {

@@ -42,7 +42,8 @@ pub(super) struct CommandBatch {
 impl Keyspace {
     /// Begins or ends a log entry of several commands.
     pub(crate) fn set_command_batch(&mut self, begins: bool) {
-        let (applied, event_bytes_left) = (self.state.applied, Some(self.event_bytes_max()));
+        let applied = self.state.applied;
+        let event_bytes_left = Some(self.event_bytes_max());
         self.command_batch = begins.then_some(CommandBatch { applied, event_bytes_left });
     }
 
@@ -137,6 +138,7 @@ impl Keyspace {
             let found = format!("entry {} already applied", self.state.applied);
             return Err(StorageError::corrupt("keyspace", 0, expected, found));
         }
+
         let mut write = Write { keyspace: self, state, budget };
         let reply = match write.run(caller, command, at) {
             Ok(Some(reply)) => Ok(reply),
@@ -150,6 +152,7 @@ impl Keyspace {
             }
             Err(ReadError::Storage(error)) => return Err(error),
         };
+
         let applied = write.finish(reply, at);
         self.check()?;
         Ok(Some(applied))
@@ -200,9 +203,11 @@ impl Write<'_> {
             {
                 return Err(error.into());
             }
+
             self.keyspace.permits(caller, command)?;
             self.keyspace.check_writable(command)?;
         }
+
         Ok(Some(match command {
             Command::Put(request) => {
                 self.check_put(request)?;
@@ -253,10 +258,12 @@ impl Write<'_> {
         state.revision = self.state.main - 1;
         state.applied = at.index;
         state.applied_term = at.term;
+
         self.state.digest.number(at.index.0);
         self.state.digest.number(state.revision as u64);
         self.state.digest.reply(&reply);
         state.hashes.record(at.index, self.state.digest.finish());
+
         Applied {
             reply,
             late,

@@ -94,9 +94,12 @@ fn check_command(
 ) -> (Result<(), ReadError>, bool) {
     // The puts of a txn often share a lease. A refusal ends the check, so one look is enough.
     let checked = RefCell::new(BTreeSet::new());
-    let keys = |id: LeaseId| match checked.borrow_mut().insert(id) {
-        true => first_denied(auth, caller, Need::Write, &mut Attachments::of(&lease_keys()), id),
-        false => Ok(Vec::new()),
+    let keys = |id: LeaseId| {
+        if checked.borrow_mut().insert(id) {
+            first_denied(auth, caller, Need::Write, &mut Attachments::of(&lease_keys()), id)
+        } else {
+            Ok(Vec::new())
+        }
     };
     let verdict = auth.check_command(caller, command, &keys).map_err(ReadError::from);
     (verdict.and_then(|verdict| Ok(verdict?)), !checked.into_inner().is_empty())
@@ -187,6 +190,7 @@ impl Write<'_> {
     pub(super) fn replace_users(&mut self, users: AuthState) -> Result<(), StorageError> {
         let old = std::mem::replace(&mut self.keyspace.auth, Arc::new(users));
         let new = self.keyspace.auth.clone();
+
         let rows = new.rows();
         let kept: BTreeMap<_, _> = rows.iter().cloned().collect();
         for (row, _) in old.rows().iter().filter(|(row, _)| !kept.contains_key(row)) {
@@ -196,6 +200,7 @@ impl Write<'_> {
             self.state.digest.row(&row, Some(&value));
             self.keyspace.meta.put(&auth_row_key(&row), value, true)?;
         }
+
         if old.is_enabled() && !new.is_enabled() {
             self.state.tokens.push(TokenChange::AllGone);
         }

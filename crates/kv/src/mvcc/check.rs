@@ -181,6 +181,7 @@ fn written_by(ops: &[RequestOp]) -> Result<(BTreeSet<Bytes>, Intervals), ApiErro
             deletes.insert_range(&request.range);
         }
     }
+
     for op in ops {
         let RequestOp::Txn(nested) = op else { continue };
         let (then_puts, then_deletes) = written_by(&nested.success)?;
@@ -191,12 +192,14 @@ fn written_by(ops: &[RequestOp]) -> Result<(BTreeSet<Bytes>, Intervals), ApiErro
                 return Err(ApiError::DuplicateKey);
             }
         }
+
         puts.extend(then_puts);
         puts.extend(else_puts);
         for (start, end) in then_deletes.0.into_iter().chain(else_deletes.0) {
             deletes.insert(start, end);
         }
     }
+
     for op in ops {
         let RequestOp::Put(request) = op else { continue };
         if deletes.contains(&request.key) || !puts.insert(request.key.clone()) {

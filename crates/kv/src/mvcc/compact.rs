@@ -71,6 +71,7 @@ impl Keyspace {
         if revision > state.revision {
             return Err(ApiError::FutureRevision.into());
         }
+
         // The previous compaction kept the tombstones at exactly its compact revision. Move the
         // scan back to that revision, so that this compaction removes them.
         if state.compact_revision >= 0 {
@@ -80,6 +81,7 @@ impl Keyspace {
                 round.next = Some(round.next.map_or(older, |next| next.min(older)));
             }
         }
+
         state.compact_revision = revision;
         Ok(())
     }
@@ -105,14 +107,16 @@ impl Keyspace {
         if !self.compaction_pending() {
             return Ok(false);
         }
+
         let mut round =
             self.round.take().unwrap_or_else(|| CompactionRound::new(self.state.compact_scan));
         let mut left = budget.max(1);
         if round.is_scanning {
             left -= self.scan_round(&mut round, left)?;
         }
-        let first = round.obsolete.last().copied().filter(|_| !round.is_scanning);
-        let mut last = None;
+
+        let first_removed = round.obsolete.last().copied().filter(|_| !round.is_scanning);
+        let mut last_removed = None;
         while !round.is_scanning
             && left > 0
             && let Some(revision) = round.obsolete.pop()
@@ -122,18 +126,22 @@ impl Keyspace {
             if cold_reads() != cold_before {
                 self.prefetch_versions(&round.obsolete);
             }
-            last = Some(revision);
+            last_removed = Some(revision);
             left = left.saturating_sub(work);
         }
-        if let (Some(first), Some(last)) = (first, last) {
+
+        if let (Some(first), Some(last)) = (first_removed, last_removed) {
             // Repack the leaves that lost records. The by-revision tree is append-only, so no
             // insert would ever fill the gaps.
             self.by_rev.pack(&revision_key(first), &revision_key(last));
         }
+
         if round.is_scanning || !round.obsolete.is_empty() {
             self.round = Some(round);
             return Ok(true);
         }
+
+        // The round is complete. If the scan stopped early, the next round continues from there.
         let target = self.state.compact_revision;
         if round.next.is_none() {
             self.state.compacted = target;
@@ -144,7 +152,8 @@ impl Keyspace {
     }
 
     fn prefetch_versions(&self, obsolete: &[Revision]) {
-        let (view, ahead) = (self.by_rev.view(), obsolete.iter().rev().take(READ_AHEAD_VERSIONS));
+        let view = self.by_rev.view();
+        let ahead = obsolete.iter().rev().take(READ_AHEAD_VERSIONS);
         ahead.for_each(|next| view.prefetch(&revision_key(*next)));
     }
 
@@ -192,7 +201,8 @@ impl Keyspace {
         budget: usize,
         loaded: &mut usize,
     ) -> Result<(), StorageError> {
-        let (by_rev, by_key) = (self.by_rev.view(), self.by_key.parts()[0].view());
+        let by_rev = self.by_rev.view();
+        let by_key = self.by_key.parts()[0].view();
         for revision in obsolete.iter().rev().take(budget) {
             let item = by_rev.load_for_removal(&revision_key(*revision))?;
             if let Some(tombstone) = item.filter(|item| !item.live) {
@@ -213,6 +223,7 @@ impl Keyspace {
         let view = self.by_rev.view();
         let mut cursor = view.cursor_once();
         cursor.seek(&revision_key(round.next.expect("a scanning round has a position")))?;
+
         for seen in 0..=budget {
             let next = cursor.next()?;
             let record = next.map(|(key, value, _)| Record::decode_at(&key, value)).transpose()?;
@@ -224,6 +235,7 @@ impl Keyspace {
                 round.finish_scan();
                 return Ok(seen);
             }
+
             if let Some(record) = record.filter(|_| seen < budget) {
                 round.obsolete.extend(record.parent());
                 if record.tombstone() && record.revision.main < target {
@@ -239,11 +251,14 @@ impl Keyspace {
         let Some(item) = self.by_rev.remove(&revision_key(revision))? else { return Ok(1) };
         self.changes += 1;
         let record = Record::decode(item.value)?;
+
         if let Some(saved) = self.saved_bytes_at(revision) {
             *saved = saved.saturating_sub(record.saved_bytes());
             // The count must be saved with the trees, even in the middle of a round.
             self.stored_progress = None;
         }
+
+        // If this tombstone is the key's latest version, the key leaves the index too.
         if !item.live {
             let tombstone = &record;
             if self

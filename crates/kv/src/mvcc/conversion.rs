@@ -39,9 +39,10 @@ impl Keyspace {
             if !self.by_rev.is_empty() {
                 probe("upgrade/conversion-begun");
             }
-            self.state.compression = match self.by_rev.is_empty() {
-                true => Compression::On,
-                false => Compression::Converting(Revision::new(0, 0)),
+            self.state.compression = if self.by_rev.is_empty() {
+                Compression::On
+            } else {
+                Compression::Converting(Revision::new(0, 0))
             };
         }
     }
@@ -50,7 +51,8 @@ impl Keyspace {
     /// afterwards.
     pub(crate) fn count_saved_bytes(&mut self) {
         if self.state.saved_bytes.is_none() {
-            (self.state.saved_bytes, self.state.compression) = (Some(0), Compression::Off);
+            self.state.saved_bytes = Some(0);
+            self.state.compression = Compression::Off;
             self.stored_progress = None;
             self.enable_compression();
         }
@@ -72,7 +74,8 @@ impl Keyspace {
     #[cfg(any(test, feature = "inside"))]
     pub fn recount_saved_bytes(&self) -> Result<(u64, u64), StorageError> {
         let Some(counted) = self.state.saved_bytes else { return Ok((0, 0)) };
-        let (mut cursor, mut found) = (self.by_rev.view().cursor_once(), 0);
+        let mut cursor = self.by_rev.view().cursor_once();
+        let mut found = 0;
         cursor.seek_first()?;
         while let Some((_, stored, _)) = cursor.next()? {
             let record = Record::decode(stored)?;
@@ -97,8 +100,8 @@ impl Keyspace {
         cursor.seek_first()?;
         while let Some((_, stored, _)) = cursor.next()? {
             let record = Record::decode(stored)?;
-            let (value, saved) =
-                (record.value()?.unwrap_or_default(), record.saved_bytes() as usize);
+            let value = record.value()?.unwrap_or_default();
+            let saved = record.saved_bytes() as usize;
             let is_converted = match self.state.compression {
                 Compression::Converting(next) => record.revision < next,
                 other => other == Compression::On,
@@ -130,7 +133,10 @@ impl Keyspace {
         let Compression::Converting(from) = self.state.compression else { return Ok(()) };
         let mut cursor = self.by_rev.view().cursor_once();
         cursor.seek(&revision_key(from))?;
-        let (mut left, mut converted, mut next) = (budget.max(1), Vec::new(), Compression::On);
+
+        let mut left = budget.max(1);
+        let mut converted = Vec::new();
+        let mut next = Compression::On;
         while let Some((key, stored, live)) = cursor.next()? {
             let record = Record::decode_at(&key, stored)?;
             if left == 0 {
@@ -140,6 +146,7 @@ impl Keyspace {
             }
             left = left.saturating_sub(1 + record.raw().len() / BUDGET_UNIT_BYTES);
             left = buggify::limit("conversion-step", left, left / 4);
+
             let compressed = record.compressed();
             if let Some(saved) = &mut self.state.saved_bytes {
                 let newly = compressed.as_ref().map(|raw| (record.raw().len() - raw.len()) as u64);
@@ -148,6 +155,7 @@ impl Keyspace {
             converted.extend(compressed.map(|raw| (record.revision, raw, live)));
         }
         drop(cursor);
+
         let last = converted.last().map(|(revision, ..)| *revision);
         for (revision, raw, live) in converted {
             self.by_rev.put(&revision_key(revision), raw, live)?;
@@ -159,6 +167,7 @@ impl Keyspace {
             let first = Revision::new(from.main.saturating_sub(PACKED_REVISIONS).max(0), 0);
             self.by_rev.pack(&revision_key(first), &revision_key(last));
         }
+
         self.state.compression = next;
         Ok(())
     }

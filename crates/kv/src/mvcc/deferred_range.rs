@@ -66,7 +66,8 @@ impl Write<'_> {
         {
             let range = KeyRange::single(latest.key().clone());
             self.defer(RangeRequest { range, ..RangeRequest::default() });
-            let (mod_revision, version) = (latest.revision.main, latest.version);
+            let mod_revision = latest.revision.main;
+            let version = latest.version;
             return Ok(KeyValue { mod_revision, version, ..KeyValue::default() });
         }
         let kv = detached(self.keyspace.key_value(latest)?);
@@ -77,7 +78,9 @@ impl Write<'_> {
     /// Returns the deferred reads, in order. Call it after the command's last change.
     pub(super) fn deferred_ranges(&mut self) -> Vec<DeferredRange> {
         let DeferredReads { before, requests, .. } = std::mem::take(&mut self.state.late);
-        let (main, changes, mut after) = (self.state.main, self.state.sub, None);
+        let main = self.state.main;
+        let changes = self.state.sub;
+        let mut after = None;
         let range = |(sub, request)| {
             let (reads, hidden_from) = match &before {
                 Some(before) if sub == 0 => (before.clone(), None),

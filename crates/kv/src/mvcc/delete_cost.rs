@@ -121,6 +121,7 @@ impl DeleteCounter {
             }
             self.cursor.as_mut().expect("it was just set").next()
         };
+
         if let Some(range) = self.remaining.ranges.last() {
             match next(&self.by_key, &range.key)?.filter(|(key, ..)| range.contains(key)) {
                 Some((key, _, true)) => {
@@ -139,6 +140,7 @@ impl DeleteCounter {
             }
             return Ok(true);
         }
+
         let Some(&lease) = self.remaining.leases.last() else { return Ok(false) };
         let prefix = lease_key(lease);
         match next(&self.lease_keys, &prefix)?.filter(|(key, ..)| key.starts_with(&prefix)) {

@@ -146,12 +146,15 @@ impl FeedRead {
         if is_first {
             cursor.seek(&revision_key(Revision::new(self.revision, 0)))?;
         }
+
         let mut end = FeedEnd::BetweenRevisions;
         while let Some((key, value, _)) = cursor.next()? {
             let record = Record::decode_at(&key, value)?;
             if record.revision.main > self.until {
                 break;
             }
+
+            // The limits on records and bytes apply only between revisions, so that none is split.
             if record.revision.main != self.revision {
                 flush(&mut self.feed, self.revision, &mut self.events);
                 self.revision = record.revision.main;
@@ -161,6 +164,7 @@ impl FeedRead {
                     break;
                 }
             }
+
             self.records += 1;
             let mut bytes = record.raw().len();
             if wanted(record.key(), self.revision)
@@ -177,11 +181,13 @@ impl FeedRead {
                 }
                 self.events.push(event);
             }
+
             budget = budget.saturating_sub(units(bytes));
             if budget == 0 {
                 return Ok(None);
             }
         }
+
         flush(&mut self.feed, self.revision, &mut self.events);
         Ok(Some((std::mem::take(&mut self.feed), end)))
     }

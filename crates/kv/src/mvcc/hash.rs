@@ -54,7 +54,8 @@ impl HashRead {
     /// records are done.
     pub fn advance(&mut self, mut steps: usize) -> Result<Option<HashKv>, StorageError> {
         let reads = self.view.reads();
-        let (at, compact_revision) = (self.at, reads.compact_revision);
+        let at = self.at;
+        let compact_revision = reads.compact_revision;
         let cursor = match &mut self.cursor {
             Some(cursor) => cursor,
             None => {
@@ -63,6 +64,7 @@ impl HashRead {
                 cursor
             }
         };
+
         let mut scratch = Vec::new();
         while steps > 0 {
             let record = match cursor.next()? {
@@ -73,6 +75,9 @@ impl HashRead {
                 return Ok(Some(HashKv { hash: self.crc, compact_revision, hash_revision: at }));
             };
             steps = steps.saturating_sub(read_units(&record, true));
+
+            // Skip the versions that compaction removes, so that the hash does not depend on its
+            // progress.
             if record.revision.main <= compact_revision {
                 let keep_at = match self.keep_at {
                     Some(keep_at) => keep_at,
@@ -82,6 +87,7 @@ impl HashRead {
                     continue;
                 }
             }
+
             scratch.clear();
             let value = reads.value_of(&record)?;
             history::put_key(record.revision, record.tombstone(), &mut scratch);

@@ -43,6 +43,8 @@ pub(super) fn put_value(record: &Record, value: &[u8], out: &mut Vec<u8>) {
     if record.key().is_empty() {
         return;
     }
+
+    // Protobuf omits a field that is empty or zero.
     let bytes = |out: &mut Vec<u8>, field: u8, bytes: &[u8]| {
         if !bytes.is_empty() {
             out.push(field << 3 | 2);
@@ -56,6 +58,7 @@ pub(super) fn put_value(record: &Record, value: &[u8], out: &mut Vec<u8>) {
             put_varint(out, number as u64);
         }
     };
+
     bytes(out, 1, record.key());
     if !record.tombstone() {
         number(out, 2, record.create);
@@ -131,6 +134,7 @@ impl HistoryRead {
             self.last_returned = self.revision;
             return Ok(Some(HistoryValue(None)));
         };
+
         let record = Record::decode(stored)?;
         let Some(value) = record.value()? else {
             let expected = "a key version with a value";
@@ -141,6 +145,7 @@ impl HistoryRead {
                 "a key version without one",
             ));
         };
+
         put_key(record.revision, record.tombstone(), key);
         self.last_returned = record.revision.main;
         Ok(Some(HistoryValue(Some((record, value)))))

@@ -121,6 +121,7 @@ impl Import {
                 "a revision out of order",
             ));
         }
+
         self.record.clear();
         let parts = new.put(parent.as_ref(), self.compact_revision, &mut self.record);
         let compressed = self.compresses.then(|| parts.compress(&self.record)).flatten();
@@ -130,12 +131,14 @@ impl Import {
         }
         self.by_rev.push(&revision_key(new.revision), stored, new.is_live())?;
         self.newest = new.revision.main;
+
         if is_tombstone && let Some(deleted) = &mut self.deleted {
             deleted.insert(key());
             if deleted.len() > buggify::limit("import-deleted", DELETED_MAX, 1) {
                 self.deleted = None;
             }
         }
+
         self.index_entry.clear();
         parts.put_index_entry(&self.record, &mut self.index_entry);
         self.index_entries.set(found, new.key, &self.index_entry);
@@ -158,6 +161,7 @@ impl Import {
         if !self.runs.is_empty() {
             self.end_run()?;
         }
+
         let mut by_key = self.store.bulk_loader(self.group, BY_KEY);
         let mut attached = self.store.tree(self.group, LEASE_KEYS);
         let mut in_use = BTreeSet::new();
@@ -174,6 +178,7 @@ impl Import {
         while let Some((key, index_entry)) = merge.next()? {
             add(&key, &index_entry)?;
         }
+
         let mut leases = self.store.tree(self.group, LEASES);
         let is_present = |lease: &&LeaseInfo| {
             in_use.contains(&lease.id) || !state.ended_leases.contains(&lease.id)
@@ -181,6 +186,7 @@ impl Import {
         for lease in state.leases.iter().filter(is_present) {
             leases.put(&lease_key(lease.id), lease.encode(), true)?;
         }
+
         let mut meta = self.store.tree(self.group, META);
         for (member, kind) in &state.alarms {
             meta.put(&alarm_key(*member, *kind), Bytes::new(), true)?;
@@ -188,6 +194,7 @@ impl Import {
         for (row, value) in state.auth.rows() {
             meta.put(&auth_row_key(&row), value, true)?;
         }
+
         let compact_revision = self.compact_revision;
         let compacted = if state.compaction_pending { -1 } else { compact_revision };
         let counters = State {
@@ -200,6 +207,7 @@ impl Import {
             ..State::new()
         };
         meta.put(META_STATE, counters.encode(), true)?;
+
         let trees = [
             (BY_REV, self.by_rev.finish()?),
             (BY_KEY, by_key.finish()?),

@@ -82,14 +82,12 @@ impl IndexEntries {
     /// Sets the index entry of `key`. `found` must be the result of `find(key)`, and the map must
     /// not have changed since that call.
     pub fn set(&mut self, found: Lookup, key: &[u8], index_entry: &[u8]) {
-        let all = key.len() + index_entry.len();
-        if self.blocks.last().is_none_or(|block| block.capacity() - block.len() < all) {
-            self.blocks.push(Vec::with_capacity(all.max(buggify::limit(
-                "import-block",
-                BLOCK_BYTES,
-                128,
-            ))));
+        let total_bytes = key.len() + index_entry.len();
+        if self.blocks.last().is_none_or(|block| block.capacity() - block.len() < total_bytes) {
+            let block_bytes = buggify::limit("import-block", BLOCK_BYTES, 128);
+            self.blocks.push(Vec::with_capacity(total_bytes.max(block_bytes)));
         }
+
         let nth = self.blocks.len() - 1;
         let block = &mut self.blocks[nth];
         let place = Place {
@@ -100,7 +98,8 @@ impl IndexEntries {
         };
         block.extend_from_slice(key);
         block.extend_from_slice(index_entry);
-        self.bytes += all;
+        self.bytes += total_bytes;
+
         match found.nth {
             Some(nth) => self.places[nth as usize] = place,
             None => {
@@ -124,6 +123,7 @@ impl IndexEntries {
             common = Some(&before[..same]);
         }
         let skipped = common.map_or(0, <[u8]>::len);
+
         // Skip the prefix that all keys share, and sort primarily by the next eight bytes, packed
         // into a `u64`. Most comparisons then need not read the keys.
         let first = |key: &[u8]| {
@@ -137,6 +137,7 @@ impl IndexEntries {
         let mut sorted: Vec<_> = places.collect();
         let order = |place: Place| self.key(place);
         sorted.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| order(a.1).cmp(order(b.1))));
+
         for (_, place) in sorted {
             take(self.key(place), self.index_entry(place))?;
         }

@@ -88,6 +88,7 @@ impl State {
             _ => COUNTED_STATE_FORMAT,
         };
         put_varint(&mut out, format);
+
         for number in [
             self.revision,
             self.compact_revision,
@@ -100,6 +101,7 @@ impl State {
         put_varint(&mut out, self.applied.0);
         put_varint(&mut out, self.applied_term.0);
         self.hashes.encode(&mut out);
+
         match self.compression {
             Compression::Off => {}
             Compression::On => put_varint(&mut out, 0),
@@ -188,6 +190,7 @@ impl Keyspace {
             suspended: None,
             command_batch: None,
         };
+
         keyspace.load()?;
         Ok(keyspace)
     }
@@ -196,6 +199,7 @@ impl Keyspace {
         let bad = |expected: &str, found: &str| {
             StorageError::corrupt("keyspace", 0, expected.to_string(), found.to_string())
         };
+
         match self.meta.get(META_STATE)? {
             Some(item) => {
                 self.state = State::decode(&item.value)
@@ -207,6 +211,7 @@ impl Keyspace {
             }
             None => {}
         }
+
         let view = self.by_rev.view();
         let mut cursor = view.cursor();
         cursor.seek_last()?;
@@ -219,6 +224,7 @@ impl Keyspace {
                 ));
             }
         }
+
         let view = self.meta.view();
         let mut cursor = view.cursor();
         cursor.seek(&[META_ALARM])?;
@@ -230,6 +236,7 @@ impl Keyspace {
             alarms.insert(alarm_of(&key).ok_or_else(|| bad("an alarm record", "an invalid key"))?);
         }
         self.alarms = Arc::new(alarms);
+
         cursor.seek(&[META_AUTH])?;
         let mut rows = Vec::new();
         while let Some((key, value, _)) = cursor.next()? {
@@ -240,6 +247,7 @@ impl Keyspace {
         }
         let auth = AuthState::load(rows).map_err(|error| bad(error.what, "invalid data"))?;
         self.auth = Arc::new(auth);
+
         self.next_chunk = self.stored_next_chunk()?;
         self.load_migration()
     }
@@ -351,6 +359,7 @@ impl Keyspace {
             let found = format!("revision {}", self.state.revision);
             return Err(StorageError::corrupt("keyspace", 0, expected, found));
         };
+
         let no_key = Bytes::new();
         let older = self.latest_version(&no_key)?;
         let last = NewRecord {
@@ -364,6 +373,7 @@ impl Keyspace {
         let record = Record::encode(&last, older.as_ref(), self.state.compact_revision);
         self.by_rev.put(&revision_key(record.revision), record.raw().clone(), record.is_live())?;
         self.by_key.put(&no_key, record.index_entry(), false, false)?;
+
         self.state.revision = main;
         self.compact(main).expect("the newest revision can be compacted");
         Ok(())

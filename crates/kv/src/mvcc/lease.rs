@@ -47,7 +47,8 @@ impl LeaseInfo {
     }
     pub(super) fn decode(id: LeaseId, value: &[u8]) -> Result<LeaseInfo, StorageError> {
         let mut scan = VarintReader { bytes: value, at: 0 };
-        let (ttl, remaining) = (scan.signed(), scan.signed());
+        let ttl = scan.signed();
+        let remaining = scan.signed();
         // Rows written by older releases have no grant index.
         let granted = if scan.at == value.len() { Some(0) } else { scan.varint() };
         match (ttl, remaining, granted) {
@@ -261,6 +262,7 @@ impl Write<'_> {
             let is_last = all.is_some();
             let keys = all.unwrap_or_else(|| std::mem::take(&mut read.keys));
             drop(read);
+
             for key in &keys {
                 match self.keyspace.latest_version(key)? {
                     Some(latest) if !latest.tombstone() && latest.lease == id => {

@@ -46,6 +46,7 @@ impl Write<'_> {
         {
             return Err(ApiError::BadPiece.into());
         }
+
         if self.store_versions(&chunk.versions)?.is_none() {
             return Ok(None);
         }
@@ -57,6 +58,7 @@ impl Write<'_> {
         if let Some(end) = &chunk.end {
             self.end_load(end)?;
         }
+
         self.state.main = self.keyspace.state.revision + 1;
         self.keyspace.set_next_chunk(if chunk.end.is_some() { ALL_LOADED } else { next + 1 })?;
         Ok(Some(()))

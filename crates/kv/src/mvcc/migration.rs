@@ -88,6 +88,7 @@ impl Write<'_> {
             (None, _) => return Err(ApiError::Superseded.into()),
         };
         require(next.id == *id)?;
+
         let had_source = self.keyspace.has_source();
         if next.stage.has_taken_over() {
             apply_after_takeover(&mut next, step)?;
@@ -100,11 +101,13 @@ impl Write<'_> {
         if let Step::TakeOver { remaining, .. } = step {
             self.lease_checkpoint(remaining, None, at)?;
         }
+
         next.erase_credentials();
         let has_source = !next.stage.has_taken_over();
         if has_source != had_source {
             self.lease_change(LeaseChange::HasSource(has_source));
         }
+
         if current.as_deref() != Some(&next) {
             let row = encode_state(&next);
             self.state.digest.row(META_MIGRATION, Some(&row));
@@ -121,6 +124,7 @@ impl Write<'_> {
         let is_empty = keyspace.state.revision == 1 && keyspace.leases.is_empty();
         require(is_empty && keyspace.state.compact_revision < 0 && keyspace.migration.is_none())?;
         keyspace.set_next_chunk(ALL_LOADED)?;
+
         Ok(Migration {
             id,
             source: source.clone(),
@@ -146,12 +150,14 @@ impl Write<'_> {
         let is_steady = state.is_active() && !state.stage.is_switching();
         let is_next = |switch: u64| is_steady && state.switches.checked_add(1) == Some(switch);
         let is_running = |switch: u64| state.stage.is_switching() && state.switches == switch;
+
         // What the next stage may inherit.
         let is_fenced = state.stage.is_fenced();
         let copy = state.stage.copy();
         let was_forwarding = state.stage.forwards();
         let ending = Ending { was_forwarding, reason: state.stage.reason().to_string() };
         let is_at = |revision: i64| copy.is_none() && self.keyspace.revision() == revision;
+
         match *step {
             Step::Start { ref source, source_id, has_all_keyspaces } => {
                 require([0, source_id].contains(&state.source_id))?;
@@ -177,9 +183,10 @@ impl Write<'_> {
             Step::Abort { switch } => {
                 require(is_running(switch))?;
                 probe("migration/switch-aborted");
-                state.stage = match was_forwarding {
-                    true => Stage::Forwarding { is_fenced, copy },
-                    false => Stage::Following { is_fenced, copy },
+                state.stage = if was_forwarding {
+                    Stage::Forwarding { is_fenced, copy }
+                } else {
+                    Stage::Following { is_fenced, copy }
                 };
             }
             Step::Unfenced { switch } => {

@@ -29,6 +29,7 @@ impl Write<'_> {
         let live = latest.as_ref().filter(|latest| !latest.tombstone());
         let old_lease = live.map_or(LeaseId::NONE, |latest| latest.lease);
         let lease = if request.ignore_lease { old_lease } else { request.lease };
+
         let kept;
         let value: &[u8] = match live {
             Some(latest) if request.ignore_value => {
@@ -41,6 +42,7 @@ impl Write<'_> {
             Some(latest) if request.prev_kv => Some(self.previous(latest)?),
             _ => None,
         };
+
         let new = NewRecord {
             revision: Revision::new(self.state.main, self.state.sub),
             create: live.map_or(self.state.main, |latest| latest.create),
@@ -50,6 +52,7 @@ impl Write<'_> {
             value: Some(value),
         };
         self.store(latest.as_ref(), &new)?;
+
         if lease != old_lease {
             self.detach(old_lease, &request.key)?;
             self.attach(lease, &request.key)?;

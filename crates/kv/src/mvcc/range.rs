@@ -210,6 +210,7 @@ impl Walk {
             if self.is_done() {
                 return Ok(WalkStep::End);
             }
+
             let mut cursor = reads.by_key.cursor();
             match (self.reverse, range.is_from_key()) {
                 (false, _) => cursor.seek(&range.key)?,
@@ -218,12 +219,11 @@ impl Walk {
             }
             self.place = Place::At(cursor);
         }
+
         let Place::At(cursor) = &mut self.place else { return Ok(WalkStep::End) };
         let entry = if self.reverse { cursor.prev()? } else { cursor.next()? };
-        let is_inside = |key: &Bytes| match self.reverse {
-            true => *key >= range.key,
-            false => before_end(range, key),
-        };
+        let is_inside =
+            |key: &Bytes| if self.reverse { *key >= range.key } else { before_end(range, key) };
         match entry {
             Some((key, index_entry, live)) if is_inside(&key) => {
                 self.visit(reads, key, index_entry, live)

@@ -153,7 +153,9 @@ impl SuspendedRead {
     /// read was suspended. `RangeRead::rewind` must not be called on the result.
     pub fn resume(self, view: KeyspaceView) -> Result<RangeRead, ApiError> {
         let mut read = view.read(self.request)?;
-        (read.passed, read.live, read.live_before) = (self.passed, self.live, self.live);
+        read.passed = self.passed;
+        read.live = self.live;
+        read.live_before = self.live;
         read.stage = self.stage;
         Ok(read)
     }
@@ -177,11 +179,13 @@ impl RangeRead {
             ..=0 => usize::MAX,
             limit => usize::try_from(limit).unwrap_or(usize::MAX),
         };
+
         // If a request has a sort target but no sort order and no filters, etcd applies the limit
         // before it sorts. So only the first `limit + 1` keys, in key order, are sorted.
         let cuts_first = request.sort_order == SortOrder::None && !has_filters(&request);
         let passed_max = if by_key || cuts_first { limit.saturating_add(1) } else { usize::MAX };
         let sorter = (!by_key && !request.count_only).then(|| Sorter::new(&request, limit));
+
         RangeRead {
             walk: Walk::new(is_past.then_some(at), reverse),
             values: source.reads().by_rev.finder(),
@@ -236,7 +240,9 @@ impl RangeRead {
         if self.sorter.is_some() || matches!(self.source, Source::State(_)) {
             return None;
         }
-        let (mut request, mut stage) = (self.request.clone(), self.stage);
+
+        let mut request = self.request.clone();
+        let mut stage = self.stage;
         request.revision = self.at;
         if let (Stage::Walking, Some(last)) = (stage, &self.last) {
             let key: &[u8] = last.key();
@@ -299,6 +305,7 @@ impl RangeRead {
             self.stage = Stage::Done(Totals { more: false, count });
             return Ok(1);
         }
+
         let cost = if self.is_past { PAST_STEPS } else { 1 };
         let mut more_cost = 0;
         if let WalkStep::Live(record) = self.walk.step(reads, &self.request.range)? {
@@ -309,11 +316,15 @@ impl RangeRead {
                 if let Some(sorter) = &mut self.sorter {
                     more_cost = sorter.add(reads, &record)?;
                 } else if self.passed <= self.limit {
-                    let (keys_only, values) = (self.request.keys_only, &mut self.values);
-                    let (before, cold_before) = (values.descents(), cold_reads());
+                    let keys_only = self.request.keys_only;
+                    let values = &mut self.values;
+                    let descents_before = values.descents();
+                    let cold_before = cold_reads();
                     more_cost =
                         emit(&mut RangeEntry { reads, values, record: &record, keys_only })?;
-                    more_cost = more_cost.saturating_add(self.values.descents() - before);
+                    more_cost = more_cost.saturating_add(self.values.descents() - descents_before);
+
+                    // A value came from the disk, so the next ones probably will too.
                     if cold_reads() != cold_before && self.passed > self.prefetched {
                         let keys = READ_AHEAD_KEYS.min(self.limit - self.passed);
                         self.prefetched = self.passed + keys;
@@ -324,6 +335,7 @@ impl RangeRead {
             more_cost = more_cost.saturating_add(record.key().len() / KEY_STEP_BYTES);
             self.last = Some(record);
         }
+
         if self.walk.is_done() {
             self.end(self.live);
         } else if self.passed == self.passed_max && !self.is_past {
@@ -336,6 +348,7 @@ impl RangeRead {
         // A txn may keep thousands of finished reads, so release the pages that this one holds.
         self.last = None;
         self.walk.restart();
+
         let totals = Totals { more: self.passed > self.limit, count };
         if totals.more
             && !self.is_past
@@ -343,6 +356,7 @@ impl RangeRead {
         {
             view.pin();
         }
+
         self.stage = match &mut self.sorter {
             Some(sorter) => {
                 sorter.sort_and_truncate();
@@ -366,7 +380,8 @@ impl RangeRead {
         let reads = self.source.reads();
         let record = reads.version(*revision)?.ok_or_else(|| missing(*revision))?;
         self.stage = Stage::Ordered(at + 1, totals);
-        let (keys_only, values) = (self.request.keys_only, &mut self.values);
+        let keys_only = self.request.keys_only;
+        let values = &mut self.values;
         let cost = emit(&mut RangeEntry { reads, values, record: &record, keys_only })?;
         Ok(cost.saturating_add(LOOKUP_STEPS + record.key().len() / KEY_STEP_BYTES))
     }
@@ -384,11 +399,15 @@ fn prefetch_values(
     if request.range.is_single() {
         return Ok(());
     }
-    let (KeyRange { key, end }, reverse) = (request.range.clone(), is_reverse(request));
-    let rest = match reverse {
-        true => KeyRange { key, end: last.key().clone() },
-        false => KeyRange { key: last.key().clone(), end },
+
+    let KeyRange { key, end } = request.range.clone();
+    let reverse = is_reverse(request);
+    let rest = if reverse {
+        KeyRange { key, end: last.key().clone() }
+    } else {
+        KeyRange { key: last.key().clone(), end }
     };
+
     let mut walk = Walk::new(None, reverse);
     for _ in 0..=keys {
         match walk.step(reads, &rest)? {
@@ -469,15 +488,11 @@ impl Sorter {
             }
             SortTarget::Key => unreachable!("the tree has the keys in order"),
         };
+
         self.bytes += by.bytes();
         self.entries.push((by, record.revision));
-        if self.entries.len()
-            >= self.limit.saturating_mul(2).saturating_add(buggify::limit(
-                "sort-slack",
-                SORT_SLACK,
-                1,
-            ))
-        {
+        let slack = buggify::limit("sort-slack", SORT_SLACK, 1);
+        if self.entries.len() >= self.limit.saturating_mul(2).saturating_add(slack) {
             self.sort_and_truncate();
         }
         Ok(cost)

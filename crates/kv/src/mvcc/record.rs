@@ -139,6 +139,7 @@ impl NewRecord<'_> {
             Some(p) => (p.parts.depth.saturating_add(1), parent),
         };
         let inherited = retained.into_iter().flat_map(|p| p.inherited(compact));
+
         let value = self.value.unwrap_or_default();
         let count_max = retained.map_or(0, |p| p.parts.ancestors.1);
         out.reserve(48 + 6 * count_max + self.key.len() + value.len());
@@ -152,6 +153,7 @@ impl NewRecord<'_> {
                 put_varint(out, zigzag(self.lease.0));
             }
         }
+
         put_varint(out, depth);
         // The count, a varint of one byte.
         out.push(0);
@@ -163,6 +165,7 @@ impl NewRecord<'_> {
             put_varint(out, ancestor.sub as u64);
         }
         out[ancestors.0 - 1] = ancestors.1 as u8;
+
         let metadata_end = out.len();
         put_varint(out, self.key.len() as u64);
         out.extend_from_slice(self.key);
@@ -259,7 +262,10 @@ impl Record {
         let flags = *raw.first()?;
         let main = reader.non_negative()?;
         let sub = reader.non_negative()?;
-        let (mut create, mut version, mut lease) = (0, 0, LeaseId::NONE);
+
+        let mut create = 0;
+        let mut version = 0;
+        let mut lease = LeaseId::NONE;
         if flags & TOMBSTONE == 0 {
             create = reader.non_negative()?;
             version = reader.non_negative()?;
@@ -267,6 +273,7 @@ impl Record {
                 lease = LeaseId(unzigzag(reader.varint()?));
             }
         }
+
         let depth = reader.varint()?;
         let count = reader.varint()?;
         if depth == 0 || count > 64 {
@@ -274,12 +281,14 @@ impl Record {
         }
         let ancestors = (reader.at, count as usize);
         for _ in 0..count {
-            let (distance, ancestor_sub) = (reader.non_negative()?, reader.non_negative()?);
+            let distance = reader.non_negative()?;
+            let ancestor_sub = reader.non_negative()?;
             // An ancestor must be older, or following the pointers would never end.
             if distance > main || (distance == 0 && ancestor_sub >= sub) {
                 return None;
             }
         }
+
         let metadata_end = reader.at;
         let key = if flags & KEY_APART != 0 {
             key?
@@ -289,7 +298,9 @@ impl Record {
             reader.at = from.checked_add(length).filter(|end| *end <= raw.len())?;
             raw.slice(from..reader.at)
         };
-        let (revision, value_at) = (Revision::new(main, sub), reader.at);
+
+        let revision = Revision::new(main, sub);
+        let value_at = reader.at;
         Some(Record {
             revision,
             create,

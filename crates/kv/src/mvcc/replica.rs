@@ -52,8 +52,10 @@ impl Write<'_> {
         step: &Step,
         at: &ApplyContext,
     ) -> Result<Option<()>, ReadError> {
-        let (state, is_new) = (&self.keyspace.state, !self.state.position.has_begun);
+        let state = &self.keyspace.state;
+        let is_new = !self.state.position.has_begun;
         let position = Revision::new(state.revision, i64::MAX);
+
         match step {
             Step::Revisions { versions, leases } => {
                 require(migration.stage.copy().is_none() && are_valid(leases))?;
@@ -69,6 +71,7 @@ impl Write<'_> {
                 )?;
                 require((state.revision..NUMBER_MAX).contains(&copy.revision))?;
                 require((state.compact_revision..=copy.revision).contains(&compact_revision))?;
+
                 self.keyspace.state.revision = state.revision.max(compact_revision);
                 if compact_revision > self.keyspace.state.compact_revision {
                     self.keyspace.compact(compact_revision)?;
@@ -85,6 +88,7 @@ impl Write<'_> {
                 let fits =
                     last.is_some_and(|last| versions.is_empty() || last.main <= copy.revision);
                 require(fits && are_valid(leases))?;
+
                 if self.store_versions(versions)?.is_none() {
                     return Ok(None);
                 }
@@ -158,6 +162,7 @@ impl Write<'_> {
                 return Ok(None);
             }
             self.state.position.versions += 1;
+
             let compacted = self.keyspace.state.compact_revision;
             let latest = self.keyspace.latest_version(key)?;
             let latest =
@@ -165,6 +170,7 @@ impl Write<'_> {
             let Some(Revision { main, sub }) = latest.as_ref().map(|record| record.revision) else {
                 continue;
             };
+
             probe("migration/key-forgotten");
             let tombstone = Version {
                 revision: Revision::new(main, sub.saturating_add(FORGOTTEN)),
@@ -226,7 +232,8 @@ fn are_consecutive(mut last: Revision, versions: &[Version]) -> bool {
 impl Keyspace {
     /// Makes the physical compaction scan the whole history again.
     fn restart_compaction(&mut self) {
-        (self.state.compacted, self.state.compact_scan) = (-1, Revision::new(0, 0));
+        self.state.compacted = -1;
+        self.state.compact_scan = Revision::new(0, 0);
         self.round = None;
     }
 }

@@ -109,7 +109,9 @@ impl<'a> Replicas<'a> {
             let stored = get_intact(store, group, META, META_STATE)?;
             Ok::<_, StorageError>(stored.and_then(|stored| State::decode(&stored)))
         };
-        let (counters, mut others) = (read_counters(own)?, Vec::new());
+
+        let counters = read_counters(own)?;
+        let mut others = Vec::new();
         for &store in stores {
             let theirs = read_counters(store)?;
             if let (Some(ours), Some(theirs)) = (&counters, &theirs)
@@ -127,6 +129,8 @@ impl<'a> Replicas<'a> {
             }
             others.push((store, theirs));
         }
+
+        // Try the most recent replica first.
         others.sort_by_key(|(_, theirs)| {
             std::cmp::Reverse(theirs.as_ref().map(|state| state.applied))
         });
@@ -141,6 +145,7 @@ impl<'a> Replicas<'a> {
     ) -> Result<Vec<LostRange>, StorageError> {
         let view = self.own.tree(self.group, kind).view();
         let Some(ours) = &self.counters else { return view.scan_intact(visit) };
+
         let can_fill = |theirs: &State| match kind {
             BY_REV => {
                 [ours.compacted, theirs.compacted, theirs.compact_revision]
@@ -150,6 +155,7 @@ impl<'a> Replicas<'a> {
             // The other trees are rebuilt from the history.
             _ => false,
         };
+
         let copies = self.others.iter().filter(|(_, theirs)| theirs.as_ref().is_some_and(can_fill));
         let copies: Vec<_> = copies.map(|(store, _)| store.tree(self.group, kind).view()).collect();
         let end = revision_key(Revision::new(ours.revision + 1, 0));
@@ -206,6 +212,7 @@ impl Keyspace {
         into: &Store,
     ) -> Result<(Keyspace, Vec<Loss>), StorageError> {
         let replicas = Replicas::new(group, from, others)?;
+
         let mut gaps = BTreeMap::new();
         for kind in TREE_KINDS {
             gaps.insert(kind, from.tree(group, kind).view().scan_intact(&mut |_, _| Ok(()))?);
@@ -215,11 +222,14 @@ impl Keyspace {
             let trees: Result<_, StorageError> = TREE_KINDS.into_iter().map(copy).collect();
             return Ok((Keyspace::from_trees(group, trees?)?, Vec::new()));
         }
+
         for (kind, gaps) in gaps.iter_mut().filter(|gap| !gap.1.is_empty() && !others.is_empty()) {
             *gaps = replicas.scan(*kind, &mut |_, _| Ok(()))?;
         }
+
         let mut losses = Vec::new();
         let Meta { counters, loaded, migration, mut state } = read_meta(&replicas, &mut losses)?;
+
         let mut latest = latest_in_gaps(group, from, &gaps[&BY_REV])?;
         let mut newest = latest.values().map(|record| record.revision.main).max().unwrap_or(1);
         replicas.scan(BY_REV, &mut |_, value| {
@@ -232,6 +242,7 @@ impl Keyspace {
         })?;
         latest.values_mut().try_for_each(|entry| replicas.complete(entry))?;
         state.revision = counters.as_ref().map_or(newest, |state| state.revision);
+
         // If part of the history is lost, a read at an old revision could return a wrong result.
         // Prevent such reads by compacting up to the latest revision. Do the same if the keyspace's
         // counters are lost.
@@ -250,18 +261,21 @@ impl Keyspace {
                 ranges.map(|range| Loss::UncertainKeys(range.from.clone(), range.to.clone())),
             );
         }
+
         let mut import = Import::new(into, group, compact_revision);
         import_history(&replicas, latest, &mut import, &mut losses)?;
         replicas.scan(LEASES, &mut |key, value| {
             state.leases.push(LeaseInfo::decode(lease_of(&key).unwrap_or_default(), &value)?);
             Ok(())
         })?;
+
         let mut keyspace = import.finish(state)?;
         if !gaps[&LEASES].is_empty() {
             probe("restore/salvage-recreates-leases");
             losses.push(Loss::Leases(gaps[&LEASES].iter().map(|range| range.entries).sum()));
             keyspace.recreate_leases(&mut losses)?;
         }
+
         // If the record of a restore's progress is lost, assume that the restore had finished.
         let is_lost = gaps[&META].iter().any(|range| range.contains(META_LOADED));
         let assumed = is_lost.then(|| Bytes::copy_from_slice(&ALL_LOADED.to_le_bytes()));
@@ -295,7 +309,8 @@ impl Keyspace {
 }
 
 fn read_meta(replicas: &Replicas<'_>, losses: &mut Vec<Loss>) -> Result<Meta, StorageError> {
-    let (mut meta, mut auth) = (Meta::default(), Vec::new());
+    let mut meta = Meta::default();
+    let mut auth = Vec::new();
     let gaps = replicas.scan(META, &mut |key, value| {
         match &key[..] {
             META_STATE => meta.counters = State::decode(&value),
@@ -306,6 +321,7 @@ fn read_meta(replicas: &Replicas<'_>, losses: &mut Vec<Loss>) -> Result<Meta, St
         }
         Ok(())
     })?;
+
     // Users and roles are the last rows of the META tree. Keep all of them or none: an incomplete
     // set could grant access that nobody intended, or lock the root user out.
     let is_whole =
@@ -332,9 +348,10 @@ fn latest_in_gaps(
             let record = Record::decode_index_entry(key.clone(), value)?;
             let revision = revision_key(record.revision);
             let gap = gaps[..gaps.partition_point(|range| range.from[..] <= revision[..])].last();
-            match gap.is_some_and(|range| range.contains(&revision)) {
-                true => latest.insert(key, record),
-                false => latest.remove(&key),
+            if gap.is_some_and(|range| range.contains(&revision)) {
+                latest.insert(key, record)
+            } else {
+                latest.remove(&key)
             };
             Ok(())
         })?;
@@ -355,12 +372,14 @@ fn import_history(
         latest.into_iter().partition(|(_, record)| record.has_value());
     let mut recovered: BTreeMap<Revision, Record> =
         recovered.into_values().map(|record| (record.revision, record)).collect();
+
     let mut push = |record: &Record| {
         let Record { revision, create, version, lease, .. } = *record;
         let value = record.value()?;
         let value = value.as_deref().filter(|_| !record.tombstone());
         import.push(&NewRecord { revision, create, version, lease, key: record.key(), value })
     };
+
     replicas.scan(BY_REV, &mut |_, value| {
         let record = Record::decode(value)?;
         while let Some(earlier) =
@@ -371,6 +390,7 @@ fn import_history(
         if lost.contains_key(record.key()) { Ok(()) } else { push(&record) }
     })?;
     recovered.values().try_for_each(push)?;
+
     if !lost.is_empty() {
         probe("restore/salvage-drops-keys");
     }

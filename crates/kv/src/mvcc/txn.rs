@@ -108,8 +108,10 @@ impl TxnRead {
         let reads = self.view.reads();
         let verdict = self.evaluator.advance(reads, &self.txn.compare, &mut { steps })?;
         let Some(succeeded) = verdict else { return Ok(None) };
+
         let plan = Plan { succeeded, nested: Vec::new() };
         reads.preflight(&self.txn, &plan, &|_| Ok(()))?;
+
         let mut late = Vec::new();
         for op in taken(&self.txn, &plan) {
             let RequestOp::Range(request) = op else {
@@ -118,6 +120,7 @@ impl TxnRead {
             let at = reads.resolve(request.revision)?;
             late.push(RangeRead::new(Source::View(self.view.clone()), request.clone(), at));
         }
+
         let replies = late.iter().map(|_| ReplyOp::Late { revision: reads.revision }).collect();
         Ok(Some((TxnReply { succeeded, replies }, late)))
     }
@@ -199,9 +202,10 @@ impl Write<'_> {
                 RequestOp::DeleteRange(request) => {
                     let Some(reply) = self.delete_range(request)? else { return Ok(false) };
                     let revision = self.visible_revision();
-                    match defers_prev_kvs(request, &reply) {
-                        true => ReplyOp::LateDelete { revision, deleted: reply.deleted },
-                        false => ReplyOp::DeleteRange { revision, reply },
+                    if defers_prev_kvs(request, &reply) {
+                        ReplyOp::LateDelete { revision, deleted: reply.deleted }
+                    } else {
+                        ReplyOp::DeleteRange { revision, reply }
                     }
                 }
             };

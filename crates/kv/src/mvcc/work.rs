@@ -38,12 +38,13 @@ struct Estimate<'a> {
 impl Estimate<'_> {
     fn txn(&mut self, txn: &TxnRequest) -> Result<(), StorageError> {
         for compare in &txn.compare {
-            match compare.range.is_single() {
-                true if reads_values(compare) => self.value(&compare.range.key)?,
-                true => {}
-                false => self.range(&compare.range, reads_values(compare))?,
+            if !compare.range.is_single() {
+                self.range(&compare.range, reads_values(compare))?;
+            } else if reads_values(compare) {
+                self.value(&compare.range.key)?;
             }
         }
+
         for op in txn.success.iter().chain(&txn.failure) {
             match op {
                 RequestOp::Put(put) => {
@@ -120,6 +121,7 @@ impl Keyspace {
             }
             _ => return Ok(false),
         }
+
         Ok(estimate.units > budget || self.may_fill_cache(estimate.writes, budget))
     }
 
@@ -154,6 +156,7 @@ pub fn is_simple_write(command: &Command) -> bool {
         [RequestOp::DeleteRange(delete)] => is_simple_delete(delete),
         _ => false,
     };
+
     match command {
         Command::Put(put) => is_simple_put(put),
         Command::DeleteRange(delete) => is_simple_delete(delete),
@@ -189,12 +192,14 @@ fn keys_of_puts(command: &Command, is_wanted: fn(&PutRequest) -> bool) -> Vec<By
             }
         }
     }
+
     let mut keys = Vec::new();
     match command.key_write() {
         Some(KeyWrite::Put(put)) if is_wanted(put) => keys.push(put.key.clone()),
         Some(KeyWrite::Txn(txn)) => add(txn, is_wanted, &mut keys),
         Some(KeyWrite::Put(_) | KeyWrite::DeleteRange(_)) | None => {}
     }
+
     // A key can occur in several branches, of which only one runs.
     keys.sort_unstable();
     keys.dedup();
@@ -209,11 +214,14 @@ impl KeyspaceView {
         if index.bytes() <= SMALL_INDEX_BYTES {
             return Ok(false);
         }
+
         for key in keys {
             if index.get(key)?.is_some() {
                 continue;
             }
-            let (prefix, mut cursor) = (&key[..=SHARED_PREFIX_BYTES_MAX], index.cursor_once());
+
+            let prefix = &key[..=SHARED_PREFIX_BYTES_MAX];
+            let mut cursor = index.cursor_once();
             cursor.seek(prefix)?;
             let stored = cursor.next()?.map(|(key, ..)| key);
             if keys.iter().chain(&stored).any(|other| other != key && other.starts_with(prefix)) {

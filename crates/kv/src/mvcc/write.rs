@@ -147,12 +147,14 @@ impl Write<'_> {
             new.revision == Revision::new(self.state.main, self.state.sub),
             "a change takes the next revision"
         );
+
         if self.state.unreported.is_some() {
             self.store_record(old, new)?;
             self.state.sub += 1;
             self.state.add_unreported(new.key);
             return Ok(());
         }
+
         let prev_kv = match old {
             // As in etcd, `prev_kv` is the key's version at the previous main revision, even if an
             // earlier operation of this txn has already changed the key.
@@ -162,6 +164,7 @@ impl Write<'_> {
             _ => None,
         };
         let prev_kv = if self.state.events.is_empty() { prev_kv } else { prev_kv.map(detached) };
+
         let record = self.store_record(old, new)?;
         self.state.sub += 1;
         self.state.add_event(event_of(&record, prev_kv)?);
@@ -179,6 +182,7 @@ impl Write<'_> {
             let found = format!("revision {}", old.revision);
             return Err(StorageError::corrupt("keyspace", 0, expected, found));
         }
+
         let keyspace = &mut *self.keyspace;
         let record = Record::encode(new, old, keyspace.state.compact_revision);
         let live = record.is_live();
@@ -187,6 +191,7 @@ impl Write<'_> {
         if let Some(saved) = keyspace.saved_bytes_at(record.revision) {
             *saved = saved.saturating_add((record.raw().len() - stored.len()) as u64);
         }
+
         let bytes = record.raw().len().max(keyspace.index_entry_bytes());
         self.budget = self.budget.saturating_sub(units(bytes));
         keyspace.by_rev.put(&revision_key(record.revision), stored, live)?;

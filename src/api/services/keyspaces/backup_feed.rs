@@ -56,6 +56,7 @@ impl KeyspacesService<KeyspaceAccess> {
     ) -> Result<pb::KeyspaceProbeResponse, Status> {
         let params = request.get_ref();
         let group = self.identify(&params.name, params.cluster_id).await?;
+
         if params.clients {
             let activity = self.node.of_group(group).map(|keyspace| keyspace.client_activity());
             let (idle, watchers) = activity.unwrap_or((Duration::MAX, 0));
@@ -66,9 +67,11 @@ impl KeyspacesService<KeyspaceAccess> {
                 ..Default::default()
             });
         }
+
         if let Some((mut remote, request)) = self.forward_if_remote(group, &request, params) {
             return Ok(remote.probe(request).await?.into_inner());
         }
+
         let cluster_id = keyspace_id(self.node.cluster_id(), group).0;
         if let Some(stats) = self.node.stats(group)
             && params.unless_applied > 0
@@ -83,6 +86,7 @@ impl KeyspacesService<KeyspaceAccess> {
                 ..Default::default()
             });
         }
+
         let local_replica = self.local_replica(group).await?;
         local_replica.read_barrier_in_any_phase().await?;
         // Read the applied index first, so that `view` includes at least that index.
@@ -100,6 +104,7 @@ impl KeyspacesService<KeyspaceAccess> {
             },
             ..Default::default()
         };
+
         let failed = |error: StorageError| self.node.read_failed(error.into());
         if let Some(revision) = params.hash_revision {
             let mut read = view.read_hash(revision)?;
@@ -108,8 +113,10 @@ impl KeyspacesService<KeyspaceAccess> {
                 self.node.run_in_slices(move || read.advance(slice_steps()).transpose()).await?;
             response.hash = hash.map_err(failed)?.hash;
         }
+
         if params.details || !params.lease_ids.is_empty() {
-            let (params, mut response) = (request.into_inner(), Some(response));
+            let params = request.into_inner();
+            let mut response = Some(response);
             let read = move || Some(add_details(&view, &params, response.take()?));
             return Ok(self.node.run_in_slices(read).await?.map_err(failed)?);
         }
@@ -124,10 +131,12 @@ impl KeyspacesService<KeyspaceAccess> {
         if params.start_revision < 1 {
             return Err(Status::invalid_argument("quorate: start_revision must be at least 1"));
         }
+
         let group = self.identify(&params.name, params.cluster_id).await?;
         if let Some((mut remote, request)) = self.forward_if_remote(group, &request, params) {
             return Ok(Box::pin(remote.follow(request).await?.into_inner()));
         }
+
         let node = self.local_replica(group).await?;
         let feed =
             Feed { node, next: params.start_revision, watch: None, large: None, is_created: false };
@@ -171,7 +180,9 @@ fn add_details(
         }
         return Ok(response);
     }
-    let (leases, mut digest) = (view.leases()?, Context::new(&SHA256));
+
+    let leases = view.leases()?;
+    let mut digest = Context::new(&SHA256);
     for lease in &leases {
         digest.update(&lease.id.0.to_be_bytes());
         digest.update(&lease.ttl_seconds.to_be_bytes());
@@ -182,6 +193,7 @@ fn add_details(
             leases.iter().map(|lease| pb::KeyspaceLease { id: lease.id.0, ttl: lease.ttl_seconds });
         response.leases = all.collect();
     }
+
     response.users_version = view.auth().revision() << 1 | u64::from(view.auth().is_enabled());
     if response.users_version != params.users_version {
         let rows = view.auth().rows().into_iter();
@@ -212,6 +224,7 @@ impl Feed {
                 probe("backup/feed-ends-for-moved-keyspace");
                 return Err(ApiError::KeyspaceElsewhere.into());
             }
+
             if let Some(large) = &mut self.large {
                 let (events, is_last) = large.next_part().await.map_err(interrupted)?;
                 self.next = large.large.revision + 1;
@@ -219,6 +232,7 @@ impl Feed {
                 let events = events.iter().map(|event| event_to_proto(event, false)).collect();
                 return Ok(WatchResponse { events, fragment: !is_last, ..Default::default() });
             }
+
             if self.watch.is_none() && !self.node.is_closed() {
                 let watch = self.node.open_watch()?;
                 watch.create(self.request());
@@ -228,6 +242,7 @@ impl Feed {
             if !std::mem::replace(&mut self.is_created, true) {
                 return Ok(WatchResponse { created: true, ..Default::default() });
             }
+
             let message = match &self.watch {
                 Some(watch) => match watch.next_output().await {
                     Some(WatchOutput::Messages(out)) => self.convert(out)?,
@@ -281,7 +296,8 @@ impl Feed {
     }
 
     async fn read_history(&mut self) -> Result<WatchResponse, Status> {
-        let (view, mut message) = (self.node.hosted_view(MayLag)?, WatchResponse::default());
+        let view = self.node.hosted_view(MayLag)?;
+        let mut message = WatchResponse::default();
         if view.revision() < self.next {
             drop(view);
             return biased_select! {
@@ -289,13 +305,16 @@ impl Feed {
                 () = self.node.sleep_until(self.node.now() + CLOSED_POLL) => Ok(message),
             };
         }
+
         probe("backup/feed-reads-closed-keyspace");
         let limits =
             FeedLimits { records: BATCH_RECORDS, bytes: BATCH_BYTES, revision_bytes: BATCH_BYTES };
-        let (history, next) = (view.clone(), self.next);
+        let history = view.clone();
+        let next = self.next;
         let read = move || {
             Some(history.feed_within(next, i64::MAX, limits, false, &mut |key, _| !key.is_empty()))
         };
+
         match self.node.run_in_slices(read).await? {
             Ok((feed, end)) => {
                 let events = feed.revisions.iter().flat_map(|revision| revision.events.iter());

@@ -79,6 +79,7 @@ impl Observer {
         let placement = self.root.catalogue.placement(group);
         let replicas = placement.map_or(voters.len() as u64, |placement| placement.copies);
         let reachable = voters.intersection(&self.reachable).count();
+
         // A leader steps down when it loses its quorum. So a live remote leader implies a quorum,
         // even if this member cannot reach those voters.
         let has_remote_leader =
@@ -94,6 +95,7 @@ impl Observer {
         } else {
             State::Healthy
         };
+
         pb::KeyspaceHealth {
             state: state as i32,
             replicas,
@@ -112,8 +114,10 @@ impl Observer {
         if reachable <= remaining.count() / 2 {
             return None;
         }
+
         let removed = Members::from([member]);
-        let (mut last_replica, mut no_quorum) = (Vec::new(), Vec::new());
+        let mut last_replica = Vec::new();
+        let mut no_quorum = Vec::new();
         for (group, placement) in self.root.catalogue.placements() {
             if placement.blocks_removal(&removed, &self.reachable) {
                 let name = self.root.catalogue.groups[&group].keyspace.name.as_str();
@@ -121,6 +125,7 @@ impl Observer {
                 if can_move { last_replica.push(name) } else { no_quorum.push(name) }
             }
         }
+
         let mut reasons = Vec::new();
         if !last_replica.is_empty() {
             reasons.push(format!(
@@ -156,9 +161,10 @@ fn list(names: &[&str]) -> String {
 pub(in crate::api) fn metrics(page: &mut Page, node: &NodeHandle) {
     let observer = Observer::of(node);
     let groups = &observer.root.catalogue.groups;
-    let visible = match node.is_default() {
-        true => groups.range(..),
-        false => groups.range(node.group()..=node.group()),
+    let visible = if node.is_default() {
+        groups.range(..)
+    } else {
+        groups.range(node.group()..=node.group())
     };
     // Omit deleted keyspaces, so that an operator can end the alerts for a lost keyspace by
     // deleting it.
@@ -181,10 +187,12 @@ fn write_metrics(page: &mut Page, mut keyspaces: Vec<(&str, State)>, with_counts
             page.value(COUNT_METRIC, &[("state", label(state))], count);
         }
     }
+
     keyspaces.retain(|(_, state)| *state != State::Healthy);
     // Sort worst first, then by name, so that all members pick the same `LABELLED_MAX` keyspaces to
     // report. Prometheus then sees at most that many keyspaces across the whole cluster.
     keyspaces.sort_unstable_by_key(|(name, state)| (Reverse(*state), *name));
+
     let help = format!(
         "1 for each unhealthy keyspace. At most {LABELLED_MAX} keyspaces are reported, worst first."
     );

@@ -46,7 +46,8 @@ impl KeyspacesService<KeyspaceAccess> {
         name: &str,
         request: &Request<M>,
     ) -> Result<Place<M>, Status> {
-        let (group, node) = (self.group_of(name).await?, &self.node);
+        let group = self.group_of(name).await?;
+        let node = &self.node;
         let hops = request.metadata().get_all(HOPS_HEADER).iter().count();
         let leader = node.stats(group).map(|stats| stats.leader).filter(|id| node.reaches(*id));
         let other = node.host_of(group).or(leader.filter(|id| *id != node.member_id()));

@@ -67,10 +67,12 @@ impl KeyspacesService<KeyspaceAccess> {
         if !is_keyspace_name(&name) {
             return Err(ApiError::BadKeyspaceName);
         }
+
         let group = self.find(&name).await?;
         if cluster_id != 0 && cluster_id != keyspace_id(self.node.cluster_id(), group).0 {
             return Err(ApiError::KeyspaceNotFound);
         }
+
         let destroy =
             |only_in| self.node.propose_cluster(ClusterCommand::DestroyGroup { group, only_in });
         // A keyspace that is still being restored (`Loading`) is not worth keeping, so destroy it
@@ -86,11 +88,10 @@ impl KeyspacesService<KeyspaceAccess> {
         if now {
             return destroy(None).await.map(drop);
         }
-        let (quota_bytes, phase) = (None, Some(Phase::Deleted));
-        self.node
-            .propose_cluster(ClusterCommand::ChangeGroup { group, quota_bytes, phase })
-            .await
-            .map(drop)
+
+        let phase = Some(Phase::Deleted);
+        let mark_deleted = ClusterCommand::ChangeGroup { group, quota_bytes: None, phase };
+        self.node.propose_cluster(mark_deleted).await.map(drop)
     }
 
     /// Returns a keyspace's settings, health and statistics, using only what this member knows
@@ -123,6 +124,7 @@ impl KeyspacesService<KeyspaceAccess> {
             health: Some(observer.health(&self.node, group)),
             ..pb::Keyspace::default()
         };
+
         // Omit the statistics while the local replica is catching up. They could be older than
         // those that this member has already reported.
         let stats = self
@@ -142,6 +144,7 @@ impl Keyspaces for KeyspacesService<KeyspaceAccess> {
     ) -> Result<Response<pb::Keyspace>, Status> {
         let pb::KeyspaceCreateRequest { name, quota_bytes, to_load, load_id, copies } =
             request.get_ref().clone();
+
         let members = self.node.members();
         let mut urls = members.iter().flat_map(|member| &member.client_urls);
         if let Some(url) = urls.find(|url| self.naming.is_taken(&name, url)) {
@@ -152,6 +155,7 @@ impl Keyspaces for KeyspacesService<KeyspaceAccess> {
             );
             return Err(Status::invalid_argument(why));
         }
+
         let command = match to_load.then_some(LoadId(load_id)) {
             load if copies > 0 => {
                 let away = self.away();
@@ -169,6 +173,7 @@ impl Keyspaces for KeyspacesService<KeyspaceAccess> {
         let ClusterReply::Group(group) = self.node.propose_cluster(command).await? else {
             unreachable!("a creation is answered with a group")
         };
+
         // Wait for a leader, so that the keyspace is usable when the client gets the response.
         let deadline: Mono = self.node.now() + FIRST_LEADER_TIMEOUT;
         loop {
@@ -212,10 +217,12 @@ impl Keyspaces for KeyspacesService<KeyspaceAccess> {
             request.get_ref().clone();
         let phase = phase.map(phase_from_proto).transpose()?;
         let limits = limits.map(limits_from_proto).transpose()?;
+
         let group = self.find(&name).await?;
         if phase.is_some() && self.phase(group) == Phase::Loading {
             return Err(ApiError::KeyspaceLoading.into());
         }
+
         if let Some(copies) = copies.or((!pins.is_empty()).then_some(pins.len() as u64)) {
             let pins = pins.into_iter().map(NodeId).collect();
             self.place(PlaceCommand::Want { group, copies, pins }).await?;
@@ -267,16 +274,19 @@ impl Keyspaces for KeyspacesService<KeyspaceAccess> {
             self.node.read_barrier().await?;
             return snapshot::stream(&self.node, &self.node, false).await;
         }
+
         let group = self.find(&request.get_ref().name).await?;
         if let Some((mut remote, request)) =
             self.forward_if_remote(group, &request, request.get_ref())
         {
             return Ok(Response::new(Box::pin(remote.export(request).await?.into_inner())));
         }
+
         let local_replica = self.local_replica(group).await?;
         if self.phase(local_replica.group()) == Phase::Loading {
             return Err(ApiError::KeyspaceLoading.into());
         }
+
         let barrier = local_replica.read_barrier_in_any_phase().await;
         let is_behind = barrier.is_err()
             && request.metadata().contains_key(snapshot::LAST_APPLIED_HEADER)
@@ -311,11 +321,13 @@ impl Keyspaces for KeyspacesService<KeyspaceAccess> {
         {
             return Ok(Response::new(remote.load(request).await?.into_inner()));
         }
+
         let pb::KeyspaceLoadRequest { cluster_id, piece, .. } = request.into_inner();
         let local_replica = self.local_replica(group).await?;
         if local_replica.cluster_id().0 != cluster_id {
             return Err(ApiError::KeyspaceNotFound.into());
         }
+
         let piece = decode_chunk(&mut Reader::new(&piece)).map_err(|_| ApiError::BadPiece)?;
         let is_last = piece.end.is_some();
         let listed = self.node.cluster_state().catalogue.groups.get(&group).cloned();
@@ -328,6 +340,7 @@ impl Keyspaces for KeyspacesService<KeyspaceAccess> {
             // after a lost response, or another client uploaded the same chunks first.
             Phase::Serving | Phase::Suspended => {}
         }
+
         if is_last {
             self.node.propose_cluster(ClusterCommand::GroupLoaded { group }).await?;
         }

@@ -39,6 +39,7 @@ impl KeyspacesService<KeyspaceAccess> {
                 outcome = self.node.read_barrier() => outcome.is_ok(),
                 () = self.node.sleep_until(self.node.now() + quorum_timeout) => false,
             };
+
         let observer = Observer::of(&self.node);
         let catalogue = &observer.root.catalogue;
         let wanted = catalogue.groups.iter().filter(|(group, listed)| {
@@ -58,11 +59,13 @@ impl KeyspacesService<KeyspaceAccess> {
             let is_certain = linearizable || *serializable;
             return Err(if is_certain { ApiError::KeyspaceNotFound } else { ApiError::Timeout });
         }
+
         if is_relayed(request) {
             keyspaces.retain(|group, _| self.node.host_of(*group).is_none());
         } else {
             self.add_remote_stats(&observer, &mut keyspaces, request).await;
         }
+
         let mut keyspaces: Vec<_> = keyspaces.into_values().collect();
         keyspaces.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(pb::KeyspaceStatusResponse { keyspaces, linearizable, members: self.describe_sites() })
@@ -76,7 +79,8 @@ impl KeyspacesService<KeyspaceAccess> {
         keyspaces: &mut BTreeMap<GroupId, pb::Keyspace>,
         request: &Request<pb::KeyspaceStatusRequest>,
     ) {
-        let (mut hosts, mut remote) = (Members::new(), BTreeMap::new());
+        let mut hosts = Members::new();
+        let mut remote = BTreeMap::new();
         for (group, placement) in observer.root.catalogue.placements() {
             if let Some(keyspace) = keyspaces.get(&group)
                 && !placement.homes.contains(&self.node.member_id())
@@ -85,6 +89,7 @@ impl KeyspacesService<KeyspaceAccess> {
                 remote.insert(keyspace.cluster_id, group);
             }
         }
+
         hosts.retain(|host| self.node.reaches(*host));
         let mut reports = self.ask_hosts(hosts, request).await;
         // The last report for a keyspace wins. Prefer a replica that knows a leader, then the

@@ -24,6 +24,7 @@ const FIRST_CHUNK_KEYS: usize = 10;
 /// order is accepted, and sorts as in Range.
 pub fn check(request: pb::RangeRequest) -> Result<RangeRequest, Status> {
     use pb::range_request::{SortOrder, SortTarget};
+
     let by_key = request.sort_target == SortTarget::Key as i32
         && request.sort_order == SortOrder::Ascend as i32;
     if request.sort_order != SortOrder::None as i32 && !by_key {
@@ -31,6 +32,7 @@ pub fn check(request: pb::RangeRequest) -> Result<RangeRequest, Status> {
         range_from_proto(request)?;
         return Err(Status::unimplemented("RangeStream does not support custom sort orders"));
     }
+
     let filters = [
         request.min_mod_revision,
         request.max_mod_revision,
@@ -119,6 +121,7 @@ async fn next(
     if chunker.permit.is_none() {
         chunker.permit = Some(node.acquire_read_permit().await?);
     }
+
     let mut slot = Some((read, chunker));
     let chunk = node.run_in_slices(move || {
         let (read, chunker) = slot.as_mut()?;
@@ -126,6 +129,7 @@ async fn next(
     });
     let (totals, (read, mut chunker)) = chunk.await?;
     let totals = totals.map_err(failed)?;
+
     let mut kvs = std::mem::take(&mut chunker.kvs);
     let range = match totals {
         Some(Totals { more, count }) => {
@@ -140,6 +144,7 @@ async fn next(
             range_reply_to_proto(None, RangeReply { kvs, more: false, count: 0 })
         }
     };
+
     let read = totals.is_none().then_some(Paused::Pinned(read));
     Ok(Some((pb::RangeStreamResponse { range_response: Some(range) }, (read, chunker))))
 }

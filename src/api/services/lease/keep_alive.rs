@@ -68,7 +68,8 @@ struct KeepAlive {
 impl KeepAlive {
     /// Renews the next batch, and returns its responses.
     async fn next(mut self) -> Option<(impl Iterator<Item = Item> + use<>, KeepAlive)> {
-        let (node, inbox) = (&self.renewer.node, &mut self.inbox);
+        let node = &self.renewer.node;
+        let inbox = &mut self.inbox;
         if inbox.batch.requests.is_empty() && inbox.end.is_none() {
             biased_select! {
                 () = inbox.receive() => {},
@@ -77,6 +78,7 @@ impl KeepAlive {
             }
         }
         inbox.receive_during(node, future::ready(())).await;
+
         // etcd fills in the header before it renews the lease.
         let header = Some(header(node, node.revision()));
         let Batch { leases, mut requests, .. } = std::mem::take(&mut inbox.batch);
@@ -99,10 +101,12 @@ impl KeepAlive {
                 Err(error) => (Vec::new(), Some(error.into())),
             }
         };
+
         if error.is_some() {
             inbox.batch = Batch::default();
             inbox.end = Some(Ok(()));
         }
+
         requests.truncate(requests.iter().take_while(|position| **position < ttls.len()).count());
         inbox.counters.sent(KEEP_ALIVE, requests.len() as u64);
         let response = move |position: usize| {
@@ -188,6 +192,7 @@ impl Renewer {
         if !node.auth_enabled() {
             return Ok((node.renew(leases).await?, None));
         }
+
         let permitted = |refusal: &Refusal| refusal.as_ref().map_or(leases.len(), |(at, _)| *at);
         let version = |view: &KeyspaceView| (view.revision(), view.auth().revision());
         let local = node.local_view(MayLag);
@@ -198,11 +203,13 @@ impl Renewer {
                 self.check(node.view(Read::Keys { serializable: false }).await?, leases).await?;
             return Ok((node.renew(&leases[..permitted(&refusal)]).await?, refusal));
         }
+
         // The answer needs a linearizable view too, which shows a key that was just attached. The
         // renewals do not wait for it, or their leases could expire meanwhile.
         let (ttls, view) =
             future::join(node.renew(leases), node.view(Read::Keys { serializable: false })).await;
         let view = view?;
+
         let refusal =
             if version(&view) == checked { None } else { self.check(view, leases).await? };
         let mut ttls = ttls?;

@@ -40,6 +40,7 @@ pub async fn handle(
         }
         Err(_) => return Err(Status::unknown("etcdserver: unknown method")),
     }
+
     let (major, minor) = major_minor(CLUSTER_VERSION).expect("our own version");
     Ok(pb::DowngradeResponse {
         header: Some(header(node, node.revision())),
@@ -80,17 +81,19 @@ fn target_of(text: &str) -> Option<(i64, i64)> {
 }
 
 fn major_minor(text: &str) -> Option<(i64, i64)> {
-    let suffix = |text: &str| {
+    let is_valid_suffix = |text: &str| {
         let plain = |b: u8| b.is_ascii_alphanumeric() || b == b'.' || b == b'-';
         !text.is_empty() && text.bytes().all(plain)
     };
+
     let (text, build) = text.split_once('+').map_or((text, None), |(a, b)| (a, Some(b)));
     let (text, pre) = text.split_once('-').map_or((text, None), |(a, b)| (a, Some(b)));
-    if build.is_some_and(|b| !b.is_empty() && !suffix(b))
-        || pre.is_some_and(|p| !p.is_empty() && !suffix(p))
+    if build.is_some_and(|b| !b.is_empty() && !is_valid_suffix(b))
+        || pre.is_some_and(|p| !p.is_empty() && !is_valid_suffix(p))
     {
         return None;
     }
+
     let number = |text: &str| text.parse::<i64>().ok();
     let mut parts = text.splitn(3, '.').map(number);
     let (major, minor, _) = (parts.next()??, parts.next()??, parts.next()??);

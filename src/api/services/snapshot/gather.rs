@@ -76,6 +76,7 @@ pub async fn gather(node: &KeyspaceAccess, fetcher: Fetcher) -> Result<Image, St
              writes; take the snapshot from another member",
         ));
     }
+
     let root = node.cluster_state();
     let mut found = BTreeMap::new();
     let mut pending: Vec<GroupId> = root.catalogue.groups.keys().copied().collect();
@@ -100,6 +101,7 @@ pub async fn gather(node: &KeyspaceAccess, fetcher: Fetcher) -> Result<Image, St
             node.sleep_until(node.now() + RETRY_PAUSE).await;
         }
     }
+
     // Refresh this member's list of keyspaces, so that the loop below leaves out any keyspace that
     // was destroyed while the data was being collected. The data for such a keyspace may be wrong:
     // remote keyspaces are fetched by name, and a new keyspace may have taken that name.
@@ -109,12 +111,14 @@ pub async fn gather(node: &KeyspaceAccess, fetcher: Fetcher) -> Result<Image, St
         gathering.confirm_default().await;
     }
     node.check_served()?;
+
     let now = node.cluster_state();
     let mut image = Image::from(super::complete(Contents::of_default(node))?);
     image.set_time(unix_ms);
     if !gathering.is_confirmed {
         image.mark_default_unconfirmed();
     }
+
     for (group, found) in found {
         let Some(listed) = now.catalogue.groups.get(&group) else { continue };
         match found {
@@ -176,7 +180,8 @@ impl Gathering<'_> {
         let node = self.node;
         self.failing.remove(&GroupId::ROOT);
         loop {
-            let (began, timeout) = (node.now(), self.timeout(self.reaches_majority(GroupId::ROOT)));
+            let began = node.now();
+            let timeout = self.timeout(self.reaches_majority(GroupId::ROOT));
             if with_timeout(node, timeout, node.read_barrier()).await == Some(Ok(())) {
                 return true;
             }
@@ -218,19 +223,22 @@ impl Gathering<'_> {
         listed: &CatalogueEntry,
         local: Option<Result<KeyspaceView, String>>,
     ) -> Option<Source> {
-        let (node, root) = (self.node, self.node.cluster_state());
+        let node = self.node;
+        let root = self.node.cluster_state();
         if listed.keyspace.phase == Phase::Loading {
             return Some(Source::Missing("the keyspace's restore has not finished".into()));
         }
         if root.catalogue.is_destroyed(group) {
             return Some(Source::Missing("the keyspace was deleted".into()));
         }
+
         let mut failures = Vec::new();
         let mut failed = |member, why: &str| {
             failures.push(format!("{}: {why}", root.names_of(&Members::from([member]))));
         };
         let mut others = self.voters(group);
         others.remove(&node.member_id());
+
         match local {
             Some(Ok(view)) => return Some(Source::Confirmed(view)),
             Some(Err(why)) => {
@@ -245,6 +253,7 @@ impl Gathering<'_> {
             }
             None => {}
         }
+
         // The other member can export this keyspace only if both this keyspace and the default
         // keyspace have a quorum. Use the long timeout only if that seems to be the case.
         let timeout = self.timeout(self.is_confirmed && self.reaches_majority(group));
@@ -259,6 +268,7 @@ impl Gathering<'_> {
                 Err(why) => failed(member, &why),
             }
         }
+
         if self.should_retry(group, began) {
             return None;
         }
@@ -294,9 +304,10 @@ async fn join_all<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
                 *output = Some(value);
             }
         }
-        match running.iter().all(|(_, output)| output.is_some()) {
-            true => Poll::Ready(running.drain(..).filter_map(|(_, output)| output).collect()),
-            false => Poll::Pending,
+        if running.iter().all(|(_, output)| output.is_some()) {
+            Poll::Ready(running.drain(..).filter_map(|(_, output)| output).collect())
+        } else {
+            Poll::Pending
         }
     })
     .await

@@ -109,6 +109,7 @@ pub async fn of_cluster(
     let image = gather::gather(node, remote::Fetcher::new(node, relay, user)).await?;
     let missing = image.missing();
     let mut response = send(node, image, permit);
+
     if !missing.is_empty() {
         let named = &missing[..missing.len().min(MISSING_NAMES_MAX)];
         tracing::warn!(
@@ -152,6 +153,7 @@ async fn next(
 ) -> NextChunk<pb::SnapshotResponse, Download> {
     let Some(pending) = download.next.take() else { return Ok(None) };
     node.check_served()?;
+
     let growth_bytes = node.unused_file_bytes().saturating_sub(download.free_bytes_at_start);
     if growth_bytes > GROWTH_BYTES_MAX {
         return Err(Status::resource_exhausted(format!(
@@ -161,11 +163,15 @@ async fn next(
             growth_bytes >> 20
         )));
     }
-    let (progress, writer) =
-        pending.await?.map_err(|error| match spool::is_spool_error(&error) {
-            true => Status::unavailable(format!("quorate: the snapshot failed: {error}")),
-            false => node.read_failed(error.into()).into(),
-        })?;
+
+    let (progress, writer) = pending.await?.map_err(|error| {
+        if spool::is_spool_error(&error) {
+            Status::unavailable(format!("quorate: the snapshot failed: {error}"))
+        } else {
+            node.read_failed(error.into()).into()
+        }
+    })?;
+
     let all_bytes = writer.file_bytes().expect("the size is known before the first chunk");
     let blob = match progress {
         Progress::Piece(bytes) => {
@@ -177,6 +183,7 @@ async fn next(
         Progress::End => std::mem::take(&mut download.sum).finish(),
         Progress::Working => unreachable!("the worker runs until there is output"),
     };
+
     let remaining_bytes = all_bytes - download.sent_bytes;
     let version = STORAGE_VERSION.to_string();
     Ok(Some((pb::SnapshotResponse { header: None, remaining_bytes, blob, version }, download)))

@@ -109,7 +109,8 @@ impl Fetcher {
         &self,
         work: impl FnOnce(&mut Spool) -> Result<T, String> + Send + 'static,
     ) -> Result<T, String> {
-        let (spool, mut work) = (self.spool.clone(), Some(work));
+        let spool = self.spool.clone();
+        let mut work = Some(work);
         let done = self.node.run_in_slices(move || {
             Some(work.take()?(&mut spool.lock().unwrap_or_else(PoisonError::into_inner)))
         });

@@ -59,10 +59,12 @@ impl Spool {
             let bytes = Vec::with_capacity(len as usize);
             return Ok(Section { path, backing: Backing::Memory(bytes), len, filled: 0 });
         }
+
         let text = |error: StorageError| error.to_string();
         if let Some(file) = &self.file {
             file.set_len(self.file_bytes).map_err(text)?;
         }
+
         // Leave spare disk space after this reservation. The spare space must be at least
         // `FREE_BYTES_MIN`, and at least as large as the spool file will then be.
         let end = self.file_bytes.saturating_add(len);
@@ -77,6 +79,7 @@ impl Spool {
                 free >> 20
             ));
         }
+
         let file = match &self.file {
             Some(file) => file.clone(),
             None => self.file.insert(create(&*self.disk, &path).map_err(text)?).clone(),

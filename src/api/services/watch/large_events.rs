@@ -57,6 +57,7 @@ impl Source {
                         Some(_) => break,
                     }
                 }
+
                 if advances {
                     *position = (batch, at);
                 }
@@ -118,6 +119,7 @@ impl LargeEvents {
         if self.left == 0 {
             return if self.is_last_message { Ok(None) } else { self.begin_message().await };
         }
+
         let chunk = Chunk {
             out: Vec::new(),
             bytes_max: self.left.min(buggify::limit("large-revision", CHUNK_BYTES, 100)),
@@ -128,12 +130,14 @@ impl LargeEvents {
         };
         let (Chunk { out, sent, .. }, _) = self.source.scan(chunk, true).await?;
         assert!((1..=self.left).contains(&out.len()), "both scans see the same events");
+
         self.left -= out.len();
         self.sent = sent;
         Ok(Some(out.into()))
     }
 
     async fn begin_message(&mut self) -> Result<Option<Bytes>, Status> {
+        // A message begins with its length, so measure its events before encoding any.
         self.head.fragment = true;
         let bytes_max = self.fragment_bytes_max.saturating_sub(self.head.encoded_len());
         let size = Size { bytes: 0, events: 0, bytes_max, prev_kv: self.prev_kv };
@@ -141,12 +145,14 @@ impl LargeEvents {
         self.left = size.bytes;
         self.is_last_message = is_last;
         self.head.fragment = !is_last;
+
         let len = self.head.encoded_len() + size.bytes;
         let too_large =
             |_| Status::resource_exhausted(format!("grpc: message too large ({len} bytes)"));
         let mut out = vec![0];
         out.put_u32(u32::try_from(len).map_err(too_large)?);
         self.head.encode_raw(&mut out);
+
         if let Source::Stored(events) = &self.source {
             events.count_sent(size.events);
         }
@@ -231,6 +237,8 @@ impl EventSink for Chunk {
             self.bytes_max = self.bytes_max.max(share.min(len - self.sent));
             self.out.reserve_exact(self.bytes_max);
         }
+
+        // The field numbers are those of etcd's `WatchResponse`, `Event` and `KeyValue`.
         self.skip = self.sent;
         self.put_field(11, LengthDelimited, inner as u64);
         self.put_field(1, Varint, u64::from(event.kind == EventKind::Delete));
@@ -249,6 +257,7 @@ impl EventSink for Chunk {
             self.put(&kv.value);
             self.put_field(6, Varint, kv.lease.0 as u64);
         }
+
         let is_complete = self.sent == len;
         if is_complete {
             self.sent = 0;

@@ -109,6 +109,7 @@ impl ClusterState {
     ) -> Verdict<ClusterReply> {
         let staying = self.staying();
         let is_possible = |copies| (1..=REPLICAS_MAX.min(staying.len() as u64)).contains(&copies);
+
         match command {
             PlaceCommand::Create { copies, .. } | PlaceCommand::Want { copies, .. }
                 if !is_possible(copies) =>
@@ -129,7 +130,8 @@ impl ClusterState {
                     return Ok(Err(Error::BadReplicaCount));
                 }
                 self.change_placement(tree, group, |placement| {
-                    (placement.copies, placement.pins) = (copies, pins)
+                    placement.copies = copies;
+                    placement.pins = pins;
                 })
             }
             PlaceCommand::Mark { member, zone, is_drained, is_full } => {
@@ -139,6 +141,7 @@ impl ClusterState {
                 if zone.as_ref().is_some_and(|zone| zone.len() > ZONE_BYTES_MAX) {
                     return Ok(Err(Error::RequestTooLarge));
                 }
+
                 let site = self.catalogue.sites.entry(member).or_default();
                 site.zone = zone.unwrap_or(std::mem::take(&mut site.zone));
                 site.is_drained = is_drained.unwrap_or(site.is_drained);
@@ -148,9 +151,9 @@ impl ClusterState {
             PlaceCommand::Move { group, moves, target, reason } => {
                 self.change_placement(tree, group, |placement| {
                     let is_known = |id| staying.contains(id) || placement.holders.contains(id);
-                    let all_may =
+                    let are_all_eligible =
                         target.iter().all(|id| is_known(id) && !placement.is_left_by(*id));
-                    if placement.moves == moves && !target.is_empty() && all_may {
+                    if placement.moves == moves && !target.is_empty() && are_all_eligible {
                         placement.holders.extend(&target);
                         placement.target = target;
                         placement.reason = reason;
@@ -186,18 +189,20 @@ impl ClusterState {
         let Some(listed) = self.catalogue.groups.get_mut(&group) else {
             return Ok(Err(Error::GroupNotFound));
         };
-        let Some(it) = &mut Arc::make_mut(listed).placement else {
+        let Some(placement) = &mut Arc::make_mut(listed).placement else {
             return Ok(Err(Error::GroupEverywhere));
         };
-        change(it);
+
+        change(placement);
         assert!(
-            it.homes.union(&it.target).all(|id| it.holders.contains(id)),
+            placement.homes.union(&placement.target).all(|id| placement.holders.contains(id)),
             "a serving or target member is not a holder"
         );
         assert!(
-            it.left.keys().all(|id| !it.holders.contains(id)),
+            placement.left.keys().all(|id| !placement.holders.contains(id)),
             "a former holder is still a holder"
         );
+
         self.catalogue.store(tree, group).map(|()| Ok(ClusterReply::Done))
     }
 
@@ -216,9 +221,10 @@ impl ClusterState {
                 *placement =
                     Placement { copies: placement.copies, ..settled_on(Members::from([member])) };
             };
-            let done = match has(group) {
-                true => self.change_placement(tree, group, alone)?.map(drop),
-                false => self.destroy_group(tree, group, None)?,
+            let done = if has(group) {
+                self.change_placement(tree, group, alone)?.map(drop)
+            } else {
+                self.destroy_group(tree, group, None)?
             };
             done.expect("it is listed, and placed");
         }
@@ -233,7 +239,8 @@ fn settled_on(homes: Members) -> Placement {
 fn clear(it: &mut Placement, at: LogIndex, cleared: (LogIndex, Term)) {
     it.left.extend(it.holders.difference(&it.target).map(|id| (*id, at)));
     it.natives.retain(|id| it.target.contains(id));
-    (it.homes, it.holders) = (it.target.clone(), it.target.clone());
+    it.homes = it.target.clone();
+    it.holders = it.target.clone();
     it.cleared = it.cleared.max(cleared);
 }
 

@@ -69,8 +69,10 @@ impl<'a> Planner<'a> {
     /// Returns the replica moves to start now. Required moves, such as replacing a lost member's
     /// replica, take priority over moves that only improve the balance.
     pub fn moves(mut self) -> Vec<PlaceCommand> {
-        let (root, unreachable) = (self.root, self.unreachable);
+        let root = self.root;
+        let unreachable = self.unreachable;
         let has_quorum = |of: &Members| of.difference(unreachable).count() > of.len() / 2;
+
         // Skip the groups that lack a reachable quorum. Their replicas cannot move, so they must
         // not count toward `MOVES_MAX`, the limit on concurrent moves.
         let with_quorum =
@@ -79,16 +81,18 @@ impl<'a> Planner<'a> {
             let coming = placement.holders.difference(&placement.homes);
             coming.chain(&placement.target).all(|id| !unreachable.contains(id))
         };
+
         let mut under_way = with_quorum()
             .filter(|(_, placement)| placement.is_moving() && can_progress(placement))
             .count();
         under_way += buggify::limit("concurrent-moves", 0, MOVES_MAX - 1);
+
         let mut commands = BTreeMap::new();
-        for next in [Planner::required_move, Planner::balancing_move] {
+        for find_move in [Planner::required_move, Planner::balancing_move] {
             for (group, placement) in with_quorum() {
-                let may = (under_way < MOVES_MAX || placement.is_moving())
+                let may_move = (under_way < MOVES_MAX || placement.is_moving())
                     && !commands.contains_key(&group);
-                if may && let Some((target, reason)) = next(&self, group, placement) {
+                if may_move && let Some((target, reason)) = find_move(&self, group, placement) {
                     self.count(&placement.target, -(placement.load() as isize));
                     self.count(&target, placement.load() as isize);
                     under_way += usize::from(!placement.is_moving());
@@ -106,6 +110,7 @@ impl<'a> Planner<'a> {
         for &id in &placement.target {
             let Some(reason) = self.reason_to_leave(id) else { continue };
             let mut target = without(&placement.target, id);
+
             // Find a fallback in case no member is eligible to replace `id`. If a replica was still
             // moving to `id`, it can stay on the member that it was moving from.
             let former = placement
@@ -113,6 +118,7 @@ impl<'a> Planner<'a> {
                 .difference(&placement.target)
                 .find(|id| self.loads.contains_key(id));
             let former = former.copied().filter(|_| !placement.homes.contains(&id));
+
             // The removal of a member cannot be cancelled, and it waits until that member's last
             // replicas have moved. So if no other member can take such a replica, give it to a
             // member that the operator has drained.
@@ -122,6 +128,7 @@ impl<'a> Planner<'a> {
                 let mut members = self.loads.keys().copied();
                 members.find(|id| is_stranded && self.can_host(placement, *id))
             };
+
             let best = self.best(group, placement, &target);
             // A drained member is a better host than an unreachable one. The move could not even
             // be undone, because the former host may have to catch up before it votes again.
@@ -131,11 +138,13 @@ impl<'a> Planner<'a> {
             {
                 continue;
             }
+
             let replacement = best.or(former).or_else(drained);
             target.extend(replacement);
             if target.is_empty() && !placement.homes.contains(&id) {
                 return Some((placement.homes.clone(), reason));
             }
+
             // Without a replacement, drop `id` from the target only if `id` is being removed from
             // the cluster or does not serve the group yet. Otherwise keep the replica on `id`,
             // because that member may come back.
@@ -144,12 +153,16 @@ impl<'a> Planner<'a> {
                 return Some((target, reason));
             }
         }
+
         // Pins on current replicas cancel a move, whose snapshot may never arrive.
         let cancels = placement.pins.is_subset(&placement.homes)
             && placement.pins.is_disjoint(self.unreachable);
-        let holds_or_is_eligible = |id: &NodeId| match placement.target.contains(id) {
-            true => self.reason_to_leave(*id).is_none(),
-            false => self.is_eligible(placement, *id),
+        let holds_or_is_eligible = |id: &NodeId| {
+            if placement.target.contains(id) {
+                self.reason_to_leave(*id).is_none()
+            } else {
+                self.is_eligible(placement, *id)
+            }
         };
         if !placement.pins.is_empty()
             && placement.pins != placement.target
@@ -158,6 +171,7 @@ impl<'a> Planner<'a> {
         {
             return Some((placement.pins.clone(), Reason::Pinned));
         }
+
         if placement.is_moving() {
             return None;
         }

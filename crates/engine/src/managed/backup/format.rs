@@ -156,7 +156,8 @@ impl Frames {
 
     /// Opens a backup file at its first frame.
     pub fn open(disk: &dyn Disk, path: &Path) -> Result<Frames, BackupError> {
-        let (file, mut head) = (disk.open(path, OpenMode::Read)?, [0; MAGIC.len() + 1]);
+        let file = disk.open(path, OpenMode::Read)?;
+        let mut head = [0; MAGIC.len() + 1];
         file.read_at(&mut head, 0)?;
         let invalid = |reason| BackupError::Invalid { path: path.into(), reason };
         let Some([format]) = head.strip_prefix(MAGIC) else {
@@ -173,19 +174,22 @@ impl Frames {
     }
 
     pub fn read(&mut self) -> Result<Frame, BackupError> {
-        let (at, left, mut length) =
-            (self.offset, self.file.len()?.saturating_sub(self.offset), [0; 4]);
+        let at = self.offset;
+        let left = self.file.len()?.saturating_sub(self.offset);
+        let mut length = [0; 4];
         self.file.read_at(&mut length, at)?;
         let bytes = u32::from_le_bytes(length) as usize;
         if bytes as u64 + 8 > left || bytes > limits::FRAME_BYTES_MAX {
             return Err(self.invalid(format!("it is truncated or damaged after offset {at}")));
         }
+
         let mut body = vec![0; bytes + 4];
         self.file.read_exact_at(&mut body, at + 4)?;
         let crc = body.split_off(bytes);
         if self.add(&length, &body).to_le_bytes()[..] != crc {
             return Err(self.invalid(format!("the data at offset {at} fails its checksum")));
         }
+
         self.offset += bytes as u64 + 8;
         match Frame::decode(&body.into()) {
             Ok(Frame::End) if bytes as u64 + 8 < left => Err(self.invalid("data follows its end")),

@@ -70,7 +70,8 @@ impl Backups {
         paths: &[impl AsRef<Path>],
         cluster_name: &str,
     ) -> Result<Backups, BackupError> {
-        let (mut newest, mut parts) = (None::<Manifest>, BTreeMap::<GroupId, Part>::new());
+        let mut newest: Option<Manifest> = None;
+        let mut parts = BTreeMap::<GroupId, Part>::new();
         for path in paths {
             let frames = Frames::open(disk, path.as_ref())?;
             let (manifest, found) = verify(frames.clone())?;
@@ -85,20 +86,25 @@ impl Backups {
                     frames.invalid("it is a backup of another cluster than the other files")
                 );
             }
+
             for part in found {
                 // The checksum breaks a tie, so that the order of the files does not matter.
-                let (group, rank) =
-                    (part.position.group, |part: &Part| (part.position.index, part.checksum));
+                let rank = |part: &Part| (part.position.index, part.checksum);
+                let group = part.position.group;
                 if parts.get(&group).is_none_or(|other| rank(other) < rank(&part)) {
-                    newest = if group == GroupId::ROOT { Some(manifest.clone()) } else { newest };
+                    if group == GroupId::ROOT {
+                        newest = Some(manifest.clone());
+                    }
                     parts.insert(group, part);
                 }
             }
         }
+
         let manifest = newest.ok_or(BackupError::Config("no backup file is given".into()))?;
         let listed: BTreeMap<_, _> =
             manifest.groups.iter().map(|group| (group.0, &group.1)).collect();
         parts.retain(|group, _| *group == GroupId::ROOT || listed.contains_key(group));
+
         let missing = listed.iter().filter(|(group, _)| !parts.contains_key(group));
         let groups: Vec<String> = missing.map(|(_, name)| name.to_string()).collect();
         if !groups.is_empty() {
@@ -154,10 +160,13 @@ fn build(
     let Bootstrap::New { members, .. } = &config.bootstrap else {
         unreachable!("a restore creates an initial member")
     };
-    let (cluster, node, incarnation) =
-        (config.core.cluster, config.core.node, config.core.incarnation);
+
+    let cluster = config.core.cluster;
+    let node = config.core.node;
+    let incarnation = config.core.incarnation;
     let identity = StoreIdentity { cluster, node, incarnation };
     let store = Store::create(disk.clone(), path, identity, config.store)?;
+
     // Every release that reads the files has this version, so a quorum need not wait for the others.
     let version =
         backups.parts.values().fold(ClusterVersion::V3, |all, part| all.max(part.frames.version));
@@ -165,14 +174,18 @@ fn build(
     while store.is_raising_format() {
         store.begin_empty_checkpoint().run()?;
     }
+
     let opener = Services::opener(&config.extension, disk, &config.data_dir)?;
-    let (mut listed, mut replicas) = (BTreeMap::new(), BTreeMap::new());
+    let mut listed = BTreeMap::new();
+    let mut replicas = BTreeMap::new();
     for (group, name, count) in &backups.manifest.groups {
         listed.insert(*group, GroupInfo { name: name.clone(), ..GroupInfo::default() });
         replicas.extend((*count > 0).then_some((*group, *count)));
     }
+
     let start = backups.start();
-    let (applied, installed) = (start.0, start.0);
+    let applied = start.0;
+    let installed = start.0;
     let mut machines = Vec::new();
     for (&group, part) in &backups.parts {
         let name = listed.get(&group).map_or(ROOT_GROUP_NAME, |group| &group.name);
@@ -181,6 +194,7 @@ fn build(
         machines.push((group, load(&store, &*opener, replica, part.frames.clone())?));
     }
     init_store_at(version, &store, &mut machines, start, members.clone(), &listed, &replicas)?;
+
     let identity = WalIdentity { cluster, node, incarnation };
     let mut wal = Wal::create(disk.clone(), &config.wal_path(), identity, config.wal)?;
     Ok(init_wal(&mut wal, backups.parts.keys().copied(), start)?)
@@ -193,17 +207,20 @@ fn load(
     replica: Replica<'_>,
     mut frames: Frames,
 ) -> Result<Managed, BackupError> {
-    let (group, index) = (replica.group, replica.applied);
+    let group = replica.group;
+    let index = replica.applied;
     let mut loading = Loading::new(opener, group, SnapshotMeta { index, ..Default::default() })?;
     while let Frame::Items(items) = frames.read()? {
         items.into_iter().try_for_each(|item| loading.push(store, group, item))?;
     }
+
     let mut trees = loading.finish(store, group, opener.trees().iter().copied())?.trees;
     let known = opener.trees().iter().filter_map(|kind| trees.remove(kind)).collect();
     if let Some(kind) = trees.keys().next() {
         let reason = format!("this state machine has no place for its data of kind {}", kind.0);
         return Err(frames.invalid(reason));
     }
+
     let mut machine = known_trees::open(opener, frames.file.path(), replica, known)?;
     machine.sync()?;
     Ok(machine)

@@ -79,24 +79,31 @@ impl BackupWriter {
         path.parent()
             .filter(|path| !path.as_os_str().is_empty())
             .map_or(Ok(()), |path| disk.sync_dir(path))?;
+
         let temporary = path.with_added_extension(format!("{nonce:016x}.partial"));
         let frames = Frames::create(&*disk, &temporary, root.version)?;
         let mut writer =
             BackupWriter { disk, path: path.into(), temporary: Some(temporary), frames };
+
         let groups = root.catalogue.groups.iter().map(|(group, listed)| {
             let replicas = listed.placement.as_ref().map_or(0, |placement| placement.copies);
             (*group, listed.keyspace.name.clone(), replicas)
         });
-        let (cluster_name, groups) = (cluster_name.to_string(), groups.collect());
+        let cluster_name = cluster_name.to_string();
+        let groups = groups.collect();
         writer.frames.write(&Frame::Manifest(Manifest { cluster, cluster_name, groups }))?;
         Ok(writer)
     }
 
     /// Adds a group. Add the root group last, so that its version covers those of the others.
     pub fn add(&mut self, Pinned { pin, records, version }: Pinned) -> Result<(), StorageError> {
-        let (group, index, term) = (pin.group, pin.meta.index, pin.meta.term);
+        let group = pin.group;
+        let index = pin.meta.index;
+        let term = pin.meta.term;
         self.frames.write(&Frame::Group(Position { group, index, term, version }))?;
-        let (mut cursor, mut is_last) = (None, false);
+
+        let mut cursor = None;
+        let mut is_last = false;
         while !is_last {
             let items;
             (items, is_last) = read_chunk(&pin, cursor.as_ref(), limits::SNAPSHOT_CHUNK_BYTES)?;
@@ -104,6 +111,7 @@ impl BackupWriter {
             self.frames.write(&Frame::Items(items))?;
         }
         drop(pin);
+
         let Some(mut records) = records? else { return Ok(()) };
         records.may_split = self.frames.version >= ClusterVersion::V4;
         loop {

@@ -135,16 +135,19 @@ fn admit(
     command: &mut Command,
 ) -> Result<u64, RequestError> {
     core.check_open(group)?;
-    let (operation, Services { machine_type, active, .. }) = (&command.operation, &core.extension);
+    let operation = &command.operation;
+    let Services { machine_type, active, .. } = &core.extension;
     if operation.uses_session() && machine_type.sessions.is_none() {
         return Err(RequestError::SessionsOff);
     }
+
     let (version, growth) = core.extension.inspect(operation).ok_or(Error::UndecodableCommand)?;
     let Needs { version: needed, has_time } = Needs::of(machine_type, operation, version);
     if needed > *active {
         probe("managed/newer-command-refused");
         return Err(RequestError::VersionNotActive { needed, active: *active });
     }
+
     core.check_space(group, growth)?;
     command.stamp = time::stamp(core, has_time);
     command.stamp.reclaims =
@@ -166,9 +169,10 @@ fn propose(core: &mut Core<Managed>, group: GroupId, token: Token, command: &Com
 
 /// Sends a message to a member, which may be this one.
 fn send(core: &mut Core<Managed>, to: NodeId, message: Message) {
-    match to == core.config().node {
-        true => Services::on_message(core, to, &message.encode()),
-        false => core.send_extension(to, message.encode()),
+    if to == core.config().node {
+        Services::on_message(core, to, &message.encode());
+    } else {
+        core.send_extension(to, message.encode());
     }
 }
 
@@ -204,6 +208,7 @@ fn advance_due_groups(core: &mut Core<Managed>) {
     {
         return;
     }
+
     let stamp = time::stamp(core, true);
     let Services { timers, is_paused, .. } = &mut core.extension;
     for group in timers.due(if *is_paused { 0 } else { stamp.time_ms }, stamp.version, stamp.epoch)
@@ -279,7 +284,8 @@ impl CoreHooks<Managed> for Services {
 
     fn dispatch_query(core: &mut Core<Managed>, seq: u64) {
         let Some(waiting) = core.query_mut(seq) else { return };
-        let (group, command) = (waiting.group, waiting.query.clone());
+        let group = waiting.group;
+        let command = waiting.query.clone();
         if !time::is_known(core, group) {
             core.park_query(group, seq);
         } else if let Some(token) = core.forget(seq) {

@@ -25,19 +25,23 @@ pub(super) fn tick(core: &mut Core<Managed>) {
     if !core.extension.machine_type.may_stamp() {
         return;
     }
-    let (now_ms, election_ms, root) =
-        (core.now_ms(), core.config().election_ms(), core.root().clone());
+
+    let now_ms = core.now_ms();
+    let election_ms = core.config().election_ms();
+    let root = core.root().clone();
     let schedule = &mut core.extension.schedule;
     schedule.started_ms.get_or_insert(now_ms);
     let is_due = now_ms >= schedule.ask_at_ms;
     if is_due {
         schedule.ask_at_ms = now_ms + election_ms;
     }
+
     for &id in root.members.keys() {
         if id != core.config().node && (is_due || !core.extension.clock.peers.contains_key(&id)) {
             core.send_extension(id, Message::AskClock(core.request_id(now_ms)).encode());
         }
     }
+
     if is_due {
         core.extension.clock.peers.retain(|id, _| root.members.contains_key(id));
         review(core);
@@ -108,10 +112,12 @@ pub(super) fn offsets_ms(core: &Core<Managed>) -> BTreeMap<NodeId, i64> {
 }
 
 fn warn(core: &mut Core<Managed>) {
-    let (now_ms, mut offsets) = (core.now_ms(), offsets_ms(core));
+    let now_ms = core.now_ms();
+    let mut offsets = offsets_ms(core);
     offsets.retain(|_, offset_ms| {
         offset_ms.unsigned_abs() >= FAR_OFF_MS + core.config().election_ms()
     });
+
     let warn_at_ms = &mut core.extension.schedule.warn_at_ms;
     warn_at_ms.take_if(|_| offsets.is_empty());
     // Wait for the next readings, because the first may have been late.
@@ -131,9 +137,11 @@ fn warn(core: &mut Core<Managed>) {
 /// Proposes the first entry of a new epoch, with the time of the wall clocks.
 pub(super) fn reset(core: &mut Core<Managed>, token: Token) {
     let epoch = core.extension.clock.epoch.saturating_add(1);
-    let (now_ms, tolerance_ms) = (core.now_ms(), FAR_OFF_MS + core.config().election_ms());
+    let now_ms = core.now_ms();
+    let tolerance_ms = FAR_OFF_MS + core.config().election_ms();
     let own = (core.config().node, core.extension.clock.own(now_ms));
     let agreed = core.extension.clock.agree_on_wall(core.root(), own, tolerance_ms);
+
     let checked =
         core.check_open(GroupId::ROOT).and_then(|()| core.check_version(ClusterVersion::V4));
     match checked.map_err(Into::into).and(agreed.ok_or(RequestError::ClocksDisagree)) {

@@ -106,6 +106,7 @@ fn activate(core: &mut Core<Managed>, token: Token, version: u32, found: &Versio
             }
         });
     let behind: Vec<String> = behind.collect();
+
     let answer = if version == found.active {
         Ok(AnswerOf::Extension(Answer::Done))
     } else if version < found.active {

@@ -66,11 +66,13 @@ impl Host {
         if self.in_flight.is_some() || !is_due {
             return None;
         }
+
         let Forming { records, held, parts, .. } = std::mem::take(&mut self.forming);
         // The next batch is likely to be as large as this one.
         self.forming.parts.reserve(parts.len());
         self.forming.records.reserve(records.len() + records.len() / 4);
         self.forming.held.reserve(held.len() + held.len() / 4);
+
         let mut parts = Vec::from_iter(parts);
         parts.sort_unstable_by_key(|(group, _)| *group);
         for (group, _) in &parts {
@@ -81,6 +83,7 @@ impl Host {
             slot.hard_at = None;
             slot.append_at = None;
         }
+
         self.in_flight = Some(InFlight { held, parts });
         self.lazy_ticks = 0;
         self.last_batch = BatchId(self.last_batch.0 + 1);
@@ -93,6 +96,7 @@ impl Host {
         let batch = self.in_flight.take().expect("a batch is reported persisted once");
         assert_eq!(self.last_batch, id, "batches are persisted in the order they were yielded");
         self.dropping.take_if(|dropping| *dropping == id);
+
         for (group, part) in batch.parts {
             let slot = self.slots.get_mut(&group).expect("a removed group is in no batch");
             slot.durable_commit = slot.durable_commit.max(part.commit);
@@ -106,6 +110,7 @@ impl Host {
                 self.step(group, Input::Persisted { term, index });
             }
         }
+
         for message in batch.held {
             self.release(message);
         }
@@ -142,6 +147,7 @@ impl Host {
         let slot = self.slots.get_mut(&group).expect("effects come from groups of this host");
         let before = slot.hard;
         assert!(hard.term >= before.term, "group {group}: the term falls");
+
         let must_be_durable = (hard.term, hard.vote) != (before.term, before.vote);
         slot.hard = hard;
         self.forming.parts.entry(group).or_default().commit = hard.commit;
@@ -149,6 +155,7 @@ impl Host {
             slot.forming = true;
             self.forming.urgent = true;
         }
+
         match slot.hard_at {
             // A batch is atomic, so only its latest hard state matters.
             Some(at) => self.forming.records[at] = Record::HardState { group, hard },
@@ -165,21 +172,27 @@ impl Host {
         };
         let end = LogEnd { term: last.term, index: last.index, appended: true };
         let first = first.index;
+
         let slot = self.slots.get_mut(&group).expect("effects come from groups of this host");
         slot.cut_back(first.prev());
         for entry in &entries {
             slot.sizes.append(entry.index, entry.cost() as u64);
         }
+
         slot.forming = true;
         self.forming.urgent = true;
+
+        // Entries that continue the group's last record join it.
         let before = self.forming.parts.entry(group).or_default().end.replace(end);
         let continues = before.is_some_and(|before| before.index.next() == first);
-        if let (true, Some(at)) = (continues, slot.append_at)
+        if continues
+            && let Some(at) = slot.append_at
             && let Record::Append { entries: before, .. } = &mut self.forming.records[at]
         {
             before.append(&mut entries);
             return;
         }
+
         slot.append_at = Some(self.forming.records.len());
         self.forming.records.push(Record::Append { group, entries });
     }

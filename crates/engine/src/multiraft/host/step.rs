@@ -14,10 +14,12 @@ impl Host {
         if is_work(&input) {
             self.wake(group);
         }
+
         let Some(slot) = self.slots.get_mut(&group) else { return };
         if let Input::SnapshotInstalled { meta } = &input {
             slot.waiting.retain(|entry| entry.index > meta.index);
         }
+
         let may_be_routine = matches!(input, Input::Tick | Input::Message(_));
         let mut effects = std::mem::take(&mut self.effects);
         slot.catch_up(self.ticks);
@@ -28,6 +30,7 @@ impl Host {
         if !may_be_routine || effects.iter().any(|effect| !matches!(effect, Effect::Send(_))) {
             slot.note_step(group, &mut self.stepped);
         }
+
         for effect in effects.drain() {
             self.perform(group, effect);
         }
@@ -72,6 +75,7 @@ impl Host {
                 self.forming.urgent |= !self.forming.records.is_empty();
                 ready = at;
             }
+
             if ready > 0 {
                 debug_assert!(
                     slot.waiting[..ready].iter().all(|entry| entry.index <= slot.durable_commit
@@ -90,9 +94,10 @@ impl Host {
     /// the groups with pending WAL records or entries to apply. Debug builds check all loaded
     /// groups.
     pub(super) fn check(&self) {
-        let due: &mut dyn Iterator<Item = &GroupId> = match cfg!(debug_assertions) {
-            true => &mut self.slots.loaded().map(|(group, _)| group),
-            false => &mut self.forming.parts.keys().chain(&self.waiting),
+        let due: &mut dyn Iterator<Item = &GroupId> = if cfg!(debug_assertions) {
+            &mut self.slots.loaded().map(|(group, _)| group)
+        } else {
+            &mut self.forming.parts.keys().chain(&self.waiting)
         };
         for group in due {
             let slot = &self.slots[group];
@@ -107,6 +112,7 @@ impl Host {
                 "group {group} waits for no batch"
             );
             assert!(!slot.forming || self.forming.urgent, "group {group} waits for a lazy batch");
+
             let (Some(first), Some(last)) = (slot.waiting.first(), slot.waiting.last()) else {
                 continue;
             };

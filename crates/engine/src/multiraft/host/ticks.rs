@@ -59,7 +59,8 @@ impl Host {
 
     /// Defers up to `ticks_max` of the next ticks of a group that has just had its latest.
     pub(crate) fn defer_ticks(&mut self, group: GroupId, ticks_max: u32) {
-        let (next, slot) = (self.ticks + 1, self.slot(group));
+        let next = self.ticks + 1;
+        let slot = self.slot(group);
         let due = next + u64::from(slot.replica.uneventful_ticks().min(ticks_max));
         slot.deferred_ticks = next..due;
         self.awake.insert(group, due);

@@ -79,6 +79,7 @@ impl<M: StateMachine> Group<M> {
         if M::VERSION == 1 || self.member.is_settled.load(Ordering::Relaxed) {
             return Ok(());
         }
+
         let _turn = self.member.settling.lock().await;
         if !self.member.is_settled.load(Ordering::Relaxed) && is_new() {
             let is_possible = self.wait_for_cluster_version().await?;

@@ -35,7 +35,8 @@ impl<M: StateMachine> Watch<M> {
         loop {
             let notified = self.notify.notified();
             self.group.check_hosted()?;
-            let (index, leader) = (self.group.applied().max(self.seen.0), self.group.leader());
+            let index = self.group.applied().max(self.seen.0);
+            let leader = self.group.leader();
             if std::mem::replace(&mut self.seen, (index, leader)) != self.seen {
                 return Ok(index);
             }
@@ -99,7 +100,8 @@ impl<M: StateMachine> Commands<M> {
     }
 
     async fn read_log(&mut self) -> Result<(), RequestError> {
-        let (group, from) = (&self.watch.group, self.read.next());
+        let group = &self.watch.group;
+        let from = self.read.next();
         let mut backoff = group.backoff();
         let entries = loop {
             let read = |token| Action::ReadApplied { token, group: group.id(), from };
@@ -114,10 +116,12 @@ impl<M: StateMachine> Commands<M> {
                 other => unreachable!("a read of the log was answered with {other:?}"),
             }
         };
+
         let view = group.load().await?.view();
         // A group that is being repaired has an empty view.
         let known = &entries[..entries.partition_point(|entry| entry.index <= view.index())];
         let last = known.last().ok_or(Error::Damaged)?.index;
+
         let decode = |(index, command): (_, bytes::Bytes)| Some((index, (group.decode)(&command)?));
         let commands: Option<_> = view.applied_commands(known)?.into_iter().map(decode).collect();
         self.ready = commands.ok_or(Error::UndecodableCommand)?;

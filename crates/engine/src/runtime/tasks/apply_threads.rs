@@ -89,6 +89,7 @@ pub(super) fn spawn<F: Frontend>(
     let threads = tasks.threads().on(tasks.cores()).apply;
     worker.syncs_max = (threads * 3 / 4).max(1);
     let shares_load = tasks.cores() >= 4 || tasks.threads().apply > 0;
+
     let common = Common {
         worker,
         inbox: Vec::new(),
@@ -98,6 +99,7 @@ pub(super) fn spawn<F: Frontend>(
         listens_until: None,
     };
     let common = Arc::new(Mutex::new(common));
+
     let thread = || ApplyThread {
         router: router.clone(),
         shares_load,
@@ -124,6 +126,7 @@ impl<F: Frontend> ApplyThread<F> {
                 }
             }
         }
+
         // Each thread that exits wakes the next.
         self.router.idle_threads.wanted.notify_one();
         let mut common = lock(&common);
@@ -166,6 +169,7 @@ impl<F: Frontend> ApplyThread<F> {
             let ended = common.worker.end_step(lent, millis(self.now()));
             effects = self.stop_on_error(&mut common.worker, ended)?;
         }
+
         if let Some(group) = applying {
             F::observe(&self.router.shared, Observation::ApplyEnded(group));
         }
@@ -187,6 +191,7 @@ impl<F: Frontend> ApplyThread<F> {
         if let Some(group) = self.published.take() {
             common.worker.release(group, millis(now));
         }
+
         shared.state.take(&mut common.inbox);
         for job in common.inbox.drain(..) {
             common.worker.add(job);
@@ -194,6 +199,7 @@ impl<F: Frontend> ApplyThread<F> {
         if common.worker.is_over() {
             return None;
         }
+
         common.worker.evict(millis(now), |group| shared.evict(group));
         common.worker.update_pacing(millis(now));
         self.router.idle_threads.looked_at_ns.store(now.0, Relaxed);
@@ -205,9 +211,11 @@ impl<F: Frontend> ApplyThread<F> {
         if common.worker.applier.is_eviction_due(now_ms) {
             return;
         }
+
         self.router.idle_threads.has_backlog.store(false, Relaxed);
         common.idle += 1;
         let listens = !std::mem::replace(&mut common.has_listener, true);
+
         // A thread that has changed nothing leaves the timers to those that have. A stopping member
         // needs none: it only waits for its final checkpoint.
         let has_timer = self.busy_since.take().is_some() || listens || common.worker.held() > 0;
@@ -290,12 +298,14 @@ impl<F: Frontend> ApplyThread<F> {
         let behind_since = common.worker.behind_since_ms().map(|ms| Mono(ms * 1_000_000));
         F::observe(shared, Observation::StoreBehindSince(behind_since));
         self.router.is_save_urgent.store(common.worker.is_save_urgent(), Relaxed);
+
         let job = common.worker.take_newest();
         // Only a held group's batch is sure to stay in order without the lock.
         let is_held = self.published.is_some();
         let batch = effects.pop_if(|effect| is_held && matches!(effect, Effect::Publish(_)));
         self.router.execute_all(effects.drain(..));
         drop(common);
+
         if let Some(Effect::Publish(batch)) = batch {
             publish_into(batch, &mut effects);
             self.router.execute_all(effects);
@@ -331,7 +341,8 @@ fn millis(time: Mono) -> u64 {
 
 /// Names the entry after `applied`, which has caused a panic.
 fn report_panic<F: Frontend>(shared: &Shared<F>, group: GroupId, applied: LogIndex) {
-    let (name, index) = (lock(&shared.root).catalogue.name_of(group), applied.next());
+    let name = lock(&shared.root).catalogue.name_of(group);
+    let index = applied.next();
     tracing::error!(group = name, %index, "applying a log entry has caused a panic");
     // The panic's own message goes to standard error, and the program may log nothing.
     eprintln!("the panic occurred while applying log entry {index} of Raft group {name:?}");

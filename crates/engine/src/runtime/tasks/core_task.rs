@@ -70,6 +70,7 @@ impl<F: Frontend> CoreTask<F> {
         // set after any iteration that produced effects. Those effects may include WAL jobs, whose
         // results bypass the core's queue. The core needs another iteration to act on such results.
         let mut is_busy = false;
+
         while !shared.is_stopping() {
             if !is_busy && shared.core.is_empty() {
                 biased_select! {
@@ -77,6 +78,7 @@ impl<F: Frontend> CoreTask<F> {
                     () = clock.sleep_until(next_tick) => {},
                 }
             }
+
             let now = clock.now();
             // Update the core's clock and run a due tick before handling the queued actions, so
             // that heartbeats go out even under load. The clock is updated in every iteration,
@@ -93,9 +95,11 @@ impl<F: Frontend> CoreTask<F> {
                 // Ticks that were missed while the disk was slow are skipped.
                 next_tick = now + tick;
             }
+
             is_busy = self.iterate()?;
             self.run_wal_jobs()?;
             shared.iterations.fetch_add(1, Ordering::Relaxed);
+
             if is_tick {
                 shared.repairs.tick();
                 F::observe(&shared, Observation::Ticked(self.core.awake_groups()));
@@ -113,9 +117,11 @@ impl<F: Frontend> CoreTask<F> {
         for action in self.inbox.drain(..) {
             self.core.handle(action);
         }
+
         let effects = self.core.end_iteration();
         let has_effects = !effects.is_empty();
-        let (mut answered, mut applies) = (WakeBatch::default(), Vec::new());
+        let mut answered = WakeBatch::default();
+        let mut applies = Vec::new();
         for effect in effects {
             // The apply jobs are consecutive, and wake their thread once.
             if !matches!(effect, Effect::State(ApplyWorkerJob::Apply(_))) && !applies.is_empty() {
@@ -140,6 +146,7 @@ impl<F: Frontend> CoreTask<F> {
                 }
             }
         }
+
         self.apply.run_or_queue(applies);
         answered.wake();
         Ok(has_effects)
@@ -205,9 +212,10 @@ impl<F: Frontend> CoreTask<F> {
             }
             shown.term.store(soft.term.0, Ordering::Release);
         });
-        roles
-            .iter()
-            .for_each(|soft| F::observe(shared, Observation::GroupChanged(Some(soft.group))));
+        for soft in roles {
+            F::observe(shared, Observation::GroupChanged(Some(soft.group)));
+        }
+
         shared.update_statuses(stepped.iter().map(|it| (*it.0, it)), |shown, (group, stepped)| {
             shown.commit.store(stepped.commit.0, Ordering::Relaxed);
             // The `alone` flag says that this member is the group's only replica, and lets reads

@@ -61,9 +61,11 @@ impl<M: StateMachine> ApplyWorker<M> {
         self.pacer.count_stall(step.is_stalled, now_ms);
         self.is_compacting = false;
         self.changes_first = self.changes.len();
+
         let (_, mut answered) = self.applier.end_compaction_step(loan, step)?;
         self.publish_view(group, effects);
         self.report_pressure(effects);
+
         if before.is_pending()
             && !self.applier.is_quarantined(group)
             && let Some(Running { target, removed, began_ms, .. }) =
@@ -74,6 +76,7 @@ impl<M: StateMachine> ApplyWorker<M> {
                 Compacted { group, target, removed, took_ms, pressure: self.reported_pressure };
             effects.push(Effect::Report(Event::Compacted(done)));
         }
+
         if !answered.is_empty() {
             answer(&mut answered, effects);
             effects.push(Effect::Core(Action::Compacted { answered }));

@@ -21,7 +21,8 @@ impl<M: StateMachine> ApplyWorker<M> {
     ) -> Result<(), StorageError> {
         match job {
             ApplyWorkerJob::Install(ready) => {
-                let (group, meta) = (ready.group, ready.meta.clone());
+                let group = ready.group;
+                let meta = ready.meta.clone();
                 match self.applier.install(*ready)? {
                     Some(batch) => {
                         debug_assert!(
@@ -57,6 +58,7 @@ impl<M: StateMachine> ApplyWorker<M> {
                 self.age.checkpoint_ended(now_ms);
                 self.applier.refill_reserve_file()?;
                 self.copies.add(now_ms, self.applier.store().hold_pages(), done.written_bytes);
+
                 effects.push(Effect::Report(Event::Checkpointed(outcome.written)));
                 visited.into_iter().for_each(|group| self.publish_view(group, effects));
                 for (group, meta) in outcome.durable {
@@ -67,6 +69,7 @@ impl<M: StateMachine> ApplyWorker<M> {
                 }
                 self.report_pressure(effects);
                 effects.push(Effect::Core(Action::CheckpointDone { held: outcome.held }));
+
                 let version = self.applier.prepared_version();
                 if std::mem::replace(&mut self.reported_version, version) != version {
                     effects.push(Effect::Core(Action::VersionPrepared { version }));
@@ -77,7 +80,8 @@ impl<M: StateMachine> ApplyWorker<M> {
                 if self.applier.defragment() {
                     self.defragment_began_ms = Some(now_ms);
                     let store = self.applier.store();
-                    let (path, sizes) = (store.path().to_path_buf(), store.sizes());
+                    let path = store.path().to_path_buf();
+                    let sizes = store.sizes();
                     effects.push(Effect::Report(Event::DefragmentationStarted { path, sizes }));
                 }
             }
@@ -132,6 +136,7 @@ impl<M: StateMachine> ApplyWorker<M> {
             self.applier.request_checkpoint();
             return Ok(None);
         }
+
         let Some(pin) = self.applier.pin(group)? else { return Ok(None) };
         let meta = pin.meta.clone();
         let job = match self.applier.records(group) {
@@ -143,6 +148,7 @@ impl<M: StateMachine> ApplyWorker<M> {
                 return Ok(None);
             }
         };
+
         effects.push(Effect::Report(Event::SnapshotOffered { group, to, meta: meta.clone() }));
         effects.push(Effect::Store(job));
         Ok(Some(meta))

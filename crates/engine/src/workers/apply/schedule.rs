@@ -25,21 +25,25 @@ impl<M: StateMachine> ApplyWorker<M> {
     /// choose another.
     pub(crate) fn choose(&self, now_ms: u64) -> Option<Choice> {
         let is_alone = self.held.is_empty();
+
         // These jobs are short, and the end of a checkpoint frees the memory that writes wait for.
         if self.first_other().is_some_and(|job| is_alone || !self.held.is_exclusive(job)) {
             return Some(Choice::Other);
         }
+
         if is_alone && self.is_save_due(now_ms) {
             return Some(Choice::Save);
         }
         if !is_alone && self.is_exclusive_step_due(now_ms) {
             return self.change_beside_slow_group(now_ms);
         }
+
         if self.held.syncs < self.syncs_max
             && let Some(group) = self.applier.unsynced().find(|group| !self.held.contains(*group))
         {
             return Some(Choice::Sync(group));
         }
+
         // Background work alternates with the jobs that were queued during its last step.
         let change = self.first_change(|_| true);
         if change.is_some() && self.changes_first > 0 {
@@ -51,6 +55,7 @@ impl<M: StateMachine> ApplyWorker<M> {
         if is_alone && self.has_defragment_step() {
             return Some(Choice::Defragment);
         }
+
         let is_idle = is_alone && now_ms >= self.idle_at_ms() && !self.is_stopping;
         change.or(is_idle.then_some(Choice::Idle))
     }
@@ -133,11 +138,10 @@ impl<M: StateMachine> ApplyWorker<M> {
     pub fn wake_at_ms(&self) -> u64 {
         let base_ms = self.bounds.idle_ms;
         // This must agree with `should_checkpoint`, or the worker would wake up and find no work.
-        let begin_at_ms = match self.applier.is_checkpoint_due() {
-            true => Some(self.retry_ms),
-            false => {
-                self.age.begin_at_ms(base_ms).map(|at| at.max(self.retry_ms).max(self.sync_at_ms))
-            }
+        let begin_at_ms = if self.applier.is_checkpoint_due() {
+            Some(self.retry_ms)
+        } else {
+            self.age.begin_at_ms(base_ms).map(|at| at.max(self.retry_ms).max(self.sync_at_ms))
         };
         let begin_at_ms = begin_at_ms
             .filter(|_| !self.applier.is_checkpoint_running() && !self.applier.is_frozen());

@@ -124,27 +124,33 @@ impl<M: StateMachine> ApplyWorker<M> {
     ) -> Result<Option<LentJob<M>>, StorageError> {
         let group = job.group;
         let is_own = |other: &ApplyWorkerJob| other.changes() == Some(group);
-        let had = if self.turn.0 == group { self.turn.1 } else { 0 };
-        let mut commands = had;
+
+        // Find the entry that uses up the group's time slice. It ends the job only if another group
+        // is waiting.
+        let mut commands = if self.turn.0 == group { self.turn.1 } else { 0 };
         let last = job.entries.iter().position(|entry| {
             commands = commands.saturating_add(command_batch::count(&entry.data));
             commands >= self.bounds.turn_entries
         });
         let last = last.filter(|_| !self.changes.iter().all(is_own));
-        let (count, ends_time_slice) =
-            (last.map_or(job.entries.len(), |at| at + 1), last.is_some());
+        let count = last.map_or(job.entries.len(), |at| at + 1);
+        let ends_time_slice = last.is_some();
         self.turn = (group, commands);
+
         let budget = Some(self.bounds.compact_entries.max(1));
         let Some(mut loan) = self.applier.lend(group, budget)? else {
             // Loading has met a damaged page, or the group was destroyed while the job was queued.
-            match self.applier.is_quarantined(group) {
-                true => self.put_back(job),
-                false => self.newest = Some(job),
+            if self.applier.is_quarantined(group) {
+                self.put_back(job);
+            } else {
+                self.newest = Some(job);
             }
             return Ok(None);
         };
+
         if let Some(groups) = self.held.removable_by(&job) {
-            (self.held.reserved, self.held.cluster_job) = (groups.to_vec(), None);
+            self.held.reserved = groups.to_vec();
+            self.held.cluster_job = None;
             self.applier.lend_cluster_state(&mut loan);
         }
         Ok(Some(self.hold(Work::Entries { loan, job, count, ends_time_slice }, now_ms)))
@@ -170,6 +176,7 @@ impl<M: StateMachine> ApplyWorker<M> {
         // The caller reuses the list for the effects of publishing.
         let mut effects = Vec::with_capacity(6);
         self.newest = None;
+
         match lent.0 {
             Work::Entries { loan, job, ends_time_slice, .. } => {
                 self.take_back(loan, job, ends_time_slice, now_ms, &mut effects)?
@@ -188,6 +195,7 @@ impl<M: StateMachine> ApplyWorker<M> {
             }
             Work::Load(load) => self.applier.end_load(*load)?,
         }
+
         self.finish_step(now_ms, &mut effects)?;
         Ok(effects)
     }
@@ -200,7 +208,8 @@ impl<M: StateMachine> ApplyWorker<M> {
         now_ms: u64,
         effects: &mut Vec<Effect<M>>,
     ) -> Result<(), StorageError> {
-        let (group, unsaved) = (job.group, self.applier.unsaved_entries());
+        let group = job.group;
+        let unsaved = self.applier.unsaved_entries();
         if group == GroupId::ROOT {
             self.held.reserved.clear();
         }
@@ -209,6 +218,7 @@ impl<M: StateMachine> ApplyWorker<M> {
             self.held.cluster_job =
                 Some((last.index, removable_groups::<M>(&job.entries[applied..])));
         }
+
         if let Some(batch) = self.applier.take_back(loan)? {
             let done = job.entries.partition_point(|entry| entry.index <= batch.index);
             let entries = job.entries.split_off(done);
@@ -230,6 +240,7 @@ impl<M: StateMachine> ApplyWorker<M> {
                 self.requeue();
             }
         }
+
         self.age.applied(now_ms, self.applier.unsaved_entries() - unsaved);
         self.pacer.applied(now_ms);
         Ok(())
@@ -238,9 +249,10 @@ impl<M: StateMachine> ApplyWorker<M> {
     /// Queues the rest of a job before the other jobs of its group.
     fn put_back(&mut self, job: ApplyJob) {
         // The root group's damage may have parked those jobs while this one was lent.
-        match self.applier.is_frozen() && job.group != GroupId::ROOT {
-            true => self.parked.insert(0, ApplyWorkerJob::Apply(job)),
-            false => self.changes.push_front(ApplyWorkerJob::Apply(job)),
+        if self.applier.is_frozen() && job.group != GroupId::ROOT {
+            self.parked.insert(0, ApplyWorkerJob::Apply(job));
+        } else {
+            self.changes.push_front(ApplyWorkerJob::Apply(job));
         }
     }
 

@@ -63,9 +63,10 @@ impl Hub {
 
         let is_short = self.buffered_bytes >= self.total_bytes_max / 2;
         let bytes = self.buffer_bytes_max.min(if is_short { SHORT_PASS_BYTES } else { PASS_BYTES });
-        let revision_bytes = match self.defers_large {
-            true => buggify::limit("large-revision", bytes, 200),
-            false => usize::MAX,
+        let revision_bytes = if self.defers_large {
+            buggify::limit("large-revision", bytes, 200)
+        } else {
+            usize::MAX
         };
         let limits = FeedLimits { records: records_max, bytes, revision_bytes };
         let prev_kv = shares.iter().any(|share| share.request.prev_kv);
@@ -117,6 +118,7 @@ impl Hub {
             if watcher.synced || watcher.is_marked || watcher.next != share.from {
                 continue;
             }
+
             if !share.batches.is_empty() {
                 let stream = &self.streams[&share.stream];
                 // New events may have taken the space.
@@ -125,6 +127,7 @@ impl Hub {
                 }
                 self.send_events(key, share.batches, share.bytes);
             }
+
             if share.is_at_large {
                 self.advance(key, share.next);
                 self.mark_large(key);

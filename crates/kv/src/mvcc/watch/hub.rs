@@ -223,11 +223,13 @@ impl Hub {
         if !cfg!(debug_assertions) || self.watchers.len() > WATCHERS_CHECKED_MAX {
             return;
         }
+
         let streams = || self.streams.values();
         let buffered: usize = streams().map(|stream| stream.bytes).sum();
         assert_eq!(buffered, self.buffered_bytes, "bytes in all buffers");
         let watchers: usize = streams().map(|stream| stream.watchers.len()).sum();
         assert_eq!(watchers, self.watchers.len(), "every watcher has one stream");
+
         for (id, stream) in &self.streams {
             let queued: usize = stream.queue.iter().map(|(_, bytes)| bytes).sum();
             assert_eq!(queued, stream.bytes, "bytes in the buffer of {id:?}");
@@ -243,6 +245,7 @@ impl Hub {
                     watcher.synced || watcher.next <= self.revision,
                     "lagging, with nothing to read"
                 );
+
                 let due = self.progress.contains(&(watcher.due_ms, *key));
                 let wanted = watcher.request.progress_notify;
                 assert_eq!(
@@ -315,6 +318,7 @@ impl Hub {
         stream.queue.clear();
         stream.events = 0;
         stream.markers.clear();
+
         let mut gone = Vec::new();
         while gone.len() < watchers_max
             && let Some((_, key)) = stream.watchers.pop_first()
@@ -325,6 +329,7 @@ impl Hub {
         for key in gone {
             self.remove_watcher(key);
         }
+
         if is_closed {
             self.streams.remove(&id);
             self.stream_ids.remove(&id);
@@ -341,6 +346,7 @@ impl Hub {
         if request.range.key.is_empty() {
             request.range.key = Bytes::from_static(&[0]);
         }
+
         let key_bytes = key_bytes(&request.range);
         let is_full = stream.watchers.len() >= WATCHERS_PER_STREAM_MAX
             || self.watchers.len() >= WATCHERS_MAX
@@ -360,6 +366,7 @@ impl Hub {
             self.send(stream_id, WatchOut::Refused { reason, revision }, 0);
             return;
         }
+
         if request.watch_id == 0 {
             while stream.watchers.contains_key(&stream.next_id) {
                 stream.next_id += 1;
@@ -372,6 +379,7 @@ impl Hub {
         self.next_watcher += 1;
         stream.watchers.insert(watch_id, key);
         let next = if request.start_revision == 0 { revision + 1 } else { request.start_revision };
+
         let watcher = Watcher {
             stream: stream_id,
             request,
@@ -382,6 +390,7 @@ impl Hub {
             message: None,
             is_marked: false,
         };
+
         if watcher.synced {
             self.synced.insert(&watcher.request.range, key);
         } else {
@@ -394,9 +403,11 @@ impl Hub {
         if watcher.request.progress_notify {
             self.progress.insert((watcher.due_ms, key));
         }
+
         self.prev_kv_watchers += usize::from(watcher.request.prev_kv);
         self.key_bytes += key_bytes;
         self.watchers.insert(key, watcher);
+
         self.send(stream_id, WatchOut::Created { watch_id, revision }, 0);
         self.check();
     }
@@ -435,14 +446,15 @@ impl Hub {
             let mut next_due = watcher.sent_ms.saturating_add(self.progress_interval_ms);
             watcher.due_ms = next_due;
             if next_due <= self.now_ms {
-                let current = watcher.synced && watcher.request.start_revision <= self.revision;
+                let is_current = watcher.synced && watcher.request.start_revision <= self.revision;
                 next_due = self.now_ms.saturating_add(self.progress_interval_ms);
                 watcher.sent_ms = self.now_ms;
                 watcher.due_ms = next_due;
-                let (stream, watch_id) = (watcher.stream, watcher.request.watch_id);
+                let stream = watcher.stream;
+                let watch_id = watcher.request.watch_id;
                 // Send a progress notification only if the stream's queue is empty. Otherwise
                 // notifications would pile up for a client that is not reading.
-                if current && self.streams[&stream].queue.is_empty() {
+                if is_current && self.streams[&stream].queue.is_empty() {
                     let revision = self.revision;
                     self.send(stream, WatchOut::Progress { watch_id, revision }, 0);
                 }
@@ -481,6 +493,7 @@ impl Hub {
             "revision {revision} published after {}",
             self.revision
         );
+
         let Some(picks) = self.pick(&events) else {
             let keys = || events.iter().map(|event| &event.kv.key);
             let range = |(low, high): (&Bytes, &Bytes)| {
@@ -488,14 +501,17 @@ impl Hub {
             };
             return self.skip_changes(revision, keys().min().zip(keys().max()).map(range).as_ref());
         };
+
         self.revision = revision;
         let bytes = events.iter().map(event_bytes).sum();
         let published = Published { revision, events, bytes, has_prev_kv };
+
         for (key, picked) in picks {
-            self.matches_left = self.matches_left.saturating_sub(match &picked {
+            let matches = match &picked {
                 Picked::All => published.events.len(),
                 Picked::Some(positions) => positions.len(),
-            });
+            };
+            self.matches_left = self.matches_left.saturating_sub(matches);
             if self.watchers[&key].next > revision {
                 continue;
             }
@@ -503,6 +519,7 @@ impl Hub {
                 self.fall_behind(key, revision);
             }
         }
+
         if let Some((recent, recent_bytes)) = &mut self.recent
             && *recent_bytes + bytes <= RECENT_BYTES_MAX
         {
@@ -546,6 +563,7 @@ impl Hub {
         if revision <= self.revision {
             return;
         }
+
         let from = self.revision + 1;
         let mut behind: Vec<(WatcherKey, i64)> = self
             .watchers
@@ -555,6 +573,7 @@ impl Hub {
             .map(|(key, watcher)| (*key, watcher.next.max(from)))
             .collect();
         behind.sort_unstable();
+
         self.revision = revision;
         for (key, next) in behind {
             self.fall_behind(key, next);
@@ -571,6 +590,7 @@ impl Hub {
             picked.sort_unstable_by_key(|(key, _)| *key);
             return Some(picked);
         }
+
         let mut matches = 0;
         let mut picked: BTreeMap<WatcherKey, Vec<u32>> = BTreeMap::new();
         for (at, event) in events.iter().enumerate() {
@@ -583,6 +603,7 @@ impl Hub {
                 return None;
             }
         }
+
         let of = |(key, positions)| (key, Picked::of(positions, events.len()));
         Some(picked.into_iter().map(of).collect())
     }
@@ -598,6 +619,7 @@ impl Hub {
         let stream = self.stream_mut(watcher.stream);
         stream.lagging.remove(&(watcher.next, key));
         stream.early.remove(&(watcher.request.start_revision, key));
+
         if watcher.synced {
             self.synced.remove(&watcher.request.range, key);
         } else {
@@ -620,6 +642,8 @@ impl Hub {
         watcher.sent_ms = self.now_ms;
         let id = watcher.stream;
         let stream = self.streams.get_mut(&id).expect("a watcher has a stream");
+
+        // Add the events to the watcher's queued message, if that is still open and has space.
         if let Some((message, joined)) = stream.open_message(watcher.message)
             && *joined + bytes <= buggify::limit("watch-coalescing", COALESCED_BYTES_MAX, 256)
         {
@@ -635,6 +659,7 @@ impl Hub {
             self.buffered_bytes += bytes;
             return;
         }
+
         watcher.message = Some(stream.next_number());
         let out = WatchOut::Events {
             watch_id: watcher.request.watch_id,
@@ -677,18 +702,23 @@ impl Hub {
             if stream.is_at_marker() || !out.is_empty() && taken + bytes > bytes_max {
                 break;
             }
+
             let (mut message, bytes) = stream.queue.pop_front().expect("the front was just seen");
             taken += bytes;
+
+            // The revision in a stream's event headers must not go backwards.
             if let WatchOut::Events { revision, .. } = &mut message {
                 stream.header = stream.header.max(*revision);
                 *revision = stream.header;
             }
+
             let events = message.events();
             stream.events -= events;
             self.events_sent += events as u64;
             out.push(message);
             stream.taken += 1;
         }
+
         stream.bytes -= taken;
         self.buffered_bytes -= taken;
         stream.announced = !stream.queue.is_empty() || !stream.markers.is_empty();

@@ -69,11 +69,13 @@ impl Index {
             self.single.entry(range.key.clone()).or_default().insert(watcher);
             return;
         }
+
         let end = End::of(range);
         if let Some(node) = find(&mut self.ranges, &range.key, &end) {
             node.watchers.insert(watcher);
             return;
         }
+
         let node = Box::new(Node {
             start: range.key.clone(),
             farthest: end.clone(),
@@ -91,6 +93,7 @@ impl Index {
             assert!(watchers.remove(&watcher), "a removed watcher was inserted");
             watchers.is_empty()
         };
+
         if range.is_single() {
             let watchers = self.single.get_mut(&range.key).expect("an indexed key has watchers");
             if take(watchers) {
@@ -98,6 +101,7 @@ impl Index {
             }
             return;
         }
+
         let end = End::of(range);
         let node = find(&mut self.ranges, &range.key, &end).expect("an indexed range has a node");
         if take(&mut node.watchers) {

@@ -61,11 +61,13 @@ impl LargeRevision {
     ) -> Result<Option<bool>, StorageError> {
         let mut cursor = view.reads().by_rev.cursor();
         cursor.seek(&revision_key(Revision::new(self.revision, *next)))?;
+
         while let Some((key, value, _)) = cursor.next()? {
             let record = Record::decode_at(&key, value)?;
             if record.revision.main != self.revision {
                 break;
             }
+
             let mut bytes = record.raw().len();
             if self.request.range.contains(record.key())
                 && let Some(event) = view.reads().event(&record, self.request.prev_kv)?
@@ -75,6 +77,7 @@ impl LargeRevision {
                 }
                 bytes = event_bytes(&event);
             }
+
             *next = record.revision.sub.saturating_add(1);
             budget = budget.saturating_sub(units(bytes));
             if budget == 0 {
@@ -149,10 +152,12 @@ impl Hub {
         let marker = stream.markers.pop_front()?;
         let watcher = self.watchers.get_mut(&marker.watcher)?;
         watcher.is_marked = false;
+
         let revision = watcher.next;
         if !(view.compact_revision()..=view.revision()).contains(&revision) {
             return None;
         }
+
         watcher.sent_ms = self.now_ms;
         stream.header = stream.header.max(marker.header);
         let large = LargeRevision {

@@ -95,6 +95,7 @@ impl Share {
                 self.next = stretch.revision;
                 return examined;
             }
+
             let events = &stretch.events;
             examined += events.len();
             let picked = Picked::within(range, events);
@@ -105,6 +106,7 @@ impl Share {
             self.bytes += bytes;
             self.batches.push(trimmed(refs, *prev_kv, bytes, events.iter().map(event_bytes).sum()));
         }
+
         self.next = feed.next.max(self.from);
         // The revision may be small for the watchers of other keys, so they try again.
         self.is_at_large = self.next == feed.next

@@ -44,6 +44,8 @@ impl<F: Frontend> InlineApply<F> {
             if self.run(common, began).is_none() {
                 self.thread.router.idle_threads.timer_moved.notify_one();
             }
+
+            // The core must not be held up, so stop applying here for a while after a slow job.
             let took = self.thread.now() - began;
             if took > SLOW {
                 self.paused_until = began + took * PAUSE_FACTOR;
@@ -56,12 +58,15 @@ impl<F: Frontend> InlineApply<F> {
     /// Runs the worker's only job. It keeps the lock, so that the core never waits for it. Returns
     /// `None` if an apply thread must look at the worker.
     fn run(&self, mut common: MutexGuard<'_, Common<F>>, began: Mono) -> Option<()> {
-        let (thread, now_ms) = (&self.thread, millis(began));
-        let (listens_until, worker) = (common.listens_until?, &mut common.worker);
+        let thread = &self.thread;
+        let now_ms = millis(began);
+        let listens_until = common.listens_until?;
+        let worker = &mut common.worker;
         let choice = worker.choose(now_ms).filter(|choice| matches!(choice, Choice::Change(_)))?;
         let group = thread.announce(worker, choice)?;
         probe("apply/applied-by-core");
         thread.router.idle_threads.looked_at_ns.store(began.0, Relaxed);
+
         let (mut effects, lent) = thread.begin(worker, choice, Some(group), began)?;
         if let Some(mut lent) = lent {
             thread.router.execute_all(effects);
@@ -71,6 +76,7 @@ impl<F: Frontend> InlineApply<F> {
             effects = thread.stop_on_error(worker, ended)?;
         }
         F::observe(&thread.router.shared, Observation::ApplyEnded(group));
+
         let may_sleep =
             worker.choose(now_ms).is_none() && worker.wake_at_ms() >= millis(listens_until);
         thread.publish(common, effects, began);
