@@ -1,14 +1,15 @@
 //! Strategies for property tests of the encodings.
 
+use super::encoding::{Encoding, Nested};
 use crate::types::{
-    ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, GroupId, Incarnation, LogIndex,
-    Member, Message, MessageBody, NodeId, Term,
+    ConfChange, ConfChangeKind, ConfState, Entry, GroupId, Incarnation, Member, Message,
+    MessageBody, NodeId, Term,
 };
 use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
-use quorate_raft::types::message::{RejectHint, SnapshotMeta};
+use quorate_raft::types::message::SnapshotMeta;
 use quorate_raft::types::variants::Numbered;
 
 pub fn bytes() -> impl Strategy<Value = Bytes> {
@@ -32,10 +33,6 @@ fn term() -> impl Strategy<Value = Term> {
     number().prop_map(Term)
 }
 
-fn index() -> impl Strategy<Value = LogIndex> {
-    number().prop_map(LogIndex)
-}
-
 pub fn conf_state() -> impl Strategy<Value = ConfState> {
     (nodes(), nodes(), nodes(), nodes(), any::<bool>()).prop_map(
         |(voters, learners, voters_outgoing, learners_next, auto_leave)| ConfState {
@@ -49,60 +46,15 @@ pub fn conf_state() -> impl Strategy<Value = ConfState> {
 }
 
 pub fn snapshot_meta() -> impl Strategy<Value = SnapshotMeta> {
-    (index(), term(), conf_state()).prop_map(|(index, term, conf)| SnapshotMeta {
-        index,
-        term,
-        conf,
-    })
+    <Nested as Encoding<SnapshotMeta>>::arbitrary()
 }
 
 pub fn entry() -> impl Strategy<Value = Entry> {
-    let kind = select(EntryKind::ALL);
-    (term(), index(), kind, bytes()).prop_map(|(term, index, kind, data)| Entry {
-        term,
-        index,
-        kind,
-        data,
-    })
+    <Nested as Encoding<Entry>>::arbitrary()
 }
 
 fn body() -> impl Strategy<Value = MessageBody> {
-    let flag = any::<bool>;
-    prop_oneof![
-        (index(), term())
-            .prop_map(|(last_index, last_term)| MessageBody::PreVote { last_index, last_term }),
-        flag().prop_map(|granted| MessageBody::PreVoteReply { granted }),
-        (index(), term(), flag()).prop_map(|(last_index, last_term, forced)| MessageBody::Vote {
-            last_index,
-            last_term,
-            forced
-        }),
-        flag().prop_map(|granted| MessageBody::VoteReply { granted }),
-        (index(), term(), index(), vec(entry(), 0..5)).prop_map(
-            |(prev_index, prev_term, commit, entries)| MessageBody::Append {
-                prev_index,
-                prev_term,
-                commit,
-                entries
-            }
-        ),
-        (index(), proptest::option::of((index(), term()))).prop_map(|(index, hint)| {
-            let reject = hint.map(|(index, term)| RejectHint { index, term });
-            MessageBody::AppendReply { index, reject }
-        }),
-        (index(), number())
-            .prop_map(|(commit, context)| MessageBody::Heartbeat { commit, context }),
-        number().prop_map(|context| MessageBody::HeartbeatReply { context }),
-        snapshot_meta().prop_map(|meta| MessageBody::Snapshot { meta }),
-        index().prop_map(|index| MessageBody::SnapshotRefused { index }),
-        Just(MessageBody::TimeoutNow),
-        (index(), term()).prop_map(|(index, term)| MessageBody::Committed { index, term }),
-        index().prop_map(|last| MessageBody::Forgotten { last }),
-        vec(bytes(), 0..4).prop_map(|data| MessageBody::Propose { data }),
-        number().prop_map(|context| MessageBody::ReadIndex { context }),
-        (number(), index())
-            .prop_map(|(context, index)| MessageBody::ReadIndexReply { context, index }),
-    ]
+    <Nested as Encoding<MessageBody>>::arbitrary()
 }
 
 pub fn message() -> impl Strategy<Value = Message> {

@@ -1,5 +1,6 @@
-//! The binary encoding for disk and peer traffic. It is written by hand, so that a format changes
-//! only on purpose.
+//! The binary encoding for disk and peer traffic. It is not derived from the declarations of the
+//! types, so that a format changes only on purpose. Raft's and the core's messages state theirs in a
+//! `wire_table!` (`table`), and the other encoders and decoders are written by hand.
 //!
 //! Decoders accept any input: they return a value, or a `DecodeError` that says what was expected
 //! and where. They never panic, and allocate only after checking that the input is long enough.
@@ -19,6 +20,7 @@ pub(crate) mod arbitrary;
 pub mod checksum;
 #[doc(hidden)]
 pub mod command_batch;
+pub(crate) mod encoding;
 pub mod frame;
 pub mod group;
 pub mod member;
@@ -26,6 +28,7 @@ pub mod placement;
 pub mod proposal;
 pub mod raft;
 pub mod reader;
+pub(crate) mod table;
 #[cfg(test)]
 mod tests;
 pub mod varint;

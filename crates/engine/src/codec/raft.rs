@@ -3,10 +3,16 @@
 //! These encodings include no frame header (length and checksum). The transport puts many messages
 //! in one frame, and the WAL frames its own records.
 
+use super::encoding::{
+    ByteString, Encoding, Fixed64, Flag, List, Nested, Optional, Variant, Varint,
+};
 use super::reader::{DecodeError, Reader};
-use super::varint::{put_bool, put_bytes, put_bytes_list, put_varint, varint_len};
-use crate::types::{ConfChange, ConfState, Entry, GroupId, LogIndex, NodeId, Term};
+use super::table::wire_table;
+use super::varint::{put_bool, put_bytes, put_varint, varint_len};
+use crate::types::{ConfChange, ConfState, Entry, NodeId};
 use bytes::{BufMut, Bytes, BytesMut};
+#[cfg(test)]
+use proptest::prelude::{BoxedStrategy, Strategy};
 use quorate_raft::types::message::{Message, MessageBody, RejectHint, SnapshotMeta};
 use quorate_raft::types::variants::Numbered;
 
@@ -15,12 +21,40 @@ const ENTRY_BYTES_MIN: usize = 4;
 /// Minimum size of an encoded message: group, from, to, term and tag.
 pub const MESSAGE_BYTES_MIN: usize = 19;
 
-fn term(r: &mut Reader<'_>) -> Result<Term, DecodeError> {
-    r.varint("term").map(Term)
+/// The encoding of a list of entries.
+pub(crate) type Entries = List<Nested, ENTRY_BYTES_MIN>;
+
+wire_table! {
+    enum MessageBody {
+        1 => PreVote { last_index: Varint, last_term: Varint };
+        2 => PreVoteReply { granted: Flag };
+        3 => Vote { last_index: Varint, last_term: Varint, forced: Flag };
+        4 => VoteReply { granted: Flag };
+        5 => Append { prev_index: Varint, prev_term: Varint, commit: Varint, entries: Entries };
+        6 => AppendReply { index: Varint, reject: Optional<Nested> };
+        7 => Heartbeat { commit: Varint, context: Varint };
+        8 => HeartbeatReply { context: Varint };
+        9 => Snapshot { meta: Nested };
+        10 => SnapshotRefused { index: Varint };
+        11 => TimeoutNow;
+        12 => Propose { data: List<ByteString, 1> };
+        13 => ReadIndex { context: Varint };
+        14 => ReadIndexReply { context: Varint, index: Varint };
+        15 => Committed { index: Varint, term: Varint };
+        16 => Forgotten { last: Varint };
+    }
 }
 
-fn index(r: &mut Reader<'_>, what: &'static str) -> Result<LogIndex, DecodeError> {
-    r.varint(what).map(LogIndex)
+wire_table! {
+    struct Entry { kind: Variant, term: Varint, index: Varint, data: ByteString }
+}
+
+wire_table! {
+    struct RejectHint { index: Varint, term: Varint }
+}
+
+wire_table! {
+    struct SnapshotMeta { index: Varint, term: Varint, conf: Nested }
 }
 
 fn node(r: &mut Reader<'_>, what: &'static str) -> Result<NodeId, DecodeError> {
@@ -53,6 +87,21 @@ pub fn decode_conf_state(r: &mut Reader<'_>) -> Result<ConfState, DecodeError> {
         learners_next: list("next learners")?,
         auto_leave: r.bool("leave flag")?,
     })
+}
+
+impl Encoding<ConfState> for Nested {
+    fn put(conf: &ConfState, out: &mut BytesMut) {
+        encode_conf_state(conf, out);
+    }
+
+    fn read(r: &mut Reader<'_>, _: &'static str) -> Result<ConfState, DecodeError> {
+        decode_conf_state(r)
+    }
+
+    #[cfg(test)]
+    fn arbitrary() -> BoxedStrategy<ConfState> {
+        super::arbitrary::conf_state().boxed()
+    }
 }
 
 /// Encodes a configuration change as the data of a log entry of kind `ConfChange`.
@@ -88,27 +137,18 @@ pub fn decode_conf_change(bytes: &Bytes) -> Result<ConfChange, DecodeError> {
 
 /// Appends a Raft snapshot's index, term and configuration.
 pub fn encode_snapshot_meta(meta: &SnapshotMeta, out: &mut BytesMut) {
-    put_varint(out, meta.index.0);
-    put_varint(out, meta.term.0);
-    encode_conf_state(&meta.conf, out);
+    Nested::put(meta, out);
 }
 
 /// Decodes what `encode_snapshot_meta` wrote.
 pub fn decode_snapshot_meta(r: &mut Reader<'_>) -> Result<SnapshotMeta, DecodeError> {
-    Ok(SnapshotMeta {
-        index: index(r, "snapshot index")?,
-        term: term(r)?,
-        conf: decode_conf_state(r)?,
-    })
+    Nested::read(r, "snapshot metadata")
 }
 
 /// Appends an entry: `kind | term | index | data`. The data comes last, so that a writer can avoid
 /// copying it.
 pub fn encode_entry(entry: &Entry, out: &mut BytesMut) {
-    out.put_u8(entry.kind.number());
-    put_varint(out, entry.term.0);
-    put_varint(out, entry.index.0);
-    put_bytes(out, &entry.data);
+    Nested::put(entry, out);
 }
 
 /// Returns the number of bytes that `encode_entry` writes.
@@ -119,148 +159,46 @@ pub fn entry_bytes(entry: &Entry) -> usize {
 
 /// Decodes what `encode_entry` wrote.
 pub fn decode_entry(r: &mut Reader<'_>) -> Result<Entry, DecodeError> {
-    Ok(Entry {
-        kind: r.variant("entry kind", "known entry kind")?,
-        term: term(r)?,
-        index: index(r, "entry index")?,
-        data: r.bytes("entry data")?,
-    })
+    Nested::read(r, "entry")
 }
 
 /// Appends a Raft message: `group | from u64 | to u64 | term | tag | fields of the body`.
 pub fn encode_message(message: &Message, out: &mut BytesMut) {
     let Message { group, from, to, term, body } = message;
-    put_varint(out, group.0);
-    out.put_u64_le(from.0);
-    out.put_u64_le(to.0);
-    put_varint(out, term.0);
-    match body {
-        MessageBody::PreVote { last_index, last_term } => {
-            out.put_u8(1);
-            put_varint(out, last_index.0);
-            put_varint(out, last_term.0);
-        }
-        MessageBody::PreVoteReply { granted } => {
-            out.put_u8(2);
-            put_bool(out, *granted);
-        }
-        MessageBody::Vote { last_index, last_term, forced } => {
-            out.put_u8(3);
-            put_varint(out, last_index.0);
-            put_varint(out, last_term.0);
-            put_bool(out, *forced);
-        }
-        MessageBody::VoteReply { granted } => {
-            out.put_u8(4);
-            put_bool(out, *granted);
-        }
-        MessageBody::Append { prev_index, prev_term, commit, entries } => {
-            out.reserve(64 + entries.iter().map(entry_bytes).sum::<usize>());
-            out.put_u8(5);
-            put_varint(out, prev_index.0);
-            put_varint(out, prev_term.0);
-            put_varint(out, commit.0);
-            put_varint(out, entries.len() as u64);
-            for entry in entries {
-                encode_entry(entry, out);
-            }
-        }
-        MessageBody::AppendReply { index, reject } => {
-            out.put_u8(6);
-            put_varint(out, index.0);
-            put_bool(out, reject.is_some());
-            if let Some(RejectHint { index, term }) = reject {
-                put_varint(out, index.0);
-                put_varint(out, term.0);
-            }
-        }
-        MessageBody::Heartbeat { commit, context } => {
-            out.put_u8(7);
-            put_varint(out, commit.0);
-            put_varint(out, *context);
-        }
-        MessageBody::HeartbeatReply { context } => {
-            out.put_u8(8);
-            put_varint(out, *context);
-        }
-        MessageBody::Snapshot { meta } => {
-            out.put_u8(9);
-            encode_snapshot_meta(meta, out);
-        }
-        MessageBody::SnapshotRefused { index } => {
-            out.put_u8(10);
-            put_varint(out, index.0);
-        }
-        MessageBody::TimeoutNow => out.put_u8(11),
-        MessageBody::Propose { data } => {
-            out.put_u8(12);
-            put_bytes_list(out, data);
-        }
-        MessageBody::ReadIndex { context } => {
-            out.put_u8(13);
-            put_varint(out, *context);
-        }
-        MessageBody::ReadIndexReply { context, index } => {
-            out.put_u8(14);
-            put_varint(out, *context);
-            put_varint(out, index.0);
-        }
-        MessageBody::Committed { index, term } => {
-            out.put_u8(15);
-            put_varint(out, index.0);
-            put_varint(out, term.0);
-        }
-        MessageBody::Forgotten { last } => {
-            out.put_u8(16);
-            put_varint(out, last.0);
-        }
+    Varint::put(group, out);
+    Fixed64::put(from, out);
+    Fixed64::put(to, out);
+    Varint::put(term, out);
+
+    // Grow the buffer once, instead of several times as the entries are written.
+    if let MessageBody::Append { entries, .. } = body {
+        out.reserve(64 + entries.iter().map(entry_bytes).sum::<usize>());
     }
+    Nested::put(body, out);
 }
 
 /// Decodes what `encode_message` wrote.
 pub fn decode_message(r: &mut Reader<'_>) -> Result<Message, DecodeError> {
-    let group = GroupId(r.varint("group")?);
-    let (from, to) = (node(r, "sender")?, node(r, "receiver")?);
-    let message_term = term(r)?;
-    let unknown = r.error("known message");
-    let body = match r.u8("message tag")? {
-        1 => MessageBody::PreVote { last_index: index(r, "last index")?, last_term: term(r)? },
-        2 => MessageBody::PreVoteReply { granted: r.bool("grant")? },
-        3 => MessageBody::Vote {
-            last_index: index(r, "last index")?,
-            last_term: term(r)?,
-            forced: r.bool("force flag")?,
-        },
-        4 => MessageBody::VoteReply { granted: r.bool("grant")? },
-        5 => MessageBody::Append {
-            prev_index: index(r, "previous index")?,
-            prev_term: term(r)?,
-            commit: index(r, "commit index")?,
-            entries: r.list(ENTRY_BYTES_MIN, "entries", decode_entry)?,
-        },
-        6 => MessageBody::AppendReply {
-            index: index(r, "accepted index")?,
-            reject: r.option("reject flag", |r| {
-                Ok(RejectHint { index: index(r, "hint index")?, term: term(r)? })
-            })?,
-        },
-        7 => MessageBody::Heartbeat {
-            commit: index(r, "commit index")?,
-            context: r.varint("read context")?,
-        },
-        8 => MessageBody::HeartbeatReply { context: r.varint("read context")? },
-        9 => MessageBody::Snapshot { meta: decode_snapshot_meta(r)? },
-        10 => MessageBody::SnapshotRefused { index: index(r, "snapshot index")? },
-        11 => MessageBody::TimeoutNow,
-        12 => MessageBody::Propose { data: r.list(1, "proposals", |r| r.bytes("proposal"))? },
-        13 => MessageBody::ReadIndex { context: r.varint("read context")? },
-        14 => MessageBody::ReadIndexReply {
-            context: r.varint("read context")?,
-            index: index(r, "read index")?,
-        },
-        15 => MessageBody::Committed { index: index(r, "committed index")?, term: term(r)? },
-        16 => MessageBody::Forgotten { last: index(r, "last index")? },
-        _ => return Err(unknown),
-    };
-    Ok(Message { group, from, to, term: message_term, body })
+    Ok(Message {
+        group: Varint::read(r, "group")?,
+        from: Fixed64::read(r, "sender")?,
+        to: Fixed64::read(r, "receiver")?,
+        term: Varint::read(r, "term")?,
+        body: Nested::read(r, "message body")?,
+    })
+}
+
+impl Encoding<Message> for Nested {
+    fn put(message: &Message, out: &mut BytesMut) {
+        encode_message(message, out);
+    }
+
+    fn read(r: &mut Reader<'_>, _: &'static str) -> Result<Message, DecodeError> {
+        decode_message(r)
+    }
+
+    #[cfg(test)]
+    fn arbitrary() -> BoxedStrategy<Message> {
+        super::arbitrary::message().boxed()
+    }
 }

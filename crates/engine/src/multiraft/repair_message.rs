@@ -1,13 +1,17 @@
 //! The messages with which members repair each other, and their encoding.
 
-use crate::codec::raft::{decode_entry, decode_snapshot_meta, encode_entry, encode_snapshot_meta};
-use crate::codec::varint::{put_bool, put_bytes, put_varint};
+use super::wire::Cursor;
+use crate::codec::encoding::{
+    Byte, ByteString, Encoding, Fixed32, Flag, List, Nested, Optional, Varint,
+};
+use crate::codec::raft::Entries;
+use crate::codec::table::wire_table;
 use crate::codec::{DecodeError, Reader};
 use crate::types::version::ClusterVersion;
 use crate::types::{Entry, GroupId, LogIndex, NodeId, Term};
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use quorate_raft::types::message::SnapshotMeta;
-use quorate_storage::btree::{LostLeaf, TreeKind};
+use quorate_storage::btree::LostLeaf;
 
 /// A request for copies of consecutive damaged entries that have the same term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,6 +26,10 @@ pub struct EntryRequest {
     pub to: LogIndex,
     /// The term of the entries.
     pub term: Term,
+}
+
+wire_table! {
+    struct EntryRequest { group: Varint, round: Varint, from: Varint, to: Varint, term: Varint }
 }
 
 /// What a peer has of the first entry in an `EntryRequest`.
@@ -40,6 +48,16 @@ pub enum Holding {
     Intact(Vec<Entry>),
 }
 
+wire_table! {
+    enum Holding {
+        0 => Absent;
+        1 => Unconfirmed;
+        2 => Damaged;
+        3 => Trimmed;
+        4 => Intact(entries: Entries);
+    }
+}
+
 /// The number of batches that a member's WAL is known to have synced. It is used to detect a member
 /// that was started on an old copy of its data directory (`core/outdated.rs`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,6 +68,10 @@ pub struct WalPosition {
     pub origin: u64,
     /// Number of batches that the WAL had synced.
     pub batches: u64,
+}
+
+wire_table! {
+    struct WalPosition { member: Varint, origin: Varint, batches: Varint }
 }
 
 /// A pinned snapshot whose intact key ranges can be combined with those of other replicas.
@@ -65,6 +87,10 @@ pub struct RangeOffer {
     pub digest: u32,
 }
 
+wire_table! {
+    struct RangeOffer { group: Varint, meta: Nested, id: Varint, digest: Fixed32 }
+}
+
 /// A request for a chunk of an offered snapshot.
 #[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,6 +104,10 @@ pub struct RangeFetch {
     pub position: u64,
     /// The tree and key of the last item that has arrived, which the reply repeats.
     pub after: Option<(u8, Bytes)>,
+}
+
+wire_table! {
+    struct RangeFetch { group: Varint, id: Varint, index: Varint, position: Varint, after: Cursor }
 }
 
 /// A message about damaged data. Any replica of a group answers requests, whatever its role.
@@ -141,204 +171,45 @@ pub enum RepairMessage {
     RangeFetch(RangeFetch),
 }
 
-impl RepairMessage {
-    /// Returns the lowest cluster version whose members can decode this message.
-    pub(crate) fn min_version(&self) -> ClusterVersion {
-        match self {
-            RepairMessage::EntryRequest(_)
-            | RepairMessage::EntryReply { .. }
-            | RepairMessage::LeafRequest(_)
-            | RepairMessage::LeafReply { .. }
-            | RepairMessage::SnapshotRequest { .. }
-            | RepairMessage::SnapshotOffer { .. }
-            | RepairMessage::WalPositions { .. } => ClusterVersion::V2,
-            RepairMessage::RangeRequest { .. }
-            | RepairMessage::RangeOffer(_)
-            | RepairMessage::RangeRelease { .. }
-            | RepairMessage::RangeFetch(_) => ClusterVersion::V3,
-        }
+wire_table! {
+    enum RepairMessage {
+        1 => EntryRequest(request: Nested), since ClusterVersion::V2;
+        2 => EntryReply { request: Nested, committed: (Varint, Varint), holding: Nested },
+            since ClusterVersion::V2;
+        3 => LeafRequest(leaf: Nested), since ClusterVersion::V2;
+        4 => LeafReply { leaf: Nested, image: Optional<ByteString> }, since ClusterVersion::V2;
+        5 => SnapshotRequest { group: Varint, at_least: Varint }, since ClusterVersion::V2;
+        6 => SnapshotOffer { group: Varint, meta: Nested }, since ClusterVersion::V2;
+        7 => WalPositions { positions: List<Nested, 3>, is_outdated: Flag },
+            since ClusterVersion::V2;
+        8 => RangeRequest { group: Varint, at_least: Varint }, since ClusterVersion::V3;
+        9 => RangeOffer(offer: Nested), since ClusterVersion::V3;
+        10 => RangeRelease { group: Varint }, since ClusterVersion::V3;
+        11 => RangeFetch(fetch: Nested), since ClusterVersion::V3;
     }
+}
 
+wire_table! {
+    struct LostLeaf {
+        group: Varint,
+        entries: Varint,
+        page: Varint,
+        checkpoint: Varint,
+        kind: Byte,
+        pages: Fixed32,
+        crc: Fixed32,
+        from: ByteString,
+    }
+}
+
+impl RepairMessage {
     /// Appends the message's encoding.
     pub fn encode(&self, out: &mut BytesMut) {
-        match self {
-            RepairMessage::EntryRequest(request) => {
-                out.put_u8(1);
-                put_request(out, request);
-            }
-            RepairMessage::EntryReply { request, holding, committed } => {
-                out.put_u8(2);
-                put_request(out, request);
-                put_varint(out, committed.0.0);
-                put_varint(out, committed.1.0);
-                match holding {
-                    Holding::Absent => out.put_u8(0),
-                    Holding::Unconfirmed => out.put_u8(1),
-                    Holding::Damaged => out.put_u8(2),
-                    Holding::Trimmed => out.put_u8(3),
-                    Holding::Intact(entries) => {
-                        out.put_u8(4);
-                        put_varint(out, entries.len() as u64);
-                        entries.iter().for_each(|entry| encode_entry(entry, out));
-                    }
-                }
-            }
-            RepairMessage::LeafRequest(leaf) => {
-                out.put_u8(3);
-                put_leaf(out, leaf);
-            }
-            RepairMessage::LeafReply { leaf, image } => {
-                out.put_u8(4);
-                put_leaf(out, leaf);
-                put_bool(out, image.is_some());
-                if let Some(image) = image {
-                    put_bytes(out, image);
-                }
-            }
-            RepairMessage::SnapshotRequest { group, at_least } => {
-                out.put_u8(5);
-                put_varint(out, group.0);
-                put_varint(out, at_least.0);
-            }
-            RepairMessage::SnapshotOffer { group, meta } => {
-                out.put_u8(6);
-                put_varint(out, group.0);
-                encode_snapshot_meta(meta, out);
-            }
-            RepairMessage::WalPositions { positions, is_outdated } => {
-                out.put_u8(7);
-                put_varint(out, positions.len() as u64);
-                for &WalPosition { member, origin, batches } in positions {
-                    [member.0, origin, batches].into_iter().for_each(|n| put_varint(out, n));
-                }
-                put_bool(out, *is_outdated);
-            }
-            RepairMessage::RangeRequest { group, at_least } => {
-                out.put_u8(8);
-                put_varint(out, group.0);
-                put_varint(out, at_least.0);
-            }
-            RepairMessage::RangeOffer(RangeOffer { group, meta, id, digest }) => {
-                out.put_u8(9);
-                put_varint(out, group.0);
-                encode_snapshot_meta(meta, out);
-                put_varint(out, *id);
-                out.put_u32_le(*digest);
-            }
-            RepairMessage::RangeRelease { group } => {
-                out.put_u8(10);
-                put_varint(out, group.0);
-            }
-            RepairMessage::RangeFetch(RangeFetch { group, id, index, position, after }) => {
-                out.put_u8(11);
-                [group.0, *id, index.0, *position].into_iter().for_each(|n| put_varint(out, n));
-                put_bool(out, after.is_some());
-                if let Some((kind, key)) = after {
-                    out.put_u8(*kind);
-                    put_bytes(out, key);
-                }
-            }
-        }
+        Nested::put(self, out);
     }
 
     /// Reads what `encode` wrote.
     pub fn read(r: &mut Reader<'_>) -> Result<RepairMessage, DecodeError> {
-        Ok(match r.u8("kind of repair message")? {
-            1 => RepairMessage::EntryRequest(read_request(r)?),
-            2 => RepairMessage::EntryReply {
-                request: read_request(r)?,
-                committed: (LogIndex(r.varint("commit index")?), Term(r.varint("commit term")?)),
-                holding: match r.u8("state of an entry")? {
-                    0 => Holding::Absent,
-                    1 => Holding::Unconfirmed,
-                    2 => Holding::Damaged,
-                    3 => Holding::Trimmed,
-                    4 => Holding::Intact(r.list(4, "entries", decode_entry)?),
-                    _ => return Err(r.error("state of an entry")),
-                },
-            },
-            3 => RepairMessage::LeafRequest(read_leaf(r)?),
-            4 => RepairMessage::LeafReply {
-                leaf: read_leaf(r)?,
-                image: r.option("leaf", |r| r.bytes("leaf"))?,
-            },
-            5 => RepairMessage::SnapshotRequest {
-                group: GroupId(r.varint("group")?),
-                at_least: LogIndex(r.varint("snapshot index")?),
-            },
-            6 => RepairMessage::SnapshotOffer {
-                group: GroupId(r.varint("group")?),
-                meta: decode_snapshot_meta(r)?,
-            },
-            7 => RepairMessage::WalPositions {
-                positions: r.list(3, "WAL positions", read_position)?,
-                is_outdated: r.bool("outdated flag")?,
-            },
-            8 => RepairMessage::RangeRequest {
-                group: GroupId(r.varint("group")?),
-                at_least: LogIndex(r.varint("snapshot index")?),
-            },
-            9 => RepairMessage::RangeOffer(RangeOffer {
-                group: GroupId(r.varint("group")?),
-                meta: decode_snapshot_meta(r)?,
-                id: r.varint("snapshot ID")?,
-                digest: r.u32_le("digest")?,
-            }),
-            10 => RepairMessage::RangeRelease { group: GroupId(r.varint("group")?) },
-            11 => RepairMessage::RangeFetch(RangeFetch {
-                group: GroupId(r.varint("group")?),
-                id: r.varint("snapshot ID")?,
-                index: LogIndex(r.varint("snapshot index")?),
-                position: r.varint("position")?,
-                after: r.option("cursor", |r| Ok((r.u8("tree")?, r.bytes("key")?)))?,
-            }),
-            _ => return Err(r.error("kind of repair message")),
-        })
+        Nested::read(r, "repair message")
     }
-}
-
-fn put_request(out: &mut BytesMut, request: &EntryRequest) {
-    let &EntryRequest { group, round, from, to, term } = request;
-    [group.0, round, from.0, to.0, term.0].into_iter().for_each(|n| put_varint(out, n));
-}
-
-fn read_request(r: &mut Reader<'_>) -> Result<EntryRequest, DecodeError> {
-    Ok(EntryRequest {
-        group: GroupId(r.varint("group")?),
-        round: r.varint("round")?,
-        from: LogIndex(r.varint("first index")?),
-        to: LogIndex(r.varint("last index")?),
-        term: Term(r.varint("term")?),
-    })
-}
-
-fn read_position(r: &mut Reader<'_>) -> Result<WalPosition, DecodeError> {
-    Ok(WalPosition {
-        member: NodeId(r.varint("member")?),
-        origin: r.varint("process ID")?,
-        batches: r.varint("number of batches")?,
-    })
-}
-
-fn put_leaf(out: &mut BytesMut, leaf: &LostLeaf) {
-    [leaf.group.0, leaf.entries, leaf.page, leaf.checkpoint]
-        .into_iter()
-        .for_each(|n| put_varint(out, n));
-    out.put_u8(leaf.kind.0);
-    out.put_u32_le(leaf.pages);
-    out.put_u32_le(leaf.crc);
-    put_bytes(out, &leaf.from);
-}
-
-fn read_leaf(r: &mut Reader<'_>) -> Result<LostLeaf, DecodeError> {
-    Ok(LostLeaf {
-        group: GroupId(r.varint("group")?),
-        entries: r.varint("entries of a leaf")?,
-        page: r.varint("page")?,
-        checkpoint: r.varint("checkpoint")?,
-        kind: TreeKind(r.u8("tree")?),
-        pages: r.u32_le("length of a leaf")?,
-        crc: r.u32_le("checksum of a leaf")?,
-        from: r.bytes("first key of a leaf")?,
-    })
 }

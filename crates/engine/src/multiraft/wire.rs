@@ -4,14 +4,20 @@
 //! A frame's payload is one `NodeMessage`: a tag byte, and then the fields in `codec`'s encoding of
 //! integers (LEB128), byte strings (length, bytes) and Raft messages. The transport adds the length
 //! and checksum (`codec::frame`). The decoder allocates only in proportion to the frame's size.
+//!
+//! To add a message, add a variant to `NodeMessage` and a row to the table below it.
 
-use crate::codec::raft::{decode_message, encode_message};
-use crate::codec::varint::{put_bool, put_bytes, put_varint};
+use crate::codec::encoding::{
+    Boxed, Byte, ByteString, Encoding, Fixed32, Fixed64, Flag, List, Nested, Optional, Varint,
+};
+use crate::codec::table::{Versioned, wire_table};
 use crate::codec::{DecodeError, Reader};
 use crate::repair::RepairMessage;
 use crate::types::version::ClusterVersion;
 use crate::types::{Error, GroupId, LogIndex, Message, RequestId, Term};
 use bytes::{BufMut, Bytes, BytesMut};
+#[cfg(test)]
+use proptest::prelude::{BoxedStrategy, Strategy};
 
 /// The tags (first bytes) that are reserved for messages of the state machine's extension.
 pub const EXTENSION_TAGS: [u8; 2] = [5, 6];
@@ -89,6 +95,29 @@ pub enum NodeMessage {
     InTerm { term: Term, message: Box<NodeMessage> },
 }
 
+// Tags are never reused, and 5 and 6 are `EXTENSION_TAGS`.
+wire_table! {
+    enum NodeMessage {
+        1 => Raft(messages: List<Nested, 8>), since ClusterVersion::V1;
+        2 => SnapshotFetch(fetch: Nested), since ClusterVersion::V1;
+        3 => SnapshotChunk(chunk: Nested), since ClusterVersion::V1;
+        4 => SnapshotGone { group: Varint, id: Varint, meta_index: Varint },
+            since ClusterVersion::V1;
+        7 => MembershipRequest { id: Nested, change: ByteString }, since ClusterVersion::V1;
+        8 => MembershipRefused { id: Nested, error: RefusalCode }, since ClusterVersion::V1;
+        9 => StateHashes { group: Varint, hashes: List<(Varint, Fixed64), 9> },
+            since ClusterVersion::V1;
+        10 => NodeHeartbeat(heartbeat: Nested), since ClusterVersion::V1;
+        11 => VersionReport(report: Nested), since ClusterVersion::V2;
+        12 => PrepareVersion { version: Fixed32, is_automatic: Flag }, since ClusterVersion::V2;
+        13 => Repair(message: Boxed<Nested>), since message.since();
+        14 => Needed { group: Varint }, since ClusterVersion::V3;
+        15 => Candidacy(candidacy: Nested), since ClusterVersion::V4;
+        16 => InTerm { term: Varint, message: Boxed<MembershipMessage> }, since ClusterVersion::V4;
+        verbatim Extension, since ClusterVersion::V1;
+    }
+}
+
 /// How willing a process is to lead (`core::succession`).
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,6 +126,10 @@ pub struct Candidacy {
     pub process: u64,
     pub priority: u8,
     pub is_stopping: bool,
+}
+
+wire_table! {
+    struct Candidacy { process: Fixed64, priority: Byte, is_stopping: Flag }
 }
 
 /// How far the sender has got in an upgrade of the cluster version. It is sent until the upgrade is
@@ -108,6 +141,10 @@ pub struct VersionReport {
     pub prepared: ClusterVersion,
     /// Whether the sender forbids finalizing the upgrade automatically (`UpgradeConfig::hold`).
     pub hold: bool,
+}
+
+wire_table! {
+    struct VersionReport { prepared: Fixed32, hold: Flag }
 }
 
 /// The node heartbeat, which replaces the Raft heartbeats of all quiesced groups
@@ -122,6 +159,10 @@ pub struct NodeHeartbeat {
     pub missed: Vec<GroupId>,
 }
 
+wire_table! {
+    struct NodeHeartbeat { quiesced: List<(Varint, Varint, Varint), 3>, missed: List<Varint, 1> }
+}
+
 /// A request for the next chunk of a Raft snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotFetch {
@@ -134,6 +175,10 @@ pub struct SnapshotFetch {
     pub meta_index: LogIndex,
     /// Tree kind and key of the item after which to continue. `None` starts at the beginning.
     pub cursor: Option<(u8, Bytes)>,
+}
+
+wire_table! {
+    struct SnapshotFetch { group: Varint, id: Varint, meta_index: Varint, cursor: Cursor }
 }
 
 /// One chunk of a Raft snapshot.
@@ -157,6 +202,18 @@ pub struct SnapshotChunk {
     pub crc: u32,
 }
 
+wire_table! {
+    struct SnapshotChunk {
+        group: Varint,
+        id: Varint,
+        meta_index: Varint,
+        after: Cursor,
+        items: List<Nested, 4>,
+        last: Flag,
+        crc: Fixed32,
+    }
+}
+
 /// One key-value pair from one of a group's trees.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotItem {
@@ -171,6 +228,10 @@ pub struct SnapshotItem {
     pub live: bool,
 }
 
+wire_table! {
+    struct SnapshotItem { kind: Byte, live: Flag, key: ByteString, value: ByteString }
+}
+
 impl SnapshotItem {
     /// Returns the bytes that the item counts for in a chunk's size limit.
     pub fn cost(&self) -> usize {
@@ -179,126 +240,14 @@ impl SnapshotItem {
 }
 
 impl NodeMessage {
-    /// Returns the lowest cluster version whose members can decode this message. The match has no
-    /// wildcard, so that every new message must declare its version.
+    /// Returns the lowest cluster version whose members can decode this message.
     pub fn min_version(&self) -> ClusterVersion {
-        match self {
-            NodeMessage::Raft(_)
-            | NodeMessage::SnapshotFetch(_)
-            | NodeMessage::SnapshotChunk(_)
-            | NodeMessage::SnapshotGone { .. }
-            | NodeMessage::Extension(_)
-            | NodeMessage::MembershipRequest { .. }
-            | NodeMessage::StateHashes { .. }
-            | NodeMessage::MembershipRefused { .. }
-            | NodeMessage::NodeHeartbeat(_) => ClusterVersion::V1,
-            NodeMessage::VersionReport(_) | NodeMessage::PrepareVersion { .. } => {
-                ClusterVersion::V2
-            }
-            NodeMessage::Repair(message) => message.min_version(),
-            NodeMessage::Needed { .. } => ClusterVersion::V3,
-            NodeMessage::Candidacy(_) | NodeMessage::InTerm { .. } => ClusterVersion::V4,
-        }
+        self.since()
     }
 
     /// Appends the payload of one frame.
     pub fn encode(&self, out: &mut BytesMut) {
-        match self {
-            NodeMessage::Raft(messages) => {
-                out.put_u8(1);
-                put_varint(out, messages.len() as u64);
-                for message in messages {
-                    encode_message(message, out);
-                }
-            }
-            NodeMessage::SnapshotFetch(fetch) => {
-                out.put_u8(2);
-                put_varint(out, fetch.group.0);
-                put_varint(out, fetch.id);
-                put_varint(out, fetch.meta_index.0);
-                put_cursor(out, fetch.cursor.as_ref());
-            }
-            NodeMessage::SnapshotChunk(chunk) => {
-                out.put_u8(3);
-                put_varint(out, chunk.group.0);
-                put_varint(out, chunk.id);
-                put_varint(out, chunk.meta_index.0);
-                put_cursor(out, chunk.after.as_ref());
-                put_varint(out, chunk.items.len() as u64);
-                for item in &chunk.items {
-                    out.put_u8(item.kind);
-                    put_bool(out, item.live);
-                    put_bytes(out, &item.key);
-                    put_bytes(out, &item.value);
-                }
-                put_bool(out, chunk.last);
-                out.put_u32_le(chunk.crc);
-            }
-            NodeMessage::SnapshotGone { group, id, meta_index } => {
-                out.put_u8(4);
-                put_varint(out, group.0);
-                put_varint(out, *id);
-                put_varint(out, meta_index.0);
-            }
-            NodeMessage::Extension(bytes) => out.put_slice(bytes),
-            NodeMessage::MembershipRequest { id, change } => {
-                out.put_u8(7);
-                put_request(out, *id);
-                put_bytes(out, change);
-            }
-            NodeMessage::MembershipRefused { id, error } => {
-                out.put_u8(8);
-                put_request(out, *id);
-                out.put_u8(refusal_code(error));
-            }
-            NodeMessage::NodeHeartbeat(NodeHeartbeat { quiesced, missed }) => {
-                out.put_u8(10);
-                put_varint(out, quiesced.len() as u64);
-                for (group, term, index) in quiesced {
-                    [group.0, term.0, index.0].into_iter().for_each(|n| put_varint(out, n));
-                }
-                put_varint(out, missed.len() as u64);
-                missed.iter().for_each(|group| put_varint(out, group.0));
-            }
-            NodeMessage::StateHashes { group, hashes } => {
-                out.put_u8(9);
-                put_varint(out, group.0);
-                put_varint(out, hashes.len() as u64);
-                for (index, hash) in hashes {
-                    put_varint(out, index.0);
-                    out.put_u64_le(*hash);
-                }
-            }
-            NodeMessage::VersionReport(VersionReport { prepared, hold }) => {
-                out.put_u8(11);
-                out.put_u32_le(prepared.0);
-                put_bool(out, *hold);
-            }
-            NodeMessage::Needed { group } => {
-                out.put_u8(14);
-                put_varint(out, group.0);
-            }
-            NodeMessage::PrepareVersion { version, is_automatic } => {
-                out.put_u8(12);
-                out.put_u32_le(version.0);
-                put_bool(out, *is_automatic);
-            }
-            NodeMessage::Candidacy(Candidacy { process, priority, is_stopping }) => {
-                out.put_u8(15);
-                out.put_u64_le(*process);
-                out.put_u8(*priority);
-                put_bool(out, *is_stopping);
-            }
-            NodeMessage::InTerm { term, message } => {
-                out.put_u8(16);
-                put_varint(out, term.0);
-                message.encode(out);
-            }
-            NodeMessage::Repair(message) => {
-                out.put_u8(13);
-                message.encode(out);
-            }
-        }
+        Nested::put(self, out);
     }
 
     /// Decodes the complete payload of one frame.
@@ -306,82 +255,40 @@ impl NodeMessage {
         if payload.first().is_some_and(|tag| EXTENSION_TAGS.contains(tag)) {
             return Ok(NodeMessage::Extension(payload.clone()));
         }
+
         let mut reader = Reader::new(payload);
-        let message = NodeMessage::read(reader.u8("kind of node message")?, &mut reader)?;
+        let message = Nested::read(&mut reader, "node message")?;
         reader.finish()?;
         Ok(message)
     }
+}
 
-    fn read(tag: u8, r: &mut Reader<'_>) -> Result<NodeMessage, DecodeError> {
-        Ok(match tag {
-            1 => NodeMessage::Raft(r.list(8, "raft messages", decode_message)?),
-            2 => NodeMessage::SnapshotFetch(SnapshotFetch {
-                group: GroupId(r.varint("group")?),
-                id: r.varint("snapshot id")?,
-                meta_index: LogIndex(r.varint("snapshot index")?),
-                cursor: read_cursor(r)?,
-            }),
-            3 => NodeMessage::SnapshotChunk(SnapshotChunk {
-                group: GroupId(r.varint("group")?),
-                id: r.varint("snapshot id")?,
-                meta_index: LogIndex(r.varint("snapshot index")?),
-                after: read_cursor(r)?,
-                items: r.list(4, "snapshot items", read_item)?,
-                last: r.bool("last chunk")?,
-                crc: r.u32_le("chunk checksum")?,
-            }),
-            4 => NodeMessage::SnapshotGone {
-                group: GroupId(r.varint("group")?),
-                id: r.varint("snapshot id")?,
-                meta_index: LogIndex(r.varint("snapshot index")?),
-            },
-            7 => NodeMessage::MembershipRequest {
-                id: read_request(r)?,
-                change: r.bytes("membership change")?,
-            },
-            8 => {
-                let id = read_request(r)?;
-                let code = r.u8("refusal")?;
-                let error = REFUSALS.get(usize::from(code)).cloned();
-                NodeMessage::MembershipRefused { id, error: error.unwrap_or(Error::Unhealthy) }
-            }
-            9 => NodeMessage::StateHashes {
-                group: GroupId(r.varint("group")?),
-                hashes: r.list(9, "state hashes", |r| {
-                    Ok((LogIndex(r.varint("index")?), r.u64_le("state hash")?))
-                })?,
-            },
-            10 => NodeMessage::NodeHeartbeat(NodeHeartbeat {
-                quiesced: r.list(3, "quiesced groups", |r| {
-                    let (group, term) = (GroupId(r.varint("group")?), Term(r.varint("term")?));
-                    Ok((group, term, LogIndex(r.varint("index")?)))
-                })?,
-                missed: r
-                    .list(1, "groups without a leader", |r| Ok(GroupId(r.varint("group")?)))?,
-            }),
-            11 => NodeMessage::VersionReport(VersionReport {
-                prepared: ClusterVersion(r.u32_le("prepared version")?),
-                hold: r.bool("hold flag")?,
-            }),
-            12 => NodeMessage::PrepareVersion {
-                version: ClusterVersion(r.u32_le("cluster version")?),
-                is_automatic: r.bool("automatic flag")?,
-            },
-            13 => NodeMessage::Repair(Box::new(RepairMessage::read(r)?)),
-            14 => NodeMessage::Needed { group: GroupId(r.varint("group")?) },
-            15 => NodeMessage::Candidacy(Candidacy {
-                process: r.u64_le("process")?,
-                priority: r.u8("priority")?,
-                is_stopping: r.bool("stopping flag")?,
-            }),
-            16 => match (Term(r.varint("term")?), r.u8("kind of stamped message")?) {
-                (term, tag @ (7 | 8)) => {
-                    NodeMessage::InTerm { term, message: Box::new(NodeMessage::read(tag, r)?) }
-                }
-                _ => return Err(r.error("kind of stamped message")),
-            },
-            _ => return Err(r.error("kind of node message")),
-        })
+/// The encoding of a position in a snapshot: a tree kind and a key, or none for the beginning.
+pub(super) type Cursor = Optional<(Byte, ByteString)>;
+
+/// The encoding of the message inside `NodeMessage::InTerm`.
+struct MembershipMessage;
+
+impl Encoding<NodeMessage> for MembershipMessage {
+    fn put(message: &NodeMessage, out: &mut BytesMut) {
+        Nested::put(message, out);
+    }
+
+    fn read(r: &mut Reader<'_>, what: &'static str) -> Result<NodeMessage, DecodeError> {
+        // Check the tag before decoding, or nested `InTerm` messages could overflow the stack.
+        match r.clone().u8(what)? {
+            7 | 8 => Nested::read(r, what),
+            _ => Err(r.error("tag of a membership message")),
+        }
+    }
+
+    #[cfg(test)]
+    fn arbitrary() -> BoxedStrategy<NodeMessage> {
+        let request = (Nested::arbitrary(), ByteString::arbitrary())
+            .prop_map(|(id, change)| NodeMessage::MembershipRequest { id, change });
+        let refusal = (Nested::arbitrary(), RefusalCode::arbitrary())
+            .prop_map(|(id, error)| NodeMessage::MembershipRefused { id, error });
+        proptest::prop_oneof![request, refusal].boxed()
     }
 }
 
@@ -404,40 +311,43 @@ pub const REFUSALS: [Error; 14] = [
     Error::NotSupportedForLearner,
 ];
 
-fn refusal_code(error: &Error) -> u8 {
-    REFUSALS.iter().position(|known| known == error).unwrap_or(0) as u8
+/// The encoding of an error as its index in `REFUSALS`. An error or an index that is not in that
+/// array becomes `Error::Unhealthy`.
+struct RefusalCode;
+
+impl Encoding<Error> for RefusalCode {
+    fn put(error: &Error, out: &mut BytesMut) {
+        let code = REFUSALS.iter().position(|known| known == error).unwrap_or(0);
+        out.put_u8(code as u8);
+    }
+
+    fn read(r: &mut Reader<'_>, what: &'static str) -> Result<Error, DecodeError> {
+        let code = usize::from(r.u8(what)?);
+        Ok(REFUSALS.get(code).cloned().unwrap_or(Error::Unhealthy))
+    }
+
+    #[cfg(test)]
+    fn arbitrary() -> BoxedStrategy<Error> {
+        proptest::sample::select(REFUSALS.to_vec()).boxed()
+    }
+}
+
+wire_table! {
+    struct RequestId { origin: Fixed64, seq: Varint }
 }
 
 /// Writes a request ID.
 pub fn put_request(out: &mut BytesMut, id: RequestId) {
-    out.put_u64_le(id.origin);
-    put_varint(out, id.seq);
+    Nested::put(&id, out);
 }
 
 /// Reads a request ID.
 pub fn read_request(r: &mut Reader<'_>) -> Result<RequestId, DecodeError> {
-    Ok(RequestId { origin: r.u64_le("request origin")?, seq: r.varint("request number")? })
-}
-
-fn put_cursor(out: &mut BytesMut, cursor: Option<&(u8, Bytes)>) {
-    put_bool(out, cursor.is_some());
-    if let Some((kind, key)) = cursor {
-        out.put_u8(*kind);
-        put_bytes(out, key);
-    }
-}
-
-fn read_cursor(r: &mut Reader<'_>) -> Result<Option<(u8, Bytes)>, DecodeError> {
-    r.option("cursor", |r| Ok((r.u8("cursor kind")?, r.bytes("cursor key")?)))
+    Nested::read(r, "request ID")
 }
 
 pub(crate) fn read_item(r: &mut Reader<'_>) -> Result<SnapshotItem, DecodeError> {
-    Ok(SnapshotItem {
-        kind: r.u8("item kind")?,
-        live: r.bool("item live")?,
-        key: r.bytes("item key")?,
-        value: r.bytes("item value")?,
-    })
+    Nested::read(r, "snapshot item")
 }
 
 #[cfg(test)]
@@ -446,76 +356,27 @@ mod tests {
     use crate::codec::arbitrary;
     use proptest::prelude::*;
 
-    fn cursor() -> impl Strategy<Value = Option<(u8, Bytes)>> {
-        proptest::option::of((any::<u8>(), arbitrary::bytes()))
-    }
-
-    fn request() -> impl Strategy<Value = RequestId> {
-        (any::<u64>(), any::<u64>()).prop_map(|(origin, seq)| RequestId { origin, seq })
-    }
-
     fn message() -> impl Strategy<Value = NodeMessage> {
-        let item = (any::<u8>(), arbitrary::bytes(), arbitrary::bytes(), any::<bool>())
-            .prop_map(|(kind, key, value, live)| SnapshotItem { kind, key, value, live });
-        let items = proptest::collection::vec(item, 0..4);
+        let extension = (proptest::sample::select(&EXTENSION_TAGS[..]), arbitrary::bytes())
+            .prop_map(|(tag, body)| NodeMessage::Extension([&[tag], &body[..]].concat().into()));
+        prop_oneof![1 => extension, 15 => <Nested as Encoding<NodeMessage>>::arbitrary()]
+    }
 
-        prop_oneof![
-            proptest::collection::vec(arbitrary::message(), 0..4).prop_map(NodeMessage::Raft),
-            (any::<u64>(), any::<u64>(), any::<u64>(), cursor()).prop_map(|(g, id, i, cursor)| {
-                let (group, meta_index) = (GroupId(g), LogIndex(i));
-                NodeMessage::SnapshotFetch(SnapshotFetch { group, id, meta_index, cursor })
-            }),
-            (any::<u64>(), any::<u64>(), cursor(), items, any::<bool>(), any::<u32>()).prop_map(
-                |(id, i, after, items, last, crc)| {
-                    let (group, meta_index) = (GroupId(1), LogIndex(i));
-                    NodeMessage::SnapshotChunk(SnapshotChunk {
-                        group,
-                        id,
-                        meta_index,
-                        after,
-                        items,
-                        last,
-                        crc,
-                    })
-                }
-            ),
-            any::<(u64, u64, u64)>().prop_map(|(group, id, index)| {
-                NodeMessage::SnapshotGone { group: GroupId(group), id, meta_index: LogIndex(index) }
-            }),
-            (proptest::sample::select(&EXTENSION_TAGS[..]), arbitrary::bytes()).prop_map(
-                |(tag, body)| NodeMessage::Extension([&[tag], &body[..]].concat().into())
-            ),
-            (request(), arbitrary::bytes())
-                .prop_map(|(id, change)| NodeMessage::MembershipRequest { id, change }),
-            any::<(u64, u64, u64)>().prop_map(|(a, b, c)| {
-                let quiesced = vec![(GroupId(a), Term(b), LogIndex(c))];
-                NodeMessage::NodeHeartbeat(NodeHeartbeat {
-                    quiesced,
-                    missed: vec![GroupId(b), GroupId(c)],
-                })
-            }),
-            any::<(u32, bool)>().prop_map(|(prepared, hold)| {
-                NodeMessage::VersionReport(VersionReport {
-                    prepared: ClusterVersion(prepared),
-                    hold,
-                })
-            }),
-            any::<(u32, bool)>().prop_map(|(version, is_automatic)| {
-                NodeMessage::PrepareVersion { version: ClusterVersion(version), is_automatic }
-            }),
-            (request(), 0..REFUSALS.len()).prop_map(|(id, at)| {
-                NodeMessage::MembershipRefused { id, error: REFUSALS[at].clone() }
-            }),
-            proptest::collection::vec(any::<(u64, u64)>(), 0..4).prop_map(|pairs| {
-                let hashes =
-                    pairs.into_iter().map(|(index, hash)| (LogIndex(index), hash)).collect();
-                NodeMessage::StateHashes { group: GroupId(3), hashes }
-            }),
-        ]
+    #[test]
+    fn only_membership_messages_can_be_bound_to_a_term() {
+        let in_term = |message| NodeMessage::InTerm { term: Term(1), message: Box::new(message) };
+        let id = RequestId { origin: 1, seq: 2 };
+        let request = NodeMessage::MembershipRequest { id, change: Bytes::new() };
+
+        for inner in [NodeMessage::Needed { group: GroupId(1) }, in_term(request)] {
+            let mut out = BytesMut::new();
+            in_term(inner).encode(&mut out);
+            assert!(NodeMessage::decode(&out.freeze()).is_err());
+        }
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(64))]
+        #![proptest_config(ProptestConfig::with_cases(512))]
 
         #[test]
         fn what_is_sent_is_what_arrives(message in message()) {

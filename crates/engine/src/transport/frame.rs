@@ -7,19 +7,18 @@
 use super::handshake::{
     Hello, HelloReply, Verdict, decode_hello, decode_hello_reply, encode_hello, encode_hello_reply,
 };
+use crate::codec::encoding::{Encoding, Fixed64, Nested, Varint};
 use crate::codec::member::{decode_member, encode_member};
 use crate::codec::raft::{MESSAGE_BYTES_MIN, decode_message, encode_message};
+use crate::codec::table::{Versioned, wire_table};
 use crate::codec::varint::{put_bytes, put_varint};
 use crate::codec::{DecodeError, Reader};
 use crate::types::version::ClusterVersion;
 use crate::types::{ClusterId, Member, Message, MessageBody};
 use bytes::{BufMut, Bytes, BytesMut};
+#[cfg(test)]
+use proptest::prelude::{BoxedStrategy, Strategy};
 
-const RAFT: u8 = 1;
-const NODE: u8 = 2;
-const PING: u8 = 3;
-const PONG: u8 = 4;
-const DIAL_BACK: u8 = 5;
 /// Tags of the handshake frames, which appear only at the start of a stream. Checking the tag is
 /// the first step in distinguishing a peer from other clients, such as a browser.
 const HELLO: u8 = 0x51;
@@ -54,17 +53,63 @@ pub enum PeerFrame {
     DialBack(u64),
 }
 
+wire_table! {
+    enum PeerFrame {
+        1 => Raft(messages: MessagesToEnd), since ClusterVersion::V1;
+        2 => Node(message: BytesToEnd), since ClusterVersion::V1;
+        3 => Ping(at: Varint), since ClusterVersion::V1;
+        4 => Pong { at: Varint, wall_ms: Varint }, since ClusterVersion::V1;
+        5 => DialBack(token: Fixed64), since ClusterVersion::V3;
+    }
+}
+
 impl PeerFrame {
     /// Returns the cluster version that the receiver's release must support.
     #[doc(hidden)]
     pub fn min_version(&self) -> ClusterVersion {
-        match self {
-            PeerFrame::Raft(_)
-            | PeerFrame::Node(_)
-            | PeerFrame::Ping(_)
-            | PeerFrame::Pong { .. } => ClusterVersion::V1,
-            PeerFrame::DialBack(_) => ClusterVersion::V3,
+        self.since()
+    }
+}
+
+/// The encoding of Raft messages that fill the rest of the frame, without a count.
+struct MessagesToEnd;
+
+impl Encoding<Vec<Message>> for MessagesToEnd {
+    fn put(messages: &Vec<Message>, out: &mut BytesMut) {
+        for message in messages {
+            encode_message(message, out);
         }
+    }
+
+    fn read(r: &mut Reader<'_>, _: &'static str) -> Result<Vec<Message>, DecodeError> {
+        let mut messages = Vec::new();
+        while r.remaining() >= MESSAGE_BYTES_MIN {
+            messages.push(decode_message(r)?);
+        }
+        Ok(messages)
+    }
+
+    #[cfg(test)]
+    fn arbitrary() -> BoxedStrategy<Vec<Message>> {
+        proptest::collection::vec(crate::codec::arbitrary::message(), 0..5).boxed()
+    }
+}
+
+/// The encoding of bytes that fill the rest of the frame, without a length.
+struct BytesToEnd;
+
+impl Encoding<Bytes> for BytesToEnd {
+    fn put(bytes: &Bytes, out: &mut BytesMut) {
+        out.put_slice(bytes);
+    }
+
+    fn read(r: &mut Reader<'_>, what: &'static str) -> Result<Bytes, DecodeError> {
+        r.raw(r.remaining(), what)
+    }
+
+    #[cfg(test)]
+    fn arbitrary() -> BoxedStrategy<Bytes> {
+        crate::codec::arbitrary::bytes().boxed()
     }
 }
 
@@ -113,51 +158,13 @@ impl Greeting {
 
 /// Appends the payload of a frame.
 pub fn encode_peer_frame(frame: &PeerFrame, out: &mut BytesMut) {
-    match frame {
-        PeerFrame::Raft(messages) => {
-            out.put_u8(RAFT);
-            for message in messages {
-                encode_message(message, out);
-            }
-        }
-        PeerFrame::Node(bytes) => {
-            out.put_u8(NODE);
-            out.put_slice(bytes);
-        }
-        PeerFrame::Ping(at) => {
-            out.put_u8(PING);
-            put_varint(out, *at);
-        }
-        PeerFrame::Pong { at, wall_ms } => {
-            out.put_u8(PONG);
-            put_varint(out, *at);
-            put_varint(out, *wall_ms);
-        }
-        PeerFrame::DialBack(token) => {
-            out.put_u8(DIAL_BACK);
-            out.put_u64_le(*token);
-        }
-    }
+    Nested::put(frame, out);
 }
 
 /// Decodes what `encode_peer_frame` wrote.
 pub fn decode_peer_frame(payload: &Bytes) -> Result<PeerFrame, DecodeError> {
     let r = &mut Reader::new(payload);
-    let unknown = r.error("known kind of frame");
-    let frame = match r.u8("kind of frame")? {
-        RAFT => {
-            let mut messages = Vec::new();
-            while r.remaining() >= MESSAGE_BYTES_MIN {
-                messages.push(decode_message(r)?);
-            }
-            PeerFrame::Raft(messages)
-        }
-        NODE => PeerFrame::Node(r.raw(r.remaining(), "node message")?),
-        PING => PeerFrame::Ping(r.varint("timestamp")?),
-        PONG => PeerFrame::Pong { at: r.varint("timestamp")?, wall_ms: r.varint("wall clock")? },
-        DIAL_BACK => PeerFrame::DialBack(r.u64_le("token")?),
-        _ => return Err(unknown),
-    };
+    let frame = Nested::read(r, "frame")?;
     r.finish()?;
     Ok(frame)
 }
@@ -296,6 +303,13 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn frames_round_trip(frame in <Nested as Encoding<PeerFrame>>::arbitrary()) {
+            let mut bytes = BytesMut::new();
+            encode_peer_frame(&frame, &mut bytes);
+            prop_assert_eq!(decode_peer_frame(&bytes.freeze()), Ok(frame));
+        }
+
         #[test]
         fn what_is_answered_is_what_arrives(roster in roster()) {
             let mut bytes = BytesMut::new();
