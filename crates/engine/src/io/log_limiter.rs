@@ -1,6 +1,6 @@
 //! Rate limiting for log lines that any remote party could trigger in bulk. Each kind of line has
 //! its own `LogThrottle`, up to a fixed number of kinds.
-#![allow(clippy::disallowed_methods, reason = "log output is rate-limited in real time")]
+#![allow(clippy::disallowed_methods, reason = "real listeners limit their log in real time")]
 
 use super::{LogThrottle, Mono};
 use std::collections::BTreeMap;
@@ -30,7 +30,8 @@ impl LogLimiter {
         self.due_at(kind, Mono(0) + START.elapsed())
     }
 
-    fn due_at(&self, kind: &str, now: Mono) -> Option<u64> {
+    /// Like `due`, for a caller with a `Clock`, which may be simulated.
+    pub(crate) fn due_at(&self, kind: &str, now: Mono) -> Option<u64> {
         let mut kinds = self.kinds.lock().unwrap_or_else(PoisonError::into_inner);
         if kinds.len() >= KINDS_MAX && !kinds.contains_key(kind) {
             kinds.retain(|_, throttle| throttle.suppresses(now));

@@ -70,7 +70,7 @@ fn start(inner: &Arc<Inner>, connection: Connection) {
         {
             tracing::warn!(
                 "remote-peer-addr" = addr,
-                "not-logged" = left_out,
+                "left-out" = left_out,
                 "too many inbound peer connections; closed a new one"
             );
         }

@@ -16,12 +16,11 @@ use super::{ExitReason, Shared, lock};
 use crate::cluster::state::ClusterState;
 use crate::core::action::{Action, NotAdmitted};
 use crate::identity;
-use crate::io::{Io, Mono, TaskKind, biased_select};
+use crate::io::{Io, LogLimiter, Mono, TaskKind, biased_select};
 use crate::multiraft::wire::NodeMessage;
 use crate::runtime::history_file::HistoryFile;
 use crate::runtime::{Frontend, Observation};
 use crate::transport::book::Release;
-use crate::transport::rate_limit::RateLimiter;
 use crate::transport::{
     LocalIdentity, PeerBook, PeerCounters, PeerEvent, PeerFrame, Peers, Refusal, RefusedBy,
     StartError, Timeouts, roster,
@@ -59,7 +58,7 @@ pub struct Streams<F: Frontend> {
     advertised: Mutex<Known>,
     shared: OnceLock<Weak<Shared<F>>>,
     /// Rate limit for warnings about peers that reject this member.
-    refusal_log_limit: RateLimiter,
+    refusal_log_limit: LogLimiter,
     /// The latest refusal by either side, for each known peer that has not connected since. It
     /// outlasts the peer's process, because a refused member usually exits.
     refusals: Mutex<BTreeMap<(NodeId, RefusedBy), Refusal>>,
@@ -84,7 +83,7 @@ impl<F: Frontend> Streams<F> {
             known: Mutex::default(),
             advertised: Mutex::default(),
             shared: OnceLock::new(),
-            refusal_log_limit: RateLimiter::new(10 * ASK_EVERY, 10, 1),
+            refusal_log_limit: LogLimiter::new(),
             refusals: Mutex::default(),
             unknown_call: Mutex::default(),
             duplicates: Mutex::default(),
@@ -426,11 +425,12 @@ impl<F: Frontend> Streams<F> {
     /// other members have done so. A single peer may be wrong.
     fn majority_refuses(&self, peer: NodeId, refusal: &Refusal, now: Mono) -> bool {
         let majority = lock(&self.book).refused_by(self.node, peer);
-        if !majority && self.refusal_log_limit.take(now, &peer.to_string()).is_some() {
+        if !majority && let Some(left_out) = self.refusal_log_limit.due_at(&peer.to_string(), now) {
             tracing::warn!(
                 "remote-peer-id" = %peer,
                 "local-member-id" = %self.node,
                 error = %refusal,
+                "left-out" = left_out,
                 "a peer rejected this member, reporting that this member was removed from the \
                  cluster or that its data directory was replaced. This member will stop if most of \
                  the other members also reject it"
