@@ -29,7 +29,7 @@ impl Kind {
     }
 }
 
-/// The access level that an RPC requires while auth is enabled. Every row of `RPCS` must state one,
+/// The access level that an RPC requires while auth is enabled. Every row of `ROWS` must state one,
 /// so no RPC is open by omission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
@@ -116,88 +116,145 @@ const fn streaming(access: Access, path: &'static str, kind: Kind) -> Rpc {
 const fn cluster(access: Access, path: &'static str) -> Rpc {
     Rpc { of_cluster: true, ..unary(access, path) }
 }
+const fn cluster_on_learner(access: Access, path: &'static str) -> Rpc {
+    Rpc { on_learner: true, ..cluster(access, path) }
+}
+const fn cluster_stream(access: Access, path: &'static str) -> Rpc {
+    Rpc { kind: Kind::ServerStream, ..cluster(access, path) }
+}
 
-/// All RPCs. The most frequent come first, because `find` searches linearly.
-pub static RPCS: &[Rpc] = &[
-    unary(Access::ByRequest, "/etcdserverpb.KV/Put"),
-    learner(Access::ByRequest, "/etcdserverpb.KV/Range", Kind::Unary),
-    unary(Access::ByRequest, "/etcdserverpb.KV/Txn"),
-    unary(Access::ByRequest, "/etcdserverpb.KV/DeleteRange"),
-    unary(Access::Admin, "/etcdserverpb.KV/Compact"),
-    streaming(Access::ByRequest, "/etcdserverpb.KV/RangeStream", Kind::ServerStream),
-    streaming(Access::ByRequest, "/etcdserverpb.Watch/Watch", Kind::BidiStream),
-    streaming(Access::ByRequest, "/etcdserverpb.Lease/LeaseKeepAlive", Kind::BidiStream),
-    unary(Access::Known, "/etcdserverpb.Lease/LeaseGrant"),
-    unary(Access::Known, "/etcdserverpb.Lease/LeaseRevoke"),
-    unary(Access::Known, "/etcdserverpb.Lease/LeaseTimeToLive"),
-    unary(Access::ByRequest, "/etcdserverpb.Lease/LeaseLeases"),
-    learner(Access::Open, "/grpc.health.v1.Health/Check", Kind::Unary),
-    learner(Access::Open, "/grpc.health.v1.Health/Watch", Kind::ServerStream),
-    cluster(Access::AdminNow, "/etcdserverpb.Cluster/MemberAdd"),
-    cluster(Access::AdminNow, "/etcdserverpb.Cluster/MemberRemove"),
-    cluster(Access::AdminNow, "/etcdserverpb.Cluster/MemberUpdate"),
-    unary(Access::Known, "/etcdserverpb.Cluster/MemberList"),
-    cluster(Access::AdminNow, "/etcdserverpb.Cluster/MemberPromote"),
-    unary(Access::ByRequest, "/etcdserverpb.Maintenance/Alarm"),
-    learner(Access::Known, "/etcdserverpb.Maintenance/Status", Kind::Unary),
-    unary(Access::Admin, "/etcdserverpb.Maintenance/Defragment"),
-    unary(Access::Admin, "/etcdserverpb.Maintenance/Hash"),
-    unary(Access::Admin, "/etcdserverpb.Maintenance/HashKV"),
-    learner(Access::Admin, "/etcdserverpb.Maintenance/Snapshot", Kind::ServerStream),
-    unary(Access::Admin, "/etcdserverpb.Maintenance/MoveLeader"),
-    cluster(Access::AdminNow, "/etcdserverpb.Maintenance/Downgrade"),
-    unary(Access::Admin, "/etcdserverpb.Auth/AuthEnable"),
-    unary(Access::Admin, "/etcdserverpb.Auth/AuthDisable"),
-    unary(Access::Admin, "/etcdserverpb.Auth/AuthStatus"),
-    unary(Access::Open, "/etcdserverpb.Auth/Authenticate"),
-    unary(Access::Admin, "/etcdserverpb.Auth/UserAdd"),
-    unary(Access::ByRequest, "/etcdserverpb.Auth/UserGet"),
-    unary(Access::Admin, "/etcdserverpb.Auth/UserList"),
-    unary(Access::Admin, "/etcdserverpb.Auth/UserDelete"),
-    unary(Access::Admin, "/etcdserverpb.Auth/UserChangePassword"),
-    unary(Access::Admin, "/etcdserverpb.Auth/UserGrantRole"),
-    unary(Access::Admin, "/etcdserverpb.Auth/UserRevokeRole"),
-    unary(Access::Admin, "/etcdserverpb.Auth/RoleAdd"),
-    unary(Access::ByRequest, "/etcdserverpb.Auth/RoleGet"),
-    unary(Access::Admin, "/etcdserverpb.Auth/RoleList"),
-    unary(Access::Admin, "/etcdserverpb.Auth/RoleDelete"),
-    unary(Access::Admin, "/etcdserverpb.Auth/RoleGrantPermission"),
-    unary(Access::Admin, "/etcdserverpb.Auth/RoleRevokePermission"),
-    unary(Access::ByRequest, "/v3lockpb.Lock/Lock"),
-    unary(Access::ByRequest, "/v3lockpb.Lock/Unlock"),
-    unary(Access::ByRequest, "/v3electionpb.Election/Campaign"),
-    unary(Access::ByRequest, "/v3electionpb.Election/Proclaim"),
-    unary(Access::ByRequest, "/v3electionpb.Election/Leader"),
-    streaming(Access::ByRequest, "/v3electionpb.Election/Observe", Kind::ServerStream),
-    unary(Access::ByRequest, "/v3electionpb.Election/Resign"),
-    cluster(Access::AdminNow, "/quorate.Keyspaces/Create"),
-    cluster(Access::Admin, "/quorate.Keyspaces/List"),
-    Rpc { on_learner: true, ..cluster(Access::Admin, "/quorate.Keyspaces/Status") },
-    cluster(Access::AdminNow, "/quorate.Keyspaces/Change"),
-    cluster(Access::AdminNow, "/quorate.Keyspaces/Delete"),
-    Rpc { kind: Kind::ServerStream, ..cluster(Access::AdminNow, "/quorate.Keyspaces/Export") },
-    cluster(Access::AdminNow, "/quorate.Keyspaces/Load"),
-    cluster(Access::AdminNow, "/quorate.Keyspaces/Sites"),
-    cluster(Access::Admin, "/quorate.Keyspaces/Probe"),
-    Rpc { kind: Kind::ServerStream, ..cluster(Access::AdminNow, "/quorate.Keyspaces/Follow") },
-    cluster(Access::AdminNow, "/quorate.Members/PromoteWhenReady"),
-    Rpc { on_learner: true, ..cluster(Access::Known, "/quorate.Upgrade/Status") },
-    cluster(Access::AdminNow, "/quorate.Upgrade/Finalize"),
-    cluster(Access::AdminNow, "/quorate.Migration/Check"),
-    cluster(Access::AdminNow, "/quorate.Migration/Start"),
-    cluster(Access::Admin, "/quorate.Migration/Status"),
-    cluster(Access::AdminNow, "/quorate.Migration/Forward"),
-    cluster(Access::AdminNow, "/quorate.Migration/Switch"),
-    cluster(Access::AdminNow, "/quorate.Migration/Abort"),
-    cluster(Access::AdminNow, "/quorate.Migration/Promote"),
-    cluster(Access::AdminNow, "/quorate.Migration/Stop"),
-    cluster(Access::AdminNow, "/quorate.Migration/Finish"),
-    cluster(Access::AdminNow, "/quorate.Migration/ForgetCredentials"),
-    cluster(Access::AdminNow, "/quorate.Migration/Fence"),
-    Rpc { on_learner: true, ..cluster(Access::Admin, "/quorate.Storage/Status") },
-    Rpc { on_learner: true, ..cluster(Access::Admin, "/quorate.Storage/Scrub") },
-    learner(Access::Open, "/grpc.health.v1.Health/List", Kind::Unary),
+/// An RPC and its paths in the JSON gateway. The paths are not a field of `Rpc`, because a new field
+/// would break code that constructs that public type.
+struct Row {
+    rpc: Rpc,
+    json_paths: &'static [&'static str],
+}
+
+impl Rpc {
+    /// Gives the RPC its paths in the JSON gateway. They follow the prefix `/v3/`, or, as in etcd,
+    /// its alias `/v3beta/`.
+    const fn json(self, json_paths: &'static [&'static str]) -> Row {
+        Row { rpc: self, json_paths }
+    }
+
+    const fn grpc_only(self) -> Row {
+        self.json(&[])
+    }
+}
+
+/// One row for each RPC. The most frequent come first, because `find` searches linearly.
+const ROWS: &[Row] = &[
+    unary(Access::ByRequest, "/etcdserverpb.KV/Put").json(&["kv/put"]),
+    learner(Access::ByRequest, "/etcdserverpb.KV/Range", Kind::Unary).json(&["kv/range"]),
+    unary(Access::ByRequest, "/etcdserverpb.KV/Txn").json(&["kv/txn"]),
+    unary(Access::ByRequest, "/etcdserverpb.KV/DeleteRange").json(&["kv/deleterange"]),
+    unary(Access::Admin, "/etcdserverpb.KV/Compact").json(&["kv/compaction"]),
+    streaming(Access::ByRequest, "/etcdserverpb.KV/RangeStream", Kind::ServerStream).grpc_only(),
+    streaming(Access::ByRequest, "/etcdserverpb.Watch/Watch", Kind::BidiStream).json(&["watch"]),
+    streaming(Access::ByRequest, "/etcdserverpb.Lease/LeaseKeepAlive", Kind::BidiStream)
+        .json(&["lease/keepalive"]),
+    unary(Access::Known, "/etcdserverpb.Lease/LeaseGrant").json(&["lease/grant"]),
+    unary(Access::Known, "/etcdserverpb.Lease/LeaseRevoke")
+        .json(&["lease/revoke", "kv/lease/revoke"]),
+    unary(Access::Known, "/etcdserverpb.Lease/LeaseTimeToLive")
+        .json(&["lease/timetolive", "kv/lease/timetolive"]),
+    unary(Access::ByRequest, "/etcdserverpb.Lease/LeaseLeases")
+        .json(&["lease/leases", "kv/lease/leases"]),
+    learner(Access::Open, "/grpc.health.v1.Health/Check", Kind::Unary).grpc_only(),
+    learner(Access::Open, "/grpc.health.v1.Health/Watch", Kind::ServerStream).grpc_only(),
+    cluster(Access::AdminNow, "/etcdserverpb.Cluster/MemberAdd").json(&["cluster/member/add"]),
+    cluster(Access::AdminNow, "/etcdserverpb.Cluster/MemberRemove")
+        .json(&["cluster/member/remove"]),
+    cluster(Access::AdminNow, "/etcdserverpb.Cluster/MemberUpdate")
+        .json(&["cluster/member/update"]),
+    unary(Access::Known, "/etcdserverpb.Cluster/MemberList").json(&["cluster/member/list"]),
+    cluster(Access::AdminNow, "/etcdserverpb.Cluster/MemberPromote")
+        .json(&["cluster/member/promote"]),
+    unary(Access::ByRequest, "/etcdserverpb.Maintenance/Alarm").json(&["maintenance/alarm"]),
+    learner(Access::Known, "/etcdserverpb.Maintenance/Status", Kind::Unary)
+        .json(&["maintenance/status"]),
+    unary(Access::Admin, "/etcdserverpb.Maintenance/Defragment").json(&["maintenance/defragment"]),
+    unary(Access::Admin, "/etcdserverpb.Maintenance/Hash").json(&["maintenance/hash"]),
+    unary(Access::Admin, "/etcdserverpb.Maintenance/HashKV").json(&["maintenance/hashkv"]),
+    learner(Access::Admin, "/etcdserverpb.Maintenance/Snapshot", Kind::ServerStream)
+        .json(&["maintenance/snapshot"]),
+    unary(Access::Admin, "/etcdserverpb.Maintenance/MoveLeader")
+        .json(&["maintenance/transfer-leadership"]),
+    cluster(Access::AdminNow, "/etcdserverpb.Maintenance/Downgrade")
+        .json(&["maintenance/downgrade"]),
+    unary(Access::Admin, "/etcdserverpb.Auth/AuthEnable").json(&["auth/enable"]),
+    unary(Access::Admin, "/etcdserverpb.Auth/AuthDisable").json(&["auth/disable"]),
+    unary(Access::Admin, "/etcdserverpb.Auth/AuthStatus").json(&["auth/status"]),
+    unary(Access::Open, "/etcdserverpb.Auth/Authenticate").json(&["auth/authenticate"]),
+    unary(Access::Admin, "/etcdserverpb.Auth/UserAdd").json(&["auth/user/add"]),
+    unary(Access::ByRequest, "/etcdserverpb.Auth/UserGet").json(&["auth/user/get"]),
+    unary(Access::Admin, "/etcdserverpb.Auth/UserList").json(&["auth/user/list"]),
+    unary(Access::Admin, "/etcdserverpb.Auth/UserDelete").json(&["auth/user/delete"]),
+    unary(Access::Admin, "/etcdserverpb.Auth/UserChangePassword").json(&["auth/user/changepw"]),
+    unary(Access::Admin, "/etcdserverpb.Auth/UserGrantRole").json(&["auth/user/grant"]),
+    unary(Access::Admin, "/etcdserverpb.Auth/UserRevokeRole").json(&["auth/user/revoke"]),
+    unary(Access::Admin, "/etcdserverpb.Auth/RoleAdd").json(&["auth/role/add"]),
+    unary(Access::ByRequest, "/etcdserverpb.Auth/RoleGet").json(&["auth/role/get"]),
+    unary(Access::Admin, "/etcdserverpb.Auth/RoleList").json(&["auth/role/list"]),
+    unary(Access::Admin, "/etcdserverpb.Auth/RoleDelete").json(&["auth/role/delete"]),
+    unary(Access::Admin, "/etcdserverpb.Auth/RoleGrantPermission").json(&["auth/role/grant"]),
+    unary(Access::Admin, "/etcdserverpb.Auth/RoleRevokePermission").json(&["auth/role/revoke"]),
+    unary(Access::ByRequest, "/v3lockpb.Lock/Lock").json(&["lock/lock"]),
+    unary(Access::ByRequest, "/v3lockpb.Lock/Unlock").json(&["lock/unlock"]),
+    unary(Access::ByRequest, "/v3electionpb.Election/Campaign").json(&["election/campaign"]),
+    unary(Access::ByRequest, "/v3electionpb.Election/Proclaim").json(&["election/proclaim"]),
+    unary(Access::ByRequest, "/v3electionpb.Election/Leader").json(&["election/leader"]),
+    streaming(Access::ByRequest, "/v3electionpb.Election/Observe", Kind::ServerStream)
+        .json(&["election/observe"]),
+    unary(Access::ByRequest, "/v3electionpb.Election/Resign").json(&["election/resign"]),
+    cluster(Access::AdminNow, "/quorate.Keyspaces/Create").json(&["keyspace/create"]),
+    cluster(Access::Admin, "/quorate.Keyspaces/List").json(&["keyspace/list"]),
+    cluster_on_learner(Access::Admin, "/quorate.Keyspaces/Status").json(&["keyspace/status"]),
+    cluster(Access::AdminNow, "/quorate.Keyspaces/Change").json(&["keyspace/change"]),
+    cluster(Access::AdminNow, "/quorate.Keyspaces/Delete").json(&["keyspace/delete"]),
+    cluster_stream(Access::AdminNow, "/quorate.Keyspaces/Export").json(&["keyspace/export"]),
+    cluster(Access::AdminNow, "/quorate.Keyspaces/Load").json(&["keyspace/load"]),
+    cluster(Access::AdminNow, "/quorate.Keyspaces/Sites").json(&["keyspace/sites"]),
+    cluster(Access::Admin, "/quorate.Keyspaces/Probe").json(&["keyspace/probe"]),
+    cluster_stream(Access::AdminNow, "/quorate.Keyspaces/Follow").json(&["keyspace/follow"]),
+    cluster(Access::AdminNow, "/quorate.Members/PromoteWhenReady")
+        .json(&["members/promote-when-ready"]),
+    cluster_on_learner(Access::Known, "/quorate.Upgrade/Status").json(&["upgrade/status"]),
+    cluster(Access::AdminNow, "/quorate.Upgrade/Finalize").json(&["upgrade/finalize"]),
+    cluster(Access::AdminNow, "/quorate.Migration/Check").json(&["migration/check"]),
+    cluster(Access::AdminNow, "/quorate.Migration/Start").json(&["migration/start"]),
+    cluster(Access::Admin, "/quorate.Migration/Status").json(&["migration/status"]),
+    cluster(Access::AdminNow, "/quorate.Migration/Forward").json(&["migration/forward"]),
+    cluster(Access::AdminNow, "/quorate.Migration/Switch").json(&["migration/switch"]),
+    cluster(Access::AdminNow, "/quorate.Migration/Abort").json(&["migration/abort"]),
+    cluster(Access::AdminNow, "/quorate.Migration/Promote").json(&["migration/promote"]),
+    cluster(Access::AdminNow, "/quorate.Migration/Stop").json(&["migration/stop"]),
+    cluster(Access::AdminNow, "/quorate.Migration/Finish").json(&["migration/finish"]),
+    cluster(Access::AdminNow, "/quorate.Migration/ForgetCredentials")
+        .json(&["migration/forget-credentials"]),
+    cluster(Access::AdminNow, "/quorate.Migration/Fence").json(&["migration/fence"]),
+    cluster_on_learner(Access::Admin, "/quorate.Storage/Status").json(&["storage/status"]),
+    cluster_on_learner(Access::Admin, "/quorate.Storage/Scrub").json(&["storage/scrub"]),
+    learner(Access::Open, "/grpc.health.v1.Health/List", Kind::Unary).grpc_only(),
 ];
+
+/// All RPCs.
+pub static RPCS: &[Rpc] = &{
+    // Iterators are not available at compile time.
+    let mut rpcs = [const { unary(Access::Admin, "") }; ROWS.len()];
+    let mut index = 0;
+    while index < ROWS.len() {
+        rpcs[index] = Rpc { ..ROWS[index].rpc };
+        index += 1;
+    }
+    rpcs
+};
+
+/// Returns each path of the JSON gateway, without its prefix, and the index of its RPC in `RPCS`.
+pub(crate) fn json_paths() -> impl Iterator<Item = (&'static str, usize)> {
+    let rows = ROWS.iter().enumerate();
+    rows.flat_map(|(index, row)| row.json_paths.iter().map(move |path| (*path, index)))
+}
 
 /// Index in `RPCS` of the Watch stream, whose service counts the messages itself.
 pub const WATCH: usize = 6;

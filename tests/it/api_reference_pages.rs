@@ -3,6 +3,7 @@
 
 use crate::harness::{Cluster, WAIT_TIMEOUT, http_get, is_quorate, repository};
 use crate::keyspaces::ok;
+use quorate::api::gateway::internals::PATHS;
 use quorate::api::rpc_table;
 use quorate::api::rpc_table::{Access, RPCS};
 use quorate_requires::requires;
@@ -177,9 +178,7 @@ fn rpc_section(service: &str, signature: &str, comment: &str) -> String {
     };
     assert!(!comment.is_empty(), "{service}.{name} has no comment");
     let rpc = &RPCS[rpc_table::find(&format!("/quorate.{service}/{name}")).expect("a row of RPCS")];
-    let routes = read("src/api/gateway/routes.rs");
-    let route = routes.lines().find(|line| line.contains(&format!("\"{}\"", rpc.path)));
-    let route = route.and_then(|line| line.split('"').nth(1)).expect("a JSON route");
+    let (route, _) = PATHS.iter().find(|(_, path)| *path == rpc.path).expect("a JSON route");
     let permission = match rpc.access {
         Access::Admin | Access::AdminNow => "root role",
         Access::Known => "any user",

@@ -24,7 +24,7 @@ mod request;
 mod response;
 mod routes;
 
-/// For the fuzz target `json_gateway`, and the test with greedy clients.
+/// For the fuzz target `json_gateway`, and the tests that need every path.
 #[cfg(feature = "inside")]
 pub mod internals {
     pub use super::json::{from_message, to_message};

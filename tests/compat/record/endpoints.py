@@ -21,7 +21,11 @@ def routes(member: Member, source: Path) -> set[str]:
         """Reads a file under whichever of its names the release uses."""
         return next(api / it for it in names if (api / it).exists()).read_text()
 
+    # Older releases list the paths in the gateway, and newer ones in the table of RPCs.
     tails = re.findall(r'\("([a-z/-]+)", "/', read("gateway/paths.rs", "gateway/routes.rs"))
+    if not tails:
+        lists = re.findall(r"\.json\(&\[(.*?)\]\)", read("rpc_table.rs"), re.DOTALL)
+        tails = re.findall(r'"([a-z/-]+)"', " ".join(lists))
     candidates = [("POST", f"/{version}/{tail}") for version in ("v3", "v3beta") for tail in tails]
     pages = ["version", "health", "metrics", "debug/vars", "console", "livez", "readyz"]
     checks = set(re.findall(r'"([a-z_]+)"', read("checks.rs", "monitoring/health_checks.rs", "health_checks.rs")))
