@@ -4,9 +4,9 @@
 //! lost its disk would start a second cluster with the same IDs, and only its old peers can reveal
 //! that (`runtime::probation`). The file keeps what is known of this across restarts.
 
+use super::marker_file::MarkerFile;
 use super::side_file;
 use crate::io::Disk;
-use crate::transport::DirectoryMark;
 use crate::types::{Incarnation, StorageError};
 use std::path::Path;
 
@@ -34,15 +34,15 @@ impl Probation {
         data_dir: &Path,
         of: Incarnation,
     ) -> Result<Option<Probation>, StorageError> {
-        let parse = |line: String| {
-            let mut words = line.strip_prefix(&format!("{} ", DirectoryMark::of(of)))?.split(' ');
+        let parse = |content: String| {
+            let mut words = content.split(' ');
             match words.next()? {
                 "since" => words.next()?.parse().ok().map(Probation::Since),
                 SUPERSEDED => Some(Probation::Superseded(words.map(String::from).collect())),
                 _ => None,
             }
         };
-        Ok(side_file::read(disk, &data_dir.join(FILE))?.and_then(parse))
+        Ok(MarkerFile::new(data_dir.join(FILE), of).read(disk)?.and_then(parse))
     }
 
     /// Durably replaces the record.
@@ -52,7 +52,7 @@ impl Probation {
         data_dir: &Path,
         of: Incarnation,
     ) -> Result<(), StorageError> {
-        let mut words = vec![DirectoryMark::of(of).to_string()];
+        let mut words = Vec::new();
         match self {
             Probation::Since(wall_ms) => words.push(format!("since {wall_ms}")),
             Probation::Superseded(peers) => {
@@ -65,7 +65,7 @@ impl Probation {
             }
         }
         disk.create_dir_all(&data_dir.join("member"))?;
-        side_file::set(disk, &data_dir.join(FILE), Some(&words.join(" ")))
+        MarkerFile::new(data_dir.join(FILE), of).write(disk, &words.join(" "))
     }
 }
 

@@ -4,10 +4,10 @@
 //! and is true by itself, so a torn write loses only some evidence. The checksum is keyed with the
 //! directory's ID, which voids a file that an earlier member has left.
 
-use crate::boot::side_file;
+use crate::boot::marker_file::MarkerFile;
 use crate::identity::{Conflict, History, Run};
 use crate::io::{Disk, File, OpenMode};
-use crate::transport::{DirectoryMark, keyed};
+use crate::transport::keyed;
 use crate::types::{Incarnation, StorageError};
 use bytes::{Buf, BufMut};
 use std::path::{Path, PathBuf};
@@ -37,20 +37,20 @@ impl HistoryFile {
     /// Returns the history for the process `own`. A member without peers has diverged from nobody:
     /// the operator has forced a new cluster from it.
     pub fn load(&self, own: Run, has_peers: bool) -> Result<History, StorageError> {
-        let path = self.dir.join(DIVERGED);
+        let diverged = self.diverged_file();
         if !has_peers {
-            side_file::set(&*self.disk, &path, None)?;
+            diverged.remove(&*self.disk)?;
         }
         // An unreadable history is treated like a torn one.
         let mut history = History::new(own, self.read_runs().unwrap_or_default());
-        if side_file::read(&*self.disk, &path)? == Some(self.mark()) {
+        if diverged.read(&*self.disk)?.is_some() {
             history.verdict = Some(Conflict::Diverged);
         }
         Ok(history)
     }
 
-    fn mark(&self) -> String {
-        DirectoryMark::of(self.incarnation).to_string()
+    fn diverged_file(&self) -> MarkerFile {
+        MarkerFile::new(self.dir.join(DIVERGED), self.incarnation)
     }
 
     fn read_runs(&self) -> Result<Vec<Run>, StorageError> {
@@ -66,7 +66,7 @@ impl HistoryFile {
     }
 
     pub fn save_divergence(&self) -> Result<(), StorageError> {
-        side_file::set(&*self.disk, &self.dir.join(DIVERGED), Some(&self.mark()))
+        self.diverged_file().write(&*self.disk, "")
     }
 
     /// Writes `runs`, unless they have not changed.

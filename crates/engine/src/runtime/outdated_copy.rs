@@ -2,24 +2,22 @@
 //! an old copy or a clone. A supervisor would otherwise restart it until no intact peer is running.
 
 use super::shared::ExitReason;
-use crate::boot::side_file;
+use crate::boot::marker_file::MarkerFile;
 use crate::io::Disk;
-use crate::transport::DirectoryMark;
 use crate::types::{Incarnation, LogIndex, StorageError};
 use quorate_raft::probes::probe;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 const DUPLICATE: &str = "duplicate";
 
 #[derive(Debug)]
 pub(super) struct OutdatedFile {
-    path: PathBuf,
-    mark: DirectoryMark,
+    file: MarkerFile,
 }
 
 impl OutdatedFile {
     pub fn new(data_dir: &Path, of: Incarnation) -> OutdatedFile {
-        OutdatedFile { path: data_dir.join("member/outdated"), mark: DirectoryMark::of(of) }
+        OutdatedFile { file: MarkerFile::new(data_dir.join("member/outdated"), of) }
     }
 
     /// Returns the reason of the earlier exit. Removes the file if the member has no peers, because
@@ -30,10 +28,9 @@ impl OutdatedFile {
         has_peers: bool,
     ) -> Result<Option<ExitReason>, StorageError> {
         if !has_peers {
-            side_file::set(disk, &self.path, None)?;
+            self.file.remove(disk)?;
         }
-        let parse = |line: String| {
-            let verdict = line.strip_prefix(&format!("{} ", self.mark))?;
+        let parse = |verdict: String| {
             if verdict == DUPLICATE {
                 return Some(ExitReason::Duplicate);
             }
@@ -42,17 +39,17 @@ impl OutdatedFile {
             probe("startup/outdated-copy-refused");
             Some(ExitReason::OlderCopy { acked, last })
         };
-        Ok(side_file::read(disk, &self.path)?.and_then(parse))
+        Ok(self.file.read(disk)?.and_then(parse))
     }
 
     /// Writes the file if `reason` says that the data directory is a copy.
     pub fn record(&self, disk: &dyn Disk, reason: &ExitReason) {
-        let line = match reason {
-            ExitReason::OlderCopy { acked, last } => format!("{} {acked} {last}", self.mark),
-            ExitReason::Duplicate => format!("{} {DUPLICATE}", self.mark),
+        let verdict = match reason {
+            ExitReason::OlderCopy { acked, last } => format!("{acked} {last}"),
+            ExitReason::Duplicate => DUPLICATE.to_string(),
             _ => return,
         };
-        if let Err(error) = side_file::set(disk, &self.path, Some(&line)) {
+        if let Err(error) = self.file.write(disk, &verdict) {
             tracing::warn!(%error, "cannot record that the data directory is an old copy");
         }
     }
