@@ -1,25 +1,16 @@
 //! Strategies for property tests of the encodings.
 
 use super::encoding::{Encoding, Nested};
+pub(crate) use super::encoding::{any_bytes as bytes, any_number as number};
 use crate::types::{
     ConfChange, ConfChangeKind, ConfState, Entry, GroupId, Incarnation, Member, Message,
     MessageBody, NodeId, Term,
 };
-use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 use quorate_raft::types::message::SnapshotMeta;
 use quorate_raft::types::variants::Numbered;
-
-pub fn bytes() -> impl Strategy<Value = Bytes> {
-    vec(any::<u8>(), 0..40).prop_map(Bytes::from)
-}
-
-/// Generates numbers of every varint length.
-pub fn number() -> impl Strategy<Value = u64> {
-    (any::<u64>(), 0_u32..64).prop_map(|(n, shift)| n >> shift)
-}
 
 pub fn node() -> impl Strategy<Value = NodeId> {
     prop_oneof![(0_u64..6).prop_map(NodeId), any::<u64>().prop_map(NodeId)]

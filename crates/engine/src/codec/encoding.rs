@@ -4,8 +4,6 @@
 //! one type can have several encodings: a `u64` is a `Varint` if it counts, and a `Fixed64` if it is
 //! random.
 
-#[cfg(test)]
-use super::arbitrary;
 use super::varint::{put_bool, put_bytes, put_varint};
 use super::{DecodeError, Reader};
 use crate::types::version::ClusterVersion;
@@ -55,7 +53,7 @@ impl<T: Number<u64>> Encoding<T> for Varint {
 
     #[cfg(test)]
     fn arbitrary() -> BoxedStrategy<T> {
-        arbitrary::number().prop_map(T::new).boxed()
+        any_number().prop_map(T::new).boxed()
     }
 }
 
@@ -175,7 +173,7 @@ impl Encoding<Bytes> for ByteString {
 
     #[cfg(test)]
     fn arbitrary() -> BoxedStrategy<Bytes> {
-        arbitrary::bytes().boxed()
+        any_bytes().boxed()
     }
 }
 
@@ -356,4 +354,18 @@ impl Number<u8> for TreeKind {
     fn get(&self) -> u8 {
         self.0
     }
+}
+
+/// The encoding of a position in a snapshot: a tree kind and a key, or none for the beginning.
+pub(crate) type Cursor = Optional<(Byte, ByteString)>;
+
+#[cfg(test)]
+pub(crate) fn any_bytes() -> impl Strategy<Value = Bytes> {
+    proptest::collection::vec(any::<u8>(), 0..40).prop_map(Bytes::from)
+}
+
+/// Generates numbers of every varint length.
+#[cfg(test)]
+pub(crate) fn any_number() -> impl Strategy<Value = u64> {
+    (any::<u64>(), 0_u32..64).prop_map(|(n, shift)| n >> shift)
 }

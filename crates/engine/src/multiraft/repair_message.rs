@@ -1,8 +1,7 @@
 //! The messages with which members repair each other, and their encoding.
 
-use super::wire::Cursor;
 use crate::codec::encoding::{
-    Byte, ByteString, Encoding, Fixed32, Flag, List, Nested, Optional, Varint,
+    Byte, ByteString, Cursor, Encoding, Fixed32, Flag, List, Nested, Optional, Varint,
 };
 use crate::codec::raft::Entries;
 use crate::codec::table::wire_table;

@@ -8,7 +8,7 @@
 //! To add a message, add a variant to `NodeMessage` and a row to the table below it.
 
 use crate::codec::encoding::{
-    Boxed, Byte, ByteString, Encoding, Fixed32, Fixed64, Flag, List, Nested, Optional, Varint,
+    Boxed, Byte, ByteString, Cursor, Encoding, Fixed32, Fixed64, Flag, List, Nested, Varint,
 };
 use crate::codec::table::{Versioned, wire_table};
 use crate::codec::{DecodeError, Reader};
@@ -262,9 +262,6 @@ impl NodeMessage {
         Ok(message)
     }
 }
-
-/// The encoding of a position in a snapshot: a tree kind and a key, or none for the beginning.
-pub(super) type Cursor = Optional<(Byte, ByteString)>;
 
 /// The encoding of the message inside `NodeMessage::InTerm`.
 struct MembershipMessage;
