@@ -1,5 +1,5 @@
 //! The methods of `Core`. They pass each input to the parts that it concerns, and carry out what those
-//! decide. They keep no state and make no policy of their own.
+//! decide. A condition that joins the state of several parts, such as `is_idle`, is also here.
 //!
 //! A part that is given `&mut self.decisions` must be followed by `carry_out`.
 
